@@ -6,6 +6,7 @@ Asynchronous, using only the ports. A server that does not answer never counts a
 from __future__ import annotations
 
 from collections.abc import Callable, Sequence
+from itertools import cycle, islice
 
 from corfu.cluster_features import OLDEST_VERSION
 from corfu.messages import (
@@ -15,11 +16,12 @@ from corfu.messages import (
     GetDirectory,
     GetFeatures,
     GetLayout,
+    GetTotals,
     Inspect,
     Message,
 )
 from corfu.ports import Network, UnansweredError
-from corfu.types import OFFSET_MAX, Address, Epoch, Offset, RequestId
+from corfu.types import OFFSET_MAX, Address, Epoch, Offset, RequestId, StreamId
 
 VERSION_REPLY_S = 0.25
 """Timeout of each request. A silent server costs two of them."""
@@ -44,7 +46,7 @@ async def is_old_replica(network: Network, address: Address) -> bool | None:
     return await _is_old(
         network,
         address,
-        GetDirectory,
+        (GetDirectory,),
         lambda request: GetLayout(request, Epoch(0)),
         lambda reply: isinstance(reply, DirectoryIs) and reply.version < OLDEST_VERSION,
     )
@@ -52,11 +54,13 @@ async def is_old_replica(network: Network, address: Address) -> bool | None:
 
 async def is_old_unit(network: Network, address: Address) -> bool | None:
     """Return whether a unit runs release 0.4 or earlier; None if it does not answer."""
+    unused = Offset(OFFSET_MAX - 1), OFFSET_MAX
     return await _is_old(
         network,
         address,
-        GetFeatures,
-        lambda request: Inspect(request, Offset(OFFSET_MAX - 1), OFFSET_MAX),
+        # A unit of 0.5 with `offers=false` ignores the first, and every earlier unit the second.
+        (GetFeatures, lambda request: GetTotals(request, *unused, StreamId(0))),
+        lambda request: Inspect(request, *unused),
         lambda reply: isinstance(reply, FeaturesAre) and not reply.features & FEATURE_PARTIAL,
     )
 
@@ -64,12 +68,12 @@ async def is_old_unit(network: Network, address: Address) -> bool | None:
 async def _is_old(
     network: Network,
     address: Address,
-    version_request: _Request,
+    version_requests: Sequence[_Request],
     liveness_request: _Request,
     is_old_reply: Callable[[Message], bool],
 ) -> bool | None:
-    """The first releases ignore `version_request`, but every release answers the other one."""
-    for _ in range(_UNANSWERED_MAX):
+    """The first releases ignore `version_requests`, but every release answers the other one."""
+    for version_request in islice(cycle(version_requests), _UNANSWERED_MAX):
         if (reply := await _ask(network, address, version_request)) is not None:
             return is_old_reply(reply)
         if await _ask(network, address, liveness_request) is None:

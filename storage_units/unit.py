@@ -501,10 +501,10 @@ class StorageUnit:
             FanOutWrite: self._writes.write,
             Offer: self._writes.offer,
             Deliver: lambda message, _sender, now: self._writes.deliver(message, now),
-            GetFeatures: self._get_features,
         }
         return {
             **(offers if self._context.settings.offers else {}),
+            GetFeatures: self._get_features,
             Write: self._writes.write,
             Forward: self._forward,
             Durable: lambda message, sender, _now: self._notices.handle_durable(message, sender),
@@ -581,7 +581,7 @@ class StorageUnit:
 
     def _get_features(self, message: GetFeatures, sender: Address, _now: float) -> list[Effect]:
         features = (
-            FEATURE_FAN_OUT
+            (FEATURE_FAN_OUT if self._context.settings.offers else 0)
             | FEATURE_FILTERS
             | FEATURE_HEADS
             | FEATURE_INSPECT_HEADERS

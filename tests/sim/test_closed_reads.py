@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from corfu.chain_span import spans_of
 from corfu.client.reads.routing import AVOID_S, ReadRouter
 from corfu.errors import UnavailableError
-from corfu.storage_units import unit
 from corfu.tools.lab.sim.network import PathFault
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
 from tests.sim.archive import archive_test
@@ -145,17 +144,6 @@ async def test_closed_until_of_a_later_epoch_is_not_used_with_the_old_layout(wor
     assert await router.route(span, 0, 1) == (span.units[1], tail.closed_until)
     cluster.learn_tail(replace(tail, epoch=2, closed_until=tail.closed_until + 1))
     assert await router.route(span, tail.closed_until, 1) is None
-
-
-@cluster_test(**CHAIN)
-async def test_older_units_are_not_asked(world, monkeypatch):
-    monkeypatch.setattr(unit, "FEATURE_CLOSED_READS", 0)
-    _, positions = await write(world)
-    log = await reader_without(world, world.units[-1])
-    with pytest.raises(UnavailableError, match="did not answer"):
-        await log.read(positions[0], timeout=2)
-    world.network.heal()
-    assert await asyncio.wait_for(single(log, positions), 0.1)
 
 
 @scenario_test(**CHAIN)

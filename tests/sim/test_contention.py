@@ -8,8 +8,6 @@ import pytest
 
 from corfu.client.appends.stalls import StallMonitor
 from corfu.errors import ChangedError
-from corfu.messages import TABLE_POLICIES_VERSION
-from corfu.sequencer.handlers import features
 from corfu.sequencer.handlers.relay import RelayHandler
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 from tests.sim.archive import archive_test
@@ -235,15 +233,6 @@ async def test_cancelled_and_timed_out_transactions_leave_no_lock(scenario):
     await asyncio.sleep(0.01)
     assert not log.internals.locks.queue.locks
     assert await other.transact(increment, other.table("t"), timeout=0.1) == 2
-
-
-@cluster_test
-async def test_tasks_take_turns_with_a_leader_that_has_no_locks(scenario, monkeypatch):
-    monkeypatch.setattr(features, "NEWEST_VERSION", TABLE_POLICIES_VERSION)
-    logs = [await scenario.log() for _ in range(2)]
-    alone_per_s, _ = await count_commits(scenario, logs[:1], 0.3, "alone")
-    per_s, _ = await count_commits(scenario, logs * 30, 0.5, "shared")
-    assert per_s >= alone_per_s / 2
 
 
 @cluster_test

@@ -32,7 +32,6 @@ from tests.size import sized
 pytestmark = pytest.mark.sized
 
 MINE, OTHER = entry_of(1), entry_of(2, size=1000)
-EITHER_VERSION = pytest.mark.parametrize("older_share", [0.0, 1.0])
 
 
 def test_quiet_follower_gets_little_traffic_and_prompt_records():
@@ -54,9 +53,8 @@ def test_quiet_follower_gets_little_traffic_and_prompt_records():
     run(steps)
 
 
-@EITHER_VERSION
 @pytest.mark.parametrize("chains", [1, 2])
-def test_holes_time_out_concurrently_and_a_slow_writer_is_not_skipped(chains, older_share):
+def test_holes_time_out_concurrently_and_a_slow_writer_is_not_skipped(chains):
     async def steps(_world, writer, reader):
         seen = await following(reader, only(1))
         slow = await token(writer)
@@ -70,11 +68,10 @@ def test_holes_time_out_concurrently_and_a_slow_writer_is_not_skipped(chains, ol
         await asyncio.sleep(0.35)
         assert seen.offsets == [slow.offset, own]
 
-    run(steps, chains=chains, older_share=older_share)
+    run(steps, chains=chains)
 
 
-@EITHER_VERSION
-def test_prebuilt_entries_are_stored_unchanged_and_counted_by_their_heads(older_share):
+def test_prebuilt_entries_are_stored_unchanged_and_counted_by_their_heads():
     entries = [entry_of(1, size=5000), entry_of(2, 3, size=200_000), entry_of(2), entry_of()]
 
     async def steps(_world, writer, reader):
@@ -84,14 +81,13 @@ def test_prebuilt_entries_are_stored_unchanged_and_counted_by_their_heads(older_
         assert [value.record_count for value in heads] == [1, 2, 1, 0]
         assert [value.entry_bytes for value in heads[:3]] == [len(each) for each in entries[:3]]
         assert list(heads[0].records) == [bytes(5000)]
-        assert bool(heads[1].records) == bool(older_share)
+        assert not heads[1].records
         assert list((await reader.entry_at(1)).records) == [bytes(200_000)] * 2
 
-    run(steps, older_share=older_share)
+    run(steps)
 
 
-@EITHER_VERSION
-def test_malformed_entries_count_by_their_heads_whether_they_come_whole_or_not(older_share):
+def test_malformed_entries_count_by_their_heads_whether_they_come_whole_or_not():
     sound = entry_of(2, size=5000)
     too_many, other_codec = sound[:8] + b"\xff" + sound[9:], b"\x01\x77" + sound[2:]
 
@@ -101,7 +97,7 @@ def test_malformed_entries_count_by_their_heads_whether_they_come_whole_or_not(o
         heads = [value async for values in reader.heads(0, 6) for value in values if value.headers]
         assert [(value.offset, value.record_count) for value in heads] == [(3, 1), (4, 1), (5, 1)]
 
-    run(steps, older_share=older_share)
+    run(steps)
 
 
 @pytest.mark.rule("left-out-not-kept")
@@ -115,9 +111,8 @@ def test_filtered_out_entries_can_be_read_afterwards():
     run(steps)
 
 
-@EITHER_VERSION
-def test_scan_of_heads_skips_the_trimmed_offsets(older_share):
-    world, first = World(0, Options(replicas=1, older_share=older_share)), 1 << 40
+def test_scan_of_heads_skips_the_trimmed_offsets():
+    world, first = World(0, Options(replicas=1)), 1 << 40
     start_log_at(world, first)
 
     async def steps():
@@ -131,8 +126,7 @@ def test_scan_of_heads_skips_the_trimmed_offsets(older_share):
     play(world, steps())
 
 
-@EITHER_VERSION
-def test_trim_is_reported_to_lagging_readers_but_not_to_waiting_ones(older_share):
+def test_trim_is_reported_to_lagging_readers_but_not_to_waiting_ones():
     async def steps(_world, writer, reader):
         seen = await following(reader, only(1))
         for _ in range(6):
@@ -145,7 +139,7 @@ def test_trim_is_reported_to_lagging_readers_but_not_to_waiting_ones(older_share
         assert (late.values[0].offset, late.values[0].state) == (3, State.TRIMMED)
         assert late.values[-1] == seen.values[0]
 
-    run(steps, older_share=older_share)
+    run(steps)
 
 
 def test_end_of_a_trimmed_range_is_not_mistaken_for_an_entry():
@@ -159,8 +153,7 @@ def test_end_of_a_trimmed_range_is_not_mistaken_for_an_entry():
     run(steps)
 
 
-@EITHER_VERSION
-def test_damaged_entries_are_read_from_another_copy_and_filtered(older_share):
+def test_damaged_entries_are_read_from_another_copy_and_filtered():
     async def steps(world, writer, reader):
         for entry in (OTHER, entry_of(1, size=1000), MINE):
             await put(writer, entry)
@@ -173,7 +166,7 @@ def test_damaged_entries_are_read_from_another_copy_and_filtered(older_share):
             assert (seen.offsets, seen.values[0].records) == (offsets, (bytes(1000),))
         assert sum("fails its digest" in line for line in tail_unit.log) == 2
 
-    run(steps, chains=1, unit_cache_bytes=0, older_share=older_share)
+    run(steps, chains=1, unit_cache_bytes=0)
 
 
 def test_scan_yields_the_entries_before_an_unresponsive_chain_and_then_fails():
@@ -298,7 +291,6 @@ def test_readers_with_and_without_filter_agree_under_faults(seed, monkeypatch):
         chains=rng.randint(1, 3),
         units_per_chain=rng.randint(2, 3),
         may_lose=False,
-        older_share=rng.choice([0, 0, 0.4]),
         unit_cache_bytes=rng.choice([0, 64 << 20]),
         client=ClientSettings(read_bytes=rng.choice([500, 1 << 20, 1 << 20])),
         network=NetworkSettings(loss=rng.choice([0, 0.02, 0.08]), duplicate=0.03),

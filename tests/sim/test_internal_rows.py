@@ -105,14 +105,3 @@ async def test_rows_are_hidden_without_a_leader(scenario):
         host.kill()
     await asyncio.sleep(3)
     assert [each.data async for each in log.scan(0, tail)] == VISIBLE
-
-
-@archive_test(archivers=0)
-async def test_rows_are_hidden_with_an_older_leader(scenario):
-    log = await with_dead_letter(scenario)
-
-    async def leader_supports(version, *_):
-        return version < 10
-
-    log.directory.leader_supports = leader_supports
-    assert [each.data async for each in log.scan()] == VISIBLE

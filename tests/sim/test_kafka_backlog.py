@@ -4,12 +4,10 @@ import pytest
 
 from corfu.client.reads.bursts import BurstReader
 from corfu.client.reads.chain_reader import ChainReader
-from corfu.client.reads.filtered import FilteredReader
 from corfu.fastpath import native
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker import read_cache
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
-from corfu.messages import FEATURE_PARTIAL
 from tests.sim.gateways import scenario_test
 from tests.sim.kafka_partitions import batch, broker_of, consume, produce, producing, restart
 
@@ -31,9 +29,8 @@ async def consume_after_restart(scenario, monkeypatch):
     return await consume(scenario), sizes
 
 
-@pytest.mark.parametrize("has_old_units", [False, True])
 @scenario_test(chains=2)
-async def test_batches_that_share_entries_are_read_alone(scenario, monkeypatch, has_old_units):
+async def test_batches_that_share_entries_are_read_alone(scenario, monkeypatch):
     await scenario.create("t")
     await scenario.create("other")
     other = m.ProduceRequest.Topic(
@@ -43,20 +40,10 @@ async def test_batches_that_share_entries_are_read_alone(scenario, monkeypatch, 
         request = producing(batch(number))
         request.topic_data.insert(number % 2, other)
         await scenario.ask(request)
-    features = FilteredReader.features
-
-    async def old_features(self, span):
-        return await features(self, span) & ~FEATURE_PARTIAL
-
-    if has_old_units:
-        monkeypatch.setattr(FilteredReader, "features", old_features)
     records, sizes = await consume_after_restart(scenario, monkeypatch)
     assert [int(each.value) for each in records] == list(range(COUNT))
-    if has_old_units:
-        assert sum(sizes) > COUNT * 2000
-    else:
-        assert len(sizes) <= 4
-        assert COUNT * len(batch(0)) < sum(sizes) < 2 * COUNT * len(batch(0))
+    assert len(sizes) <= 4
+    assert COUNT * len(batch(0)) < sum(sizes) < 2 * COUNT * len(batch(0))
 
 
 @scenario_test(chains=1)

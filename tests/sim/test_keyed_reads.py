@@ -11,7 +11,6 @@ from corfu.formats.batches import Codec
 from corfu.formats.entry import encode_entry
 from corfu.formats.labels import Label, encode_headers, slot_of
 from corfu.goals import Goal, GoalKind
-from corfu.storage_units import unit
 from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.cli.data.reading import last_place
 from corfu.tools.console.records import records_json
@@ -29,13 +28,6 @@ from tests.sim.large_appends import KEY, run_large
 from tests.unit.corfu.batching import RECORDS, entry_of
 
 ROUND_TRIP_S = 0.02
-
-
-@pytest.fixture(params=["indexed units", "old units"])
-def has_index(request, monkeypatch):
-    if request.param == "old units":
-        monkeypatch.setattr(unit, "FEATURE_KEYS", 0)
-    return request.param != "old units"
 
 
 def record_requests(log, delay_s=0.0):
@@ -60,14 +52,14 @@ async def first_call(world, call):
 
 
 @pytest.mark.parametrize(("chains", "codec"), [(1, None), (2, "zstd")])
-def test_reads_by_key_equal_a_scan_before_and_after_trims(has_index, chains, codec):
+def test_reads_by_key_equal_a_scan_before_and_after_trims(chains, codec):
     async def steps(_world, writer, reader):
         await append_keys(writer)
         requests = record_requests(reader)
         for mark in (0, 9, 12):
             await writer.trim(mark)
             assert len(await check_keys(reader.stream("s"))) == 2 * (12 - mark)
-        assert {"ReadKeyed" in requests, "ReadLast" in requests} == {has_index}
+        assert {"ReadKeyed", "ReadLast"} <= set(requests)
         with pytest.raises(TrimmedError):
             await listed(reader.stream("s").scan(0, key="k1"))
         with pytest.raises(UnknownStreamError):
@@ -76,7 +68,7 @@ def test_reads_by_key_equal_a_scan_before_and_after_trims(has_index, chains, cod
     run(steps, chains=chains, client=ClientSettings(compression=Compression(codec)))
 
 
-def test_follower_skips_another_key_of_its_hash_slot(has_index):
+def test_follower_skips_another_key_of_its_hash_slot():
     other = next(key for n in count() if slot_of(key := b"%d" % n) == slot_of(b"k"))
 
     async def steps(_world, writer, reader):
@@ -153,7 +145,7 @@ def test_large_appends_are_read_by_key():
     run_large(steps)
 
 
-def test_last_waits_for_a_slow_writer_and_fills_a_hole(has_index):
+def test_last_waits_for_a_slow_writer_and_fills_a_hole():
     async def steps(_world, writer, reader):
         await writer.stream("s").append(b"old", key="k")
         slow, _ = await token(writer), await token(writer)
@@ -182,7 +174,7 @@ def test_last_fails_in_time_if_a_chain_that_may_have_the_record_is_down():
 
 @pytest.mark.more
 @archive_test(archivers=0, chains=2, units_per_chain=1, spares=1)
-async def test_last_reports_only_a_loss_after_its_record(scenario, has_index):
+async def test_last_reports_only_a_loss_after_its_record(scenario):
     log = await scenario.log()
     stream = log.stream("s")
     for data in (b"lost", b"kept", b"lost"):
@@ -237,7 +229,7 @@ async def test_last_finds_a_record_that_replaces_its_result_during_the_call(scen
 
 
 @pytest.mark.more
-def test_reads_by_key_do_not_transfer_the_history_of_a_hot_key(has_index):
+def test_reads_by_key_do_not_transfer_the_history_of_a_hot_key():
     async def steps(_world, writer, reader):
         stream = reader.stream("s")
         cold = await writer.stream("s").append(b"cold", key="cold")
@@ -248,7 +240,7 @@ def test_reads_by_key_do_not_transfer_the_history_of_a_hot_key(has_index):
         assert (await stream.last(key="cold")).position == cold
         assert await last_place(reader, 1, "raise", ["s"], keys=[b"cold"]) == cold
         assert values(await records_json(reader, {"stream": "s", "key": "cold"})) == [b"cold"]
-        assert (reader.endpoint.counters().bytes_in < 30_000) == has_index
+        assert reader.endpoint.counters().bytes_in < 30_000
 
     run(steps)
 
@@ -305,11 +297,7 @@ async def test_scan_by_key_reads_the_units_while_it_reads_the_archive(scenario):
     assert [first, *await listed(scan)] == records
 
 
-@pytest.mark.parametrize("is_old", [False, True])
-def test_scan_by_key_receives_only_its_records_of_a_large_entry(monkeypatch, is_old):
-    if is_old:
-        monkeypatch.setattr(unit, "FEATURE_SPARSE_SCANS", 0)
-
+def test_scan_by_key_receives_only_its_records_of_a_large_entry():
     async def steps(_world, writer, reader):
         stream, counters = writer.stream("s"), reader.endpoint.link.counters
         for count_ in (200, 10):
@@ -319,7 +307,7 @@ def test_scan_by_key_receives_only_its_records_of_a_large_entry(monkeypatch, is_
         wanted = [each for each in await listed(stream.scan()) if each.key == b"k7"]
         before = counters.bytes_in
         assert await listed(reader.stream("s").scan(key="k7")) == wanted
-        assert (counters.bytes_in - before > 20_000) == is_old
+        assert counters.bytes_in - before <= 20_000
         assert await listed(reader.stream("s").scan(wanted[1].position, key="k7")) == wanted[1:]
 
     run(steps)

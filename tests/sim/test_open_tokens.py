@@ -9,8 +9,6 @@ import pytest
 from corfu.client.settings import ClientSettings
 from corfu.formats.compression import Compression
 from corfu.formats.filters import open_streams
-from corfu.messages import GetStreamToken, GetTokenStreams
-from corfu.sequencer import replica
 from corfu.tools.lab.sim.client_processes import connect
 from corfu.types import State
 from tests.filtering import Seen, entry_of, following, only, put, token
@@ -110,27 +108,3 @@ def test_client_killed_with_its_first_token_delays_no_other_stream(kind, codec, 
 
     client = ClientSettings(large=True, compression=Compression(codec))
     run(steps, client=client, native_share=fast_path_share, spread_share=0.0)
-
-
-def test_older_leader_gets_few_messages_that_it_ignores(monkeypatch):
-    ignored, table = [], replica.ReplicaCore._table
-    unknown = dict.fromkeys(
-        (GetStreamToken, GetTokenStreams), lambda m, *_: ignored.append(type(m))
-    )
-    monkeypatch.setattr(replica, "FEATURE_TOKEN_STREAMS", 0)
-    monkeypatch.setattr(replica.ReplicaCore, "_table", lambda core: table(core) | unknown)
-
-    async def steps(_world, writer, reader):
-        seen = await following(reader, only(1))
-        for _ in range(30):
-            slow = await token(writer)
-            async with asyncio.timeout(0.05):
-                await writer.append_entry(MINE)
-            await asyncio.sleep(0.02)
-            await put(writer, OTHER, slow)
-        await asyncio.sleep(PROMPT_S)
-        assert len(seen.offsets) == 30
-        assert ignored.count(GetStreamToken) == 1
-        assert 0 < ignored.count(GetTokenStreams) < 10
-
-    run(steps, chains=1, native_share=0.0, spread_share=0.0)

@@ -12,7 +12,6 @@ from corfu.formats.entry import decode_entry
 from corfu.formats.labels import SLOTS
 from corfu.queues.reading import QueueReader
 from corfu.scans.positions import read_stored_records
-from corfu.storage_units import unit
 from corfu.storage_units.handlers import selection
 from corfu.storage_units.settings import UnitSettings
 from tests.sim.archive import ArchiveScenario
@@ -110,12 +109,10 @@ def test_sixteen_readers_receive_at_most_three_times_as_much_as_one(where, kind,
 
 
 @pytest.mark.parametrize("is_fast", [False, True])
-@pytest.mark.parametrize("where", ["memory", "disk", "old units", "archive"])
+@pytest.mark.parametrize("where", ["memory", "disk", "archive"])
 def test_listed_records_are_read_without_the_rest_of_their_entries(monkeypatch, where, is_fast):
     monkeypatch.setattr(record_ranges, "CHOICE_RANGES_MAX", 5)
     monkeypatch.setattr(selection, "_REDUCING_US_MAX", 1)
-    if where == "old units":
-        monkeypatch.setattr(unit, "FEATURE_PARTIAL", 0)
 
     async def steps(world):
         log = await (world.archive_on() if where == "archive" else world.log())

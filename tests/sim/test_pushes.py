@@ -12,8 +12,6 @@ from corfu.errors import UsageError
 from corfu.fastpath import native
 from corfu.messages import Entries, ReadFiltered
 from corfu.scans.direct import DirectDelivery
-from corfu.storage_units import unit
-from corfu.storage_units.handlers import reads
 from corfu.storage_units.handlers.reads import FilteredReadHandler
 from tests.planted.planting import edit, plant
 from tests.sim.filtered_reads import run
@@ -209,18 +207,6 @@ def test_closing_the_log_fails_a_waiting_follower_without_cancelling_its_task():
         assert isinstance(follower.task.exception(), UsageError)
 
     follow(steps)
-
-
-def test_unit_without_pushes_gets_one_request_for_each_reply(monkeypatch):
-    monkeypatch.setattr(unit, "FEATURE_PUSH", 0)
-    monkeypatch.setattr(reads, "READ_PUSH", 0)
-
-    async def steps(follower, *_):
-        await follower.append(5)
-        await follower.expect_all()
-        assert follower.reads == 5
-
-    follow(steps, native_share=0.0)
 
 
 PLANTED = {

@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from corfu.messages import CallDispatcher, PollCalls
 from corfu.queues.dispatcher import QueueDispatcher
 from corfu.queues.waiting_workers import WaitingWorkers
 from tests.planted.planting import ActivationCounter, _compile_edited, edit
@@ -108,26 +107,6 @@ async def test_job_does_not_wait_for_dead_idle_workers_unless_a_bug_is_planted(
         for process, *_ in dead:
             process.kill()
         assert (await seconds_until_start(scenario, log, started) < 0.5) == (bug is None)
-
-
-@cluster_test
-async def test_workers_serve_themselves_until_the_leader_is_upgraded(
-    scenario, dispatchers, monkeypatch
-):
-    log, started = await with_jobs(scenario, 0), asyncio.Queue()
-    (leader,) = scenario.leaders()
-    with monkeypatch.context() as old:
-        old.setattr("corfu.sequencer.replica.FEATURE_QUEUE_CALLS", 0)
-        for kind in (CallDispatcher, PollCalls):
-            old.delitem(leader.process.core._handlers, kind)
-        await start_workers(scenario, 3, started)
-        assert await seconds_until_start(scenario, log, started) < 0.1
-        assert len(dispatchers) == 3
-    leader.kill()
-    leader.start()
-    await asyncio.sleep(8)
-    assert len(dispatchers) == 1
-    assert await seconds_until_start(scenario, log, started) < 0.1
 
 
 @pytest.mark.parametrize("size", [10, 900_000])

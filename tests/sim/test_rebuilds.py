@@ -7,12 +7,11 @@ import pytest
 from corfu.effects import Send
 from corfu.errors import TrimmedError
 from corfu.journal.format import journal_name
-from corfu.messages import GetStatus, Inspect, Reason, Refused
+from corfu.messages import GetStatus, Reason, Refused
 from corfu.sequencer.leader import chain_listing, rebuild, repair
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state import machine
 from corfu.sequencer.units.planner import rebuilds
-from corfu.storage_units import unit
 from corfu.storage_units.handlers.loads import RecordLoader
 from corfu.storage_units.repair.rebuild import RebuildHandler
 from corfu.storage_units.repair.resolve import ResolveHandler
@@ -121,20 +120,6 @@ def test_progress_stops_at_a_failed_batch_although_later_ones_finish(monkeypatch
 
     monkeypatch.setattr(RebuildHandler, "rebuild", refusing)
     AgedCluster().play(steps)
-
-
-def test_rebuild_asks_an_older_source_for_few_offsets_at_a_time(monkeypatch):
-    monkeypatch.setattr(unit, "FEATURE_INSPECT_HEADERS", 0)
-    monkeypatch.setattr(chain_listing, "_OLDER_UNIT_OFFSETS_MAX", 5)
-    inspections = record_calls(monkeypatch, ResolveHandler, "inspect")
-
-    async def steps(world):
-        await world.fill()
-        await world.replace_tail()
-
-    AgedCluster().play(steps)
-    assert {type(message) for _, message, _ in inspections} == {Inspect}
-    assert max(message.end - message.start for _, message, _ in inspections) == 5
 
 
 def test_rebuild_completes_although_each_source_has_unnoticed_damage():

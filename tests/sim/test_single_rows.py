@@ -21,7 +21,6 @@ from corfu.messages import (
 from corfu.sequencer import replica
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state import policies
-from corfu.storage_units import unit
 from corfu.transactional import row_cache, transaction_reads
 from tests.sim.archive import archive_test
 from tests.sim.harness import before_next_call, calls_of
@@ -76,13 +75,12 @@ async def test_updates_of_a_cached_row_read_nothing_from_the_units(scenario):
 
 
 @pytest.mark.rule("mark-is-upper-bound")
-@pytest.mark.parametrize("fault", ["collisions", "failover", "floor", "junk", "old leader"])
+@pytest.mark.parametrize("fault", ["collisions", "failover", "floor", "junk", "silent leader"])
 @archive_test(archivers=0, sequencer=SequencerSettings(written_hashes_max=100))
 async def test_inexact_marks_hide_no_change(scenario, monkeypatch, fault):
     if fault == "collisions":
         monkeypatch.setattr(conditions, "HASH_MASK", 1)
-    if fault == "old leader":
-        monkeypatch.setattr(replica, "FEATURE_WRITE_MARKS", 0)
+    if fault == "silent leader":
         monkeypatch.setattr(replica, "is_within_limits", lambda _: False)
         monkeypatch.setattr(replica.ReplicaCore, "reject", lambda *_: None)
     writer, log = await scenario.log(), await scenario.client(role=Role.READER)[0].open()
@@ -272,16 +270,6 @@ async def test_slow_writer_delays_neither_other_tables_nor_other_cached_rows(sce
     async with asyncio.timeout(0.02):
         assert await log.table("u").items() == [(b"k", b"1")]
         assert [await log.table(name).get("k") for name in "tu"] == [b"0", b"1"]
-
-
-@archive_test(archivers=0, client=SMALL_CACHE)
-async def test_table_on_old_units_is_scanned_once(scenario, monkeypatch):
-    monkeypatch.setattr(unit, "FEATURE_KEYS", 0)
-    log = await scenario.log()
-    await fill(await scenario.log(), 3000)
-    scans = calls_of(log.internals.backend, "scan")
-    assert {await log.table("t").get(str(n)) for n in range(0, 3600, 99)} == {b"0", None}
-    assert len(scans) == 1
 
 
 @pytest.mark.rule("scan-extends-rows")

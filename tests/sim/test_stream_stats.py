@@ -131,14 +131,17 @@ async def test_archive_counts_without_a_read_also_after_compaction(scenario):
 @pytest.mark.more
 @simulated
 async def test_units_without_totals_are_read_and_never_give_a_false_zero(log, world):
+    async def not_indexed(_self, _unit, start, end):
+        return index_totals._ChainTotals(start, end, None)
+
     await log.stream("s").append(b"x")
     await log.stream("t").append(b"x")
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(index_totals, "FEATURE_TOTALS", 1 << 40)
+        patch.setattr(index_totals.UnitTotals, "_ask_unit", not_indexed)
         assert figures(await meter_of(log).measure(ReadBudget())) == await scanned(log, "s", "t")
         report = await meter_of(log).measure(ReadBudget(cost=1))
     assert figures(report) == {"s": (1, 1, True), "t": (None, None, False)}
-    assert "need an upgrade" in report.problems[0]
+    assert "have not indexed" in report.problems[0]
 
 
 @pytest.mark.more

@@ -5,10 +5,8 @@ import asyncio
 import pytest
 
 import corfu
-from corfu.errors import OldReplicaError, TableDroppedError, UnavailableError, UsageError
+from corfu.errors import TableDroppedError, UnavailableError, UsageError
 from corfu.gateway.kafka import messages as m
-from corfu.messages import TABLE_POLICIES_VERSION
-from corfu.sequencer.handlers import features
 from corfu.sequencer.state import directory, dropped_tables
 from corfu.tools.mirror.state import MirrorSpec
 from corfu.transactional.table_reader import DROP_MARKER_KEY
@@ -161,12 +159,8 @@ async def test_drop_frees_the_name_and_the_place_in_the_limit(scenario, monkeypa
 
 
 @cluster_test
-async def test_drop_is_refused_for_old_replicas_streams_and_tables_of_groups(scenario, monkeypatch):
+async def test_drop_is_refused_for_streams_and_tables_of_groups(scenario):
     (log,) = await clients_that_know(scenario, 1)
-    with monkeypatch.context() as patch:
-        patch.setattr(features, "NEWEST_VERSION", TABLE_POLICIES_VERSION)
-        with pytest.raises(OldReplicaError):
-            await log.table("t").drop()
     await log.stream("events", guarded=True).create()
     with pytest.raises(UsageError, match="not a table"):
         await log.table("events").drop()

@@ -128,7 +128,7 @@ def give_all(chain: Chain, message: Write, *, to: tuple[int, ...] = (1, 2, 3)) -
 # The normal path of an entry.
 
 
-def test_unit_reports_its_features_unless_offers_are_disabled() -> None:
+def test_unit_reports_its_features_also_if_offers_are_disabled() -> None:
     query = GetFeatures(request())
     assert Bench.fresh(1).reply(query) == FeaturesAre(
         query.request,
@@ -148,8 +148,9 @@ def test_unit_reports_its_features_unless_offers_are_disabled() -> None:
     )
     older = Bench.fresh(1, replace(SETTINGS, offers=False))
     older.epoch(THREE)
+    assert older.reply(query).features == Bench.fresh(1).reply(query).features & ~FEATURE_FAN_OUT
     message = write(7, 1)
-    for each in (query, fan_out_write(message), offer(message)):
+    for each in (fan_out_write(message), offer(message)):
         assert older.give(each) == []
     assert older.state(7) is State.EMPTY
 

@@ -15,6 +15,7 @@ from corfu.messages import (
     Fill,
     Filled,
     GetLayout,
+    GetStreamToken,
     GetToken,
     LayoutIs,
     Message,
@@ -196,7 +197,8 @@ def test_append_unanswered_write_is_settled_as_junk_before_next_token() -> None:
         kinds = [m for _, m in cluster.asked if isinstance(m, GetToken | Write | Fill)]
         # A retransmitted Write counts as one request.
         requests_in_order = dict.fromkeys((type(m), m.request) for m in kinds)
-        assert [kind for kind, _ in requests_in_order] == [GetToken, Write, Fill, GetToken, Write]
+        expected = [GetStreamToken, Write, Fill, GetStreamToken, Write]
+        assert [kind for kind, _ in requests_in_order] == expected
         ids = {m.entry_id for m in cluster.requests(Write)}
         assert len(ids) == 1
         requests = [m.request for m in cluster.requests(Write)]
