@@ -59,6 +59,7 @@ from corfu.runtime.serving import (
 )
 from corfu.runtime.sockets import source_towards
 from corfu.runtime.standard_streams import occupy_standard_streams
+from corfu.runtime.start_check import refuse_old_servers
 from corfu.types import Address, Incarnation, ReplicaId, Slot, SyncMode, UnitId
 
 from .paxos.storage import (
@@ -91,7 +92,7 @@ write the bootstrap file once, and then format every replica with that file.
 exit status:
   {STATUS_CLEAN}   success, or a clean shutdown (SIGTERM, SIGINT)
   {STATUS_REFUSED}   refused: the address is in use, the bootstrap or the key is wrong,
-      or the process failed
+      another server is too old, or the process failed
   {STATUS_USAGE}   invalid arguments
   {STATUS_FOLDER}   the data folder cannot be used: not formatted, in use, damaged, foreign,
       of a newer format, or not writable
@@ -511,11 +512,22 @@ def _listed_servers(folder: Path) -> list[Address]:
     return [each.address for each in state.replicas] + [each.address for each in state.active.units]
 
 
+async def _check_versions(
+    options: argparse.Namespace, keys: tuple[ClusterKey, ...], listen: Address
+) -> None:
+    with contextlib.closing(FileDisk(options.folder, read_only=True)) as disk:
+        cluster = read_identity(disk).cluster
+        _, state = read_snapshot(disk)
+        replicas = (*(each.address for each in state.replicas), *options.sequencers)
+        await refuse_old_servers(disk, cluster, keys, listen, replicas, state.active.units)
+
+
 async def _serve(options: argparse.Namespace, keys: tuple[ClusterKey, ...], log: ServerLog) -> None:
     given = ServerAddresses(options.listen or _own_address(options.folder), options.advertise)
     listen, advertise = await choose_server_addresses(
         given, partial(_listed_servers, options.folder), log.write_line
     )
+    await _check_versions(options, keys, listen)
     datagrams = await bind_server(listen, log)
     link = link_settings(datagrams.address, options.datagram_bytes)
     run = ServerRun(options.folder, datagrams, log)

@@ -18,8 +18,10 @@ from corfu.errors import CorfuError, CorruptionError, UsageError
 from corfu.keys import ClusterKey
 from corfu.placement import checked_name
 from corfu.runtime.binding import ServerAddresses, choose_server_addresses
+from corfu.runtime.disk import FileDisk
 from corfu.runtime.fast_path_notice import warn_if_fast_path_is_missing
 from corfu.runtime.key_files import find_cluster_keys
+from corfu.runtime.known_replicas import read_replicas
 from corfu.runtime.portability import read_boot_id
 from corfu.runtime.server_command import (
     STATUS_CLEAN,
@@ -49,11 +51,12 @@ from corfu.runtime.serving import (
 )
 from corfu.runtime.sockets import source_towards
 from corfu.runtime.standard_streams import occupy_standard_streams
+from corfu.runtime.start_check import refuse_old_servers
 from corfu.types import Address, Incarnation, SyncMode
 
 from .process import UnitProcess, format_unit
 from .settings import JOURNAL_MB, JOURNAL_MB_DEFAULT, UnitSettings
-from .storage.identity import FolderError, UnitRemovedError
+from .storage.identity import FolderError, UnitRemovedError, read_identity
 
 STATUS_LEFT = 4
 
@@ -62,7 +65,8 @@ _PROGRAM = "corfu-storage"
 
 _EPILOG = f"""exit status:
   {STATUS_CLEAN}   success, or a clean shutdown (SIGTERM, SIGINT)
-  {STATUS_REFUSED}   refused: the address is in use, or the process failed
+  {STATUS_REFUSED}   refused: the address is in use, another server is too old,
+      or the process failed
   {STATUS_USAGE}   invalid arguments, or a missing or wrong key
   {STATUS_FOLDER}   the data folder cannot be used: not formatted, in use, damaged, foreign,
       of a newer format, or not writable
@@ -303,6 +307,7 @@ def _start(options: argparse.Namespace, log: ServerLog) -> None:
     boot_id = read_boot_id()
     with _locked(folder), asyncio.Runner(loop_factory=new_loop) as runner:
         warn_if_fast_path_is_missing(log.write_line)
+        runner.run(_prepare(options, keys, log))
         # A unit that was dropped from the layout restarts in this process, as a new incarnation.
         while runner.run(_serve(options, keys, boot_id, log)):
             pass
@@ -312,15 +317,24 @@ class _NewIncarnation(Exception):  # noqa: N818 - no failure
     """Signals that the folder has a new incarnation, and the unit must be started again."""
 
 
-async def _serve(
-    options: argparse.Namespace, keys: tuple[ClusterKey, ...], boot_id: str, log: ServerLog
-) -> bool:
-    """Run the unit until it stops. Return True if it must run again, as a new incarnation."""
+async def _prepare(
+    options: argparse.Namespace, keys: tuple[ClusterKey, ...], log: ServerLog
+) -> None:
+    """Choose the unit's addresses, and check the versions of the other servers."""
     options.listen, options.advertise = await choose_server_addresses(
         ServerAddresses(options.listen, options.advertise),
         lambda: options.sequencers,
         log.write_line,
     )
+    with contextlib.closing(FileDisk(options.folder, read_only=True)) as disk:
+        replicas = (*read_replicas(disk), *options.sequencers)
+        await refuse_old_servers(disk, read_identity(disk).cluster, keys, options.listen, replicas)
+
+
+async def _serve(
+    options: argparse.Namespace, keys: tuple[ClusterKey, ...], boot_id: str, log: ServerLog
+) -> bool:
+    """Run the unit until it stops. Return True if it must run again, as a new incarnation."""
     datagrams = await bind_server(options.listen, log)
     run = ServerRun(options.folder, datagrams, log)
     process = UnitProcess(
