@@ -46,6 +46,7 @@ from .events import (
 )
 from .leader.context import TermContext
 from .leader.credentials import ORDERS, KeyHandler
+from .leader.features import enable_features
 from .leader.term import LeaderTerm
 from .paxos.acceptor import AcceptorDoubt
 from .paxos.storage import (
@@ -366,13 +367,13 @@ class ReplicaProcess:
             case TermStarted(ballot):
                 self._log(f"leads with ballot {ballot.round}.{ballot.replica}")
                 assert self._term_task is None
-                self._term = LeaderTerm(self._context(), self._key_handler.begin_term())
-                self._term_task = self._spawn(self._term.run(), "term")
+                self._term_task = self._spawn(self._lead(), "term")
             case TermEnded():
                 self._log("leads no more")
                 self._key_handler.end_term()
-                if self._term is not None and self._term_task is not None:
+                if self._term is not None:
                     self._term.end()
+                if self._term_task is not None:
                     self._term_task.cancel()
                 self._term = self._term_task = None
             case (
@@ -410,6 +411,15 @@ class ReplicaProcess:
                 self._loop.call_soon(self._failed, ExpelledError())
             case Alarm(text):
                 self._log(f"ALARM: {text}")
+
+    async def _lead(self) -> None:
+        """Do the work of a leader, none of which begins before the features are enabled."""
+        assert self._key_handler is not None
+        context = self._context()
+        await enable_features(context)
+        self._term = LeaderTerm(context, self._key_handler.begin_term())
+        self._term.handle_event(StateChanged())
+        await self._term.run()
 
     def _note_applied(self) -> None:
         # A snapshot may be due.

@@ -41,6 +41,8 @@ from corfu.messages import (
     GetHistory,
     GetHoles,
     GetImage,
+    GetKeyStatus,
+    GetKeyUses,
     GetLayout,
     GetLogBounds,
     GetReasons,
@@ -75,6 +77,7 @@ from corfu.messages import (
     ReportClient,
     ReportLatency,
     SetGoal,
+    SetKeyRules,
     SlowClientsAre,
     StateIs,
     TailIs,
@@ -112,6 +115,7 @@ from .events import (
     Alarm,
     DiskCheckDue,
     GoalRequested,
+    KeysRequested,
     OrderReceived,
     PendingEffects,
     ReplicaMoveReported,
@@ -145,7 +149,6 @@ from .handlers.tenants import MARKED_REQUESTS, TenantHandler
 from .handlers.tokens import TokenHandler, TokenReply
 from .handlers.waiters import LeaderRequest, LeaderWaiters, TailRequest, WaitingTails
 from .handlers.write_marks import is_within_limits, table_marks
-from .paxos.acceptor import AcceptorDoubt
 from .paxos.node import PaxosNode
 from .paxos.proposer import ProposalCallback
 from .paxos.storage import ReplicaIdentity, RestoredReplica, directory_operations
@@ -154,7 +157,7 @@ from .state.directory import Directory
 from .state.dropped_tables import dropped_tables
 from .state.guarded_rows import has_mirrors
 from .state.marks import log_start_of
-from .state.membership import find_replica, is_only_replica
+from .state.membership import find_replica
 from .state.mixed_writers import with_plain_writers
 from .state.model import (
     ApplyResult,
@@ -244,7 +247,6 @@ class ReplicaCore:
         self._tails = WaitingTails(settings.waiting_max)
         self._leader_waiters = LeaderWaiters(settings.waiting_max)
         self._learner = restored.learner
-        is_blank = restored.acceptor.doubt is AcceptorDoubt.BLANK
         self._paxos = PaxosNode(
             identity=identity,
             session=session,
@@ -264,12 +266,7 @@ class ReplicaCore:
             settings, self.tracker, self.locator, self._out, self._paxos.new_request, now
         )
         self._registration_prober = RegistrationProber(self._out, self._paxos.new_request)
-        self.feature_handler = FeatureHandler(
-            self,
-            self._out,
-            enables_all=is_blank and settings.enable_all_features,
-            idle_archive=settings.idle_archive,
-        )
+        self.feature_handler = FeatureHandler(self, self._out, self._on_paxos)
         self.directory_handler = DirectoryHandler(
             self, self._out, self.feature_handler, settings.waiting_max
         )
@@ -288,8 +285,11 @@ class ReplicaCore:
         self.tenant_handler = TenantHandler(self, self._out, self.directory_handler)
         self._gateway_reports = GatewayReportHandler(self.directory_handler)
         self._handlers = self._table()
+        directory_table = self._directory_table()
         for kind in MARKED_REQUESTS:
-            self._handlers[kind] = self.tenant_handler.checking_mark(self._handlers[kind])
+            directory_table[kind] = self.tenant_handler.checking_mark(directory_table[kind])
+        for kind, handle in directory_table.items():
+            self._handlers[kind] = self.feature_handler.after_enabling(handle)
 
     def _table(self) -> dict[type[Message], Handler]:
         return {
@@ -314,21 +314,27 @@ class ReplicaCore:
             Trim: self._on_trim,
             ReportLatency: self._on_report_latency,
             ReportBackup: self.backup_handler.on_report,
-            SetGoal: self._on_set_goal,
             GetLogBounds: self._send_log_bounds,
-            DeclareLoss: self._on_declare_loss,
             Probed: self._on_probed,
             **dict.fromkeys(members_of(PaxosMessage), self._on_paxos),
             Heartbeat: self._on_heartbeat,
             GetImage: self._paxos.catchup.on_get_image,
             ImagePart: self._on_image_part,
             **self.feature_handler.handlers,
+            **dict.fromkeys((SetKeyRules, GetKeyUses, GetKeyStatus), self._on_keys),
+            **self.maintenance_handler.handlers,
+            **self.network_handler.handlers,
+        }
+
+    def _directory_table(self) -> dict[type[Message], Handler]:
+        """Return the handlers that rely on the initial features (rule `features-come-first`)."""
+        return {
+            SetGoal: self._on_set_goal,
+            DeclareLoss: self._on_declare_loss,
             **self.directory_handler.handlers,
             **self.group_handler.handlers,
             **QueueCallHandler(self.directory_handler, self.timers).handlers,
             **self.archive_handler.handlers,
-            **self.maintenance_handler.handlers,
-            **self.network_handler.handlers,
             **self.tenant_handler.handlers,
             **self._gateway_reports.handlers,
             **HistoryBoundsHandler(self, self.directory_handler).handlers,
@@ -593,7 +599,6 @@ class ReplicaCore:
     def on_deposed(self) -> None:
         """Stop granting tokens, and redirect all waiting requests."""
         self._out.notify(TermEnded())
-        self.feature_handler.on_deposed()
         self.directory_handler.on_deposed()
         self.group_handler.on_deposed()
         if self._token_handler is not None:
@@ -725,7 +730,6 @@ class ReplicaCore:
             # The tasks of this term work with the layout that `LoseOffsets` has replaced.
             self._must_step_down = False
             self._paxos.step_down(now)
-        self.feature_handler.enable_in_new_cluster(now)
         self.paxos_changed()
 
     def _on_heartbeat(self, message: Heartbeat, sender: Address, now: float) -> None:
@@ -789,6 +793,7 @@ class ReplicaCore:
         features |= FEATURE_MIXED_WRITERS
         if self._relay_handler is not None:
             features |= FEATURE_RELAY | FEATURE_RELAY_IF
+        # A follower of a leader of release 0.5 may still lack the features.
         if self.directory.is_enabled(ClusterFeature.CHAINS):
             features |= FEATURE_UPGRADED
         self._out.send(sender, FeaturesAre(message.request, features), ordered=False)
@@ -991,18 +996,15 @@ class ReplicaCore:
         reply = Transferring(message.request, epoch, message.to)
         self._out.send(sender, reply, ordered=False)
 
-    def _on_set_goal(self, message: SetGoal, sender: Address, now: float) -> None:
+    def _on_keys(self, message: Message, sender: Address, _now: float) -> None:
+        self._out.notify(KeysRequested(message, sender))
+
+    def _on_set_goal(self, message: SetGoal, sender: Address, _now: float) -> None:
         # Accept goals even while no tokens can be granted, since a goal may be the remedy.
-        if not self._paxos.leads:
-            self.not_leader(message.request, sender)
-            return
-        feature = message.goal.feature
-        if is_only_replica(self.state, message.goal.replaced):
-            feature = ClusterFeature.CHAINS
-        if message.dry_run or message.undo:
-            feature = None
-        if feature is None or self.directory_handler.require(feature, message, sender, now):
+        if self._paxos.leads:
             self._out.notify(GoalRequested(message, sender))
+        else:
+            self.not_leader(message.request, sender)
 
     def _send_log_bounds(self, message: Message, sender: Address, _now: float) -> None:
         state, handler = self.state, self._token_handler

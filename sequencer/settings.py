@@ -159,9 +159,9 @@ class SequencerSettings(Struct, frozen=True, kw_only=True):
     """Whether the leader relays small entries for clients (docs/internals/protocol.md)."""
 
     enable_all_features: bool = True
-    """Whether a new cluster enables all features at its start, which locks out older releases.
+    """Whether a new cluster enables the features that the previous release lacks.
 
-    Otherwise it enables each at its first use, as an existing cluster does.
+    There are none so far, because every leader enables those of release 0.5.
     """
 
     idle_archive: bool = True

@@ -25,7 +25,6 @@ ROW_LOCKS_VERSION = DROPS_VERSION = ClusterFeature.DROPS.version
 FEATURE_MIXED_WRITERS = 1 << 28
 """The replica answers `AllowMixedWriters`, `GetHistoryBounds` and `ReportHistoryGap`."""
 
-MIXED_WRITERS_REMEDY = "upgrade all replicas, and run corfu sequencer upgrade"
 
 LOCK_POLL_S = 0.2
 """The leader answers a request that waits for a row lock after at most this long."""

@@ -10,7 +10,6 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from corfu.cluster_features import ClusterFeature
 from corfu.messages import (
     ACCEPTS_REPORTS,
     ARCHIVE_IS_OFF,
@@ -75,7 +74,6 @@ from corfu.sequencer.state.policies import (
     ChangeStarts,
     ChangeStream,
     ChangeTopicPolicies,
-    sets_table_lag,
     state_of,
     states_after,
 )
@@ -90,10 +88,8 @@ from .groups import ConsumerGroupHandler
 ARCHIVER_DEAD_S = 5.0
 """An archiver counts as dead after this long without a heartbeat."""
 
-_NEEDS_UPGRADE = "the names of deleted streams are kept until you run `corfu sequencer upgrade`"
-
 _WITHOUT_ARCHIVE = (AddGatewayStream, ChangeGatewayStream, PurgeStreams, RenameDeleted)
-"""The commands that an upgraded cluster also accepts while the archive is off."""
+"""The commands that are also accepted while the archive is off."""
 
 
 def _activates(command: DirectoryCommand) -> bool:
@@ -224,8 +220,7 @@ class ArchiveHandler:
 
         def answer() -> Message:
             reply = self.report(message.request, now, WITH_MEMBERS if message.report else "")
-            is_upgraded = self._core.directory.is_enabled(ClusterFeature.CHAINS)
-            return replace(reply, accepted=ACCEPTS_REPORTS) if is_upgraded else reply
+            return replace(reply, accepted=ACCEPTS_REPORTS)
 
         if not self._core.leads:
             self._core.not_leader(message.request, sender)
@@ -290,25 +285,16 @@ class ArchiveHandler:
             return
         if message.placement:
             self._set_placement(message, sender, now)
-        elif self._directory.require(ClusterFeature.ARCHIVE, message, sender, now):
+        else:
             self._out.notify(ArchiveRequested(message, sender))
 
     def _set_placement(self, message: SetArchive, sender: Address, now: float) -> None:
         least = message.config.copies
         new = replace(message.placement[0], copies=max(least, self._core.state.wanted_replicas))
-        if self._directory.require(ClusterFeature.CHAINS, message, sender, now):
-            self._change(ReplacePlacement(new, least), message, sender, now)
+        self._change(ReplacePlacement(new, least), message, sender, now)
 
     def _on_set_policy(self, message: SetStreamPolicy, sender: Address, now: float) -> None:
         change = message.change
-        core = self._core
-        sets_lag = (
-            core.leads and core.directory.has_archive and sets_table_lag(core.directory, change)
-        )
-        if sets_lag and not self._directory.require(
-            ClusterFeature.TABLE_POLICIES, message, sender, now
-        ):
-            return
         if self._is_granted(message, sender, change.start):
             self._change(ChangeStream(change), message, sender, now, [change.stream])
 
@@ -335,8 +321,6 @@ class ArchiveHandler:
             self._directory.refuse(message, sender, f"more than {NAMES_PER_MESSAGE_MAX} names")
         elif problem := next(filter(None, map(name_problem, names)), None):
             self._directory.refuse(message, sender, problem)
-        elif self._core.leads and not self._core.directory.is_enabled(ClusterFeature.CHAINS):
-            self._directory.refuse(message, sender, _NEEDS_UPGRADE)
         else:
             self._change(PurgeStreams(message.streams), message, sender, now, [])
 
@@ -350,8 +334,6 @@ class ArchiveHandler:
     def _on_release_name(self, message: ReleaseName, sender: Address, now: float) -> None:
         if problem := name_problem(message.stream.name):
             self._directory.refuse(message, sender, problem)
-        elif self._core.leads and not self._core.directory.is_enabled(ClusterFeature.CHAINS):
-            self._directory.refuse(message, sender, _NEEDS_UPGRADE)
         else:
             self._change(RenameDeleted(message.stream), message, sender, now, [])
 
@@ -392,7 +374,7 @@ class ArchiveHandler:
             self._change_erasures(AddErasures(message.erasures), message, sender, now)
         elif message.run.number or self._core.directory.has_idle_archive:
             self._change(RequestRun(message.run), message, sender, now)
-        elif self._directory.admits(message, sender, changes=False):
+        elif self._directory.admits(message, sender):
             self.requested_eviction = max(self.requested_eviction, message.run.until)
             self._directory.send(sender, self.report(message.request, now))
 
@@ -404,11 +386,7 @@ class ArchiveHandler:
             self._directory.refuse(message, sender, "an erasure must end at or below its tail")
         elif len(erasures) > ERASURES_MAX:
             self._directory.refuse(message, sender, f"more than {ERASURES_MAX} erasures")
-        elif (
-            self._is_granted(message, sender, max(each.tail for each in erasures))
-            and self._directory.admits(message, sender)
-            and self._directory.require(ClusterFeature.CHAINS, message, sender, now)
-        ):
+        elif self._is_granted(message, sender, max(each.tail for each in erasures)):
             self._change(command, message, sender, now)
 
     def _on_abandon(self, message: AbandonArchiveFile, sender: Address, now: float) -> None:
@@ -447,12 +425,11 @@ class ArchiveHandler:
             else:
                 self._directory.send(sender, self._states(message, streams))
 
-        if not self._directory.admits(message, sender, changes=False):
+        if not self._directory.admits(message, sender):
             return
         directory = self._core.directory
-        is_upgraded = directory.is_enabled(ClusterFeature.CHAINS)
         is_topics = isinstance(command, ChangeTopicPolicies) and directory.has_policies
-        is_allowed = is_topics or (is_upgraded and isinstance(command, _WITHOUT_ARCHIVE))
+        is_allowed = is_topics or isinstance(command, _WITHOUT_ARCHIVE)
         if directory.has_idle_archive and _activates(command):
             self._directory.activate_archive(message, sender)
         elif not (directory.has_archive or is_allowed):

@@ -9,7 +9,6 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 
-from corfu.archive_counts import COUNTS_CELL
 from corfu.cluster_features import ClusterFeature
 from corfu.messages import (
     ARCHIVE_IS_OFF,
@@ -23,8 +22,6 @@ from corfu.messages import (
     FindLogins,
     FindStreams,
     GetCells,
-    GetKeyStatus,
-    GetKeyUses,
     GetLogins,
     GetRetention,
     GetShapes,
@@ -40,7 +37,6 @@ from corfu.messages import (
     RemoveStreams,
     RequireKeys,
     RevokeKey,
-    SetKeyRules,
     SetRetention,
     ShapedStream,
     ShapesAre,
@@ -75,8 +71,6 @@ from .features import FeatureHandler
 PROPOSALS_MAX = 16
 """Maximum directory commands in flight. The leader's other open slots are kept for tokens."""
 
-_POLLING = "not every replica has answered it"
-
 
 class DirectoryHandler:
     """Handles requests about streams and cells, and directory access for other handlers."""
@@ -105,28 +99,22 @@ class DirectoryHandler:
             RaiseCell: self._on_raise_cell,
             RaiseArchiveCell: self._on_raise_cell,
             GetCells: self._on_get_cells,
-            **dict.fromkeys((GetLogins, FindLogins, ListAllKeys), self._on_keys_as_leader),
-            GetSigningKeys: self._on_keys_as_leader,
+            **dict.fromkeys((GetLogins, FindLogins, ListAllKeys), self._on_keys),
+            GetSigningKeys: self._on_keys,
             GetRetention: self._on_retention,
             SetRetention: self._on_retention,
-            **dict.fromkeys((SetKeyRules, GetKeyUses, GetKeyStatus), self._on_keys),
-            **dict.fromkeys((ListKeys, CreateKey, RequireKeys, RevokeKey), self._on_keys_as_leader),
+            **dict.fromkeys((ListKeys, CreateKey, RequireKeys, RevokeKey), self._on_keys),
         }
 
     # Helpers for all handlers that keep data in the directory.
 
-    def admits(self, message: Message, sender: Address, *, changes: bool = True) -> bool:
-        """Return True if a request can be handled now; otherwise tell its sender to retry."""
+    def admits(self, message: Message, sender: Address) -> bool:
+        """Return True if this replica leads; otherwise redirect the sender."""
         if not self._core.leads:
-            self.ask_to_retry(message, sender)
-            return False
-        if changes and not self._core.directory.is_open:
-            self.features.poll(ClusterFeature.DIRECTORY)
-            self._core.reject(message.request, sender, Rejection.BUSY, _POLLING)
-            return False
-        return True
+            self._core.not_leader(message.request, sender)
+        return self._core.leads
 
-    def require(
+    def _require(
         self, feature: ClusterFeature, message: Message, sender: Address, now: float
     ) -> bool:
         """Return True if a feature is enabled; otherwise start enabling it, and ask to retry."""
@@ -134,9 +122,7 @@ class DirectoryHandler:
         if core.directory.is_enabled(feature):
             return True
         self.features.enable(feature, now)
-        is_polling = feature.version > self.features.admission_version
-        why = _POLLING if is_polling else f"it is enabling {feature.title}"
-        core.reject(message.request, sender, Rejection.BUSY, why)
+        core.reject(message.request, sender, Rejection.BUSY, f"it is enabling {feature.title}")
         return False
 
     def activate_archive(self, message: Message, sender: Address) -> None:
@@ -146,8 +132,7 @@ class DirectoryHandler:
 
     def propose(self, command: DirectoryCommand, done: ProposalCallback, now: float) -> None:
         """Propose a command. `done` gets its result, or None if the result is unknown."""
-        may = self._core.directory.is_open
-        if not may or self._proposed >= PROPOSALS_MAX or self._core.paxos.is_nearly_full:
+        if self._proposed >= PROPOSALS_MAX or self._core.paxos.is_nearly_full:
             done(None)
             return
 
@@ -224,18 +209,15 @@ class DirectoryHandler:
             else:
                 self._out.notify(RetentionRequested(message, sender))
 
-        if self.admits(message, sender, changes=isinstance(message, SetRetention)):
+        if self.admits(message, sender):
             self.confirm(proceed, now)
 
     # Key requests, which are forwarded to `leader/credentials.py`.
 
-    def _on_keys(self, message: Message, sender: Address, _now: float) -> None:
-        self._out.notify(KeysRequested(message, sender))
-
-    def _on_keys_as_leader(self, message: Message, sender: Address, now: float) -> None:
+    def _on_keys(self, message: Message, sender: Address, now: float) -> None:
         def proceed(leads: bool) -> None:
             if leads:
-                self._on_keys(message, sender, now)
+                self._out.notify(KeysRequested(message, sender))
             else:
                 self._core.not_leader(message.request, sender)
 
@@ -244,9 +226,8 @@ class DirectoryHandler:
     # Streams.
 
     def _on_enable_features(self, message: EnableFeatures, sender: Address, now: float) -> None:
-        if not self.admits(message, sender):
-            return
-        if self.require(ClusterFeature.CHAINS, message, sender, now):
+        # A leader enables them by itself, and holds this request back until then.
+        if self.admits(message, sender):
             self.features.send_version(message, sender, now)
 
     def _on_find_streams(self, message: FindStreams, sender: Address, now: float) -> None:
@@ -258,7 +239,7 @@ class DirectoryHandler:
         if self._core.leads and (problem := directory.names_problem(names)):
             self.refuse(message, sender, problem)
             return
-        if not self.admits(message, sender, changes=message.create and bool(names)):
+        if not self.admits(message, sender):
             return
 
         def answer(is_newest: bool) -> None:
@@ -330,7 +311,7 @@ class DirectoryHandler:
             names = (each.name for each in message.streams)
             self._send_streams(message, sender, names, is_newest=outcome is not None)
 
-        if not self.admits(message, sender, changes=False):
+        if not self.admits(message, sender):
             return
         if len(message.streams) > NAMES_PER_MESSAGE_MAX:
             self.refuse(message, sender, f"more than {NAMES_PER_MESSAGE_MAX} names")
@@ -338,7 +319,7 @@ class DirectoryHandler:
             self.refuse(message, sender, problem)
         elif not self._core.directory.has_gateways:
             self.refuse(message, sender, "no gateway has run in this cluster")
-        elif not self.require(ClusterFeature.REMOVAL, message, sender, now):
+        elif not self._require(ClusterFeature.REMOVAL, message, sender, now):
             return
         elif message.request not in self._changing:
             self._changing.add(message.request)
@@ -390,10 +371,7 @@ class DirectoryHandler:
     def _on_raise_cell(self, message: RaiseCell, sender: Address, now: float) -> None:
         command = ChangeCell(message.cell)
         names = [command.stored_name(self._core.directory)]
-        directory, leads = self._core.directory, self._core.leads
-        if leads and names == [COUNTS_CELL] and not directory.is_enabled(ClusterFeature.CHAINS):
-            self.refuse(message, sender, "counting Kafka offsets needs `corfu sequencer upgrade`")
-        elif leads and ignores_archive_counts(directory, message.cell):
+        if self._core.leads and ignores_archive_counts(self._core.directory, message.cell):
             self.ask_to_retry(message, sender)
         else:
             self._change(command, message, sender, lambda: self._cells(message, names), now)
@@ -429,7 +407,7 @@ class DirectoryHandler:
             else:
                 self.refuse(message, sender, outcome.reason)
 
-        if not self.admits(message, sender, changes=False):
+        if not self.admits(message, sender):
             return
         if problem := command.problem():
             self.refuse(message, sender, problem)
@@ -437,7 +415,7 @@ class DirectoryHandler:
             self.refuse(message, sender, ARCHIVE_IS_OFF)
         elif not (
             isinstance(message, RaiseArchiveCell)
-            or self.require(ClusterFeature.GATEWAYS, message, sender, now)
+            or self._require(ClusterFeature.GATEWAYS, message, sender, now)
         ):
             return
         elif message.request not in self._changing:

@@ -58,7 +58,7 @@ class _GatewayList(Generic[S]):
         sender: Address,
         now: float,
     ) -> None:
-        if not self._directory.admits(message, sender, changes=False):
+        if not self._directory.admits(message, sender):
             return
         if not _is_valid_text(status.url + status.version):
             why = f"a gateway's URL and version are at most {REPORT_TEXT_BYTES_MAX} bytes of text"
@@ -76,7 +76,7 @@ class _GatewayList(Generic[S]):
     def on_get(
         self, message: GetKinesisGateways | GetPulsarGateways, sender: Address, now: float
     ) -> None:
-        if self._directory.admits(message, sender, changes=False):
+        if self._directory.admits(message, sender):
             if message.url:
                 found = tuple(each for each in self.live(now) if each.url == message.url)
             else:

@@ -189,7 +189,7 @@ class GroupCoordinator:
         self._switching: dict[GroupId, None] = {}
         """Groups that are paused and have no owners, so that their mapping can change."""
         self._polling: dict[GroupId, None] = {}
-        """Groups that are paused until the replicas have answered the first poll."""
+        """Groups that are paused until the feature for their mapping is enabled."""
         self._version = core.directory.version
         self._first_polled_at, self._polled_at = math.inf, -math.inf
 
@@ -533,7 +533,7 @@ class GroupCoordinator:
             if self.now >= self._polled_at + _POLL_EVERY_S:
                 self._polled_at = self.now
                 self._directory_handler.features.enable(ClusterFeature.REMOVAL, self.now)
-            # While a replica is old or down, the group continues with the stored slots.
+            # If that takes long, the group continues with the stored slots.
             pauses = not group.has_owners and self.now < self._first_polled_at + _POLL_WAIT_S
             if pauses:
                 self._polling[group.id] = None

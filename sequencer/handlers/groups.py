@@ -10,7 +10,6 @@ from collections.abc import Callable, Iterable, Sequence
 from heapq import nsmallest
 from typing import Any, NamedTuple
 
-from corfu.cluster_features import ClusterFeature
 from corfu.messages import (
     BY_KEY_NONCE,
     CUT_OFF_SUFFIX,
@@ -192,8 +191,7 @@ class ConsumerGroupHandler:
     # Requests.
 
     def _on_request(self, message: GroupMessage, sender: Address, now: float) -> None:
-        # A group needs a stream, so the directory is already open when there is anything to change.
-        if not self._directory_handler.admits(message, sender, changes=False):
+        if not self._directory_handler.admits(message, sender):
             return
         self.mark_leading(now)
         refusal = None
@@ -280,11 +278,9 @@ class ConsumerGroupHandler:
         return inputs_of(self._core.directory, group.id) or GroupInputs(names, names)
 
     def _change_inputs(self, message: ChangeGroupInputs, sender: Address) -> None:
-        handler, now = self._directory_handler, self._coordinator.now
+        handler = self._directory_handler
         if (group := self.sessions(message.name)) is None:
             self._refuse(message, sender, GroupRefusal.NO_GROUP, NO_GROUP)
-        elif not handler.require(ClusterFeature.CHAINS, message, sender, now):
-            return
         elif group.targets or group.has_owners:
             self._refuse(message, sender, GroupRefusal.HAS_MEMBERS, HAS_MEMBERS)
         else:
@@ -310,9 +306,6 @@ class ConsumerGroupHandler:
     def _hold_letters(self, message: HoldLetters, sender: Address) -> None:
         if not self._is_queue(message.name) or (group := self.sessions(message.name)) is None:
             self._refuse(message, sender, GroupRefusal.NO_GROUP, NO_GROUP)
-        elif not self._core.directory.is_enabled(ClusterFeature.CHAINS):
-            # A replay must not prevent a downgrade.
-            self._refuse(message, sender, GroupRefusal.MALFORMED, "run `corfu sequencer upgrade`")
         else:
             command, send = ExtendLetterHold(group.id, message.hold), self._directory_handler.send
             done = GroupDone(message.request, group.id)

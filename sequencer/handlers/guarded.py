@@ -5,11 +5,8 @@ from __future__ import annotations
 from collections.abc import Callable
 from itertools import islice
 
-from corfu.cluster_features import ClusterFeature
 from corfu.messages import (
     INTERNAL_IDS_PER_MESSAGE,
-    IS_GUARDED,
-    MIXED_WRITERS_REMEDY,
     NAMES_PER_MESSAGE_MAX,
     AllowMixedWriters,
     CreateGuarded,
@@ -78,8 +75,6 @@ class GuardedHandler:
                 self._propose(restore, message, sender, now)
             else:
                 self._directory.send(sender, self._named(message, (message.name,)))
-        elif not self._directory.require(ClusterFeature.GUARDED, message, sender, now):
-            return
         elif (group := group_of_done_table(message.name)) and self._is_remapping(group, now):
             # The table fixes the group's mapping, so a pending change comes first.
             self._core.reject(message.request, sender, Rejection.BUSY, "the slots are changing")
@@ -87,7 +82,7 @@ class GuardedHandler:
             self._propose(AddGuarded(message.name, message.kind), message, sender, now)
 
     def _on_allow(self, message: AllowMixedWriters, sender: Address, now: float) -> None:
-        if not self._directory.admits(message, sender, changes=False):
+        if not self._directory.admits(message, sender):
             return
         name, directory = message.name, self._core.directory
         stream = find_guarded(directory, name)
@@ -96,8 +91,6 @@ class GuardedHandler:
             self._core.reject(message.request, sender, Rejection.BUSY, "its epoch has not begun")
         elif stream is not None and not is_removable(stream):
             self._directory.refuse(message, sender, guarded_refusal(name))
-        elif not directory.is_enabled(ClusterFeature.CHAINS):
-            self._refuse_before_upgrade(message, sender, is_guarded=stream is not None)
         elif stream is None or has_plain_writers(directory, stream.id):
             self._directory.send(sender, self._named(message, (name,)))
         elif message.request not in self._proposed:
@@ -112,27 +105,12 @@ class GuardedHandler:
             self._proposed.add(message.request)
             self._directory.propose(RecordPlainWriters(name), done, now)
 
-    def _refuse_before_upgrade(
-        self, message: AllowMixedWriters, sender: Address, *, is_guarded: bool
-    ) -> None:
-        """Rule `mixed-needs-upgrade`. Only the operator ends the possibility of a rollback."""
-        if self._directory.features.is_enabling(ClusterFeature.CHAINS):
-            why = "not every replica has confirmed its version"
-            self._core.reject(message.request, sender, Rejection.BUSY, why)
-            return
-        what = "conditions on plain streams"
-        if is_guarded:
-            what = f"the stream {message.name!r} {IS_GUARDED}: plain appends to it"
-        self._directory.refuse(message, sender, f"{what} are not enabled: {MIXED_WRITERS_REMEDY}")
-
     def _on_drop(self, message: DropTable, sender: Address, now: float) -> None:
         if not self._directory.admits(message, sender):
             return
         command = RemoveTable(message.name, message.id, message.marker or Offset(0))
         if problem := guarded_name_problem(message.name) or command.problem(self._core.directory):
             self._directory.refuse(message, sender, problem)
-        elif not self._directory.require(ClusterFeature.DROPS, message, sender, now):
-            return
         elif message.marker is None or message.marker < self._core.log_start:
             # A reader may have missed a trimmed marker. The client then appends another one.
             self._directory.send(sender, self._named(message, (message.name,)))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from corfu.cluster_features import ClusterFeature
 from corfu.messages import (
     GetHistoryBounds,
     HistoryBoundsAre,
@@ -28,9 +27,7 @@ class HistoryBoundsHandler:
             ReportHistoryGap: self._on_report,
         }
 
-    def _on_get(
-        self, message: GetHistoryBounds | ReportHistoryGap, sender: Address, now: float
-    ) -> None:
+    def _on_get(self, message: GetHistoryBounds, sender: Address, now: float) -> None:
         self._directory.confirm_and_reply(message, sender, lambda: self._reply(message), now)
 
     def _on_report(self, message: ReportHistoryGap, sender: Address, now: float) -> None:
@@ -44,10 +41,8 @@ class HistoryBoundsHandler:
             return
         if message.until > self._core.state.reserved_until:
             self._directory.refuse(message, sender, f"offset {message.until} is above the tail")
-        elif self._core.directory.is_enabled(ClusterFeature.CHAINS):
-            self._directory.propose(RecordHistoryGap(message.stream, message.until), done, now)
         else:
-            self._on_get(message, sender, now)
+            self._directory.propose(RecordHistoryGap(message.stream, message.until), done, now)
 
     def _reply(self, message: GetHistoryBounds | ReportHistoryGap) -> HistoryBoundsAre:
         return HistoryBoundsAre(message.request, bounds_of(self._core.directory, message.stream))

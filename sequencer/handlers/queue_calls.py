@@ -92,7 +92,7 @@ class QueueCallHandler:
     ) -> _Queue | None:
         """Return the queue of a request, or None after refusing the request."""
         handler = self._directory_handler
-        if not handler.admits(message, sender, changes=False):
+        if not handler.admits(message, sender):
             return None
         if (queue := self._queues.get(message.queue)) is None:
             if problem := name_problem(message.queue, "queue"):

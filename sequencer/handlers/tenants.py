@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from corfu.cluster_features import ClusterFeature
 from corfu.keys import KeyName, Role, role_of
 from corfu.link.access import action_of
 from corfu.messages import (
@@ -135,7 +134,7 @@ class TenantHandler:
             rights_revision(directory),
             has_tenants(directory),
             self._counts_as_marked(request),
-            directory.is_enabled(ClusterFeature.TENANTS),
+            is_open=True,
         )
 
     def _on_get_status(self, message: GetRightsStatus, sender: Address, now: float) -> None:
@@ -163,7 +162,7 @@ class TenantHandler:
         ):
             text = "a gateway changes rights and quotas only for an admin who has logged in"
             self._directory.refuse(message, sender, text)
-        elif directory.is_enabled(ClusterFeature.TENANTS) and not message.changes:
+        elif not message.changes:
             self._directory.send(sender, self._status(message.request))
         else:
             self._change(ChangeKeyRights(message.based_on, message.changes), message, sender, now)
@@ -188,13 +187,10 @@ class TenantHandler:
         directory = self._core.directory
         if message.request in self._changing:
             return
-        if not self._directory.admits(message, sender, changes=False):
+        if not self._directory.admits(message, sender):
             return
-        # Checked before the opening too, which locks out older replicas.
         if problem := _NO_KEYS if rules_of(directory) is None else command.problem(directory):
             self._directory.refuse(message, sender, problem)
-        elif not self._directory.require(ClusterFeature.TENANTS, message, sender, now):
-            return
         else:
             self._changing.add(message.request)
             self._directory.propose(command, done, now)

@@ -6,7 +6,6 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from corfu.cluster_features import ClusterFeature
 from corfu.layout import Unit
 from corfu.sequencer.state.machine import abandoned_units
 from corfu.sequencer.state.unsealed import units_of_down_chains, unsealed_units
@@ -16,16 +15,15 @@ from .context import TermContext
 
 
 def with_down_chains(
-    context: TermContext, survey: UnitSurvey, has_lost_state: Callable[[Unit], bool]
+    context: TermContext, survey: UnitSurvey, is_unusable: Callable[[Unit], bool]
 ) -> UnitSurvey:
     """Return the survey with the units of the chains that the next epoch may leave unsealed."""
     state = context.state
     # A restarted leader need not wait for its own timeouts on a chain that is already unsealed.
     suspects = survey.dead | unsealed_units(state)
-    is_enabled = context.core.directory.is_enabled(ClusterFeature.CHAINS)
-    if not (suspects and state.active.epoch and is_enabled):
+    if not (suspects and state.active.epoch):
         return survey
-    lost = (unit.id for unit in state.active.units if has_lost_state(unit))
+    lost = (unit.id for unit in state.active.units if is_unusable(unit))
     unavailable = (suspects - survey.answering).union(
         lost, abandoned_units(state, survey.answering)
     )
@@ -59,8 +57,6 @@ def why_chains_need_seals(context: TermContext, survey: UnitSurvey) -> str | Non
     has_live_chain = not all(map(down.issuperset, state.active.open_segment.chains))
     if down <= survey.down or not (has_live_chain and state.active.epoch):
         return None
-    if not context.core.directory.is_enabled(ClusterFeature.CHAINS):
-        return f"{ClusterFeature.CHAINS.title} is not enabled: run corfu sequencer upgrade"
     if not _controls_all_grants(context):
         return (
             f"replica {state.active.leader.replica} may still grant offsets of the units "

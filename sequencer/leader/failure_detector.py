@@ -17,7 +17,7 @@ from corfu.generations import generation_of, is_other_generation
 from corfu.layout import Layout, Unit
 from corfu.sequencer.units.planner import UnitSurvey, plan
 from corfu.sequencer.units.tracker import UnitKey
-from corfu.types import SyncMode, UnitId
+from corfu.types import Incarnation, SyncMode, UnitId
 
 from .context import TermContext
 from .network_monitor import NetworkMonitor
@@ -134,6 +134,8 @@ class FailureDetector:
         self._context = context
         self._may_join = may_join
         self._lost: set[UnitKey] = set()
+        self._old_sessions: set[Incarnation] = set()
+        """The unit processes that run a release which is too old."""
         self._accused: dict[UnitId, UnitId] = {}
         self._reported: dict[UnitId, UnitId] = {}
         """The results of `broken_links` since the last activation."""
@@ -146,9 +148,15 @@ class FailureDetector:
         found = self._context.state.active.unit(unit)
         self._lost.add((found.id, found.incarnation))
 
-    def has_lost_state(self, unit: Unit) -> bool:
-        """Return True if a seal reply has shown that a unit lost its data."""
-        return (unit.id, unit.incarnation) in self._lost
+    def mark_too_old(self, session: Incarnation) -> None:
+        """Mark a unit as dead for as long as this process of it runs (`one-release-apart`)."""
+        self._old_sessions.add(session)
+
+    def is_unusable(self, unit: Unit) -> bool:
+        """Return True if a unit has lost its data or is too old, although it may answer."""
+        reply = self._context.core.tracker.last_reply(unit)
+        is_old = reply is not None and reply.probed.session in self._old_sessions
+        return is_old or (unit.id, unit.incarnation) in self._lost
 
     def record_activation(self, survey: UnitSurvey) -> None:
         """Record which link reports caused units to be dropped from the new active layout."""
@@ -241,7 +249,7 @@ class FailureDetector:
         """Return True if a unit is known not to be merely slow. If unknown, begin to find out."""
         context, key = self._context, (unit.id, unit.incarnation)
         last_heard_at = context.now() - context.core.tracker.silent_s(unit, context.now())
-        if key in self._lost or self._port_closed_at.get(key, -math.inf) > last_heard_at:
+        if self.is_unusable(unit) or self._port_closed_at.get(key, -math.inf) > last_heard_at:
             return True
         # A reformatted unit may have reopened the port before it was checked.
         if any(
@@ -282,12 +290,11 @@ class FailureDetector:
     def _condition(self, unit: Unit) -> UnitCondition:
         context = self._context
         now, tracker, settings = context.now(), context.core.tracker, context.settings
-        lost = (unit.id, unit.incarnation) in self._lost
         silent_s = tracker.silent_s(unit, now)
         reply = tracker.last_reply(unit)
         # By now, a replica that reaches more units would have taken over.
         is_partitioned = tracker.partitioned_s(unit, now) >= settings.second_dead_s
-        dead = lost or is_partitioned or context.core.is_dead(unit, now)
+        dead = self.is_unusable(unit) or is_partitioned or context.core.is_dead(unit, now)
         if reply is None:
             return UnitCondition(dead, silent_s, doubt=False, frozen=False)
         unreachable = tracker.unreachable(reply, now) if silent_s < settings.unit_silent_s else ()
@@ -308,7 +315,8 @@ class FailureDetector:
             weaker = (
                 state.active.sync is SyncMode.ALWAYS and reply.probed.sync is not SyncMode.ALWAYS
             )
-            if not weaker and not reply.probed.frozen and self._may_join(unit):
+            is_old = reply.probed.session in self._old_sessions
+            if not (weaker or is_old or reply.probed.frozen) and self._may_join(unit):
                 usable.append(unit)
         # Prefer a spare that already holds more old entries, since it has less to copy.
         return tuple(sorted(usable, key=lambda unit: (-self._tail(unit), unit.id)))

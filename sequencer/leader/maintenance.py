@@ -36,9 +36,9 @@ _UNSERVING_S = 10.0
 class MaintenancePolicy:
     """Adds the maintenance of units to each survey, for one leader term."""
 
-    def __init__(self, context: TermContext, has_lost_state: Callable[[Unit], bool]) -> None:
+    def __init__(self, context: TermContext, is_unusable: Callable[[Unit], bool]) -> None:
         self._context = context
-        self._has_lost_state = has_lost_state
+        self._is_unusable = is_unusable
         self._handler = context.core.maintenance_handler
         self._began_at = context.now()
         self.leaving: frozenset[UnitId] = frozenset()
@@ -143,7 +143,7 @@ class MaintenancePolicy:
 
     def _has_expired(self, unit: Unit, survey: UnitSurvey) -> bool:
         context = self._context
-        if self._has_lost_state(unit):
+        if self._is_unusable(unit):
             return True
         if unit.id not in survey.dead:
             return False

@@ -4,20 +4,19 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from corfu.cluster_features import ClusterFeature, first_missing
+from corfu.cluster_features import first_missing
 from corfu.config import LAYOUT_POLL_S
-from corfu.generations import generation_of
 from corfu.goals import REPLICA_GOAL_KINDS, Goal
 from corfu.layout import Replica
-from corfu.messages import DirectoryIs, GetDirectory, GetLogBounds, GetStatus, StatusIs
+from corfu.messages import DirectoryIs, GetDirectory, GetStatus, StatusIs
 from corfu.sequencer.paxos.proposer import majority
+from corfu.sequencer.state.directory import required_version
 from corfu.sequencer.state.goal_rules import active_goals
 from corfu.sequencer.state.machine import apply
 from corfu.sequencer.state.membership import (
     MembershipChange,
     PlannedChange,
     is_listed,
-    is_only_replica,
     planned_changes,
 )
 from corfu.sequencer.state.model import AddGoal, AddReplica, EndGoal, RemoveReplica, ReplicaState
@@ -198,31 +197,22 @@ class MembershipDriver:
             return f"replica {new.id} does not answer at {new.address}"
         if (answer.replica, answer.incarnation) != (new.id, new.incarnation):
             return f"another replica answers at {new.address}"
-        refusal = await self._version_refusal(goal, new) or await self._keys.refusal(new)
+        refusal = await self._version_refusal(new) or await self._keys.refusal(new)
         if refusal is None and answer.snapshot < slot:
             # Rule `caught-up-before-admission`.
             return f"replica {new.id} has not stored the state yet"
         return refusal
 
-    async def _version_refusal(self, goal: Goal, new: Replica) -> str | None:
+    async def _version_refusal(self, new: Replica) -> str | None:
+        """Rule `replicas-know-all-commands`. A replica of the first release does not reply."""
         context = self._context
-        if generation_of(context.state.last_epoch):
-            bounds = GetLogBounds(context.driver.new_request())
-            if await context.ask(new.address, bounds, context.settings.seal_s) is None:
-                return f"replica {new.id} runs a version without recovery: upgrade it first"
-        # Rule `replicas-know-all-commands`. While the goal is active, polls include its replica.
-        required = context.core.feature_handler.admission_version
-        if goal.feature is not None or is_only_replica(context.state, goal.replaced):
-            # A dry run has not enabled the feature.
-            required = max(required, ClusterFeature.CHAINS.version)
-        if required:
-            ask = GetDirectory(context.driver.new_request())
-            answer = await context.ask(new.address, ask, context.settings.seal_s)
-            version = answer.version if isinstance(answer, DirectoryIs) else 0
-            if version < required:
-                missing = first_missing(version).title
-                return f"replica {new.id} runs a version without {missing}: upgrade it first"
-        return None
+        ask = GetDirectory(context.driver.new_request())
+        answer = await context.ask(new.address, ask, context.settings.seal_s)
+        version = answer.version if isinstance(answer, DirectoryIs) else 0
+        if version >= required_version(context.core.directory):
+            return None
+        missing = first_missing(version).title
+        return f"replica {new.id} runs a version without {missing}: upgrade it first"
 
 
 def _describe(command: MembershipChange) -> list[str]:

@@ -31,6 +31,7 @@ from corfu.sequencer.units.planner import UnitSurvey, plan
 from corfu.sequencer.units.shared_addresses import with_distinct_addresses
 from corfu.sequencer.units.tracker import probe_of
 from corfu.types import Epoch, Incarnation, Offset, UnitId
+from corfu.version_skew import is_old_unit, skew_text
 
 from .archive import ask_to_use_archive
 from .context import RetryBackoff, TermContext
@@ -69,7 +70,7 @@ class Reconfigurator:
         self._detector = detector
         self.retained = retained
         self.return_grace = ReturnGrace(context, retained)
-        self.maintenance = MaintenancePolicy(context, detector.has_lost_state)
+        self.maintenance = MaintenancePolicy(context, detector.is_unusable)
         self._logged: set[str] = set()
 
     def plan(self) -> tuple[UnitSurvey, ProposeLayout]:
@@ -105,7 +106,7 @@ class Reconfigurator:
         survey = replace(self._detector.survey(), locations=self._placement.tracker.locations)
         survey = replace(survey, spaces=self._space.spaces(survey.dead))
         survey = self.maintenance.apply(self.retained.apply(survey))
-        return with_down_chains(self._context, survey, self._detector.has_lost_state)
+        return with_down_chains(self._context, survey, self._detector.is_unusable)
 
     def space_of(self, id_: UnitId) -> DiskSpace | None:
         """Return a unit's disk space; None if it is not known."""
@@ -135,7 +136,7 @@ class Reconfigurator:
             lacks_locations = not has_waited and self._lacks_locations(survey, proposal)
             units = self._units_to_seal(survey, proposal)
             # Propose nothing until all units reply; otherwise each retry would use up an epoch.
-            if not await self._retry_for_all(units, self._probe, "reached"):
+            if not await self._retry_for_all(units, self.may_seal, "reached"):
                 continue
             if lacks_locations:
                 has_waited = True
@@ -218,8 +219,17 @@ class Reconfigurator:
                 f"nothing from offset {context.state.closed_until} on is trimmed or rebuilt"
             )
 
-    async def _probe(self, unit: Unit) -> bool:
-        answer = await probe(self._context, unit, self._context.settings.seal_s)
+    async def may_seal(self, unit: Unit) -> bool:
+        """Return True if a unit answers a probe, and is not too old (rule `one-release-apart`)."""
+        context = self._context
+        answer, is_old = await asyncio.gather(
+            probe(context, unit, context.settings.seal_s),
+            is_old_unit(context.driver, unit.address),
+        )
+        if is_old and isinstance(answer, Probed):
+            self._detector.mark_too_old(answer.session)
+            self._log_once(f"ALARM: {skew_text([f'unit {unit.id} at {unit.address}'])}")
+            return False
         if isinstance(answer, Refused) and answer.reason is Reason.WRONG_INCARNATION:
             self._log_once(
                 f"unit {unit.id} has the wrong folder at {unit.address}: start the one "

@@ -12,7 +12,6 @@ from collections.abc import Callable
 from msgspec import Struct
 from msgspec.structs import astuple, replace
 
-from corfu.cluster_features import ClusterFeature
 from corfu.layout import Unit
 from corfu.messages import GetRetained, OffsetRun, Retained
 from corfu.sequencer.state.model import Rebuilt, RecordRebuilt
@@ -74,7 +73,6 @@ class RetainedTracker:
             retained=tuple(ranges),
             returned=frozenset(id_ for id_, _ in self._returned),
             knows_retained=not (is_pending or is_new),
-            is_upgraded=context.core.directory.is_enabled(ClusterFeature.CHAINS),
         )
 
     def refresh(self) -> bool:

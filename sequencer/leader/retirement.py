@@ -46,7 +46,7 @@ class RetirementDriver(LayoutGoalDriver):
             for id_, space in survey.spaces.items()
             if space is not None and id_ in sizes
         }
-        survey = replace(survey, spaces={**survey.spaces, **exact}, is_upgraded=True)
+        survey = replace(survey, spaces={**survey.spaces, **exact})
         return preview_retirement(context.state, survey, goal)
 
     async def _journal_bytes(self) -> dict[UnitId, int]:

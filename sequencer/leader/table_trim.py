@@ -10,7 +10,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from corfu.cluster_features import ClusterFeature
 from corfu.formats.labels import NO_STREAM
 from corfu.messages import STATES_PER_MESSAGE_MAX
 from corfu.sequencer.state.guarded_rows import all_tables
@@ -70,8 +69,6 @@ async def _archive_problem(
         return await activator.activate("a trim that keeps tables")
     if not core.directory.has_archive:
         return "the cluster has no archive to keep them: see `corfu archive on`"
-    if not core.directory.is_enabled(ClusterFeature.CHAINS):
-        return "keeping them is not enabled yet: run `corfu sequencer upgrade`"
     if mark <= mark_of(core.directory, ARCHIVED) or _is_stored(context, mark):
         return None
     is_running = await _wait(context, lambda: bool(core.archive_handler.archivers(context.now())))

@@ -225,7 +225,7 @@ class EpochRunner:
         backoff = RetryBackoff(context)
         sealed = unit.id in self._sealed
         while True:
-            if not sealed:
+            if not sealed and await self._reconfigurator.may_seal(unit):
                 answer = await self._reconfigurator.seal(unit, self.layout.epoch)
                 if isinstance(answer, Sealed):
                     sealed = True

@@ -87,7 +87,6 @@ class UnitSurvey(Struct, frozen=True):
         retained: The final values that units and spares have from chains that they have left.
         returned: The units that have reported such values, also if they serve them again.
         knows_retained: Whether every running unit has had time to report those.
-        is_upgraded: Whether all replicas can apply `ProposeWithCopies` and merge trimmed segments.
         down: The dead units of the chains that the next epoch leaves unsealed.
         spaces: The disk space of the live units and the spares.
     """
@@ -105,7 +104,6 @@ class UnitSurvey(Struct, frozen=True):
     retained: tuple[Rebuilt, ...] = ()
     returned: frozenset[UnitId] = frozenset()
     knows_retained: bool = True
-    is_upgraded: bool = True
     down: frozenset[UnitId] = frozenset()
     spaces: Spaces = {}
 
@@ -501,17 +499,15 @@ def plan(state: ReplicaState, survey: UnitSurvey, leader: Leader) -> ProposeLayo
         return restriped
     if not (survey.dead or proposal.abandoned):
         # A merge has its own epoch: if a unit leaves, older tools compare chains by their index.
-        if survey.is_upgraded and not changes(state, proposal):
+        if not changes(state, proposal):
             return replace(proposal, chains_below=merged_chains(state))
         return proposal
     running = (survey.answering - survey.dead) | {unit.id for unit in survey.spares}
-    extended = with_last_copies(state, proposal, survey.retained, dead=survey.dead, running=running)
-    is_possible = survey.is_upgraded or not copies_of(extended)
-    if proposal.abandoned and not (is_possible and survey.knows_retained):
+    if proposal.abandoned and not survey.knows_retained:
         # Rule `last-copy-serves`: the abandonment waits, as it does for units that answer.
         waiting = replace(survey, answering=survey.answering.union(proposal.abandoned))
         return _plan_chains(state, waiting, leader)
-    return extended if is_possible else proposal
+    return with_last_copies(state, proposal, survey.retained, dead=survey.dead, running=running)
 
 
 def _restriping(
@@ -858,7 +854,7 @@ def _units_refusal(state: ReplicaState, survey: UnitSurvey, goal: Goal) -> str |
         case GoalKind.ADD_CHAIN:
             return _spares_refusal(survey, goal.units)
         case GoalKind.ABANDON_CHAIN:
-            return _abandon_refusal(state, survey, goal)
+            return _abandon_refusal(survey, goal)
         case GoalKind.RETIRE_CHAIN | GoalKind.SET_COPIES:
             return None  # their drivers check the units
         case GoalKind.REPLACE_REPLICA | GoalKind.ADD_REPLICA | GoalKind.REMOVE_REPLICA:
@@ -887,18 +883,10 @@ def _spares_refusal(survey: UnitSurvey, incoming: tuple[UnitId, ...]) -> str | N
     return None
 
 
-def _abandon_refusal(state: ReplicaState, survey: UnitSurvey, goal: Goal) -> str | None:
+def _abandon_refusal(survey: UnitSurvey, goal: Goal) -> str | None:
     for id_ in goal.units:
         if id_ in survey.answering:
             return f"unit {id_} answers: nothing to abandon"
-    if survey.is_upgraded:
-        return None
-    upgraded = replace(survey, is_upgraded=True, knows_retained=True)
-    for copy in copies_of(plan(state, upgraded, state.active.leader)):
-        return (
-            f"unit {copy.unit} has {_range(copy.start, copy.end)}, which only an upgraded cluster "
-            "can keep: run corfu sequencer upgrade, or save them with corfu recover salvage"
-        )
     return None
 
 

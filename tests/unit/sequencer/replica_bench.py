@@ -32,8 +32,10 @@ from corfu.sequencer.state.model import (
     ActivateLayout,
     ApplyResult,
     Bootstrap,
+    Command,
     ProposeLayout,
     SealedUnit,
+    enabling_command,
 )
 from corfu.tools.lab.sim.disk import SimDisk
 from corfu.types import (
@@ -409,6 +411,10 @@ class MiniLeader:
         assert core is not None
         if not core.leads or core.ballot != ballot:
             return
+        # Tests of Paxos count slots, so their settings leave the features off.
+        if self._pump.settings.enable_all_features and (missing := core.feature_handler.missing):
+            self._decide(core, enabling_command(missing[0]), lambda _: self._propose(ballot))
+            return
         command = same_chains(core, ballot)
         self._decide(core, command, lambda outcome: self._activate(core, ballot, outcome))
 
@@ -429,7 +435,7 @@ class MiniLeader:
     def _decide(
         self,
         core: Core,
-        command: ProposeLayout | ActivateLayout,
+        command: Command,
         then: Callable[[ApplyResult | None], None],
     ) -> None:
         pump = self._pump

@@ -111,14 +111,13 @@ def _is_tolerable(kind: str, options: Options) -> bool:
         case "small_mtu":
             return options.datagram_bytes_max > ETHERNET_DATAGRAM_BYTES
         case "unreachable_tail":
-            return options.units_per_chain > 1 and not options.older_share
+            return options.units_per_chain > 1
         case "dead_chain_election":
-            return options.chains > 1 and options.sequencer.enable_all_features
+            return options.chains > 1
         case "rolling_outages":
             # The history of layouts shows which entries a returning unit retains.
             has_history = not any(".HISTORY_" in limit for limit in options.limits)
-            keeps_copies = has_history and options.sequencer.enable_all_features
-            return keeps_copies and options.units_per_chain >= 3 and options.replicas >= 3
+            return has_history and options.units_per_chain >= 3 and options.replicas >= 3
         case "broken_link":
             return len(_redundant_machines(options)) > 1
         case _:

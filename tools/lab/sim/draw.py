@@ -113,8 +113,8 @@ STALLED_SHARE = 0.6
 LARGE_SHARE = 0.3
 """Fraction of the seeds with streams in which clients make large appends."""
 
-FIRST_USE_SHARE = 0.3
-"""Fraction of the seeds in which features are enabled at their first use, as after an upgrade."""
+UPGRADED_SHARE = 0.3
+"""Fraction of the seeds without the defaults of a new cluster, as after an upgrade."""
 
 IDLE_ARCHIVE_SHARE = 0.8
 """Fraction of the other seeds that start with an idle archive, as a default cluster does."""
@@ -127,7 +127,7 @@ def draw(seed: int) -> Options:
     """Return the random options of a seed, including its cluster shape and settings."""
     keys = generator("keys", seed).choices(KEYS, KEYS_SHARES)[0]
     options = _with_mixed_forwarding(seed, _with_machines(seed, draw_without_keys(seed)))
-    if generator("first use", seed).random() < FIRST_USE_SHARE:
+    if generator("first use", seed).random() < UPGRADED_SHARE:
         sequencer = structs.replace(options.sequencer, enable_all_features=False)
         options = replace(options, sequencer=sequencer)
     elif generator("idle archive", seed).random() < IDLE_ARCHIVE_SHARE:

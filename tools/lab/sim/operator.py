@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from corfu.errors import UnavailableError
 from corfu.goals import Goal, GoalKind, GoalStatus
 from corfu.layout import Layout
-from corfu.messages import EnableFeatures, GoalIs, Transfer, Transferring
+from corfu.messages import GoalIs, Transfer, Transferring
 from corfu.sequencer.process import ReplicaProcess
 from corfu.sequencer.replica import ReplicaCore
 from corfu.sequencer.state.model import ReplicaState
@@ -211,7 +211,6 @@ class Operator:
                 record = await self._wait_for_goal(reply.record.goal.id)
                 if record is GoalStatus.DONE:
                     return
-                self._finish_upgrade()
             elif reply is not None and "is not in any chain" in reply.reason:
                 # An earlier attempt succeeded, but its reply was lost.
                 return
@@ -221,8 +220,6 @@ class Operator:
         """Submit an abandonment, and follow the advice of the refusals that protect a copy."""
         stopped: list[Host] = []
         while (reply := await self._set_goal(goal)) is not None:
-            if "corfu sequencer upgrade" in reply.reason:
-                self._finish_upgrade()
             if stopped and "has not reported whether" in reply.reason:
                 # The leader counts a stopped unit as running for `unit_silent_s`.
                 await asyncio.sleep(0.5)
@@ -234,11 +231,6 @@ class Operator:
         for host in stopped:
             host.start()
         return reply
-
-    def _finish_upgrade(self) -> None:
-        endpoint = self._cluster.endpoint
-        for replica in self._state().replicas:
-            endpoint.send(replica.address, EnableFeatures(endpoint.new_request()))
 
     async def _replace_replica(self) -> None:
         world, state = self._world, self._state()

@@ -17,7 +17,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from corfu.client.log_client import LogClient
-from corfu.errors import AppendError, UnavailableError, UsageError
+from corfu.errors import AppendError, UnavailableError
 from corfu.formats import conditions
 from corfu.sequencer.state import policies
 from corfu.stream_records import StreamRecord
@@ -381,10 +381,8 @@ class _VersionWriter:
         """Append one record. Raises AppendError or UnavailableError."""
         log, rng = self._log, self._rng
         if rng.random() < 0.2:
-            # Rule `mixed-needs-upgrade` refuses this write in a cluster that is not upgraded.
-            with suppress(UsageError):
-                data = name + b" after " + _UNCONDITIONAL
-                await log.stream(GUARDED).append(data, key=key, timeout=TIMEOUT_S)
+            data = name + b" after " + _UNCONDITIONAL
+            await log.stream(GUARDED).append(data, key=key, timeout=TIMEOUT_S)
             return
         stream, tail = log.stream(GUARDED, guarded=True), await log.tail(timeout=TIMEOUT_S)
         async for record in stream.scan(self._read_until, tail, on_lost="skip"):
