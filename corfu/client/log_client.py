@@ -263,11 +263,7 @@ class LogClient(Log):
     async def append(self, data: bytes | str, *, timeout: float | None = None) -> Position:
         """See `Log`."""
         client = self._client
-        if (
-            client is not None
-            and not self._backend.appender.uses_fan_out
-            and self.internals.in_own_loop()
-        ):
+        if client is not None and self.internals.in_own_loop():
             future = client.begin(data, timeout)
             if future is not None:
                 try:
@@ -425,12 +421,7 @@ class _FastPathStream(Stream):
         if delay is not None:
             headers = self._delayed(headers, delay)
         log, client = self._owner, self._owner._client
-        if (
-            client is not None
-            and unchanged_since is None
-            and not log._backend.appender.uses_fan_out
-            and log.internals.in_own_loop()
-        ):
+        if client is not None and unchanged_since is None and log.internals.in_own_loop():
             future = self._writer.begin(data, key, headers, time, timeout)
             if future is not None:
                 try:

@@ -76,10 +76,11 @@ class ClientSettings(Struct, frozen=True, kw_only=True):
     backoff_s_max: float = 1.0
 
     spread_path_s: float = 0.001
-    """Round-trip time to a unit above which fan-out writes are used; infinity disables them.
+    """Round-trip time above which a unit counts as distant; with infinity, none does.
 
-    A fan-out write sends a small entry to all units of its chain at once, which saves a round trip.
-    It is used only when nothing else is in flight.
+    A small entry is then sent to all units of its chain at once, by the leader or else by the
+    client. This saves up to one and a half round trips, and is done only if nothing else is in
+    flight.
     """
 
     relay_when_stalling: bool = True

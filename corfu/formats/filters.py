@@ -12,20 +12,14 @@ from typing import NamedTuple
 
 from corfu.errors import WireError
 from corfu.formats.entry import (
-    CODEC_NONE,
     ENTRY_HEAD_BYTES,
     FORMAT_VERSION,
-    decode_entry,
-    encode_entry,
     head_of,
     headers_of,
     records_at,
 )
 from corfu.formats.labels import (
     SLOTS,
-    columns_of,
-    decode_columns,
-    has_batch_column,
     only_stream_of,
     slot_groups_of,
     summary_of,
@@ -39,9 +33,6 @@ ALL_SLOTS = 2**64 - 1
 _KEPT_BYTES_MAX = 1024
 """Records up to this total size are never stripped, because sending them costs almost nothing."""
 
-_RECORD_BYTES_MIN = 256
-"""With fewer bytes per record, most of the work is in the labels, which every reader gets."""
-
 
 class Filter(NamedTuple):
     """A set of streams and hash slots. An empty `streams` matches every stream.
@@ -54,8 +45,7 @@ class Filter(NamedTuple):
     use it: the methods here ignore it, and the reader compares the keys themselves.
 
     `choice` is an encoded `RecordChoice`, with which entries may arrive as partial entries. The
-    members of a group then do not each receive the data of all others. If the unit or the client is
-    too old for that, `strips_slots` lets the records outside `slots` arrive as empty records.
+    members of a group then do not each receive the data of all others.
     """
 
     streams: frozenset[StreamId]
@@ -63,7 +53,6 @@ class Filter(NamedTuple):
     whole: frozenset[StreamId] | None = None
     lists_open: bool = False
     keys: frozenset[int] = frozenset()
-    strips_slots: bool = False
     choice: bytes = b""
 
     def overlaps(self, other: Filter) -> bool:
@@ -88,8 +77,6 @@ class Filter(NamedTuple):
 
     def strip_if_unneeded(self, entry: bytes) -> bytes:
         """Return the entry without the records that are not needed. Accepts malformed entries."""
-        if self.strips_slots:
-            return only_records_of_slots(entry, self.slots)
         if self.whole is None or len(entry) <= records_at(entry) + _KEPT_BYTES_MAX:
             return entry
         streams = streams_in(entry).streams
@@ -127,31 +114,6 @@ def key_filter(
 def slot_bits(slots: Iterable[int]) -> int:
     """Return the `Filter.slots` bits that match these slots."""
     return sum({1 << (slot * 64 // SLOTS) for slot in slots})
-
-
-def only_records_of_slots(entry: bytes, groups: int) -> bytes:
-    """Return an entry in which the records outside some `Filter.slots` are empty.
-
-    The entry itself is returned if it is compressed or malformed, if it belongs to a large append,
-    or if it has Kafka batches or small records.
-    """
-    try:
-        summary = summary_of(headers := headers_of(entry))
-        count = sum([records for _, records in summary.runs or ()])
-        if not (summary.slots & ~groups and 0 < _RECORD_BYTES_MIN * count <= len(entry)):
-            return entry
-        columns = columns_of(headers)
-        if columns.codec != CODEC_NONE or has_batch_column(headers):
-            return entry
-        body = decode_entry(entry)
-        slots = decode_columns(summary, bytes(columns.data), len(body.records)).slots
-    except WireError:
-        return entry
-    records = [
-        record if groups >> (slot * 64 // SLOTS) & 1 else b""
-        for record, slot in zip(body.records, slots, strict=True)
-    ]
-    return encode_entry(records, body.timestamp_us, headers)
 
 
 def streams_in(entry: bytes) -> Filter:

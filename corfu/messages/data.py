@@ -131,10 +131,10 @@ RELAY_BYTES_MAX = 60 << 10
 
 @numbered(27, Role.WRITER)
 class RelayAppendIf(DataMessage, frozen=True):
-    """Stalling client to leader: a `RelayAppend` with the condition of a `GetTokenIf`.
+    """Client to leader: a `RelayAppend` with the condition of a `GetTokenIf`.
 
-    Without `hashes`, it is unconditional. The leader may also reply `MayHaveChanged`. A client may
-    have several of these requests in flight.
+    Without `hashes`, it is unconditional. The leader may also reply `MayHaveChanged`. A stalling
+    client sends only this form, and may have several of these requests in flight.
     """
 
     oldest: int
@@ -153,8 +153,8 @@ AnyRelayAppend = RelayAppend | RelayAppendIf
 
 def relay_end(message: AnyRelayAppend) -> int:
     """Return the offset below which the entry of a request may be relayed."""
-    is_stalling = isinstance(message, RelayAppendIf)
-    return message.offset + (RELAY_IF_OFFSETS_MAX if is_stalling else RELAY_OFFSETS_MAX)
+    offsets = RELAY_IF_OFFSETS_MAX if isinstance(message, RelayAppendIf) else RELAY_OFFSETS_MAX
+    return message.offset + offsets
 
 
 @numbered(19, reply=True)
@@ -296,10 +296,7 @@ the Read. The flag has no effect unless `end` is `OFFSET_MAX`.
 """
 
 READ_SLOTS = 16
-"""A `ReadFiltered` flag: the unit may send the records outside `slots` as empty records.
-
-Such an entry keeps all its labels, and has its own digest. `READ_HEADS` overrides this flag.
-"""
+"""A `ReadFiltered` flag that older clients send. Units accept it, and it has no effect."""
 
 
 @numbered(21, Role.READER)
@@ -338,7 +335,7 @@ class ReadPartial(ReadFiltered, frozen=True):
     """Client to tail unit: a `ReadFiltered` whose entries may be reduced to the chosen records.
 
     `choice` is a `RecordChoice` of `corfu.formats.partial`. A partial entry has its own digest, and
-    an entry without a chosen record may be omitted. `READ_HEADS` and `READ_SLOTS` are refused.
+    an entry without a chosen record may be omitted. `READ_HEADS` is refused.
 
     With `ONLY_RANGES`, the unit does not wait, and an omitted offset may also be EMPTY.
     """

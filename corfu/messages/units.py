@@ -400,7 +400,7 @@ FEATURE_KEYS = 2048
 """A `FeaturesAre` bit: the unit accepts `ReadKeyed` and `ReadLast`."""
 
 FEATURE_SLOTS = 1 << 15
-"""A `FeaturesAre` bit: the unit supports the flag `READ_SLOTS`."""
+"""A `FeaturesAre` bit: the unit accepts the flag `READ_SLOTS`."""
 
 FEATURE_SPARSE = 1 << 16
 """A `FeaturesAre` bit: the unit supports the flag `READ_SPARSE` in a `ReadLast`."""

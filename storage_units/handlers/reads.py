@@ -90,9 +90,8 @@ def filter_of(message: ReadFiltered) -> Filter:
     if message.flags & READ_HEADS:
         return Filter(frozenset(), message.slots, streams, lists_open)
     keys = message.keys if streams and isinstance(message, ReadKeyed) else ()
-    strips_slots = bool(message.flags & READ_SLOTS)
     choice = message.choice if isinstance(message, ReadPartial) else b""
-    return Filter(streams, message.slots, None, lists_open, frozenset(keys), strips_slots, choice)
+    return Filter(streams, message.slots, None, lists_open, frozenset(keys), choice)
 
 
 def admit_read(
@@ -352,7 +351,7 @@ class FilteredReadHandler(BaseReadHandler):
             return self._context.refuse(message, Reason.MALFORMED, sender)
         if isinstance(message, ReadPartial):
             choice = RecordChoice.decode(message.choice)
-            if choice is None or message.flags & (READ_HEADS | READ_SLOTS):
+            if choice is None or message.flags & READ_HEADS:
                 return self._context.refuse(message, Reason.MALFORMED, sender)
             self._context.scheduler.charge(len(choice.ranges) / 2)
             if choice.flags & ONLY_RANGES:

@@ -44,9 +44,6 @@ LISTED_MAX = HELD_MAX // 4
 """Most offsets in a reply that Python builds, which takes a few milliseconds. The fast path lists
 up to `HELD_MAX`. The reader asks again for the rest."""
 
-_DECODED_BYTES_MAX = 1 << 20
-"""Most bytes of cached entries from which Python strips other slots' records for one reply."""
-
 _REDUCING_US_MAX = 2000
 """A reply ends once reducing its entries to partial entries has taken about this long."""
 
@@ -227,7 +224,7 @@ class Selector:
         cached: dict[Offset, StoredEntry] = {}
         uncached: list[Offset] = []
         durable = store.others_durable
-        total, decoded, previous = 0, 0, None
+        total, previous = 0, None
         for number in offsets:
             offset = Offset(number)
             state = State.DATA if offset in tentative else state_of(offset)
@@ -241,15 +238,13 @@ class Selector:
             if stored is not None and only is not None:
                 # `reduce` applies the limit to what is left of a cached entry.
                 size += 0 if only.choice else len(only.strip_if_unneeded(stored.entry))
-                decoded += len(stored.entry) if only.strips_slots else 0
             elif state is State.DATA and store.memory.length(offset) is None:
                 location = cell_location(store.index.get(offset))
                 size += location.length - RECORD_HEADER_BYTES - _overestimate(previous, location)
                 previous = location
             elif state is State.DATA:
                 size += store.length_bound(offset)
-            is_full = total + size > bytes_max or decoded > _DECODED_BYTES_MAX
-            if listed and (is_full or len(listed) == LISTED_MAX):
+            if listed and (total + size > bytes_max or len(listed) == LISTED_MAX):
                 end = offset
                 break
             total += size
@@ -261,9 +256,7 @@ class Selector:
                 else:
                     cached[offset] = stored
         self._context.scheduler.charge(
-            _ENTRY_US * len(listed)
-            + min(len(offsets), 4 * HELD_MAX) / 2
-            + _KILOBYTE_US * decoded / 1024
+            _ENTRY_US * len(listed) + min(len(offsets), 4 * HELD_MAX) / 2
         )
         return Selection(
             tuple(listed), total, end, cached, tuple(uncached), durable, tentative, only

@@ -10,7 +10,6 @@ from corfu.client.reads.poll_pacing import PAUSE_S_MAX, PollPacer
 from corfu.formats.labels import SLOTS
 from corfu.formats.partial import partial_value
 from corfu.messages import Entries
-from corfu.storage_units import unit
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 from tests.sim.filtered_reads import run
 
@@ -46,13 +45,7 @@ async def share_stream(writer, reader):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize(
-    "missing", [(), ("FEATURE_PARTIAL",), ("FEATURE_PARTIAL", "FEATURE_SLOTS")]
-)
-def test_members_receive_only_their_own_records_unless_the_units_are_old(monkeypatch, missing):
-    for feature in missing:
-        monkeypatch.setattr(unit, feature, 0)
-
+def test_members_receive_only_their_own_records():
     async def steps(_world, writer, reader):
         records, ask_parts = set(), reader.endpoint.ask_parts
         codec = reader.internals.backend.codec
@@ -70,8 +63,8 @@ def test_members_receive_only_their_own_records_unless_the_units_are_old(monkeyp
         reader.endpoint.ask_parts = measured
         delivered = await share_stream(writer, reader)
         share = sum(map(bool, records)) / RECORDS
-        assert share > 0.8 if "FEATURE_SLOTS" in missing else share == pytest.approx(0.5, abs=0.08)
-        # The member's client must not serve its other readers from the stripped entries.
+        assert share == pytest.approx(0.5, abs=0.08)
+        # The member's client must not serve its other readers from the partial entries.
         scanned = {each.position: each.data async for each in reader.scan(0)}
         assert scanned == {each.position: each.data for each in delivered}
 

@@ -19,7 +19,6 @@ from typing import cast
 
 from corfu.client.appends.barrier import EARLIER_WRITE_UNFINISHED, WriteBarrier
 from corfu.client.appends.deadlines import CallDeadlines
-from corfu.client.appends.fan_out import FAN_OUT_BYTES_MAX, FeatureCache
 from corfu.client.appends.fast_path import FastPathAppender, FastPathBinding, Handover, PendingLoad
 from corfu.client.appends.large_writer import LargeEntry, LargeWriter
 from corfu.client.appends.packing import (
@@ -27,7 +26,6 @@ from corfu.client.appends.packing import (
     AnyRecord,
     Call,
     Encode,
-    EntrySize,
     GrantedToken,
     OutgoingEntry,
     Queue,
@@ -40,6 +38,7 @@ from corfu.client.appends.packing import (
 )
 from corfu.client.appends.record_buffer import AnyBuffer, RecordBuffer
 from corfu.client.appends.relay import RelayWriter
+from corfu.client.appends.round_trips import RoundTrips
 from corfu.client.appends.stalls import StallMonitor
 from corfu.client.appends.stream_resolver import StreamResolver
 from corfu.client.appends.tokens import TokenFetcher, TokenRequest
@@ -159,7 +158,7 @@ class Appender:
         self.barrier = WriteBarrier(self._on_barrier_change)
         self._relay_wait: asyncio.Task[None] | None = None
         self._tokens = TokenFetcher(cluster, self._spawn, self._fill_unused, self._remove_released)
-        self._features = FeatureCache(cluster, self._spawn, self._update_fast_path_relay)
+        self._round_trips = RoundTrips(cluster, self._spawn, self._update_fast_path_relay)
         self._stalls = StallMonitor(
             cluster, process, self._spawn, self._update_fast_path_relay, self._sync_fast_path
         )
@@ -167,10 +166,10 @@ class Appender:
             OutgoingEntry.remove_abandoned_calls,
             new_id=self._new_entry_id, wall_us=wall_us, encode=self._encode,
         )  # fmt: skip
-        self._relay = RelayWriter(cluster, self._tokens, self._features, self._stalls, prune)
-        self._writer = Writer(cluster, self._tokens, self._mark_stalled, self._features, prune)
+        self._relay = RelayWriter(cluster, self._tokens, self._round_trips, self._stalls, prune)
+        self._writer = Writer(cluster, self._tokens, self._mark_stalled, self._round_trips, prune)
         self._large_writer = LargeWriter(
-            cluster, self._tokens, self._features, ids, self._begin_part
+            cluster, self._tokens, self._round_trips, ids, self._begin_part
         )
         self._large: LargeEntry | None = None
         """The large append from the queue that is in flight. The next one waits in the queue."""
@@ -236,18 +235,6 @@ class Appender:
             failovers=self._cluster.failovers,
         )
 
-    @property
-    def uses_fan_out(self) -> bool:
-        """Whether a small record appended now should use a fan-out write from this client.
-
-        The fast path cannot do fan-out writes. It can only have the leader relay the entry.
-        """
-        if not self._features.fan_out_pays or (
-            self._fast_path is not None and self._fast_path.client.relays
-        ):
-            return False
-        return self.is_idle
-
     async def append(self, records: tuple[AnyRecord, ...], deadline: float) -> tuple[Position, ...]:
         """Append records atomically, as one entry or a large append, and return their positions.
 
@@ -274,8 +261,6 @@ class Appender:
         """Queue records like `append`, and return a future of the first one's position."""
         future: asyncio.Future[Position] = asyncio.get_running_loop().create_future()
         fast_path = self._fast_path
-        if self.uses_fan_out and EntrySize(records).packed <= FAN_OUT_BYTES_MAX:
-            fast_path = None
         if fast_path is None:
             self._enqueue(Call(records, deadline, future, self._endpoint.now()))
             self._schedule_flush()
@@ -292,8 +277,7 @@ class Appender:
 
     def begin_buffer(self, buffer: AnyBuffer, deadline: float) -> asyncio.Future[Position]:
         """Like `begin_append`, for the records of a buffer."""
-        fans_out = buffer.packed <= FAN_OUT_BYTES_MAX and self.uses_fan_out
-        if self._fast_path is None or fans_out or isinstance(buffer, RecordBuffer):
+        if self._fast_path is None or isinstance(buffer, RecordBuffer):
             return self.begin_append(buffer.records, deadline)
         future: asyncio.Future[Position] = asyncio.get_running_loop().create_future()
         self._fast_path.client.append_buffer(buffer, deadline, future)
@@ -334,8 +318,7 @@ class Appender:
     def begin_entry(self, body: bytes, deadline: float) -> asyncio.Future[Position]:
         """Send an encoded entry now, bypassing the queue, and return a future of its position."""
         future: asyncio.Future[Position] = asyncio.get_running_loop().create_future()
-        fans_out = len(body) <= FAN_OUT_BYTES_MAX and self.uses_fan_out
-        fast_path = None if fans_out or self.barrier.is_closed else self._fast_path
+        fast_path = None if self.barrier.is_closed else self._fast_path
         if fast_path is not None and fast_path.put_entry(body, deadline, future):
             fast_path.pump()
         else:
@@ -410,10 +393,7 @@ class Appender:
     def _begin_entry_if(
         self, body: bytes, condition: Condition, deadline: float, future: asyncio.Future[Position]
     ) -> None:
-        # Only a stalling client relays a conditional entry, and only Python can fan it out.
-        fans_out = self._features.fan_out_pays and len(body) <= FAN_OUT_BYTES_MAX and self.is_idle
-        needs_python = self.barrier.is_closed or (fans_out and not self._stalls.relays)
-        fast_path = None if needs_python else self._fast_path
+        fast_path = None if self.barrier.is_closed else self._fast_path
         if fast_path is not None and fast_path.put_entry(body, deadline, future, condition):
             fast_path.pump()
         else:
@@ -732,10 +712,10 @@ class Appender:
         if self._fast_path is None:
             return
         client, is_stalling = self._fast_path.client, self._stalls.relays
-        if is_stalling or self._features.can_relay:
-            layout = self._cluster.layout
-            chains = layout.open_segment.chains
-            client.start_relaying(layout.epoch, chains, self._features.max_rtt_s, is_stalling)
+        if is_stalling or self._round_trips.has_distant_unit:
+            layout, is_supported = self._cluster.layout, is_stalling or self._round_trips.can_relay
+            chains, rtt_s = layout.open_segment.chains, self._round_trips.max_rtt_s
+            client.start_relaying(layout.epoch, chains, rtt_s, is_supported, is_stalling)
             self._sync_fast_path()
         else:
             client.stop_relaying()
@@ -748,7 +728,7 @@ class Appender:
         is_idle = self.is_idle
         self._stalls.on_completed(is_idle=is_idle)
         if is_idle:
-            self._features.probe_chain(offset)
+            self._round_trips.probe_chain(offset)
         if queued or self._queue.packed:
             self._flush()
         if self._room is not None:
@@ -847,7 +827,7 @@ class Appender:
             entry.appended(offset)
             self._record_stats(entry, began)
             if entry.alone:
-                self._features.probe_chain(offset)
+                self._round_trips.probe_chain(offset)
         finally:
             self._complete(entry)
             took_s = self._endpoint.now() - began

@@ -11,8 +11,8 @@ import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
 
-from corfu.client.appends.fan_out import FeatureCache
 from corfu.client.appends.packing import Call, GrantedToken, OutgoingEntry, pre_encoded
+from corfu.client.appends.round_trips import RoundTrips
 from corfu.client.appends.tokens import TokenFetcher
 from corfu.client.appends.write import Writer
 from corfu.client.cluster import Cluster
@@ -68,7 +68,7 @@ class LargeWriter:
         self,
         cluster: Cluster,
         tokens: TokenFetcher,
-        features: FeatureCache,
+        round_trips: RoundTrips,
         ids: EntryIds,
         begin_part: Callable[[bytes, float], asyncio.Future[Position]],
     ) -> None:
@@ -77,7 +77,7 @@ class LargeWriter:
         self._cluster = cluster
         self._tokens = tokens
         self._ids = ids
-        self._writer = Writer(cluster, tokens, lambda _: None, features)
+        self._writer = Writer(cluster, tokens, lambda _: None, round_trips)
         self._lock = asyncio.Lock()
 
     async def append(self, entry: LargeEntry, on_token: Callable[[OutgoingEntry], None]) -> Offset:

@@ -1,11 +1,10 @@
 """Relayed appends: a small entry is sent to the leader together with its token request.
 
 The leader forwards it to all units of the chain, which reply directly to the client. That takes one
-and a half round trips. If a message is lost, the client continues as it would after a fan-out write
-(`corfu.client.appends.fan_out`).
+and a half round trips. If a message is lost, the client sends the entry itself (`fan_out.py`).
 
-A distant client relays single entries to save time. A client that keeps stalling relays all small
-entries, because it then need not run between the grant and the write (`stalls.py`).
+A client with a distant unit relays single entries to save time. A client that keeps stalling relays
+all small entries, because it then need not run between the grant and the write (`stalls.py`).
 
 Until the leader replies, the entry may be stored at an offset that the client does not know. The
 client therefore repeats the request until it gets a reply. If the epoch ends first, the client
@@ -17,8 +16,8 @@ from __future__ import annotations
 import contextlib
 from collections.abc import Callable, Iterator
 
-from corfu.client.appends.fan_out import FeatureCache
 from corfu.client.appends.packing import GrantedToken, OutgoingEntry, RelayRequest
+from corfu.client.appends.round_trips import RoundTrips
 from corfu.client.appends.stalls import TAIL_AGE_S, StallMonitor
 from corfu.client.appends.tokens import TokenFetcher
 from corfu.client.appends.write import Inconclusive, describe_reply, offset_state_in
@@ -158,7 +157,7 @@ class RelayWriter:
         self,
         cluster: Cluster,
         tokens: TokenFetcher,
-        features: FeatureCache,
+        round_trips: RoundTrips,
         stalls: StallMonitor,
         before_send: Callable[[OutgoingEntry], None],
     ) -> None:
@@ -167,7 +166,7 @@ class RelayWriter:
         self._cluster = cluster
         self._endpoint = cluster.endpoint
         self._tokens = tokens
-        self._features = features
+        self._round_trips = round_trips
         self._stalls = stalls
         self._budget = _RelayBudget()
         self._epoch = Epoch(0)
@@ -183,7 +182,7 @@ class RelayWriter:
         Rule `relay-from-recent-tail`: the search for an unanswered relay begins at that tail, and
         is inconclusive if the offsets there have been trimmed or evicted meanwhile.
         """
-        delay_s = self._features.max_rtt_s + self._stalls.longest_s
+        delay_s = self._round_trips.max_rtt_s + self._stalls.longest_s
         return min(TAIL_AGE_S + 4 * delay_s, _TAIL_AGE_S_MAX)
 
     def _is_tail_recent(self) -> bool:
@@ -191,9 +190,12 @@ class RelayWriter:
 
     def _is_faster(self, entry: OutgoingEntry) -> bool:
         """Return True if the entry should be relayed to save a round trip."""
-        if entry.condition is not None or self._stalls.relays or not self._tokens.may_relay(entry):
+        if self._stalls.relays or not self._tokens.may_relay(entry):
             return False
-        if not (entry.alone and entry.granted is None and self._features.should_relay(entry)):
+        if entry.refused_until is not None:
+            # The leader would refuse the same condition again. `TokenFetcher` checks the log.
+            return False
+        if not (entry.alone and entry.granted is None and self._round_trips.should_relay(entry)):
             return False
         if self._endpoint.now() >= entry.deadline:
             # Send nothing after the deadline, so that the entry is certainly not appended.
@@ -207,8 +209,8 @@ class RelayWriter:
         if epoch != self._epoch:
             self._epoch, self._silent_relays = epoch, 0
             self._lag_s, self._lag_variation_s = (
-                self._features.max_rtt_s,
-                self._features.max_rtt_s / 4,
+                self._round_trips.max_rtt_s,
+                self._round_trips.max_rtt_s / 4,
             )
 
     async def append(self, entry: OutgoingEntry) -> Offset | None:
@@ -308,7 +310,7 @@ class RelayWriter:
         self.record_timeout(any_unit_replied=bool(replies.stored))
         # A reply was lost or late. Wait longer next time, but cap the wait at the duration of a
         # whole append, or every loss would increase it further.
-        max_s = max(self._features.max_rtt_s, self._tokens.statistics.usual_s) / 4
+        max_s = max(self._round_trips.max_rtt_s, self._tokens.statistics.usual_s) / 4
         self._lag_variation_s = min(2 * self._lag_variation_s, max_s)
         entry.granted = granted
         return None

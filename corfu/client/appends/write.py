@@ -22,8 +22,9 @@ from typing import TypeVar, assert_never
 
 from msgspec import Struct
 
-from corfu.client.appends.fan_out import FeatureCache, fan_out_write
+from corfu.client.appends.fan_out import fan_out_write
 from corfu.client.appends.packing import GrantedToken, OutgoingEntry
+from corfu.client.appends.round_trips import RoundTrips
 from corfu.client.appends.tokens import TokenFetcher
 from corfu.client.cluster import Cluster
 from corfu.config import BURST_BYTES_MAX
@@ -203,7 +204,7 @@ class Writer:
         cluster: Cluster,
         tokens: TokenFetcher,
         on_stalled: Callable[[OutgoingEntry], None],
-        features: FeatureCache,
+        round_trips: RoundTrips,
         before_send: Callable[[OutgoingEntry], None] = lambda _: None,
     ) -> None:
         """`on_stalled` is called with an entry that is waiting for unresponsive units.
@@ -211,7 +212,7 @@ class Writer:
         `before_send` removes abandoned calls. Only entries of several calls need it.
         """
         self._before_send = before_send
-        self._features = features
+        self._round_trips = round_trips
         self._cluster = cluster
         self._on_stalled = on_stalled
         self._tokens = tokens
@@ -309,7 +310,7 @@ class Writer:
         if (
             entry.alone
             and entry.request is None
-            and self._features.should_fan_out(entry, granted, chain)
+            and self._round_trips.should_fan_out(entry, granted, chain)
         ):
             if await self._fan_out(entry, granted, chain):
                 return WriteOutcome.APPENDED

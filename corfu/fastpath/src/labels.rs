@@ -6,7 +6,7 @@ use twox_hash::XxHash3_64;
 /// The number of hash slots.
 pub const SLOTS: u16 = 1024;
 /// The number of adjacent slots that share one bit of a summary or a filter.
-pub const GROUP_SLOTS: u16 = SLOTS / 64;
+const GROUP_SLOTS: u16 = SLOTS / 64;
 const RUNS_MAX: usize = 64;
 const FORM: u8 = 1;
 const SUMMARY_BYTES: usize = 12;

@@ -9,7 +9,15 @@ import pytest
 
 from corfu.formats.conditions import Condition
 from corfu.formats.entry import encode_entry
-from corfu.messages import GetToken, GetTokenIf, Grant, MayHaveChanged, Write, Written
+from corfu.messages import (
+    GetStreamToken,
+    GetStreamTokenIf,
+    Grant,
+    MayHaveChanged,
+    RelayAppendIf,
+    Write,
+    Written,
+)
 from corfu.types import Position
 from tests.unit.fastpath.client_bench import HEAD, LEADER, World
 from tests.unit.fastpath.leader_pair import compare_leaders
@@ -44,7 +52,7 @@ async def test_conditional_entry_is_appended_without_python(fast_path):
     future, condition = put(world)
     ((to, asked),) = world.pump()
     own = (5, 2, condition.hashes)
-    assert (to, asked) == (LEADER, GetTokenIf(asked.request, 1, 1, 1, 0, 0, 0, *own))
+    assert (to, asked) == (LEADER, GetStreamTokenIf(asked.request, 1, 1, 1, 0, 0, 0, *own, ()))
     assert world.answer(Grant(asked.request, 1, 7, 1, 99, 0, 0))
     ((to, write),) = world.outgoing()
     assert (to, write) == (HEAD, Write(write.request, 1, 7, bytes(16), 99, BODY))
@@ -59,22 +67,34 @@ async def test_conditional_entry_shares_no_token_request(fast_path):
     for is_conditional in (False, False, True, True, False):
         put(world, is_conditional=is_conditional)
     found = [(type(asked), asked.count) for _, asked in world.pump()]
-    assert found == [(GetToken, 2), (GetTokenIf, 1), (GetTokenIf, 1), (GetToken, 1)]
+    assert found == [(GetStreamToken, 2), *[(GetStreamTokenIf, 1)] * 2, (GetStreamToken, 1)]
 
 
 @pytest.mark.rule("every-token-checked")
-@pytest.mark.parametrize(
-    ("is_stalling", "is_conditional", "name"),
-    [(False, False, "RelayAppend"), (False, True, "GetTokenIf"), (True, True, "RelayAppendIf")],
-)
-async def test_only_a_stalling_client_relays_a_conditional_entry(
-    fast_path, is_stalling, is_conditional, name
+@pytest.mark.parametrize("is_stalling", [False, True])
+async def test_conditional_entry_is_relayed_with_its_condition(fast_path, is_stalling):
+    world = World(fast_path)
+    world.client.start_relaying(1, [[1, 2]], 0.01, True, is_stalling)
+    world.client.observe_tail(0, 0.0, 1.0)
+    _, condition = put(world)
+    ((_, asked),) = world.pump()
+    assert (type(asked), asked.snapshot, asked.reads) == (RelayAppendIf, 5, 2)
+    assert b"".join(each.to_bytes(8) for each in asked.hashes) == condition.hashes
+
+
+@pytest.mark.parametrize("is_conditional", [False, True])
+@pytest.mark.parametrize(("is_supported", "tail_seen_at"), [(False, 0.0), (True, -2.0)])
+async def test_entry_that_cannot_be_relayed_is_handed_over_for_a_fan_out_write(
+    fast_path, is_conditional, is_supported, tail_seen_at
 ):
     world = World(fast_path)
-    world.client.start_relaying(1, [[1, 2]], 0.01, is_stalling)
-    world.client.observe_tail(0, 0.0, 1.0)
-    put(world, is_conditional=is_conditional)
-    assert [type(asked).__name__ for _, asked in world.pump()] == [name]
+    world.client.start_relaying(1, [[1, 2]], 0.01, is_supported, False)
+    world.client.observe_tail(0, tail_seen_at, 1.0)
+    _, condition = put(world, is_conditional=is_conditional)
+    assert not world.client.pump(0.0, 5, 1000, None)
+    ((_, request, token, relayed, _, (entry,)),), _ = world.client.handed_over()
+    assert (request, token, relayed) == (None, None, None)
+    assert entry[-1] is condition
 
 
 @pytest.mark.rule("every-token-checked")
@@ -84,7 +104,7 @@ async def test_request_keeps_its_condition_if_its_entry_is_handed_over_first(fas
     world.client.pump(0.0, 5, 1000, None)
     world.client.tick(10.0)
     world.endpoint.release(world.handler, 10.0)
-    assert [type(asked) for _, asked in world.outgoing()] == [GetTokenIf]
+    assert [type(asked) for _, asked in world.outgoing()] == [GetStreamTokenIf]
 
 
 @pytest.mark.rule("every-token-checked")

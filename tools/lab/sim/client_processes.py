@@ -10,6 +10,8 @@ from typing import TypeVar
 
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError
+from corfu.messages import GetStreamToken, GetStreamTokenIf, GetToken, GetTokenIf, Message
+from corfu.types import Address
 
 from .loop import GROUP, ProcessTasks
 from .randomness import generator
@@ -31,6 +33,21 @@ async def until_available(call: Callable[[], Awaitable[T]]) -> T:
 async def connect(world: World, *, ordered: bool = False, read_bytes_min: int = 1) -> LogClient:
     """Open a client that belongs to the calling process, however long that takes."""
     log, _ = world.open_client(ordered, read_bytes_min=read_bytes_min)
+    return await until_available(partial(log.open, timeout=5))
+
+
+async def connect_without_token_streams(world: World, *, ordered: bool) -> LogClient:
+    """Like `connect`, for a client of release 0.3: its token requests do not name their streams."""
+    log, driver = world.open_client(ordered, python_only=True)
+    ask = driver.ask
+
+    async def ask_without_streams(to: Address, message: Message, budget_s: float) -> Message:
+        if isinstance(message, GetStreamToken | GetStreamTokenIf):
+            kind = GetTokenIf if isinstance(message, GetTokenIf) else GetToken
+            message = kind(*(getattr(message, name) for name in kind.__struct_fields__))
+        return await ask(to, message, budget_s)
+
+    vars(driver)["ask"] = ask_without_streams
     return await until_available(partial(log.open, timeout=5))
 
 

@@ -101,7 +101,6 @@ LIMITS: dict[str, tuple[int, ...]] = {
     "formats.reducer.MIXED_BYTES_MIN": (0, 200),
     "storage_units.handlers.reads.OPEN_MAX": (1, 2),
     "storage_units.handlers.selection.LISTED_MAX": (8, 32),
-    "storage_units.handlers.selection.DECODED_BYTES_MAX": (500, 5000),
     "storage_units.handlers.token_queries.OFFSETS_MAX": (2, 8),
     "storage_units.handlers.copies.WAITERS_MAX": (1, 2),
     "storage_units.handlers.retained.OFFSETS_MAX": (32, 128),

@@ -263,9 +263,10 @@ class World:
         *,
         long_bursts: bool = False,
         read_bytes_min: int = 1,
+        python_only: bool = False,
     ) -> tuple[LogClient, Driver]:
         """Create an unopened client in the calling process."""
-        module = self.native()
+        module = None if python_only else self.native()
         key = self.client_key(role)
         driver = self.open_driver(module, key, long_bursts=long_bursts)
         self.log_drivers.append(driver)
@@ -277,7 +278,7 @@ class World:
             ordered=ordered,
             read_bytes=max(read_bytes_min, self.options.client.read_bytes),
             entry_bytes_target=max(1024, self.options.entry_bytes_target),
-            # Treat either all units or none as distant enough for fan-out writes.
+            # Treat either all units or none as distant.
             spread_path_s=0.0
             if self._fan_out_rng.random() < self.options.spread_share
             else math.inf,

@@ -116,7 +116,7 @@ pub struct Handover<C> {
     /// The token. If it is None, any request in flight asks for one token per entry.
     pub token: Option<Token>,
     /// For a relayed entry, the lowest offset that it may have been assigned, whether any unit has
-    /// replied, and whether the request was a `RelayAppendIf`. The entry may already be in the log.
+    /// replied, and `PendingRelay::is_stalling`. The entry may already be in the log.
     pub relayed: Option<(u64, bool, bool)>,
     /// For a conditional entry that the leader has refused, the `until` of its `MayHaveChanged`.
     pub refused_until: Option<u64>,
@@ -203,11 +203,8 @@ pub struct Client<C> {
     pub python_load: (usize, usize),
     /// Write latency statistics.
     pub statistics: WriteStatistics,
-    /// The route for relaying small entries through the leader; None if relaying has no benefit.
+    /// The route for relaying small entries; None unless a unit is distant or the client stalls.
     pub relay_route: Option<RelayRoute>,
-    /// Whether the leader accepts token requests that name their streams. While that is unknown,
-    /// both forms are sent (`corfu/client/appends/stream_naming.py`).
-    pub names_streams: Option<bool>,
     settings: Settings,
     link: LinkSettings,
     session: [u8; 16],
@@ -253,7 +250,6 @@ impl<C> Client<C> {
             python_load: (0, 0),
             statistics: WriteStatistics::default(),
             relay_route: None,
-            names_streams: Some(false),
             settings,
             link,
             session,
@@ -394,12 +390,6 @@ impl<C> Client<C> {
             .map(|(request, _)| *request)
     }
 
-    /// Returns true if a small entry would be relayed now, provided that no other is in flight.
-    pub fn relays(&self) -> bool {
-        let (relay_route, view) = (self.relay_route.as_ref(), self.view.as_ref());
-        relay_route.zip(view).is_some_and(|(relay_route, view)| relay_route.is_usable(view.epoch))
-    }
-
     /// Returns true if the leader is known to be near.
     pub fn is_near(&self) -> bool {
         !self.leader.is_far()
@@ -469,13 +459,13 @@ impl<C> Client<C> {
         };
         let alone = self.entries + self.python_load.0 == 1;
         let is_recent = now - self.tail_seen_at <= self.tail_age_s_max;
-        if !is_recent
-            && let ([entry], Some(route)) = (&self.complete[..], &mut self.relay_route)
-            && route.is_usable(epoch)
+        if let ([entry], Some(route)) = (&self.complete[..], &mut self.relay_route)
+            && !(is_recent && route.is_usable(epoch))
+            && route.epoch == epoch
             && !route.is_stalling
             && route.admits(entry, alone, now)
         {
-            // Python's fan-out write takes one round trip less than a chain write.
+            // The entry cannot be relayed, and Python's fan-out write is faster than a chain write.
             return self.hand_over_complete();
         }
         let mut relay_route = self.relay_route.take_if(|route| is_recent && route.is_usable(epoch));
@@ -939,11 +929,7 @@ impl<C> FastPathHandler for Client<C> {
                     relay.send(&request, leader, out);
                     continue;
                 }
-                let streams = streams.as_deref().filter(|_| self.names_streams != Some(false));
-                request.send(condition.as_ref(), streams, leader, out);
-                if streams.is_some() && self.names_streams.is_none() {
-                    request.send(condition.as_ref(), None, leader, out);
-                }
+                request.send(condition.as_ref(), streams.as_deref(), leader, out);
             }
         }
         self.send_all_writes(now, out);
@@ -1125,9 +1111,11 @@ mod tests {
         let sent_requests = world.pump();
         assert_eq!(
             (sent_requests.len(), sent_requests[0].to, sent_requests[0].head.kind),
-            (1, 1, 64)
+            (1, 1, 125)
         );
-        assert_eq!(sent_requests[0].body, [1, 1, 0, 0, 0].map(u64::to_be_bytes).concat());
+        let (fields, streams) = sent_requests[0].body.split_at(40);
+        assert_eq!(fields, [1, 1, 0, 0, 0].map(u64::to_be_bytes).concat());
+        assert_eq!(streams, [0, 0]);
         world.now += 0.001;
         assert!(world.take(&sent_requests[0].grant(7)));
         let writes = world.sent();

@@ -12,7 +12,7 @@ use crate::link::outbox::Outbox;
 use crate::link::token_messages::{Condition, GetToken};
 use crate::sequencer::relay::{RELAY_BYTES_MAX, RELAYED, RelayAppend, Relayed};
 
-/// Maximum size of an entry that is relayed to save a round trip (`FAN_OUT_BYTES_MAX`).
+/// Maximum size of an entry that is relayed to save a round trip (`SMALL_ENTRY_BYTES_MAX`).
 const ENTRY_BYTES_MAX: usize = 8 << 10;
 
 /// Relaying stops after this many consecutive relays to which no unit replied, as in
@@ -51,8 +51,10 @@ pub struct RelayRoute {
     pub chains: Vec<Vec<u64>>,
     /// The round-trip time to the farthest unit.
     pub max_rtt_s: f64,
-    /// True if the client keeps stalling. It then relays concurrent and conditional entries too.
+    /// True if the client keeps stalling. It then relays concurrent and larger entries too.
     pub is_stalling: bool,
+    /// True if the leader and all units are known to accept relayed appends.
+    is_supported: bool,
     budget: RelayBudget,
     /// The smoothed delay between the leader's reply and the last unit's.
     delay_s: f64,
@@ -63,7 +65,13 @@ pub struct RelayRoute {
 
 impl RelayRoute {
     /// Creates a route whose delay is initially estimated from `max_rtt_s`.
-    pub fn new(epoch: u64, chains: Vec<Vec<u64>>, max_rtt_s: f64, is_stalling: bool) -> Self {
+    pub fn new(
+        epoch: u64,
+        chains: Vec<Vec<u64>>,
+        max_rtt_s: f64,
+        is_supported: bool,
+        is_stalling: bool,
+    ) -> Self {
         let (delay_s, variance_s) = (max_rtt_s, max_rtt_s / 4.0);
         let budget = RelayBudget::default();
         Self {
@@ -71,6 +79,7 @@ impl RelayRoute {
             chains,
             max_rtt_s,
             is_stalling,
+            is_supported,
             budget,
             delay_s,
             variance_s,
@@ -80,14 +89,15 @@ impl RelayRoute {
 
     /// Returns true if entries may be relayed in this epoch.
     pub fn is_usable(&self, epoch: u64) -> bool {
-        epoch == self.epoch && (self.is_stalling || self.silent_relays < SILENT_RELAYS_MAX)
+        let gets_replies = self.is_stalling || self.silent_relays < SILENT_RELAYS_MAX;
+        epoch == self.epoch && self.is_supported && gets_replies
     }
 
     /// Returns true if an entry is to be relayed. Call it once for each entry. `alone` is true if
     /// no other entry is in flight.
     pub fn admits<C>(&mut self, entry: &Entry<C>, alone: bool, now: f64) -> bool {
         if !self.is_stalling {
-            return alone && entry.condition.is_none() && entry.size() <= ENTRY_BYTES_MAX;
+            return alone && entry.size() <= ENTRY_BYTES_MAX;
         }
         let size = entry.size() + entry.condition.as_ref().map_or(0, |it| 8 * it.count());
         size <= RELAY_BYTES_MAX && self.budget.admits(size, now)
@@ -135,7 +145,7 @@ pub struct PendingRelay<C> {
     pub entry: Entry<C>,
     /// The lowest offset that the entry may be assigned.
     pub first: u64,
-    /// True if the request is a `RelayAppendIf`.
+    /// True if the request is a `RelayAppendIf` even without a condition.
     pub is_stalling: bool,
     /// The token, once any reply has named it.
     pub token: Option<Token>,

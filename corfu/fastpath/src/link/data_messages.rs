@@ -50,7 +50,7 @@ const READ_OPEN: u32 = 4;
 /// The flag of a `ReadFiltered` that stays parked after a reply.
 const READ_PUSH: u32 = 8;
 
-/// The `ReadFiltered` flag that lets a reply omit the data of records in other hash slots.
+/// A `ReadFiltered` flag that older clients send. It has no effect.
 const READ_SLOTS: u32 = 16;
 
 /// Message kind of `Entries`.
@@ -161,11 +161,11 @@ impl Read {
         let (flags, slots, count) = (fixed.u32(), fixed.u64(), usize::from(fixed.u16()));
         let (flags, lists_open) = (flags & !READ_OPEN, flags & READ_OPEN != 0);
         let (flags, pushes) = (flags & !READ_PUSH, flags & READ_PUSH != 0);
-        let (flags, strips_slots) = (flags & !READ_SLOTS, flags == READ_SLOTS);
+        let flags = flags & !READ_SLOTS;
         let (streams, choice) = streams.split_at_checked(4 * count)?;
         let is_supported = if message.head.kind == READ_PARTIAL {
             let choice = RecordChoice::decode(choice)?;
-            flags == 0 && !strips_slots && choice.is_ordered() && !choice.has(ONLY_RANGES)
+            flags == 0 && choice.is_ordered() && !choice.has(ONLY_RANGES)
         } else {
             flags <= READ_HEADS && choice.is_empty()
         };
@@ -177,7 +177,7 @@ impl Read {
             if flags == 0 { (streams, None) } else { (Vec::new(), Some(streams)) };
         let read = Self::of_parts(message.head, read)?;
         let (keys, choice) = (Vec::new(), choice.to_vec());
-        let only = Filter { streams, slots, whole, lists_open, keys, strips_slots, choice };
+        let only = Filter { streams, slots, whole, lists_open, keys, choice };
         Some((read, only, pushes && read.end == OFFSET_MAX))
     }
 

@@ -404,34 +404,23 @@ impl Client {
         Ok(known)
     }
 
-    /// Enables relayed appends in an epoch. `chains` holds the unit ids of each chain, and
-    /// `max_rtt_s` is the round-trip time to the farthest unit. For `is_stalling`, see `RelayRoute`.
+    /// Enables relayed appends in an epoch; see `RelayRoute` for the arguments. Unless
+    /// `is_supported`, the entries that would be relayed are handed over.
     fn start_relaying(
         &self,
         epoch: u64,
         chains: Vec<Vec<u64>>,
         max_rtt_s: f64,
+        is_supported: bool,
         is_stalling: bool,
     ) -> PyResult<()> {
-        self.with(|appender| {
-            appender.relay_route = Some(RelayRoute::new(epoch, chains, max_rtt_s, is_stalling))
-        })
+        let route = RelayRoute::new(epoch, chains, max_rtt_s, is_supported, is_stalling);
+        self.with(|appender| appender.relay_route = Some(route))
     }
 
     /// Disables relayed appends. One that is in flight will be handed over.
     fn stop_relaying(&self) -> PyResult<()> {
         self.with(|appender| appender.relay_route = None)
-    }
-
-    /// Sets whether the leader accepts token requests that name their streams; None if unknown.
-    fn set_names_streams(&self, is_supported: Option<bool>) -> PyResult<()> {
-        self.with(|appender| appender.names_streams = is_supported)
-    }
-
-    /// True if small entries are currently relayed.
-    #[getter]
-    fn relays(&self) -> PyResult<bool> {
-        self.with(|appender| appender.relays())
     }
 
     /// Returns true if the leader is known to be near.

@@ -80,18 +80,17 @@ impl<'py> FromPyObject<'_, 'py> for Filter {
         let ids = |set: Bound<'py, PyAny>| -> PyResult<Vec<u32>> {
             set.try_iter()?.map(|stream| stream?.extract()).collect()
         };
-        let (streams, slots, whole, lists_open, keys, strips_slots, choice): (
+        let (streams, slots, whole, lists_open, keys, choice): (
             _,
             u64,
             Option<_>,
             bool,
             Bound<'py, PyAny>,
-            bool,
             _,
         ) = filter.extract()?;
         let keys = keys.try_iter()?.map(|key| key?.extract()).collect::<PyResult<_>>()?;
         let (streams, whole) = (ids(streams)?, whole.map(ids).transpose()?);
-        Ok(Self { streams, slots, whole, lists_open, keys, strips_slots, choice })
+        Ok(Self { streams, slots, whole, lists_open, keys, choice })
     }
 }
 
@@ -166,7 +165,6 @@ impl RecentStreams {
             whole,
             only.lists_open,
             PyFrozenSet::new(py, only.keys)?,
-            only.strips_slots,
             only.choice,
         ))
     }

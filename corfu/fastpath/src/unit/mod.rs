@@ -16,7 +16,6 @@ pub mod reads;
 pub mod recent;
 pub mod recent_streams;
 pub mod selection;
-pub mod slot_records;
 pub mod store;
 pub mod tail;
 pub mod tentative;

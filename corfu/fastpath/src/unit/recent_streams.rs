@@ -7,7 +7,6 @@ use crate::link::frame::{Fields, Request};
 use crate::shared::Shared;
 use crate::unit::index::OffsetIndex;
 use crate::unit::postings::PostingBuffer;
-use crate::unit::slot_records::only_records_of_slots;
 use crate::unit::terms::{filter_terms, has_term};
 
 /// The index key for entries whose summary does not list their streams.
@@ -46,8 +45,6 @@ pub struct Filter {
     pub lists_open: bool,
     /// The hashes of the wanted record keys of `streams`. An empty list matches any record.
     pub keys: Vec<u64>,
-    /// Whether the records outside `slots` may be sent as empty records.
-    pub strips_slots: bool,
     /// The encoded `RecordChoice` of a reader that accepts partial entries, or empty.
     pub choice: Vec<u8>,
 }
@@ -63,18 +60,9 @@ impl Filter {
         })
     }
 
-    /// Returns what the reader needs of an entry, or None if it needs all of it.
-    pub fn strip_if_unneeded(&self, entry: &[u8]) -> Option<Vec<u8>> {
-        if self.strips_slots {
-            only_records_of_slots(entry, self.slots)
-        } else {
-            self.head_of(entry)
-        }
-    }
-
     /// Returns the entry without its records if the reader needs only its head. See `head_of` in
     /// `corfu/formats/entry.py`.
-    fn head_of(&self, entry: &[u8]) -> Option<Vec<u8>> {
+    pub fn strip_if_unneeded(&self, entry: &[u8]) -> Option<Vec<u8>> {
         let whole = self.whole.as_ref()?;
         let streams = Self::of_entry(entry)?.streams;
         let at = ENTRY_HEAD_BYTES + usize::from(Fields(&entry[4..]).u16());

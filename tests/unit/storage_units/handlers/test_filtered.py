@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import pytest
-import xxhash
 from msgspec.structs import astuple, replace
 
 from corfu import codec
 from corfu.effects import Fetch, Send
 from corfu.formats.compression import Compression, EntryCodec
 from corfu.formats.entry import encode_entry, head_of
-from corfu.formats.filters import ALL_SLOTS, only_records_of_slots, slot_bits
-from corfu.formats.labels import BatchLabel, Label, encode_batch_headers, encode_headers
+from corfu.formats.filters import ALL_SLOTS, slot_bits
+from corfu.formats.labels import Label, encode_headers
 from corfu.formats.partial import NO_RECORDS, RecordChoice, encode_partial
 from corfu.messages import (
     READ_HEADS,
@@ -285,41 +284,12 @@ SHARED = encode_headers([Label(1, slot, key=b"k") for slot in (0, 16, 15, 1023)]
 SHARED_RECORDS = [bytes([number]) * (400 + number) for number in range(4)]
 
 
-def sent_for_first_slots(bench, flags=READ_SLOTS):
-    sends = bench.give(filtered_read(flags=flags, slots=1))
-    listed = [each for send in sends for each in send.message.entries]
-    assert all(each.digest == xxhash.xxh3_64_intdigest(each.entry) for each in listed)
-    return {each.offset: each.entry for each in listed}
-
-
 @WHERE
-def test_records_of_other_slots_are_sent_empty_only_on_request(where):
+@pytest.mark.parametrize("flags", [READ_SLOTS, READ_SLOTS | READ_HEADS])
+def test_slots_flag_of_older_clients_is_accepted_and_entries_are_sent_whole(where, flags):
     whole = encode_entry(SHARED_RECORDS, 7, SHARED)
-    stripped = encode_entry([SHARED_RECORDS[0], b"", SHARED_RECORDS[2], b""], 7, SHARED)
-    bench = unit_with(whole, where=where)
-    assert sent_for_first_slots(bench) == {0: stripped}
-    for flags in (0, READ_SLOTS | READ_HEADS):
-        assert sent_for_first_slots(bench, flags) == {0: whole}
-
-
-@WHERE
-def test_small_records_and_kafka_batches_of_other_slots_are_sent_whole(where):
-    fields = dict.fromkeys(BatchLabel.__struct_fields__, 1)
-    batches = encode_batch_headers([BatchLabel(**fields | {"slot": slot}) for slot in (0, 99)])
-    entries = encode_entry([b"x"] * 4, 7, SHARED), encode_entry(SHARED_RECORDS[:2], 7, batches)
-    assert sent_for_first_slots(unit_with(*entries, where=where)) == dict(enumerate(entries))
-
-
-def test_malformed_entries_are_stripped_as_by_the_python_fallback():
-    whole = encode_entry(SHARED_RECORDS, 7, SHARED)
-    entries = [
-        whole[:at] + bytes([whole[at] ^ bit]) + whole[at + 1 :]
-        for at in range(len(whole) - sum(map(len, SHARED_RECORDS)))
-        for bit in (1, 128)
-    ]
-    sent = sent_for_first_slots(unit_with(*entries))
-    assert len(sent) > 0.9 * len(entries)
-    assert sent == {offset: only_records_of_slots(entries[offset], 1) for offset in sent}
+    sends = unit_with(whole, where=where).give(filtered_read(flags=flags, slots=1))
+    assert [each.entry for send in sends for each in send.message.entries] == [whole]
 
 
 def partial_read(choice=RecordChoice(0, 1 | 1 << 15), **changes):  # noqa: B008 - it is immutable

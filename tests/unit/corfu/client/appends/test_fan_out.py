@@ -8,7 +8,7 @@ import math
 import pytest
 
 from corfu import ClientSettings, connect
-from corfu.client.appends.fan_out import _PROBES_MAX
+from corfu.client.appends.round_trips import _PROBES_MAX
 from corfu.client.log_client import LogClient
 from corfu.layout import Segment
 from corfu.messages import (
@@ -139,15 +139,15 @@ def test_units_are_probed_once_per_epoch_and_again_only_if_distant() -> None:
             await log.append(b"a")
             await asyncio.sleep(0.1)
         near = log.settings.spread_path_s > TRIP_S
-        # The leader is probed for relays and for named tokens, and supports neither.
-        assert len(cluster.requests(GetFeatures)) == 4 * (1 if near else _PROBES_MAX) + 2
+        # The leader is probed once, and does not relay.
+        assert len(cluster.requests(GetFeatures)) == 4 * (1 if near else _PROBES_MAX) + 1
         cluster.asked.clear()
         cluster.layout = make_layout(epoch=2, first_offset=cluster.tail)
         for _ in range(4):
             await log.append(b"b")
             await asyncio.sleep(0.1)
-        # The leader is probed for relays and for named tokens, and supports neither.
-        assert len(cluster.requests(GetFeatures)) == 4 * (1 if near else _PROBES_MAX) + 2
+        # The leader is probed once, and does not relay.
+        assert len(cluster.requests(GetFeatures)) == 4 * (1 if near else _PROBES_MAX) + 1
 
     for path_s in (2 * TRIP_S, TRIP_S / 2):
         run(test, spread_path_s=path_s)
