@@ -9,7 +9,6 @@ from corfu.client.cluster import SharedRound
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError
 from corfu.messages import (
-    ACCEPTS_REPORTS,
     ARCHIVE_IS_OFF,
     ArchiveIs,
     ArchivePlacement,
@@ -20,6 +19,7 @@ from corfu.messages import (
     StoredFile,
     StreamState,
 )
+from corfu.messages.overloads import accepts_reports
 from corfu.types import Incarnation, StreamId
 
 from .manifest import Manifest
@@ -76,7 +76,7 @@ class StateFollower:
         log, report = self._log, (self._report(),) if self._sends_reports else ()
         message = ArchiverHeartbeat(log.endpoint.new_request(), self._describe(), confirmed, report)
         reply = await log.archive.expect_report(message, request_deadline(log), "heartbeat")
-        self._sends_reports |= reply.accepted == ACCEPTS_REPORTS
+        self._sends_reports |= accepts_reports(reply)
         if self._sends_reports and not report:
             return await self.heartbeat(confirmed=confirmed)
         self.upgraded = {each.id for each in reply.members.reports}

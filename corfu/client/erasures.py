@@ -5,26 +5,24 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
-from functools import partial
 
 from corfu.client.archive import NO_ARCHIVER, ArchiveClient
 from corfu.errors import ConflictError, UnavailableError, UsageError
 from corfu.formats.archive_results import ArchiveProblem, Completed
 from corfu.messages import (
-    WITH_MEMBERS,
     ArchiveIs,
+    ArchiveQuery,
     ErasedKey,
     Erasure,
     GetStatus,
-    ListArchiveFiles,
     PurgeStage,
-    Scrub,
     ScrubIs,
     StatusIs,
     UnitStatus,
 )
+from corfu.messages.overloads import ConfirmFilesDeleted, PurgeJournal
 from corfu.ports import UnansweredError
-from corfu.types import Address, Incarnation, Offset, StreamId
+from corfu.types import Address, Incarnation, Offset, RequestId, StreamId
 
 _POLL_S = 0.25
 _UNIT_BUDGET_S, _ARCHIVER_BUDGET_S = 1.0, 10.0
@@ -158,7 +156,7 @@ class ErasureClient:
 
     async def _ask_unit(self, unit: UnitStatus, until: Offset) -> PurgeStage | None:
         endpoint = self._cluster.endpoint
-        request = Scrub(endpoint.new_request(), unit.unit, unit.incarnation, False, (until,))
+        request = PurgeJournal(endpoint.new_request(), unit.unit, unit.incarnation, until).to_wire()
         try:
             reply = await endpoint.ask(unit.address, request, _UNIT_BUDGET_S)
         except UnansweredError:
@@ -168,7 +166,7 @@ class ErasureClient:
     async def _purge_archivers(self, number: int, wiped: Collection[str]) -> None:
         purged: set[Incarnation] = set()
         while True:
-            reply = await self._archive.report(self._deadline(), WITH_MEMBERS)
+            reply = await self._archive.report_members(self._deadline())
             departed = (await self._archive.erasures(self._deadline())).departed_archivers
             asked = [each for each in reply.archivers if each.id not in purged]
             found = await asyncio.gather(*(self._ask_archiver(e.address, number) for e in asked))
@@ -179,7 +177,10 @@ class ErasureClient:
 
     async def _ask_archiver(self, address: Address, number: int) -> str:
         """Return why an archiver may still have a replaced file; "" if it has none."""
-        make = partial(ListArchiveFiles, replaced_until=(number,))
+
+        def make(request: RequestId, burst_bytes: int) -> ArchiveQuery:
+            return ConfirmFilesDeleted(request, burst_bytes, number).to_wire()
+
         try:
             result = await self._archive.connection.query(address, make, _ARCHIVER_BUDGET_S)
         except UnansweredError:

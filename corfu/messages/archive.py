@@ -78,6 +78,10 @@ class ArchiveConfig(Struct, frozen=True):
         """Whether these are the settings of an idle archive."""
         return not self.revision
 
+    def as_idle(self) -> ArchiveConfig:
+        """Return the same settings for an archive that stays idle."""
+        return replace(self, revision=0)
+
 
 DEFAULT_ARCHIVE = ArchiveConfig(revision=0, store="", hot_s=3600, hot_bytes=4 * 10**9, copies=1)
 """The settings of a new cluster's idle archive."""

@@ -147,7 +147,7 @@ class SetIdleArchive(NamedRequest, frozen=True):
     config: ArchiveConfig
 
     def to_wire(self) -> SetArchive:
-        return SetArchive(self.request, replace(self.config, revision=0))
+        return SetArchive(self.request, self.config.as_idle())
 
 
 class SetArchivePlacement(NamedRequest, frozen=True):

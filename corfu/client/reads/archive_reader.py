@@ -31,6 +31,7 @@ from corfu.formats.filters import Filter
 from corfu.formats.partial import partial_value
 from corfu.formats.value import Decode, Value, data_value
 from corfu.messages import EVERY_START, ReadArchive, SeekArchive
+from corfu.messages.overloads import FindLastArchived
 from corfu.runtime.event_loop import retrieve_error
 from corfu.runtime.loggers import LOG
 from corfu.types import Offset, Range, State
@@ -116,12 +117,10 @@ class ArchiveReader:
         """See `Backend.find_last`. The range must be archived."""
         if not only.streams or end <= self.cluster.trim_mark:
             return None
-        listed = ArchiveFilter(only.streams, only.keys, finds_last=True).encode()
+        wanted = ArchiveFilter(only.streams, only.keys)
         try:
             result = await self.archive.query(
-                lambda request, burst: ReadArchive(
-                    request, burst, start, end, 1, EVERY_START, listed
-                ),
+                lambda id_, burst: FindLastArchived(id_, burst, start, end, wanted).to_wire(),
                 deadline,
                 "find the last record in the archive",
                 waits_for_files=False,

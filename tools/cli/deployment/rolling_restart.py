@@ -11,6 +11,7 @@ import msgspec
 
 from corfu.display import duration_text
 from corfu.health import SILENT_MS
+from corfu.refusals import reports_loss
 from corfu.tools.cli.common.failure import CommandError, Status
 
 SERVERS = ("sequencer", "storage", "archiver")
@@ -260,10 +261,10 @@ class RollingRestart:
             raise
 
     def _maintenance(self, verb: str, unit: Service, time_option: str) -> bool:
-        """Start or end maintenance. Return False if the cluster refuses it, or is too old."""
+        """Start or end maintenance. Return False if the cluster refuses it."""
         arguments = "maintenance", verb, str(unit.id), time_option, f"{self.wait_s}s"
         done = self.platform.corfu(*arguments)
-        if done.status == Status.NO or "no such command" in done.error.lower():
+        if done.status == Status.NO:
             self.report(f"warning: cannot {verb} the maintenance of {unit.name}: {done.error}")
         elif done.status:
             raise CommandError(f"corfu {' '.join(arguments)} failed: {done.error}", Status.UNKNOWN)
@@ -299,7 +300,7 @@ class RollingRestart:
         status = self.query(_Status, "status")
         for problem in status.problems:
             # Lost offsets do not come back, and are reported until they are trimmed.
-            if not problem.startswith("lost") and not any(e in problem for e in self.ignored):
+            if not reports_loss(problem) and not any(e in problem for e in self.ignored):
                 raise CommandError(problem, Status.NO)
         return status
 

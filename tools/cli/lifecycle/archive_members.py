@@ -21,7 +21,7 @@ from corfu.client.archive_placement import (
 from corfu.client.log_client import LogClient
 from corfu.escaping import escape_name
 from corfu.keys import Role
-from corfu.messages import ARCHIVERS_MAX, WITH_MEMBERS, ArchiveIs
+from corfu.messages import ARCHIVERS_MAX, ArchiveIs
 from corfu.tools.cli.common.common_options import (
     CommonOptions,
     common_options,
@@ -142,7 +142,7 @@ async def _members(log: LogClient, opts: CommonOptions) -> ArchiveIs | None:
     """Return the archive's state with its members; None if the archivers store no files."""
     if not await stores_files(log, opts.timeout):
         return None
-    return await log.archive.report(request_deadline(log), WITH_MEMBERS)
+    return await log.archive.report_members(request_deadline(log))
 
 
 @contextmanager

@@ -48,7 +48,7 @@ from corfu.types import Offset, StreamId
 
 def _archive_notes(status: ArchiveStatus) -> list[str]:
     notes = [PAUSED] if status.config.is_paused else []
-    if not status.config.revision:
+    if status.config.is_idle:
         notes.append("sizes are known once the first policy or deletion has activated the archive")
     elif status.archived < status.closed_until:
         notes.append(f"the sizes exclude the offsets from {status.archived:,} on: not archived yet")
@@ -131,7 +131,7 @@ async def _reader_holds(log: LogClient, name: str, stream: StreamId) -> dict[str
 
 async def apply_stream_plan(log: LogClient, plan: StreamPlan) -> None:
     """Store a plan's policy. Raises UsageError if the policy has changed since it was planned."""
-    if not plan.status.config.revision:
+    if plan.status.config.is_idle:
         if (plan.new.owner, plan.new.policy) == (plan.old.owner, plan.old.policy):
             return
         await log.archive.activate(request_deadline(log))

@@ -16,7 +16,6 @@ from corfu.health import Health, lost_texts
 from corfu.messages import (
     EVERY_START,
     UNKNOWN_STREAM,
-    WITH_MEMBERS,
     ArchiveIs,
     ArchiveMember,
     ArchiveMembership,
@@ -30,6 +29,7 @@ from corfu.messages import (
     GuardedAre,
     ReadArchive,
 )
+from corfu.messages.overloads import GetArchiveMembers
 from corfu.ports import UnansweredError
 from corfu.tools.cli.clients.admin_client import SERVER_TIMEOUT_S, AdminClient, Counts
 from corfu.tools.cli.clients.stream_policy import PAUSED
@@ -177,7 +177,7 @@ async def read_archive(client: AdminClient, health: Health, counts: Counts) -> A
     if not replicas:
         return None
     asked = leader if leader is not None and leader in replicas else replicas[0]
-    request = GetArchive(client.new_request(), False, WITH_MEMBERS)
+    request = GetArchiveMembers(client.new_request(), confirmed=False).to_wire()
     reply = await client.ask(asked, request, SERVER_TIMEOUT_S)
     if not isinstance(reply, ArchiveIs) or reply.status is None:
         return None

@@ -6,7 +6,7 @@ from collections.abc import Iterable
 
 from corfu.client.erasures import ErasureClient, Waiter
 from corfu.client.log_client import LogClient
-from corfu.messages import WITH_MEMBERS, ErasedKey, Erasure
+from corfu.messages import ErasedKey, Erasure
 from corfu.sequencer.state.directory import Directory
 from corfu.sequencer.state.erasures import erasures_of
 from corfu.types import StreamId
@@ -57,7 +57,7 @@ class ErasureAuditor:
         stopped = [name for name, host in hosts.items() if not host.running]
         waiter = Waiter(now, deadline := now() + world.options.settle_s)
         # The machines of lost and retired archivers no longer exist.
-        placement = (await log.archive.report(deadline, WITH_MEMBERS)).members.placement
+        placement = (await log.archive.report_members(deadline)).members.placement
         known = [each.address for each in placement.members] if placement else []
         known += (await log.archive.erasures(deadline)).departed_archivers
         stopped += [str(address) for address in known if str(address) not in hosts]

@@ -141,16 +141,15 @@ def test_server_without_a_service_is_an_error_unless_it_is_skipped(platform):
     platform.roll("new", ["storage-2"])
 
 
-@pytest.mark.parametrize("refusal", [(1, "", "too few units"), (2, "", "No such command")])
-def test_unit_restarts_without_maintenance_only_while_the_others_are_up(platform, refusal):
+def test_unit_restarts_without_maintenance_only_while_the_others_are_up(platform):
     def refuse():
         platform.outages["storage-9"] = platform.now, platform.now + 20
-        return Output(*refusal)
+        return Output(1, "", "too few units")
 
     platform.on_maintenance = refuse
     platform.roll(skipped=REPLICAS)
     assert platform.events[:4] == ["start 1", "storage-1", "start 2", "storage-2"]
-    assert sum(refusal[2] in line for line in platform.lines) == 2
+    assert sum("too few units" in line for line in platform.lines) == 2
 
 
 def test_maintenance_with_an_unknown_result_stops_and_names_the_remedy(platform):
