@@ -5,7 +5,11 @@ VENV := .venv
 BIN := $(VENV)/bin
 # Links that show the type checker the `corfu` package in its installed layout (see pyproject.toml).
 VIEW := $(VENV)/view/corfu
+# The package is installed with the optimized fast path.
 INSTALLED := $(VENV)/.installed
+# The package is installed with any build of the fast path. An unoptimized one compiles several times faster.
+TESTABLE := $(VENV)/.testable
+BUILD_INPUTS := pyproject.toml setup.py corfu/fastpath/Cargo.toml $(shell find corfu/fastpath/src -name "*.rs")
 # The tools of `make wheel` have their own environment, so that it does not need `make setup`.
 PACKAGING := build/packaging
 # Likewise the tools of `make docs`, which reads the docstrings without importing the package.
@@ -20,7 +24,9 @@ SAMPLE_SEED ?= $(shell git rev-parse HEAD 2>/dev/null)
 .DEFAULT_GOAL := help
 # The tests start hundreds of processes, which should share cached bytecode instead of recompiling the sources.
 unexport PYTHONDONTWRITEBYTECODE
-.PHONY: help setup wheel image docs commands test test-more test-all check check-python check-fastpath check-lane rules demo recommender kafka-example kinesis-example pulsar-example clean
+# Cargo would compile PyO3 again for each path of Python, and pip and the checks use different ones.
+export PYO3_PYTHON ?= $(shell command -v "$(PYTHON)")
+.PHONY: help setup wheel image docs commands test test-more test-all check check-python check-fastpath check-lane test-python rules demo recommender kafka-example kinesis-example pulsar-example clean
 
 # Creates the virtual environment $(1) unless it exists. If its creation was interrupted, it still lacks pip.
 define create-venv
@@ -34,21 +40,33 @@ define create-venv
 	@test -x $(1)/bin/pip || $(1)/bin/python -m ensurepip --default-pip
 endef
 
-help: ## Show this list
-	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST)
-
-setup: $(INSTALLED) ## Create .venv and install the package with its development dependencies
-
-$(INSTALLED): pyproject.toml setup.py corfu/fastpath/Cargo.toml $(shell find corfu/fastpath/src -name "*.rs")
+# Installs the package into the virtual environment, and compiles the fast path with the cargo profile $(1). Python caches
+# the bytecode of the modules that it imports, which are a small part of the installed ones.
+define install-package
 	$(call create-venv,$(VENV))
 	@echo "Installing corfu-log and its development dependencies into $(VENV)."
 	@if command -v cargo >/dev/null; then \
-		echo "pip's step 'Building editable' compiles the optimized Rust fast path, which takes a few minutes."; \
+		echo "pip's step 'Building editable' compiles the Rust fast path, which takes a few minutes."; \
 	else \
 		echo "cargo not found: the Rust fast path is not built; everything works, but more slowly (see docs/start/install.md)" >&2; \
 	fi
-	$(BIN)/python -m pip install --disable-pip-version-check --progress-bar off -e '.[dev]'
+	@rm -f $(INSTALLED) $(TESTABLE)
+	unset MAKEFLAGS MFLAGS; SETUPTOOLS_RUST_CARGO_PROFILE=$(1) \
+		$(BIN)/python -m pip install --disable-pip-version-check --progress-bar off --no-compile -e '.[dev]'
+	@touch $(TESTABLE)
+endef
+
+help: ## Show this list
+	@sed -n 's/^\([a-z-]*\):.*## /  make \1\t/p' $(MAKEFILE_LIST)
+
+setup: $(INSTALLED) ## Create .venv and install the package, with the optimized fast path and the development dependencies
+
+$(INSTALLED): $(BUILD_INPUTS)
+	$(call install-package,release)
 	@touch $@
+
+$(TESTABLE): $(BUILD_INPUTS)
+	$(call install-package,dev)
 
 $(DEMO)/.installed: pyproject.toml
 	@# An interrupted installation may have left incomplete packages.
@@ -89,14 +107,15 @@ docs: $(DOCS_TOOLS)/.installed ## Build the docs and the API reference into buil
 	$(DOCS_TOOLS)/bin/python docs/site/build.py
 	@echo "To read and search the site, run: $(PYTHON) -m http.server --bind 127.0.0.1 --directory build/docs/site"
 
-commands: $(INSTALLED) ## Generate docs/reference/commands.md from the help of the commands
+commands: $(TESTABLE) ## Generate docs/reference/commands.md from the help of the commands
 	$(BIN)/python docs/site/command_reference.py
 
-check: $(INSTALLED) ## Check formatting, lint and types
-	@$(MAKE) --no-print-directory --jobs=2 --output-sync check-python \
-		$(if $(shell command -v cargo),check-fastpath)
+CHECKS := check-python $(if $(shell command -v cargo),check-fastpath)
 
-check-python: $(INSTALLED)
+check: ## Check formatting, lint and types
+	@$(MAKE) --no-print-directory --jobs $(CHECKS)
+
+check-python: $(TESTABLE)
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	@mkdir -p $(VIEW)
@@ -111,14 +130,21 @@ check-fastpath: ## Check formatting and lint of the Rust fast path, and run its 
 # The older name of check-fastpath.
 check-lane: check-fastpath
 
-test: check ## Run the checks, and every kind of test at a small size
-	$(BIN)/pytest $(SPREAD) -n 3
+# The Rust checks run beside the installation, and the Python checks beside the tests.
+test: ## Run the checks, and every kind of test at a small size
+	@$(MAKE) --no-print-directory --jobs $(CHECKS) test-python
+	@test -e $(INSTALLED) || ! command -v cargo >/dev/null || \
+		echo "The fast path in $(VENV) is not optimized: run 'make setup' before you measure anything."
+
+test-python: $(TESTABLE)
+	unset MAKEFLAGS MFLAGS; $(BIN)/pytest $(SPREAD) -n 2
 
 test-more: $(INSTALLED) ## Run the randomised tests at a medium size, the tests marked more, and a sample of the long ones
 	@# Four workers on two CPUs, because tests with real processes mostly wait (tests/conftest.py).
 	CORFU_TESTS=middle $(BIN)/pytest $(SPREAD) -n 4 --sample-seed=$(SAMPLE_SEED) -m '((more or sized) and not long) or sampled'
 
-test-all: check ## Run all tests; some need system packages, which are installed if run as root
+test-all: $(INSTALLED) ## Run all checks and tests; some need system packages, which are installed if run as root
+	@$(MAKE) --no-print-directory check
 	@sh .ci/packages all
 	@$(BIN)/python -m pip install -qq --disable-pip-version-check -e '.[all]' || \
 		echo "not installed: the extra 'all'; the tests that need it are skipped" >&2
