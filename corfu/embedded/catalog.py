@@ -31,13 +31,7 @@ class SegmentCatalog:
         written_journal_start: The highest `journal_start` of any manifest that may be on disk.
     """
 
-    def __init__(
-        self,
-        store: LocalStore,
-        worker: DiskWorker,
-        codec: EntryCodec,
-        on_change: Callable[[], None],
-    ) -> None:
+    def __init__(self, store: LocalStore, worker: DiskWorker, codec: EntryCodec) -> None:
         self.codec = codec
         self.reserve = DiskReserve(store, worker)
         self.manifest = store.manifest
@@ -46,7 +40,6 @@ class SegmentCatalog:
         self.written_journal_start = self.manifest.journal_start
         self._upgrade = store.upgrade
         self._worker = worker
-        self._on_change = on_change
         self._lock = asyncio.Lock()
         self._last_number = max((each.number for each in self.manifest.segments), default=0)
         self._in_doubt: list[str] = []
@@ -63,6 +56,10 @@ class SegmentCatalog:
     def start_of(self, stream: StreamId) -> Offset:
         """Return the offset below which a stream has no records."""
         return max(self.log_start, self.manifest.state_of(stream).start)
+
+    def deleted_streams(self) -> list[StreamId]:
+        """Return the streams that are marked as deleted. Some may have been written since."""
+        return [id_ for id_, each in self.manifest.streams.items() if each.is_hidden]
 
     def segments_between(self, start: int, end: int) -> Sequence[LocalSegment]:
         """Return the segments that overlap a range of offsets."""
@@ -146,7 +143,6 @@ class SegmentCatalog:
             self._obsolete += sorted({*by_name, *self._in_doubt} - listed)
             self._in_doubt.clear()
             self._index_erasures()
-            self._on_change()
 
     async def _write(self, manifest: LocalManifest) -> None:
         if self._upgrade:
@@ -160,6 +156,8 @@ class SegmentCatalog:
         if self._in_doubt:
             await self.commit(lambda _: None)
         if names := list(self._obsolete):
+            listed = {each.name for each in self.manifest.segments}
+            assert listed.isdisjoint(names), "the manifest lists an obsolete segment"
             for name in names:
                 with suppress(FileNotFoundError):
                     await execute(self._worker, Remove(name))

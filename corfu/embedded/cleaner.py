@@ -9,12 +9,11 @@ from __future__ import annotations
 import asyncio
 import errno
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Protocol
 
-from corfu.embedded.catalog import SegmentCatalog
 from corfu.embedded.compaction import (
     CompactionPass,
     Policies,
@@ -22,21 +21,18 @@ from corfu.embedded.compaction import (
     check_policies,
     due_streams,
 )
-from corfu.embedded.groups import LocalCoordinator
+from corfu.embedded.context import LocalContext
 from corfu.embedded.index import LocalIndex
 from corfu.embedded.manifest import LocalManifest
-from corfu.embedded.names import LocalNames
 from corfu.embedded.retention import RetentionPlanner
 from corfu.embedded.rewriter import SegmentRewriter
 from corfu.embedded.row_reader import RowReader
 from corfu.embedded.rows import OpenRow, stream_sizes, time_us_of
 from corfu.embedded.segment import POSTINGS_MAX, LocalSegment
-from corfu.embedded.store import LocalStore
 from corfu.errors import CorfuError
 from corfu.formats.filters import Filter
 from corfu.messages import UNKNOWN_STREAM, StreamPolicy
 from corfu.policy_arguments import TOMBSTONES_S
-from corfu.ports import DiskWorker
 from corfu.runtime.event_loop import background_task, wait_until_done
 from corfu.runtime.loggers import LOG
 from corfu.types import Offset, StreamId
@@ -65,12 +61,6 @@ _JOURNAL_FILES_MAX, _READ_BYTES_PER_APPENDED = 4, 8
 class CleanedLog(Protocol):
     """The log whose journal is cleaned."""
 
-    coordinator: LocalCoordinator
-
-    @property
-    def closed_until(self) -> Offset:
-        """The durable tail."""
-
     async def free_journal(self, end: Offset, *, purges: bool = False) -> None:
         """Free the journal's files below `end`. With `purges`, wait for their removal."""
 
@@ -84,26 +74,16 @@ class CleanedLog(Protocol):
 class Cleaner:
     """Runs one round of steps at a time: for each journal file, change of a stream, or timer."""
 
-    def __init__(
-        self,
-        log: CleanedLog,
-        catalog: SegmentCatalog,
-        store: LocalStore,
-        names: LocalNames,
-        index: LocalIndex,
-        worker: DiskWorker,
-        loop: asyncio.AbstractEventLoop,
-        wall_us: Callable[[], int],
-    ) -> None:
+    def __init__(self, log: CleanedLog, context: LocalContext, index: LocalIndex) -> None:
         self._log = log
-        self._catalog = catalog
-        self._store = store
-        self._names = names
-        self._worker = worker
-        self._loop = loop
-        self._wall_us = wall_us
-        self._reader = RowReader(catalog, store, index, self._fetch, _INDEX_TIMEOUT_S)
-        self._rewriter = SegmentRewriter(self._reader, worker)
+        self._context = context
+        self._catalog = context.catalog
+        self._store = context.store
+        self._names = context.names
+        self._loop = context.loop
+        self._wall_us = context.wall_us
+        self._reader = RowReader(self._catalog, self._store, index, self._fetch, _INDEX_TIMEOUT_S)
+        self._rewriter = SegmentRewriter(self._reader, context.worker)
         self._retention = RetentionPlanner(self._reader)
         self._lock = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
@@ -215,7 +195,7 @@ class Cleaner:
 
     async def _fetch(self, name: str, position: int, length: int) -> bytes:
         results: asyncio.Queue[bytes | None] = asyncio.Queue()
-        self._worker.fetch(name, position, length, results.put_nowait)
+        self._context.worker.fetch(name, position, length, results.put_nowait)
         data, was_delaying = await results.get(), self.delays_appends
         self._owed_bytes = max(0, self._owed_bytes - length)
         if was_delaying and not self.delays_appends:
@@ -249,7 +229,7 @@ class Cleaner:
         return tables | limits
 
     def _cursors(self, only_queues: bool) -> dict[StreamId, Offset]:
-        cursors = self._log.coordinator.lowest_cursors(only_queues=only_queues)
+        cursors = self._context.coordinator.lowest_cursors(only_queues=only_queues)
         return {id_: at for name, at in cursors.items() if (id_ := self._names.known.get(name))}
 
     def _compacted(self) -> Policies:
@@ -267,7 +247,7 @@ class Cleaner:
     # Steps.
 
     async def _move_due(self) -> None:
-        catalog, journal, tail = self._catalog, self._store.journal, self._log.closed_until
+        catalog, journal, tail = self._catalog, self._store.journal, self._context.tail
         if not self._is_enabled:
             return
         await self._log.free_journal(catalog.manifest.journal_start)
@@ -410,7 +390,7 @@ class Cleaner:
         catalog = self._catalog
         await self._remove_deleted()
         # The journal's new files may need the space that the first move frees.
-        await self._move(self._log.closed_until)
+        await self._move(self._context.tail)
         await catalog.reserve.restore()
         await self._move(await self._log.finish_journal_file())
         await self._log.free_journal(catalog.manifest.journal_start, purges=True)

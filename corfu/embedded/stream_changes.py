@@ -10,8 +10,9 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from corfu.embedded.cleaner import TABLE_POLICY
+from corfu.embedded.context import LocalContext
+from corfu.embedded.journal_writer import JournalWriter
 from corfu.embedded.manifest import LocalManifest, PendingErasure, key_digest
-from corfu.embedded.names import LocalNames
 from corfu.embedded.row_reader import RowReader
 from corfu.embedded.rows import stream_sizes
 from corfu.errors import UsageError
@@ -27,10 +28,12 @@ _IS_TABLE = "the stream is a table, which keeps each row until that row is delet
 class StreamChanges:
     """The operations on streams. See `SegmentCatalog.commit` for their errors and cancellation."""
 
-    def __init__(self, reader: RowReader, names: LocalNames) -> None:
+    def __init__(self, context: LocalContext, reader: RowReader, writer: JournalWriter) -> None:
+        self._context = context
+        self._catalog = context.catalog
+        self._names = context.names
         self._reader = reader
-        self._catalog = reader.catalog
-        self._names = names
+        self._writer = writer
 
     def _is_table(self, stream: StreamId) -> bool:
         return any(each.id == stream for each in self._names.tables)
@@ -48,6 +51,7 @@ class StreamChanges:
 
     async def delete(self, stream: StreamId, tail: Offset, group: str | None) -> None:
         """Delete a stream's records and policy, and hide it. `group` is one that reads it."""
+        assert tail <= self._context.tail, (tail, self._context.tail)
         if self._is_table(stream):
             raise UsageError(_IS_TABLE)
         if group is not None:
@@ -64,12 +68,25 @@ class StreamChanges:
 
     async def trim_stream(self, stream: StreamId, start: Offset) -> None:
         """Delete a stream's records below `start`."""
+        assert start <= self._context.tail, (start, self._context.tail)
         if self._is_table(stream):
             raise UsageError(_IS_TABLE)
         await self.reveal_written([stream], start)
         await self._catalog.commit(lambda manifest: manifest.raise_starts([stream], start))
 
-    async def trim_log(self, log_start: Offset, end: Offset) -> None:
+    async def trim_log(self, end: Offset, *, force: bool) -> None:
+        """Delete the records below `end`. Those of tables stay, unless `force` is set."""
+        assert end <= self._context.tail, (end, self._context.tail)
+        catalog = self._catalog
+        await self.reveal_written(catalog.deleted_streams(), end)
+        log_start = end if force else min([end, *(each.start for each in self._names.tables)])
+        if log_start > catalog.journal_start:
+            # This works on a full disk, and older programs understand it.
+            await self._writer.trim_journal(log_start)
+        if catalog.log_start < end or end <= catalog.written_journal_start:
+            await self._commit_trim(log_start, end)
+
+    async def _commit_trim(self, log_start: Offset, end: Offset) -> None:
         """Delete all records below `log_start`, and all below `end` that are not in a table."""
         tables = {each.id for each in self._names.tables}
         others = [each for each in (NO_STREAM, *self._names.known.values()) if each not in tables]

@@ -65,7 +65,7 @@ class CleanerSubject(Subject):
 async def _view(folder):
     log = folder.open()
     # The campaign compares the recoveries themselves.
-    log.internals.backend._cleaner.stop()
+    log.internals.backend._writer.cleaner.stop()
     rows = await log.table("t", on_lost="skip").items()
     values = {_number(key): (data,) for key, data in rows}
     values |= {_ROWS + row: () for row in range(_ROWS) if row not in values}

@@ -38,7 +38,7 @@ async def test_overwritten_table_keeps_its_rows_in_bounded_disk_and_memory(folde
     for _ in range(10):
         rows = await overwrite(log, 60)
         assert folder.size() < 12 * FILE_BYTES
-    assert len(list(log.internals.backend._store._store.index.items(0))) < 100
+    assert len(list(log.internals.backend._context.store._store.index.items(0))) < 100
     log = await folder.log()
     assert await log.table("t").items() == rows
     assert await log.table("quiet").get("row") == b"first"

@@ -26,7 +26,7 @@ async def data_of(source, **options):
 
 async def begin_append(log, name="a"):
     """Return the task of a large append of which only some parts are in the journal."""
-    store = log.internals.backend._store
+    store = log.internals.backend._context.store
     task, first = asyncio.create_task(log.stream(name).append(BIG)), store.next
     while store.durable_until < first + 2:  # noqa: ASYNC110
         await asyncio.sleep(1e-5)
@@ -111,7 +111,7 @@ def test_append_is_whole_or_absent_after_a_crash(seed):
 
     async def steps():
         log = await folder.log()
-        store, task = log.internals.backend._store, await begin_append(log)
+        store, task = log.internals.backend._context.store, await begin_append(log)
         while store.next < 2 * seed and not task.done():  # noqa: ASYNC110
             await asyncio.sleep(1e-5)
         await asyncio.sleep(folder.rng.uniform(0, 0.002))

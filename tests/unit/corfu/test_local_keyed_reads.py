@@ -98,7 +98,7 @@ async def test_entry_that_is_not_durable_is_in_no_index_file():
     pending = asyncio.ensure_future(stream.append(b"pending", key="new"))
     await worker.stalled_one.wait()
     assert await stream.last(key="new") is None
-    index = log.internals.backend._stream_index
+    index = log.internals.backend._reader.index
     await index.finish(60)
     assert index._index.files[-1].offsets.stop == 70
     await log.close(timeout=0.001)

@@ -1,0 +1,141 @@
+"""`LocalAppender`: admits plain and conditional appends to an embedded log's queue."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Sequence
+from contextlib import ExitStack
+
+from corfu.client.appends.packing import AnyRecord, Call
+from corfu.client.appends.stream_resolver import StreamResolver
+from corfu.embedded.context import LocalContext
+from corfu.embedded.journal_writer import JournalWriter
+from corfu.errors import AppendUnknownError, NotAppendedError, TableDroppedError, UnavailableError
+from corfu.formats.conditions import Condition
+from corfu.runtime.event_loop import background_task
+from corfu.transactional.lock_queue import RowHashes
+from corfu.types import Offset, Position
+
+_PAUSED_CHECK_OFFSETS_MAX = 256
+"""An older condition is first checked while other appends continue."""
+
+
+class LocalAppender:
+    """Checks conditions, resolves stream names, and fails the calls that miss their deadlines."""
+
+    def __init__(self, context: LocalContext, writer: JournalWriter) -> None:
+        self._context = context
+        self._catalog = context.catalog
+        self._loop = context.loop
+        self._writer = writer
+        self._queue = writer.queue
+        self._pauses = writer.pauses
+        self._resolver = StreamResolver(
+            context.names, context.spawn, on_progress=self._on_progress, refuse=Call.fail
+        )
+        self.condition_lock = asyncio.Lock()
+        """Held from the check of a condition until its append ends, and while a name is freed.
+
+        A check first waits for the batch, since an earlier holder may have given up its append.
+        """
+
+    def lock_rows(
+        self, rows: RowHashes, released: asyncio.Future[None]
+    ) -> asyncio.Future[Offset | None] | None:
+        """See `Backend`. Only plain appends need this: all other writes take the client's locks."""
+        if not (streams := self._pauses.streams_read(rows)):
+            return None
+
+        async def acquire() -> Offset | None:
+            # The appends that an earlier lock has delayed come first, so that they do not starve.
+            if queued := [call.future for call in self._queue]:
+                await asyncio.wait(queued)
+            async with self.condition_lock:
+                pause = ExitStack()
+                pause.enter_context(self._pauses.pause(streams))
+                released.add_done_callback(lambda _: pause.close())
+            await self._writer.wait_for_batch()
+            return self._context.tail
+
+        return background_task(self._loop, acquire())
+
+    async def append_if(
+        self, records: tuple[AnyRecord, ...], condition: Condition, deadline: float
+    ) -> tuple[Position, ...]:
+        """See `Backend`. Conditional appends take turns, so each sees all earlier ones."""
+        names = {getattr(each, "stream", "") for each in records}
+        written, is_locked = list(filter(None, map(self._context.names.guarded.get, names))), False
+        streams = self._pauses.streams_read(RowHashes.decode(condition.reads, condition.hashes))
+        try:
+            async with asyncio.timeout_at(deadline):
+                if streams and self._context.tail - condition.snapshot > _PAUSED_CHECK_OFFSETS_MAX:
+                    await condition.advance(self._context.tail, deadline)
+                    condition.checks_left += 1
+                is_locked = await self.condition_lock.acquire()
+                with self._pauses.pause(streams):
+                    await self._writer.wait_for_batch()
+                    if any(self._context.names.guarded.get(each.name) != each for each in written):
+                        raise TableDroppedError("a table was dropped")
+                    await condition.advance(self._context.tail, deadline)
+                    if self._context.is_stopped or self._context.is_closing:
+                        raise NotAppendedError("the log was closed")
+                    call = self.enqueue(records, deadline, is_conditional=True)
+            return await call.positions()
+        except (TimeoutError, UnavailableError):
+            raise NotAppendedError("not written in time: the disk is slow") from None
+        finally:
+            if is_locked:
+                self.condition_lock.release()
+
+    def enqueue(
+        self,
+        records: Sequence[AnyRecord],
+        deadline: float,
+        *,
+        collecting: bool = False,
+        is_conditional: bool = False,
+    ) -> Call:
+        """Queue a call, which fails at its deadline."""
+        now, future = self._loop.time(), self._loop.create_future()
+        call = Call(records, deadline, future, now, collecting=collecting)
+        expiry = self._loop.call_at(deadline, self._expire, call)
+        call.future.add_done_callback(lambda _: expiry.cancel())
+        if is_conditional:
+            self._pauses.put_conditional(call, self._writer.large_call)
+        else:
+            self._queue.put(call)
+            if call.columns:
+                self._resolver.resolve(call)
+        if call.columns and not self._catalog.manifest.revision and call.is_large:
+            call.unresolved += 1
+            self._context.spawn(self._upgrade_for(call))
+        self._writer.schedule()
+        return call
+
+    async def _upgrade_for(self, call: Call) -> None:
+        """Raise the folder's version, since older programs cannot skip an incomplete append."""
+        try:
+            await self._catalog.commit(lambda _: None)
+        except OSError as error:
+            call.fail(NotAppendedError(f"the folder cannot be written: {error.strerror or error}"))
+        call.unresolved -= 1
+        self._on_progress()
+
+    def _expire(self, call: Call) -> None:
+        if call in self._writer.calls_in_commit:
+            call.fail(AppendUnknownError("the disk did not answer in time"))
+        else:
+            refused = self._context.store.journal.spare_refused
+            reason = "the disk is slow"
+            if self._catalog.reserve.is_in_use:
+                reason = "the disk is full"
+            elif refused is not None:
+                reason = f"no journal file can be made ({refused.strerror or refused})"
+            call.fail(NotAppendedError(f"not written in time: {reason}"))
+            if self._writer.large_call is not None:
+                self._writer.step()
+
+    def _on_progress(self) -> None:
+        """Resume after a stream lookup. Refused calls free queue space, so wake `drain` too."""
+        self._writer.step()
+        self._context.wake()
