@@ -64,6 +64,7 @@ from corfu.types import Address, Incarnation, ReplicaId, Slot, SyncMode, UnitId
 
 from .paxos.storage import (
     IDENTITY_NAME,
+    DamagedReplicaError,
     ExpelledError,
     ReplicaIdentity,
     read_identity,
@@ -290,9 +291,10 @@ def main(arguments: Sequence[str] | None = None) -> int:
 def _explain(options: argparse.Namespace, error: CorfuError | OSError) -> ExitError:
     """Return the message and the exit status for an expected error."""
     match error:
+        case DamagedReplicaError():
+            return ExitError(f"{options.folder}/{error}{_KEEP_FOLDER}", STATUS_FOLDER)
         case CorruptionError():
-            advice = _KEEP_FOLDER if "replace" in str(error) else ""
-            return ExitError(f"{options.folder}/{error}{advice}", STATUS_FOLDER)
+            return ExitError(f"{options.folder}/{error}", STATUS_FOLDER)
         case ExpelledError():
             return ExitError(str(error), STATUS_REPLACED)
         case CorfuError():

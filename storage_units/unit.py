@@ -83,6 +83,7 @@ from corfu.messages import (
     Write,
     WrongEpoch,
 )
+from corfu.messages.overloads import PurgeJournal, named_request
 from corfu.placement import location_counters
 from corfu.ports import DiskOperation
 from corfu.scheduler import Scheduler, WorkKind, WorkLimits
@@ -495,7 +496,7 @@ class StorageUnit:
 
     def _table(self) -> dict[type[Message], Handler]:
         """Return the handler of each message type."""
-        control = (Seal, Install, TrimTo, Probe, Resolve, Scrub, GenerationProbe, GenerationTrimTo)
+        control = (Seal, Install, TrimTo, Probe, Resolve, GenerationProbe, GenerationTrimTo)
         replies = (Filled, NotWritten, WrongEpoch)
         offers: dict[type[Message], Handler] = {
             FanOutWrite: self._writes.write,
@@ -532,6 +533,7 @@ class StorageUnit:
             RecoverUnit: self._recovery.recover,
             ReadRun: self._read_run,
             **dict.fromkeys(control, self._handle_control),
+            Scrub: self._scrub,
             # Pings between units, and replies to this unit's own requests.
             Entries: self._copier.on_entries,
             TokenStreamsAre: self._tokens.on_reply,
@@ -612,6 +614,11 @@ class StorageUnit:
         self._repairer.on_reply(message.request)
         return []
 
+    def _scrub(self, message: Scrub, sender: Address, now: float) -> list[Effect]:
+        request = named_request(message)
+        assert isinstance(request, Scrub | PurgeJournal)
+        return self._handle_control(request, sender, now)
+
     def _handle_control(self, message: ControlRequest, sender: Address, now: float) -> list[Effect]:
         misdirected = self._control.check_recipient(message, sender)
         if misdirected:
@@ -671,6 +678,8 @@ class StorageUnit:
                 return self._rebuilds.rebuild(message, sender, now)
             case Scrub():
                 return self._scrubber.scrub(message, sender, now)
+            case PurgeJournal():
+                return self._scrubber.purge_journal(message, sender)
 
 
 def _trim_mark_in(message: ControlRequest) -> Offset:

@@ -322,8 +322,7 @@ class Scrub(UnitMessage, frozen=True):
 
     The reply is `ScrubIs`. A retransmitted request does not start another scrub.
 
-    With an offset in `purge_until`, the unit also removes the trimmed entries below it from its
-    files, and reports the progress in `ScrubIs.purge`. An older unit drops such a request.
+    `purge_until` carries `PurgeJournal`.
     """
 
     unit: UnitId

@@ -61,6 +61,10 @@ _MAGIC = b"CORFUSEQ"
 _HEADER = struct.Struct("<8sHQ")
 
 
+class DamagedReplicaError(CorruptionError):
+    """A replica's folder has lost votes or state, so the replica must be replaced."""
+
+
 class ExpelledError(CorfuError):
     """This replica has been replaced or removed, so its data folder is obsolete."""
 
@@ -168,10 +172,10 @@ def read_snapshot(disk: Disk) -> tuple[Slot, ReplicaState]:
         CorruptionError: The file is missing, damaged, or of another format version.
     """
     if SNAPSHOT_NAME not in disk.names():
-        raise CorruptionError(SNAPSHOT_NAME, "missing; this replica must be replaced")
+        raise DamagedReplicaError(SNAPSHOT_NAME, "missing; this replica must be replaced")
     data = disk.read(SNAPSHOT_NAME, 0, disk.size(SNAPSHOT_NAME))
     if len(data) < _SNAPSHOT.size or not data.startswith(_SNAPSHOT_MAGIC):
-        raise CorruptionError(
+        raise DamagedReplicaError(
             SNAPSHOT_NAME, "byte 0 on: not a snapshot; this replica must be replaced"
         )
     _, version, slot, digest = _SNAPSHOT.unpack_from(data)
@@ -181,7 +185,7 @@ def read_snapshot(disk: Disk) -> tuple[Slot, ReplicaState]:
         )
     body = data[_SNAPSHOT.size :]
     if digest != xxhash.xxh3_64_intdigest(slot.to_bytes(8, "little") + body):
-        raise CorruptionError(
+        raise DamagedReplicaError(
             SNAPSHOT_NAME,
             f"damaged: bytes {_SNAPSHOT.size} to {len(data)} fail their digest; "
             "this replica must be replaced",
@@ -199,15 +203,19 @@ def read_applied(disk: Disk, identity: ReplicaIdentity) -> tuple[Slot, ReplicaSt
         raise CorruptionError(SNAPSHOT_NAME, f"of another cluster, {state.cluster.hex()}")
     if DIRECTORY_NAME not in disk.names():
         if _HEADER.unpack(disk.read(IDENTITY_NAME, 0, _HEADER.size))[1] > FORMAT_VERSION:
-            raise CorruptionError(DIRECTORY_NAME, "missing; this replica must be replaced")
+            raise DamagedReplicaError(DIRECTORY_NAME, "missing; this replica must be replaced")
         return snapshot, state, Directory()
     data = disk.read(DIRECTORY_NAME, 0, disk.size(DIRECTORY_NAME))
     try:
         slot, state, directory = decode_image(data)
     except WireError as error:
-        raise CorruptionError(DIRECTORY_NAME, f"{error}; this replica must be replaced") from error
+        raise DamagedReplicaError(
+            DIRECTORY_NAME, f"{error}; this replica must be replaced"
+        ) from error
     if slot < snapshot or state.cluster != identity.cluster:
-        raise CorruptionError(DIRECTORY_NAME, "not this snapshot's; this replica must be replaced")
+        raise DamagedReplicaError(
+            DIRECTORY_NAME, "not this snapshot's; this replica must be replaced"
+        )
     if slot > snapshot:
         rest = _keep_old_versions_out(identity, directory) + snapshot_operations(slot, state)
         execute_all(disk, (SyncFolder(), *rest))
@@ -425,12 +433,12 @@ def _recover(
     except JournalError as error:
         raise CorruptionError("journal", str(error)) from error
     for damage in recovered.damage:
-        raise CorruptionError(
+        raise DamagedReplicaError(
             damage.file,
             f"damaged at byte {damage.position}; this replica votes no more: replace it",
         )
     for serial in recovered.missing:
-        raise CorruptionError(
+        raise DamagedReplicaError(
             f"journal-{serial:016x}", "missing; this replica votes no more: replace it"
         )
     return recovered

@@ -26,6 +26,7 @@ from corfu.messages import (
     Trimmed,
     TrimTo,
 )
+from corfu.messages.overloads import PurgeJournal
 from corfu.storage_units.storage.records import layout_record, seal_record
 from corfu.types import (
     Address,
@@ -49,7 +50,7 @@ the failure timeout. A folder that was rolled back lacks the newest values, so t
 INSPECT_OFFSET_US = 4
 """Estimated cost of inspecting one offset, in microseconds."""
 
-ControlRequest = Seal | Install | TrimTo | Probe | Resolve | Rebuild | Scrub
+ControlRequest = Seal | Install | TrimTo | Probe | Resolve | Rebuild | Scrub | PurgeJournal
 
 
 class ControlHandler:

@@ -12,6 +12,7 @@ from collections.abc import Callable
 
 from corfu.effects import Effect, Send
 from corfu.messages import Reason, Refused
+from corfu.messages.overloads import full_disk_report, is_full_disk_report
 from corfu.storage_units.storage.state import ChainPosition
 from corfu.timers import Timers
 from corfu.types import Address, RequestId
@@ -25,10 +26,7 @@ _INTERVAL_S_MIN = 0.02
 
 
 class FullChainReporter:
-    """Passes reports of a full disk up the open chain, one unit at a time.
-
-    A report is a `Refused` with NO_SPACE that answers no request, so older units ignore it.
-    """
+    """Passes reports of a full disk up the open chain, one unit at a time."""
 
     def __init__(
         self, context: UnitContext, new_request: Callable[[], RequestId], timers: Timers
@@ -48,7 +46,7 @@ class FullChainReporter:
     def on_refused(self, message: Refused, sender: Address, now: float) -> list[Effect]:
         """Handle a refusal, if it is the successor's report."""
         position = self._position
-        if message.reason is not Reason.NO_SPACE or position is None or position.next != sender:
+        if not is_full_disk_report(message) or position is None or position.next != sender:
             return []
         if position.previous is None:
             self._context.is_chain_full = True
@@ -67,7 +65,7 @@ class FullChainReporter:
             return []
         self._sent_at = now
         epoch = self._context.unit_state.sealed
-        report = Refused(self._new_request(), epoch, position.start, Reason.NO_SPACE)
+        report = full_disk_report(self._new_request(), epoch, position.start)
         return [Send(position.previous, report, ordered=False)]
 
     def _expire(self, _now: float) -> None:

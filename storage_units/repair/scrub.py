@@ -13,9 +13,12 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import Mapping, Sequence
 
+from msgspec.structs import replace
+
 from corfu.effects import Effect, Send
 from corfu.journal.format import journal_name
 from corfu.messages import Scrub, ScrubIs
+from corfu.messages.overloads import PurgeJournal
 from corfu.scheduler import WorkKind
 from corfu.storage_units.handlers.context import UnitContext
 from corfu.storage_units.handlers.fill_plan import RangeBuilder
@@ -118,15 +121,20 @@ class Scrubber:
             self._begin(requested=True)
             if not self._step_in_progress:
                 effects = self._tick(now)
-        return [*effects, Send(sender, self._report(message), ordered=False)]
+        return [*effects, Send(sender, self._report(message.request), ordered=False)]
 
-    def _report(self, message: Scrub) -> ScrubIs:
+    def purge_journal(self, message: PurgeJournal, sender: Address) -> list[Effect]:
+        """Start or continue a purge, and reply with its progress."""
+        stage = self.purge.request(message.until)
+        return [Send(sender, replace(self._report(message.request), purge=(stage,)), ordered=False)]
+
+    def _report(self, request: RequestId) -> ScrubIs:
         unit_state, damage = self._context.unit_state, self._context.store.damage
         remaining = sorted(
             offset for offset in damage.offsets if unit_state.chain_position_of(offset) is not None
         )
         return ScrubIs(
-            message.request,
+            request,
             unit_state.unit,
             unit_state.incarnation,
             self._running,
@@ -138,7 +146,6 @@ class Scrubber:
             len(remaining),
             tuple(remaining[:_LISTED_MAX]),
             damage.unknown,
-            tuple(map(self.purge.request, message.purge_until[:1])),
         )
 
     def _bytes_total(self) -> int:

@@ -28,7 +28,7 @@ from corfu.client.appends.round_trips import RoundTrips
 from corfu.client.appends.tokens import TokenFetcher
 from corfu.client.cluster import Cluster
 from corfu.config import BURST_BYTES_MAX
-from corfu.errors import AppendError, AppendUnknownError, NotAppendedError
+from corfu.errors import AppendUnknownError, NotAppendedError
 from corfu.layout import Layout, Unit
 from corfu.messages import (
     AlreadyWritten,
@@ -58,7 +58,6 @@ _BUDGET_FACTOR = 8.0
 
 _USUAL_S_MAX = 0.25
 
-_IS_FULL = "is full"
 
 _REFRESH_INTERVAL_S = 0.1
 """Minimum interval between layout refreshes while a Write is overdue."""
@@ -180,7 +179,7 @@ def describe_reply(reply: Message, asked: int, *, after: bool = False) -> str:
     unit = f"unit {asked} or one after it" if after else f"unit {asked}"
     match reply:
         case Refused(_, _, _, Reason.NO_SPACE):
-            return f"the disk of {unit} {_IS_FULL}"
+            return f"the disk of {unit} is full"  # see `reports_full_disk`
         case Refused(_, _, _, Reason.BUSY):
             return f"{unit} is busy, or can make no new journal file (its log says why)"
         case Refused(_, _, offset, reason):
@@ -189,11 +188,6 @@ def describe_reply(reply: Message, asked: int, *, after: bool = False) -> str:
             return f"{unit} is at epoch {epoch}"
         case _:
             return f"{unit} answered {type(reply).__name__}"
-
-
-def reports_full_disk(error: AppendError) -> bool:
-    """Return True if an append failed on a reply that `describe_reply` calls a full disk."""
-    return str(error).endswith(_IS_FULL)
 
 
 class Writer:

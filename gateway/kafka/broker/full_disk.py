@@ -10,9 +10,9 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
-from corfu.client.appends.write import reports_full_disk
 from corfu.errors import AppendError, AppendUnknownError, UnavailableError
 from corfu.gateway.core.tasks import LOG
+from corfu.refusals import reports_full_disk
 
 FULL_DISK_TEXT = "the log's disk is full: run `corfu trim`, or make space on the storage units"
 

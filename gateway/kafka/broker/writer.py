@@ -17,7 +17,6 @@ from typing import NamedTuple, TypeVar, cast
 from msgspec import Struct
 from msgspec.structs import replace
 
-from corfu.client.appends.write import reports_full_disk
 from corfu.client.gateway_level import LARGE_LEVEL
 from corfu.errors import (
     AppendError,
@@ -58,7 +57,7 @@ from corfu.gateway.kafka.state.errors import Code, LevelTooLowError
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.gateway.kafka.state.partitions import Partition
 from corfu.gateway.kafka.state.topic_changes import is_topic_change
-from corfu.refusals import NameReleasedError
+from corfu.refusals import NameReleasedError, reports_full_disk
 from corfu.runtime.event_loop import shielded
 from corfu.types import Offset, Position, State
 
