@@ -78,6 +78,21 @@ def test_entry_is_sent_to_the_leader_with_its_token_request() -> None:
     run(test, carrying(), **FAR)
 
 
+@pytest.mark.parametrize("has_distant_unit", [False, True])
+def test_entry_is_relayed_through_a_near_leader_only_if_a_unit_is_distant(has_distant_unit):
+    async def slow_units(to, _message):
+        if has_distant_unit and to not in REPLICAS:
+            await asyncio.sleep(2 * TRIP_S)
+
+    async def test(cluster, log):
+        cluster.script = slow_units
+        await ready(cluster, log)
+        await log.append(b"a")
+        assert (asked(cluster) == ["RelayAppend"]) == has_distant_unit
+
+    run(test, carrying(), spread_path_s=2 * TRIP_S)
+
+
 @pytest.mark.parametrize("carried", [False, True])
 def test_near_units_that_were_busy_when_first_asked_get_the_chain_back(carried):
     async def busy(_to, message):
