@@ -25,5 +25,5 @@ async def test_relayed_entries_are_in_the_log_once(tmp_path: Path) -> None:
                 acknowledged[await log.append(b"%d" % number)] = b"%d" % number
             assert isinstance(log, LogClient)
             # The client has found that the leader can relay.
-            assert log.internals.backend.appender._round_trips.can_relay
+            assert log.internals.backend.appender._sender.round_trips.can_relay
         assert await contents(cluster) == acknowledged

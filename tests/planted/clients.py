@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from corfu.client.appends import write
+from corfu.client.appends import sender, write
 from corfu.client.appends.append import Appender
+from corfu.client.appends.pending import PendingAppends
 from corfu.client.appends.tokens import TokenFetcher
 from corfu.client.appends.write import Writer
 from corfu.client.reads.read import Reader
@@ -89,17 +90,16 @@ BUGS = (
                 Appender,
                 "__init__",
                 (
-                    "self._mark_stalled, self._features, prune)",
-                    "self._mark_stalled, self._features, prune)\n\n"
+                    "cluster.on_change = self._on_cluster_change",
+                    "cluster.on_change = self._on_cluster_change\n\n"
                     "    def late(entry):\n"
                     "        calls = self._queue.take(self._settings.entry_bytes_target)\n"
                     "        if planted.when(bool(calls)):\n"
                     "            entry.calls += calls\n"
                     "            for call in calls:\n"
                     "                call.entry = entry\n"
-                    "            id_ = self._new_entry_id()\n"
-                    "            entry._form(id_, wall_us(), self._encode)\n\n"
-                    "    self._writer.late = late",
+                    "            entry._form(ids.new(), wall_us(), self._builder.encode)\n\n"
+                    "    self._sender._writer.late = late",
                 ),
             ),
             edit(
@@ -147,8 +147,8 @@ BUGS = (
         broken="An append that times out unsettled is reported as definitely not appended.",
         edits=(
             edit(
-                Appender,
-                "_timeout_error",
+                sender,
+                "timeout_error",
                 ("if entry.unsettled is None:", "if entry.unsettled is None or planted():"),
             ),
         ),
@@ -190,8 +190,8 @@ BUGS = (
         broken="An ordered client has several unsettled entries in flight at once.",
         edits=(
             edit(
-                Appender,
-                "_has_room",
+                PendingAppends,
+                "has_room",
                 ("if settings.ordered:", "if settings.ordered and not planted():"),
             ),
         ),

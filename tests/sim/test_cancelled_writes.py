@@ -98,7 +98,7 @@ async def test_next_write_waits_for_a_relayed_write_that_was_given_up(world, kin
     world.stall()
     await asyncio.sleep(1)
     await world.finish()
-    assert log.internals.backend.appender._stalls.relays
+    assert log.internals.backend.appender._sender.stalls.relays
     with delaying(world, log, 0, 0.015):
         # While an older request is in flight, the leader still accepts the late one.
         older = asyncio.ensure_future(log.table("rows").put("older", ""))

@@ -37,7 +37,7 @@ async def data_of(records):
 
 def around_parts(log, before=lambda _: asyncio.sleep(0), after=lambda: asyncio.sleep(0)):
     """Await `before(token)` and `after()` around the parts of each attempt of a large append."""
-    writer = log.internals.backend.appender._large_writer
+    writer = log.internals.backend.appender._sender._large_writer
     write_parts = writer._write_parts
 
     async def delayed(entry, granted):

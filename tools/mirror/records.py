@@ -199,7 +199,7 @@ class CopyTransaction(ManualTransaction):
         if not self._allows_large and (size > ENTRY_BYTES_MAX or len(headers) > HEADERS_BYTES_MAX):
             raise TooLargeError("the records and their Pulsar metadata exceed one entry")
         appender = log.internals.backend.appender
-        first = await appender.begin_columns_if(data, headers, now_us, condition, deadline)
+        first = await appender.direct.begin_columns_if(data, headers, now_us, condition, deadline)
         return positions_from(first, len(records))
 
 

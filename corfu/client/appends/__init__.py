@@ -1,6 +1,7 @@
 """The client's appends.
 
-`packing` batches records into entries, `append` schedules them, `tokens` gets their offsets and
-`write` stores them. `fast_path` handles the common case in Rust. `fan_out` and `relay` save round
-trips between distant hosts.
+`append` queues calls and batches them into entries, and `direct` starts the entries that bypass the
+queue. `pending` holds their shared state. `sender` takes each entry to its outcome: `tokens` gets
+its offset and `write` stores it, unless `relay` has the leader do both. `fast_path` handles the
+common case in Rust.
 """

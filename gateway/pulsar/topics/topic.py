@@ -345,7 +345,7 @@ class LoadedTopic:
             condition = Condition(self._snapshot, self._reads, written, self._check_fence)
             if not tables:
                 self._condition = condition
-        stored = appender.begin_columns_if(
+        stored = appender.direct.begin_columns_if(
             records, headers, now_us, condition, log.internals.deadline(None)
         )
         return (await stored).offset

@@ -1,6 +1,6 @@
 //! The client's fast path for appends: pack queued records into entries, get a token for each,
 //! write it to the head of its chain, and wait for the tail unit's `Written`. Mirrors the common
-//! case of `append.py`, `tokens.py` and `write.py` in `corfu/client/`.
+//! case of `append.py`, `tokens.py` and `write.py` in `corfu/client/appends/`.
 //!
 //! This module never resends a request. After a timeout or an unexpected reply, it hands the entry
 //! over to Python, which continues from the same state. Queued calls stay here meanwhile, so the

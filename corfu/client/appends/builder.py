@@ -1,0 +1,74 @@
+"""`EntryBuilder`: gives each new entry its id, its timestamp and its encoded body."""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from functools import partial
+
+from corfu.client.appends.large_writer import LargeEntry
+from corfu.client.appends.packing import Call, Encode, OutgoingEntry, data_of, encode_calls
+from corfu.client.cluster import Cluster
+from corfu.client.directory import DirectoryClient
+from corfu.client.gateway_level import check_large_allowed
+from corfu.formats.entry_ids import EntryIds
+from corfu.formats.labels import NewRecord, encode_new_headers, slot_of
+from corfu.formats.large import LargeAppend
+from corfu.refusals import NameReleasedError
+
+
+class EntryBuilder:
+    """Encodes calls whose streams have known ids, and encodes an entry again if it loses calls."""
+
+    def __init__(
+        self, cluster: Cluster, names: DirectoryClient, ids: EntryIds, wall_us: Callable[[], int]
+    ) -> None:
+        """`wall_us` returns Unix time in microseconds."""
+        self._cluster = cluster
+        self._names = names
+        self.ids = ids
+        self.wall_us = wall_us
+        self.encode: Encode = partial(encode_calls, cluster.codec, names.known, shapes=names.shapes)
+        self.check_large = partial(check_large_allowed, names)
+        """The `check` of a `LargeEntry`."""
+        self.remove_abandoned_calls: Callable[[OutgoingEntry], None] = partial(
+            OutgoingEntry.remove_abandoned_calls,
+            new_id=ids.new,
+            wall_us=wall_us,
+            encode=self.encode,
+        )
+
+    def large_entry(self, call: Call) -> LargeEntry:
+        """Return the main entry for a call that does not fit in one entry."""
+        names, now_us, slot = self._names, self.wall_us(), slot_of(self.ids.new())
+        headers = encode_new_headers(
+            call.records, names.known, names.shapes, slot, now_us, call.slots
+        )
+        contents = LargeAppend(data_of([call]), headers, now_us)
+        ordered = self._cluster.settings.ordered
+        return LargeEntry(call, self.ids, contents, ordered=ordered, check=self.check_large)
+
+    def remove_released(self, entry: OutgoingEntry, error: NameReleasedError) -> bool:
+        """Fail an entry's calls that use a refused stream (rule `released-id-is-refused`).
+
+        Returns True if the entry now lacks that stream, and False if it must fail as a whole.
+        """
+        stream, names, codec = error.stream, self._names, self._cluster.codec
+        if stream is None:
+            return False
+        if stream not in (entry.streams(codec) or (stream,)):
+            return True
+        names.expire_released(stream)
+        # The remaining calls are encoded again, so all their streams need valid ids.
+        refused = [
+            call
+            for call in entry.calls
+            if any(
+                isinstance(e, NewRecord) and e.stream not in names.permanent for e in call.records
+            )
+        ]
+        if entry.ordered or len(refused) in (0, len(entry.calls)):
+            return False
+        for call in refused:
+            call.fail(NameReleasedError(str(error)))
+        self.remove_abandoned_calls(entry)
+        return stream not in (entry.streams(codec) or ())

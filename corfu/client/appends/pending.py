@@ -1,0 +1,202 @@
+"""`PendingAppends`: the calls and entries that have no outcome yet, and the limits on them.
+
+A call is in exactly one place: a queue, or an entry in flight. Python and the fast path each have a
+queue and entries in flight. Everything in Python's queue precedes the fast path's queue, and the
+limits apply to the entries of both together.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+from itertools import accumulate
+
+from corfu.client.appends.barrier import WriteBarrier
+from corfu.client.appends.deadlines import CallDeadlines
+from corfu.client.appends.fast_path import FastPathAppender, PendingLoad
+from corfu.client.appends.packing import EARLIER_APPEND_FAILED, Call, OutgoingEntry, Queue
+from corfu.client.cluster import Cluster
+from corfu.config import BURST_BYTES_MAX, ENTRY_BYTES_MAX
+from corfu.errors import NotAppendedError
+
+_WINDOWS_IN_FLIGHT = 2
+"""Entries in flight may fill the heads' congestion windows this many times.
+
+Further entries would hold their tokens for so long on a slow link that their offsets are filled.
+"""
+
+_NO_LOAD = PendingLoad(0, 0, 0)
+
+
+class PendingAppends:
+    """The state that the parts of the append pipeline share. It sends nothing."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        queue: Queue,
+        barrier: WriteBarrier,
+        deadlines: CallDeadlines,
+        tail_age_s_max: Callable[[], float],
+    ) -> None:
+        """`tail_age_s_max` returns the limit of rule `relay-from-recent-tail`."""
+        self._cluster = cluster
+        self._settings = cluster.settings
+        self._tail_age_s_max = tail_age_s_max
+        self.queue = queue
+        """The calls in Python that are not in an entry yet. None of them has a token."""
+        self.barrier = barrier
+        """While it is closed, no call leaves either queue (rule `later-write-waits`)."""
+        self.deadlines = deadlines
+        """It has every unfinished call in Python, except the placeholders of the fast path."""
+        self.fast_path: FastPathAppender | None = None
+        """None if it is unavailable, or after a fatal error."""
+        self.is_closing = False
+        """Once it is True, it stays so, and no call is admitted."""
+        self.entries: dict[OutgoingEntry, int] = {}
+        """The entries in flight in Python, with their sizes when they were added.
+
+        Each has one task, which ends by removing it.
+        """
+        self._bytes = 0
+        """The sum of the sizes in `entries`."""
+        self._stalled: dict[OutgoingEntry, int] = {}
+        """The subset of `entries` that wait for unresponsive units. It is empty in ordered mode.
+
+        They do not count against the in-flight limits, so other entries can be sent. The same
+        limits on number and bytes apply to them separately.
+        """
+        self._bytes_stalled = 0
+        """The sum of the sizes in `_stalled`."""
+        self.awaiting_token: set[OutgoingEntry] = set()
+        """The subset of `entries` that must get a token before any queued call does.
+
+        The fast path sends its requests a few loop iterations sooner than Python, so later calls
+        would otherwise get earlier offsets.
+        """
+        self.large: OutgoingEntry | None = None
+        """The large append from the queue that is in `entries`. The next one waits in the queue."""
+        self.is_ahead = False
+        """Whether `sync_fast_path` last told the fast path to wait for calls in Python."""
+
+    @property
+    def is_idle(self) -> bool:
+        """Whether no record is queued or in flight."""
+        if self.entries or self.queue:
+            return False
+        # This runs after each append, so it does not build a `PendingLoad`.
+        return self.fast_path is None or not any(self.fast_path.client.load())
+
+    @property
+    def fast_path_load(self) -> PendingLoad:
+        """What the fast path has queued and in flight."""
+        return _NO_LOAD if self.fast_path is None else self.fast_path.load
+
+    @property
+    def queued_bytes(self) -> int:
+        """The bytes in both queues."""
+        return self.queue.packed + self.fast_path_load.queued
+
+    @property
+    def unsettled_bytes(self) -> int:
+        """The bytes in both queues and in all entries in flight."""
+        load = self.fast_path_load
+        return self.queue.packed + self._bytes + load.queued + load.bytes
+
+    def add(self, entry: OutgoingEntry) -> None:
+        """Register an entry as in flight."""
+        size = len(entry.body)
+        assert size <= ENTRY_BYTES_MAX
+        assert entry not in self.entries
+        self.entries[entry] = size
+        self._bytes += size
+
+    def remove(self, entry: OutgoingEntry) -> None:
+        """Remove an entry whose outcome is final, and free the records of its calls."""
+        self._bytes -= self.entries.pop(entry)
+        self._bytes_stalled -= self._stalled.pop(entry, 0)
+        self.awaiting_token.discard(entry)
+        if entry is self.large:
+            self.large = None
+        for call in entry.calls:
+            call.release()
+        assert 0 <= self._bytes_stalled <= self._bytes
+        assert self.entries or not (self._bytes or self.awaiting_token or self.large)
+
+    def mark_stalled(self, entry: OutgoingEntry) -> bool:
+        """Stop counting an entry against the limits, if possible. Return True if that made room."""
+        settings, size = self._settings, self.entries[entry]
+        if (
+            settings.ordered
+            or entry in self._stalled
+            or len(self._stalled) >= settings.entries_in_flight_max
+            or self._bytes_stalled + size > settings.bytes_in_flight_max
+        ):
+            return False
+        self._stalled[entry] = size
+        self._bytes_stalled += size
+        self.sync_fast_path()
+        return True
+
+    def has_room(self) -> bool:
+        """Return True if the limits allow another entry from a queue."""
+        load = self.fast_path_load
+        entries, size = self._active_load
+        entries += load.entries
+        if not entries:
+            return True
+        settings = self._settings
+        if settings.ordered:
+            # Only one entry is in flight at a time, so later calls get later tokens even if it has
+            # to be retried.
+            return False
+        return (
+            entries < settings.entries_in_flight_max
+            and size + load.bytes < settings.bytes_in_flight_max
+            and self._fits_windows(entries - load.entries, size)
+        )
+
+    def waits_for_large(self) -> bool:
+        """Return True if the next call must wait for the large append that is in flight.
+
+        No call may get a token before it does, and another large call waits until it has ended.
+        """
+        if self.large is None:
+            return False
+        first = self.queue.first()
+        return self.large in self.awaiting_token or (first is not None and first.is_large)
+
+    def sync_fast_path(self) -> None:
+        """Report to the fast path what is queued and in flight in Python."""
+        fast_path = self.fast_path
+        if fast_path is not None:
+            self.is_ahead = bool(self.queue or self.awaiting_token or self.barrier.is_closed)
+            fast_path.client.set_python_load(*self._active_load, self.is_ahead)
+            cluster = self._cluster
+            fast_path.client.observe_tail(
+                cluster.tail, cluster.tail_seen_at, self._tail_age_s_max()
+            )
+
+    def take_over_queue(self) -> None:
+        """Move the fast path's queue to Python, where calls can be failed."""
+        if self.fast_path is not None:
+            self.fast_path.hand_over_calls()
+
+    def fail_queued(self, behind: Call | None) -> None:
+        """Fail the queued calls after a failed append, as ordered mode requires."""
+        assert self._settings.ordered
+        self.take_over_queue()
+        self.queue.fail_all(lambda: NotAppendedError(EARLIER_APPEND_FAILED), behind=behind)
+
+    @property
+    def _active_load(self) -> tuple[int, int]:
+        """Number and total bytes of Python's entries that count against the in-flight limits."""
+        return len(self.entries) - len(self._stalled), self._bytes - self._bytes_stalled
+
+    def _fits_windows(self, entries: int, size: int) -> bool:
+        """Return True if these entries in flight leave room in the heads' congestion windows."""
+        # A long entry counts as one burst, since it leaves the window once the head has it.
+        size = min(size, entries * BURST_BYTES_MAX)
+        layout = self._cluster.layout
+        heads = (layout.unit(chain[0]).address for chain in layout.open_segment.chains if chain)
+        windows = accumulate(map(self._cluster.endpoint.window_bytes, heads))
+        return not size or any(size < _WINDOWS_IN_FLIGHT * total for total in windows)

@@ -1,0 +1,293 @@
+"""`EntrySender`: takes each complete entry in Python to its outcome, and resolves its calls.
+
+An entry takes the first of these paths that applies: a large append (`large_writer.py`), a relayed
+append (`relay.py`), or a token and a write by this client (`write.py`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Coroutine
+
+from corfu.client.appends.barrier import EARLIER_WRITE_UNFINISHED
+from corfu.client.appends.builder import EntryBuilder
+from corfu.client.appends.fast_path import Handover
+from corfu.client.appends.flush_timer import FlushTimer
+from corfu.client.appends.large_writer import LargeEntry, LargeWriter
+from corfu.client.appends.packing import (
+    Call,
+    GrantedToken,
+    OutgoingEntry,
+    RelayRequest,
+    pre_encoded,
+)
+from corfu.client.appends.pending import PendingAppends
+from corfu.client.appends.relay import RelayWriter
+from corfu.client.appends.round_trips import RoundTrips
+from corfu.client.appends.stalls import StallMonitor
+from corfu.client.appends.tokens import TokenFetcher, TokenRequest
+from corfu.client.appends.write import Inconclusive, Writer, ask_fill
+from corfu.client.cluster import Cluster
+from corfu.client.process_info import ProcessInfo
+from corfu.errors import AppendError, AppendUnknownError, NotAppendedError, UsageError
+from corfu.formats.entry import contents_of
+from corfu.runtime.event_loop import background_task
+from corfu.runtime.loggers import LOG
+from corfu.stats import ThroughputCounter
+from corfu.types import Offset, Position
+
+_FILL_TRIES = 3
+"""Attempts to fill an unused token's offset. The leader later fills any that remain."""
+
+_SLOW_S = 1.0
+"""Appends that take at least this many seconds are logged as warnings."""
+
+
+class EntrySender:
+    """Runs a task for each entry in `PendingAppends.entries`."""
+
+    def __init__(
+        self,
+        cluster: Cluster,
+        pending: PendingAppends,
+        builder: EntryBuilder,
+        process: ProcessInfo,
+        *,
+        flush_timer: FlushTimer,
+        on_progress: Callable[[], None],
+        begin_part: Callable[[bytes, float], asyncio.Future[Position]],
+    ) -> None:
+        """Create a sender with no entries.
+
+        Args:
+            cluster: Connection to the leader and the units.
+            pending: The state of the append pipeline.
+            builder: Encodes an entry again after it has lost calls.
+            process: Describes the process, for the diagnosis of its stalls.
+            flush_timer: Sends the queued calls that have waited for an entry's token.
+            on_progress: Called when an entry no longer counts against the in-flight limits.
+            begin_part: Starts to append a part of a large append, with a deadline.
+        """
+        self._cluster = cluster
+        self._endpoint = cluster.endpoint
+        self._settings = cluster.settings
+        self._pending = pending
+        self._flush_timer = flush_timer
+        self._on_progress = on_progress
+        self.tasks: set[asyncio.Task[None]] = set()
+        """All unfinished tasks of the append pipeline. They are cancelled when it closes."""
+        self.completed = ThroughputCounter()
+        """The entries that Python has appended, and those of a fast path that has failed."""
+        self.entries_slow_path = 0
+        """The number of entries that Python has appended."""
+        self._relay_wait: asyncio.Task[None] | None = None
+        """The last task of `order_after_relays`. The barrier is closed until it ends."""
+        self.tokens = TokenFetcher(cluster, self.spawn, self._fill_unused, builder.remove_released)
+        self.round_trips = RoundTrips(cluster, self.spawn, self._update_fast_path_relay)
+        self.stalls = StallMonitor(
+            cluster, process, self.spawn, self._update_fast_path_relay, pending.sync_fast_path
+        )
+        prune = builder.remove_abandoned_calls
+        self.relay = RelayWriter(cluster, self.tokens, self.round_trips, self.stalls, prune)
+        self._writer = Writer(cluster, self.tokens, self._mark_stalled, self.round_trips, prune)
+        self._large_writer = LargeWriter(
+            cluster, self.tokens, self.round_trips, builder.ids, begin_part
+        )
+
+    def spawn(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
+        """Start one of the `tasks`."""
+        task = background_task(asyncio.get_running_loop(), work)
+        self.tasks.add(task)
+        task.add_done_callback(self.tasks.discard)
+        return task
+
+    def start(self, entry: OutgoingEntry, *, is_delayed: bool = False) -> None:
+        """Start to append an entry. A delayed one first waits for the barrier."""
+        self._pending.add(entry)
+        entry.task = self.spawn(self._append_entry(entry, is_delayed=is_delayed))
+        self.stalls.on_sent(self._endpoint.now())
+
+    async def _append_entry(self, entry: OutgoingEntry, *, is_delayed: bool) -> None:
+        entry.started = True
+        began = self._endpoint.now()
+        try:
+            if is_delayed:
+                entry.last_error = EARLIER_WRITE_UNFINISHED
+                await self._pending.barrier.wait()
+            offset: Offset | None
+            if isinstance(entry, LargeEntry):
+                offset = await self._large_writer.append(entry, self._on_token)
+            else:
+                offset = await self.relay.append(entry)
+            if offset is None:
+                if entry in self._pending.awaiting_token:
+                    entry.granted = entry.granted or await self.tokens.take(entry)
+                    self._on_token(entry)
+                offset = await self._writer.append(entry, self.relay.append_if_stalling)
+            assert entry.unsettled is None
+        except (AppendError, UsageError) as error:
+            self._fail(entry, error)
+        except asyncio.CancelledError:
+            self._fail(entry, timeout_error(entry, entry.last_error))
+            raise
+        except BaseException:
+            self._fail(entry, AppendUnknownError("internal client error; see the traceback"))
+            raise
+        else:
+            self._cluster.saw(offset)
+            entry.appended(offset)
+            self._record_stats(entry, began)
+            if entry.alone:
+                self.round_trips.probe_chain(offset)
+        finally:
+            self._complete(entry)
+            took_s = self._endpoint.now() - began
+            if took_s >= _SLOW_S:
+                LOG.warning("an append took %.1f s: %s", took_s, entry.last_error)
+
+    def _on_token(self, entry: OutgoingEntry) -> None:
+        pending = self._pending
+        pending.awaiting_token.discard(entry)
+        if entry is pending.large:
+            self._flush_timer.schedule(0.0)
+        if not pending.awaiting_token:
+            pending.sync_fast_path()
+            if pending.fast_path_load.queued:
+                self._flush_timer.schedule(0.0)
+
+    def _mark_stalled(self, entry: OutgoingEntry) -> None:
+        if self._pending.mark_stalled(entry):
+            self._on_progress()
+
+    def _record_stats(self, entry: OutgoingEntry, began: float) -> None:
+        # Count the entry's body: records of cancelled or expired calls are in the log too.
+        began = min([began, *(call.began for call in entry.calls[:1])])
+        records, size = contents_of(entry.body)
+        self.completed.add_append(self._endpoint.now(), began, records, size)
+        self.entries_slow_path += 1
+
+    def _complete(self, entry: OutgoingEntry) -> None:
+        pending = self._pending
+        pending.remove(entry)
+        self.stalls.on_completed(is_idle=pending.is_idle)
+        pending.sync_fast_path()
+        self._on_progress()
+
+    # Failures.
+
+    def _fail(self, entry: OutgoingEntry, error: AppendError | UsageError) -> None:
+        if entry.unsettled is not None:
+            self.order_after_relays()
+        if entry.is_abandoned:
+            # A cancellation fails no later call, even in ordered mode.
+            return
+        kind = type(error)
+        for call in entry.calls:
+            # Each call gets its own exception object, so that callers do not share a traceback.
+            call.fail(kind(str(error)))
+        if self._settings.ordered and not entry.failed:
+            entry.failed = True
+            self._pending.fail_queued(None)
+
+    def expire(self, call: Call, entry: OutgoingEntry) -> None:
+        """Fail a call whose deadline has passed while its entry is in flight."""
+        call.fail(timeout_error(entry, entry.last_error))
+        if self._settings.ordered and not entry.failed:
+            entry.failed = True
+            for other in entry.calls:
+                other.fail(timeout_error(entry, "an append in the same entry failed"))
+            self._pending.fail_queued(None)
+        # If other calls remain, `remove_abandoned_calls` precedes the entry's next attempt.
+        if entry.unsettled is not None:
+            self.order_after_relays()
+        elif entry.task is not None and entry.is_abandoned:
+            entry.task.cancel()
+            if not entry.started:
+                # A task cancelled before its first step runs none of its code, so complete the
+                # entry here, or ordered mode would block forever. No Write was sent, so
+                # NotAppendedError remains correct.
+                self.tokens.leave(entry)
+                self._complete(entry)
+
+    def order_after_relays(self) -> None:
+        """Delay new writes while the leader may still relay an entry that a caller has given up."""
+        is_waiting = self._relay_wait is not None and not self._relay_wait.done()
+        if not (self._pending.is_closing or is_waiting) and self.tokens.may_overtake_relay():
+            self._relay_wait = self.spawn(self.tokens.wait_for_relays())
+            self._pending.barrier.close_until(self._relay_wait)
+
+    def _fill_unused(self, granted: GrantedToken) -> None:
+        self.spawn(self._fill(granted))
+
+    async def _fill(self, granted: GrantedToken) -> None:
+        for _ in range(_FILL_TRIES):
+            answer = await ask_fill(
+                self._cluster, granted.token.offset, self._settings.unit_budget_s
+            )
+            if not isinstance(answer, Inconclusive):
+                return
+            await self._cluster.refresh()
+
+    # Cooperation with the fast path.
+
+    def take_over(self, handover: Handover) -> None:
+        """Continue entries that the fast path has handed over, from the state that they had."""
+        pending, ordered, entries = self._pending, self._settings.ordered, []
+        for id_, body, calls, condition in handover.entries:
+            entry = OutgoingEntry(calls, id_, 0, ordered=ordered, encode=pre_encoded(body))
+            if condition is not None:
+                entry.set_condition(condition)
+            entries.append(entry)
+        self._take_over_request(handover, entries)
+        needs_token = handover.granted is None and handover.relayed is None
+        for entry in entries:
+            entry.alone = pending.is_idle and len(entries) == 1
+            # Queued calls do not wait for a conditional entry, which has bypassed the queue.
+            if needs_token and entry.condition is None:
+                pending.awaiting_token.add(entry)
+            self.start(entry)
+            for call in entry.calls:
+                pending.deadlines.add(call)
+
+    def _take_over_request(self, handover: Handover, entries: list[OutgoingEntry]) -> None:
+        """Give the entries of a handover their token and their request in flight, if any."""
+        _, granted, request, relayed, layout, refused_until = handover
+        if refused_until is not None:
+            entries[0].refused_until = refused_until
+        elif request is not None and layout is not None and relayed is not None:
+            first, any_unit_replied, is_stalling = relayed
+            relay = RelayRequest(request, layout, first, is_stalling)
+            entries[0].take_over_relay(relay, granted)
+            if granted is None:
+                # The leader must keep its reply, even if other requests precede the repetition.
+                self.tokens.track_relay(relay)
+            else:
+                self.relay.record_timeout(any_unit_replied=any_unit_replied)
+        elif granted is not None:
+            entries[0].take_over(granted, request)
+        elif request is not None and layout is not None:
+            self.tokens.take_over(entries, TokenRequest(request, layout, len(entries)))
+
+    def _update_fast_path_relay(self) -> None:
+        """Let the fast path relay small entries while a unit is distant, or the client stalls."""
+        fast_path = self._pending.fast_path
+        if fast_path is None:
+            return
+        round_trips, is_stalling = self.round_trips, self.stalls.relays
+        if is_stalling or round_trips.has_distant_unit:
+            layout, is_supported = self._cluster.layout, is_stalling or round_trips.can_relay
+            chains, rtt_s = layout.open_segment.chains, round_trips.max_rtt_s
+            fast_path.client.start_relaying(layout.epoch, chains, rtt_s, is_supported, is_stalling)
+            self._pending.sync_fast_path()
+        else:
+            fast_path.client.stop_relaying()
+
+
+def timeout_error(entry: OutgoingEntry, why: str) -> AppendError:
+    """Return the error for a call that ends while its entry is still in progress.
+
+    The error is NotAppendedError only if the entry has no unsettled offset.
+    """
+    if entry.unsettled is None:
+        return NotAppendedError(f"not appended in time: {why}")
+    return AppendUnknownError(f"time ran out while offset {entry.unsettled} was unsettled: {why}")
