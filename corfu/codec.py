@@ -57,6 +57,7 @@ from corfu.messages import (
     Filled,
     FillList,
     Forward,
+    GetDirectory,
     GetLayout,
     GetState,
     GetStatus,
@@ -542,7 +543,7 @@ FRAGMENTS_MAX = 0xFFFF
 NO_CLUSTER = ClusterId(bytes(8))
 """The cluster id that a sender uses until it has learned the real one."""
 
-OPEN_KINDS = frozenset({KIND_OF[GetLayout], KIND_OF[GetStatus], KIND_OF[GetState]})
+OPEN_KINDS = frozenset(KIND_OF[each] for each in (GetLayout, GetStatus, GetState, GetDirectory))
 """Requests that are allowed without the cluster id. Their replies provide it."""
 
 

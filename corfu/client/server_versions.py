@@ -33,11 +33,6 @@ class ServerVersions:
         self._checks: dict[Address, asyncio.Task[None]] = {}
         self._is_old: dict[Address, bool] = {}
 
-    @property
-    def has_current_server(self) -> bool:
-        """Whether a check has found a server that is not too old."""
-        return not all(self._is_old.values())
-
     def check_replica(self, replica: Address) -> asyncio.Task[None]:
         """Start checking a replica, unless that has begun. Return the task of the check."""
         return self._start(self._resolve(replica), is_old_replica)
