@@ -215,7 +215,7 @@ class UnavailableError(CorfuError):
 
 
 class TrimHeldError(UnavailableError):
-    """A trim stopped at `trim_mark`, because tables or Kafka gateways need the later entries."""
+    """A trim stopped at `trim_mark`, because tables, queues or gateways need later entries."""
 
     def __init__(self, text: str, trim_mark: Offset) -> None:
         super().__init__(text, "unknown")

@@ -1,8 +1,8 @@
-"""What the Kafka gateways need the log to keep: the trim limit, and the retention of topics.
+"""What holds back trims and retention: tables, unfinished jobs, and the Kafka gateways.
 
-Gateways publish both in directory cells. The sequencer leader enforces them, so they apply to every
-client and whether or not a gateway runs (rule `trim-limit`). No I/O. The encodings are in
-docs/internals/formats.md.
+The gateways publish their trim limit and the retention of their topics in directory cells. The
+sequencer leader enforces them, so they apply to every client and whether or not a gateway runs
+(rule `trim-limit`). No I/O. The encodings are in docs/internals/formats.md.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from corfu import schema
 from corfu.display import duration_text, retention_text, size_text
 from corfu.errors import WireError
-from corfu.messages import Cell, GuardedInfo, GuardedKind, Retention
+from corfu.messages import QUEUE_PREFIX, Cell, GuardedInfo, GuardedKind, Retention
 from corfu.types import Offset
 
 POINTER_CELL = "ledger"
@@ -207,9 +207,17 @@ def _remedy(topics: Sequence[TopicRetention]) -> str:
     )
 
 
+def needs_all_rows(name: str, kind: GuardedKind) -> bool:
+    """Return True for a table whose rows neither a retention nor an unforced trim may delete.
+
+    A queue's rows describe only earlier records, so they may be deleted together with those.
+    """
+    return kind is GuardedKind.TABLE and not name.startswith(QUEUE_PREFIX)
+
+
 def tables_below(streams: Iterable[GuardedInfo], mark: Offset) -> list[str]:
-    """Return the sorted names of the tables that may have rows below `mark`."""
-    return sorted(s.name for s in streams if s.kind is GuardedKind.TABLE and s.start < mark)
+    """Return the sorted names of the tables that need all rows, and may have some below `mark`."""
+    return sorted(s.name for s in streams if needs_all_rows(s.name, s.kind) and s.start < mark)
 
 
 def tables_hold_text(
@@ -226,8 +234,17 @@ def tables_hold_text(
     )
 
 
+def jobs_hold_text(queue: str, offset: Offset, mark: Offset, reason: str) -> str:
+    """Return the refusal of a trim that has stopped at a queue's oldest unfinished job."""
+    return (
+        f"{HELD_BACK} {offset:,}, short of {mark:,}: it would delete unfinished jobs of queue "
+        f"{queue}, because {reason}. Let a worker finish them (see corfu queue show {queue}). To "
+        "delete them too, use `corfu trim --force`, or force=True"
+    )
+
+
 class TrimHolds(Struct, frozen=True):
-    """Everything that can hold back trims and retention.
+    """The Kafka gateways' holds on trims and retention.
 
     Attributes:
         limit: The trim limit; None if there is none.

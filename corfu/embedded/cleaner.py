@@ -228,7 +228,8 @@ class Cleaner:
         }
         return tables | limits
 
-    def _cursors(self, only_queues: bool) -> dict[StreamId, Offset]:
+    def holds(self, only_queues: bool) -> dict[StreamId, Offset]:
+        """Return the lowest offset that may be unfinished, for each stream with a consumer."""
         cursors = self._context.coordinator.lowest_cursors(only_queues=only_queues)
         return {id_: at for name, at in cursors.items() if (id_ := self._names.known.get(name))}
 
@@ -280,7 +281,7 @@ class Cleaner:
 
     async def _raise_starts(self) -> None:
         catalog, before = self._catalog, self._catalog.manifest
-        starts = await self._retention.new_starts(self._policies(), self._wall_us(), self._cursors)
+        starts = await self._retention.new_starts(self._policies(), self._wall_us(), self.holds)
         stored = {stream for each in catalog.segments for stream in each.streams}
         dropped = [each for each in self._names.dropped if each.start <= catalog.journal_start]
         for table in dropped:

@@ -75,11 +75,14 @@ class StreamChanges:
         await self._catalog.commit(lambda manifest: manifest.raise_starts([stream], start))
 
     async def trim_log(self, end: Offset, *, force: bool) -> None:
-        """Delete the records below `end`. Those of tables stay, unless `force` is set."""
+        """Delete the records below `end`. Rows and unfinished jobs stay, unless `force` is set."""
         assert end <= self._context.tail, (end, self._context.tail)
         catalog = self._catalog
         await self.reveal_written(catalog.deleted_streams(), end)
-        log_start = end if force else min([end, *(each.start for each in self._names.tables)])
+        log_start = end
+        if not force:
+            jobs = self._writer.cleaner.holds(only_queues=True)
+            log_start = min([end, *jobs.values(), *(each.start for each in self._names.tables)])
         if log_start > catalog.journal_start:
             # This works on a full disk, and older programs understand it.
             await self._writer.trim_journal(log_start)
@@ -87,13 +90,15 @@ class StreamChanges:
             await self._commit_trim(log_start, end)
 
     async def _commit_trim(self, log_start: Offset, end: Offset) -> None:
-        """Delete all records below `log_start`, and all below `end` that are not in a table."""
+        """Delete all records below `log_start`, and all but rows and jobs below `end`."""
         tables = {each.id for each in self._names.tables}
         others = [each for each in (NO_STREAM, *self._names.known.values()) if each not in tables]
 
         def edit(manifest: LocalManifest) -> None:
             manifest.raise_log_start(log_start)
-            manifest.raise_starts(others if end > log_start else (), end)
+            jobs = self._writer.cleaner.holds(only_queues=True)
+            for stream in others if end > log_start else ():
+                manifest.raise_starts([stream], min(end, jobs.get(stream, end)))
 
         await self._catalog.commit(edit)
 

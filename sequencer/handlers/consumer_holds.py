@@ -1,4 +1,4 @@
-"""The holds of queues and groups on retention (rule `jobs-hold-retention`). No I/O.
+"""The holds of queues and groups on trims and retention (rule `jobs-hold-retention`). No I/O.
 
 The cursors of a queue's group never pass an unfinished job, so the leader needs no queue's table.
 """
@@ -30,6 +30,22 @@ class _Deletion(NamedTuple):
     settings: object
 
 
+class JobHold(NamedTuple):
+    """A queue's group, and the streams that may have its unfinished jobs from `offset` on.
+
+    `streams` is None at the very start of a term, when a queue's progress is not known yet.
+    """
+
+    offset: Offset
+    group: str
+    streams: frozenset[StreamId] | None
+    has_workers: bool = False
+
+    def covers(self, stream: StreamId) -> bool:
+        """Return True if a stream may have unfinished jobs of this queue."""
+        return self.streams is None or stream in self.streams
+
+
 class ConsumerHolds:
     """Limits the deletions of retention, and remembers for `corfu status` which groups did so."""
 
@@ -45,16 +61,30 @@ class ConsumerHolds:
         """An upper bound on the number of groups that hold back a deletion."""
         return len(self._held)
 
+    def jobs_below(self, mark: Offset) -> list[JobHold]:
+        """Return the queues that hold back a deletion below `mark`, the lowest offset first.
+
+        Until the leader's scans have reached `mark`, queues without jobs may be among them.
+        """
+        start, found = self._core.log_start, []
+        for name, queue in self._groups(only_queues=True):
+            if queue is None:
+                found.append(JobHold(start, name, None))
+            else:
+                streams, offset = queue.hold(self._core.directory, start)
+                found.append(JobHold(max(offset, start), name, streams, queue.has_owners))
+        return sorted(each for each in found if each.offset < mark)
+
     def allowed_mark(self, mark: Offset) -> Offset:
         """Return how far towards `mark` retention may trim a log without an archive."""
-        if mark <= self._core.log_start:
-            return mark
-        queues = self._groups(only_queues=True)
-        limits = (self._limit(name, q, NO_STREAM, mark) if q else Offset(0) for name, q in queues)
-        return min(limits, default=mark)
+        holds = self.jobs_below(mark)
+        for hold in holds:
+            if queue := self._sessions(hold.group):
+                self._limit(hold.group, queue, NO_STREAM, mark)
+        return holds[0].offset if holds else mark
 
     def skip_trimmed(self) -> None:
-        """Let scans continue for queues that a trim has passed, in a log without an archive."""
+        """Let scans continue for queues that a forced trim has passed."""
         mark = self._core.log_start
         for _, queue in self._groups(only_queues=True):
             if queue and queue.frontier.offset < mark:

@@ -112,6 +112,13 @@ async def prepare_trim(context: TermContext, mark: Offset) -> None:
         await backoff.wait()
 
 
+async def prepare_job_holds(context: TermContext, mark: Offset) -> None:
+    """Like `prepare_trim`, for a deletion that `ConsumerHolds.jobs_below` then limits."""
+    if mark > context.state.trim_mark:
+        context.core.group_handler.holds.skip_trimmed()
+    await prepare_trim(context, mark)
+
+
 async def _scan_for_trim(context: TermContext, mark: Offset) -> bool:
     """Scan for all groups, and replicate the result. Return False if a Read has failed."""
     groups: list[GroupSessions] = []

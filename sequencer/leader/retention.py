@@ -34,7 +34,7 @@ from corfu.sequencer.state.retention import ChangeRetention, retention_of, reten
 from corfu.types import Address, Offset, Range, RequestId, UnitId
 
 from .context import TermContext
-from .group_scanner import prepare_trim
+from .group_scanner import prepare_job_holds
 from .trim_limit import current_holds, record_size_hold, request_limit
 
 _REQUESTS_MAX = 16
@@ -161,14 +161,11 @@ class RetentionManager:
         mark = self._mark(retention, by_size)
         await record_size_hold(context, is_held=mark < by_size)
         scanned = current_holds(context).allowed(mark)
-        queues = context.core.group_handler.holds
-        if scanned > context.state.trim_mark:
-            queues.skip_trimmed()
-        await prepare_trim(context, scanned)
+        await prepare_job_holds(context, scanned)
         async with self._deciding:
             # A topic may have been configured to keep more in the meantime.
             allowed = current_holds(context).allowed(min(scanned, self._mark(retention, by_size)))
-            allowed = queues.allowed_mark(allowed)
+            allowed = context.core.group_handler.holds.allowed_mark(allowed)
             if retention == self._enforced and allowed > context.state.trim_mark:
                 # All offsets below the mark are closed, and probes carry the mark to the units.
                 await context.decide(RaiseTrimMark(allowed))

@@ -30,9 +30,11 @@ from corfu.types import Offset, Range, UnitId
 
 from .archive_activation import ArchiveActivator
 from .context import RetryBackoff, TermContext
-from .group_scanner import prepare_trim
+from .group_scanner import prepare_job_holds, prepare_trim
 from .table_trim import (
+    archive_problem,
     completed_mark,
+    jobs_rejection,
     log_start_max,
     refusal_for_tables,
     trim_streams,
@@ -204,7 +206,7 @@ class TrimOperation:
         Args:
             context: The context of the leader's term.
             closer: Returns the `OffsetCloser` of the current epoch; None if none is served yet.
-            activator: Activates an idle archive, if tables need it.
+            activator: Activates an idle archive, if tables or unfinished jobs need it.
         """
         self._context = context
         self._closer = closer
@@ -212,14 +214,17 @@ class TrimOperation:
         self._before: dict[Unit, Trimmed] = {}
         self._after: dict[Unit, Trimmed] = {}
         self._streams_start = Offset(0)
-        """The start that this trim has given to all streams that are not tables."""
+        """The start that this trim has given to the streams without rows or unfinished jobs."""
+        self._jobs_problem: str | None = None
+        """Why the archive cannot keep the unfinished jobs, if this trim has stopped at one."""
 
     async def run(self, request: Trim) -> TrimReached | Rejected:
         """Trim, and return the reply once every unit of the active layout has stored the mark.
 
         A trim beyond the trim limit is rejected, but still deletes everything below the limit. On a
-        full disk, the gateways may need that space to raise it. A trim that cannot keep the tables
-        is rejected unless it is forced.
+        full disk, the gateways may need that space to raise it. Unless it is forced, a trim that
+        needs the archive and cannot use it is rejected too: at once for a table, and for an
+        unfinished job after it has deleted everything below that.
         """
         context = self._context
         mark_before, tail = completed_mark(context), context.core.tail
@@ -238,7 +243,8 @@ class TrimOperation:
         mark = context.core.log_start
         if mark < target:
             if self._streams_start < target:
-                return limit_rejection(context, request.request, target)
+                for_jobs = jobs_rejection(context, request.request, target, self._jobs_problem)
+                return for_jobs or limit_rejection(context, request.request, target)
             if delay := await wait_for_eviction(context, target):
                 return Rejected(request.request, context.state.active.epoch, Rejection.BUSY, delay)
         # Once every unit of the active layout has the mark durably, none returns a trimmed value
@@ -262,11 +268,12 @@ class TrimOperation:
     async def _choose(self, request: Trim, target: Offset) -> Rejected | None:
         """Close the offsets below `target`, and have Paxos choose the new trim mark."""
         context = self._context
+        prepare = prepare_trim if request.is_forced else prepare_job_holds
         if context.state.closed_until < target:
             # Trim the closed part first, through the probes. A unit with a full disk may need that
             # space before it can store the junk that closes the rest.
             closed = context.state.closed_until
-            await prepare_trim(context, closed)
+            await prepare(context, closed)
             if refusal := await self._delete_below(request, closed):
                 return refusal
         # Trimmed offsets must be decided. Otherwise one slow writer could be told that its entry is
@@ -276,7 +283,7 @@ class TrimOperation:
             if closer is not None:
                 closer.close_now(target)
             await context.driver.sleep(_CLOSE_POLL_S)
-        await prepare_trim(context, target)
+        await prepare(context, target)
         # A gateway that started in the meantime may have set a limit.
         return await self._delete_below(request, current_holds(context).allowed(target))
 
@@ -284,11 +291,16 @@ class TrimOperation:
         # A table may have been created while the offsets were being closed.
         if refusal := await self._refusal(request, mark):
             return refusal
-        log_start = mark if request.is_forced else log_start_max(self._context, mark)
+        context = self._context
+        if request.is_forced:
+            await self._raise_log_start(mark)
+            return None
+        if self._jobs_problem is None and context.core.group_handler.holds.jobs_below(mark):
+            self._jobs_problem = await archive_problem(context, self._activator, mark)
+        log_start = log_start_max(context, mark)
         await self._raise_log_start(log_start)
-        if log_start < mark:
-            await trim_streams(self._context, mark)
-            self._streams_start = mark
+        if log_start < mark and self._jobs_problem is None:
+            self._streams_start = await trim_streams(context, mark)
         return None
 
     async def _raise_log_start(self, mark: Offset) -> None:

@@ -7,7 +7,6 @@ from corfu.messages import (
     DONE_PREFIX,
     PULSAR_CATALOG,
     PULSAR_GROUP,
-    QUEUE_PREFIX,
     GroupId,
     GuardedInfo,
     GuardedKind,
@@ -15,6 +14,7 @@ from corfu.messages import (
     not_guarded_refusal,
 )
 from corfu.refusals import RetentionSetError, with_code
+from corfu.trim_holds import needs_all_rows
 from corfu.types import Offset, Position, StreamId
 
 from .directory import Directory, DirectoryCommand, Kind, OpenFeature
@@ -66,8 +66,8 @@ class AddGuarded(DirectoryCommand, frozen=True):
             if not is_table or group is None or RangeTable.load(directory, group) is None:
                 return NO_GROUP
         # Rule `compacted-or-retention`.
-        needs_all_rows = is_table and not name.startswith(QUEUE_PREFIX)
-        if needs_all_rows and retention_of(directory).trims and not directory.has_archive:
+        cuts_tables = retention_of(directory).trims and not directory.has_archive
+        if cuts_tables and needs_all_rows(name, self.kind):
             return retention_refusal(name)
         stream = GuardedInfo(name, StreamId(directory.new_id()), self.kind, self.start)
         store_guarded(directory, stream)

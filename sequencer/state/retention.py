@@ -17,10 +17,9 @@ from corfu.messages import (
     KINESIS_PREFIX,
     MIRROR_PREFIX,
     PULSAR_PREFIX,
-    QUEUE_PREFIX,
     Retention,
 )
-from corfu.trim_holds import STATE_TOPIC_REMEDY
+from corfu.trim_holds import STATE_TOPIC_REMEDY, needs_all_rows
 from corfu.types import Offset
 
 from .directory import Directory, DirectoryCommand, Kind
@@ -91,7 +90,7 @@ def retention_problem(directory: Directory, retention: Retention, remedy: str = 
     compacted = directory.entries(Kind.COMPACTED)
     if directory.has_archive or not retention.trims:
         return None
-    if tables := [each for each in all_tables(directory) if not each.name.startswith(QUEUE_PREFIX)]:
+    if tables := [each for each in all_tables(directory) if needs_all_rows(each.name, each.kind)]:
         remedy = remedy or "turn the archive on first, which keeps them (corfu archive on)"
         return f"a retention would delete rows of tables ({table_title(tables[0].name)}): {remedy}"
     if not compacted:

@@ -85,7 +85,7 @@ async def test_deleted_jobs_are_not_counted(scenario):
     assert await counts(log) == (10, 0, 3, 0)
     await log.stream("jobs").trim(positions[2].offset, timeout=100)
     assert await counts(log) == (8, 0, 0, 0)
-    await log.trim(positions[4].offset)
+    await log.trim(positions[4].offset, force=True)
     assert await counts(log) == await counts(await scenario.log()) == (6, 0, 0, 0)
 
 

@@ -6,7 +6,8 @@ from collections import Counter
 import pytest
 from rich.console import Console
 
-from corfu.messages import GetCounts, GetDirectory, GetServer, Inspect
+from corfu.messages import GetCounts, GetDirectory, GetFeatures, GetServer, GetTotals, Inspect
+from corfu.ports import UnansweredError
 from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.cli.cluster import status, top
 from corfu.tools.cli.reports.polling import take_snapshot
@@ -23,22 +24,23 @@ CHAIN = {"units_per_chain": 2, "network": RELIABLE_NETWORK}
 
 
 class Poller:
-    """Polls like the console, and counts its requests. `ignored` gets none of some types."""
+    """Polls like the console, and counts its requests. Servers ignore the `ignored` types."""
 
     def __init__(self, world, blocked=(), ignored=None):
         self.world, self.cluster = world, ",".join(map(str, world.sequencers))
         self.client = AdminClient(world.open_driver(None))
         world.network.block([self.client.driver.address], [host.address for host in blocked])
         self.snapshot, self.requests, self.took_s = None, Counter(), 0
-        ask = self.client.ask
+        ask = self.client.driver.ask
 
         async def counted_ask(to, message, budget_s):
             self.requests[type(message)] += 1
             if type(message) in (ignored or {}).get(to, ()):
-                return await asyncio.sleep(budget_s)
+                await asyncio.sleep(budget_s)
+                raise UnansweredError
             return await ask(to, message, budget_s)
 
-        self.client.ask = counted_ask
+        self.client.driver.ask = counted_ask
 
     async def poll(self):
         self.requests.clear()
@@ -67,7 +69,7 @@ async def test_healthy_cluster_has_no_problem_and_a_later_poll_sends_no_probes(w
     await asyncio.sleep(4)
     poller = Poller(world)
     assert await poller.problems() == []
-    assert not {GetServer, GetDirectory, Inspect} & poller.requests.keys()
+    assert not {GetDirectory, GetFeatures, GetServer, Inspect} & poller.requests.keys()
     assert poller.took_s < 0.1
 
 
@@ -133,7 +135,7 @@ async def test_replica_is_a_problem_if_it_is_more_than_one_release_behind(world)
 @cluster_test(**CHAIN)
 async def test_servers_that_ignore_all_newer_requests_are_of_the_first_release(world):
     await asyncio.sleep(4)
-    newer = GetCounts, GetDirectory, GetServer
+    newer = GetCounts, GetDirectory, GetFeatures, GetServer, GetTotals
     poller = Poller(
         world, ignored=dict.fromkeys((world.follower.address, world.units[0].address), newer)
     )

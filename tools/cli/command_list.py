@@ -32,7 +32,7 @@ SECTIONS: dict[str, dict[str, ListedCommand]] = {
         ),
         "trim": ListedCommand(
             "corfu.tools.cli.lifecycle.trim:trim",
-            "Permanently delete the records below OFFSET, except the rows of tables.",
+            "Permanently delete the records below OFFSET, except table rows and unfinished jobs.",
         ),
         "fill": ListedCommand(
             "corfu.tools.cli.data.records:fill",

@@ -34,7 +34,7 @@ Examples:
   corfu trim 1000 --yes            do not ask for confirmation
   corfu trim 1000 --dry-run        show the effect without applying it
   corfu trim $(corfu tail) --yes   delete everything in the log now
-  corfu trim 1000 --force          delete the rows of tables too
+  corfu trim 1000 --force          delete rows of tables and unfinished jobs too
   corfu trim 1000 -o json
 
 Units free a journal file (32 MiB) only when all its entries are trimmed, so a small trim may free
@@ -43,19 +43,24 @@ nothing. The result says "at least" if a unit is still freeing files or did not 
 Kafka gateways store their state in the log, so a trim stops at their newest checkpoint and at open
 transactions, with exit status 1. A running gateway writes a checkpoint when a trim needs one.
 
-Tables keep their rows, including the tables of queues and gateways. That needs a running archiver:
-otherwise the trim is refused, with exit status 1. If it times out while the rows are being
-archived, it continues in the background.
+Tables keep their rows, and a queue's streams keep everything from its oldest unfinished job on.
+That needs a running archiver. Without one, a trim beside a table is refused, and a trim that
+reaches an unfinished job stops there, both with exit status 1. If it times out while those records
+are being archived, it continues in the background.
 
 A trim also deletes archived entries, whatever the policies of their streams say. The archivers free
 that space afterwards. `corfu stream trim` deletes from one stream only.
 """,
 )
 @click.argument("offset", type=OFFSET)
-@click.option("--force", is_flag=True, help="Delete rows of tables too, which then fail to load.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Also delete unfinished jobs, and rows of tables, which then fail to load.",
+)
 @change_options
 def trim(offset: Offset, force: bool, opts: CommonOptions) -> None:
-    """Permanently delete the records below OFFSET, except the rows of tables.
+    """Permanently delete the records below OFFSET, except table rows and unfinished jobs.
 
     An OFFSET above the tail is rejected. An OFFSET that is already trimmed changes nothing.
     """

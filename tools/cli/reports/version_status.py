@@ -4,34 +4,23 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Callable, Collection, Iterable, Mapping, Sequence
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import compress
 from typing import NamedTuple
 
-from corfu.cluster_features import ClusterFeature
 from corfu.escaping import escape_name
 from corfu.gateway.kafka.state.levels import parse_label
 from corfu.gateway.kafka.state.versions import gateway_version, stored_versions
 from corfu.health import Health, is_up
-from corfu.messages import (
-    ArchiverInfo,
-    Cell,
-    DirectoryIs,
-    GetDirectory,
-    GetServer,
-    GetStatus,
-    MemberStatus,
-    Message,
-)
-from corfu.tools.cli.clients.admin_client import SERVER_TIMEOUT_S, AdminClient, Counts, leader_with
-from corfu.types import Address, RequestId
+from corfu.messages import ArchiverInfo, Cell, MemberStatus
+from corfu.tools.cli.clients.admin_client import AdminClient, Counts, leader_with
+from corfu.types import Address
 from corfu.version import UNKNOWN_VERSION, VERSION_COUNTER_PREFIX
+from corfu.version_skew import is_old_replica, is_old_unit
 
 _UNSUPPORTED_BUILD_MAX = 20261229230208
 """The development number of release 0.4, the newest release that is more than one behind."""
-
-_PROBE_TIMEOUT_S = 1.0
 
 _UPGRADE_NOTE = (
     "features such as failover while a chain is down are off: once all replicas run this version, "
@@ -125,31 +114,10 @@ async def find_unsupported(client: AdminClient, health: Health) -> frozenset[Add
     replicas = [each.address for each in health.replicas if each.answer is not None]
     units = [each.address for each in health.best.units if is_up(each)]
     found = await asyncio.gather(
-        *(
-            _is_old(client, each, GetDirectory, GetStatus(client.new_request()))
-            for each in replicas
-        ),
-        *(_is_old(client, each, GetServer, client.identity_request()) for each in units),
+        *(is_old_replica(client.driver, each) for each in replicas),
+        *(is_old_unit(client.driver, each) for each in units),
     )
     return frozenset(compress((*replicas, *units), found))
-
-
-async def _is_old(
-    client: AdminClient, server: Address, probe: Callable[[RequestId], Message], known: Message
-) -> bool:
-    """Return True if a server reports an old directory version, or ignores the probe.
-
-    A server ignores it if it is silent both before and after it answers `known`, a request of every
-    release. One that has stopped or stalled does not do that.
-    """
-    reply = await client.ask(server, probe(client.new_request()), _PROBE_TIMEOUT_S)
-    if reply is None:
-        if await client.ask(server, known, SERVER_TIMEOUT_S) is None:
-            return False
-        reply = await client.ask(server, probe(client.new_request()), _PROBE_TIMEOUT_S)
-    if isinstance(reply, DirectoryIs):
-        return reply.version < ClusterFeature.CHAINS.version
-    return reply is None
 
 
 def with_unsupported_servers(
