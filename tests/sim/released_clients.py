@@ -32,7 +32,11 @@ from corfu.tools.lab.sim.options import BASE_KINDS, STORM_KINDS
 from corfu.tools.lab.sim.stalled_writers import StalledWriters
 from corfu.types import State
 
-FILTER_MODULES = {"3368f5f5": "filters", "8c6af613": "formats.filters"}
+FILTER_MODULES = {
+    "3368f5f5": "filters",
+    "8c6af613": "formats.filters",
+    "52516c63": "formats.filters",
+}
 """The releases, and the module in which each defines `Filter`."""
 
 
