@@ -90,10 +90,10 @@ def restart_runbook(marker):
 
 
 @contextlib.contextmanager
-def appending(argv, program="append", **options):
+def appending(argv, program="append", *arguments, **options):
     """Run rollout_client.py during a block. Every append must succeed, and be read back."""
     pipes = {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE, "text": True}
-    with background([*argv, program], **pipes, **options) as process:
+    with background([*argv, program, *arguments], **pipes, **options) as process:
         assert process.stdout.readline() == "appending\n"
         yield
         summary, _ = process.communicate(timeout=5 * DEADLINE_S)

@@ -15,6 +15,7 @@ from pathlib import Path
 
 import pytest
 
+import corfu
 from corfu.journal.execute import execute_all
 from corfu.journal.planner import replace_file
 from corfu.sequencer.paxos import storage
@@ -29,8 +30,11 @@ from tests.integration.running import DEADLINE_S, ROOT, environment, healthy_sta
 
 RELEASED = Path(__file__).parent / "released"
 
-RELEASES = ("3368f5f5", "8c6af613")
+RELEASES = ("3368f5f5", "8c6af613", "52516c63")
 """The commits whose folders and pickles store_release.py has written, oldest first."""
+
+LAST_RELEASE = RELEASES[-1]
+"""The only release whose servers may run beside the current ones."""
 
 STEP_S_MAX = 400
 """The time limit for one step of a release's program."""
@@ -47,10 +51,21 @@ SETTINGS = ("--set", "change_gap_s=1", "--set", "unit_dead_s=15", "--set", "snap
 def features_of(release):
     """Return the features of a release's program, in the order in which to resume them.
 
-    The archive comes last, because it evicts what the others read from the units.
+    Deletions and the archive come last, because they evict what the others read from the units.
     """
     features = runpy.run_path(str(RELEASED / f"{release}_program.py"))["FEATURES"]
-    return sorted(features, key=lambda name: name == "archive")
+    return sorted(features, key=lambda name: (name == "archive", name == "deletions"))
+
+
+def require_every_feature(log):
+    """Use features that a cluster before release 0.5 lacks, through a blocking client."""
+    stream, large = log.stream("after-the-upgrade"), bytes(range(256)) * 5000
+    first = stream.append(b"plain", key="k")
+    with pytest.raises(corfu.ChangedError):
+        stream.append(b"refused", key="k", unchanged_since=first.offset)
+    stream.append(b"conditional", key="k", unchanged_since=first.offset + 1)
+    stream.append(large)
+    assert [each.data for each in stream.scan()] == [b"plain", b"conditional", large]
 
 
 def unpacked(commit, folder):
@@ -177,6 +192,12 @@ class MixedCluster:
         unwanted = "Traceback" if is_old else "Traceback|ALARM"
         assert not re.search(unwanted, process.output()), process.output()
         await self.start(name, old=old)
+        await self.healthy()
+
+    async def upgrade_stopped(self):
+        """Stop all servers, and then start them with the current version."""
+        await stop_all(list(self.running.values()))
+        await asyncio.gather(*(self.start(name, old=False) for name in self.names))
         await self.healthy()
 
     async def healthy(self):

@@ -1,6 +1,7 @@
 """Programs that run beside a rolling restart, until their stdin is closed.
 
-`append`, `pipeline` and `fill` also run with release 3368f5f5.
+`append` runs with every release, and `pipeline` and `fill` from release 0.3 on. Clients that run at
+the same time need different prefixes.
 """
 
 import asyncio
@@ -10,7 +11,6 @@ import sys
 import time
 
 import corfu
-from corfu.addresses import parse_addresses
 
 CLUSTER = os.environ["CORFU_CLUSTER"]
 
@@ -23,28 +23,29 @@ def say(text):
     print(text, flush=True)  # noqa: T201
 
 
-async def append():
+async def append(prefix=""):
     """Append with the default timeout and without retries, and then read everything back."""
-    written, slowest_s = [], 0
+    written, slowest_s, mark = [], 0, f"{prefix}rollout".encode()
     async with corfu.connect(CLUSTER) as log:
         start = await log.tail()
         say("appending")
         while not is_stopped():
-            record, began = b"rollout %500d" % len(written), time.monotonic()
+            record, began = b"%s %500d" % (mark, len(written)), time.monotonic()
             written.append((await log.append(record), record))
             slowest_s = max(slowest_s, time.monotonic() - began)
             await asyncio.sleep(0.01)
         read = [(each.position, each.data) async for each in log.scan(start, await log.tail())]
     assert written
-    assert [each for each in read if each[1].startswith(b"rollout")] == written
+    assert [each for each in read if each[1].startswith(mark)] == written
     say(f"{len(written)} appends, of which the slowest took {slowest_s:.2f} s")
 
 
-async def pipeline():
+async def pipeline(prefix=""):
     """Pass records through `process` and a queue. Each must be counted once, and become a job."""
     sent, done = [], set()
     async with corfu.connect(CLUSTER, timeout=60, compression="zstd") as log:
-        inputs, outputs, counts = log.stream("inputs"), log.stream("outputs"), log.table("counts")
+        inputs, outputs = log.stream(f"{prefix}inputs"), log.stream(f"{prefix}outputs")
+        counts = log.table(f"{prefix}counts")
         await asyncio.gather(inputs.create(), outputs.create(), counts.create())
 
         async def count(tx, record):
@@ -57,8 +58,8 @@ async def pipeline():
                 job.ack()
 
         async with (
-            log.group("counter", streams=["inputs"]) as member,
-            log.queue("worker", streams=["outputs"]) as queue,
+            log.group(f"{prefix}counter", streams=[inputs.name]) as member,
+            log.queue(f"{prefix}worker", streams=[outputs.name]) as queue,
             asyncio.TaskGroup() as tasks,
         ):
             tasks.create_task(member.process(count))
@@ -84,6 +85,7 @@ async def fill(megabytes):
 
 async def copied():
     """Print the bytes that rebuilds copy. A replica's counter is reset by its restart."""
+    from corfu.addresses import parse_addresses
     from corfu.tools.cli.clients.admin_client import connect_admin
 
     replicas, total, last = parse_addresses(CLUSTER), 0, {}

@@ -14,10 +14,9 @@ from corfu.sync import connect
 from corfu.tools.cli.local.processes import Process, Program, stop_all
 from corfu.types import Address
 from tests.integration.archived_cluster import archived_cluster, evict_all
-from tests.integration.releases import mixed_cluster, old_environment, on_free_ports, unpacked
+from tests.integration.releases import LAST_RELEASE, old_environment, on_free_ports, unpacked
 from tests.integration.running import (
     DEADLINE_S,
-    attempt,
     command,
     dev,
     eventually,
@@ -107,36 +106,7 @@ async def old_client(cluster, env, archived, hot):
     return json.loads(output)
 
 
-async def test_archive_stays_off_until_every_replica_and_unit_is_upgraded(tmp_path):
-    new = "sequencer-1", "sequencer-2", "storage-1", "storage-2", "storage-3"
-
-    async def turn_on():
-        result = await attempt(cluster, "archive", "on", "--hot", "0")
-        return result.returncode, result.stderr.decode()
-
-    async with mixed_cluster(tmp_path, "4e09e03_servers", new) as cluster:
-        status, error = await turn_on()
-        assert (status, "replica 3" in error, "upgrade" in error) == (3, True, True), error
-
-        await cluster.replace("sequencer-3", old=False)
-        serve = "archive", "serve", "--data", str(tmp_path / "a"), "--listen", "127.0.0.1:0"
-        argv = *command(*serve), "--cluster", cluster.cluster
-        program = Program("archiver", 1, Address("127.0.0.1", 0), tmp_path / "a", argv)
-        cluster.running["archiver"] = Process(program, tmp_path / "archiver.log")
-        await cluster.running["archiver"].ready()
-        status, error = await turn_on()
-        assert (status, "units [4]" in error, "upgrade" in error) == (2, True, True), error
-        assert b"the archive is off" in (await attempt(cluster, "archive", "show")).stdout
-
-        await cluster.replace("storage-4", old=False)
-        assert (await turn_on())[0] == 0
-        async with corfu.connect(cluster.cluster) as log:
-            place = await log.append(b"archived")
-            await run(cluster.cluster, "archive", "run", "--purge")
-            assert (await log.read(place)).data == b"archived"
-
-
-def test_archive_of_the_third_release_is_read_by_key_at_once_and_gains_indexes(tmp_path):
+def test_folder_of_the_third_release_is_read_by_key_at_once_and_gains_indexes(tmp_path):
     folder = on_free_ports(unpacked("3368f5f5", tmp_path) / "cluster")
     # The archiver lacks this dictionary, so it cannot decode all entries.
     options = {"key": folder / "admin.key", "dictionary": tmp_path / "pages.dict"}
@@ -154,12 +124,16 @@ def test_archive_of_the_third_release_is_read_by_key_at_once_and_gains_indexes(t
         compare()
         eventually(lambda: cluster.as_admin("archive show")["unindexed_files"], lambda n: n == 0)
         assert len(list(folder.glob("archiver-1/*.keys"))) >= 2
+        # An idle unit writes a posting file once it has 64 entries.
+        for _ in range(2 * 64):
+            log.append(b"")
+        eventually(lambda: all(any(unit.glob("postings-*")) for unit in folder.glob("storage-?")))
         compare()
     remove_journals(tmp_path)
 
 
-async def test_tasks_run_beside_an_archiver_of_a_release(tmp_path):
-    old = await asyncio.to_thread(old_environment, "8c6af613", tmp_path / "old")
+async def test_tasks_run_beside_an_archiver_of_the_last_release(tmp_path):
+    old = await asyncio.to_thread(old_environment, LAST_RELEASE, tmp_path / "old")
     async with (
         archived_cluster(tmp_path / "log", archivers=2) as cluster,
         corfu.connect(cluster.cluster) as log,
@@ -182,56 +156,21 @@ async def test_tasks_run_beside_an_archiver_of_a_release(tmp_path):
             await stop_all([archiver])
 
 
-async def test_manifest_gets_pages_only_after_the_upgrade(tmp_path):
-    folder, backup, records = tmp_path / "archiver", tmp_path / "backup", []
-    async with mixed_cluster(tmp_path, "8c6af613") as cluster:
-        old = cluster.old
-
-        async def start_archiver(env):
-            if "archiver" in cluster.running:
-                await stop_all([cluster.running["archiver"]])
-            options = "--cluster", cluster.cluster, "--listen", "127.0.0.1:0", "--file-bytes", "64K"
-            argv = tuple(command("archive", "serve", "--data", folder, *options))
-            prefix = (
-                ()
-                if env is None
-                else ("env", "PYTHONSAFEPATH=1", f"PYTHONPATH={env['PYTHONPATH']}")
-            )
-            program = Program("archiver", 1, Address("127.0.0.1", 0), folder, (*prefix, *argv))
-            cluster.running["archiver"] = Process(program, tmp_path / "archiver.log")
-            await cluster.running["archiver"].ready()
-
-        async def has_pages_after_appending(count):
-            async with corfu.connect(cluster.cluster) as log:
-                for _ in range(count):
-                    records.append(random.Random(len(records)).randbytes(70_000))
-                    await log.append(records[-1])
-                await evict_all(log)
-            return any(folder.glob("*.page"))
-
-        async def old_backup(path):
-            argv = command("backup", "create", path, "--cluster", cluster.cluster)
-            return await asyncio.to_thread(
-                subprocess.run, argv, capture_output=True, env=old, timeout=4 * DEADLINE_S
-            )
-
-        await start_archiver(old)
-        await run(cluster.cluster, "archive", "on", "--hot", "0")
-        for id_ in cluster.replicas:
-            await cluster.replace(f"sequencer-{id_}", old=False)
-        await start_archiver(None)
-        assert not await has_pages_after_appending(80)
-        assert len(list(folder.glob("*.data"))) > NODE_ITEMS_MAX
-        assert (await old_backup(backup)).returncode == 0
-        await start_archiver(old)
-        assert not await has_pages_after_appending(1)
-
-        await start_archiver(None)
-        await run(cluster.cluster, "sequencer", "upgrade")
-        assert await has_pages_after_appending(1)
-        assert b"upgrade corfu-log" in (await old_backup(tmp_path / "other")).stderr
-        await run(cluster.cluster, "backup", "create", backup)
-        assert any(backup.glob("*.page"))
-        await start_archiver(None)
-        async with corfu.connect(cluster.cluster) as log:
-            assert [each.data async for each in log.scan()] == records
+async def test_manifest_with_pages_is_backed_up_but_refused_by_an_old_backup_command(tmp_path):
+    old = await asyncio.to_thread(old_environment, "8c6af613", tmp_path / "old")
+    records = [random.Random(number).randbytes(70_000) for number in range(80)]
+    async with (
+        archived_cluster(tmp_path / "log", options=("--file-bytes", "64K")) as cluster,
+        corfu.connect(cluster.cluster) as log,
+    ):
+        for data in records:
+            await log.append(data)
+        await evict_all(log)
+        assert len(list(cluster.folder.glob("archiver-1/*.data"))) > NODE_ITEMS_MAX
+        argv = command("backup", "create", tmp_path / "refused", "--cluster", cluster.cluster)
+        options = {"capture_output": True, "env": old, "timeout": 4 * DEADLINE_S}
+        refused = await asyncio.to_thread(subprocess.run, argv, **options)
+        assert b"upgrade corfu-log" in refused.stderr
+        await run(cluster.cluster, "backup", "create", tmp_path / "backup")
+        assert any((tmp_path / "backup").glob("*.page"))
+        assert [each.data async for each in log.scan()] == records

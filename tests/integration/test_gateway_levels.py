@@ -1,4 +1,4 @@
-"""Gateways of 038a95d beside today's: both compute the same state at level 1, until the upgrade."""
+"""Gateways compute the same state as those of 038a95d at level 1, and of the last release."""
 
 import contextlib
 import json
@@ -11,13 +11,14 @@ import confluent_kafka
 import pytest
 from msgspec import inspect, msgpack
 
+from corfu.formats.value import data_value
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.kafka.state import deferred
 from corfu.gateway.kafka.state.commands import COMMAND_LEVELS, RaiseLevel, apply_entry
 from corfu.gateway.kafka.state.model import GatewayState
 from tests.integration.gateways import ANY_PORT, gateway
-from tests.integration.releases import OLD_GATEWAY, old_environment
+from tests.integration.releases import LAST_RELEASE, OLD_GATEWAY, old_environment
 from tests.integration.running import DEADLINE_S, corfu, eventually, small_cluster
 from tests.planted.kafka import gateway_options
 from tests.sim.gateways import Scenario
@@ -25,11 +26,13 @@ from tests.sim.harness import passing_run
 from tests.sim.kafka_partitions import batch, numbered, produce
 from tests.unit.gateway.kafka import command_harness
 from tests.unit.gateway.kafka.command_harness import (
+    CODEC,
     arbitrary,
     batch_entry,
     command_entry,
     new_state,
 )
+from tests.unit.gateway.kafka.random_logs import first_state, random_entry
 
 pytestmark = [pytest.mark.processes, pytest.mark.more]
 
@@ -50,6 +53,23 @@ for before, (offset, records, size, time_us, headers) in msgpack.decode(sys.stdi
 sys.stdout.buffer.write(msgpack.encode(states))
 """
 """Loads each checkpoint with the code of 038a95d, applies one entry, and writes a checkpoint."""
+
+REPLAY = """
+import sys
+from msgspec import msgpack
+from corfu.formats.compression import Compression, EntryCodec
+from corfu.formats.value import data_value
+from corfu.gateway.kafka.state.commands import apply_entry
+from corfu.gateway.kafka.state.model import GatewayState
+
+codec, states = EntryCodec(Compression()), []
+for before, entries in msgpack.decode(sys.stdin.buffer.read()):
+    state = GatewayState.unpack(before)
+    for entry in entries:
+        apply_entry(state, state.parse_entry(data_value(state.at, entry, codec), codec))
+    states.append(state.pack())
+sys.stdout.buffer.write(msgpack.encode(states))
+"""
 
 
 @pytest.fixture(scope="module")
@@ -123,6 +143,25 @@ def test_admin_requests_and_refusals_at_level_1_are_replayed_alike_by_038a95d(ch
 
     Scenario(settings=BrokerSettings(initial_level=1)).play(play)
     check_steps(10)
+
+
+def test_last_release_writes_the_same_checkpoints_for_random_logs(tmp_path):
+    last = old_environment(LAST_RELEASE, tmp_path) | {"CORFU_LANE": "off"}
+    rng, steps, expected = random.Random(1), [], []
+    for run in range(20):
+        state = first_state()
+        for _ in range(10):
+            steps.append((state.pack(), entries := []))
+            state = GatewayState.unpack(state.pack())
+            for _ in range(30):
+                entries.append(random_entry(state, rng, 0.1 * (run % 2)))
+                value = data_value(state.at, entries[-1], CODEC)
+                apply_entry(state, state.parse_entry(value, CODEC))
+            expected.append(state.pack())
+    output = subprocess.check_output(
+        [sys.executable, "-c", REPLAY], input=msgpack.encode(steps), env=last, timeout=DEADLINE_S
+    )
+    assert msgpack.decode(output) == expected
 
 
 def send(address, *values):

@@ -13,7 +13,6 @@ import pytest
 import corfu
 from tests.integration.appending import ContinuousAppender, contents
 from tests.integration.redundancy import leader_process, whole
-from tests.integration.releases import old_environment
 from tests.integration.running import ROOT, attempt, complaint, local_cluster, run, run_json
 
 pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(1800)]
@@ -91,27 +90,6 @@ async def test_runbook_restarts_a_unit_and_a_machine_without_copying_a_disk(tmp_
         ]:
             result = await attempt(cluster, "maintenance", "start", *arguments.split())
             assert (result.returncode, why in complaint(result)) == (1, True)
-
-
-async def test_units_of_an_old_release_keep_their_entries_during_a_maintenance(tmp_path):
-    path = old_environment("a2c3329_servers", tmp_path / "old")["PYTHONPATH"]
-    old = ("env", f"PYTHONPATH={path}", "PYTHONSAFEPATH=1", "CORFU_LANE=off")
-
-    def with_old_units(program):
-        return (
-            replace(program, argv=(*old, *program.argv)) if program.role == "storage" else program
-        )
-
-    shape = {"sequencers": 1, "chains": 1, "settings": SETTINGS, "alter": with_old_units}
-    async with local_cluster(tmp_path / "cluster", **shape) as cluster:
-        before = (await whole(cluster)).layout.units
-        await store(cluster, 4)
-        async with ContinuousAppender(cluster) as appender:
-            await run(cluster, "maintenance", "start", 1)
-            await restart(cluster, cluster.process("storage", 1))
-            assert 0 < (await run_json(cluster, "maintenance", "end", 1))["copied_bytes"] < 500_000
-        assert (await whole(cluster)).layout.units == before
-        assert appender.acknowledged.items() <= (await contents(cluster)).items()
 
 
 @pytest.mark.long

@@ -31,6 +31,7 @@ from tests.integration.gateways import (
 from tests.integration.releases import RELEASED, old_environment, on_free_ports, unpacked
 from tests.integration.running import (
     DEADLINE_S,
+    ROOT,
     dev,
     free_shape,
     json_of,
@@ -47,13 +48,26 @@ LINES = "".join(f"line {n}\n" for n in range(1, 501)) + "last\n"
 """The content of the cluster's log. It was trimmed, then appended to, then killed."""
 
 
-def test_cluster_folder_opens_intact_and_accepts_appends(tmp_path):
+AFTER_THE_UPGRADE = """
+import json, subprocess, sys, corfu.sync
+
+sys.path.append(sys.argv[1])
+from tests.integration.releases import require_every_feature
+
+with corfu.sync.connect(timeout=40) as log:
+    require_every_feature(log)
+status = json.loads(subprocess.check_output(["corfu", "status", "-o", "json"]))
+print(status["archive"], status["idle_archive"])
+"""
+
+
+def test_folder_of_the_first_release_opens_whole_with_every_feature_but_no_archive(tmp_path):
     folder = unpacked("a2c3329", tmp_path) / "cluster"
-    assert run_dev(folder, "--", "corfu", "read") == LINES
-    more = 'echo more | corfu append >/dev/null && corfu read && corfu status | grep -c "^healthy"'
-    note = "corfu status | grep -c 'corfu sequencer upgrade'"
-    script = f"{more} && {note} && corfu sequencer upgrade >/dev/null && ! {note}"
-    assert run_dev(folder, "--", "sh", "-c", script) == f"{LINES}more\n1\n1\n0\n"
+    script = 'corfu read && "$0" -c "$1" "$2"'
+    output = run_dev(folder, "--", "sh", "-c", script, sys.executable, AFTER_THE_UPGRADE, ROOT)
+    assert output == f"{LINES}None None\n"
+    script = "end=$(echo more | corfu append) && corfu read --from $end"
+    assert run_dev(folder, "--", "sh", "-c", script) == "more\n"
 
 
 def test_folder_with_an_unsealed_chain_opens_with_the_entries_of_both_chains(tmp_path):
@@ -187,10 +201,12 @@ def test_program_runs(tmp_path):
     assert output == "all calls work\n"
 
 
-def test_folder_of_the_second_release_opens_whole(tmp_path):
+def test_folder_of_the_second_release_opens_whole_with_every_feature_but_no_archive(tmp_path):
     folder, program = unpacked("038a95d", tmp_path) / "cluster", RELEASED / "038a95d_program.py"
-    output = run_dev(folder, "--kafka-port", "0", "--", sys.executable, str(program), "check")
-    assert output == "all calls work\n"
+    script = '"$0" "$1" check && "$0" -c "$2" "$3"'
+    arguments = sys.executable, program, AFTER_THE_UPGRADE, ROOT
+    output = run_dev(folder, "--kafka-port", "0", "--", "sh", "-c", script, *arguments)
+    assert output == "all calls work\nNone None\n"
 
 
 def test_program_of_the_second_release_runs(tmp_path):

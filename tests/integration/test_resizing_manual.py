@@ -147,13 +147,15 @@ async def test_cluster_grows_and_shrinks_under_load(tmp_path, release):
     try:
         await machines.run(FIRST)
         await machines.start(1)
-        async with corfu.connect(machines.cluster, timeout=DEADLINE_S) as log:
-            for name in "ab" * 100:
-                await load.append(log, name)
         if release is not None:
+            # The old cluster must have had an epoch, or it would count as a new one.
+            await machines.run("corfu stream create a b")
             await machines.stop(1)
             machines.old = {}
             await machines.start(1)
+        async with corfu.connect(machines.cluster, timeout=DEADLINE_S) as log:
+            for name in "ab" * 100:
+                await load.append(log, name)
         assert await machines.shape() == ([1], [(1,)])
         load.pause_s = 0.0
         async with corfu.connect(machines.cluster) as log, asyncio.TaskGroup() as tasks:

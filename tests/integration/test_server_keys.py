@@ -84,12 +84,13 @@ async def test_cluster_of_the_first_release_gets_keys_and_then_another_cluster_k
         write_key_file("cluster.key", first)
         write_key_file("admin.key", first.first_admin())
         names = sorted(cluster.names)
+        await cluster.upgrade_stopped()
         cluster.options = ("--key", "cluster.key")
         async with connect(cluster.cluster) as log:
             for name in names[:-1]:
                 await cluster.replace(name, old=False)
                 await log.append(name.encode())
-            with pytest.raises(UsageError, match=r"upgrade unit 4$"):
+            with pytest.raises(UsageError, match=r"unit 4"):
                 await order("admin.key", "require")
             await cluster.replace(names[-1], old=False)
             shop = parse_key((await order("admin.key", "create", Role.WRITER, "shop")).key)

@@ -24,7 +24,7 @@ from tests.integration.systemd_machines import debian_image, systemd_machines
 
 pytestmark = [pytest.mark.processes, pytest.mark.long, pytest.mark.timeout(7200)]
 
-OLD_COMMIT = "8c6af613"
+OLD_COMMIT = "52516c63"
 STORED_MB = int(os.environ.get("CORFU_ROLLOUT_MB", "2000"))
 EXTRAS = "[kafka,console]"
 

@@ -1,11 +1,13 @@
-"""A released cluster with all features is upgraded as the manual says, while its clients run.
+"""A cluster of the last release is upgraded as the manual says, while clients run.
 
-The native clients, the mirror and the backup keep the old version throughout.
+The native clients, the mirror and the backup keep their old versions throughout.
 """
 
 import asyncio
 import contextlib
+import json
 import signal
+import subprocess
 import sys
 from dataclasses import replace
 from functools import partial
@@ -17,11 +19,13 @@ from corfu.tools.lab.nemesis.services import GatewayLoad, add_servers
 from tests.integration.deployments import ROLLOUT_CLIENT, appending
 from tests.integration.ports import cluster_base_port
 from tests.integration.releases import (
+    LAST_RELEASE,
     RELEASED,
     RELEASES,
     SETTINGS,
     STEP_S_MAX,
     features_of,
+    mixed_cluster,
     old_environment,
 )
 from tests.integration.running import (
@@ -29,6 +33,7 @@ from tests.integration.running import (
     background,
     command,
     dev,
+    environment,
     eventually,
     healthy_status,
     output_of,
@@ -46,18 +51,10 @@ pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(1800)
 SHAPE = "--keys --sequencers 3 --chains 1 --replicas 3 --journal-mb 4"
 PROTOCOLS = "kafka", "kinesis", "pulsar"
 ORDER = "sequencer", "storage", "archiver", "gateway", "kinesis", "pulsar"
-UPGRADE_NOTE = "run `corfu sequencer upgrade`"
 
-LOADED_RELEASES = sized(RELEASES[-1:], RELEASES[-1:], RELEASES)
-"""The releases that are upgraded under continuous load, which takes minutes of CPU time."""
-
-ROW_CLIENT = """
-import sys, corfu.sync
-with corfu.sync.connect(timeout=60) as log:
-    log.table("upgraded").put("last", sys.argv[1])
-with corfu.sync.connect(timeout=60) as log:
-    print(log.table("upgraded").get("last").decode())
-"""
+CLIENTS = {"a2c3329_servers": "append", "038a95d_gateway": "append"}
+CLIENTS |= dict.fromkeys(RELEASES, "pipeline")
+"""The sources of every release, and the program of rollout_client.py that each runs."""
 
 
 @contextlib.asynccontextmanager
@@ -116,12 +113,9 @@ async def upgrade(cluster, program):
     healthy_status(cluster, STEP_S_MAX)
 
 
-def enable_features(cluster):
-    """Run the steps of an upgrade that cannot be undone."""
-    assert UPGRADE_NOTE in str(healthy_status(cluster, STEP_S_MAX))
+def finish_upgrade(cluster):
     for line in ("sequencer upgrade", "gateway upgrade", "archive rebalance --yes"):
         output_of(cluster, *line.split(), "--timeout", DEADLINE_S)
-    assert UPGRADE_NOTE not in str(healthy_status(cluster, STEP_S_MAX))
 
 
 async def crash_leader(cluster):
@@ -144,9 +138,8 @@ async def upgrade_under_load(cluster, programs, native_clients):
             for program in programs:
                 await require_progress(gateways)
                 await upgrade(cluster, program)
-            enable_features(cluster)
+            finish_upgrade(cluster)
             await require_progress(gateways)
-            # The features change how a failover works, and the old clients must follow it.
             await crash_leader(cluster)
             await require_progress(gateways)
             assert await gateways.finish() == []
@@ -154,20 +147,9 @@ async def upgrade_under_load(cluster, programs, native_clients):
         await gateways.kill()
 
 
-async def upgrade_between_calls(cluster, programs, old):
-    """Upgrade each server, and then let an old client write a row and read it back."""
-    env = old | {"CORFU_CLUSTER": cluster.cluster, "CORFU_KEY": str(cluster.key)}
-    for program in programs:
-        await upgrade(cluster, program)
-        argv = sys.executable, "-c", ROW_CLIENT, program.name
-        assert program_output(None, *argv, env=env) == f"{program.name}\n"
-    enable_features(cluster)
-
-
-@pytest.mark.parametrize("release", RELEASES)
-async def test_clients_keep_working_during_an_upgrade(release, tmp_path, monkeypatch):
-    old = old_environment(release, tmp_path / "old")
-    argv = sys.executable, RELEASED / f"{release}_program.py"
+async def test_every_feature_keeps_working_during_an_upgrade(tmp_path, monkeypatch):
+    old = old_environment(LAST_RELEASE, tmp_path / "old")
+    argv = sys.executable, RELEASED / f"{LAST_RELEASE}_program.py"
     step = partial(program_output, None, *argv, cwd=tmp_path, env=old, seconds=STEP_S_MAX)
     options = shape_options(cluster_base_port(SERVERS_MAX), *SOURCE.split())
     async with contextlib.AsyncExitStack() as stack:
@@ -175,13 +157,33 @@ async def test_clients_keep_working_during_an_upgrade(release, tmp_path, monkeyp
         cluster, programs = await stack.enter_async_context(old_cluster(tmp_path / "cluster", old))
         monkeypatch.setenv("CORFU_KEY", str(cluster.key))
         step("write")
-        if release in LOADED_RELEASES:
-            await upgrade_under_load(cluster, programs, native_load(cluster, other, tmp_path, old))
-        else:
-            await upgrade_between_calls(cluster, programs, old)
-        step("check", *features_of(release))
-        step("resume", *features_of(release))
+        await upgrade_under_load(cluster, programs, native_load(cluster, other, tmp_path, old))
+        step("check", *features_of(LAST_RELEASE))
+        step("resume", *features_of(LAST_RELEASE))
         output_of(None, "backup", "verify", tmp_path / "backup")
         assert not cluster.deaths()
     remove_journals(tmp_path)
     require_no_traceback(cluster.folder)
+
+
+async def test_clients_of_every_release_run_through_an_upgrade_and_its_rollback(tmp_path):
+    """This cluster has no keys, because release 0.1 has none."""
+    verify = command("verify", "--seconds", 3600, "--processes", 1, "--rate", 20, "-o", "json")
+    async with mixed_cluster(tmp_path, LAST_RELEASE) as cluster:
+        with contextlib.ExitStack() as stack:
+            for sources, program in CLIENTS.items():
+                env = old_environment(sources, tmp_path / sources)
+                env |= {"CORFU_CLUSTER": cluster.cluster, "CORFU_LANE": "off"}
+                argv = sys.executable, ROLLOUT_CLIENT
+                stack.enter_context(appending(argv, program, f"{sources}.", env=env))
+            current = background(verify, env=environment(cluster), stdout=subprocess.PIPE)
+            verifier = stack.enter_context(current)
+            for name in sorted(cluster.names):
+                await cluster.replace(name, old=False)
+            for name in cluster.names[:: sized(3, 3, 1)]:
+                await cluster.replace(name, old=True)
+            verifier.send_signal(signal.SIGINT)
+            report = json.loads(verifier.communicate(timeout=STEP_S_MAX)[0])
+        assert report["sound"], report
+    remove_journals(tmp_path)
+    require_no_traceback(tmp_path)

@@ -1,7 +1,7 @@
-"""The documented upgrade, from 038a95d on three machines, and then each new feature.
+"""The documented upgrade, from the last release on three machines, and then each feature.
 
-Clients of 038a95d run throughout on a fourth machine, which is never upgraded. The test builds both
-wheels, so it needs the git history, cargo and a package index.
+Clients of 038a95d run throughout on a fourth machine, which is never upgraded. The test builds
+three wheels, so it needs the git history, cargo and a package index.
 """
 
 import contextlib
@@ -16,12 +16,13 @@ import pytest
 
 from tests.integration.gateways import without_the_users_aws_settings  # noqa: F401
 from tests.integration.machines import machines
+from tests.integration.releases import LAST_RELEASE
 from tests.integration.running import ROOT, background, eventually, succeeded
 from tests.size import sized
 
 pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(3000)]
 
-OLD_COMMIT, OLD_VERSION = "038a95d", "0.1.0"
+CLIENTS_COMMIT = "038a95d"
 EXTRAS = "[kafka,kinesis,pulsar]"
 STEP_S_MAX = 300
 VERIFY_S = sized(5, 5, 60)
@@ -187,48 +188,60 @@ class Load:
             print(f"{writer}: {len(written)} records")  # noqa: T201
 
 
+def build_old_wheel(commit, folder):
+    """Build a release without cargo, which saves minutes. The upgrade must add the fast path."""
+    archive = ["git", "archive", "-o", str(folder / f"{commit}.zip"), commit]
+    if subprocess.run(archive, cwd=ROOT, check=False).returncode:
+        pytest.skip(f"needs commit {commit}: git fetch --unshallow")
+    shutil.unpack_archive(folder / f"{commit}.zip", folder / commit)
+    download(f"{folder / commit}[kafka]", folder, env={**os.environ, "PATH": os.defpath})
+    (wheel,) = (folder / "dependencies").glob("corfu_log-*.whl")
+    return wheel.rename(folder / wheel.name)
+
+
+def download(requirement, folder, **options):
+    """Put the wheels of a package and of its dependencies where the machines find them."""
+    pip_wheel = sys.executable, "-m", "pip", "wheel", "-q", "--wheel-dir", folder / "dependencies"
+    subprocess.run([*pip_wheel, requirement], check=True, **options)
+
+
 def build_wheels(folder):
-    """Return the old sources, the old wheel and the new wheel, and download their dependencies."""
+    """Return the wheels of the old clients, of the last release and of this checkout."""
     if not all(map(shutil.which, ("git", "cargo", "make"))):
         pytest.skip("needs git, cargo and make")
-    archive = ["git", "archive", "-o", str(folder / "old.zip"), OLD_COMMIT]
-    if subprocess.run(archive, cwd=ROOT, check=False).returncode:
-        pytest.skip(f"needs commit {OLD_COMMIT}: git fetch --unshallow")
-    shutil.unpack_archive(folder / "old.zip", folder / "old")
-    pip_wheel = (sys.executable, "-m", "pip", "wheel", "-q", "--wheel-dir", folder / "dependencies")
-    # Without cargo, which saves minutes. The upgrade must then add the fast path.
-    without_cargo = {**os.environ, "PATH": os.defpath}
-    subprocess.run([*pip_wheel, f"{folder}/old[kafka]"], env=without_cargo, check=True)
-    (old,) = (folder / "dependencies").glob("corfu_log-*.whl")
+    clients, old = (build_old_wheel(each, folder) for each in (CLIENTS_COMMIT, LAST_RELEASE))
     make = ["make", "wheel", f"DIST={folder}/dist", f"PYTHON={sys.executable}"]
     subprocess.run(make, cwd=ROOT, check=True)
     (new,) = (folder / "dist").glob("corfu_log-*-cp311-abi3-manylinux*.whl")
-    subprocess.run([*pip_wheel, f"{new}{EXTRAS}"], check=True)
-    return folder / "old", old, new
+    download(f"{new}{EXTRAS}", folder)
+    return clients, old, new
 
 
-def install_old_cluster(site, sources, wheel):
-    """Deploy 038a95d with keys and two gateways, and append the records that later steps use."""
+def install_old_cluster(site, clients_wheel, wheel):
+    """Deploy the last release with keys and two gateways, and append records for later steps."""
     for machine in (site.clients, *site.servers):
         upper, work = machine.disk / "opt", machine.disk / "opt-work"
         options = f"lowerdir=/opt,upperdir={upper},workdir={work}"
         site.shell(machine, f"mkdir {upper} {work}; mount -t overlay none -o {options} /opt")
     hosts = [f'"{each.address}" = {{replica = true, units = 1}}' for each in site.servers]
-    settings = ["chains = 1", "copies = 3", "journal_mb = 4", "keys = true", "[machines]"]
-    (site.folder / "clicks.toml").write_text("\n".join([*settings, *hosts]))
-    site.old(
-        f"""{sys.executable} -m venv /opt/corfu; pip install '{wheel}[kafka]'
+    settings = ["chains = 1", "copies = 3", "journal_mb = 4", "keys = true", "archive = false"]
+    (site.folder / "clicks.toml").write_text("\n".join([*settings, "[machines]", *hosts]))
+    create_environment = f"{sys.executable} -m venv /opt/corfu"
+    site.old(f"{create_environment}; pip install '{clients_wheel}[kafka]'")
+    site.admin(
+        f"""{create_environment}; pip install '{wheel}[kafka]'
         cp -a /opt/corfu old-environment; corfu deploy init clicks.toml; cp clicks/admin.key ."""
     )
+    for machine in site.servers[1:]:
+        site.shell(machine, "cp -a old-environment /opt/corfu")
     for machine in site.servers:
-        site.shell(
-            machine, f"cp -a old-environment /opt/corfu; sh clicks/{machine.address}/install.sh"
-        )
+        site.shell(machine, f"sh clicks/{machine.address}/install.sh")
     site.healthy()
     for role, name in (("writer", "gateway"), ("writer", "shop"), ("reader", "viewer")):
         site.old(f"corfu key create {role} {name} --file {name}.key")
     for machine in site.servers[:2]:
-        site.add_service(machine, "gateway", f"--listen {machine.address}:9092", sources)
+        options = f"--listen {machine.address}:9092"
+        site.add_service(machine, "gateway", options, site.folder / LAST_RELEASE)
     site.old(
         """corfu stream create idle lines
         printf 'ada:%s\\n' mug tent lamp | corfu append --stream orders --key-sep :
@@ -237,10 +250,10 @@ def install_old_cluster(site, sources, wheel):
     )
 
 
-def upgrade(site, load, wheel):
+def upgrade(site, load, old_wheel, wheel):
     """Follow the steps of the guide, with the commands of its table."""
     ((install, restart),) = re.findall(r"^\| systemd \| `(.*pip.*?)` \| `(.*?)` \|", UPGRADES, re.M)
-    version = wheel.name.split("-")[1]
+    old_version, version = (each.name.split("-")[1] for each in (old_wheel, wheel))
     # The machines have identical installations, and copying is much cheaper than pip.
     first, *others = site.servers
     site.shell(first, install.replace("WHEEL[kafka]", f"{wheel}{EXTRAS}"))
@@ -251,7 +264,7 @@ def upgrade(site, load, wheel):
         assert site.shell(machine, "corfu --version") == f"corfu-log {version}\n"
     roles = {"replicas": "sequencer", "units": "storage", "gateways": "gateway"}
     for role, count in zip(roles, (3, 3, 2), strict=True):
-        site.wait_for_version(OLD_VERSION, role, count)
+        site.wait_for_version(old_version, role, count)
     for role, program in roles.items():
         services = [
             (machine, f"corfu-{program}@{file.stem}")
@@ -383,11 +396,11 @@ def check_old_commands(site):
 def test_upgrade_and_new_features_keep_the_old_clients_working(tmp_path):
     pytest.importorskip("pulsar")
     with machines(4, tmp_path) as made, contextlib.ExitStack() as stack:
-        old_sources, old_wheel, new_wheel = build_wheels(tmp_path)
+        clients_wheel, old_wheel, new_wheel = build_wheels(tmp_path)
         site = Site(tmp_path, *made)
-        install_old_cluster(site, old_sources, old_wheel)
+        install_old_cluster(site, clients_wheel, old_wheel)
         load = Load(site, stack)
-        upgrade(site, load, new_wheel)
+        upgrade(site, load, old_wheel, new_wheel)
         for add in FEATURES:
             print(add.__name__)  # noqa: T201
             add(site, load)

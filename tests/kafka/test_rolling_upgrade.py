@@ -1,8 +1,4 @@
-"""Java and librdkafka clients keep working while gateways of 8c6af613 are upgraded and rolled back.
-
-That release has no fetch sessions and no Fetch by topic id. A client therefore uses different
-versions with different gateways, and with the same broker id before and after a restart.
-"""
+"""Java and librdkafka clients keep working while the gateways are upgraded and rolled back."""
 
 import shutil
 import signal
@@ -15,7 +11,7 @@ import pytest
 from confluent_kafka import Consumer, Producer
 
 from tests.integration.gateways import create_topic, gateway
-from tests.integration.releases import old_environment
+from tests.integration.releases import LAST_RELEASE, old_environment
 from tests.integration.running import background, environment, eventually, small_cluster
 from tests.kafka import downloads
 
@@ -91,7 +87,7 @@ class Pipeline:
 
 @pytest.mark.parametrize("protocol", ["classic", "consumer"])
 def test_every_record_arrives_once_and_in_order(protocol, tmp_path):
-    old = old_environment("8c6af613", tmp_path / "old") | {"CORFU_LANE": "off"}
+    old = old_environment(LAST_RELEASE, tmp_path / "old") | {"CORFU_LANE": "off"}
     releases = {"old": old, "new": environment(None)}
     processes, addresses = {}, dict.fromkeys(NODES, "127.0.0.1:0")
 
