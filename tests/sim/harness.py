@@ -16,10 +16,11 @@ def play(world, main):
         world.check()
 
 
-def as_test(run):
+def as_test(run, supplied=1):
     """Return a decorator that turns `async def test_x(first, ...)` into a test.
 
-    The test calls `run` with the function, whose other arguments pytest has supplied.
+    The test calls `run` with the function. `run` passes its first `supplied` arguments, and pytest
+    the others.
     """
 
     def decorate(test_body):
@@ -28,7 +29,7 @@ def as_test(run):
             run(functools.partial(test_body, **arguments))
 
         del test.__wrapped__
-        _, *others = inspect.signature(test_body).parameters.values()
+        others = list(inspect.signature(test_body).parameters.values())[supplied:]
         test.__signature__ = inspect.Signature(others)
         return test
 

@@ -6,33 +6,16 @@ import re
 
 import pytest
 
-from corfu import codec
-from corfu.link.control import LINK_KINDS
 from corfu.messages import Accept, LayoutIs
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.model import decode
 from tests.rules import ROOT
 from tests.sim.cluster import ClusterScenario
+from tests.sim.recorder import MessageRecorder
 
 PAGE = (ROOT / "docs/internals/protocol.md").read_text().partition("\n## Messages\n")[0]
 APPEND, ELECTION, EPOCH, RETRY, CLOSE = re.findall(r"```text\n(.*?)```", PAGE, re.DOTALL)
 UNITS = "head", "middle", "tail"
-
-
-class MessageRecorder:
-    """Network tap that records each message with its source and target."""
-
-    def __init__(self):
-        self.messages = []
-
-    def sent(self, source, target, data):
-        for frame in codec.decode_untrusted(data).frames:
-            if frame.kind not in LINK_KINDS and frame.fragments == 1:
-                header = frame.kind, frame.request, frame.epoch, frame.offset
-                self.messages.append((source, target, codec.decode_body(*header, frame.payload)))
-
-    def arrives(self, source, _target, data, receive):
-        receive(data, source)
 
 
 def field_text(message, path):
