@@ -61,9 +61,7 @@ class RecordedWorld(World):
         # Half of the clusters persist in parallel, and half use fan-out writes.
         spread_share = float(seed % 4 in (0, 3))
         options = replace(OPTIONS, parallel_persist=bool(seed % 2), spread_share=spread_share)
-        # Half open the directory between crashes, as after an upgrade, and half at their start.
-        sequencer = SequencerSettings(enable_all_features=seed % 8 >= 4)
-        super().__init__(seed, replace(options, sequencer=sequencer))
+        super().__init__(seed, options)
         self.network = _Network(self)
         for notes in self.notes.values():
             notes.promise()

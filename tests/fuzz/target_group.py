@@ -4,11 +4,13 @@ from __future__ import annotations
 
 import random
 
+from msgspec.structs import replace
+
 from corfu.fastpath import native
 from corfu.link import Link
 from corfu.messages import Grant, PaxosMessage, SequencerMessage, members_of
 from corfu.types import Address, Ballot, Epoch, Incarnation, Slot
-from tests.unit.sequencer.replica_bench import CLIENT, ReplicaCluster, replica_address
+from tests.unit.sequencer.replica_bench import CLIENT, SETTINGS, ReplicaCluster, replica_address
 
 from .bounds import LINK, BrokenRuleError, check_link
 from .corpus import Corpus, build
@@ -45,7 +47,9 @@ class GroupTarget:
         self._lives += 1
         # Every third seed uses the fast path.
         module = native() if self._seed % 3 == 1 else None
-        self.pump = ReplicaCluster(self._seed * 1000 + self._lives, native=module)
+        settings = replace(SETTINGS, enable_all_features=True)
+        seed = self._seed * 1000 + self._lives
+        self.pump = ReplicaCluster(seed, settings=settings, native=module)
         self.pump.start()
         self.pump.run_until(lambda: self.pump.granting() is not None)
         for client in (1, 2, 3):

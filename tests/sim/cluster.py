@@ -20,15 +20,21 @@ from corfu.messages import (
     GetServer,
 )
 from corfu.ports import UnansweredError
-from corfu.sequencer.settings import SequencerSettings
+from corfu.sequencer.handlers import features
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK, Options
 from corfu.tools.lab.sim.world import World
 from tests.sim.harness import as_test, play
 
 OPTIONS = Options(replicas=3, chains=1, units_per_chain=1, spares=0, snapshot_slots=4)
 
-FIRST_USE = SequencerSettings(enable_all_features=False)
-"""Settings with which a cluster enables each feature at its first use, like an upgraded one."""
+
+def leave_out_features(monkeypatch, *left_out):
+    """Keep leaders from enabling features, as in a cluster that an earlier release has written.
+
+    The next leader after `monkeypatch.undo()` enables them.
+    """
+    kept = [each for each in features.INITIAL_FEATURES if each not in left_out]
+    monkeypatch.setattr(features, "INITIAL_FEATURES", kept)
 
 
 def report_version(host, version):

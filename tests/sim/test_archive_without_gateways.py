@@ -10,17 +10,19 @@ from corfu.archiver.checkpointer import Checkpointer
 from corfu.archiver.rebuild import ManifestRebuild
 from corfu.client.settings import ClientSettings
 from corfu.client.trim_holds import release_trim_limit
+from corfu.cluster_features import ClusterFeature
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker import checkpoints, recovery
 from corfu.gateway.kafka.broker.commit_copier import CommitCopier
 from corfu.gateway.kafka.broker.headless import HeadlessBroker
 from corfu.gateway.pulsar.protocol.wire import Command
+from corfu.sequencer.handlers.directory import DirectoryHandler
 from corfu.tools.lab.sim.gateways import GatewayHost
 from tests.sim.archive import ArchiveScenario, archive_test, fill, read
 from tests.sim.archive_store import bucket_test
 from tests.sim.archived_topics import consume, produce
 from tests.sim.backup import Restored, Source, ignore
-from tests.sim.cluster import FIRST_USE
+from tests.sim.cluster import leave_out_features
 from tests.sim.kafka_transactions import consumed, native, started
 from tests.sim.kinesis import kinesis_test
 from tests.sim.pulsar_site import Site
@@ -190,14 +192,31 @@ async def test_manifest_forgets_the_partitions_of_deleted_streams(scenario, monk
     await check_complete(scenario, log)
 
 
+@pytest.fixture
+def before_upgrade(monkeypatch):
+    """Leaders behave as those of release 0.5 do until `corfu sequencer upgrade`."""
+
+    def refuse(handler, message, sender, _now):
+        handler.refuse(message, sender, "counting Kafka offsets needs `corfu sequencer upgrade`")
+
+    leave_out_features(monkeypatch, ClusterFeature.CHAINS)
+    monkeypatch.setattr(DirectoryHandler, "_on_raise_cell", refuse)
+    return monkeypatch
+
+
 @pytest.mark.more
-@archive_test(sequencer=FIRST_USE)
-async def test_records_archived_before_the_upgrade_are_reported_as_missing(scenario, caplog):
+@archive_test()
+async def test_records_archived_before_the_upgrade_are_reported_as_missing(
+    scenario, before_upgrade, caplog
+):
     log = await scenario.archive_on()
     await log.stream("a").append(b"old")
     await scenario.run_archive(log)
     end = await log.tail()
-    await log.directory.enable_features(scenario.deadline())
+    before_upgrade.undo()
+    for host in scenario.replicas:
+        host.kill()
+        host.start()
     await log.stream("a").append(b"new")
     await scenario.run_archive(log)
     await start_gateway(scenario)

@@ -1,27 +1,42 @@
 """When cluster features are enabled, and which replicas may then join."""
 
 import asyncio
+import random
+from dataclasses import replace
 
 import pytest
 
-from corfu.cluster_features import NEWEST_VERSION, ClusterFeature
-from corfu.errors import UnavailableError
+from corfu.cluster_features import OLDEST_VERSION, ClusterFeature
+from corfu.effects import Send
 from corfu.goals import Goal, GoalKind
-from corfu.messages import Accept, Chosen, KeyHash, Shape
+from corfu.messages import (
+    FEATURE_SLOTS,
+    Accept,
+    AllowMixedWriters,
+    Chosen,
+    EnableFeatures,
+    FeaturesAre,
+    FindStreams,
+    GetDirectory,
+    KeyHash,
+    Rejection,
+    Shape,
+)
 from corfu.sequencer.handlers.features import INITIAL_FEATURES
 from corfu.sequencer.paxos.storage import FORMAT_VERSION_MAX, IDENTITY_NAME
-from corfu.sequencer.state.directory import required_version
-from corfu.sequencer.state.model import AddGoal
+from corfu.storage_units.unit import StorageUnit
 from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.cli.clients.goal_client import set_goal
+from corfu.tools.lab.sim.first_offset import start_log_at
 from corfu.types import GoalId
-from tests.sim.cluster import FIRST_USE, ClusterScenario, cluster_test, report_version
-
-
-def propose(world, command):
-    host = world.leader
-    effects = host.process.core.propose(command, lambda _: None, host.process._driver.now())
-    host.group.run(host.process._driver.run, effects)
+from corfu.version_skew import VERSION_REPLY_S, skew_text
+from tests.sim.cluster import (
+    ClusterScenario,
+    cluster_test,
+    leave_out_features,
+    report_version,
+)
+from tests.unit.sequencer.leader.term_harness import until
 
 
 def replacement(world, version):
@@ -56,77 +71,157 @@ async def test_first_use_in_a_new_cluster_needs_only_a_majority(world, role):
     await log.directory.open_removal(world.within())
 
 
-@pytest.mark.rule("all-know-the-directory")
-@cluster_test()
-async def test_new_cluster_waits_for_a_late_replica_across_a_change_of_leader(world):
-    late = world.replicas[2]
-    late.kill()
-    await (await world.log()).append(b"first")
-    await asyncio.sleep(1)
-    first = world.leader
-    assert not first.process.core.directory.is_open
-    first.kill()
-    await asyncio.sleep(1)
-    first.start()
-    late.start()
-    await asyncio.sleep(3)
-    assert required_version(world.agreed()) == NEWEST_VERSION
+async def restart(*hosts):
+    for host in hosts:
+        host.kill()
+    await asyncio.sleep(0.05)
+    for host in hosts:
+        host.start()
 
 
-@pytest.mark.rule("all-know-the-directory")
-@pytest.mark.parametrize("index", range(3))
-@cluster_test()
-async def test_new_cluster_of_mixed_releases_enables_features_at_first_use(world, index):
-    old = world.replicas[index]
-    report_version(old, ClusterFeature.TENANTS.version)
+def has_all_features(host):
+    return all(map(host.process.core.directory.is_enabled, INITIAL_FEATURES))
+
+
+def logged(hosts, text):
+    return any(text in line for host in hosts for line in host.log)
+
+
+async def as_earlier_release(world, monkeypatch):
+    """Write a log without any feature, stop the replicas, and return the log."""
+    leave_out_features(monkeypatch, *ClusterFeature)
     log = await world.log()
-    await log.table("users").put("ada", "1")
-    old.kill()
-    old.start()
-    await asyncio.sleep(2)
-    assert required_version(world.agreed()) == ClusterFeature.GUARDED.version
-
-
-@cluster_test()
-async def test_upgrade_of_an_existing_cluster_enables_nothing(world):
-    for host in world.replicas:
-        report_version(host, ClusterFeature.TENANTS.version)
-    log = await world.log()
+    await log.append(b"old")
     await asyncio.sleep(0.5)
+    assert not world.agreed().is_open
     for host in world.replicas:
         host.kill()
+    monkeypatch.undo()
+    return log
+
+
+@pytest.mark.rule("features-come-first")
+@pytest.mark.parametrize("is_restored", [False, True])
+@pytest.mark.parametrize("seed", range(12))
+def test_new_cluster_gets_every_feature_whatever_restarts_first(seed, is_restored):
+    async def test_body(world):
+        rng = random.Random(seed)
+        *early, late = rng.sample(world.replicas, 3)
+        late.kill()
+        for _ in range(rng.randint(1, 3)):
+            # Restart before, during or after the enabling, which waits for the silent replica.
+            await until(lambda: any(host.process.core.leads for host in early), 20)
+            await asyncio.sleep(rng.choice((0.0, 2 * VERSION_REPLY_S, 1.0)) + rng.random() / 100)
+            await restart(*rng.sample(early, rng.randint(1, 2)))
+        log = await world.log()
+        await log.stream("orders").append(b"placed", key="1", unchanged_since=await log.tail())
+        late.start()
+        await asyncio.sleep(2)
+        assert all(map(has_all_features, world.replicas))
+        assert world.agreed().has_idle_archive is not is_restored
+
+    world = ClusterScenario(seed)
+    if is_restored:
+        start_log_at(world, 1000)
+    world.options = replace(world.options, idle_archive=True)
+    world.play(test_body)
+
+
+@pytest.mark.rule("features-come-first")
+@cluster_test(idle_archive=True)
+async def test_upgraded_cluster_gets_every_feature_but_no_archive_without_a_silent_replica(
+    world, monkeypatch
+):
+    log = await as_earlier_release(world, monkeypatch)
+    for host in world.replicas[:2]:
         host.start()
-    await log.append(b"upgraded")
-    await asyncio.sleep(1)
-    assert not world.agreed().is_open
+    await log.table("users").put("ada", "1")
+    await log.directory.enable_features(world.within())
+    assert has_all_features(world.leader)
+    assert not world.leader.process.core.directory.has_policies
+
+
+@pytest.mark.rule("features-come-first", "mixed-needs-upgrade")
+@pytest.mark.parametrize("is_first_release", [False, True])
+@pytest.mark.parametrize("remedy", ["stop", "upgrade"])
+@cluster_test()
+async def test_leader_changes_nothing_while_an_old_replica_runs(
+    world, monkeypatch, remedy, is_first_release
+):
+    log = await as_earlier_release(world, monkeypatch)
+    *new, old = world.replicas
+    for host in new:
+        host.start()
+    await until(lambda: world.leader.process.core.leads, 20)
+    old.start()
+    report_version(old, OLDEST_VERSION - 1)
+    if is_first_release:
+        del old.process.core._handlers[GetDirectory]
+    core = world.leader.process.core
+    applied = core.paxos.applied
+    await asyncio.sleep(5)
+    text = skew_text([f"replica 3 at {old.address}"])
+    for kind, *fields in ((FindStreams, ("a",), True), (AllowMixedWriters, ""), (EnableFeatures,)):
+        request = kind(log.endpoint.new_request(), *fields)
+        reply = await log.endpoint.ask(world.leader.address, request, 1)
+        assert (reply.reason, reply.detail) == (Rejection.BUSY, text)
+    assert logged(new, text)
+    assert (core.leads, core.paxos.applied, core.tail) == (True, applied, None)
+    old.kill()
+    if remedy == "upgrade":
+        old.start()
+    await log.stream("a").append(b"new", timeout=5)
+
+
+@pytest.mark.rule("old-versions-stay-out")
+@cluster_test()
+async def test_old_replica_that_missed_the_enabling_cannot_catch_up(world, monkeypatch):
+    log = await as_earlier_release(world, monkeypatch)
+    *new, old = world.replicas
+    for host in new:
+        host.start()
+    await log.stream("a").append(b"new")
+    old.start()
+    report_version(old, OLDEST_VERSION - 1)
+    await asyncio.sleep(3)
+    assert not old.process.core.directory.is_open
+    assert logged(new, skew_text([f"replica 3 at {old.address}"]))
+    await restart(old)
+    await until(lambda: has_all_features(old), 5)
 
 
 @pytest.mark.rule("replicas-know-all-commands")
-@pytest.mark.parametrize("feature", ClusterFeature)
-@cluster_test(sequencer=FIRST_USE)
-async def test_replica_is_admitted_only_with_every_enabled_feature(world, feature):
+@cluster_test()
+async def test_replica_is_admitted_only_with_every_enabled_feature(world):
     cluster = (await world.directory())._cluster
-    world.leader.process.core.feature_handler._propose((feature,), world.loop.time())
-    goal = replacement(world, feature.version - 1)
-    # The first attempt arrives while the command is in flight.
-    for _ in range(2):
-        refused = await set_goal(cluster, goal, 8.0)
-        assert f"a version without {feature.title}" in refused.reason
-        await asyncio.sleep(0.2)
-    report_version(world.joining[-1], feature.version)
+    goal = replacement(world, OLDEST_VERSION - 1)
+    assert "upgrade it first" in (await set_goal(cluster, goal, 8.0)).reason
+    report_version(world.joining[-1], OLDEST_VERSION)
     assert (await set_goal(cluster, goal, 8.0)).accepted
 
 
-@pytest.mark.rule("replicas-know-all-commands")
-@cluster_test(sequencer=FIRST_USE)
-async def test_feature_waits_for_a_replica_that_is_about_to_join(world):
-    directory = await world.directory()
-    goal = replacement(world, 0)
-    world.joining[-1].kill()
-    propose(world, AddGoal(goal))
-    await asyncio.sleep(0.5)
-    with pytest.raises(UnavailableError, match="not every replica has answered"):
-        await directory.stream_ids(["a"], world.within(1), create=True)
+@pytest.mark.rule("one-release-apart")
+@cluster_test(units_per_chain=3)
+async def test_old_unit_is_left_out_of_its_chain_until_it_is_upgraded(world, monkeypatch):
+    def reply_as_release_0_4(_unit, message, sender, _now):
+        return [Send(sender, FeaturesAre(message.request, FEATURE_SLOTS), ordered=False)]
+
+    def chain():
+        return {*world.leader.process.core.state.active.open_segment.chains[0]}
+
+    log, old = await world.log(), world.units[2]
+    await log.append(b"first")
+    # Only a unit that starts from now on gets this handler.
+    monkeypatch.setattr(StorageUnit, "_get_features", reply_as_release_0_4)
+    await restart(old)
+    for _ in range(30):
+        await asyncio.sleep(1)
+        await log.append(b"x", timeout=2)
+        assert chain() == {1, 2}
+    assert logged(world.replicas, skew_text([f"unit 3 at {old.address}"]))
+    monkeypatch.undo()
+    await restart(old)
+    await until(lambda: chain() == {1, 2, 3}, 30)
 
 
 @pytest.mark.more

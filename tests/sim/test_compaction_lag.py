@@ -5,21 +5,12 @@ from datetime import timedelta
 
 import pytest
 
-from corfu.cluster_features import ClusterFeature
-from corfu.errors import OldReplicaError, UsageError
-from corfu.messages import TENANTS_VERSION
-from corfu.sequencer.handlers import features
-from corfu.sequencer.paxos.storage import IDENTITY_NAME
+from corfu.errors import UsageError
 from tests.sim.archive import archive_test, read
-from tests.sim.cluster import FIRST_USE
 
 pytestmark = pytest.mark.more
 
 LAG_S, SLACK_S = 20, 100
-
-
-def folder_versions(scenario):
-    return {host.disk.read(IDENTITY_NAME, 8, 1)[0] for host in scenario.replicas}
 
 
 @archive_test()
@@ -50,15 +41,11 @@ async def test_deleted_values_leave_the_files_after_the_lag_despite_a_long_hot_t
 
 
 @pytest.mark.rule("whole-or-error")
-@archive_test(sequencer=FIRST_USE)
-async def test_table_accepts_only_a_lag_and_only_with_upgraded_replicas(scenario, monkeypatch):
+@archive_test()
+async def test_table_accepts_only_a_lag(scenario):
     log = await scenario.archive_on()
     table = log.table("users")
-    with monkeypatch.context() as patch:
-        patch.setattr(features, "NEWEST_VERSION", TENANTS_VERSION)
-        with pytest.raises(OldReplicaError, match="compaction lag"):
-            await table.retain(max_compaction_lag=60)
-    assert max(folder_versions(scenario)) < 1 + ClusterFeature.TABLE_POLICIES.version
+    await table.put("ada", "0")
     (id_,) = await log.directory.stream_ids(["users"], scenario.deadline(), create=False)
     for lag_s in (60, None):
         await table.retain(max_compaction_lag=lag_s)
@@ -70,8 +57,6 @@ async def test_table_accepts_only_a_lag_and_only_with_upgraded_replicas(scenario
             await log.stream("users").retain(compact=True, max_compaction_lag=60, **more)
     with pytest.raises(UsageError, match="is a table"):
         await log.stream("users").trim(1)
-    await asyncio.sleep(1)
-    assert folder_versions(scenario) == {1 + ClusterFeature.TABLE_POLICIES.version}
 
 
 @archive_test()

@@ -5,8 +5,6 @@ import random
 
 import pytest
 
-from corfu.cluster_features import ClusterFeature
-from corfu.errors import OldReplicaError, UnavailableError
 from corfu.goals import Goal, GoalKind, GoalStatus
 from corfu.placement import UnitLocation
 from corfu.sequencer.settings import SequencerSettings
@@ -15,7 +13,7 @@ from corfu.tools.cli.cluster.copies import previous_values
 from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.lab.sim.bit_rot import BitRot
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
-from tests.sim.cluster import FIRST_USE, ClusterScenario, report_version
+from tests.sim.cluster import ClusterScenario
 from tests.sim.harness import as_test
 
 pytestmark = pytest.mark.more
@@ -159,21 +157,6 @@ async def test_more_copies_are_refused_if_a_spare_is_too_small(world):
     disk.capacity_bytes = disk.used_bytes + 1000
     await asyncio.sleep(5)
     assert "unit 2 has" in (await world.request(2, 2)).reason
-
-
-@copies_test(spares=1, sequencer=FIRST_USE)
-async def test_change_in_an_upgraded_cluster_needs_every_replica(world):
-    follower = world.follower
-    assert (await world.request(2, 2, dry_run=True)).accepted
-    report_version(follower, ClusterFeature.CHAINS.version - 1)
-    with pytest.raises(OldReplicaError, match="without resizing"):
-        await world.request(2, 2)
-    follower.kill()
-    with pytest.raises(UnavailableError, match="not every replica has answered"):
-        await world.request(2, 2)
-    assert not world.leader.process.core.directory.is_enabled(ClusterFeature.CHAINS)
-    follower.start()
-    await world.change(2, 2)
 
 
 NO_REPAIR = SequencerSettings(repair_placement=False)

@@ -11,18 +11,17 @@ from msgspec import structs
 
 from corfu.errors import (
     LimitError,
-    OldReplicaError,
     UnavailableError,
     UnknownStreamError,
     UsageError,
 )
 from corfu.goals import Goal, GoalKind
-from corfu.messages import STREAMS_MAX, FindStreams, GetDirectory
+from corfu.messages import STREAMS_MAX, FindStreams
 from corfu.sequencer.state.directory import Kind
 from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
 from corfu.types import GoalId
-from tests.sim.cluster import FIRST_USE, OPTIONS, ClusterScenario, cluster_test
+from tests.sim.cluster import OPTIONS, ClusterScenario, cluster_test
 from tests.size import sized
 
 pytestmark = pytest.mark.sized
@@ -41,39 +40,18 @@ def test_stream_that_many_create_at_once_has_one_id(replicas):
     ClusterScenario(replicas=replicas).play(test_body)
 
 
-@cluster_test(sequencer=FIRST_USE)
-async def test_unknown_stream_error_suggests_the_nearest_name_and_opens_nothing(world):
+@cluster_test()
+async def test_unknown_stream_error_suggests_the_nearest_name_and_creates_nothing(world):
     writer, reader = await world.directory(), await world.directory()
     with pytest.raises(UnknownStreamError, match="corfu stream create clicks"):
         await reader.stream_ids(["clicks"], world.within(), create=False)
     bad = FindStreams(writer._cluster.endpoint.new_request(), ("a b",), True)
     with pytest.raises(UsageError, match="cannot be named 'a b'"):
         await writer.ask(bad, world.within(), "create")
-    assert world.agreed().pack() == b""
+    assert not world.agreed().last_id
     await writer.stream_ids(["orders", "clicks"], world.within(), create=True)
     with pytest.raises(UnknownStreamError, match="did you mean 'clicks'"):
         await reader.stream_ids(["orders", "CLIKS"], world.within(), create=False)
-
-
-@pytest.mark.rule("all-know-the-directory")
-@cluster_test(sequencer=FIRST_USE)
-async def test_first_stream_needs_every_replica_and_later_ones_a_majority(world):
-    client, away = await world.directory(), world.follower
-    away.kill()
-    with pytest.raises(UnavailableError, match=f"no answer from replica . at {away.address}"):
-        await client.stream_ids(["a"], world.within(2), create=True)
-    away.start()
-    del away.process.core._handlers[GetDirectory]
-    calls = [client.stream_ids(["a"], world.within(3), create=True) for _ in range(20)]
-    for error in await asyncio.gather(*calls, return_exceptions=True):
-        assert isinstance(error, OldReplicaError)
-        assert f"{away.address} runs a version without streams" in str(error)
-    assert not world.agreed().is_open
-    away.kill()
-    away.start()
-    assert await client.stream_ids(["a"], world.within(), create=True) == (1,)
-    world.leader.kill()
-    assert await client.stream_ids(["b"], world.within(), create=True) == (2,)
 
 
 @pytest.mark.rule("state-travels-with-directory")

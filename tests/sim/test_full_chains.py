@@ -13,7 +13,6 @@ from corfu.tools.cli.clients.goal_client import newest_status, set_goal, watch
 from corfu.tools.cli.clients.maintenance_client import end_maintenance, start_maintenance
 from corfu.tools.cli.cluster.chain import chain_table
 from corfu.tools.lab.sim.disk_worker import DiskLatency
-from tests.sim.cluster import FIRST_USE
 from tests.sim.harness import as_test
 from tests.sim.unit_outages import Scenario
 
@@ -107,7 +106,7 @@ async def test_records_fill_90_percent_of_unequal_disks_without_slow_appends(wor
     assert len(world.layout.segments) < 8
 
 
-@disks(2, 1, 9, 9, sequencer=FIRST_USE)
+@disks(2, 1, 9, 9)
 async def test_full_chain_stays_out_through_failovers_and_returns_after_a_trim(world):
     follower = aiter((await world.log()).follow(0))
     await world.fill_first_chain()
@@ -186,7 +185,7 @@ async def test_retention_at_the_limit_accumulates_no_segments(world):
 
 @pytest.mark.rule("reserve-stops-tokens")
 @pytest.mark.parametrize("remedy", ["trim", "add", "replace"])
-@disks(1, 2, 9, copies=1, sequencer=FIRST_USE)
+@disks(1, 2, 9, copies=1)
 async def test_full_cluster_refuses_appends_clearly_until_it_gets_space(world, remedy):
     await world.fill_all()
     tail = None

@@ -4,7 +4,6 @@ import asyncio
 import random
 from collections import defaultdict
 from contextlib import suppress
-from functools import partial
 
 import pytest
 from msgspec.structs import replace
@@ -16,7 +15,6 @@ from corfu.tools.cli.clients.group_client import GroupClient
 from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.cli.streams.group import _skipped
 from corfu.types import Position
-from tests.sim.cluster import FIRST_USE
 from tests.sim.members import join, produce, shape, simulated
 from tests.unit.corfu.batching import entry_of
 
@@ -201,8 +199,8 @@ async def test_running_group_switches_when_the_first_gateway_starts(log, world):
 
 
 @pytest.mark.more
-@partial(simulated, sequencer=FIRST_USE)
-async def test_group_keeps_working_with_stored_slots_while_a_replica_is_down(log, world):
+@simulated
+async def test_group_maps_by_key_while_a_replica_is_down(log, world):
     await shape(log, 4)
     follower = next(host for host in world.replicas if host not in world.leaders())
     follower.kill()
@@ -210,9 +208,6 @@ async def test_group_keeps_working_with_stored_slots_while_a_replica_is_down(log
     await produce(log, range(10), keys=10)
     await workers.start()
     await workers.reach(10)
-    assert await GroupClient(log).mapping("g") is SlotMapping.STORED
-    follower.start()
-    await asyncio.sleep(4)
     assert await GroupClient(log).mapping("g") is SlotMapping.KEY
     await workers.stop()
 

@@ -9,7 +9,7 @@ from corfu.client.keys import KeyAdmin
 from corfu.client.stream_policies import set_gateway_policy
 from corfu.errors import AccessError, UnknownStreamError, UsageError
 from corfu.keys import Role, parse_key
-from corfu.messages import DEFAULT_ARCHIVE, Cell, EnableFeatures, PolicyOwner, StreamPolicy
+from corfu.messages import DEFAULT_ARCHIVE, Cell, PolicyOwner, StreamPolicy
 from corfu.refusals import RetentionSetError
 from corfu.sequencer.leader.archive_activation import SETUP_S
 from corfu.sequencer.settings import SequencerSettings
@@ -18,7 +18,6 @@ from corfu.tools.lab.sim.object_store import STORE_URL, SimObjectStore
 from corfu.trim_holds import TOPICS_CELL
 from tests.sim.archive import ArchiveScenario, archive_test, read
 from tests.sim.backup import Restored, Source, ignore
-from tests.sim.cluster import FIRST_USE
 from tests.sim.interfaces import PROTOCOLS, site_test
 
 pytestmark = pytest.mark.rule("idle-until-needed")
@@ -95,11 +94,11 @@ async def test_request_is_refused_without_an_archiver_and_succeeds_with_one(scen
         assert await reader.table("t").get("k") == b"v"
 
 
-@archive_test(idle_archive=True, sequencer=FIRST_USE)
-async def test_upgraded_cluster_keeps_its_archive_off(scenario):
+@archive_test(idle_archive=True, sequencer=SequencerSettings(enable_all_features=False))
+async def test_new_cluster_without_all_features_keeps_its_archive_off(scenario):
     log = await scenario.log()
     await log.stream("s").create()
-    await log.directory.ask(EnableFeatures(log.endpoint.new_request()), scenario.deadline(), "")
+    await log.directory.enable_features(scenario.deadline())
     with pytest.raises(UsageError, match="see `corfu archive on`"):
         await log.stream("s").delete()
 
@@ -180,7 +179,7 @@ def test_restored_cluster_keeps_the_mode_of_its_backup(is_idle):
         await log.append(b"y")
         assert await log.archive.is_idle() == is_idle
 
-    source = Source(archivers=0, **(IDLE if is_idle else {"sequencer": FIRST_USE}))
+    source = Source(archivers=0, **(IDLE if is_idle else {}))
     source.play(write)
     Restored(source, archivers=0, **IDLE).play(check)
 

@@ -8,7 +8,7 @@ import random
 import pytest
 
 from corfu.client.directory import SHAPES_EVERY_S
-from corfu.errors import LimitError, OldReplicaError, UnavailableError, UsageError
+from corfu.errors import LimitError, UsageError
 from corfu.gateway.core.membership import _DRAIN_S, GatewayMembership, live_gateways
 from corfu.goals import Goal, GoalKind
 from corfu.messages import (
@@ -31,7 +31,7 @@ from corfu.messages import (
 from corfu.refusals import RetentionSetError
 from corfu.sequencer.state.groups import find_group
 from corfu.tools.cli.clients.goal_client import set_goal
-from tests.sim.cluster import FIRST_USE, ClusterScenario, cluster_test, report_version
+from tests.sim.cluster import ClusterScenario, cluster_test, report_version
 from tests.size import sized
 
 pytestmark = pytest.mark.sized
@@ -47,26 +47,15 @@ async def opened(world):
     return client
 
 
-@pytest.mark.rule("all-know-the-directory")
-@cluster_test(sequencer=FIRST_USE)
-async def test_first_gateway_needs_every_replica_and_later_ones_a_majority(world):
+@cluster_test()
+async def test_first_gateway_and_later_ones_need_only_a_majority(world):
     client, away = await world.directory(), world.follower
-    report_version(away, 1)
-    refused, ids = await asyncio.gather(
-        client.open_gateways(world.within()),
-        client.stream_ids(["a"], world.within(), create=True),
-        return_exceptions=True,
-    )
-    assert (type(refused), ids) == (OldReplicaError, (1,))
-    assert f"{away.address} runs a version without Kafka gateways" in str(refused)
     away.kill()
-    with pytest.raises(UnavailableError, match="first gateway needs every replica"):
-        await client.open_gateways(world.within(2))
     with pytest.raises(UsageError, match="cannot be named"):
         await client.stream_ids(["kafka:pending"], world.within(), create=True)
     assert not await client.has_gateways(world.within())
-    away.start()
     await opened(world)
+    away.start()
     world.leader.kill()
     await opened(world)
     assert await client.has_gateways(world.within())

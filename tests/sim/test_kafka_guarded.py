@@ -12,7 +12,6 @@ from corfu.gateway.kafka.broker.upgrade import raise_level
 from corfu.gateway.kafka.state.errors import Code
 from tests.sim.archive import archive_test
 from tests.sim.archived_topics import consume
-from tests.sim.cluster import FIRST_USE
 from tests.sim.gateways import scenario_test
 from tests.sim.kafka_admin import SET, alter
 
@@ -96,16 +95,12 @@ async def test_consumer_reads_a_compacted_table_at_unchanged_offsets(scenario):
 
 
 @pytest.mark.more
-@scenario_test(sequencer=FIRST_USE)
-async def test_producer_writes_a_guarded_stream_after_the_upgrade_and_conditions_see_it(scenario):
+@scenario_test()
+async def test_producer_writes_a_guarded_stream_and_conditions_see_it(scenario):
     log = await scenario.log()
     stream = log.stream("t", guarded=True)
     await stream.create()
     assert await topics(scenario) == ["t"]
-    refused = await produce(scenario)
-    assert refused.error_code == Code.POLICY_VIOLATION
-    assert "corfu sequencer upgrade" in refused.error_message
-    await log.directory.enable_features(log.internals.deadline(None))
     tail = await log.tail()
     assert [(await produce(scenario)).base_offset for _ in range(2)] == [0, 1]
     assert list((await rows(scenario, "t")).values()) == [(b"k", b"v")] * 2

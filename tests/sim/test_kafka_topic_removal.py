@@ -8,7 +8,6 @@ from msgspec import structs
 
 from corfu.client.directory import SHAPES_EVERY_S
 from corfu.client.stream_listing import StreamListing
-from corfu.cluster_features import ClusterFeature
 from corfu.errors import UnknownStreamError
 from corfu.formats.entry import encode_entry
 from corfu.formats.labels import Label, encode_headers
@@ -19,7 +18,6 @@ from corfu.gateway.kafka.broker.topics import create_topic, delete_topic
 from corfu.gateway.kafka.state.commands import BeginStreamRemoval, RaiseLevel
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.messages import (
-    GATEWAYS_VERSION,
     NAMES_PER_MESSAGE_MAX,
     STREAMS_MAX,
     GetShapes,
@@ -30,14 +28,12 @@ from corfu.messages import (
     ShapedStream,
     StreamsAre,
 )
-from corfu.sequencer.paxos.storage import IDENTITY_NAME
 from corfu.sequencer.state import directory as directory_module
 from corfu.sequencer.state.directory import Directory, Kind
 from corfu.sequencer.state.gateways import ChangeShapes
 from corfu.sequencer.state.groups import NO_STREAM, CreateGroup
 from corfu.sequencer.state.removal import DeleteStreams, StartRemoval
 from corfu.types import Position
-from tests.sim.cluster import FIRST_USE, report_version
 from tests.sim.gateways import Scenario, scenario_test
 from tests.sim.kafka_admin import codes, directory_of, names, produce, streams
 
@@ -258,32 +254,6 @@ async def test_slow_creation_does_not_use_a_stream_that_was_removed_meanwhile(sc
     topic = await create_topic(slow, "t", 1, {})
     assert topic.stream == directory_of(scenario).stream_id("t")
     await delete_topic(slow, topic)
-
-
-@pytest.mark.more
-@pytest.mark.rule("all-know-the-directory", "old-versions-stay-out")
-@scenario_test(replicas=3, settings=FROM_LEVEL_1, sequencer=FIRST_USE)
-async def test_streams_stay_until_every_replica_is_upgraded(scenario, caplog):
-    old = scenario.replicas[0]
-    report_version(old, GATEWAYS_VERSION)
-    await broker_of(scenario).write(RaiseLevel(2))
-    for _ in range(2):
-        await create_and_delete(scenario, ["t"])
-        await asyncio.sleep(REMOVED_S)
-    assert (streams(scenario), directory_of(scenario).version) == (["t"], GATEWAYS_VERSION)
-    assert "runs a version without removable streams" in caplog.text
-    report_version(old, ClusterFeature.REMOVAL.version)
-    await asyncio.sleep(REMOVED_S + 2)
-    await create_and_delete(scenario, ["later"])
-    await asyncio.sleep(REMOVED_S)
-    assert streams(scenario) == ["t"]
-    old.kill()
-    assert old.disk.read(IDENTITY_NAME, 8, 2) == (1 + ClusterFeature.REMOVAL.version).to_bytes(
-        2, "little"
-    )
-    old.start()
-    await asyncio.sleep(2)
-    assert old.process.core.directory.digest == directory_of(scenario).digest
 
 
 @pytest.mark.parametrize("seed", range(5))

@@ -7,11 +7,10 @@ import pytest
 
 import corfu
 from corfu.client.settings import ClientSettings
-from corfu.errors import TooLargeError, UsageError
+from corfu.errors import UsageError
 from corfu.formats.labels import HEADERS_BYTES_MAX
 from corfu.formats.large import is_main
 from tests.sim.archive import archive_test
-from tests.sim.cluster import FIRST_USE
 from tests.sim.embedded import embedded_test
 
 KEY = bytes(HEADERS_BYTES_MAX)
@@ -91,14 +90,6 @@ async def test_embedded_log_accepts_large_appends(folder):
 @archive_test(**SMALL, client=ClientSettings(large=False))
 async def test_large_false_refuses(scenario):
     await check_refused(await scenario.log(), UsageError, "large=True")
-
-
-@archive_test(**SMALL, sequencer=FIRST_USE)
-async def test_older_cluster_refuses_all_but_dead_letters_until_it_is_upgraded(scenario):
-    await check_dead_letters(log := await scenario.log(), KEY[:-60])
-    await check_refused(log, TooLargeError, "corfu sequencer upgrade")
-    await (await scenario.log()).directory.enable_features(scenario.deadline())
-    await check_accepted(log)
 
 
 @pytest.mark.parametrize("native_share", [0.0, 1.0])

@@ -4,13 +4,11 @@ import asyncio
 
 import pytest
 
-from corfu.errors import ChangedError, NotAppendedError, OldReplicaError, UsageError
+from corfu.errors import ChangedError, NotAppendedError
 from corfu.formats.conditions import Condition
-from corfu.messages import AllowMixedWriters
-from corfu.sequencer import replica
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 from tests.sim.archive import archive_test
-from tests.sim.cluster import FIRST_USE, cluster_test
+from tests.sim.cluster import cluster_test
 
 pytestmark = pytest.mark.more
 
@@ -20,33 +18,6 @@ async def create_guarded(log, name="s"):
     await stream.create()
     assert name in log.directory.guarded
     return stream
-
-
-@pytest.mark.rule("mixed-needs-upgrade")
-@cluster_test(sequencer=FIRST_USE)
-async def test_mixed_writers_are_refused_until_the_operator_ends_the_upgrade(world):
-    log = await world.log()
-    await create_guarded(log)
-    with pytest.raises(UsageError, match="run corfu sequencer upgrade"):
-        await log.internals.backend.require_plain_conditions(world.within())
-    with pytest.raises(UsageError, match=r"is guarded.*run corfu sequencer upgrade"):
-        await log.stream("s").submit(b"refused")
-    await log.directory.enable_features(world.within())
-    await log.internals.backend.require_plain_conditions(world.within())
-    await log.stream("s").submit(b"accepted")
-    assert [each.data async for each in log.stream("s").scan()] == [b"accepted"]
-
-
-@cluster_test(sequencer=FIRST_USE)
-async def test_older_leader_is_reported_at_once(world, monkeypatch):
-    monkeypatch.setattr(replica, "FEATURE_MIXED_WRITERS", 0)
-    log = await world.log()
-    await create_guarded(log)
-    world.leader.process.core._handlers[AllowMixedWriters] = lambda *_: None
-    with pytest.raises(OldReplicaError, match="without conditions on plain streams"):
-        await log.internals.backend.require_plain_conditions(world.within(1))
-    with pytest.raises(UsageError, match=r"is guarded.*does not support plain"):
-        await log.stream("s").submit(b"refused")
 
 
 @pytest.mark.rule("plain-writers-recorded")
@@ -103,7 +74,7 @@ async def test_conditional_writer_commits_beside_busy_plain_writers(world, write
 
     monkeypatch.setattr(Condition, "advance", advance_slowly)
     if writer == "unnamed":
-        monkeypatch.setattr(replica, "FEATURE_TOKEN_STREAMS", 0)
+        monkeypatch.setattr("corfu.client.appends.tokens.union_of", lambda *_: None)
     log = await world.log()
     other = log if writer == "same client" else await world.log()
     stream = await create_guarded(log) if writer == "guarded" else log.stream("s")

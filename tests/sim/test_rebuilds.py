@@ -19,7 +19,7 @@ from corfu.storage_units.storage.index import cell_location
 from corfu.tools.lab.sim.first_offset import start_log_at
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
 from corfu.types import State
-from tests.sim.cluster import FIRST_USE, ClusterScenario
+from tests.sim.cluster import ClusterScenario
 from tests.unit.sequencer.leader.repair_harness import mark_damaged, store
 from tests.unit.sequencer.leader.term_harness import until
 
@@ -150,8 +150,7 @@ def test_doubt_is_resolved_in_batches_that_are_bounded_by_bytes(monkeypatch):
 
 
 @pytest.mark.rule("trimmed-segments-merge")
-@pytest.mark.parametrize("is_enabled", [True, False])
-def test_trimmed_segments_merge_across_changes_in_the_number_of_chains(is_enabled):
+def test_trimmed_segments_merge_across_changes_in_the_number_of_chains():
     def shapes(world):
         return [[*map(len, segment.chains)] for segment in world.state.active.segments]
 
@@ -167,12 +166,11 @@ def test_trimmed_segments_merge_across_changes_in_the_number_of_chains(is_enable
         assert len(shapes(world)) >= 5
         await log.trim(kept.offset)
         await asyncio.sleep(10)
-        assert (shapes(world) == [[2, 2]]) is is_enabled
+        assert shapes(world) == [[2, 2]]
         assert len(world.state.active.units) == 4
         reader = await world.log()
         assert (await reader.read(kept)).data == b"on two chains"
         with pytest.raises(TrimmedError):
             await reader.read(kept._replace(offset=FIRST))
 
-    settings = {} if is_enabled else {"sequencer": FIRST_USE}
-    AgedCluster(chains=2, spares=0, **settings).play(steps)
+    AgedCluster(chains=2, spares=0).play(steps)

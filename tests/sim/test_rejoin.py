@@ -23,7 +23,6 @@ from corfu.tools.lab.sim.operator import Operator
 from corfu.tools.lab.sim.recovery import newest_state
 from corfu.tools.recovery.servers import RecoveryError
 from corfu.types import SyncMode
-from tests.sim.cluster import FIRST_USE
 from tests.sim.unit_outages import OLD_BYTES, OLD_RECORDS, scenario
 
 pytestmark = [pytest.mark.more, pytest.mark.timeout(300)]
@@ -284,15 +283,6 @@ async def test_abandonment_keeps_what_the_third_unit_has(world, third):
     reader = await world.log()
     end = max(world.records).offset + 1
     assert {each.position: each.data async for each in reader.scan(0, end, on_lost="skip")} == kept
-
-
-@pytest.mark.rule("abandoned-by-name")
-@scenario(spares=0, sequencer=FIRST_USE)
-async def test_abandonment_before_the_upgrade_is_finished_names_the_recovery(world):
-    await world.units[2].stop()
-    await lose_first_two(world)
-    reply = await abandon(world, 1, 2)
-    assert (reply.accepted, "corfu recover salvage" in reply.reason) == (False, True)
 
 
 @pytest.mark.rule("abandoned-by-name")

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from corfu.archiver.settings import ArchiverSettings
-from corfu.cluster_features import ClusterFeature
+from corfu.cluster_features import OLDEST_VERSION
 from corfu.goals import Goal, GoalKind, GoalStatus
 from corfu.messages import Accepted, Chosen, Heartbeat
 from corfu.runtime.known_replicas import REPLICAS_NAME, read_replicas
@@ -19,7 +19,7 @@ from corfu.tools.cli.clients.goal_client import set_goal, watch
 from corfu.tools.lab.sim.archivers import archiver_host
 from corfu.tools.lab.sim.disasters import RecoveryOperator
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
-from tests.sim.cluster import FIRST_USE, ClusterScenario, report_version
+from tests.sim.cluster import ClusterScenario, report_version
 from tests.sim.harness import as_test
 
 pytestmark = pytest.mark.more
@@ -109,7 +109,7 @@ def scenario_test(**options):
     return as_test(run)
 
 
-@scenario_test(replicas=1, keys="on", sequencer=FIRST_USE)
+@scenario_test(replicas=1, keys="on")
 async def test_cluster_grows_to_five_and_shrinks_to_one_without_its_leaders(world):
     async with world.appending():
         await world.reach(world.addition(), world.addition())
@@ -123,16 +123,13 @@ async def test_cluster_grows_to_five_and_shrinks_to_one_without_its_leaders(worl
 
 
 @pytest.mark.rule("clients-know-a-replica")
-@scenario_test(replicas=1, spares=1, sequencer=FIRST_USE)
+@scenario_test(replicas=1, spares=1)
 async def test_only_replica_moves_and_idle_clients_and_restarted_units_follow(world):
     idle = await world.log()
     assert not any(REPLICAS_NAME in host.disk.names() for host in world.units)
     goal = world.addition(replaced=1)
-    await world.submit(goal, dry_run=True)
-    assert not world.leader.process.core.directory.is_enabled(ClusterFeature.CHAINS)
     async with world.appending():
         await world.reach(goal)
-    assert world.leader.process.core.directory.is_enabled(ClusterFeature.CHAINS)
     assert not world.replica(1).running
     await idle.append(b"x", timeout=1)
     assert idle.internals.backend.cluster.replicas == (goal.replica.address,)
@@ -203,10 +200,10 @@ async def test_additions_continue_after_a_failover(world):
     assert [await world.outcome(goal) for goal in goals] == [GoalStatus.DONE] * 2
 
 
-@scenario_test(replicas=1, sequencer=FIRST_USE)
+@scenario_test(replicas=1)
 async def test_dry_run_refuses_a_replica_of_an_older_release(world):
     for goal in (world.addition(), world.addition(replaced=1)):
-        report_version(world.replica(goal.replica.id), ClusterFeature.CHAINS.version - 1)
+        report_version(world.replica(goal.replica.id), OLDEST_VERSION - 1)
         assert "upgrade it first" in await world.refusal(goal)
 
 

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from corfu.errors import TrimmedError, UsageError
 from corfu.formats.entry import encode_entry
 from corfu.messages import Retention, SetRetention
-from tests.sim.cluster import FIRST_USE, OPTIONS, ClusterScenario, cluster_test
+from tests.sim.cluster import OPTIONS, ClusterScenario, cluster_test
 from tests.size import sized
 
 pytestmark = [pytest.mark.sized, pytest.mark.rule("retention-errs-late")]
@@ -81,14 +81,13 @@ def test_entries_are_deleted_when_due_and_never_before(seed, time_s, size_bytes)
     ClusterScenario(seed, chains=2, units_per_chain=2, sequencer=SEQUENCER).play(test_body)
 
 
-@cluster_test(sequencer=FIRST_USE)
+@cluster_test()
 async def test_entries_keep_ageing_across_frequent_failovers(world):
     log = await world.log()
     place = await log.append(b"a")
-    await asyncio.sleep(3)
-    await log.directory.stream_ids(["a"], world.within(), create=True)
-    began = world.loop.time()
-    for _ in range(4):
+    # The entry's age counts from the next sample of the tail, which the next leader records.
+    began = world.loop.time() + 5
+    for _ in range(5):
         await asyncio.sleep(5)
         process = world.leader.process
         process._driver.run(process.core.hand_over(world.loop.time()))
@@ -97,7 +96,7 @@ async def test_entries_keep_ageing_across_frequent_failovers(world):
     assert took_s - 1 < world.leader.process.core.ages.recorded_age_s(place.offset) < took_s + 0.1
 
 
-@cluster_test(chains=2, window_offsets_min=6000, sequencer=FIRST_USE)
+@cluster_test(chains=2, window_offsets_min=6000)
 async def test_dry_run_predicts_deletions_and_a_silent_chain_counts_as_empty(world):
     log = await world.log()
     places = []
@@ -113,7 +112,7 @@ async def test_dry_run_predicts_deletions_and_a_silent_chain_counts_as_empty(wor
     assert (plan.mark, plan.unmeasured) == (places[15].offset, ())
     assert 0.8 * 30_000 < plan.held_bytes == 2 * plan.trimmable_bytes < 31_000
     await log.directory.set_retention(0, 0, world.within())
-    assert (mark_of(world), world.agreed().is_open) == (0, False)
+    assert mark_of(world) == 0
     await log.directory.set_retention(0, 14_000, world.within())
     await asyncio.sleep(1)
     assert mark_of(world) == plan.mark

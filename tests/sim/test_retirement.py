@@ -14,7 +14,6 @@ from corfu.tools.lab.sim.bit_rot import BitRot
 from corfu.tools.lab.sim.indexes import index_constants
 from corfu.tools.lab.sim.recovery import newest_state, wait_for_redundancy
 from corfu.types import Range
-from tests.sim.cluster import FIRST_USE
 from tests.sim.indexed_reads import Comparison, new_scenario
 from tests.sim.released_clients import FILTER_MODULES, connect, released, released_clients
 from tests.sim.unit_outages import OLD_BYTES, OLD_RECORD, scenario
@@ -54,7 +53,7 @@ def switch_off(world, *units):
 
 
 @pytest.mark.rule("restriped-once-copied")
-@scenario(spares=3, sequencer=FIRST_USE)
+@scenario(spares=3)
 async def test_move_to_a_later_chain_needs_no_spare_and_no_pause(world):
     stale = await world.log()
     async with world.appending(0.1):

@@ -5,7 +5,6 @@ import asyncio
 import pytest
 
 import corfu
-from corfu.cluster_features import ClusterFeature
 from corfu.messages import Trim
 from corfu.sequencer.leader import table_trim
 from corfu.sequencer.state.table_trim import TrimStreams
@@ -14,7 +13,6 @@ from corfu.tools.lab.sim.network import PathFault
 from corfu.transactional.tables import read_rows
 from tests.sim.archive import archive_test, fill, read, whole
 from tests.sim.backup import Restored, Source
-from tests.sim.cluster import FIRST_USE, report_version
 from tests.sim.full_disk import fill_disk
 from tests.sim.interfaces import PROTOCOLS, site_test
 from tests.sim.queues import ack_all, with_jobs, worker
@@ -113,20 +111,6 @@ async def test_trim_with_a_dead_archiver_is_refused(scenario):
     scenario.archivers[0].kill()
     await asyncio.sleep(10)
     await check_refusal(scenario, "corfu archive start")
-
-
-@archive_test(sequencer=FIRST_USE)
-async def test_trim_does_not_upgrade_the_replicas(scenario):
-    await scenario.archive_on()
-    await check_refusal(scenario, "corfu sequencer upgrade")
-
-
-@archive_test(archivers=0, sequencer=FIRST_USE)
-async def test_client_refuses_in_place_of_an_older_leader(scenario):
-    await scenario.log()
-    for host in scenario.replicas:
-        report_version(host, ClusterFeature.CHAINS.version - 1)
-    await check_refusal(scenario, "upgrade the servers")
 
 
 @archive_test()

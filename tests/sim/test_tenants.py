@@ -6,18 +6,14 @@ import pytest
 from msgspec import structs
 
 from corfu.client.keys import KeyAdmin
-from corfu.cluster_features import ClusterFeature
-from corfu.errors import NotMarkedError, OldReplicaError, UsageError
+from corfu.errors import NotMarkedError, UsageError
 from corfu.keys import AccessKey, Role, ScramHash, derive, key_name, number_of, role_of
 from corfu.messages import (
-    GUARDED_VERSION,
     RIGHTS_CHANGED,
     RIGHTS_PER_MESSAGE_MAX,
     TENANTS_LEVEL,
     Cell,
     ChangeRights,
-    DirectoryIs,
-    GetDirectory,
     GetLogins,
     ListKeys,
     ListRights,
@@ -34,9 +30,8 @@ from corfu.rights import (
     RightsChange,
     Rule,
 )
-from corfu.sequencer.paxos.storage import IDENTITY_NAME
 from corfu.trim_holds import POINTER_CELL
-from tests.sim.cluster import FIRST_USE, keyed_test
+from tests.sim.cluster import keyed_test
 
 SHA256 = ScramHash.SHA256
 OWN = Rule(ResourceType.TOPIC, "shop.", True, Operation.ALL)
@@ -144,10 +139,9 @@ async def test_changes_are_validated_applied_once_and_logged(world):
 
 
 @pytest.mark.rule("no-way-around")
-@keyed_test("open", replicas=1, sequencer=FIRST_USE)
+@keyed_test("open", replicas=1)
 async def test_tenants_need_required_keys_and_the_gateway_level(world):
     await world.refused("corfu key require", "create", Role.TENANT, "shop")
-    assert not world.agreed().is_enabled(ClusterFeature.TENANTS)
     world.clients_key = world.first
     await world.order("require")
     directory = await world.directory()
@@ -166,42 +160,14 @@ async def test_tenants_need_required_keys_and_the_gateway_level(world):
 
 
 @pytest.mark.rule("no-way-around")
-@keyed_test(replicas=1, sequencer=FIRST_USE)
+@keyed_test(replicas=1)
 async def test_tenant_is_refused_until_the_gateway_level_rises(world):
     directory = await world.directory()
     await directory.open_gateways(world.within())
     await directory.raise_cell(pointer(TENANTS_LEVEL - 1, 1), world.within())
     await world.refused("corfu gateway upgrade", "create", Role.TENANT, "shop")
-    assert not world.agreed().is_enabled(ClusterFeature.TENANTS)
     await directory.raise_cell(pointer(TENANTS_LEVEL, 2), world.within())
     assert (await world.create("shop", Role.TENANT)).role is Role.TENANT
-
-
-@keyed_test(sequencer=FIRST_USE)
-async def test_with_an_old_replica_logins_work_and_the_directory_stays_closed(world):
-    key, core = await world.create("gateway"), world.leader.process.core
-
-    def as_old(message, sender, _now):
-        reply = DirectoryIs(message.request, core.identity.incarnation, GUARDED_VERSION, True)
-        core.directory_handler.send(sender, reply)
-
-    for host in world.replicas:
-        handlers = host.process.core._handlers
-        for kind in [each for each in handlers if each.__module__.endswith("tenants")]:
-            del handlers[kind]
-        handlers[GetDirectory] = as_old if host is world.leader else lambda *_: None
-    gateway = tenants(world, key)
-    status = await gateway.status(world.within())
-    found = await gateway.login("gateway", SHA256, world.within())
-    assert (status.has_tenants, status.is_marked, status.revision) == (False, True, found.revision)
-    assert [each.name for each in found.logins] == [key.name]
-    assert await gateway.rights(world.within()) == {}
-    assert [each.label for each in (await world.order("list")).keys] == ["admin", "gateway"]
-    with pytest.raises(OldReplicaError, match="without tenants"):
-        await tenants(world).mark_gateway("gateway", world.within())
-    with pytest.raises(OldReplicaError, match="without tenants"):
-        await world.create("shop", Role.TENANT)
-    assert not world.agreed().is_enabled(ClusterFeature.TENANTS)
 
 
 @pytest.mark.more
@@ -237,7 +203,7 @@ async def test_rules_are_limited_and_a_listing_restarts_only_if_its_rules_change
 
 @pytest.mark.more
 @pytest.mark.rule("rights-in-directory")
-@keyed_test(sequencer=FIRST_USE)
+@keyed_test()
 async def test_rights_survive_failover_snapshots_and_rotation(world):
     await with_shop(world)
     await marked_gateway(world)
@@ -271,8 +237,3 @@ async def test_rights_survive_failover_snapshots_and_rotation(world):
     assert [each.name for each in after.logins] == [shop.name]
     assert after.revision > found.revision
     assert await gateway.rights(world.within()) == stored
-    await asyncio.sleep(1)
-    assert world.agreed().is_enabled(ClusterFeature.TENANTS)
-    assert {host.disk.read(IDENTITY_NAME, 8, 1)[0] for host in world.replicas} == {
-        1 + ClusterFeature.TENANTS.version
-    }

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from corfu.errors import AppendError, OldReplicaError, UnavailableError
+from corfu.errors import AppendError, UnavailableError
 from corfu.goals import Goal, GoalKind
 from corfu.health import down_chains
 from corfu.messages import Fill, Refused
@@ -16,7 +16,7 @@ from corfu.tools.lab.sim.address_faults import rotate_addresses
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
 from corfu.tools.lab.sim.recovery import wait_for_redundancy
 from corfu.types import GoalId
-from tests.sim.cluster import FIRST_USE, ClusterScenario, cluster_test, report_version
+from tests.sim.cluster import ClusterScenario, cluster_test
 from tests.unit.sequencer.leader.term_harness import logged, until
 
 TWO_CHAINS = {"chains": 2, "units_per_chain": 2, "network": RELIABLE_NETWORK, "snapshot_slots": 50}
@@ -205,26 +205,6 @@ async def test_abandonment_loses_no_offset_of_later_epochs(world):
     assert (await set_goal(log.directory._cluster, goal, 8.0)).accepted
     await until(lambda: state(world).closed_until > last.offset, 5)
     assert await records(log, first) == [b"x", b"y"]
-
-
-@pytest.mark.more
-@cluster_test(**TWO_CHAINS, sequencer=FIRST_USE)
-async def test_upgraded_cluster_waits_until_the_operator_enables_the_feature(world):
-    log = await started(world)
-    old = world.leader
-    report_version(old, 9)
-    with pytest.raises(OldReplicaError):
-        await log.directory.enable_features(world.within())
-    for host in world.units[2:]:
-        host.kill()
-    await asyncio.sleep(2)
-    old.kill()
-    await asyncio.sleep(1)
-    old.start()
-    await until(lambda: logged(world.leader, "run corfu sequencer upgrade"), 35)
-    await (await world.directory()).enable_features(world.within())
-    await log.append(b"x", timeout=3)
-    await assert_recovers(world, log, [b"x"])
 
 
 @pytest.mark.more

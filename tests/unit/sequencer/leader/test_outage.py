@@ -9,11 +9,11 @@ import pytest
 from corfu.client.log_client import LogClient
 from corfu.errors import NotAppendedError, UnavailableError
 from corfu.layout import Segment
+from corfu.sequencer.leader import reconfiguration
 from corfu.sequencer.units.planner import NO_OUTAGE, Outage, find_outage
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
 from corfu.types import Offset, Range, UnitId
-from tests.sim.cluster import FIRST_USE
 from tests.unit.corfu.client_world import make_layout
 from tests.unit.sequencer.leader.term_harness import (
     client,
@@ -68,7 +68,9 @@ def test_next_range_skips_the_offsets_of_chains_in_outage() -> None:
 
 
 @pytest.mark.rule("chain-passed-over")
-def test_appends_go_on_over_the_other_chain_and_a_gap_is_closed_when_units_are_back() -> None:
+def test_appends_use_the_other_chain_and_a_gap_is_closed_when_units_are_back(
+    monkeypatch,
+) -> None:
     async def steps(world: World) -> None:
         host = await leader(world)
         log, call = await client(world)
@@ -95,8 +97,9 @@ def test_appends_go_on_over_the_other_chain_and_a_gap_is_closed_when_units_are_b
         appended = await asyncio.gather(*(call(log.append(bytes(5000))) for _ in range(20)))
         assert {position.offset % 2 for position in appended} == {0, 1}
 
-    # An upgraded cluster, which may not yet leave the chain out of a new epoch.
-    options = Options(chains=2, units_per_chain=2, window_offsets_min=32, sequencer=FIRST_USE)
+    # The rule applies until a new epoch leaves the chain out, so this test prevents that epoch.
+    monkeypatch.setattr(reconfiguration, "with_down_chains", lambda _context, survey, _: survey)
+    options = Options(chains=2, units_per_chain=2, window_offsets_min=32)
     run_world(World(1, options), steps)
 
 

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import pytest
-from msgspec.structs import replace
 
 from corfu.goals import GoalKind
 from corfu.sequencer.state.model import CloseUntil, RecordRebuilt, RegisterUnit, ReplicaState
@@ -137,8 +136,6 @@ def test_abandon_of_a_chain_that_another_unit_holds_whole_by_now_keeps_that_copy
     found = steps(state, dead, GoalKind.ABANDON_CHAIN, 1)
     assert found[0] == "unit 7 serves its copy of offsets 0 to 99"
     assert not any("LOST" in each for each in found)
-    said = refusal(state, replace(dead, is_upgraded=False), GoalKind.ABANDON_CHAIN, 1)
-    assert "unit 7 has offsets 0 to 99" in said
 
 
 def test_steps_left_shrink_as_a_goal_goes_on() -> None:
