@@ -10,7 +10,7 @@ from itertools import takewhile
 from operator import attrgetter
 from typing import Generic, Protocol, TypeVar
 
-from corfu.backend import KEPT
+from corfu.backend import KEPT, FollowerHandle
 from corfu.client.log_client import LogClient
 from corfu.errors import TrimmedError
 from corfu.formats.filters import Filter
@@ -108,18 +108,21 @@ async def scan_kept(
     end: Offset | None,
     *,
     waits: bool = True,
+    handle: FollowerHandle | None = None,
 ) -> AsyncGenerator[list[Value], None]:
     """Yield the values of `[start, end)` that may have records of some streams.
 
     Without an end, it follows the log. The last value of each list is the last offset that has been
     scanned. A range of deleted offsets is represented by one TRIMMED value at its end. Unless it
-    `waits`, it ends before an offset that a writer of these streams is known to hold.
+    `waits`, it ends before an offset that a writer of these streams is known to hold. With a
+    `handle`, a follow seldom reports its progress while the handle's stream is idle.
     """
     only = Filter(frozenset(streams), lists_open=not waits)
+    rules = KEPT._replace(handle=handle)
     while end is None or start < end:
         try:
             scan = log.internals.scanner.joined_scan(
-                start, end, log.internals.timeout_s, only, KEPT
+                start, end, log.internals.timeout_s, only, rules
             )
             async with aclosing(scan):
                 async for values in scan:

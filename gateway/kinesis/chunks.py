@@ -17,10 +17,10 @@ from typing import NamedTuple
 
 from msgspec import Struct, field
 
+from corfu.backend import FollowerHandle
 from corfu.client.log_client import LogClient
 from corfu.formats.value import Value
 from corfu.gateway.core.chunks import CACHE_BYTES, CHUNK_BYTES, ChunkStore, scan_kept
-from corfu.gateway.core.followers import Follower, FollowerPool
 from corfu.messages import NamedStream
 from corfu.runtime.event_loop import background_task, retrieve_error, shielded
 from corfu.stream_records import RecordSelector, StreamRecord
@@ -78,16 +78,12 @@ class ChunkCache(ChunkStore[Chunk]):
     """Loads chunks, and keeps the newest ones.
 
     Reads include the catalog's table, which saves a subscriber a second read.
-
-    Attributes:
-        followers: Serves `follow`. The owner of the cache runs it.
     """
 
     def __init__(
         self, log: LogClient, catalog: StreamCatalog, bytes_max: int = CACHE_BYTES
     ) -> None:
         super().__init__(log.internals.now, bytes_max)
-        self.followers = FollowerPool(log)
         self._log = log
         self._catalog = catalog
         self._loads: dict[tuple[StreamId, Offset, bool], asyncio.Task[Chunk]] = {}
@@ -112,11 +108,11 @@ class ChunkCache(ChunkStore[Chunk]):
         return await shielded(load)
 
     async def follow(
-        self, stream: NamedStream, start: Offset, follower: Follower
+        self, stream: NamedStream, start: Offset, handle: FollowerHandle
     ) -> AsyncGenerator[Offset, None]:
         """Cache a stream's entries as they are appended. Yield the end of each new chunk."""
-        scan = self.followers.follow(follower)
-        chunks = self._chunks(stream, start, scan, lambda: follower.has_companion)
+        scan = scan_kept(self._log, (stream.id, self._catalog.table.id), start, None, handle=handle)
+        chunks = self._chunks(stream, start, scan, lambda: handle.has_own_scan)
         async with aclosing(chunks):
             async for chunk in chunks:
                 self.add(stream.id, chunk)

@@ -6,8 +6,9 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import aclosing, contextmanager
 
+from corfu.backend import FollowerHandle
 from corfu.client.log_client import LogClient
-from corfu.gateway.core.followers import Follower
+from corfu.client.reads.followers import FollowerPool
 from corfu.gateway.core.tasks import run_periodically
 from corfu.messages import NamedStream
 from corfu.runtime.event_loop import retrieve_error, wait_until_done
@@ -28,11 +29,11 @@ class StreamFollower:
     """
 
     def __init__(
-        self, cache: ChunkCache, stream: NamedStream, start: Offset, table: StreamId
+        self, pool: FollowerPool, cache: ChunkCache, stream: NamedStream, start: Offset
     ) -> None:
         self.end = start
         self.subscribers = 0
-        self._pool, self._follower = cache.followers, Follower(stream.id, start, table)
+        self._pool, self._handle = pool, FollowerHandle(stream.id)
         self._advanced: asyncio.Future[None] = asyncio.get_running_loop().create_future()
         self._task = asyncio.get_running_loop().create_task(self._follow(cache, stream))
         self._task.add_done_callback(self._on_done)
@@ -44,7 +45,7 @@ class StreamFollower:
 
     def idle_until(self) -> Offset | None:
         """Return a recent tail if the stream has no entry between `end` and that, or else None."""
-        return self._pool.idle_until(self._follower)
+        return self._pool.idle_until(self._handle)
 
     async def wait_beyond(self, offset: int, timeout_s: float) -> None:
         """Wait until `end` is above an offset, or for the timeout. Raises the errors of a scan."""
@@ -60,7 +61,7 @@ class StreamFollower:
         self._task.cancel()
 
     async def _follow(self, cache: ChunkCache, stream: NamedStream) -> None:
-        async with aclosing(cache.follow(stream, self.end, self._follower)) as ends:
+        async with aclosing(cache.follow(stream, self.end, self._handle)) as ends:
             async for end in ends:
                 self.end = end
                 self._wake()
@@ -85,6 +86,7 @@ class StreamFollowers:
     def __init__(self, log: LogClient, catalog: StreamCatalog, cache: ChunkCache) -> None:
         self.subscriptions = 0
         self._log, self._catalog, self._cache = log, catalog, cache
+        self._pool = log.internals.backend.followers
         self._watch: asyncio.Task[None] | None = None
         self._followers: dict[StreamId, StreamFollower] = {}
 
@@ -93,7 +95,7 @@ class StreamFollowers:
         """Provide a stream's follower. A new one starts at `tail`."""
         follower = self._followers.get(stream.id)
         if follower is None or follower.has_failed:
-            follower = StreamFollower(self._cache, stream, tail, self._catalog.table.id)
+            follower = StreamFollower(self._pool, self._cache, stream, tail)
             self._followers[stream.id] = follower
         if self._watch is None:
             warning = "cannot follow the shards of streams"
@@ -119,4 +121,4 @@ class StreamFollowers:
         async with aclosing(self._catalog.changed_streams()) as names:
             async for name in names:
                 if (stream := self._log.directory.known.get(name)) is not None:
-                    self._cache.followers.wake(stream)
+                    self._pool.wake(stream)

@@ -78,8 +78,8 @@ class KinesisService:
         return cls(log, StreamCatalog(log, table, on_lost), wall_ms)
 
     async def run(self) -> None:
-        """Maintain the cache, the catalog and the followers, until cancelled."""
-        await run_until_first(self._maintain(), self.registry.run(), self.cache.followers.run())
+        """Maintain the cache and the catalog, until cancelled."""
+        await run_until_first(self._maintain(), self.registry.run())
 
     async def _maintain(self) -> None:
         """Free old chunks, and keep the catalog near the tail so that requests read little."""

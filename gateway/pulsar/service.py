@@ -313,7 +313,6 @@ class PulsarService:
             self._watch_lease(),
             self._maintain_topics(),
             self.batches.run(),
-            self.batches.followers.run(),
         )
 
     async def _catch_up(self) -> None:

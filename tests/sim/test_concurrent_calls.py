@@ -7,16 +7,16 @@ from dataclasses import replace
 import pytest
 
 from corfu.client.appends import commit_window
-from corfu.client.reads import shared_follows
+from corfu.client.reads import followers, shared_scan
 from corfu.client.settings import ClientSettings
-from corfu.errors import NotAppendedError, TrimmedError, UsageError
+from corfu.errors import NotAppendedError, TrimmedError, UnavailableError, UsageError
 from corfu.formats.compression import Compression
 from corfu.messages import CreateGuarded
-from corfu.storage_units import unit
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
 from corfu.types import Position
 from tests.sim.archive import archive_test
 from tests.sim.harness import calls_of
+from tests.sim.held_offsets import FAULTS, PROMPT_S, hold_offset
 
 pytestmark = pytest.mark.more
 
@@ -52,11 +52,8 @@ def collect(iterator):
 
 
 @pytest.mark.rule("reads-fit-the-queue")
-@pytest.mark.parametrize("is_old_unit", [False, True])
 @reliable_test
-async def test_concurrent_gets_never_wait_for_the_retry_budget(scenario, monkeypatch, is_old_unit):
-    if is_old_unit:
-        monkeypatch.setattr(unit, "FEATURE_SPARSE", 0)
+async def test_concurrent_gets_never_wait_for_the_retry_budget(scenario):
     rows = await fill(await scenario.log(), 500, size=10)
     log = await scenario.log()
     began = scenario.loop.now
@@ -161,8 +158,8 @@ async def test_traffic_of_followers_does_not_grow_with_their_number(scenario, ki
 async def test_late_and_slow_followers_get_each_record_once_across_a_failover(
     scenario, monkeypatch
 ):
-    monkeypatch.setattr(shared_follows, "OWN_SCANS_MAX", 0)
-    monkeypatch.setattr(shared_follows, "BUFFER_BYTES_MAX", 1000)
+    monkeypatch.setattr(followers, "OWN_SCANS_MAX", 0)
+    monkeypatch.setattr(shared_scan, "BUFFER_BYTES_MAX", 1000)
     writer, log, rng = await scenario.log(), await scenario.log(), random.Random(1)
     records = [(rng.choice("abc"), rng.choice("xy"), b"%d" % n) for n in range(200)]
     await asyncio.gather(*[writer.stream(name).create() for name in "abc"])
@@ -177,13 +174,13 @@ async def test_late_and_slow_followers_get_each_record_once_across_a_failover(
         await iterator.aclose()
 
     wanted = [(None, None), *[(name, key) for name in "abc" for key in (None, "x", "y")]]
-    followers = asyncio.gather(*[follow(*each) for each in wanted * 2])
+    following = asyncio.gather(*[follow(*each) for each in wanted * 2])
     for number, (name, key, data) in enumerate(records):
         if number == 100:
             scenario.leaders()[0].kill()
         await writer.stream(name).append(data, key=key)
         await asyncio.sleep(0.02)
-    await asyncio.wait_for(followers, 30)
+    await asyncio.wait_for(following, 30)
     await asyncio.sleep(1)
     assert log.endpoint.link.pending_count == 0
 
@@ -192,8 +189,8 @@ async def test_late_and_slow_followers_get_each_record_once_across_a_failover(
 @pytest.mark.parametrize("is_archived", [False, True])
 @reliable_test
 async def test_only_a_paused_follower_notices_removed_offsets(scenario, monkeypatch, is_archived):
-    monkeypatch.setattr(shared_follows, "OWN_SCANS_MAX", 0)
-    monkeypatch.setattr(shared_follows, "BUFFER_BYTES_MAX", 1)
+    monkeypatch.setattr(followers, "OWN_SCANS_MAX", 0)
+    monkeypatch.setattr(shared_scan, "BUFFER_BYTES_MAX", 1)
     log = await (scenario.archive_on() if is_archived else scenario.log())
     stream = log.stream("s")
     await stream.append(b"0")
@@ -210,3 +207,105 @@ async def test_only_a_paused_follower_notices_removed_offsets(scenario, monkeypa
     assert [int(each.data) for each in resumed] == ([1, 2, 3, 4, 5, 6] if is_archived else [1])
     assert resuming.cancel() if is_archived else isinstance(resuming.exception(), TrimmedError)
     assert task.cancel()
+
+
+async def follow_streams(scenario, names, key=None):
+    """Return a writer, a reader, and the records and the task of a follower for each name."""
+    writer, log = await scenario.log(), await scenario.log()
+    await asyncio.gather(*[writer.stream(name).create() for name in dict.fromkeys(names)])
+    tail = await log.tail()
+    started = [collect(log.stream(name).follow(tail, key=key)) for name in names]
+    await asyncio.sleep(0.5)
+    return writer, log, *zip(*started, strict=True)
+
+
+def data_of(lists):
+    return [[record.data for record in each] for each in lists]
+
+
+@shares_scans
+@FAULTS
+@pytest.mark.parametrize("key", [None, "k"])
+@pytest.mark.parametrize("count", [10, 40, 300])
+@reliable_test
+async def test_writer_delays_only_the_followers_of_its_stream(scenario, count, key, fault):
+    names = [f"s{n}" for n in range(count)]
+    writer, log, lists, tasks = await follow_streams(scenario, names, key)
+    expected = [[] for _ in names]
+    for held in (count - 2, count // 2):
+        await hold_offset(scenario, fault, names[held])
+        await writer.append_many([writer.stream(name).record(b"x", key="k") for name in names])
+        await asyncio.sleep(PROMPT_S)
+        for number, own in enumerate(expected):
+            own += [b"x"] * (number != held)
+        assert data_of(lists) == expected
+        await asyncio.sleep(1)
+        expected[held] += [b"held", b"x"] if (fault, key) == ("stalled", None) else [b"x"]
+        assert data_of(lists) == expected
+    await log.close()
+    await asyncio.gather(*tasks, return_exceptions=True)
+
+
+@shares_scans
+@FAULTS
+@reliable_test
+async def test_busy_followers_of_one_stream_share_the_wait_for_its_writer(
+    scenario, monkeypatch, fault
+):
+    monkeypatch.setattr(followers, "OWN_SCANS_MAX", 0)
+    writer, log, lists, tasks = await follow_streams(scenario, ["s"] * 200)
+    before = log.endpoint.counters().messages_in
+    await hold_offset(scenario, fault, "s")
+    for _ in range(20):
+        await writer.stream("s").append(b"x")
+        await asyncio.sleep(0.05)
+    assert data_of(lists) == [[b"held"] * (fault == "stalled") + [b"x"] * 20] * 200
+    assert log.endpoint.counters().messages_in - before < 100
+    for task in tasks:
+        task.cancel()
+    await asyncio.sleep(0.1)
+    assert log.endpoint.link.pending_count == 0
+
+
+@shares_scans
+@pytest.mark.parametrize("event", ["error", "overflow", "close"])
+@reliable_test
+async def test_follower_that_waits_for_a_writer_loses_nothing(scenario, monkeypatch, event):
+    async def unavailable(*_):
+        await asyncio.sleep(PROMPT_S)
+        raise UnavailableError("no answer")
+
+    monkeypatch.setattr(followers, "OWN_SCANS_MAX", 0)
+    monkeypatch.setattr(shared_scan, "BUFFER_BYTES_MAX", 1000)
+    writer, log, lists, tasks = await follow_streams(scenario, ["a", "b"])
+    if event == "error":
+        monkeypatch.setattr(log.internals.backend.reader, "read_offset", unavailable)
+    await hold_offset(scenario, "stalled", "a")
+    (scan,) = log.internals.backend.followers._shared
+    buffers, sent = list(scan.buffers), [b"%d" % n for n in range(2 if event == "error" else 9)]
+    for data in sent:
+        await writer.append_many([writer.stream(name).record(data) for name in "ab"])
+        await asyncio.sleep(0.005)
+    assert data_of(lists) == [[], sent]
+    assert max(each.size_bytes for each in buffers) < 1500
+    if event != "close":
+        await asyncio.sleep(1)
+        assert data_of(lists) == [[b"held", *sent], sent]
+    await log.close()
+    assert {type(e) for e in await asyncio.gather(*tasks, return_exceptions=True)} == {UsageError}
+
+
+@shares_scans
+@pytest.mark.parametrize("key", [None, "k"])
+@reliable_test
+async def test_followers_in_a_shared_scan_get_large_appends(scenario, monkeypatch, key):
+    monkeypatch.setattr(followers, "OWN_SCANS_MAX", 0)
+    writer, log, lists, tasks = await follow_streams(scenario, ["a", "a", "b"], key)
+    large = random.Random(1).randbytes(2 << 20)
+    appending = asyncio.ensure_future(writer.stream("a").append(large, key="k"))
+    await log.stream("b").append(b"b", key="k")
+    await appending
+    await writer.stream("a").append(b"a", key="k")
+    await asyncio.sleep(1)
+    assert data_of(lists) == [[large, b"a"], [large, b"a"], [b"b"]]
+    assert all(task.cancel() for task in tasks)

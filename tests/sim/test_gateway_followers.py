@@ -7,11 +7,12 @@ from collections import Counter
 
 import pytest
 
+from corfu.backend import FollowerHandle
+from corfu.client.reads import followers, shared_scan
 from corfu.errors import ConflictError
 from corfu.formats.labels import RUNS_MAX
 from corfu.formats.token_streams import streams_of_headers
-from corfu.gateway.core import followers
-from corfu.gateway.core.followers import Follower, FollowerPool
+from corfu.gateway.core.chunks import scan_kept
 from corfu.gateway.pulsar.delivery import stored_queue
 from corfu.gateway.pulsar.protocol.message_ids import LATEST
 from corfu.gateway.pulsar.protocol.wire import Command
@@ -34,8 +35,7 @@ class Readers:
         self.log, self.tasks, self.offsets = world.gateway_log(None), [], []
         await self.log.open()
         await self.log.internals.backend.stream_ids(names, world.deadline(), create=True)
-        self.pool = FollowerPool(self.log)
-        self._running = asyncio.create_task(self.pool.run())
+        self.pool = self.log.internals.backend.followers
         for name in names:
             self.add(name)
         await asyncio.sleep(SHARED_S)
@@ -45,7 +45,8 @@ class Readers:
         stream, offsets = self.log.directory.known[name], []
 
         async def follow():
-            async for values in self.pool.follow(Follower(stream, 0)):
+            scan = scan_kept(self.log, [stream], 0, None, handle=FollowerHandle(stream))
+            async for values in scan:
                 for value in values:
                     if stream in streams_of_headers(value.headers):
                         assert all(each.startswith((b"x", b"held")) for each in value.records)
@@ -85,7 +86,8 @@ async def test_followers_get_each_entry_once_while_they_change_scans(world, seed
     for task in readers.tasks:
         task.cancel()
     await asyncio.sleep(0.1)
-    assert (readers.pool._scans, readers.pool._by_stream) == ([], {})
+    assert not any(scan.buffers for scan in readers.pool._shared)
+    assert (readers.pool._idle, readers.pool._by_stream) == ({}, {})
 
 
 @kinesis_test()
@@ -102,14 +104,14 @@ async def test_large_and_interleaved_appends_wake_only_their_streams(world):
 @kinesis_test()
 async def test_unreadable_entry_fails_only_the_follower_of_its_stream(world, monkeypatch):
     readers = await Readers().start(world, ["good", "bad"])
-    log, real = readers.log, followers.streams_of_headers
+    log, real = readers.log, shared_scan.streams_of_headers
 
     def failing(headers, codec):
         if log.directory.known["bad"] in (streams := real(headers, codec)):
             raise ConflictError("unreadable")
         return streams
 
-    monkeypatch.setattr(followers, "streams_of_headers", failing)
+    monkeypatch.setattr(shared_scan, "streams_of_headers", failing)
     for name in ("bad", "good"):
         await log.stream(name).append(b"x")
     with pytest.raises(ConflictError):

@@ -7,7 +7,6 @@ import pytest
 
 from corfu.errors import ConflictError
 from corfu.formats.large import LARGE_RECORDS_MAX
-from corfu.gateway.core import followers
 from corfu.gateway.core.chunks import CACHE_S
 from corfu.gateway.pulsar.delivery import backlog, stored_queue, subscription
 from corfu.gateway.pulsar.protocol.compression import CompressionType
@@ -20,6 +19,7 @@ from corfu.gateway.pulsar.topics.entries import rows_bytes
 from corfu.gateway.pulsar.topics.key_shared import HASHES, key_hash
 from corfu.queues import state as queue_state
 from corfu.queues.rows import due_header, load_queues
+from tests.sim.harness import calls_of
 from tests.sim.pulsar_clients import TOPIC, gateway_test, id_fields, refusal
 
 
@@ -350,9 +350,8 @@ async def test_records_with_a_malformed_origin_are_delivered_singly(gateway, mon
 
 @pytest.mark.more
 @gateway_test()
-async def test_subscriptions_share_reads_and_a_small_cache_loses_nothing(gateway, monkeypatch):
-    scans, real = [], followers.scan_kept
-    monkeypatch.setattr(followers, "scan_kept", lambda *a: scans.append(a) or real(*a))
+async def test_subscriptions_share_reads_and_a_small_cache_loses_nothing(gateway):
+    scans = calls_of(gateway.host.service.batches.followers, "_read_own")
     sent = [bytes([n]) * 5000 for n in range(60)]
     consumers = [await gateway.subscribe(subscription=name, permits=0) for name in "abc"]
     for data in sent:

@@ -16,10 +16,10 @@ from typing import NamedTuple
 
 from msgspec import Struct, field
 
+from corfu.backend import FollowerHandle
 from corfu.client.log_client import LogClient
 from corfu.formats.value import Value
 from corfu.gateway.core.chunks import CACHE_BYTES, CHUNK_BYTES, ChunkStore, scan_kept
-from corfu.gateway.core.followers import Follower, FollowerPool
 from corfu.gateway.core.pulsar_rows import TopicRow
 from corfu.messages import NamedStream
 from corfu.runtime.event_loop import background_task, retrieve_error, shielded
@@ -86,12 +86,12 @@ class BatchCache(ChunkStore[BatchChunk]):
     """Loads the chunks of all topics of a gateway, and keeps the newest ones.
 
     Attributes:
-        followers: Serves the loads without an end. The owner of the cache runs it.
+        followers: Serves the loads without an end.
     """
 
     def __init__(self, log: LogClient, bytes_max: int = CACHE_BYTES) -> None:
         super().__init__(log.internals.now, bytes_max)
-        self.followers = FollowerPool(log)
+        self.followers = log.internals.backend.followers
         self._log = log
         self._loads: dict[_Range, _Load] = {}
         self._idle: dict[_Range, tuple[float, _Scan]] = {}
@@ -153,10 +153,8 @@ class BatchCache(ChunkStore[BatchChunk]):
         """Yield adjacent chunks that cover a range. Deleted and lost entries are skipped."""
         source, start, end = range_
         decoder = BatchDecoder(source.stream, self._log.internals.backend.codec)
-        if end is None:
-            scan = self.followers.follow(Follower(source.stream.id, start))
-        else:
-            scan = scan_kept(self._log, (source.stream.id,), start, end)
+        handle = FollowerHandle(source.stream.id) if end is None else None
+        scan = scan_kept(self._log, (source.stream.id,), start, end, handle=handle)
         async with aclosing(scan):
             async for values in scan:
                 left = deque(values)

@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from corfu.gateway.core.followers import IDLE_S
+from corfu.client.reads.followers import IDLE_S
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.common.options import output_option
 from corfu.tools.cli.common.tables import plain_table
