@@ -12,12 +12,12 @@ from typing import Protocol, TypeVar
 
 from corfu.errors import UsageError
 from corfu.groups.group_connection import GroupConnection
-from corfu.groups.heartbeat import HeartbeatSource, StreamsChangedError, ThreadSafeEvent
+from corfu.groups.heartbeat import HeartbeatSource, StreamsChangedError
 from corfu.groups.reader_state import ORIGIN
 from corfu.log_internals import LogInternals
 from corfu.messages import QUEUE_GROUP_SUFFIX, GroupInputs, InputChange
 from corfu.retries import LASTING_ERRORS, ConsumerBackoff, retry
-from corfu.runtime.event_loop import background_task
+from corfu.runtime.event_loop import ThreadSafeEvent, background_task
 from corfu.runtime.loggers import warn_always
 from corfu.types import Position
 

@@ -5,7 +5,6 @@
 from __future__ import annotations
 
 from corfu.streams import Stream
-from corfu.transactional.stream_conditions import open_stream
 
 
 class GuardedStream(Stream):
@@ -23,6 +22,8 @@ class GuardedStream(Stream):
 
     async def create(self, *, timeout: float | None = None) -> None:
         """See `Stream.create`."""
+        from corfu.transactional.stream_conditions import open_stream
+
         backend, deadline = self._log.backend, self._log.deadline(timeout)
         if (await open_stream(backend, self._name, deadline, guarded=True)).is_plain:
             await backend.stream_ids((self._name,), deadline, create=True)

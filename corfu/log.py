@@ -2,6 +2,7 @@
 
 This module validates arguments and creates the handles. `corfu.log_internals` has what they share,
 and a `corfu.backend.Backend` provides everything that differs between the two kinds of log.
+The code of tables, groups and queues is imported when a program first uses it.
 """
 
 # ruff: noqa: ASYNC109 - a timeout says what became of the call; asyncio.timeout cannot.
@@ -15,11 +16,6 @@ from datetime import datetime
 from types import TracebackType
 from typing import TYPE_CHECKING, Literal, Self, TypeVar, TypeVarTuple, overload
 
-from corfu.backlog.cancellation import CancelResult, cancel_job
-from corfu.backlog.editor import QueueEditor
-from corfu.backlog.queue_lookup import queue_info
-from corfu.backlog.replay import Replay
-from corfu.backlog.statistics import QueueStats, group_lag, queue_stats
 from corfu.client.appends.packing import Submitted
 from corfu.client.directory import checked_name, checked_streams
 from corfu.errors import DeletedRecordError, LogStateError, UnwrittenError, UsageError
@@ -28,11 +24,9 @@ from corfu.formats.entry_ids import ClientId
 from corfu.formats.labels import NewRecord
 from corfu.formats.large import is_part
 from corfu.formats.value import Value
-from corfu.groups.group_connection import GroupConnection
 from corfu.guarded import GuardedStream
 from corfu.log_context import OTHER_LOOP
 from corfu.log_internals import LogInternals
-from corfu.member import GroupOptions, Member, OnSlots
 from corfu.places import (
     EARLIEST,
     LATEST,
@@ -49,10 +43,8 @@ from corfu.places import (
     offset_of,
     time_us,
 )
-from corfu.queues.context import QueueOptions, queue_group
-from corfu.queues.removal import drop_queue
-from corfu.queues.work_queue import SessionRunner, WorkQueue
 from corfu.read_batch import Batch, EntrySlice
+from corfu.runtime.lazy_module import LazyModule
 from corfu.scans import arrow
 from corfu.scans.record_labels import DecodedLabels
 from corfu.scans.scanner import ScanOptions
@@ -60,14 +52,25 @@ from corfu.scans.whole_log import renumbered, slice_from
 from corfu.stats import AppendStats, LogStats, stats_of
 from corfu.stream_records import record_in_batch
 from corfu.streams import Stream, StreamRecord
-from corfu.transactional.stream_conditions import append_if_unchanged
-from corfu.transactional.tables import Table
-from corfu.transactional.transactions import Caller, Transaction, run_transaction
 from corfu.types import Offset, Position, Record, State
 
 if TYPE_CHECKING:
     from pyarrow import RecordBatch
     from pyarrow import Table as ArrowTable
+
+    from corfu import member as members
+    from corfu.backlog import queue_lookup, statistics
+    from corfu.groups.group_connection import GroupConnection
+    from corfu.queues import work_queue
+    from corfu.transactional import stream_conditions, tables, transactions
+else:
+    members = LazyModule("corfu.member")
+    queue_lookup = LazyModule("corfu.backlog.queue_lookup")
+    statistics = LazyModule("corfu.backlog.statistics")
+    work_queue = LazyModule("corfu.queues.work_queue")
+    stream_conditions = LazyModule("corfu.transactional.stream_conditions")
+    tables = LazyModule("corfu.transactional.tables")
+    transactions = LazyModule("corfu.transactional.transactions")
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -91,7 +94,7 @@ class Log(abc.ABC):
         self.internals = internals
         """The interface for this package's handles, gateways and tools. It is not public."""
         self._client_id = client_id
-        self._session_runner: SessionRunner | None = None
+        self._session_runner: work_queue.SessionRunner | None = None
         self._opened = 0.0
         """The time at which the log was opened. Set by the code that opens it."""
         self._streams: dict[str, Stream] = {}
@@ -121,7 +124,7 @@ class Log(abc.ABC):
     def _new_guarded_stream(self, name: str) -> GuardedStream:
         return GuardedStream(self.internals, name)
 
-    def table(self, name: str, *, on_lost: OnLost = "raise") -> Table:
+    def table(self, name: str, *, on_lost: OnLost = "raise") -> tables.Table:
         """Return a handle for a table: a key-value map that all clients of the log share.
 
         This sends no request. Tables and streams share their names. With `on_lost="skip"`, the
@@ -129,24 +132,27 @@ class Log(abc.ABC):
         """
         self.internals.check()
         check_on_lost(on_lost)
-        return Table(self.internals, checked_name(name, "table"), on_lost)
+        return tables.Table(self.internals, checked_name(name, "table"), on_lost)
 
     @overload
     async def transact(
         self,
-        function: Callable[[Transaction, *Ts], Awaitable[T]],
+        function: Callable[[transactions.Transaction, *Ts], Awaitable[T]],
         *args: *Ts,
         timeout: float | None = ...,
     ) -> T: ...
 
     @overload
     async def transact(
-        self, function: Callable[[Transaction, *Ts], T], *args: *Ts, timeout: float | None = ...
+        self,
+        function: Callable[[transactions.Transaction, *Ts], T],
+        *args: *Ts,
+        timeout: float | None = ...,
     ) -> T: ...
 
     async def transact(
         self,
-        function: Callable[[Transaction, *Ts], object],
+        function: Callable[[transactions.Transaction, *Ts], object],
         *args: *Ts,
         timeout: float | None = None,
     ) -> object:
@@ -162,13 +168,17 @@ class Log(abc.ABC):
             NotAppendedError: Nothing was written, for another reason.
             AppendUnknownError: The transaction may have been committed. It is not retried.
         """
-        return await run_transaction(self.internals, Caller(), function, args, timeout)
+        return await transactions.run_transaction(
+            self.internals, transactions.Caller(), function, args, timeout
+        )
 
     async def drop_queue(self, name: str, *, timeout: float | None = None) -> None:
         """Remove a work queue, if it exists, and drop its table. No records are deleted.
 
         It raises UsageError if the queue has workers. See `Table.drop` for the other errors.
         """
+        from corfu.queues.removal import drop_queue
+
         await drop_queue(self.internals, name, self.internals.deadline(timeout))
 
     async def streams(self, *, timeout: float | None = None) -> list[str]:
@@ -228,7 +238,9 @@ class Log(abc.ABC):
         of_streams = tuple(each for each in checked if isinstance(each, NewRecord))
         if len(of_streams) < len(checked):
             raise UsageError("unchanged_since needs records of streams: use stream.record(data)")
-        return await append_if_unchanged(self.internals, of_streams, unchanged_since, deadline)
+        return await stream_conditions.append_if_unchanged(
+            self.internals, of_streams, unchanged_since, deadline
+        )
 
     def submit(self, data: bytes | str, *, timeout: float | None = None) -> Submitted:
         """Queue one record for appending, and return immediately.
@@ -556,12 +568,12 @@ class Log(abc.ABC):
         *,
         streams: Iterable[str],
         start: Place | Edge | datetime = EARLIEST,
-        on_slots: OnSlots | None = None,
+        on_slots: members.OnSlots | None = None,
         on_lost: OnLost = "raise",
         on_trimmed: OnLost = "raise",
         name: str | None = None,
         idle_timeout: float | None = None,
-    ) -> Member:
+    ) -> members.Member:
         """Return a member of a consumer group: readers that share streams and stored cursors.
 
             async with log.group("mailer", streams=["orders"]) as member:
@@ -599,7 +611,7 @@ class Log(abc.ABC):
         if on_slots is not None and not callable(on_slots):
             raise UsageError(f"on_slots must be a function, not {type(on_slots).__name__}")
         options = options._replace(on_slots=on_slots, on_trimmed=on_trimmed)
-        return Member(self.internals, options, self._group_connection(name))
+        return members.Member(self.internals, options, self._group_connection(name))
 
     def queue(
         self,
@@ -613,7 +625,7 @@ class Log(abc.ABC):
         name: str | None = None,
         idle_timeout: float | None = None,
         prefetch: bool = True,
-    ) -> WorkQueue:
+    ) -> work_queue.WorkQueue:
         """Return a worker of a work queue, whose jobs are the records of some streams.
 
             async with log.queue("mailer", streams=["jobs"], tries=5, dead="jobs.dead") as queue:
@@ -643,14 +655,16 @@ class Log(abc.ABC):
             UsageError: On entering the `async with` block: the queue exists and reads none of
                 these streams.
         """
+        from corfu.queues.context import QueueOptions, queue_group
+
         own = self._group_options(queue_group(queue), streams, start, on_lost, name, idle_timeout)
         options = QueueOptions(
             queue, own.streams, own.start, on_lost, own.idle_timeout, tries, dead, prefetch
         )
         checked, connection = options.checked(), self._group_connection(name)
-        return WorkQueue(self.internals, checked, connection, self._session_runner)
+        return work_queue.WorkQueue(self.internals, checked, connection, self._session_runner)
 
-    async def queue_stats(self, queue: str) -> QueueStats:
+    async def queue_stats(self, queue: str) -> statistics.QueueStats:
         """Return the numbers of a queue's waiting, running, delayed and dead jobs.
 
         No worker has to be running. The first call reads the whole backlog, and later calls on this
@@ -659,7 +673,8 @@ class Log(abc.ABC):
         Raises:
             UsageError: The queue does not exist.
         """
-        return (await queue_stats(self.internals, await queue_info(self.internals, queue)))[0]
+        info = await queue_lookup.queue_info(self.internals, queue)
+        return (await statistics.queue_stats(self.internals, info))[0]
 
     async def group_lag(self, group: str) -> int:
         """Return the number of records of a group's streams that it has not committed.
@@ -669,7 +684,8 @@ class Log(abc.ABC):
         Raises:
             UsageError: The group does not exist.
         """
-        if (lag := await group_lag(self.internals, checked_name(group, "group"))) is None:
+        lag = await statistics.group_lag(self.internals, checked_name(group, "group"))
+        if lag is None:
             raise UsageError(f"there is no group {group!r}: its first member creates it")
         return lag.records
 
@@ -683,7 +699,10 @@ class Log(abc.ABC):
             UsageError: The queue or the record does not exist, or a worker must be upgraded.
             AppendUnknownError: The job may have been cancelled.
         """
-        editor = QueueEditor(self.internals, await queue_info(self.internals, queue))
+        from corfu.backlog.cancellation import CancelResult, cancel_job
+        from corfu.backlog.editor import QueueEditor
+
+        editor = QueueEditor(self.internals, await queue_lookup.queue_info(self.internals, queue))
         if (result := await cancel_job(editor, checked_position(position))) is CancelResult.UNKNOWN:
             raise UsageError(f"the streams of queue {queue} have no record at {position}")
         return result is CancelResult.CANCELLED
@@ -705,8 +724,12 @@ class Log(abc.ABC):
             UsageError: The queue or a letter does not exist, or a worker must be upgraded.
             LogStateError: Some letters omit their jobs, which are deleted. The rest were replayed.
         """
+        from corfu.backlog.editor import QueueEditor
+        from corfu.backlog.replay import Replay
+
         chosen = None if positions is None else list(map(checked_position, positions))
-        replay = Replay(QueueEditor(self.internals, await queue_info(self.internals, queue)))
+        info = await queue_lookup.queue_info(self.internals, queue)
+        replay = Replay(QueueEditor(self.internals, info))
         await replay.run(chosen, None if dead is None else checked_name(dead))
         if replay.problem:
             text = f"{replay.problem}. The other {replay.replayed:,} were replayed"
@@ -721,7 +744,7 @@ class Log(abc.ABC):
         on_lost: OnLost,
         name: str | None,
         idle_timeout: float | None,
-    ) -> GroupOptions:
+    ) -> members.GroupOptions:
         """Validate the arguments that groups and queues have in common."""
         self.internals.check()
         if not isinstance(start, datetime):
@@ -731,7 +754,7 @@ class Log(abc.ABC):
             raise UsageError(f"a member's name must be one line of printable text, not {name!r}")
         names = checked_name(group, "group"), checked_streams(streams)
         idle_s = checked_timeout(idle_timeout, name="idle_timeout")
-        return GroupOptions(*names, start, None, on_lost, "raise", name, idle_s)
+        return members.GroupOptions(*names, start, None, on_lost, "raise", name, idle_s)
 
     @abc.abstractmethod
     def _group_connection(self, label: str | None) -> GroupConnection:

@@ -7,10 +7,10 @@ which also use the public methods, find it in `Log.internals`. It may change in 
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable, Sequence
-from typing import NamedTuple
+from functools import cached_property
+from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from corfu.backend import Backend
-from corfu.backlog.counter import RecordCounter
 from corfu.client.appends.large_limits import check_large, check_record_size
 from corfu.client.appends.packing import AnyRecord, chunks
 from corfu.config import ENTRY_BYTES_MAX
@@ -19,13 +19,19 @@ from corfu.formats.labels import NewRecord
 from corfu.log_context import LogContext
 from corfu.messages import SlotMapping
 from corfu.places import Edge, checked_offset, trim_end
-from corfu.queues.view_cache import ViewCache
 from corfu.scans.scanner import Scanner
-from corfu.transactional.contention import ClientLocks
-from corfu.transactional.histories import HistoryReader
-from corfu.transactional.table_cache import TableCache
-from corfu.transactional.table_follower import TableFollower
 from corfu.types import Offset, Position
+
+if TYPE_CHECKING:
+    from corfu.backlog.counter import RecordCounter
+    from corfu.queues.view_cache import ViewCache
+    from corfu.transactional.contention import ClientLocks
+    from corfu.transactional.histories import HistoryReader
+    from corfu.transactional.row_cache import RowCache
+    from corfu.transactional.table_cache import TableCache
+    from corfu.transactional.table_follower import TableFollower
+
+T = TypeVar("T")
 
 
 class JoinedMember(NamedTuple):
@@ -49,15 +55,10 @@ class JoinedWorker(NamedTuple):
 class LogInternals(LogContext):
     """A log's context, with the state that all its handles share.
 
+    The state of tables and queues is created, and its code imported, when it is first used.
+
     Attributes:
         scanner: Reads values, records and batches.
-        tables: All rows of the internal tables that were read, as of one offset.
-        row_cache: Single rows of the other tables.
-        table_cache: Chooses the source of a read, and serves stale reads.
-        histories: Reads the records of streams for transactions.
-        locks: The row locks of transactions that have had a conflict.
-        counter: The indexes of the backlogs that were counted.
-        queue_views: The decoded rows of the queues that were counted or changed.
         members: The group members that must leave when the log is closed.
         workers: The queue workers that must leave before the log is closed.
     """
@@ -83,24 +84,70 @@ class LogInternals(LogContext):
             here=here,
         )
         self.scanner = Scanner(self, self._mapping_for)
-        self.tables = TableFollower(self.scanner)
-        self.table_cache = TableCache(self.scanner, self.tables)
-        self.row_cache = self.table_cache.row_cache
-        self.histories = HistoryReader(self.scanner)
-        self.locks = ClientLocks(self)
-        backend.on_dropped += self.row_cache.on_dropped, self.table_cache.on_dropped
-        self.counter = RecordCounter(self.scanner)
-        self.queue_views = ViewCache()
         self.members: list[JoinedMember] = []
         self.workers: list[JoinedWorker] = []
+
+    @cached_property
+    def table_cache(self) -> TableCache:
+        """Chooses the source of a read, and serves stale reads."""
+        from corfu.transactional.table_cache import TableCache
+
+        cache = TableCache(self.scanner)
+        self.backend.on_dropped.extend((cache.row_cache.on_dropped, cache.on_dropped))
+        return self._keep_first("table_cache", cache)
+
+    @cached_property
+    def tables(self) -> TableFollower:
+        """All rows of the internal tables that were read, as of one offset."""
+        return self.table_cache.internal
+
+    @cached_property
+    def row_cache(self) -> RowCache:
+        """Single rows of the other tables."""
+        return self.table_cache.row_cache
+
+    @cached_property
+    def histories(self) -> HistoryReader:
+        """Reads the records of streams for transactions."""
+        from corfu.transactional.histories import HistoryReader
+
+        return self._keep_first("histories", HistoryReader(self.scanner))
+
+    @cached_property
+    def locks(self) -> ClientLocks:
+        """The row locks of transactions that have had a conflict."""
+        from corfu.transactional.contention import ClientLocks
+
+        return self._keep_first("locks", ClientLocks(self))
+
+    @cached_property
+    def counter(self) -> RecordCounter:
+        """The indexes of the backlogs that were counted."""
+        from corfu.backlog.counter import RecordCounter
+
+        return self._keep_first("counter", RecordCounter(self.scanner))
+
+    @cached_property
+    def queue_views(self) -> ViewCache:
+        """The decoded rows of the queues that were counted or changed."""
+        from corfu.queues.view_cache import ViewCache
+
+        return self._keep_first("queue_views", ViewCache())
+
+    def _keep_first(self, name: str, created: T) -> T:
+        """Return a property's first value: threads of `corfu.sync` may each have created one."""
+        first: T = vars(self).setdefault(name, created)
+        return first
 
     def free_caches(self) -> None:
         """Free the caches of a closed log, which reference cycles would keep."""
         assert self.is_closed
         self.backend.cache.clear()
-        self.table_cache.clear()
-        self.counter = RecordCounter(self.scanner)
-        self.queue_views = ViewCache()
+        created = vars(self)
+        if "table_cache" in created:
+            self.table_cache.clear()
+        created.pop("counter", None)
+        created.pop("queue_views", None)
 
     async def append_all(self, records: tuple[AnyRecord, ...], deadline: float) -> list[Position]:
         """Append validated records, entry by entry. See `Log.append_many`."""

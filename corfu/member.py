@@ -27,14 +27,13 @@ from corfu.groups.batch_options import BATCH_SIZE, BATCH_WAIT_S, BatchOptions, B
 from corfu.groups.dead_letters import MemberCrashedError, append_dead_letter
 from corfu.groups.group_connection import GroupConnection
 from corfu.groups.group_readers import GroupReaders
-from corfu.groups.heartbeat import ThreadSafeEvent
 from corfu.groups.input_reader import follow_streams
 from corfu.handler_calls import check_handler, start_in_context
 from corfu.log_internals import JoinedMember, LogInternals
 from corfu.messages import GROUP_SLOTS, SlotMapping
 from corfu.places import EARLIEST, Edge, OnLost, Place, checked_integer, offset_of, time_us
 from corfu.retries import RETRY_S_MAX, RETRY_S_MIN
-from corfu.runtime.event_loop import background_task, call_soon_if_open
+from corfu.runtime.event_loop import ThreadSafeEvent, background_task, call_soon_if_open
 from corfu.runtime.interrupts import is_from_stop_signal
 from corfu.runtime.loggers import LOG
 from corfu.runtime.program import call_after_fork

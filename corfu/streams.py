@@ -13,6 +13,7 @@ from corfu.client.appends.large_limits import check_record_size
 from corfu.client.appends.packing import Call, EntrySize, Submitted
 from corfu.client.directory import checked_streams
 from corfu.errors import UnwrittenError, UsageError
+from corfu.formats.due_times import due_header
 from corfu.formats.labels import (
     HEADERS_BYTES_MAX,
     Headers,
@@ -36,15 +37,18 @@ from corfu.places import (
     time_us,
 )
 from corfu.policy_arguments import Duration, checked_delay, checked_policy
-from corfu.queues.rows import due_header
+from corfu.runtime.lazy_module import LazyModule
 from corfu.scans.arrow import table_of
 from corfu.scans.scanner import ScanOptions
 from corfu.stream_records import TIME_RANGE_US, StreamRecord
-from corfu.transactional.stream_conditions import append_if_unchanged
 from corfu.types import Offset, Position
 
 if TYPE_CHECKING:
     from pyarrow import RecordBatch, Table
+
+    from corfu.transactional import stream_conditions
+else:
+    stream_conditions = LazyModule("corfu.transactional.stream_conditions")
 
 GivenHeaders = Iterable[tuple[str, bytes | str | None]] | Mapping[str, bytes | str | None] | None
 """Record headers as callers pass them: a mapping, or (name, value) pairs that may repeat a name."""
@@ -289,7 +293,9 @@ class Stream:
         log, deadline = self._log, self._log.deadline(timeout)
         if since is None and not self._is_guarded:
             return await log.append_all(records, deadline)
-        return await append_if_unchanged(log, records, since, deadline, guarded=self._is_guarded)
+        return await stream_conditions.append_if_unchanged(
+            log, records, since, deadline, guarded=self._is_guarded
+        )
 
     def _own_records(self, records: Sequence[bytes | str | NewRecord]) -> tuple[NewRecord, ...]:
         if isinstance(records, list | tuple) and {*map(type, records)} == {bytes}:

@@ -4,10 +4,10 @@
 """
 
 TESTS_BY_SOURCE = {
-    "corfu/groups/heartbeat.py": ["tests/unit/corfu/test_local_queues.py"],
     "corfu/runtime/call_process.py": ["tests/integration/test_queue_handlers.py"],
     "corfu/runtime/event_loop.py": [
         "tests/integration/test_program_exit.py",
+        "tests/unit/corfu/test_local_queues.py",
         "tests/unit/corfu/test_other_loop.py",
         "tests/unit/corfu/test_shielded.py",
     ],

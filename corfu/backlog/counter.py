@@ -13,12 +13,12 @@ from typing import NamedTuple
 from corfu.backend import KEPT, Deletions
 from corfu.backlog.blocks import BlockIndex, Counts, RecordSpan, ScannedRecords
 from corfu.errors import CorfuError, TrimmedError
+from corfu.formats.due_times import due_time
 from corfu.formats.labels import SLOTS
 from corfu.formats.value import Value
 from corfu.messages import SlotMapping
 from corfu.places import end_of
 from corfu.queues.letter_rows import Origin, letter_origin
-from corfu.queues.rows import due_time
 from corfu.scans.scanner import Scanner
 from corfu.stream_records import StreamRecord
 from corfu.types import Offset, Position, StreamId

@@ -13,6 +13,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
@@ -20,6 +21,7 @@ from corfu.address_map import AddressMap, GivenAddressMap
 from corfu.addresses import GivenAddresses, is_loopback, is_name, is_unspecified, parse_addresses
 from corfu.client.appends.fast_path import FastPathBinding
 from corfu.client.cluster import Cluster
+from corfu.client.heartbeat_runner import HeartbeatRunner, HeartbeatTask
 from corfu.client.log_client import LogClient
 from corfu.client.process_info import ProcessInfo
 from corfu.client.settings import ClientSettings
@@ -27,16 +29,14 @@ from corfu.config import LOOPBACK_DATAGRAM_BYTES_MAX, LinkSettings
 from corfu.errors import UnavailableError, UsageError
 from corfu.fastpath import native
 from corfu.formats.compression import CodecName, Compression, EntryCodec, compression_of
-from corfu.groups.heartbeat import HeartbeatRunner, HeartbeatTask, ThreadSafeEvent
 from corfu.keys import TEXT_PREFIX, AccessKey, Role, parse_key
 from corfu.log import close_with_loop
 from corfu.messages import ProcessName
 from corfu.opening import Dictionary, LogOpener, Trace, Tracing, dictionaries_of, trace_of
 from corfu.places import checked_timeout
-from corfu.queues.work_queue import SessionTask
 from corfu.retries import LASTING_ERRORS, RETRY_S_MIN, retry
 from corfu.runtime.endpoint import address_map_of, open_client_endpoint
-from corfu.runtime.event_loop import EventLoopCheck, until_loop_ends
+from corfu.runtime.event_loop import EventLoopCheck, ThreadSafeEvent, until_loop_ends
 from corfu.runtime.key_files import KeyFile, find_key
 from corfu.runtime.loggers import LOG, log_opened
 from corfu.runtime.program import UnclosedLogGuard, process_id
@@ -44,6 +44,9 @@ from corfu.runtime.shared_loop import Job, SharedLoop
 from corfu.runtime.switch_interval import SWITCH_INTERVAL
 from corfu.runtime.threads import new_lock
 from corfu.types import Address, ClusterId
+
+if TYPE_CHECKING:
+    from corfu.queues.work_queue import SessionTask
 
 
 class ClusterLogOpener(LogOpener[LogClient]):

@@ -19,6 +19,7 @@ from corfu.client.cluster import Cluster, Endpoint
 from corfu.client.cluster_backend import TRIM_BUDGET_S, ClusterBackend
 from corfu.client.directory import DirectoryClient
 from corfu.client.guarded_directory import GuardedDirectory
+from corfu.client.heartbeat_runner import HeartbeatRunner
 from corfu.client.history_bounds import HistoryBoundsClient
 from corfu.client.process_info import ProcessInfo
 from corfu.client.reads.bursts import OnValue
@@ -29,21 +30,20 @@ from corfu.formats.entry_ids import EntryIds, new_client_id
 from corfu.formats.filters import Filter
 from corfu.formats.large import LargeAppend
 from corfu.formats.value import Value
-from corfu.groups.group_connection import ClusterGroupConnection
-from corfu.groups.heartbeat import HeartbeatRunner
 from corfu.keys import Role
 from corfu.log import Log
 from corfu.log_internals import LogInternals
 from corfu.messages import MemberId, TrimReached
 from corfu.places import checked_offset, trim_end
 from corfu.policy_arguments import Duration
-from corfu.queues.work_queue import SessionRunner
 from corfu.scans.seek import span_times
 from corfu.streams import GivenHeaders, Stream
 from corfu.types import Address, ClusterId, Offset, Position, StreamId
 
 if TYPE_CHECKING:
     from corfu.fastpath._native import Client
+    from corfu.groups.group_connection import ClusterGroupConnection
+    from corfu.queues.work_queue import SessionRunner
 
 
 class Prefix(NamedTuple):

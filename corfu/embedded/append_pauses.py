@@ -9,8 +9,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 
 from corfu.client.appends.packing import Call, Queue
-from corfu.formats.conditions import stream_hashes
-from corfu.transactional.lock_queue import RowHashes
+from corfu.formats.conditions import RowHashes, stream_hashes
 from corfu.types import StreamId
 
 

@@ -11,9 +11,8 @@ from corfu.client.appends.stream_resolver import StreamResolver
 from corfu.embedded.context import LocalContext
 from corfu.embedded.journal_writer import JournalWriter
 from corfu.errors import AppendUnknownError, NotAppendedError, TableDroppedError, UnavailableError
-from corfu.formats.conditions import Condition
+from corfu.formats.conditions import Condition, RowHashes
 from corfu.runtime.event_loop import background_task
-from corfu.transactional.lock_queue import RowHashes
 from corfu.types import Offset, Position
 
 _PAUSED_CHECK_OFFSETS_MAX = 256

@@ -16,7 +16,7 @@ from corfu.embedded.group_file import GROUPS_NAME, StoredGroup, encode_groups
 from corfu.errors import UnavailableError, UsageError
 from corfu.group_inputs import apply_change, as_runs, by_slot, is_next, lowest
 from corfu.groups.assignment import HeartbeatPayload
-from corfu.groups.heartbeat import HeartbeatSource, StreamsChangedError, ThreadSafeEvent
+from corfu.groups.heartbeat import HeartbeatSource, StreamsChangedError
 from corfu.journal.planner import replace_file
 from corfu.messages import (
     DONE_PREFIX,
@@ -31,6 +31,7 @@ from corfu.messages import (
     SlotRange,
 )
 from corfu.ports import DiskWorker
+from corfu.runtime.event_loop import ThreadSafeEvent
 from corfu.types import NO_INCARNATION, OFFSET_MAX, Offset, Position, RequestId
 
 _HEARTBEAT_MS = 1000

@@ -28,7 +28,7 @@ from corfu.embedded.store import LocalStore
 from corfu.embedded.stream_changes import StreamChanges
 from corfu.errors import UnavailableError, UnwrittenError, UsageError
 from corfu.formats.compression import EntryCodec
-from corfu.formats.conditions import Condition
+from corfu.formats.conditions import Condition, RowHashes
 from corfu.formats.filters import Filter
 from corfu.formats.value import Value
 from corfu.messages import GuardedInfo, GuardedKind, HistoryBounds, LetterHold, StreamPolicy
@@ -36,7 +36,6 @@ from corfu.ports import DiskWorker
 from corfu.runtime.event_loop import retrieve_error, shielded, wait_until_done
 from corfu.scans.internal_rows import label_streams, streams_of, without_streams
 from corfu.stats import AppendStats
-from corfu.transactional.lock_queue import RowHashes
 from corfu.types import Offset, Position, StreamId
 
 TIMEOUT_S = 30.0

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import struct
 from collections.abc import Awaitable, Callable, Collection, Container, Iterable, Mapping
+from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
 
@@ -160,3 +161,30 @@ def written_keys(
             if record.key is not None:
                 keys[record.key] = None
     return found
+
+
+class RowHashes(NamedTuple):
+    """The hashes of what a transaction reads and writes."""
+
+    reads: frozenset[int] = frozenset()
+    writes: frozenset[int] = frozenset()
+
+    @classmethod
+    def decode(cls, reads: int, hashes: bytes) -> RowHashes:
+        """Decode the fields of a well-formed `GetTokenIf` or `LockRows`."""
+        numbers = struct.unpack(f">{len(hashes) // 8}Q", hashes)
+        return cls(frozenset(numbers[:reads]), frozenset(numbers[reads:]))
+
+    def encode(self) -> tuple[int, bytes]:
+        """Return the arguments of `decode`."""
+        numbers = *sorted(self.reads), *sorted(self.writes)
+        return len(self.reads), struct.pack(f">{self.size}Q", *numbers)
+
+    @property
+    def size(self) -> int:
+        """The number of hashes."""
+        return len(self.reads) + len(self.writes)
+
+    def covers(self, other: RowHashes) -> bool:
+        """Return True if these hashes include all of `other`."""
+        return other.reads <= self.reads and other.writes <= self.writes

@@ -10,10 +10,10 @@ from typing import Protocol
 from corfu.backend import ScanRules
 from corfu.errors import TrimmedError
 from corfu.groups.assignment import Assignment
-from corfu.groups.heartbeat import ThreadSafeEvent
 from corfu.groups.reader_state import ReaderState, ReadPlan
 from corfu.messages import SlotMapping
 from corfu.places import OnLost
+from corfu.runtime.event_loop import ThreadSafeEvent
 from corfu.runtime.loggers import LOG
 from corfu.stream_records import StreamBatch
 from corfu.types import Position

@@ -4,9 +4,8 @@ from __future__ import annotations
 
 import asyncio
 import itertools
-import math
-from collections.abc import Callable, Coroutine
-from contextlib import AbstractContextManager, nullcontext, suppress
+from collections.abc import Callable
+from contextlib import suppress
 from typing import Protocol
 
 from corfu.client.cluster import Cluster
@@ -28,7 +27,7 @@ from corfu.messages import (
     MemberId,
     Message,
 )
-from corfu.runtime.event_loop import background_task, call_soon_if_open
+from corfu.runtime.event_loop import ThreadSafeEvent, background_task
 from corfu.runtime.loggers import LOG
 from corfu.types import Address
 
@@ -37,58 +36,6 @@ _HEARTBEAT_BUDGET_S = 3.0
 
 _LISTEN_S = 60.0
 """Time to keep listening for further replies; longer than any heartbeat interval."""
-
-HeartbeatTask = Callable[[Cluster], Coroutine[object, object, None]]
-
-
-class HeartbeatRunner:
-    """Runs a member's heartbeat loop. This base class uses the log's own loop and endpoint."""
-
-    def __init__(self, now: Callable[[], float], label: str = "") -> None:
-        """`now` is the lease clock, and `label` identifies this process to operators."""
-        self.now = now
-        self.label = label
-
-    def lock(self) -> AbstractContextManager[object]:
-        """Return a new lock for the state that heartbeats share with the rest of a member."""
-        return nullcontext()
-
-    def prioritized(self) -> AbstractContextManager[object]:
-        """Return a context in which the queues' thread waits only briefly for the GIL."""
-        return nullcontext()
-
-    async def run(self, heartbeats: HeartbeatTask, cluster: Cluster) -> None:
-        """Run `heartbeats` until it returns or this call is cancelled."""
-        await heartbeats(cluster)
-
-
-class ThreadSafeEvent(asyncio.Event):
-    """An asyncio event that any thread can set by calling `notify`."""
-
-    def __init__(self) -> None:
-        super().__init__()
-        self._own_loop = asyncio.get_running_loop()
-
-    def notify(self) -> None:
-        """Set the event: immediately in its own loop, or soon from another thread."""
-        if asyncio._get_running_loop() is self._own_loop:
-            self.set()
-        else:
-            call_soon_if_open(self._own_loop, self.set)
-
-    async def wait_and_clear(self) -> None:
-        """Wait until the event is set, then clear it."""
-        await self.wait()
-        self.clear()
-
-    async def wait_at_most(self, seconds: float) -> None:
-        """Like `wait_and_clear`, but return after `seconds`, which may be infinite."""
-        if seconds == math.inf:
-            await self.wait_and_clear()
-            return
-        with suppress(TimeoutError):
-            async with asyncio.timeout(seconds):
-                await self.wait_and_clear()
 
 
 class StreamsChangedError(UsageError):

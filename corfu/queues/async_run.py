@@ -13,12 +13,12 @@ from functools import partial
 from typing import NamedTuple, TypeVar
 
 from corfu.errors import UsageError
-from corfu.groups.heartbeat import ThreadSafeEvent
 from corfu.handler_calls import is_async_function, start_in_context
 from corfu.log_context import OTHER_LOOP
 from corfu.queues.call_slots import ABORT_WAIT_S, REPORT_AFTER_S, CallSlot, new_slots
 from corfu.queues.jobs import Job
 from corfu.queues.runner import JobRunner
+from corfu.runtime.event_loop import ThreadSafeEvent
 from corfu.runtime.interrupts import CallInterrupted, DeferredExit
 from corfu.runtime.loggers import warn_always
 

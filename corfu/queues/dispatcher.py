@@ -18,7 +18,6 @@ from msgspec.structs import replace
 
 from corfu.errors import ChangedError, CorfuError, UsageError
 from corfu.groups.group_connection import GroupConnection
-from corfu.groups.heartbeat import ThreadSafeEvent
 from corfu.groups.reader_state import ORIGIN
 from corfu.log_internals import LogInternals
 from corfu.queues.change import QueueChange
@@ -45,6 +44,7 @@ from corfu.queues.view import ALL_SLOTS, QueueView
 from corfu.queues.waiting_workers import WaitingWorkers
 from corfu.queues.window import RecordWindow
 from corfu.queues.write_batch import WriteBatch, earlier_result, share_leased_slots
+from corfu.runtime.event_loop import ThreadSafeEvent
 from corfu.streams import Stream
 from corfu.types import Offset, Position
 

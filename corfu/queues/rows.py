@@ -1,4 +1,4 @@
-"""The table rows in which queues are stored, and the header of delayed records. No I/O.
+"""The table rows in which queues are stored. No I/O.
 
 One table may hold many queues, which are told apart by a name of any bytes. Keys that begin with
 neither `CURSOR_PREFIX` nor `PARKED_PREFIX` are left to the table's owner.
@@ -6,17 +6,12 @@ neither `CURSOR_PREFIX` nor `PARKED_PREFIX` are left to the table's owner.
 
 from __future__ import annotations
 
-import math
 import struct
 from collections.abc import Iterable
 
 from corfu.errors import WireError
-from corfu.formats.labels import Headers
 from corfu.queues.state import QueueCursor, QueueState, QueueWrite, Unfinished
 from corfu.types import Offset, Position
-
-DUE_HEADER = "corfu.due"
-"""The header of a delayed record: its due time in Unix milliseconds, as decimal digits."""
 
 CURSOR_PREFIX, PARKED_PREFIX = b"C", b"P"
 
@@ -30,24 +25,9 @@ _NAME_START = len(PARKED_PREFIX) + _POSITION.size
 _KEY_BYTES_MAX = 40_000
 """The part of an entry's 64 KB of labels that the keys of one write may use."""
 _LABEL_BYTES_PER_ROW = 8
-_DUE_DIGITS_MAX = 18
 
 Row = tuple[bytes, bytes | None]
 """A key and its new value. None deletes the row."""
-
-
-def due_header(due: float) -> tuple[str, bytes]:
-    """Return the header of a record that queues must not deliver before `due`, in Unix seconds."""
-    return DUE_HEADER, b"%d" % math.ceil(due * 1000)
-
-
-def due_time(headers: Headers) -> float:
-    """Return a record's due time in Unix seconds. 0 if its last such header is missing or bad."""
-    for name, value in reversed(headers):
-        if name == DUE_HEADER:
-            is_valid = value is not None and value.isdigit() and len(value) <= _DUE_DIGITS_MAX
-            return int(value or 0) / 1000 if is_valid else 0.0
-    return 0.0
 
 
 def rows_per_write(name: bytes, key_bytes_max: int = _KEY_BYTES_MAX) -> int:

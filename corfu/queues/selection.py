@@ -10,12 +10,12 @@ from functools import cached_property
 from itertools import islice, takewhile
 from operator import attrgetter
 
+from corfu.formats.due_times import due_time
 from corfu.queues import state
 from corfu.queues.change import JOBS_PER_CHANGE, QueueChange
 from corfu.queues.claims import Claim, Span
 from corfu.queues.ranges import NO_WORKER, UNSET, position_slot
 from corfu.queues.requests import ClaimedJob, Demand, Interval
-from corfu.queues.rows import due_time
 from corfu.queues.state import Unfinished
 from corfu.queues.view import ALL_SLOTS
 from corfu.queues.window import RecordWindow

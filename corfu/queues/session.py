@@ -10,7 +10,6 @@ from msgspec.structs import replace
 
 from corfu.errors import UsageError
 from corfu.groups.group_connection import GroupConnection
-from corfu.groups.heartbeat import ThreadSafeEvent
 from corfu.log_internals import LogInternals
 from corfu.messages import RangeCursor
 from corfu.queues.context import WorkerContext
@@ -32,6 +31,7 @@ from corfu.queues.requests import (
 from corfu.queues.router import DispatcherRouter
 from corfu.queues.state import WRITE_INTERVAL_S
 from corfu.queues.tasks import WorkerTasks
+from corfu.runtime.event_loop import ThreadSafeEvent
 from corfu.stream_records import StreamRecord
 from corfu.types import Position
 

@@ -16,6 +16,7 @@ from typing import NamedTuple, TypeVar
 from corfu.backlog.blocks import RecordSpan
 from corfu.backlog.counter import StreamSelection
 from corfu.errors import UsageError
+from corfu.formats.due_times import due_time
 from corfu.group_inputs import lowest, stream_cursors
 from corfu.groups.reader_state import ORIGIN
 from corfu.log_internals import LogInternals
@@ -25,7 +26,7 @@ from corfu.queues.change import JOBS_PER_CHANGE, QueueChange, share_slots
 from corfu.queues.claims import job_key
 from corfu.queues.ranges import FENCE_KEY, UNSET
 from corfu.queues.reading import QueueReader, existing_streams
-from corfu.queues.rows import decode_parked, due_time, parked_value
+from corfu.queues.rows import decode_parked, parked_value
 from corfu.queues.state import PARKED_MAX, Unfinished
 from corfu.queues.stream_rows import (
     STREAMS_KEY,

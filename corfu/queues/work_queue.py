@@ -13,7 +13,6 @@ from typing import Self
 from corfu.errors import AccessError, ChangedError, NotAwaitedError, UnavailableError, UsageError
 from corfu.group_joiner import GroupJoiner
 from corfu.groups.group_connection import GroupConnection
-from corfu.groups.heartbeat import ThreadSafeEvent
 from corfu.log_internals import JoinedWorker, LogInternals
 from corfu.member import Waker, start_position, wait_for_admission
 from corfu.policy_arguments import Duration
@@ -24,7 +23,7 @@ from corfu.queues.runner import Backoff, JobHandler, JobRunner, JobSource, RunOp
 from corfu.queues.session import QueueSession
 from corfu.queues.stream_change import QueueStreams
 from corfu.queues.table import QueueTable
-from corfu.runtime.event_loop import background_task, call_soon_if_open
+from corfu.runtime.event_loop import ThreadSafeEvent, background_task, call_soon_if_open
 from corfu.runtime.loggers import LOG
 from corfu.streams import Stream
 

@@ -17,6 +17,8 @@ from __future__ import annotations
 
 import os
 from collections.abc import Sequence
+from importlib import import_module
+from typing import TYPE_CHECKING
 
 import corfu.client.connecting
 from corfu.address_map import GivenAddressMap
@@ -30,9 +32,11 @@ from corfu.runtime.key_files import KeyFile
 from corfu.sync.arrow import ArrowScan
 from corfu.sync.futures import SubmittedFuture as SubmittedFuture
 from corfu.sync.log import SyncGuardedStream, SyncLog, SyncStream
-from corfu.sync.member import SyncMember
-from corfu.sync.tables import SyncTable, SyncTransaction
-from corfu.sync.work_queue import SyncWorkQueue
+
+if TYPE_CHECKING:
+    from corfu.sync.member import SyncMember
+    from corfu.sync.tables import SyncTable, SyncTransaction
+    from corfu.sync.work_queue import SyncWorkQueue
 
 
 def connect(
@@ -103,3 +107,25 @@ __all__ = [
     "connect",
     "local",
 ]
+
+_HOMES = {
+    "SyncMember": "corfu.sync.member",
+    "SyncTable": "corfu.sync.tables",
+    "SyncTransaction": "corfu.sync.tables",
+    "SyncWorkQueue": "corfu.sync.work_queue",
+}
+"""The modules of the public names that are imported when they are first used."""
+
+if not TYPE_CHECKING:  # a type checker would accept any attribute name if it saw __getattr__
+
+    def __getattr__(name):
+        """Import a public name; see PEP 562."""
+        if name not in _HOMES:
+            raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+        found = globals()[name] = getattr(import_module(_HOMES[name]), name)
+        return found
+
+
+def __dir__() -> list[str]:
+    """Return the public names, including those that have not been imported yet."""
+    return sorted({*globals(), *__all__})

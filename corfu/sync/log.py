@@ -11,31 +11,40 @@ from datetime import datetime
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, TypeVarTuple, overload
 
-from corfu.backlog.statistics import QueueStats
 from corfu.errors import UsageError
 from corfu.fastpath import native
 from corfu.formats.labels import NewRecord
 from corfu.log import EARLIEST, LATEST, Edge, Log, LogStats, OnLost, Place
-from corfu.member import OnSlots
 from corfu.places import checked_record
 from corfu.policy_arguments import Duration
 from corfu.read_batch import Batch
+from corfu.runtime.lazy_module import LazyModule
 from corfu.runtime.program import print_error
 from corfu.scans.arrow import load_pyarrow
 from corfu.streams import GivenHeaders, Stream, StreamRecord, checked_keys
 from corfu.sync.arrow import ArrowScan
 from corfu.sync.futures import SubmittedBatch
 from corfu.sync.iterators import blocking
-from corfu.sync.member import SyncMember
 from corfu.sync.submitter import Submitter
-from corfu.sync.tables import BlockingCaller, SyncTable, SyncTransaction
 from corfu.sync.thread import LogThread, run_blocking
-from corfu.sync.work_queue import SyncWorkQueue
-from corfu.transactional.transactions import run_transaction
 from corfu.types import Offset, Position, Record, State
 
 if TYPE_CHECKING:
     from pyarrow import RecordBatch, Table
+
+    from corfu import member as members
+    from corfu.backlog import statistics
+    from corfu.sync import member as sync_member
+    from corfu.sync import tables as sync_tables
+    from corfu.sync import work_queue as sync_queue
+    from corfu.transactional import transactions
+else:
+    members = LazyModule("corfu.member")
+    statistics = LazyModule("corfu.backlog.statistics")
+    sync_member = LazyModule("corfu.sync.member")
+    sync_tables = LazyModule("corfu.sync.tables")
+    sync_queue = LazyModule("corfu.sync.work_queue")
+    transactions = LazyModule("corfu.transactional.transactions")
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -92,21 +101,21 @@ class SyncLog:
             self._streams[name] = SyncStream(self, stream)
         return self._streams[name]
 
-    def table(self, name: str, *, on_lost: OnLost = "raise") -> SyncTable:
+    def table(self, name: str, *, on_lost: OnLost = "raise") -> sync_tables.SyncTable:
         """See `Log.table`."""
         self._thread.check()
-        return SyncTable(self._thread, self._log.table(name, on_lost=on_lost))
+        return sync_tables.SyncTable(self._thread, self._log.table(name, on_lost=on_lost))
 
     def transact(
         self,
-        function: Callable[[SyncTransaction, *Ts], T],
+        function: Callable[[sync_tables.SyncTransaction, *Ts], T],
         *args: *Ts,
         timeout: float | None = None,
     ) -> T:
         """See `Log.transact`. Calls `function` in this thread, with a `SyncTransaction`."""
-        caller = BlockingCaller(self._thread)
+        caller = sync_tables.BlockingCaller(self._thread)
         result: T = run_blocking(
-            run_transaction(self._log.internals, caller, function, args, timeout)
+            transactions.run_transaction(self._log.internals, caller, function, args, timeout)
         )
         return result
 
@@ -398,12 +407,12 @@ class SyncLog:
         *,
         streams: Iterable[str],
         start: Place | Edge | datetime = EARLIEST,
-        on_slots: OnSlots | None = None,
+        on_slots: members.OnSlots | None = None,
         on_lost: OnLost = "raise",
         on_trimmed: OnLost = "raise",
         name: str | None = None,
         idle_timeout: float | None = None,
-    ) -> SyncMember:
+    ) -> sync_member.SyncMember:
         """See `Log.group`."""
         self._thread.check()
         member = self._log.group(
@@ -416,7 +425,7 @@ class SyncLog:
             name=name,
             idle_timeout=idle_timeout,
         )
-        return SyncMember(self._thread, member)
+        return sync_member.SyncMember(self._thread, member)
 
     def queue(
         self,
@@ -430,7 +439,7 @@ class SyncLog:
         name: str | None = None,
         idle_timeout: float | None = None,
         prefetch: bool = True,
-    ) -> SyncWorkQueue:
+    ) -> sync_queue.SyncWorkQueue:
         """See `Log.queue`."""
         self._thread.check()
         worker = self._log.queue(
@@ -444,9 +453,9 @@ class SyncLog:
             idle_timeout=idle_timeout,
             prefetch=prefetch,
         )
-        return SyncWorkQueue(self._thread, worker)
+        return sync_queue.SyncWorkQueue(self._thread, worker)
 
-    def queue_stats(self, queue: str) -> QueueStats:
+    def queue_stats(self, queue: str) -> statistics.QueueStats:
         """See `Log.queue_stats`."""
         return self._thread.call(self._log.queue_stats(queue))
 

@@ -7,39 +7,13 @@ Conditions still decide what is committed, so a lock may be lost at any time (ru
 
 from __future__ import annotations
 
-import struct
 from collections import OrderedDict
 from collections.abc import Hashable
-from typing import Generic, NamedTuple, TypeVar
+from typing import Generic, TypeVar
+
+from corfu.formats.conditions import RowHashes
 
 K = TypeVar("K", bound=Hashable)
-
-
-class RowHashes(NamedTuple):
-    """The hashes of what a transaction reads and writes. See `corfu.formats.conditions`."""
-
-    reads: frozenset[int] = frozenset()
-    writes: frozenset[int] = frozenset()
-
-    @classmethod
-    def decode(cls, reads: int, hashes: bytes) -> RowHashes:
-        """Decode the fields of a well-formed `GetTokenIf` or `LockRows`."""
-        numbers = struct.unpack(f">{len(hashes) // 8}Q", hashes)
-        return cls(frozenset(numbers[:reads]), frozenset(numbers[reads:]))
-
-    def encode(self) -> tuple[int, bytes]:
-        """Return the arguments of `decode`."""
-        numbers = *sorted(self.reads), *sorted(self.writes)
-        return len(self.reads), struct.pack(f">{self.size}Q", *numbers)
-
-    @property
-    def size(self) -> int:
-        """The number of hashes."""
-        return len(self.reads) + len(self.writes)
-
-    def covers(self, other: RowHashes) -> bool:
-        """Return True if these hashes include all of `other`."""
-        return other.reads <= self.reads and other.writes <= self.writes
 
 
 class LockQueue(Generic[K]):

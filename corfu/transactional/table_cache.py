@@ -63,10 +63,11 @@ class _TableState:
 class TableCache:
     """Reads the tables of programs, and remembers what stale reads need during an outage."""
 
-    def __init__(self, scanner: Scanner, internal: TableFollower) -> None:
+    def __init__(self, scanner: Scanner) -> None:
         self._log = scanner.log
         self._scanner = scanner
-        self._internal = internal
+        self.internal = TableFollower(scanner)
+        """The follower of all internal tables."""
         self._followers: dict[str, TableFollower] = {}
         self.row_cache = RowCache(scanner, self._followers)
         self._tables: dict[str, _TableState] = {}
@@ -74,7 +75,7 @@ class TableCache:
     def follower(self, name: str) -> TableFollower:
         """Return a table's follower. A program's table has its own, so it waits for no other."""
         if ":" in name:
-            return self._internal
+            return self.internal
         if name not in self._followers:
             self._followers[name] = TableFollower(self._scanner)
         return self._followers[name]
@@ -168,7 +169,7 @@ class TableCache:
     def on_written(self, offset: Offset, writes: Mapping[tuple[str, bytes], bytes | None]) -> None:
         """Record this client's commit of values by table and key."""
         states: dict[str, _TableState] = {}
-        self._internal.written_until = max(self._internal.written_until, Offset(offset + 1))
+        self.internal.written_until = max(self.internal.written_until, Offset(offset + 1))
         self.row_cache.on_written(offset, writes)
         for name in dict.fromkeys([name for name, _ in writes if ":" not in name]):
             state, is_loaded = self._state(name), name in self.follower(name).rows
@@ -187,7 +188,7 @@ class TableCache:
 
     def clear(self) -> None:
         """Forget the rows of all tables, because the log has closed."""
-        for follower in (self._internal, *self._followers.values()):
+        for follower in (self.internal, *self._followers.values()):
             follower.unload()
         self._tables.clear()
         self.row_cache.clear()
@@ -196,7 +197,7 @@ class TableCache:
         """Forget a table that was dropped."""
         self._tables.pop(table.name, None)
         # Tools read the tables of programs through the internal follower too.
-        self._internal.on_dropped(table)
+        self.internal.on_dropped(table)
         if table.name in self._followers:
             self._followers[table.name].on_dropped(table)
 

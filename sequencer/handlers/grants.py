@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING
 from msgspec import Struct, field
 
 from corfu.config import WINDOW_OFFSETS_MAX
+from corfu.formats.conditions import RowHashes
 from corfu.formats.token_streams import (
     TokenStreams,
 )
 from corfu.messages import GetToken, GetTokenIf
 from corfu.sequencer.settings import STEADY_S, SequencerSettings
-from corfu.transactional.lock_queue import RowHashes
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId, StreamId
 
 from .conditions import ConditionBudget, PlainMarks, ReleasedStreams, WriteMarks

@@ -10,6 +10,7 @@ from collections import OrderedDict
 from dataclasses import dataclass
 from typing import NamedTuple
 
+from corfu.formats.conditions import RowHashes
 from corfu.messages import (
     CONDITION_HASHES_MAX,
     LOCK_LEASE_S_MAX,
@@ -21,7 +22,7 @@ from corfu.messages import (
     MayHaveChanged,
     RowsLocked,
 )
-from corfu.transactional.lock_queue import LockQueue, RowHashes
+from corfu.transactional.lock_queue import LockQueue
 from corfu.types import Address, Incarnation, RequestId, StreamId
 
 from .grants import Grants

@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from itertools import count
 from typing import NamedTuple
 
+from corfu.formats.conditions import RowHashes
 from corfu.formats.token_streams import TokenStreams
 from corfu.messages import GetToken, GetTokenIf
-from corfu.transactional.lock_queue import RowHashes
 from corfu.types import Address, Incarnation, RequestId, StreamId
 
 from .conditions import plain_writes

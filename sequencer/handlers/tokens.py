@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from corfu.config import WINDOW_OFFSETS_MAX
-from corfu.formats.conditions import stream_hashes
+from corfu.formats.conditions import RowHashes, stream_hashes
 from corfu.messages import (
     TABLE_WAS_DROPPED,
     TOKEN_STREAMS_MAX,
@@ -37,7 +37,6 @@ from corfu.sequencer.state.deleted_streams import released_streams
 from corfu.sequencer.state.directory import Directory
 from corfu.sequencer.state.dropped_tables import DroppedTable
 from corfu.sequencer.units.planner import NO_OUTAGE
-from corfu.transactional.lock_queue import RowHashes
 from corfu.types import Address, Epoch, Offset, RequestId, StreamId
 
 from .capacity import FullChain

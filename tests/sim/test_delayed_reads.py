@@ -5,10 +5,10 @@ import random
 
 import pytest
 
+from corfu.formats.due_times import due_header
 from corfu.gateway.pulsar.protocol.wire import SubType
 from corfu.queues.read_planner import ReadPlanner
 from corfu.queues.reading import QueueReader
-from corfu.queues.rows import due_header
 from tests.sim.archive import archive_test
 from tests.sim.pulsar_clients import TOPIC, gateway_test
 from tests.sim.queues import ack_all, worker

@@ -6,6 +6,7 @@ import zlib
 import pytest
 
 from corfu.errors import ConflictError
+from corfu.formats.due_times import due_header
 from corfu.formats.large import LARGE_RECORDS_MAX
 from corfu.gateway.core.chunks import CACHE_S
 from corfu.gateway.pulsar.delivery import backlog, stored_queue, subscription
@@ -18,7 +19,7 @@ from corfu.gateway.pulsar.topics import batch_cache, batches
 from corfu.gateway.pulsar.topics.entries import rows_bytes
 from corfu.gateway.pulsar.topics.key_shared import HASHES, key_hash
 from corfu.queues import state as queue_state
-from corfu.queues.rows import due_header, load_queues
+from corfu.queues.rows import load_queues
 from tests.sim.harness import calls_of
 from tests.sim.pulsar_clients import TOPIC, gateway_test, id_fields, refusal
 

@@ -11,6 +11,7 @@ from typing import NamedTuple
 from msgspec import msgpack
 
 from corfu.client.log_client import LogClient
+from corfu.formats.due_times import due_time
 from corfu.messages import GROUP_SLOTS, QUEUE_GROUP_SUFFIX, QUEUE_PREFIX, LetterHold
 from corfu.queues.letter_rows import LetterRows
 from corfu.queues.ranges import (
@@ -20,7 +21,7 @@ from corfu.queues.ranges import (
     reset_ranges,
 )
 from corfu.queues.reading import existing_streams
-from corfu.queues.rows import Row, due_time, encode_parked
+from corfu.queues.rows import Row, encode_parked
 from corfu.queues.state import PARKED_MAX, QueueCursor, QueueWrite, Unfinished
 from corfu.queues.view import ALL_SLOTS, QueueView
 from corfu.transactional.table_reader import Rows

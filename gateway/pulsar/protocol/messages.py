@@ -21,9 +21,9 @@ import msgspec
 from msgspec import Struct
 
 from corfu.errors import WireError
+from corfu.formats.due_times import DUE_HEADER
 from corfu.formats.labels import Headers
 from corfu.formats.origins import OriginBatch
-from corfu.queues.rows import DUE_HEADER
 from corfu.stream_records import TIME_RANGE_US
 
 from .compression import decompress

@@ -17,6 +17,7 @@ from msgspec import Struct
 
 from corfu.errors import WireError
 from corfu.formats.compression import EntryCodec, MissingCodec
+from corfu.formats.due_times import due_time
 from corfu.formats.labels import Columns, batch_labels, decode_columns, summary_of
 from corfu.formats.large import LARGE_RECORDS_MAX
 from corfu.formats.origins import BatchOrigin, origins_of
@@ -30,7 +31,6 @@ from corfu.gateway.pulsar.protocol.messages import (
     pack_foreign,
 )
 from corfu.messages import NamedStream
-from corfu.queues.rows import due_time
 from corfu.stats import ThroughputCounter
 from corfu.stream_records import RecordSelector, StreamRecord
 from corfu.types import Offset, Position

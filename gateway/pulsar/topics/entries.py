@@ -9,6 +9,7 @@ from typing import cast
 from msgspec import Struct
 
 from corfu.config import ENTRY_BYTES_MAX
+from corfu.formats.due_times import due_time
 from corfu.formats.entry import ENTRY_HEAD_BYTES, RECORD_LENGTH_BYTES
 from corfu.formats.labels import (
     HEADERS_BYTES_MAX,
@@ -22,7 +23,6 @@ from corfu.formats.labels import (
 from corfu.formats.large import LARGE_BYTES_MAX, LARGE_LABEL_BYTES_MAX, LARGE_RECORDS_MAX
 from corfu.formats.origins import BatchOrigin, OriginBatch, encode_origins, origin_bytes
 from corfu.messages import Shape
-from corfu.queues.rows import due_time
 from corfu.types import StreamId
 
 RowChanges = Mapping[bytes, bytes | None]

@@ -82,3 +82,19 @@ def test_log_that_is_not_awaited_says_how_it_is_opened(opening: Any, call: str) 
     sync = call.replace("corfu.", "corfu.sync.")
     with pytest.raises(corfu.UsageError, match=rf"async with {call}\(.*{sync}\("), opening:
         pass
+
+
+def test_annotations_that_name_lazy_modules_resolve_in_a_new_process() -> None:
+    loaded_by(
+        "import corfu.sync; from typing import get_type_hints as hints\n"
+        "assert hints(corfu.Log.table)['return'] is corfu.Table\n"
+        "assert hints(corfu.Log.group)['return'] is corfu.Member\n"
+        "assert hints(corfu.sync.SyncLog.queue)['return'] is corfu.sync.SyncWorkQueue\n"
+    )
+
+
+def test_sync_lists_and_exports_the_names_that_it_imports_lazily() -> None:
+    listed = "import corfu.sync; assert {*corfu.sync.__all__} <= {*dir(corfu.sync)}"
+    assert "corfu.sync.tables" not in loaded_by(listed)
+    assert "corfu.sync.tables" in loaded_by("from corfu.sync import *; SyncTable")
+    assert not hasattr(corfu.sync, "nothing")

@@ -5,9 +5,10 @@ import random
 import pytest
 
 from corfu.errors import WireError
+from corfu.formats.due_times import due_header, due_time
 from corfu.messages import RangeCursor
 from corfu.queues import claims, ranges
-from corfu.queues.rows import due_header, due_time, encode_write, load_queues, new_queue
+from corfu.queues.rows import encode_write, load_queues, new_queue
 from corfu.queues.state import Unfinished
 from corfu.queues.view import QueueView
 from corfu.types import Position

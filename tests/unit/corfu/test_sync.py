@@ -31,7 +31,7 @@ def test_sync_has_each_method_of_the_async_log_with_its_parameters() -> None:
     for name, signature in asynchronous.items():
         expected = dict(signature.parameters)
         if name == "transact":
-            function = "Callable[[SyncTransaction, *Ts], T]"
+            function = "Callable[[sync_tables.SyncTransaction, *Ts], T]"
             expected["function"] = expected["function"].replace(annotation=function)
         assert list(blocking[name].parameters.values()) == list(expected.values())
     for name in ("connect", "local"):

@@ -16,9 +16,9 @@ from itertools import pairwise
 from msgspec.structs import replace
 
 from corfu.client.cluster import Cluster
+from corfu.client.heartbeat_runner import HeartbeatRunner, HeartbeatTask
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError
-from corfu.groups.heartbeat import HeartbeatRunner, HeartbeatTask
 from corfu.keys import Role
 from corfu.messages import (
     EXTENDED_NUMBER_MIN,

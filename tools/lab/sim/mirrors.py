@@ -13,9 +13,9 @@ from typing import NamedTuple
 
 from corfu.client.log_client import LogClient
 from corfu.errors import AppendError, LostError, MissedTombstoneError, UnavailableError, UsageError
+from corfu.formats.due_times import due_time
 from corfu.gateway.core.tasks import run_until_first
 from corfu.messages import QUEUE_GROUP_SUFFIX
-from corfu.queues.rows import due_time
 from corfu.stream_records import StreamRecord
 from corfu.tools.lab.history.operations import Commit, Put
 from corfu.tools.lab.workload.recorded_transactions import TransactionRecorder

@@ -19,12 +19,12 @@ from msgspec.structs import replace
 from corfu.archiver.process import ArchiverProcess
 from corfu.client.appends.fast_path import FastPathBinding
 from corfu.client.cluster import Cluster
+from corfu.client.heartbeat_runner import HeartbeatRunner
 from corfu.client.log_client import LogClient
 from corfu.client.process_info import ProcessInfo
 from corfu.client.settings import ClientSettings
 from corfu.config import LinkSettings
 from corfu.fastpath import native
-from corfu.groups.heartbeat import HeartbeatRunner
 from corfu.journal.format import JournalSettings
 from corfu.keys import AccessKey, ClusterKey, Role
 from corfu.layout import Replica, Unit

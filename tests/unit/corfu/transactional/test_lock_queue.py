@@ -4,7 +4,8 @@ import random
 
 import pytest
 
-from corfu.transactional.lock_queue import LockQueue, RowHashes
+from corfu.formats.conditions import RowHashes
+from corfu.transactional.lock_queue import LockQueue
 
 
 @pytest.mark.rule("locks-in-order")

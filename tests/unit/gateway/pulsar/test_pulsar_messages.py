@@ -9,6 +9,7 @@ from contextlib import suppress
 import pytest
 
 from corfu.errors import WireError
+from corfu.formats.due_times import due_time
 from corfu.gateway.pulsar.protocol import messages, wire
 from corfu.gateway.pulsar.protocol.compression import CompressionType
 from corfu.gateway.pulsar.protocol.errors import ProtocolError, PulsarError, ServerError
@@ -21,7 +22,6 @@ from corfu.gateway.pulsar.protocol.messages import (
     unpack_send,
 )
 from corfu.gateway.pulsar.protocol.wire import Command, decode_body
-from corfu.queues.rows import due_time
 from corfu.stream_records import TIME_RANGE_US
 from tests.kafka import downloads
 from tests.pulsar_bodies import batch_body, body_of, mutated, payload_of

@@ -4,11 +4,11 @@ from itertools import count
 
 import pytest
 
+from corfu.formats.conditions import RowHashes
 from corfu.messages import GetTokenIf, LockRows, LockState, MayHaveChanged
 from corfu.sequencer.handlers import grants
 from corfu.sequencer.handlers.row_locks import RowLocks
 from corfu.sequencer.settings import SequencerSettings
-from corfu.transactional.lock_queue import RowHashes
 from corfu.types import RequestId
 
 NONE, WAITING, HELD = LockState
