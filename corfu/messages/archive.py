@@ -1,6 +1,5 @@
 """Messages about the archive and the policies of streams, numbered 210 to 239.
 
-A replica older than `ARCHIVE_VERSION` does not reply to them.
 docs/internals/archive.md describes the design.
 """
 
@@ -12,7 +11,6 @@ from typing import ClassVar
 from msgspec import Struct
 from msgspec.structs import replace
 
-from corfu.cluster_features import ClusterFeature
 from corfu.keys import Role
 from corfu.messages.archive_members import ArchiveMembership, ArchivePlacement, ArchiverReport
 from corfu.messages.directory import Retention
@@ -21,12 +19,6 @@ from corfu.messages.kinds import Message, numbered
 from corfu.messages.sequencer import SequencerMessage
 from corfu.messages.units import UnitMessage
 from corfu.types import Address, Epoch, Incarnation, Offset, StreamId, UnitId
-
-ARCHIVE_VERSION = ClusterFeature.ARCHIVE.version
-"""The version in `DirectoryIs` from which a replica supports the archive."""
-
-TABLE_POLICIES_VERSION = ClusterFeature.TABLE_POLICIES.version
-"""The version from which a replica supports a maximum compaction lag for tables."""
 
 STATES_PER_MESSAGE_MAX = 500
 ARCHIVERS_MAX = 16
@@ -580,7 +572,7 @@ class RunArchive(SequencerMessage, frozen=True):
     does not store that, so the sender repeats it until the trim mark is there.
     With any number, it first activates an idle archive.
 
-    With `erasures`, the leader stores those instead of `run`. An older replica drops the request.
+    With `erasures`, the leader stores those instead of `run`.
     """
 
     run: ArchiveRun

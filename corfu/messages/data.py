@@ -419,7 +419,7 @@ class ReadDelayed(DataMessage, frozen=True):
 class FindEmpty(DataMessage, frozen=True):
     """Leader to head: list the chain's offsets in `[offset, end)` that no write has reached.
 
-    This is used only for monitoring. An older unit does not reply.
+    This is used only for monitoring.
     """
 
     end: Offset

@@ -6,7 +6,6 @@ import re
 
 from msgspec import Struct
 
-from corfu.cluster_features import ClusterFeature
 from corfu.keys import Role
 from corfu.messages.kinds import numbered
 from corfu.messages.sequencer import SequencerMessage
@@ -22,9 +21,6 @@ NAMES_PER_MESSAGE_MAX = 200
 MEASURE_OFFSETS = 8192
 """A `Measure` covers at most one aligned block of this many offsets."""
 
-DIRECTORY_VERSION = ClusterFeature.DIRECTORY.version
-"""The first version of the commands that change the directory."""
-
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,249}")
 
 
@@ -38,7 +34,7 @@ def name_problem(name: str, what: str = "stream") -> str | None:
 
 @numbered(130, Role.READER)
 class GetDirectory(SequencerMessage, frozen=True):
-    """To any replica: check for directory support. A replica without it does not reply."""
+    """To any replica: report its version. A replica of release 0.1 does not reply."""
 
 
 @numbered(131, reply=True)
@@ -117,8 +113,7 @@ class StreamsAre(SequencerMessage, frozen=True):
 
     An omitted stream does not exist. If it was to be created, the stream limit has been reached. In
     a cluster with gateways, every reply to `FindStreams` also lists `COMMANDS_STREAM`. Clients
-    therefore request shapes only if there can be any, and never from a leader that is too old to
-    reply.
+    therefore request shapes only if there can be any.
     """
 
     streams: tuple[NamedStream, ...]

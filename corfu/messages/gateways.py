@@ -1,7 +1,4 @@
-"""Messages about the metadata that gateways keep in the directory, numbered 190 to 209.
-
-A replica older than `GATEWAYS_VERSION` does not reply to them.
-"""
+"""Messages about the metadata that gateways keep in the directory, numbered 190 to 209."""
 
 from __future__ import annotations
 
@@ -9,19 +6,12 @@ import enum
 
 from msgspec import Struct
 
-from corfu.cluster_features import ClusterFeature
 from corfu.keys import KeyName, Role, ScramHash
 from corfu.messages.directory import NamedStream, name_problem
 from corfu.messages.groups import GROUP_SLOTS
 from corfu.messages.kinds import numbered
 from corfu.messages.sequencer import SequencerMessage
 from corfu.messages.transactions import PULSAR_PREFIX
-
-GATEWAYS_VERSION = ClusterFeature.GATEWAYS.version
-"""The version of the directory commands that added gateway support."""
-
-REMOVAL_VERSION = ClusterFeature.REMOVAL.version
-"""The version of the directory commands that added `RemoveStreams`."""
 
 COMMANDS_STREAM = "kafka:notes"
 CHECKPOINTS_STREAM = "kafka:checkpoints"
@@ -182,7 +172,7 @@ class RemoveStreams(SequencerMessage, frozen=True):
     """Gateway to leader: remove the streams of deleted topics, except those in native use.
 
     The reply is a `StreamsAre` with the streams that have these names afterwards. Even with an
-    empty list, this raises the directory to `REMOVAL_VERSION`. An older leader does not reply.
+    empty list, this enables `ClusterFeature.REMOVAL`.
     """
 
     streams: tuple[NamedStream, ...]

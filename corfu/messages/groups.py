@@ -243,7 +243,7 @@ class IsolatedHeartbeat(GroupHeartbeat, frozen=True):
 
 @numbered(159, Role.READER)
 class GetGroupMapping(GroupMessage, frozen=True):
-    """Tool to leader: return a group's slot mapping. An older leader does not reply."""
+    """Tool to leader: return a group's slot mapping."""
 
     name: str
 

@@ -1,7 +1,4 @@
-"""Messages between Kinesis gateways and the sequencer's leader, numbered 205 to 209.
-
-A replica older than `TENANTS_VERSION` does not reply to them.
-"""
+"""Messages between Kinesis gateways and the sequencer's leader, numbered 205 to 209."""
 
 from __future__ import annotations
 

@@ -1,7 +1,4 @@
-"""Messages about the streams of tokens, with which readers pass the open offsets of others.
-
-A replica without `FEATURE_TOKEN_STREAMS` does not reply to them.
-"""
+"""Messages about the streams of tokens, with which readers pass the open offsets of others."""
 
 from __future__ import annotations
 

@@ -1,6 +1,6 @@
 """Messages between Pulsar gateways and the sequencer's leader, numbered 176 to 178.
 
-They serve only monitoring. An older replica does not reply to them.
+They serve only monitoring.
 """
 
 from __future__ import annotations

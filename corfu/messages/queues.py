@@ -1,7 +1,7 @@
 """Messages with which the leader relays calls from a queue's workers to its dispatcher.
 
 The leader keeps the calls in memory, and does not interpret their bodies. `corfu.queues.requests`
-defines those. An older leader lacks `FEATURE_QUEUE_CALLS`, and ignores these messages.
+defines those.
 """
 
 from __future__ import annotations

@@ -1,21 +1,16 @@
 """Messages about tenants, quotas and gateway marks, numbered 180 to 189.
 
-A replica older than `TENANTS_VERSION` does not reply to them. A key is *marked* if it is an
-admin's, or a writer's whose name has the gateway mark.
+A key is *marked* if it is an admin's, or a writer's whose name has the gateway mark.
 """
 
 from __future__ import annotations
 
-from corfu.cluster_features import ClusterFeature
 from corfu.keys import KeyName, Role, ScramHash
 from corfu.messages.gateways import Login
 from corfu.messages.keys import ListKeys
 from corfu.messages.kinds import numbered
 from corfu.messages.sequencer import SequencerMessage
 from corfu.rights import KeyRights, Quotas, RightsChange
-
-TENANTS_VERSION = ClusterFeature.TENANTS.version
-"""The version in `DirectoryIs` from which a replica supports tenants."""
 
 TENANTS_LEVEL = 3
 """The lowest gateway level whose gateways enforce the rights of tenants."""

@@ -1,7 +1,4 @@
-"""Messages about guarded streams, conditional appends and row locks.
-
-A replica older than `GUARDED_VERSION` does not reply to them.
-"""
+"""Messages about guarded streams, conditional appends and row locks."""
 
 from __future__ import annotations
 
@@ -9,18 +6,11 @@ import enum
 
 from msgspec import Struct
 
-from corfu.cluster_features import ClusterFeature
 from corfu.keys import Role
 from corfu.messages.directory import name_problem
 from corfu.messages.kinds import numbered
 from corfu.messages.sequencer import GetToken, SequencerMessage, TailIs
 from corfu.types import Epoch, Offset, StreamId
-
-GUARDED_VERSION = ClusterFeature.GUARDED.version
-"""The version in `DirectoryIs` from which a replica supports guarded streams."""
-
-ROW_LOCKS_VERSION = DROPS_VERSION = ClusterFeature.DROPS.version
-"""The version from which a replica supports `LockRows` and `DropTable`."""
 
 FEATURE_MIXED_WRITERS = 1 << 28
 """The replica answers `AllowMixedWriters`, `GetHistoryBounds` and `ReportHistoryGap`."""

@@ -15,15 +15,11 @@ from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError, UnavailableError
 from corfu.keys import AccessKey, Role
 from corfu.messages import (
-    TENANTS_VERSION,
-    DirectoryIs,
-    GetDirectory,
     GroupsAre,
     GroupSummary,
     KeysAre,
     ListAllKeys,
     ListGroups,
-    ListKeys,
     is_internal,
 )
 from corfu.tools.cli.clients.admin_client import KEYS_TIMEOUT_S, SERVER_TIMEOUT_S, AdminClient
@@ -341,19 +337,15 @@ class ClusterMonitor:
 
 
 async def _ask_keys(client: AdminClient, leader: Address) -> KeysAre | None:
-    """Fetch the list of keys, with tenants if the leader supports them; None on failure."""
-    support = await client.ask(leader, GetDirectory(client.new_request()), SERVER_TIMEOUT_S)
-    has_tenants = isinstance(support, DirectoryIs) and support.version >= TENANTS_VERSION
-    message = (ListAllKeys if has_tenants else ListKeys)(client.new_request())
-    found = await client.ask(leader, message, KEYS_TIMEOUT_S)
+    """Fetch the list of keys, including those of tenants; None on failure."""
+    found = await client.ask(leader, ListAllKeys(client.new_request()), KEYS_TIMEOUT_S)
     return found if isinstance(found, KeysAre) else None
 
 
 async def _ask_listing(client: AdminClient, snapshot: ClusterSnapshot) -> Listing | None:
     """Fetch the streams and groups; None on failure.
 
-    The timeout is short, because the rest of the page waits and a leader of an old version never
-    replies.
+    The timeout is short, because the rest of the page waits.
     """
     leader = snapshot.health.leader_address
     if leader is None or (found := await client.streams(leader)) is None:

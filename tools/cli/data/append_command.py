@@ -110,7 +110,7 @@ replaces the stream or table of every record.
 @click.option(
     "--large",
     is_flag=True,
-    help="Allow records above 1 MiB even if the cluster has not enabled them.",
+    help="Allow records above 1 MiB, which is also the default.",
 )
 @compression_options
 @dictionary_option

@@ -102,7 +102,7 @@ def get(name: str, row: str | None, prefix: str, skip_lost: bool, opts: CommonOp
 @click.option(
     "--large",
     is_flag=True,
-    help="Allow a value above 1 MiB even if the cluster has not enabled large records.",
+    help="Allow a value above 1 MiB, which is also the default.",
 )
 @common_options
 def put(name: str, row: str, value: str, large: bool, opts: CommonOptions) -> None:

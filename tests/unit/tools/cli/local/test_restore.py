@@ -7,11 +7,11 @@ from pathlib import Path
 import pytest
 import yaml
 
+from corfu.cluster_features import ClusterFeature
 from corfu.display import exact_time_text
 from corfu.gateway.kafka.broker import checkpoints
 from corfu.messages import (
     COMMANDS_STREAM,
-    GATEWAYS_VERSION,
     Cell,
     KeyHash,
     Shape,
@@ -45,7 +45,7 @@ def pointer(*, floor, at):
 
 def directory_with(*commands):
     directory = Directory()
-    for slot, command in enumerate((OpenGateways(GATEWAYS_VERSION), *commands), 5):
+    for slot, command in enumerate((OpenGateways(ClusterFeature.GATEWAYS.version), *commands), 5):
         assert directory.execute(slot, command) is None
     return directory
 
