@@ -7,7 +7,6 @@ import os
 import pytest
 
 from corfu import connect
-from corfu.client.keys import KeyAdmin
 from corfu.keys import ClusterKey
 from corfu.runtime.key_files import write_key_file
 from corfu.tools.cli.common.failure import CommandError

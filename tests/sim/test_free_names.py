@@ -6,12 +6,12 @@ from dataclasses import replace
 import pytest
 
 from corfu.client import guarded_directory, id_expiry
-from corfu.client.appends import tokens
 from corfu.errors import NotAppendedError, UsageError
 from corfu.formats.batches import make_batch
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker.topics import discover_topics
 from corfu.gateway.kafka.state.errors import Code
+from corfu.tools.lab.sim.client_processes import connect_without_token_streams
 from tests.sim.archive import archive_test
 from tests.sim.interfaces import PROTOCOLS, site_test
 from tests.sim.name_uses import NATIVE_USES, delete, read, write
@@ -63,10 +63,10 @@ async def test_name_of_a_topic_that_was_created_again_is_not_free(site):
 @pytest.mark.parametrize("use", ["stream", "guarded"])
 @archive_test()
 async def test_token_without_streams_writes_no_row_and_loses_nothing(scenario, use, monkeypatch):
-    monkeypatch.setattr(tokens, "union_of", lambda _: None)
     for module in (id_expiry, guarded_directory):
         monkeypatch.setattr(module, "ID_VALID_S", 30)
-    admin, writer = await scenario.archive_on(), await scenario.log()
+    admin = await scenario.archive_on()
+    writer = await connect_without_token_streams(scenario, ordered=False)
     for name in ("used", "s"):
         await write(writer, use, name, b"old")
         await delete(admin, use, name)

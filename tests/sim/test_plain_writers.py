@@ -6,6 +6,7 @@ import pytest
 
 from corfu.errors import ChangedError, NotAppendedError
 from corfu.formats.conditions import Condition
+from corfu.tools.lab.sim.client_processes import connect_without_token_streams
 from corfu.tools.lab.sim.disk_worker import DiskLatency
 from tests.sim.archive import archive_test
 from tests.sim.cluster import cluster_test
@@ -73,10 +74,11 @@ async def test_conditional_writer_commits_beside_busy_plain_writers(world, write
         tx.append(stream, b"%d" % len(records), key="busy")
 
     monkeypatch.setattr(Condition, "advance", advance_slowly)
-    if writer == "unnamed":
-        monkeypatch.setattr("corfu.client.appends.tokens.union_of", lambda *_: None)
     log = await world.log()
-    other = log if writer == "same client" else await world.log()
+    if writer == "unnamed":
+        other = await connect_without_token_streams(world, ordered=False)
+    else:
+        other = log if writer == "same client" else await world.log()
     stream = await create_guarded(log) if writer == "guarded" else log.stream("s")
     await other.stream("s").submit(b"plain", key="busy")
     committing = asyncio.ensure_future(commit())

@@ -124,7 +124,9 @@ class Reader:
             raise UnavailableError(f"read: no answer in time: {retry}{self._cluster.path_hint()}")
         self._cluster.retried()
         if not await self._cluster.refresh():
-            self._cluster.check_unit_versions()
+            if backoff.ceiling_s > self._cluster.settings.backoff_s_min:
+                # Only a repeated failure suggests that a unit does not know the request.
+                self._cluster.check_unit_versions()
             await self._endpoint.sleep(backoff.next_s())
 
     async def windows(

@@ -200,7 +200,7 @@ Run this command after you have upgraded all replicas, and while all of them run
 features that every replica must support, such as failover while a chain is down. It cannot be
 undone: a replica without these features cannot start afterwards. A new cluster does not need it.
 
-It also enables records above 1 MiB, so upgrade the readers first. See docs/operate/upgrades.md.
+See docs/operate/upgrades.md.
 """,
 )
 @common_options
