@@ -98,7 +98,7 @@ BUGS = (
                     "            entry.calls += calls\n"
                     "            for call in calls:\n"
                     "                call.entry = entry\n"
-                    "            entry._form(ids.new(), wall_us(), self._builder.encode)\n\n"
+                    "            entry._form(ids.new(), wall_us(), self._encoder.encode)\n\n"
                     "    self._sender._writer.late = late",
                 ),
             ),

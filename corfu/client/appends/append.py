@@ -16,11 +16,10 @@ from functools import partial
 from typing import cast
 
 from corfu.client.appends.barrier import EARLIER_WRITE_UNFINISHED, WriteBarrier
-from corfu.client.appends.builder import EntryBuilder
 from corfu.client.appends.deadlines import CallDeadlines
 from corfu.client.appends.direct import DirectAppender
+from corfu.client.appends.encoder import EntryEncoder
 from corfu.client.appends.fast_path import FastPathAppender, FastPathBinding, Handover
-from corfu.client.appends.flush_timer import FlushTimer
 from corfu.client.appends.packing import (
     AnyRecord,
     Call,
@@ -99,24 +98,28 @@ class Appender:
             CallDeadlines(self._endpoint.now, self._on_deadline),
             lambda: self._sender.relay.tail_age_s_max,
         )
-        self._builder = EntryBuilder(cluster, names, ids, wall_us)
-        self._flush_timer = FlushTimer(self._flush)
+        self._encoder = EntryEncoder(cluster, names, ids, wall_us)
         self._sender: EntrySender = EntrySender(
             cluster,
             self._pending,
-            self._builder,
+            self._encoder,
             process,
-            flush_timer=self._flush_timer,
+            flush_in=self._flush_in,
             on_progress=self._on_progress,
             begin_part=lambda body, deadline: self.direct.begin_part(body, deadline),
         )
         self.direct: DirectAppender = DirectAppender(
-            cluster, self._pending, self._builder, self._sender, self._flush_timer
+            cluster, self._pending, self._encoder, self._sender, self._flush_in
         )
         """The appends that bypass the queue. `wait` and `withdraw` accept their futures too."""
         self._resolver = StreamResolver(
             names, self._sender.spawn, on_progress=self._on_progress, refuse=self._refuse
         )
+        self._flush_timer: asyncio.Handle | None = None
+        """The only scheduled call of `_flush`. It is due at `_flush_at`."""
+        self._flush_at = 0.0
+        self._flush_soon = False
+        """Whether that call was requested without delay."""
         self._records_reported = 0
         """The last number of records in `appends`. It never decreases."""
         self._idle: asyncio.Future[None] | None = None
@@ -134,7 +137,7 @@ class Appender:
                 wall_us=wall_us,
                 bytes_target=self._entry_bytes_target,
                 resolve=partial(self._resolver.prefetch, on_failure=self._pending.take_over_queue),
-                wake=self._flush_timer.schedule,
+                wake=self._flush_in,
                 on_sent=self._sender.stalls.on_sent,
                 on_completed=self._on_fast_path_completed,
                 handed_over=self._take_over,
@@ -229,7 +232,7 @@ class Appender:
         if (fast_path := self._pending.fast_path) is not None:
             # The native class has the same interface.
             return cast("Submitted", fast_path.client.submit_record(record, deadline))
-        queue, timer, target = self._queue, self._flush_timer, self._settings.entry_bytes_target
+        queue, target = self._queue, self._settings.entry_bytes_target
         submitted = queue.submit(record, deadline, target)
         if submitted is None:
             future: asyncio.Future[Position] = asyncio.get_running_loop().create_future()
@@ -237,7 +240,7 @@ class Appender:
             self._enqueue(call)
             submitted = Submitted(call, 0)
         # If a flush is already scheduled, only a full entry brings it forward, and only once.
-        if timer.handle is None or (queue.packed >= target and not timer.is_immediate):
+        if self._flush_timer is None or (queue.packed >= target and not self._flush_soon):
             self._schedule_flush()
         return submitted
 
@@ -297,7 +300,8 @@ class Appender:
                     await self._idle
             except TimeoutError:
                 self._end_all()
-        self._flush_timer.cancel()
+        if self._flush_timer is not None:
+            self._flush_timer.cancel()
         pending.deadlines.cancel()
         self._sender.stalls.close()
         if pending.fast_path is not None:
@@ -350,17 +354,34 @@ class Appender:
     def _schedule_flush(self) -> None:
         settings, load = self._settings, self._pending.fast_path_load
         if self._queue.packed + load.queued >= settings.entry_bytes_target:
-            self._flush_timer.schedule(0.0)
+            self._flush_in(0.0)
         elif self._pending.entries or load.entries:
-            self._flush_timer.schedule(settings.gather_s)
+            self._flush_in(settings.gather_s)
         else:
-            self._flush_timer.schedule(settings.linger_s)
+            self._flush_in(settings.linger_s)
+
+    def _flush_in(self, delay_s: float) -> None:
+        loop = asyncio.get_running_loop()
+        at = loop.time() + delay_s
+        if self._flush_timer is not None:
+            if self._flush_at <= at:
+                self._flush_soon |= delay_s <= 0
+                return
+            self._flush_timer.cancel()
+        self._flush_at = at
+        self._flush_soon = delay_s <= 0
+        # Even with no delay, wait one loop iteration to batch the records queued in it.
+        if delay_s > 0:
+            self._flush_timer = loop.call_at(at, self._flush)
+        else:
+            self._flush_timer = loop.call_soon(self._flush)
 
     def _flush(self) -> None:
         """Build and send entries while the in-flight limits allow. Only these get tokens."""
         pending = self._pending
-        if self._flush_timer.handle is not None:
+        if self._flush_timer is not None:
             self._flush_timer.cancel()
+            self._flush_timer = None
         while (
             self._queue
             and pending.has_room()
@@ -387,19 +408,19 @@ class Appender:
 
     def _start_entry(self, calls: list[Call]) -> None:
         """Build an entry from `calls` and start appending it."""
-        pending, builder = self._pending, self._builder
+        pending, encoder = self._pending, self._encoder
         entry: OutgoingEntry
         if calls[0].is_large:
             assert len(calls) == 1
             assert pending.large is None
-            entry = pending.large = builder.large_entry(calls[0])
+            entry = pending.large = encoder.large_entry(calls[0])
         else:
             entry = OutgoingEntry(
                 calls,
-                builder.ids.new(),
-                builder.wall_us(),
+                encoder.ids.new(),
+                encoder.wall_us(),
                 ordered=self._settings.ordered,
-                encode=builder.encode,
+                encode=encoder.encode,
             )
             entry.alone = pending.is_idle
         if pending.fast_path is not None or entry is pending.large:
@@ -409,7 +430,7 @@ class Appender:
     def _on_barrier_change(self) -> None:
         self._pending.sync_fast_path()
         if self._pending.queued_bytes and not self.barrier.is_closed:
-            self._flush_timer.schedule(0.0)
+            self._flush_in(0.0)
 
     def _on_progress(self) -> None:
         """Flush and wake waiters after a call has completed or become ready to send."""
@@ -494,4 +515,4 @@ class Appender:
             self._enqueue(call)
         self._pending.sync_fast_path()
         if calls:
-            self._flush_timer.schedule(0.0)
+            self._flush_in(0.0)

@@ -7,10 +7,9 @@ They count against the in-flight limits but do not wait for them, so their calle
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 
-from corfu.client.appends.builder import EntryBuilder
-from corfu.client.appends.flush_timer import FlushTimer
+from corfu.client.appends.encoder import EntryEncoder
 from corfu.client.appends.large_writer import LargeEntry
 from corfu.client.appends.packing import AnyRecord, Call, OutgoingEntry, pre_encoded
 from corfu.client.appends.pending import PendingAppends
@@ -31,16 +30,16 @@ class DirectAppender:
         self,
         cluster: Cluster,
         pending: PendingAppends,
-        builder: EntryBuilder,
+        encoder: EntryEncoder,
         sender: EntrySender,
-        flush_timer: FlushTimer,
+        flush_in: Callable[[float], None],
     ) -> None:
         self._cluster = cluster
         self._endpoint = cluster.endpoint
         self._pending = pending
-        self._builder = builder
+        self._encoder = encoder
         self._sender = sender
-        self._flush_timer = flush_timer
+        self._flush_in = flush_in
         self.parts_in_flight = 0
         """The parts of large appends that have begun, and whose `_on_part_done` has not run."""
 
@@ -59,7 +58,7 @@ class DirectAppender:
     def begin_large(self, contents: LargeAppend, deadline: float) -> asyncio.Future[Position]:
         """Like `begin_entry`, for a large append. It waits for earlier large appends."""
         call = self._new_call((), deadline)
-        self._start(LargeEntry(call, self._builder.ids, contents, ordered=False), None)
+        self._start(LargeEntry(call, self._encoder.ids, contents, ordered=False), None)
         return call.future
 
     def begin_records_if(
@@ -70,12 +69,12 @@ class DirectAppender:
         slots: Sequence[int | None] | None,
     ) -> asyncio.Future[Position]:
         """Send records conditionally. They may be large, and their streams' ids must be known."""
-        call, builder = self._new_call(records, deadline), self._builder
+        call, encoder = self._new_call(records, deadline), self._encoder
         call.slots = slots
         if call.is_large:
-            self._start(builder.large_entry(call), condition)
+            self._start(encoder.large_entry(call), condition)
             return call.future
-        body = builder.encode([call], builder.ids.new(), builder.wall_us())
+        body = encoder.encode([call], encoder.ids.new(), encoder.wall_us())
         return self.begin_entry(body, deadline, condition)
 
     def begin_columns_if(
@@ -91,9 +90,9 @@ class DirectAppender:
         if len(headers) <= HEADERS_BYTES_MAX and size + sum(map(len, records)) <= ENTRY_BYTES_MAX:
             body = self._cluster.codec.compress(encode_entry(records, now_us, headers))
             return self.begin_entry(body, deadline, condition)
-        call, builder = self._new_call((), deadline), self._builder
+        call, encoder = self._new_call((), deadline), self._encoder
         contents = LargeAppend(records, headers, now_us)
-        entry = LargeEntry(call, builder.ids, contents, ordered=False, check=builder.check_large)
+        entry = LargeEntry(call, encoder.ids, contents, ordered=False, check=encoder.check_large)
         self._start(entry, condition)
         return call.future
 
@@ -104,7 +103,7 @@ class DirectAppender:
         future.add_done_callback(self._on_part_done)
         fast_path = self._pending.fast_path
         if fast_path is not None and fast_path.put_entry(body, deadline, future):
-            self._flush_timer.schedule(0.0)
+            self._flush_in(0.0)
         else:
             self._begin_in_python(body, deadline, future, None)
         return future
@@ -126,7 +125,7 @@ class DirectAppender:
         future: asyncio.Future[Position],
         condition: Condition | None,
     ) -> None:
-        call, id_ = Call((), deadline, future, self._endpoint.now()), self._builder.ids.new()
+        call, id_ = Call((), deadline, future, self._endpoint.now()), self._encoder.ids.new()
         entry = OutgoingEntry([call], id_, 0, ordered=False, encode=pre_encoded(body))
         entry.alone = self._pending.is_idle
         self._start(entry, condition)

@@ -10,9 +10,8 @@ import asyncio
 from collections.abc import Callable, Coroutine
 
 from corfu.client.appends.barrier import EARLIER_WRITE_UNFINISHED
-from corfu.client.appends.builder import EntryBuilder
+from corfu.client.appends.encoder import EntryEncoder
 from corfu.client.appends.fast_path import Handover
-from corfu.client.appends.flush_timer import FlushTimer
 from corfu.client.appends.large_writer import LargeEntry, LargeWriter
 from corfu.client.appends.packing import (
     Call,
@@ -50,10 +49,10 @@ class EntrySender:
         self,
         cluster: Cluster,
         pending: PendingAppends,
-        builder: EntryBuilder,
+        encoder: EntryEncoder,
         process: ProcessInfo,
         *,
-        flush_timer: FlushTimer,
+        flush_in: Callable[[float], None],
         on_progress: Callable[[], None],
         begin_part: Callable[[bytes, float], asyncio.Future[Position]],
     ) -> None:
@@ -62,9 +61,9 @@ class EntrySender:
         Args:
             cluster: Connection to the leader and the units.
             pending: The state of the append pipeline.
-            builder: Encodes an entry again after it has lost calls.
+            encoder: Encodes an entry again after it has lost calls.
             process: Describes the process, for the diagnosis of its stalls.
-            flush_timer: Sends the queued calls that have waited for an entry's token.
+            flush_in: Has the queued calls sent within the given number of seconds.
             on_progress: Called when an entry no longer counts against the in-flight limits.
             begin_part: Starts to append a part of a large append, with a deadline.
         """
@@ -72,7 +71,7 @@ class EntrySender:
         self._endpoint = cluster.endpoint
         self._settings = cluster.settings
         self._pending = pending
-        self._flush_timer = flush_timer
+        self._flush_in = flush_in
         self._on_progress = on_progress
         self.tasks: set[asyncio.Task[None]] = set()
         """All unfinished tasks of the append pipeline. They are cancelled when it closes."""
@@ -82,16 +81,16 @@ class EntrySender:
         """The number of entries that Python has appended."""
         self._relay_wait: asyncio.Task[None] | None = None
         """The last task of `order_after_relays`. The barrier is closed until it ends."""
-        self.tokens = TokenFetcher(cluster, self.spawn, self._fill_unused, builder.remove_released)
+        self.tokens = TokenFetcher(cluster, self.spawn, self._fill_unused, encoder.remove_released)
         self.round_trips = RoundTrips(cluster, self.spawn, self._update_fast_path_relay)
         self.stalls = StallMonitor(
             cluster, process, self.spawn, self._update_fast_path_relay, pending.sync_fast_path
         )
-        prune = builder.remove_abandoned_calls
+        prune = encoder.remove_abandoned_calls
         self.relay = RelayWriter(cluster, self.tokens, self.round_trips, self.stalls, prune)
         self._writer = Writer(cluster, self.tokens, self._mark_stalled, self.round_trips, prune)
         self._large_writer = LargeWriter(
-            cluster, self.tokens, self.round_trips, builder.ids, begin_part
+            cluster, self.tokens, self.round_trips, encoder.ids, begin_part
         )
 
     def spawn(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
@@ -149,11 +148,11 @@ class EntrySender:
         pending = self._pending
         pending.awaiting_token.discard(entry)
         if entry is pending.large:
-            self._flush_timer.schedule(0.0)
+            self._flush_in(0.0)
         if not pending.awaiting_token:
             pending.sync_fast_path()
             if pending.fast_path_load.queued:
-                self._flush_timer.schedule(0.0)
+                self._flush_in(0.0)
 
     def _mark_stalled(self, entry: OutgoingEntry) -> None:
         if self._pending.mark_stalled(entry):

@@ -1,4 +1,4 @@
-"""`EntryBuilder`: gives each new entry its id, its timestamp and its encoded body."""
+"""`EntryEncoder`: gives each new entry its id, its timestamp and its encoded body."""
 
 from __future__ import annotations
 
@@ -16,7 +16,7 @@ from corfu.formats.large import LargeAppend
 from corfu.refusals import NameReleasedError
 
 
-class EntryBuilder:
+class EntryEncoder:
     """Encodes calls whose streams have known ids, and encodes an entry again if it loses calls."""
 
     def __init__(
