@@ -62,7 +62,7 @@ def with_replica_disks(health: Health, counts: Counts) -> Health:
 
 def with_degraded_units(health: Health, counts: Counts) -> Health:
     """Add a problem for each unit whose disk stays slow, and a remark once it has been replaced."""
-    leader = {} if health.leader_address is None else counts.get(health.leader_address, {})
+    leader = health.leader_counts(counts)
     problems = [
         f"storage unit {unit.unit} at {unit.address} is degraded: its fsyncs take "
         f"{leader[f'{SLOW_COUNTER}{unit.unit}'] / 1e3:.0f} ms, and those of its peers "

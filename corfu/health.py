@@ -100,6 +100,10 @@ class Health:
             return None
         return next(each.address for each in self.replicas if each.answer is self.leader)
 
+    def leader_counts(self, counts: Mapping[Address, Mapping[str, int]]) -> Mapping[str, int]:
+        """Return the leader's counters; empty if there is no leader, or it has not sent them."""
+        return {} if self.leader_address is None else counts.get(self.leader_address, {})
+
 
 def leader_of(answers: Sequence[StatusIs]) -> StatusIs | None:
     """Return the reply of the replica that grants tokens, preferring the newest epoch.
@@ -358,7 +362,7 @@ def with_overload(health: Health, counts: Mapping[Address, Mapping[str, int]]) -
 
     `counts` has the counters of each server that returned them.
     """
-    leader = counts.get(health.leader_address, {}) if health.leader_address else {}
+    leader = health.leader_counts(counts)
     silent = {unit.address: unit for unit in health.best.units if not is_up(unit)}
     servers = [(f"replica {each.id}", each.address, 0) for each in health.replicas] + [
         (f"storage unit {each.unit}", each.address, leader.get(f"late_reply_us_{each.unit}", 0))

@@ -833,11 +833,12 @@ class Log(abc.ABC):
         """Delete the records below `offset`, and return the trim mark that every unit has.
 
         LATEST deletes everything that was appended before the call. The trim mark never decreases.
-        Tables keep their rows. With `force` they lose those below `offset`, and then fail to load.
+        Tables keep their rows, and queues their unfinished jobs. `force` deletes those too, and the
+        tables then fail to load.
 
         Raises:
             UsageError: The offset is above the confirmed tail. Nothing was trimmed.
-            TrimHeldError: No archiver can keep the tables, or the trim has not finished in time.
+            TrimHeldError: No archiver can keep the rows or jobs, or the trim has timed out.
         """
         deadline = self.internals.deadline(timeout)
         return await self.internals.backend.trim(

@@ -1,13 +1,26 @@
-"""The version of the installed package."""
+"""The version of the installed package, and the versions that are too old to work with it."""
 
 from __future__ import annotations
 
+import re
 from functools import cache
 
 UNKNOWN_VERSION = "unknown"
 
 VERSION_COUNTER_PREFIX = "version_"
 """A server reports its version as a counter whose name is this prefix and the version."""
+
+_PREVIOUS_RELEASE_BUILD = 20261231142953
+"""The development number of release 0.5, whose package is `0.1.1.dev` with this number."""
+
+
+def is_too_old(version: str | None) -> bool:
+    """Return True if a package version is known to precede release 0.5.
+
+    A build without git metadata has the development number 0, which identifies no release.
+    """
+    build = re.match(r"0\.1\.1\.dev([0-9]+)", version or "")
+    return version == "0.1.0" or (build is not None and 0 < int(build[1]) < _PREVIOUS_RELEASE_BUILD)
 
 
 @cache

@@ -129,7 +129,8 @@ async def test_replica_is_a_problem_if_it_is_more_than_one_release_behind(world)
     assert await Poller(world).problems() == []
     report_version(world.follower, 9)
     (problem,) = await Poller(world).problems()
-    assert problem.startswith(f"replica {world.follower.name[-1]} runs a release before 0.5")
+    assert problem.startswith(f"replica {world.follower.name[-1]} (version ")
+    assert "runs a release before 0.5" in problem
 
 
 @cluster_test(**CHAIN)
@@ -139,7 +140,9 @@ async def test_servers_that_ignore_all_newer_requests_are_of_the_first_release(w
     poller = Poller(
         world, ignored=dict.fromkeys((world.follower.address, world.units[0].address), newer)
     )
-    assert [each.partition("), ")[0] for each in await poller.problems()] == [
-        f"replica {world.follower.name[-1]} runs a release before 0.5 (version unknown",
-        "unit 1 runs a release before 0.5 (version unknown",
+    assert [
+        each.partition(" runs a release before 0.5")[0] for each in await poller.problems()
+    ] == [
+        f"replica {world.follower.name[-1]} (version unknown)",
+        "unit 1 (version unknown)",
     ]

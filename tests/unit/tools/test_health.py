@@ -201,8 +201,8 @@ def test_move_that_lacks_disk_space_names_the_unit():
 def test_placement_that_the_cluster_will_not_repair_is_only_a_remark():
     pinned = {"placement_repair": 1, "placement_pinned_1": 1, "placement_pinned_2": 1}
     for health, text in (
-        (_placed(SPARE, repairs={"compiled": 1}), "upgrade it, or run corfu unit replace 2 7"),
         (_placed(SPARE, repairs={"placement_repair": 0}), "repair_placement=false"),
+        (_placed(SPARE, repairs={"placement_repair": 0}), ", or run corfu unit replace 2 7"),
         (_placed(SPARE, repairs=pinned), "an operator chose its units"),
     ):
         (remark,) = health.remarks

@@ -13,6 +13,7 @@ from corfu.display import duration_text
 from corfu.health import SILENT_MS
 from corfu.refusals import reports_loss
 from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.version import is_too_old
 
 SERVERS = ("sequencer", "storage", "archiver")
 _CLIENTS = ("mirror", "backup", "console")
@@ -22,9 +23,6 @@ ROLES = (*SERVERS, "gateway", "kinesis", "pulsar", *_CLIENTS)
 _STABLE_S = SILENT_MS / 1000 + 1
 """How long the cluster must stay healthy. The status shows a failed unit only after a delay."""
 _POLL_S = 1.5
-
-_PREVIOUS_RELEASE_BUILD = 20261231142953
-"""The development number of release 0.5, whose package is `0.1.1.dev` with this number."""
 
 T = TypeVar("T")
 
@@ -135,19 +133,8 @@ class _Status(_Replicas, frozen=True):
         versions |= {f"gateway {each.address}": each.version for each in self.gateways}
         if self.archive is not None:
             versions |= {f"archiver {e.address}": e.version for e in self.archive.archivers}
-        return [name for name, version in versions.items() if _is_too_old(version)]
-
-
-def _is_too_old(version: str | msgspec.UnsetType | None) -> bool:
-    """Return True if a package version is known to precede release 0.5.
-
-    The status of releases 0.1 and 0.2 has no versions. A later one has None for a server that has
-    not reported its version in time. A build without git metadata has the development number 0.
-    """
-    if version is msgspec.UNSET or version == "0.1.0":
-        return True
-    build = re.match(r"0\.1\.1\.dev([0-9]+)", version or "")
-    return build is not None and 0 < int(build[1]) < _PREVIOUS_RELEASE_BUILD
+        # The status of releases 0.1 and 0.2 has no versions.
+        return [name for name, v in versions.items() if v is msgspec.UNSET or is_too_old(v)]
 
 
 @dataclass(frozen=True, slots=True, kw_only=True)

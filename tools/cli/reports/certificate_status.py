@@ -15,7 +15,7 @@ EXPIRY_WARNING_S = 14 * 86400
 
 def certificate_expiries(health: Health, counts: Counts) -> dict[str, int]:
     """Return the Unix time at which each TLS listener's certificate expires, by its address."""
-    leader = counts.get(health.leader_address, {}) if health.leader_address else {}
+    leader = health.leader_counts(counts)
     return {
         name.removeprefix(CERTIFICATE_COUNTER_PREFIX): value
         for name, value in sorted(leader.items())

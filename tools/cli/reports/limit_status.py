@@ -12,18 +12,12 @@ from corfu.tools.cli.clients.admin_client import Counts
 LimitUsage = Mapping[ClusterLimit, Usage]
 
 
-def _leader_usage(health: Health, counts: Counts) -> LimitUsage:
-    """Return the usage that the leader reports; empty without a leader."""
-    leader = health.leader_address
-    return {} if leader is None else usage_in(counts.get(leader, {}))
-
-
 def with_limits(health: Health, counts: Counts) -> Health:
     """Return `health` with a remark for each limit that is nearly reached."""
     remarks = [
         f"the cluster has {usage.used:,} {limit.title}, which is "
         f"{100 * usage.used // usage.maximum} % of the limit of {usage.maximum:,}: {limit.remedy}"
-        for limit, usage in _leader_usage(health, counts).items()
+        for limit, usage in usage_in(health.leader_counts(counts)).items()
         if usage.is_high
     ]
     return replace(health, remarks=(*health.remarks, *remarks))

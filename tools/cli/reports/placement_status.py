@@ -39,7 +39,7 @@ def with_placement(
     }
     remarks = [*health.remarks, *_missing_zones(locations, health.best.drained)]
     health = replace(health, locations=locations)
-    leader = {} if health.leader_address is None else counts.get(health.leader_address, {})
+    leader = health.leader_counts(counts)
     placement = _placement(health, leader)
     if placement is None:
         return replace(health, remarks=tuple(remarks))
@@ -112,10 +112,7 @@ def _shared_text(placement: Placement, move: Move) -> str:
 def _disabled_reason(health: Health, counts: Counts) -> str | None:
     """Return why the cluster does not repair placement; None if it does."""
     for replica in health.replicas:
-        counters = counts.get(replica.address)
-        if counters and REPAIR_COUNTER not in counters:
-            return f"replica {replica.id} runs a version without placement repair: upgrade it"
-        if counters and not counters[REPAIR_COUNTER]:
+        if counts.get(replica.address, {}).get(REPAIR_COUNTER) == 0:
             return f"replica {replica.id} runs with repair_placement=false: remove that setting"
     return None
 

@@ -213,8 +213,7 @@ class ClusterSnapshot:
     @property
     def leader_counts(self) -> Mapping[str, int]:
         """The leader's counters; empty if there is no leader, or it did not respond."""
-        leader = self.health.leader_address
-        return {} if leader is None else self.counts.get(leader, {})
+        return self.health.leader_counts(self.counts)
 
     @property
     def commit_s(self) -> dict[Address, float]:

@@ -31,7 +31,7 @@ from corfu.messages import (
 )
 from corfu.messages.overloads import GetArchiveMembers
 from corfu.ports import UnansweredError
-from corfu.tools.cli.clients.admin_client import SERVER_TIMEOUT_S, AdminClient, Counts
+from corfu.tools.cli.clients.admin_client import SERVER_TIMEOUT_S, AdminClient, Counts, leader_with
 from corfu.tools.cli.clients.stream_policy import PAUSED
 from corfu.tools.cli.common.tables import counted, offset_range_text
 from corfu.types import OFFSET_MAX, Address, Offset, Range, RequestId, StreamId
@@ -167,10 +167,7 @@ class LastBackup:
 
 
 async def read_archive(client: AdminClient, health: Health, counts: Counts) -> ArchiveReport | None:
-    """Return the archive's state; None if the archive is off, or no replica reports it.
-
-    Only a replica that has an archive is asked, because an older version would not reply.
-    """
+    """Return the archive's state; None if the archive is off, or no replica reports it."""
     leader = health.leader_address
     replicas = [each.address for each in health.replicas]
     replicas = [each for each in replicas if counts.get(each, {}).get("has_archive")]
@@ -199,8 +196,7 @@ async def read_idle_archivers(
     client: AdminClient, health: Health, counts: Counts
 ) -> tuple[ArchiverInfo, ...] | None:
     """Return the live archivers of an idle archive; None unless the leader reports one."""
-    leader = health.leader_address
-    if leader is None or not counts.get(leader, {}).get("archive_idle"):
+    if (leader := leader_with(health, counts, "archive_idle")) is None:
         return None
     reply = await client.ask(leader, GetArchive(client.new_request(), False), SERVER_TIMEOUT_S)
     return reply.archivers if isinstance(reply, ArchiveIs) else None

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import re
 from collections.abc import Collection, Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from itertools import compress
@@ -16,11 +15,8 @@ from corfu.health import Health, is_up
 from corfu.messages import ArchiverInfo, Cell, MemberStatus
 from corfu.tools.cli.clients.admin_client import AdminClient, Counts, leader_with
 from corfu.types import Address
-from corfu.version import UNKNOWN_VERSION, VERSION_COUNTER_PREFIX
-from corfu.version_skew import is_old_replica, is_old_unit
-
-_UNSUPPORTED_BUILD_MAX = 20261229230208
-"""The development number of release 0.4, the newest release that is more than one behind."""
+from corfu.version import UNKNOWN_VERSION, VERSION_COUNTER_PREFIX, is_too_old
+from corfu.version_skew import is_old_replica, is_old_unit, skew_text
 
 _UPGRADE_NOTE = (
     "features such as failover while a chain is down are off: once all replicas run this version, "
@@ -95,17 +91,6 @@ def _listed(role: str, names: list[str]) -> str:
     return f"{role}{'s' if len(names) > 1 else ''} {', '.join(names)}"
 
 
-def is_unsupported(version: str | None) -> bool:
-    """Return True for the package version of release 0.4 or an earlier one.
-
-    A build without git metadata has the development number 0, which identifies no release.
-    """
-    public = (version or "").partition("+")[0]
-    if build := re.fullmatch(r"0\.1\.1\.dev([0-9]{14})", public):
-        return int(build[1]) <= _UNSUPPORTED_BUILD_MAX
-    return public == "0.1.0"
-
-
 async def find_unsupported(client: AdminClient, health: Health) -> frozenset[Address]:
     """Return the replicas and units whose replies show that they are too old.
 
@@ -125,11 +110,9 @@ def with_unsupported_servers(
 ) -> Health:
     """Add a problem for each server that is too old by its version, or is `known` to be."""
     found = [
-        f"{each.role} {each.name} runs a release before 0.5 (version "
-        f"{each.version or UNKNOWN_VERSION}), and servers may be at most one release behind: "
-        "upgrade it. A cluster of that release upgrades through 0.5, or with all servers stopped"
+        skew_text([f"{each.role} {each.name} (version {each.version or UNKNOWN_VERSION})"])
         for each in servers
-        if each.address in known or is_unsupported(each.version)
+        if each.address in known or is_too_old(each.version)
     ]
     return replace(health, problems=(*health.problems, *found))
 

@@ -7,7 +7,8 @@ from msgspec import structs
 
 from corfu.messages import KinesisGatewayStatus, MemberStatus, PulsarGatewayStatus
 from corfu.tools.cli.reports.polling import ServerSample
-from corfu.tools.cli.reports.version_status import is_unsupported, with_unsupported_servers
+from corfu.tools.cli.reports.version_status import with_unsupported_servers
+from corfu.version import is_too_old
 from tests.unit.tools.cli.reports.archive_reports import archive_snapshot
 
 RELEASE_0_4 = "0.1.1.dev20261229230208+g8c6af61"
@@ -15,7 +16,7 @@ RELEASE_0_4 = "0.1.1.dev20261229230208+g8c6af61"
 
 @pytest.mark.parametrize("version", ["0.1.0", "0.1.1.dev20261227213157+g3368f5f", RELEASE_0_4])
 def test_release_before_0_5_is_unsupported(version):
-    assert is_unsupported(version)
+    assert is_too_old(version)
 
 
 @pytest.mark.parametrize(
@@ -23,7 +24,7 @@ def test_release_before_0_5_is_unsupported(version):
     ["0.1.1.dev20261231142953+g52516c6", "0.6.0", "0.1.1.dev0+s5e0c1a9", "unknown", "", None],
 )
 def test_later_or_unidentified_version_is_supported(version):
-    assert not is_unsupported(version)
+    assert not is_too_old(version)
 
 
 def test_old_server_of_each_role_is_a_problem_with_a_remedy():
@@ -40,7 +41,7 @@ def test_old_server_of_each_role_is_a_problem_with_a_remedy():
         pulsar=(PulsarGatewayStatus("pulsar://pulsar", RELEASE_0_4, 0, 0, 0, 0, None),),
     )
     problems = with_unsupported_servers(health, snapshot.running, ()).problems
-    assert [each.partition(" runs a release before 0.5")[0] for each in problems] == [
+    assert [each.partition(" (version 0.1.")[0] for each in problems] == [
         "replica 1",
         "unit 2",
         "gateway kafka:9092",
@@ -48,4 +49,4 @@ def test_old_server_of_each_role_is_a_problem_with_a_remedy():
         "Kinesis gateway http://kinesis",
         "Pulsar gateway pulsar://pulsar",
     ]
-    assert all("upgrades through 0.5, or with all servers stopped" in each for each in problems)
+    assert all("upgrade the cluster to 0.5 first" in each for each in problems)
