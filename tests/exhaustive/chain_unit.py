@@ -33,8 +33,9 @@ from corfu.storage_units.storage.recovery import recover_store
 from corfu.storage_units.storage.store import Store
 from corfu.storage_units.unit import StorageUnit
 from corfu.timers import Timer, Timers
+from corfu.tools.lab.sim.disk import SimDisk
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId, State, SyncMode
-from tests.unit.corfu.fake_disk import FakeDisk
+from tests.unit.corfu.disk_faults import durable_copy
 from tests.unit.storage_units.unit_bench import CLUSTER, LEADER, WINDOW_END, unit_value
 
 from .canonical import Canonical
@@ -83,10 +84,10 @@ class Facts(NamedTuple):
     durable: View
 
 
-def _images() -> dict[int, FakeDisk]:
+def _images() -> dict[int, SimDisk]:
     images = {}
     for number in UNITS:
-        disk = images[number] = FakeDisk()
+        disk = images[number] = SimDisk()
         own = unit_value(number)
         format_unit(
             disk,
@@ -112,7 +113,7 @@ class UnitNode:
         self.number = number
         self._settings = settings
         self.name = f"u{number}"
-        self._disk = _IMAGES[number].copy()
+        self._disk = durable_copy(_IMAGES[number])
         self._life = 0
         self._alarms: list[str] = []
         self._start()

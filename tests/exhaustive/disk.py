@@ -9,7 +9,7 @@ from corfu.journal.execute import execute_all
 from corfu.journal.planner import Journal
 from corfu.ports import DiskOperation
 from corfu.runtime.committer import Committer
-from tests.unit.corfu.fake_disk import FakeDisk
+from corfu.tools.lab.sim.disk import SimDisk
 
 
 class _Timer:
@@ -31,7 +31,7 @@ class _NoTime:
 class _Worker:
     """Holds one batch until the search completes it."""
 
-    def __init__(self, disk: FakeDisk) -> None:
+    def __init__(self, disk: SimDisk) -> None:
         self.disk = disk
         self.batch: tuple[tuple[DiskOperation, ...], Callable[[], None]] | None = None
 
@@ -63,7 +63,7 @@ class DiskSide:
 
     def __init__(
         self,
-        disk: FakeDisk,
+        disk: SimDisk,
         journal: Journal,
         on_cut: Callable[[], None],
         on_durable: Callable[[], Sequence[Effect]] = tuple,

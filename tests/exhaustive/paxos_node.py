@@ -26,8 +26,9 @@ from corfu.sequencer.paxos.replication import PaxosTerm
 from corfu.sequencer.paxos.storage import ReplicaIdentity, VoteJournal, format_folder, restore
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.model import ApplyResult, ReplicaState, ReserveOffsets, first_state
+from corfu.tools.lab.sim.disk import SimDisk
 from corfu.types import Ballot, Epoch, Incarnation, Offset, ReplicaId, Slot
-from tests.unit.corfu.fake_disk import FakeDisk
+from tests.unit.corfu.disk_faults import durable_copy
 from tests.unit.sequencer.replica_bench import CLUSTER, bootstrap, incarnation, replica_address
 
 from .canonical import Canonical
@@ -87,11 +88,11 @@ def name_of(number: int) -> str:
     return f"r{number}"
 
 
-def _blank_images() -> dict[int, FakeDisk]:
+def _blank_images() -> dict[int, SimDisk]:
     """Return the folders of an initialised cluster in which no replica is in doubt or has voted."""
     images = {}
     for number in REPLICAS:
-        disk = images[number] = FakeDisk()
+        disk = images[number] = SimDisk()
         identity = ReplicaIdentity(CLUSTER, ReplicaId(number), incarnation(number))
         state = first_state(bootstrap(len(REPLICAS)).layout())
         format_folder(disk, identity, Slot(0), state, SETTINGS.journal, AcceptorDoubt.NONE)
@@ -113,7 +114,7 @@ class ReplicaNode:
     def __init__(self, number: int, *, ballots: int, proposals: int) -> None:
         """Create a replica with limits on the ballots that it starts and the values it proposes."""
         self.number = number
-        self._disk = _IMAGES[number].copy()
+        self._disk = durable_copy(_IMAGES[number])
         self._ballots = ballots
         self._proposals = proposals
         self._proposed = 0

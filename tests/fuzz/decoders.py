@@ -61,10 +61,10 @@ from corfu.sequencer.state.model import first_state
 from corfu.storage_units.storage.index_file import decode_index
 from corfu.tools.lab.history.files import HistoryFormatError, decode_history, encode_history
 from corfu.tools.lab.history.operations import Append, Mark, Operation, Outcome, Read
+from corfu.tools.lab.sim.disk import SimDisk
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId, Slot, StreamId, UnitId
 from tests.unit.corfu.batching import RECORDS, entry_of, signed, xerial
 from tests.unit.corfu.compressing import clicks, dictionary, every_compression
-from tests.unit.corfu.fake_disk import FakeDisk
 from tests.unit.storage_units.unit_bench import Bench
 
 from .bounds import LINK
@@ -240,7 +240,7 @@ def check_snapshot(data: bytes) -> None:
     if len(snapshot) >= 26:
         digest = xxh3_64_intdigest(data[10:18] + data[26:])
         snapshot[18:26] = digest.to_bytes(8, "little")
-    disk = FakeDisk()
+    disk = SimDisk()
     disk.write(SNAPSHOT_NAME, 0, bytes(snapshot))
     try:
         slot, state = read_snapshot(disk)

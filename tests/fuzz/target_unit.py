@@ -82,7 +82,7 @@ class _Snapshot(NamedTuple):
 
 
 class UnitTarget:
-    """One unit behind a link; every reply is encoded, every append committed to a fake disk."""
+    """One unit behind a link; every reply is encoded, every append committed to a simulated disk."""
 
     name = "unit"
     dispatched_min = 0.15

@@ -39,8 +39,8 @@ from corfu.messages import Message
 from corfu.sequencer.paxos import storage
 from corfu.sequencer.paxos.acceptor import AcceptedRecord, Acceptor, AcceptorDoubt, PromisedRecord
 from corfu.sequencer.state import model as state
+from corfu.tools.lab.sim.disk import SimDisk
 from corfu.types import Address, Incarnation, Slot
-from tests.unit.corfu.fake_disk import FakeDisk
 from tests.unit.formats_document import (
     BLOCKS,
     DATA_MESSAGES,
@@ -179,7 +179,7 @@ def test_layout_example_agrees() -> None:
 def _write_journal() -> bytes:
     """Return the first file of a unit's journal, written as a unit writes it."""
     header, *_, record = value_of("journal")
-    disk = FakeDisk()
+    disk = SimDisk()
     identity = corfu.storage_units.storage.identity.UnitIdentity(
         header.cluster, header.owner_id, header.incarnation, (), NAMES["SyncMode"].ALWAYS, "", True
     ).journal_identity()
@@ -245,14 +245,14 @@ def test_index_example_agrees() -> None:
 
 
 def test_unit_identity_example_agrees() -> None:
-    identity, disk = corfu.storage_units.storage.identity, FakeDisk()
+    identity, disk = corfu.storage_units.storage.identity, SimDisk()
     identity.write_identity(disk, value_of("unit-identity"))
     assert disk.read("identity", 0, 4096) == hex_of("unit-identity")
     assert identity.read_identity(disk) == value_of("unit-identity")
 
 
 def test_replica_identity_example_agrees() -> None:
-    identity, disk = corfu.sequencer.paxos.storage, FakeDisk()
+    identity, disk = corfu.sequencer.paxos.storage, SimDisk()
     data = hex_of("replica-identity")
     assert identity.encode_identity(value_of("replica-identity")) == data
     disk.write("identity", 0, data)
@@ -260,7 +260,7 @@ def test_replica_identity_example_agrees() -> None:
 
 
 def test_embedded_identity_example_agrees() -> None:
-    folder, disk, data = corfu.embedded.folder, FakeDisk(), hex_of("embedded-identity")
+    folder, disk, data = corfu.embedded.folder, SimDisk(), hex_of("embedded-identity")
     identity = value_of("embedded-identity")
     folder._write_identity(disk, identity, folder._FORMATTED)
     assert disk.read("identity", 0, len(data) + 1) == data
@@ -268,14 +268,14 @@ def test_embedded_identity_example_agrees() -> None:
 
 
 def test_streams_of_an_embedded_log_example_agrees() -> None:
-    disk, data = FakeDisk(), hex_of("embedded-streams")
+    disk, data = SimDisk(), hex_of("embedded-streams")
     disk.write("streams", 0, data)
     assert read_names(disk, "log").ids == value_of("embedded-streams")
     assert encode_names(StoredNames(value_of("embedded-streams"), {})) == data
 
 
 def test_groups_of_an_embedded_log_example_agrees() -> None:
-    disk, data = FakeDisk(), hex_of("embedded-groups")
+    disk, data = SimDisk(), hex_of("embedded-groups")
     groups = {name: StoredGroup(*each) for name, each in value_of("embedded-groups").items()}
     disk.write("groups", 0, data)
     assert read_groups(disk, "log") == groups
@@ -283,7 +283,7 @@ def test_groups_of_an_embedded_log_example_agrees() -> None:
 
 
 def test_manifest_of_an_embedded_log_example_agrees() -> None:
-    disk, data = FakeDisk(), 2 * hex_of("embedded-manifest")
+    disk, data = SimDisk(), 2 * hex_of("embedded-manifest")
     disk.write("manifest", 0, data)
     manifest = msgspec.convert(value_of("embedded-manifest"), LocalManifest)
     assert (read_manifest(disk, "log"), encode_manifest(manifest)) == (manifest, data)
@@ -308,7 +308,7 @@ def test_commands_examples_of_every_command_agree() -> None:
 def test_votes_examples_are_what_a_replica_journals() -> None:
     records, bodies = value_of("votes"), parts_of("votes")
     promised, accepted, _ = records
-    disk, identity = FakeDisk(), value_of("replica-identity")
+    disk, identity = SimDisk(), value_of("replica-identity")
     settings = corfu.journal.format.JournalSettings(4096, 2)
     journal = create(disk, storage.journal_identity(identity), settings, list)
     acceptor = Acceptor(NAMES["ballot"], {}, Slot(0), AcceptorDoubt.NONE)
@@ -328,7 +328,7 @@ def test_votes_examples_are_what_a_replica_journals() -> None:
 
 
 def test_snapshot_example_agrees() -> None:
-    disk, data = FakeDisk(), hex_of("snapshot")
+    disk, data = SimDisk(), hex_of("snapshot")
     assert storage.encode_snapshot(*value_of("snapshot")) == data
     disk.write("snapshot", 0, data)
     assert storage.read_snapshot(disk) == value_of("snapshot")

@@ -16,8 +16,8 @@ from corfu.link.transfer import fragments_of
 from corfu.sequencer.state.model import RaiseTrimMark
 from corfu.storage_units.storage.identity import UnitIdentity
 from corfu.storage_units.storage.index import length_bound, length_code
+from corfu.tools.lab.sim.disk import SimDisk
 from corfu.types import Offset
-from tests.unit.corfu.fake_disk import FakeDisk
 from tests.unit.formats_document import hex_of, value_of
 
 
@@ -75,7 +75,7 @@ def test_cbor_other_than_canonical_is_refused(body: bytes) -> None:
         schema.unpack(RaiseTrimMark, body)
 
 
-def _journal(disk: FakeDisk) -> Journal:
+def _journal(disk: SimDisk) -> Journal:
     identity: UnitIdentity = value_of("unit-identity")
     return create(disk, identity.journal_identity(), JournalSettings(4096, 2), list)
 
@@ -85,7 +85,7 @@ def _record(body_bytes: int) -> JournalRecord:
 
 
 def test_batch_that_ends_at_a_sector_is_followed_at_once() -> None:
-    journal = _journal(FakeDisk())
+    journal = _journal(SimDisk())
     # A batch header of 40 and a record header of 64 fill the sector with 408 bytes of body.
     first = journal.append(_record(408))
     journal.cut()
@@ -94,7 +94,7 @@ def test_batch_that_ends_at_a_sector_is_followed_at_once() -> None:
 
 
 def test_record_that_does_not_fit_the_rest_begins_the_next_file() -> None:
-    disk = FakeDisk()
+    disk = SimDisk()
     journal = _journal(disk)
     largest = journal.record_bytes_max()
     first = journal.append(_record(0))

@@ -7,12 +7,12 @@ from pathlib import Path
 from msgspec import json
 
 from corfu import Position
+from corfu.tools.lab.sim.disk import SimDisk
 from examples.recommender.checks import quality, replay
 from examples.recommender.model import Model, Update, learn
 from examples.recommender.producer import append, produce
 from examples.recommender.shop import ACTIONS, Event, Shop
 from examples.recommender.worker import work
-from tests.unit.corfu.fake_disk import FakeDisk
 from tests.unit.corfu.fake_local_log import fake_log
 from tests.unit.shop_events import events_of
 
@@ -63,7 +63,7 @@ def test_model_beats_most_popular_on_held_out_sessions():
 
 
 async def test_records_that_are_not_events_are_skipped_also_after_a_restart():
-    log, _ = fake_log(FakeDisk())
+    log, _ = fake_log(SimDisk())
     model, updates = Model(), log.stream("model").follow(0)
     async with log:
         for name in (*ACTIONS, "model"):

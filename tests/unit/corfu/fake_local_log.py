@@ -1,4 +1,4 @@
-"""Test helpers: an embedded log on a fake disk whose commits can be stalled."""
+"""Test helpers: an embedded log on a simulated disk whose commits can be stalled."""
 
 from __future__ import annotations
 
@@ -11,13 +11,13 @@ from corfu.formats.entry_ids import ClientId
 from corfu.journal.execute import execute_all
 from corfu.journal.format import JournalSettings
 from corfu.ports import DiskOperation
-from tests.unit.corfu.fake_disk import FakeDisk
+from corfu.tools.lab.sim.disk import SimDisk
 
 
 class StallingWorker:
     """A disk worker whose commits complete only when the test releases them."""
 
-    def __init__(self, disk: FakeDisk) -> None:
+    def __init__(self, disk: SimDisk) -> None:
         self.disk = disk
         self.stalled: list[Callable[[], None]] | None = None
         self.stalled_one = asyncio.Event()
@@ -61,7 +61,7 @@ class StallingWorker:
 
 
 def fake_log(
-    disk: FakeDisk, on_close: Callable[[], None] = lambda: None
+    disk: SimDisk, on_close: Callable[[], None] = lambda: None
 ) -> tuple[LocalLog, StallingWorker]:
     settings = JournalSettings(file_bytes=1 << 16, spares_wanted=2)
     store = open_store(disk, "folder", settings, lambda count: bytes(range(count)))

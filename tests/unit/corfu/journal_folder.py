@@ -1,4 +1,4 @@
-"""A journal on a fake disk, with helpers to write records and collect recovered ones."""
+"""A journal on a simulated disk, with helpers to write records and collect recovered ones."""
 
 from __future__ import annotations
 
@@ -20,7 +20,7 @@ from corfu.journal.format import (
 from corfu.journal.planner import Journal
 from corfu.journal.recovery import Recovered, create, recover
 from corfu.types import ClusterId, Incarnation
-from tests.unit.corfu.fake_disk import FakeDisk
+from tests.unit.corfu.disk_faults import CrashingDisk, durable_copy
 
 IDENTITY = JournalIdentity(ClusterId(b"cluster1"), 1, 7, Incarnation(b"incarnation-0001"))
 SETTINGS = JournalSettings(file_bytes=4096, spares_wanted=2, offset_kinds=frozenset({1}))
@@ -50,7 +50,7 @@ class RecoveryResult:
 @dataclass(slots=True)
 class Folder:
     native: ClassVar[ModuleType | None] = None
-    disk: FakeDisk = field(default_factory=FakeDisk)
+    disk: CrashingDisk = field(default_factory=CrashingDisk)
     identity: JournalIdentity = IDENTITY
     settings: JournalSettings = SETTINGS
     opening_bytes: int = 11
@@ -113,7 +113,7 @@ class Folder:
 
     def copy_and_recover(self) -> RecoveryResult:
         """Recover a copy of the folder, so that the current journal stays usable."""
-        return Folder(self.disk.copy(), self.identity, self.settings).recover()
+        return Folder(durable_copy(self.disk), self.identity, self.settings).recover()
 
     def as_incarnation(
         self, incarnation: bytes, earlier: Mapping[Incarnation, int | None]

@@ -1,4 +1,4 @@
-"""Tests of `FileDisk`, and of the fake disk against it."""
+"""Tests of `FileDisk`, and of the simulated disk against it."""
 
 from __future__ import annotations
 
@@ -24,15 +24,15 @@ from corfu.ports import (
     WriteAt,
 )
 from corfu.runtime.disk import FileDisk
-from tests.unit.corfu.fake_disk import FakeDisk
+from corfu.tools.lab.sim.disk import SimDisk
 from tests.unit.corfu.journal_folder import IDENTITY, SETTINGS, data_record
 
 
-@pytest.fixture(params=["file", "fake"])
+@pytest.fixture(params=["file", "simulated"])
 def disk(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[Disk]:
-    """Both implementations, so that the fake is checked against the real disk."""
-    if request.param == "fake":
-        yield FakeDisk()
+    """Both implementations, so that the simulated disk is checked against the real one."""
+    if request.param == "simulated":
+        yield SimDisk()
         return
     real = FileDisk(tmp_path)
     yield real

@@ -21,7 +21,7 @@ from corfu.ports import (
 )
 from corfu.runtime.disk import FileDisk
 from corfu.runtime.disk_worker import ThreadDiskWorker
-from tests.unit.corfu.fake_disk import FakeDisk
+from corfu.tools.lab.sim.disk import SimDisk
 
 
 class Loop:
@@ -41,7 +41,7 @@ class Loop:
         return self._calls.empty()
 
 
-class FailingDisk(FakeDisk):
+class FailingDisk(SimDisk):
     """Disk on which every sync fails."""
 
     def sync(self, name: str) -> None:
@@ -49,7 +49,7 @@ class FailingDisk(FakeDisk):
 
 
 def test_worker_runs_in_order_and_calls_back_on_the_loop() -> None:
-    loop, disk, order = Loop(), FakeDisk(), list[str]()
+    loop, disk, order = Loop(), SimDisk(), list[str]()
     made = ThreadDiskWorker(disk, loop.call_soon_threadsafe, lambda error: order.append("fatal"))
     worker: DiskWorker = made
     worker.run([WriteAt("one", 0, b"1"), Sync("one")], lambda: order.append("first"))
@@ -69,7 +69,7 @@ def test_worker_runs_in_order_and_calls_back_on_the_loop() -> None:
     assert not [thread for thread in threading.enumerate() if thread.name.startswith("disk")]
 
 
-class RecordingDisk(FakeDisk):
+class RecordingDisk(SimDisk):
     """Disk that records which thread writes, and blocks syncs until `resume` is set."""
 
     def __init__(self) -> None:
@@ -105,7 +105,7 @@ def test_worker_writes_inline_without_sync_unless_work_is_queued() -> None:
     worker.close()
 
 
-class SlowAllocation(FakeDisk):
+class SlowAllocation(SimDisk):
     """Disk that blocks allocations until `resume` is set."""
 
     def __init__(self) -> None:
@@ -149,7 +149,7 @@ def test_worker_failed_sync_is_fatal_once_and_ends_all_commits() -> None:
 
 
 def test_worker_background_error_goes_to_its_caller() -> None:
-    loop, disk = Loop(), FakeDisk(capacity=1000)
+    loop, disk = Loop(), SimDisk(capacity_bytes=1000)
     fatal: list[OSError] = []
     results: list[OSError | None] = []
     worker = ThreadDiskWorker(disk, loop.call_soon_threadsafe, fatal.append)

@@ -23,7 +23,7 @@ from corfu.journal.format import (
 )
 from corfu.journal.planner import replace_file
 from corfu.ports import Allocate, DiskOperation, Remove, Rename, Sync, SyncFolder, WriteAt
-from tests.unit.corfu.fake_disk import FakeDisk
+from corfu.tools.lab.sim.disk import SimDisk
 from tests.unit.corfu.journal_folder import Folder, data_record
 
 pytestmark = pytest.mark.usefixtures("tails")
@@ -301,7 +301,7 @@ def test_create_in_a_folder_with_a_journal_is_refused() -> None:
 
 
 def test_replace_file_is_atomic_and_ends_durable() -> None:
-    disk = FakeDisk()
+    disk = SimDisk()
     execute_all(disk, replace_file("index", b"old and long"))
     operations = replace_file("index", b"new")
     assert operations[0] == Allocate("index.tmp", 0)

@@ -20,9 +20,10 @@ from corfu.journal.format import (
 from corfu.journal.planner import Journal
 from corfu.journal.recovery import Recovered, create, recover
 from corfu.ports import DiskOperation
+from corfu.tools.lab.sim.disk import Crashed
 from corfu.types import ClusterId, Incarnation
 from tests.size import some
-from tests.unit.corfu.fake_disk import Crash, FakeDisk
+from tests.unit.corfu.disk_faults import CrashingDisk, durable_copy
 
 IDENTITY = JournalIdentity(ClusterId(b"cluster1"), 1, 7, Incarnation(b"incarnation-0001"))
 SETTINGS = JournalSettings(file_bytes=8192, spares_wanted=2, offset_kinds=frozenset({1}))
@@ -33,7 +34,7 @@ DATA, STATE = 1, 2
 class Owner:
     """Appends, commits and releases at random, and knows what must be there after a crash."""
 
-    disk: FakeDisk
+    disk: CrashingDisk
     rng: random.Random
     journal: Journal | None = None
     next_offset: int = 0
@@ -133,7 +134,7 @@ class Owner:
             assert journal.parse(place, data) == self.appended[offset]
 
 
-def highest_name(disk: FakeDisk) -> str:
+def highest_name(disk: CrashingDisk) -> str:
     return max(name for name in disk.names() if name.startswith("journal-"))
 
 
@@ -142,7 +143,7 @@ def run_until_crash(owner: Owner, steps: int, crash_in: int | None) -> bool:
     try:
         for _ in range(steps):
             owner.step()
-    except Crash:
+    except Crashed:
         return True
     return False
 
@@ -154,7 +155,7 @@ def recover_through_crashes(owner: Owner, fault: Callable[[], None], crashes: in
         highest = highest_name(owner.disk)
         try:
             recovered = owner.recover()
-        except Crash:
+        except Crashed:
             # Or a serial could be used twice.
             assert highest_name(owner.disk) >= highest
             fault()
@@ -182,7 +183,7 @@ def test_journal_crash_at_each_operation_keeps_what_was_committed(mode: str, see
     crash_in = 0
     crashed = True
     while crashed:
-        owner = Owner(FakeDisk(), random.Random(seed))
+        owner = Owner(CrashingDisk(), random.Random(seed))
         owner.start()
         crashed = run_until_crash(owner, 12, crash_in)
         fault = fault_of(mode, owner)
@@ -199,7 +200,7 @@ def test_journal_crash_at_each_operation_keeps_what_was_committed(mode: str, see
 @pytest.mark.sized
 @pytest.mark.parametrize("seed", range(some(100)))
 def test_journal_many_crashes_in_one_life_keep_what_was_committed(seed: int) -> None:
-    owner = Owner(FakeDisk(), random.Random(seed))
+    owner = Owner(CrashingDisk(), random.Random(seed))
     owner.start()
     for _ in range(8):
         run_until_crash(owner, 20, owner.rng.randrange(90))
@@ -214,13 +215,13 @@ def test_journal_many_crashes_in_one_life_keep_what_was_committed(seed: int) -> 
 @pytest.mark.rule("restart-writes-again")
 @pytest.mark.parametrize("seed", range(some(10)))
 def test_recovery_crash_at_each_of_its_operations_yields_the_same_records(seed: int) -> None:
-    owner = Owner(FakeDisk(), random.Random(seed))
+    owner = Owner(CrashingDisk(), random.Random(seed))
     owner.start()
     run_until_crash(owner, 15, 20 + seed * 3)
     crash_in = 0
     crashed = True
     while crashed:
-        disk = owner.disk.copy()
+        disk = durable_copy(owner.disk)
         clone = Owner(disk, random.Random(seed), None, owner.next_offset, owner.appended)
         clone.committed = set(owner.committed)
         clone.released = set(owner.released)
@@ -228,7 +229,7 @@ def test_recovery_crash_at_each_of_its_operations_yields_the_same_records(seed: 
         try:
             clone.recover()
             crashed = False
-        except Crash:
+        except Crashed:
             disk.crash_in = None
             if crash_in % 2:
                 disk.power_cut(clone.rng)
@@ -244,12 +245,12 @@ def test_create_crash_at_each_operation_can_be_done_again(seed: int) -> None:
     crash_in = 0
     crashed = True
     while crashed:
-        owner = Owner(FakeDisk(), random.Random(seed))
+        owner = Owner(CrashingDisk(), random.Random(seed))
         owner.disk.crash_in = crash_in
         try:
             owner.start()
             crashed = False
-        except Crash:
+        except Crashed:
             owner.disk.crash_in = None
             owner.disk.power_cut(owner.rng)
             try:

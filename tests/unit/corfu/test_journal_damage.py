@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import random
+from copy import deepcopy
 
 import pytest
 
@@ -17,9 +18,10 @@ from corfu.journal.format import (
     journal_name,
 )
 from corfu.journal.planner import Journal
+from corfu.tools.lab.sim.disk import Crashed, SimDisk
 from corfu.types import ClusterId, Incarnation
 from tests.size import sized
-from tests.unit.corfu.fake_disk import Crash, FakeDisk
+from tests.unit.corfu.disk_faults import durable_copy, make_unreadable, truncate
 from tests.unit.corfu.journal_folder import DATA, IDENTITY, Folder, RecoveryResult, data_record
 
 pytestmark = pytest.mark.usefixtures("tails")
@@ -48,13 +50,13 @@ def unnamed(back: RecoveryResult) -> bool:
     return damage or back.recovered.doubt.unknown or bool(back.recovered.missing)
 
 
-def check_flips(source: FakeDisk, count: int, names: list[str]) -> tuple[int, int]:
+def check_flips(source: SimDisk, count: int, names: list[str]) -> tuple[int, int]:
     """Flip the files' bytes in turn. Return the numbers of detected and undetected flips."""
     noticed = quiet = 0
     for name in names:
         for position in range(0, source.size(name), STEP):
-            folder = Folder(source.copy())
-            folder.disk.flip(name, position, 1 << position % 8)
+            folder = Folder(durable_copy(source))
+            folder.disk.flip(name, position, position % 8)
             back = folder.recover()
             for offset, record in back.records.items():
                 assert record == data_record(offset, len(record.body))
@@ -244,7 +246,7 @@ def test_finished_file_cut_short_is_damage() -> None:
     folder = Folder()
     journal = folder.create()
     count = fill(folder, journal, 2)
-    folder.disk.truncate(journal_name(journal.live[0]), 2048)
+    truncate(folder.disk, journal_name(journal.live[0]), 2048)
     back = folder.recover()
     assert set(range(count)) - set(back.records)
     assert unnamed(back)
@@ -281,7 +283,7 @@ def test_unreadable_sector_before_a_mark_is_damage_and_after_it_doubt() -> None:
             while not journal.live:
                 folder.commit(journal, data_record(1 + len(places), 600))
                 places.append(places[0])
-        folder.disk.unreadable = {journal_name(places[0].serial): {places[0].position}}
+        make_unreadable(folder.disk, journal_name(places[0].serial), places[0].position)
         if not marked:
             with pytest.raises(JournalLostError):
                 folder.recover()
@@ -337,7 +339,7 @@ def test_skip_is_not_asked_when_the_opening_of_the_newest_file_is_damaged() -> N
     journal = folder.create()
     fill(folder, journal, 2)
     folder.commit(journal, data_record(900))
-    folder.disk.flip(journal_name(journal.serial), 700, 255)
+    folder.disk.flip(journal_name(journal.serial), 700, 7)
     back = folder.recover(skip=lambda serial: True)
     assert back.skip_asked == []
     assert 0 in back.records
@@ -412,8 +414,8 @@ def test_flip_in_the_newest_file_never_makes_a_freed_file_missing() -> None:
     assert journal_name(2) not in folder.disk.names()
     name = journal_name(journal.serial)
     for position in range(512, 1536):
-        clone = Folder(folder.disk.copy())
-        clone.disk.flip(name, position, 1 << position % 8)
+        clone = Folder(durable_copy(folder.disk))
+        clone.disk.flip(name, position, position % 8)
         assert clone.recover().recovered.missing == (), position
 
 
@@ -423,7 +425,7 @@ def test_recycled_file_that_never_got_its_header_is_ignored() -> None:
     count = fill(folder, journal, 1)
     # Its old header has a serial and an incarnation that are no longer known.
     other = JournalIdentity(IDENTITY.cluster, 1, 7, Incarnation(bytes(16)))
-    stale = Folder(FakeDisk(), other)
+    stale = Folder(SimDisk(), other)
     sector = stale.disk.read(journal_name(stale.create().serial), 0, 4096)
     folder.disk.write(journal_name(journal.serial + 1), 0, sector)
     back = folder.recover()
@@ -446,9 +448,9 @@ def test_release_that_is_in_the_page_cache_only_frees_nothing_before_it_is_writt
         folder.disk.sync(journal_name(unused))
     for crash_in in range(20):
         for seed in range(4):
-            clone = Folder(folder.disk.clone())
+            clone = Folder(deepcopy(folder.disk))
             clone.disk.crash_in = crash_in
-            with contextlib.suppress(Crash):
+            with contextlib.suppress(Crashed):
                 clone.recover()
                 break
             clone.disk.crash_in = None
@@ -466,11 +468,12 @@ def test_newest_file_cut_short_is_refused_and_nothing_changed(length: int) -> No
     end = fill(folder, journal, 2)
     folder.commit(journal, data_record(end, 40))
     name = journal_name(journal.serial)
-    folder.disk.truncate(name, length)
-    before = folder.disk.changes
+    truncate(folder.disk, name, length)
+    changes = []
+    folder.disk.before_operation = lambda *change: changes.append(change)
     with pytest.raises(CutFileError, match=f"{name}: cut short at byte {length}"):
         folder.recover()
-    assert folder.disk.changes == before
+    assert changes == []
 
 
 def test_spare_that_a_kill_left_in_the_page_cache_has_its_length_before_it_has_a_name() -> None:
@@ -486,9 +489,9 @@ def test_spare_that_a_kill_left_in_the_page_cache_has_its_length_before_it_has_a
     folder.disk.allocate("spare-8000000000000009", 4096)
     for crash_in in range(12):
         for seed in range(6):
-            clone = Folder(folder.disk.clone())
+            clone = Folder(deepcopy(folder.disk))
             clone.disk.crash_in = crash_in
-            with contextlib.suppress(Crash):
+            with contextlib.suppress(Crashed):
                 clone.recover()
             clone.disk.crash_in = None
             clone.disk.power_cut(random.Random(seed))

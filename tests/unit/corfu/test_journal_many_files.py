@@ -117,6 +117,6 @@ def test_clean_shutdown_removes_the_version_file_if_a_full_state_fits(files, has
     folder.mark(journal, clean=True)
     assert (VERSION_NAME in folder.disk.names()) == has_version_file
     # The start needs no free space.
-    folder.disk.capacity = 0
+    folder.disk.capacity_bytes = 0
     assert len(folder.recover().records) == offset
     assert (VERSION_NAME in folder.disk.names()) == has_version_file

@@ -6,8 +6,8 @@ import errno
 import pytest
 
 import corfu
+from corfu.tools.lab.sim.disk import SimDisk
 from tests.sim.members import join, produce
-from tests.unit.corfu.fake_disk import FakeDisk
 from tests.unit.corfu.fake_local_log import fake_log
 
 
@@ -31,7 +31,7 @@ def test_cursors_and_fences_survive_reopening(tmp_path):
 
 
 async def test_members_share_the_slots_and_process_each_record_once():
-    log, _ = fake_log(FakeDisk())
+    log, _ = fake_log(SimDisk())
     seen, members = [], [join(log), join(log)]
 
     async def consume(member, joined):
@@ -58,7 +58,7 @@ async def test_members_share_the_slots_and_process_each_record_once():
 
 
 async def test_new_group_starts_at_the_trim_mark_and_writes_dead_letters():
-    log, _ = fake_log(FakeDisk())
+    log, _ = fake_log(SimDisk())
     async with log:
         await produce(log, [0])
         await log.trim(corfu.LATEST)
@@ -74,7 +74,7 @@ async def test_new_group_starts_at_the_trim_mark_and_writes_dead_letters():
 
 
 async def test_cursors_that_cannot_be_stored_are_reported():
-    log, worker = fake_log(FakeDisk())
+    log, worker = fake_log(SimDisk())
     async with log:
         await produce(log, [0])
         member = await join(log).__aenter__()

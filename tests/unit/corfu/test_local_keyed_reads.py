@@ -7,8 +7,8 @@ import pytest
 import corfu
 import corfu.sync
 from corfu.storage_units.storage.posting_file import POSTINGS_PREFIX
+from corfu.tools.lab.sim.disk import SimDisk
 from tests.keyed_reads import append_keys, check_keys, listed
-from tests.unit.corfu.fake_disk import FakeDisk
 from tests.unit.corfu.fake_local_log import fake_log
 
 ENTRY_BYTES = 40_000
@@ -25,7 +25,7 @@ def posting_files(disk):
 
 async def filled_disk():
     """Return a folder with a key's two records and a row, among 70 large entries."""
-    disk = FakeDisk()
+    disk = SimDisk()
     await fake_log(disk)[0].close()
     # In a folder of an earlier version, all entries stay in the journal.
     disk.remove("manifest")
@@ -91,7 +91,7 @@ async def test_trim_between_two_indexed_entries_is_reported_and_removes_the_file
 
 
 async def test_entry_that_is_not_durable_is_in_no_index_file():
-    disk = FakeDisk()
+    disk = SimDisk()
     log, worker = fake_log(disk)
     stream = await append_keys(log, 70)
     worker.stalled = []

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from copy import deepcopy
 from pathlib import Path
 from typing import Any
 
@@ -21,8 +22,8 @@ from corfu.errors import (
     UnwrittenError,
     UsageError,
 )
+from corfu.tools.lab.sim.disk import SimDisk
 from corfu.types import Offset, Position, State
-from tests.unit.corfu.fake_disk import FakeDisk
 from tests.unit.corfu.fake_local_log import fake_log
 
 
@@ -49,7 +50,7 @@ async def test_local_append_read_scan_and_reopen(tmp_path: Path) -> None:
 
 
 async def test_local_appends_of_one_turn_share_a_commit() -> None:
-    log, worker = fake_log(FakeDisk())
+    log, worker = fake_log(SimDisk())
     positions = await asyncio.gather(*(log.append(b"%d" % i) for i in range(100)))
     assert positions == [Position(Offset(0), i) for i in range(100)]
     assert worker.runs == 1
@@ -57,7 +58,7 @@ async def test_local_appends_of_one_turn_share_a_commit() -> None:
 
 
 async def test_local_append_is_not_visible_before_its_sync() -> None:
-    log, worker = fake_log(FakeDisk())
+    log, worker = fake_log(SimDisk())
     worker.stalled = []
     task = asyncio.create_task(log.append(b"x"))
     await worker.stalled_one.wait()
@@ -72,7 +73,7 @@ async def test_local_append_is_not_visible_before_its_sync() -> None:
 
 
 async def test_local_append_timeout_is_certain_only_while_queued() -> None:
-    log, worker = fake_log(FakeDisk())
+    log, worker = fake_log(SimDisk())
     worker.stalled = []
     first = asyncio.create_task(log.append(b"first", timeout=0.05))
     await worker.stalled_one.wait()
@@ -88,7 +89,7 @@ async def test_local_append_timeout_is_certain_only_while_queued() -> None:
 
 
 async def test_local_failed_disk_fails_all_calls_with_the_right_error() -> None:
-    log, worker = fake_log(FakeDisk())
+    log, worker = fake_log(SimDisk())
     worker.stalled = []
     written = asyncio.create_task(log.append(b"written"))
     await worker.stalled_one.wait()
@@ -108,7 +109,7 @@ async def test_local_failed_disk_fails_all_calls_with_the_right_error() -> None:
 
 
 async def test_local_full_disk_refuses_appends_and_still_trims() -> None:
-    disk = FakeDisk(capacity=5 << 16)
+    disk = SimDisk(capacity_bytes=5 << 16)
     log, _ = fake_log(disk)
     full = [log.append(bytes(8000), timeout=0.2) for _ in range(100)]
     ends = await asyncio.gather(*full, return_exceptions=True)
@@ -177,7 +178,7 @@ async def test_local_damage_while_open_is_lost(tmp_path: Path) -> None:
 
 
 async def test_local_follow_sees_old_and_new_and_ends_when_closed() -> None:
-    log, _ = fake_log(FakeDisk())
+    log, _ = fake_log(SimDisk())
     await log.append(b"old")
     follower = log.follow(corfu.EARLIEST)
     assert (await anext(follower)).data == b"old"
@@ -201,7 +202,7 @@ async def test_local_opened_twice_is_refused_by_name(tmp_path: Path) -> None:
 
 async def test_local_close_that_is_cancelled_frees_the_folder() -> None:
     freed: list[None] = []
-    log, worker = fake_log(FakeDisk(), on_close=lambda: freed.append(None))
+    log, worker = fake_log(SimDisk(), on_close=lambda: freed.append(None))
     worker.stalled = []
     append = asyncio.create_task(log.append(b"x"))
     await worker.stalled_one.wait()
@@ -246,14 +247,14 @@ async def test_local_arguments_of_a_wrong_kind_are_usage_errors(tmp_path: Path) 
 
 
 async def test_power_cut_after_any_disk_operation_leaves_no_record_without_its_stream() -> None:
-    disk, cuts, told = FakeDisk(), [], []
+    disk, cuts, told = SimDisk(), [], []
     log, worker = fake_log(disk)
 
     def watched(work):
         def each_of(operations):
             for operation in operations:
                 yield operation
-                cuts.append((disk.clone(), len(told)))
+                cuts.append((deepcopy(disk), len(told)))
 
         return lambda operations, done: work(each_of(operations), done)
 
@@ -273,7 +274,7 @@ async def test_power_cut_after_any_disk_operation_leaves_no_record_without_its_s
 
 
 async def test_damaged_names_are_reported_and_recreated_streams_find_their_records() -> None:
-    disk = FakeDisk()
+    disk = SimDisk()
     async with fake_log(disk)[0] as log:
         await log.append_many([log.stream(name).record(name.encode()) for name in "ab"])
     disk.flip("streams", 12, 1)
@@ -286,7 +287,7 @@ async def test_damaged_names_are_reported_and_recreated_streams_find_their_recor
 
 
 async def test_name_that_cannot_be_written_fails_its_append_and_no_other() -> None:
-    log, worker = fake_log(FakeDisk())
+    log, worker = fake_log(SimDisk())
     async with log:
         full = OSError(28, "No space left on device")
         worker.background = lambda _, done: asyncio.get_running_loop().call_soon(done, full)
@@ -302,7 +303,7 @@ async def test_name_that_cannot_be_written_fails_its_append_and_no_other() -> No
 async def test_streams_whose_names_give_one_id_stay_apart_up_to_the_limit(monkeypatch) -> None:
     monkeypatch.setattr(names, "_ID_MAX", 5)
     monkeypatch.setattr(names, "STREAMS_MAX", 5)
-    async with fake_log(FakeDisk())[0] as log:
+    async with fake_log(SimDisk())[0] as log:
         await log.append_many([log.stream(name).record(b"") for name in "abcde"])
         assert [each.stream async for each in log.scan(streams=[*"abcde"])] == [*"abcde"]
         with pytest.raises(corfu.LimitError):

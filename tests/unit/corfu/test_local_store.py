@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import errno
 import random
+from copy import deepcopy
 
 import pytest
 import xxhash
@@ -18,31 +19,32 @@ from corfu.journal.execute import execute_all
 from corfu.journal.format import JournalIdentity, JournalSettings
 from corfu.journal.recovery import recover
 from corfu.ports import WriteAt
+from corfu.tools.lab.sim.disk import Crashed
 from corfu.types import ClusterId, Incarnation, Offset
 from tests.size import sized, some
-from tests.unit.corfu.fake_disk import Crash, FakeDisk
+from tests.unit.corfu.disk_faults import CrashingDisk
 from tests.unit.corfu.first_local_log import FirstLocalLog, write_identity
 
 SETTINGS = JournalSettings(file_bytes=8192, spares_wanted=1)
 
 
-def open_(disk: FakeDisk) -> LocalStore:
+def open_(disk: CrashingDisk) -> LocalStore:
     return open_store(disk, "folder", SETTINGS, random.Random(1).randbytes)
 
 
-def commit(disk: FakeDisk, store: LocalStore) -> None:
+def commit(disk: CrashingDisk, store: LocalStore) -> None:
     execute_all(disk, store.journal.cut())
     store.journal.committed()
     store.committed()
 
 
-def spares(disk: FakeDisk, store: LocalStore) -> None:
+def spares(disk: CrashingDisk, store: LocalStore) -> None:
     while (operations := store.journal.spare_wanted()) is not None:
         execute_all(disk, operations)
         store.journal.spare_ready()
 
 
-def put(disk: FakeDisk, store: LocalStore, entry: bytes) -> Offset:
+def put(disk: CrashingDisk, store: LocalStore, entry: bytes) -> Offset:
     spares(disk, store)
     if store.needs_reservation:
         store.append_state()
@@ -52,7 +54,7 @@ def put(disk: FakeDisk, store: LocalStore, entry: bytes) -> Offset:
     return offset
 
 
-def get(disk: FakeDisk, store: LocalStore, offset: Offset) -> bytes | None:
+def get(disk: CrashingDisk, store: LocalStore, offset: Offset) -> bytes | None:
     """The entry, None if it is lost."""
     (cell,) = store.run([offset], 1)
     place = store.place([cell])
@@ -62,7 +64,7 @@ def get(disk: FakeDisk, store: LocalStore, offset: Offset) -> bytes | None:
 
 
 def test_store_reopened_has_every_entry_and_goes_on_behind_them() -> None:
-    disk = FakeDisk()
+    disk = CrashingDisk()
     store = open_(disk)
     entries = [b"%d" % i * 40 for i in range(300)]
     assert [put(disk, store, entry) for entry in entries] == list(range(300))
@@ -74,7 +76,7 @@ def test_store_reopened_has_every_entry_and_goes_on_behind_them() -> None:
 
 
 def test_store_trimmed_frees_files_and_remembers_the_mark() -> None:
-    disk = FakeDisk()
+    disk = CrashingDisk()
     store = open_(disk)
     for i in range(400):
         put(disk, store, b"%d" % i * 40)
@@ -93,7 +95,7 @@ def test_store_trimmed_frees_files_and_remembers_the_mark() -> None:
     assert get(disk, store, Offset(395)) == b"395" * 40
 
 
-def commit_if_dirty(disk: FakeDisk, store: LocalStore) -> None:
+def commit_if_dirty(disk: CrashingDisk, store: LocalStore) -> None:
     if store.journal.dirty:
         commit(disk, store)
 
@@ -104,7 +106,7 @@ def test_store_cut_short_anywhere_keeps_what_was_acknowledged(power: bool) -> No
     """Crash at every change, also while formatting and recovering; offsets are never reused."""
     for seed in range(some(200)):
         rng = random.Random(seed)
-        disk = FakeDisk()
+        disk = CrashingDisk()
         disk.rng = rng
         acknowledged: dict[Offset, bytes] = {}
         shown: dict[Offset, bytes] = {}
@@ -118,7 +120,7 @@ def test_store_cut_short_anywhere_keeps_what_was_acknowledged(power: bool) -> No
                     number += 1
                     entry = b"%d." % number * rng.randrange(1, 60)
                     acknowledged[put(disk, store, entry)] = entry
-            except Crash:
+            except Crashed:
                 pass
             disk.crash_in = None
             if power:
@@ -127,7 +129,7 @@ def test_store_cut_short_anywhere_keeps_what_was_acknowledged(power: bool) -> No
 
 
 def check(
-    disk: FakeDisk,
+    disk: CrashingDisk,
     store: LocalStore,
     acknowledged: dict[Offset, bytes],
     shown: dict[Offset, bytes],
@@ -147,7 +149,7 @@ def check(
 
 @pytest.mark.sized
 def test_store_any_flipped_bit_is_lost_or_harmless_never_unwritten() -> None:
-    disk = FakeDisk()
+    disk = CrashingDisk()
     store = open_(disk)
     entries = [b"%d" % i * 20 for i in range(60)]
     for entry in entries:
@@ -155,9 +157,9 @@ def test_store_any_flipped_bit_is_lost_or_harmless_never_unwritten() -> None:
     rng = random.Random(3)
     names = [name for name in disk.names() if name.startswith("journal-")]
     for _ in range(some(400)):
-        twin = disk.clone()
+        twin = deepcopy(disk)
         name = rng.choice(names)
-        twin.flip(name, rng.randrange(twin.size(name)), 1 << rng.randrange(8))
+        twin.flip(name, rng.randrange(twin.size(name)), rng.randrange(8))
         store = open_(twin)
         assert store.next >= 60
         found = [get(twin, store, Offset(i)) for i in range(60)]
@@ -172,7 +174,7 @@ def test_store_any_flipped_bit_is_lost_or_harmless_never_unwritten() -> None:
 
 
 def test_store_missing_journal_file_is_lost_once_and_not_an_end() -> None:
-    disk = FakeDisk()
+    disk = CrashingDisk()
     store = open_(disk)
     for i in range(300):
         put(disk, store, b"%d" % i * 40)
@@ -189,24 +191,24 @@ def test_store_missing_journal_file_is_lost_once_and_not_an_end() -> None:
 
 
 def test_store_foreign_folder_is_refused() -> None:
-    disk = FakeDisk()
+    disk = CrashingDisk()
     disk.write("photo.jpg", 0, b"x")
     with pytest.raises(UsageError, match=r"photo\.jpg"):
         open_(disk)
 
 
 def test_store_damaged_identity_is_corruption_naming_the_file() -> None:
-    disk = FakeDisk()
+    disk = CrashingDisk()
     open_(disk)
     for position in (0, 9, 12, 20, 40):
-        twin = disk.clone()
+        twin = deepcopy(disk)
         twin.flip(IDENTITY_NAME, position, 1)
         with pytest.raises(CorruptionError, match="folder/identity"):
             open_(twin)
 
 
 def test_store_lost_journal_is_corruption_not_a_new_log() -> None:
-    disk = FakeDisk()
+    disk = CrashingDisk()
     open_(disk)
     for name in disk.names():
         if name.startswith("journal-"):
@@ -216,7 +218,7 @@ def test_store_lost_journal_is_corruption_not_a_new_log() -> None:
 
 
 def test_store_settings_may_change_between_openings() -> None:
-    disk = FakeDisk()
+    disk = CrashingDisk()
     put(disk, open_(disk), b"x")
     wider = replace(SETTINGS, file_bytes=16384)
     store = open_store(disk, "folder", wider, random.Random(2).randbytes)
@@ -226,7 +228,7 @@ def test_store_settings_may_change_between_openings() -> None:
 def test_store_whose_restart_takes_the_last_spare_opens_all_the_same() -> None:
     """Recovery's rewrite may leave no room for the state record and no spare."""
     for size in range(5000, 5600, 8):
-        disk = FakeDisk()
+        disk = CrashingDisk()
         store = open_(disk)
         put(disk, store, b"first")
         offset = put(disk, store, b"x" * size)
@@ -240,7 +242,7 @@ def test_store_whose_restart_takes_the_last_spare_opens_all_the_same() -> None:
 
 
 def test_store_never_reuses_a_lost_offset_after_its_state_record_is_damaged() -> None:
-    disk = FakeDisk()
+    disk = CrashingDisk()
     store = open_(disk)
     put(disk, store, b"kept")
     spares(disk, store)
@@ -257,7 +259,7 @@ def test_store_never_reuses_a_lost_offset_after_its_state_record_is_damaged() ->
     for position, byte in enumerate(content):
         # Bytes that were never written are only sampled.
         if byte or position % 64 == 0:
-            twin = disk.clone()
+            twin = deepcopy(disk)
             twin.flip(newest, position, 4)
             assert open_(twin).next >= lost + 1, position
 
@@ -269,9 +271,9 @@ INCARNATION = b"incarnation-0001"
 
 def first_version(
     count: int, trim_mark: int = 0, settings: JournalSettings = SETTINGS
-) -> tuple[FakeDisk, dict[int, bytes]]:
+) -> tuple[CrashingDisk, dict[int, bytes]]:
     """Return a folder of release 0.1 after a kill, and its entries by offset."""
-    disk = FakeDisk()
+    disk = CrashingDisk()
     log = FirstLocalLog.fresh(disk, INCARNATION, settings)
     entries: dict[int, bytes] = {}
     while log.next < count:
@@ -284,16 +286,16 @@ def first_version(
     return disk, {offset: entry for offset, entry in entries.items() if offset >= trim_mark}
 
 
-def held(disk: FakeDisk, store: LocalStore) -> dict[int, bytes | None]:
+def held(disk: CrashingDisk, store: LocalStore) -> dict[int, bytes | None]:
     return {o: get(disk, store, Offset(o)) for o in range(store.trim_mark, store.next)}
 
 
-def kinds(disk: FakeDisk) -> set[int]:
+def kinds(disk: CrashingDisk) -> set[int]:
     """The kinds of record in the journal, as any release finds them."""
     found: set[int] = set()
     cluster, incarnation = ClusterId(INCARNATION[:8]), Incarnation(INCARNATION)
     recover(
-        disk.clone(),
+        deepcopy(disk),
         JournalIdentity(cluster, 3, 0, incarnation),
         SETTINGS,
         replay=lambda place, header, body: found.add(header.kind),
@@ -310,10 +312,10 @@ def test_first_version_opened_with_a_crash_anywhere_is_whole_and_marked_in_time(
     disk, entries = first_version(150, trim_mark=40)
     versions = []
     for crash_in in range(200):
-        twin = disk.clone()
+        twin = deepcopy(disk)
         twin.crash_in = crash_in
         whole = False
-        with contextlib.suppress(Crash):
+        with contextlib.suppress(Crashed):
             open_(twin)
             whole = True
         twin.crash_in = None
@@ -346,7 +348,7 @@ def test_first_version_with_a_torn_end_gives_no_offset_again() -> None:
     newest = max(name for name in disk.names() if name.startswith("journal-"))
     at = disk.read(newest, 0, disk.size(newest)).rindex(b"CJR") - 1
     for position in range(at, at + 64):
-        disk.flip(newest, position, 0xFF)
+        disk.flip(newest, position, 7)
     store = open_(disk)
     # The offset is unknown, so it may be any reserved one.
     assert store.next >= 256
@@ -362,9 +364,9 @@ def test_first_version_with_longer_files_than_a_unit_knows_is_copied(
     monkeypatch.setattr(corfu.embedded.store, "FILE_BYTES_MAX", SETTINGS.file_bytes)
     disk, entries = first_version(300, trim_mark=10, settings=replace(SETTINGS, file_bytes=32768))
     for crash_in in (*range(0, 400, sized(21, 14, 7)), None):
-        twin = disk.clone()
+        twin = deepcopy(disk)
         twin.crash_in = crash_in
-        with contextlib.suppress(Crash):
+        with contextlib.suppress(Crashed):
             open_(twin)
         twin.crash_in = None
         for _ in range(2):
@@ -373,7 +375,7 @@ def test_first_version_with_longer_files_than_a_unit_knows_is_copied(
             assert found == dict.fromkeys(found) | entries
 
 
-class FullDisk(FakeDisk):
+class FullDisk(CrashingDisk):
     """A full disk: existing bytes can be overwritten, but nothing can be allocated."""
 
     def write(self, name: str, position: int, data: bytes) -> None:
@@ -394,14 +396,14 @@ def test_first_version_on_a_full_disk_opens_so_that_it_can_be_trimmed() -> None:
 
 
 def test_first_version_with_interrupted_formatting_is_formatted_again() -> None:
-    disk = FakeDisk()
+    disk = CrashingDisk()
     write_identity(disk, INCARNATION[:8], INCARNATION, formatted=False)
     store = open_(disk)
     assert (store.next, disk.read(IDENTITY_NAME, 8, 2)) == (0, b"\0\2")
 
 
 def test_store_of_a_newer_version_is_refused_by_name() -> None:
-    disk = FakeDisk()
+    disk = CrashingDisk()
     open_(disk)
     data = bytearray(disk.read(IDENTITY_NAME, 0, 48))
     data[9] = 4

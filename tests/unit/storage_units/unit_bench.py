@@ -1,4 +1,4 @@
-"""Test harness: storage units on fake disks, whose effects the test executes explicitly."""
+"""Test harness: storage units on simulated disks, whose effects the test executes explicitly."""
 
 from __future__ import annotations
 
@@ -52,7 +52,7 @@ from corfu.types import (
     SyncMode,
     UnitId,
 )
-from tests.unit.corfu.fake_disk import FakeDisk
+from tests.unit.corfu.disk_faults import CrashingDisk
 from tests.unit.storage_units.fast_path_bench import FastPathBench
 
 CLUSTER = ClusterId(b"cluster!")
@@ -160,10 +160,10 @@ def _decoded(send):
 
 @dataclass(slots=True)
 class Bench:
-    """One unit with its fake disk, its core and its outgoing messages."""
+    """One unit with its simulated disk, its core and its outgoing messages."""
 
     id: int
-    disk: FakeDisk = field(default_factory=FakeDisk)
+    disk: CrashingDisk = field(default_factory=CrashingDisk)
     settings: UnitSettings = SETTINGS
     sync: SyncMode = SyncMode.ALWAYS
     alarms: list[str] = field(default_factory=list)

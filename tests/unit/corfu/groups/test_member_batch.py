@@ -7,13 +7,13 @@ from msgspec.structs import replace
 
 from corfu.fastpath import native
 from corfu.groups.member_batch import MemberBatch, RecordRange
-from tests.unit.corfu.fake_disk import FakeDisk
+from corfu.tools.lab.sim.disk import SimDisk
 from tests.unit.corfu.fake_local_log import fake_log
 
 
 @pytest.mark.parametrize("module", [None, native()], ids=["python", "compiled"])
 async def test_batch_behaves_like_the_list_of_its_records_with_their_fences(module):
-    log, _ = fake_log(FakeDisk())
+    log, _ = fake_log(SimDisk())
     async with log:
         log.internals.backend.codec.native = module
         stream = log.stream("s")

@@ -29,6 +29,7 @@ from corfu.messages import (
 from corfu.storage_units.storage.index import cell_location, entry_digest
 from corfu.storage_units.storage.index_file import index_name
 from corfu.types import Address, Epoch, Incarnation, Offset, Range, RequestId, State
+from tests.unit.corfu.disk_faults import durable_copy
 from tests.unit.storage_units.unit_bench import (
     CLIENT,
     LEADER,
@@ -487,7 +488,7 @@ def test_confirmation_is_journalled_with_the_next_commit(tail: Bench) -> None:
     tail.give(forward(first), MIDDLE)
     tail.give(notice(first), MIDDLE)
     assert not tail.unit.journal.dirty
-    copy = dataclasses.replace(tail, disk=tail.disk.copy(), _unit=None)
+    copy = dataclasses.replace(tail, disk=durable_copy(tail.disk), _unit=None)
     copy.start()
     assert copy.state(7) is State.EMPTY
     tail.give(forward(second), MIDDLE)

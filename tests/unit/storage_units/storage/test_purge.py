@@ -32,7 +32,7 @@ def damaged(fault):
     if fault == "missing file":
         bench.disk.remove(name)
     else:
-        bench.disk.flip(name, position - 8 if fault.endswith("header") else position, 0xFF)
+        bench.disk.flip(name, position - 8 if fault.endswith("header") else position, 7)
     bench.start()
     return bench
 
@@ -71,7 +71,7 @@ def test_torn_layout_record_does_not_block_a_purge():
     bench = Bench.serving(1, layout(1, [1]))
     name = journal_name(bench.unit.journal.serial)
     body = layout_record(layout(1, [1])).body
-    bench.disk.flip(name, bench.disk.read(name, 0, bench.disk.size(name)).rindex(body), 0xFF)
+    bench.disk.flip(name, bench.disk.read(name, 0, bench.disk.size(name)).rindex(body), 7)
     bench.start()
     assert bench.unit.journal.doubt.named
     bench.epoch(layout(2, [1]))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import random
+from copy import deepcopy
 
 import pytest
 from msgspec.structs import replace
@@ -29,9 +30,10 @@ from corfu.messages import (
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.storage.index import SERIAL_AT
 from corfu.storage_units.storage.index_file import FileIndex, encode_index, index_name
+from corfu.tools.lab.sim.disk import Crashed
 from corfu.types import JUNK_ID, Digest, Epoch, Incarnation, Offset, Range, State, UnitId
 from tests.size import some
-from tests.unit.corfu.fake_disk import Crash, FakeDisk
+from tests.unit.corfu.disk_faults import CrashingDisk, durable_copy
 from tests.unit.storage_units.unit_bench import (
     CLIENT,
     LEADER,
@@ -132,7 +134,7 @@ def test_seal_survives_a_power_cut() -> None:
 def test_restored_old_folder_is_visible_in_the_sealed_reply() -> None:
     bench = serving()
     bench.give(write(0, 1))
-    old: FakeDisk = bench.disk.copy()
+    old: CrashingDisk = durable_copy(bench.disk)
     bench.give(write(1, 2))
     fresh = bench.seal(2)
     bench.disk = old
@@ -146,7 +148,7 @@ def test_restored_old_folder_is_visible_in_the_sealed_reply() -> None:
 
 def test_restored_folder_of_an_older_epoch_reports_its_epoch() -> None:
     bench = serving()
-    old = bench.disk.copy()
+    old = durable_copy(bench.disk)
     bench.epoch(layout(5, [1]))
     bench.disk = old
     bench.start()
@@ -159,7 +161,7 @@ def test_restored_folder_of_an_older_epoch_reports_its_epoch() -> None:
 def test_restored_folder_refuses_every_later_seal() -> None:
     """If a seal raised the epoch, the next seal could not detect the data loss."""
     bench = serving()
-    old = bench.disk.copy()
+    old = durable_copy(bench.disk)
     bench.epoch(layout(5, [1]))
     bench.disk = old
     bench.start()
@@ -173,7 +175,7 @@ def test_restored_folder_refuses_every_later_seal() -> None:
 def test_seal_for_the_previous_process_is_refused() -> None:
     """A late Seal and its Install would otherwise make an old copy of a folder the head."""
     bench = Bench.fresh(1, LARGE_FILES)
-    old = bench.disk.copy()
+    old = durable_copy(bench.disk)
     late = bench.seal_message(1)
     bench.epoch(ONE)
     bench.give(write(0, 1))
@@ -284,7 +286,7 @@ def doubtful_head() -> Bench:
     bench.give(write(3, 2, entry=b"precious" * 20))
     name, position = position_of(bench, b"precious" * 20)
     for at in range(position - 64, position):
-        bench.disk.flip(name, at, 0xFF)
+        bench.disk.flip(name, at, 7)
     bench.start()
     return bench
 
@@ -420,7 +422,7 @@ def test_file_with_unidentified_damage_is_not_indexed_until_resolved() -> None:
     place = bench.unit.store.index.get(5) >> SERIAL_AT
     name, position = position_of(bench, bytes([5]) * 1000)
     for at in range(position - 64, position):
-        bench.disk.flip(name, at, 0xFF)
+        bench.disk.flip(name, at, 7)
     for _ in range(2):
         bench.start()
         assert bench.unit.store.damage.unknown
@@ -467,7 +469,7 @@ def test_index_file_waits_for_a_trim_that_is_not_durable() -> None:
     bench.unit.handle(bench.trim_message(5, 10), LEADER, 0.0)
     bench.unit.maintain(0.0)
     assert bench.unit.next_index() is None
-    before = bench.disk.clone()
+    before = deepcopy(bench.disk)
     bench.commit()
     assert bench.unit.next_index() is not None
     bench.disk = before
@@ -549,13 +551,13 @@ def crash(bench: Bench, rng: random.Random) -> None:
     """Crash the process during its last commit, and sometimes again during recovery."""
     bench.disk.rng = rng
     bench.disk.crash_in = rng.randrange(4)
-    with contextlib.suppress(Crash):
+    with contextlib.suppress(Crashed):
         execute_all(bench.disk, bench.unit.journal.cut())
     for _ in range(rng.randrange(3)):
         if rng.random() < 0.5:
             bench.disk.power_cut(rng)
         bench.disk.crash_in = rng.randrange(12)
-        with contextlib.suppress(Crash):
+        with contextlib.suppress(Crashed):
             bench.start()
     bench.disk.crash_in = None
     bench.start()

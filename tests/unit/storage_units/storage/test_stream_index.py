@@ -16,8 +16,9 @@ from corfu.storage_units.storage.identity import EarlierIncarnation
 from corfu.storage_units.storage.index import cell_location
 from corfu.storage_units.storage.posting_file import PostingFile
 from corfu.storage_units.storage.stream_index import PostingIndex
+from corfu.tools.lab.sim.disk import Crashed
 from corfu.types import OFFSET_MAX, Range, State
-from tests.unit.corfu.fake_disk import Crash
+from tests.unit.corfu.disk_faults import truncate
 from tests.unit.storage_units.indexed_unit import IndexedUnit, keyed_entry
 from tests.unit.storage_units.unit_bench import (
     LEADER,
@@ -82,7 +83,7 @@ def test_damaged_file_is_rebuilt_and_changes_no_result(damage, found_by):
     if damage == "missing":
         disk.remove(name)
     elif damage == "truncated":
-        disk.truncate(name, 30)
+        truncate(disk, name, 30)
     else:
         disk.flip(name, {"page": 9, "table": -80, "footer": -20}[damage] % len(before), 1)
     if found_by == "restart":
@@ -240,7 +241,7 @@ def change_randomly(unit, rng, holes):
         bench.disk.crash_in = rng.randrange(40)
         try:
             unit.write_index()
-        except Crash:
+        except Crashed:
             bench.disk.crash_in = None
             bench.disk.power_cut(rng)
             unit.restart()
@@ -249,7 +250,7 @@ def change_randomly(unit, rng, holes):
         unit.restart()
     elif draw < 0.98 and unit.names:
         name = rng.choice(unit.names)
-        bench.disk.flip(name, rng.randrange(bench.disk.size(name)), 1 << rng.randrange(8))
+        bench.disk.flip(name, rng.randrange(bench.disk.size(name)), rng.randrange(8))
     elif draw < 0.99:
         bench.give(bench.trim_message(unit.closed // 3, unit.closed), LEADER)
     elif unit.closed > 3:
