@@ -1,6 +1,6 @@
 """The layout: the configuration of one epoch, which maps each offset to a chain.
 
-A layout is what the CORFU paper calls a projection (NSDI 2012, section 2.2). The sequencer's state
+A layout is what the CORFU paper calls a projection (NSDI 2012, section 3.2). The sequencer's state
 machine uses the functions here to decide whether a proposed layout is a valid successor.
 """
 

@@ -3,7 +3,7 @@
 No I/O. `Grants` records what was granted, and at what rate. `TokenHandler` decides which requests
 wait or are rejected, and when to reserve more. A handler serves one epoch, in the process that
 activated it. It exists only in memory, so a restarted process can never grant from the same window.
-Source: CORFU, NSDI 2012, section 3.4 (the sequencer); the window makes it safe to lose the counter.
+Source: CORFU, NSDI 2012, section 3.3 (the sequencer); the window makes it safe to lose the counter.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """Reconfiguration, which creates a new epoch: probe, propose, seal, activate, install.
 
-Sources: CORFU, NSDI 2012, section 3.3 (sealing a projection); Vertical Paxos (2009), for a
+Sources: CORFU, NSDI 2012, section 3.2.1 (sealing a projection); Vertical Paxos (2009), for a
 configuration that is chosen first and activated only after the old one has been stopped.
 """
 
