@@ -13,6 +13,11 @@ from pathlib import Path
 
 ROOT = Path(__file__).parents[1]
 
+SPECIFICATIONS = tuple(
+    f"tests/exhaustive/test_{model}.py" for model in ("open_tokens", "retained", "stream_removal")
+)
+"""The tests of models that run no production code. They count for no rule."""
+
 
 def section() -> str:
     """Return the part of the page that lists the rules."""
@@ -33,7 +38,7 @@ def marks() -> Iterator[tuple[str, str]]:
 
 def marks_of(file: str, source: str) -> Iterator[tuple[str, str]]:
     """Yield (rule name, test) for one file. A `pytestmark` counts for the whole file."""
-    if "mark.rule(" not in source:
+    if "mark.rule(" not in source or file in SPECIFICATIONS:
         return
     for node in ast.parse(source).body:
         test = f"{file}::{node.name}" if hasattr(node, "name") else file

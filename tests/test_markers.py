@@ -8,6 +8,8 @@ from pathlib import Path
 
 import pytest
 
+from tests.rules import SPECIFICATIONS
+
 pytestmark = [pytest.mark.more, pytest.mark.xdist_group("markers")]
 
 TESTS = Path(__file__).parent
@@ -86,6 +88,13 @@ def test_every_test_that_scales_also_runs_at_a_larger_size():
     assert selected
     unmarked = [test for test, found in selected.items() if not found & {SIZED, MORE, LONG}]
     assert not unmarked, "mark these tests as `sized`"
+
+
+def test_models_without_production_code_run_only_in_test_all():
+    for file in SPECIFICATIONS:
+        source = (TESTS.parent / file).read_text()
+        assert all(LONG in found for _, found in references_by_test(source)), file
+        assert "cpu_s" not in source, file
 
 
 def test_few_integration_tests_run_by_default():

@@ -10,14 +10,10 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
-from .closed_reads import CLOSED_READ_BUGS
-from .disasters import DISASTER_BUGS
 from .explorer import Explorer
 from .fan_out.planted import FAN_OUT_BUGS
 from .key_shared import KEY_SHARED_BUGS
 from .membership import MEMBERSHIP_BUGS
-from .mirrors import MIRROR_BUGS
-from .mixed_writers import MIXED_WRITER_BUGS
 from .model import Model, Report
 from .models import models
 from .open_tokens import OPEN_TOKEN_BUGS
@@ -28,9 +24,7 @@ from .queues import QUEUE_BUGS
 from .replication_factor import COPIES_BUGS
 from .restriping import RESTRIPING_BUGS
 from .retained import RETAINED_BUGS
-from .stream_pauses import STREAM_PAUSE_BUGS
 from .stream_removal import REMOVAL_BUGS
-from .tables import TABLE_BUGS
 from .transactions import TRANSACTION_BUGS
 from .trimmed import TRIMMED_BUGS
 from .unsealed_chains import UNSEALED_CHAIN_BUGS
@@ -84,20 +78,14 @@ PLANTED = {
         | CHAIN_BUGS
         | FAN_OUT_BUGS
         | TRANSACTION_BUGS
-        | TABLE_BUGS
         | MEMBERSHIP_BUGS
         | REMOVAL_BUGS
         | TRIMMED_BUGS
         | COPIES_BUGS
         | RESTRIPING_BUGS
         | OPEN_TOKEN_BUGS
-        | MIXED_WRITER_BUGS
-        | STREAM_PAUSE_BUGS
-        | CLOSED_READ_BUGS
         | RETAINED_BUGS
         | UNSEALED_CHAIN_BUGS
-        | MIRROR_BUGS
-        | DISASTER_BUGS
         | QUEUE_BUGS
         | KEY_SHARED_BUGS
     ).items()

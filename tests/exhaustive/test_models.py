@@ -7,21 +7,15 @@ import pytest
 from tests.size import SIZE, sized
 
 from . import (
-    closed_reads,
     consumers,
-    disasters,
     key_shared,
     membership,
-    mirrors,
-    mixed_writers,
     open_tokens,
     queues,
     replication_factor,
     restriping,
     retained,
-    stream_pauses,
     stream_removal,
-    tables,
     transactions,
     trimmed,
     unsealed_chains,
@@ -113,12 +107,11 @@ def test_model_far_beyond_its_bound_keeps_every_rule(name: str) -> None:
 
 def test_models_are_all_explored_by_more_than_a_million_states() -> None:
     # These have tests of their own.
-    apart = fan_out.models() | consumers.models() | transactions.models() | disasters.models()
-    apart |= tables.models() | mirrors.models() | queues.models() | key_shared.models()
+    apart = fan_out.models() | consumers.models() | transactions.models()
+    apart |= queues.models() | key_shared.models()
     apart |= membership.models() | replication_factor.models() | stream_removal.models()
-    apart |= closed_reads.models() | trimmed.models() | restriping.models()
+    apart |= trimmed.models() | restriping.models()
     apart |= open_tokens.models() | retained.models() | unsealed_chains.models()
-    apart |= mixed_writers.models() | stream_pauses.models()
     assert EXHAUSTED.keys() | BOUNDED.keys() == models().keys() - apart.keys()
     assert sum(EXHAUSTED.values()) + sum(BOUNDED.values()) > 1_000_000
 

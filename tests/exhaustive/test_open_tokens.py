@@ -4,13 +4,11 @@ from __future__ import annotations
 
 import pytest
 
-from tests.size import sized
-
 from . import open_tokens
 from .checks import assert_found, assert_keeps_rules
 from .explorer import STATES_MAX
 
-pytestmark = pytest.mark.sized
+pytestmark = pytest.mark.long
 
 MODELS = open_tokens.models()
 BUGS = list(open_tokens.OPEN_TOKEN_BUGS)
@@ -19,10 +17,9 @@ BUGS = list(open_tokens.OPEN_TOKEN_BUGS)
 @pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", MODELS)
 def test_no_schedule_violates_an_invariant(name):
-    assert_keeps_rules(MODELS[name], sized(500, STATES_MAX, STATES_MAX))
+    assert assert_keeps_rules(MODELS[name], STATES_MAX).exhausted
 
 
-@pytest.mark.more
 @pytest.mark.parametrize("name", BUGS)
 def test_planted_bug_is_found_and_its_moves_reproduce_it(name):
     assert_found(name)

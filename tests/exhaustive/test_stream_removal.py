@@ -6,7 +6,7 @@ from . import stream_removal
 from .checks import assert_found, assert_keeps_rules
 from .explorer import STATES_MAX
 
-pytestmark = [pytest.mark.more, pytest.mark.rule("removal-waits")]
+pytestmark = pytest.mark.long
 
 
 def test_no_schedule_violates_an_invariant():
