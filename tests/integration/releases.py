@@ -26,7 +26,14 @@ from corfu.tools.cli.local.local_cluster import server_program
 from corfu.tools.cli.local.processes import Process, stop_all
 from corfu.tools.lab.sim.disk import SimDisk
 from corfu.types import Address
-from tests.integration.running import DEADLINE_S, ROOT, environment, healthy_status, program_output
+from tests.integration.running import (
+    DEADLINE_S,
+    ROOT,
+    environment,
+    healthy_status,
+    program_output,
+    until,
+)
 
 RELEASED = Path(__file__).parent / "released"
 
@@ -205,13 +212,14 @@ class MixedCluster:
 
 
 @contextlib.asynccontextmanager
-async def mixed_cluster(folder, sources, new=()):
-    """Run a cluster from stored sources. The servers named in `new` run the current version."""
+async def mixed_cluster(folder, sources):
+    """Run a cluster whose servers all start from stored sources."""
     cluster = MixedCluster(folder, sources)
     await asyncio.to_thread(cluster.format)
     try:
-        await asyncio.gather(*(cluster.start(name, old=name not in new) for name in cluster.names))
-        await cluster.healthy()
+        await asyncio.gather(*(cluster.start(name, old=True) for name in cluster.names))
+        # `corfu status` refuses servers that are more than one release older.
+        await until(lambda: any("is active" in each.output() for each in cluster.running.values()))
         yield cluster
     finally:
         await stop_all(list(cluster.running.values()))

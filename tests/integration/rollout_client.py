@@ -23,7 +23,7 @@ def say(text):
     print(text, flush=True)  # noqa: T201
 
 
-async def append(prefix=""):
+async def append(prefix="", pause_s=0.01):
     """Append with the default timeout and without retries, and then read everything back."""
     written, slowest_s, mark = [], 0, f"{prefix}rollout".encode()
     async with corfu.connect(CLUSTER) as log:
@@ -33,14 +33,14 @@ async def append(prefix=""):
             record, began = b"%s %500d" % (mark, len(written)), time.monotonic()
             written.append((await log.append(record), record))
             slowest_s = max(slowest_s, time.monotonic() - began)
-            await asyncio.sleep(0.01)
+            await asyncio.sleep(float(pause_s))
         read = [(each.position, each.data) async for each in log.scan(start, await log.tail())]
     assert written
     assert [each for each in read if each[1].startswith(mark)] == written
     say(f"{len(written)} appends, of which the slowest took {slowest_s:.2f} s")
 
 
-async def pipeline(prefix=""):
+async def pipeline(prefix="", pause_s=0.05):
     """Pass records through `process` and a queue. Each must be counted once, and become a job."""
     sent, done = [], set()
     async with corfu.connect(CLUSTER, timeout=60, compression="zstd") as log:
@@ -69,7 +69,7 @@ async def pipeline(prefix=""):
                 if not is_stopped():
                     sent.append(b"%d" % len(sent))
                     await inputs.append(sent[-1], key="k")
-                await asyncio.sleep(0.05)
+                await asyncio.sleep(float(pause_s))
             member.stop()
             queue.stop()
         assert [each.data async for each in outputs.scan()] == sent

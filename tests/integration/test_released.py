@@ -66,7 +66,7 @@ def test_folder_of_the_first_release_opens_whole_with_every_feature_but_no_archi
     script = 'corfu read && "$0" -c "$1" "$2"'
     output = run_dev(folder, "--", "sh", "-c", script, sys.executable, AFTER_THE_UPGRADE, ROOT)
     assert output == f"{LINES}None None\n"
-    script = "end=$(echo more | corfu append) && corfu read --from $end"
+    script = "end=$(corfu tail) && echo more | corfu append >/dev/null && corfu read --from $end"
     assert run_dev(folder, "--", "sh", "-c", script) == "more\n"
 
 
@@ -202,8 +202,9 @@ def test_program_runs(tmp_path):
 
 
 def test_folder_of_the_second_release_opens_whole_with_every_feature_but_no_archive(tmp_path):
+    """Its Kafka gateway has left level 1, which has no large appends until it is raised."""
     folder, program = unpacked("038a95d", tmp_path) / "cluster", RELEASED / "038a95d_program.py"
-    script = '"$0" "$1" check && "$0" -c "$2" "$3"'
+    script = '"$0" "$1" check && corfu gateway upgrade >&2 && "$0" -c "$2" "$3"'
     arguments = sys.executable, program, AFTER_THE_UPGRADE, ROOT
     output = run_dev(folder, "--kafka-port", "0", "--", "sh", "-c", script, *arguments)
     assert output == "all calls work\nNone None\n"

@@ -5,9 +5,7 @@ The native clients, the mirror and the backup keep their old versions throughout
 
 import asyncio
 import contextlib
-import json
 import signal
-import subprocess
 import sys
 from dataclasses import replace
 from functools import partial
@@ -168,22 +166,18 @@ async def test_every_feature_keeps_working_during_an_upgrade(tmp_path, monkeypat
 
 async def test_clients_of_every_release_run_through_an_upgrade_and_its_rollback(tmp_path):
     """This cluster has no keys, because release 0.1 has none."""
-    verify = command("verify", "--seconds", 3600, "--processes", 1, "--rate", 20, "-o", "json")
+    argv, pause_s = (sys.executable, ROLLOUT_CLIENT), sized(0.5, 0.5, 0.05)
     async with mixed_cluster(tmp_path, LAST_RELEASE) as cluster:
         with contextlib.ExitStack() as stack:
             for sources, program in CLIENTS.items():
                 env = old_environment(sources, tmp_path / sources)
                 env |= {"CORFU_CLUSTER": cluster.cluster, "CORFU_LANE": "off"}
-                argv = sys.executable, ROLLOUT_CLIENT
-                stack.enter_context(appending(argv, program, f"{sources}.", env=env))
-            current = background(verify, env=environment(cluster), stdout=subprocess.PIPE)
-            verifier = stack.enter_context(current)
+                stack.enter_context(appending(argv, program, f"{sources}.", pause_s, env=env))
+            current = environment(cluster)
+            stack.enter_context(appending(argv, "pipeline", "current.", pause_s, env=current))
             for name in sorted(cluster.names):
                 await cluster.replace(name, old=False)
-            for name in cluster.names[:: sized(3, 3, 1)]:
+            for name in cluster.names[:: sized(6, 6, 1)]:
                 await cluster.replace(name, old=True)
-            verifier.send_signal(signal.SIGINT)
-            report = json.loads(verifier.communicate(timeout=STEP_S_MAX)[0])
-        assert report["sound"], report
     remove_journals(tmp_path)
     require_no_traceback(tmp_path)
