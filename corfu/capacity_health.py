@@ -74,7 +74,7 @@ def with_chain_space(health: Health, counts: Counts) -> Health:
     if 2 * (count := len(best.layout.segments)) >= SEGMENTS_MAX:
         remarks.append(
             f"the layout has {count} segments, and from {SEGMENTS_MAX} a full chain stops appends: "
-            "trim the log, and run corfu sequencer upgrade so that trimmed segments are merged"
+            "trim the log, so that the trimmed segments are merged"
         )
     return replace(health, remarks=tuple(remarks))
 

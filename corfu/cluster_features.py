@@ -49,9 +49,3 @@ NEWEST_VERSION = max(feature.version for feature in ClusterFeature)
 
 OLDEST_VERSION = ClusterFeature.CHAINS.version
 """The version of the previous release, which every replica needs and every leader enables."""
-
-
-def first_missing(version: int) -> ClusterFeature:
-    """Return the oldest feature that a replica of an older version lacks."""
-    assert version < NEWEST_VERSION
-    return next(feature for feature in ClusterFeature if feature.version > version)

@@ -5,6 +5,7 @@ Asynchronous, using only the ports. A server that does not answer never counts a
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Sequence
 from itertools import cycle, islice
 
@@ -24,10 +25,13 @@ from corfu.ports import Network, UnansweredError
 from corfu.types import OFFSET_MAX, Address, Epoch, Offset, RequestId, StreamId
 
 VERSION_REPLY_S = 0.25
-"""Timeout of each request. A silent server costs two of them."""
+"""How long each step waits for a reply. A silent server costs two steps."""
 
-_UNANSWERED_MAX = 4
+_ROUNDS = 6
 """A running server that ignores this many version requests does not know that message."""
+
+_CHECK_S = (2 * _ROUNDS + 1) * VERSION_REPLY_S
+"""Longer than a whole check. Version requests stay open until its end, so late replies count."""
 
 _Request = Callable[[RequestId], Message]
 
@@ -73,16 +77,29 @@ async def _is_old(
     is_old_reply: Callable[[Message], bool],
 ) -> bool | None:
     """The first releases ignore `version_requests`, but every release answers the other one."""
-    for version_request in islice(cycle(version_requests), _UNANSWERED_MAX):
-        if (reply := await _ask(network, address, version_request)) is not None:
-            return is_old_reply(reply)
-        if await _ask(network, address, liveness_request) is None:
-            return None
-    return True
-
-
-async def _ask(network: Network, address: Address, request: _Request) -> Message | None:
+    asks: list[asyncio.Task[Message | None]] = []
     try:
-        return await network.ask(address, request(network.new_request()), VERSION_REPLY_S)
+        for request in islice(cycle(version_requests), _ROUNDS):
+            asks.append(asyncio.create_task(_ask(network, address, request, _CHECK_S)))
+            done, _ = await asyncio.wait(
+                asks, timeout=VERSION_REPLY_S, return_when=asyncio.FIRST_COMPLETED
+            )
+            is_running = done or await _ask(network, address, liveness_request, VERSION_REPLY_S)
+            if (finished := next(filter(asyncio.Task.done, asks), None)) is not None:
+                reply = finished.result()
+                return None if reply is None else is_old_reply(reply)
+            if not is_running:
+                return None
+        return True
+    finally:
+        for each in asks:
+            each.cancel()
+
+
+async def _ask(
+    network: Network, address: Address, request: _Request, budget_s: float
+) -> Message | None:
+    try:
+        return await network.ask(address, request(network.new_request()), budget_s)
     except UnansweredError:
         return None

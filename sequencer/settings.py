@@ -161,7 +161,8 @@ class SequencerSettings(Struct, frozen=True, kw_only=True):
     enable_all_features: bool = True
     """Whether a new cluster enables the features that the previous release lacks.
 
-    There are none so far, because every leader enables those of release 0.5.
+    There are none so far, because every leader enables those of release 0.5. False therefore only
+    turns `idle_archive` off.
     """
 
     idle_archive: bool = True

@@ -55,9 +55,9 @@ FEATURE_UPGRADED = 1 << 29
 
 @numbered(116, Role.ADMIN)
 class EnableFeatures(SequencerMessage, frozen=True):
-    """To the leader: enable the features that no request uses, and so no first use enables.
+    """To the leader: enable all features of its release, which one of 0.5 does only on request.
 
-    The reply is `DirectoryIs`, or `Rejected(BUSY)` until every replica has confirmed its support.
+    The reply is `DirectoryIs`, or `Rejected(BUSY)` until they are enabled.
     """
 
 

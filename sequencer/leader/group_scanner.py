@@ -18,7 +18,7 @@ from corfu.chain_span import ChainSpan, spans_of
 from corfu.config import PART_BYTES_MAX
 from corfu.formats.filters import ALL_SLOTS, Filter, streams_in
 from corfu.formats.stop_entry import stop_mark
-from corfu.messages import FILTER_STREAMS_MAX, Entries, Read, ReadFiltered
+from corfu.messages import FILTER_STREAMS_MAX, Entries, ReadFiltered
 from corfu.sequencer.handlers.group_gaps import SLOT_BITS, each_bit
 from corfu.sequencer.handlers.group_sessions import GroupSessions
 from corfu.sequencer.handlers.groups import REPORT_WAIT_S
@@ -248,10 +248,6 @@ async def _read_chain(
     )  # fmt: skip
     budget_s = _READ_WAIT_MS / 1000 + context.settings.probe_budget_s
     reply = await context.ask(span.tail_unit.address, message, budget_s)
-    if reply is None:
-        # A unit of release 0.1 ignores filtered Reads, and must not block trims.
-        plain = Read(context.driver.new_request(), epoch, first, wanted.end, PART_BYTES_MAX, 0)
-        reply = await context.ask(span.tail_unit.address, plain, budget_s)
     if not isinstance(reply, Entries) or reply.epoch != epoch:
         return _Found([], first)
     if (stop_mark(reply) or reply.trim_mark) > first:

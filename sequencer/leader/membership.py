@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from corfu.cluster_features import first_missing
 from corfu.config import LAYOUT_POLL_S
 from corfu.goals import REPLICA_GOAL_KINDS, Goal
 from corfu.layout import Replica
@@ -209,10 +208,9 @@ class MembershipDriver:
         ask = GetDirectory(context.driver.new_request())
         answer = await context.ask(new.address, ask, context.settings.seal_s)
         version = answer.version if isinstance(answer, DirectoryIs) else 0
-        if version >= required_version(context.core.directory):
+        if version >= (required := required_version(context.core.directory)):
             return None
-        missing = first_missing(version).title
-        return f"replica {new.id} runs a version without {missing}: upgrade it first"
+        return f"replica {new.id} has version {version}, and needs {required}: upgrade it first"
 
 
 def _describe(command: MembershipChange) -> list[str]:

@@ -6,7 +6,7 @@ from dataclasses import replace
 
 import pytest
 
-from corfu.cluster_features import OLDEST_VERSION, ClusterFeature
+from corfu.cluster_features import NEWEST_VERSION, OLDEST_VERSION, ClusterFeature
 from corfu.effects import Send
 from corfu.goals import Goal, GoalKind
 from corfu.messages import (
@@ -14,6 +14,7 @@ from corfu.messages import (
     Accept,
     AllowMixedWriters,
     Chosen,
+    DirectoryIs,
     EnableFeatures,
     FeaturesAre,
     FindStreams,
@@ -28,8 +29,9 @@ from corfu.storage_units.unit import StorageUnit
 from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.lab.sim.first_offset import start_log_at
+from corfu.tools.lab.sim.network import NetworkSettings
 from corfu.types import GoalId
-from corfu.version_skew import VERSION_REPLY_S, skew_text
+from corfu.version_skew import VERSION_REPLY_S, is_old_replica, is_old_unit, skew_text
 from tests.sim.cluster import (
     ClusterScenario,
     cluster_test,
@@ -222,6 +224,34 @@ async def test_old_unit_is_left_out_of_its_chain_until_it_is_upgraded(world, mon
     monkeypatch.undo()
     await restart(old)
     await until(lambda: chain() == {1, 2, 3}, 30)
+
+
+@pytest.mark.parametrize(("loss", "delay_s"), [(0.0, 0.125), (0.2, 0.1), (0.3, 0.001)])
+@cluster_test()
+async def test_current_server_behind_a_slow_and_lossy_link_is_not_taken_for_old(
+    world, loss, delay_s
+):
+    network = (await world.log()).endpoint
+    world.network.settings = NetworkSettings(
+        loss=loss, delay_s_min=0.9 * delay_s, delay_s_max=1.1 * delay_s
+    )
+    checks = (is_old_replica, world.replicas[0]), (is_old_unit, world.units[0])
+    found = [await check(network, host.address) for check, host in checks for _ in range(40)]
+    assert True not in found
+    assert found.count(False) > len(found) / 2
+
+
+@cluster_test()
+async def test_version_reply_counts_even_if_it_is_much_slower_than_other_replies(world):
+    network, host = (await world.log()).endpoint, world.follower
+    core, driver = host.process.core, host.process._driver
+
+    def reply_late(message, sender, _now):
+        reply = DirectoryIs(message.request, core.identity.incarnation, NEWEST_VERSION, True)
+        world.loop.call_later(4 * VERSION_REPLY_S, driver.send, sender, reply)
+
+    core._handlers[GetDirectory] = reply_late
+    assert await is_old_replica(network, host.address) is False
 
 
 @pytest.mark.more

@@ -6,7 +6,7 @@ import random
 import pytest
 
 import corfu
-from corfu.messages import Read, ReadFiltered
+from corfu.messages import ReadFiltered
 from corfu.sequencer.leader.context import TermContext
 from corfu.sequencer.state.groups import ChangeRanges
 from corfu.tools.cli.clients.group_client import GroupClient
@@ -68,8 +68,8 @@ async def test_stopped_group_survives_a_trim_of_other_streams_and_a_failover(log
 
 
 @pytest.mark.rule("scan-before-trim")
-def test_trim_waits_for_a_scan_that_units_answer_late_and_without_filters(monkeypatch):
-    ask, ignored = TermContext.ask, [Read, ReadFiltered]
+def test_trim_waits_for_a_scan_that_units_answer_late(monkeypatch):
+    ask, ignored = TermContext.ask, [ReadFiltered]
 
     async def ask_unless_ignored(context, address, message, budget_s):
         if type(message) in ignored:
@@ -80,7 +80,7 @@ def test_trim_waits_for_a_scan_that_units_answer_late_and_without_filters(monkey
     async def run(log, world):
         assert await rest(log) == []
         await write_other(log)
-        asyncio.get_running_loop().call_later(6, ignored.remove, Read)
+        asyncio.get_running_loop().call_later(6, ignored.clear)
         assert await log.trim(corfu.LATEST, timeout=20) == 20
         await produce(log, [1])
         assert await rest(log) == [1]

@@ -194,11 +194,10 @@ def transfer(replica: int, opts: CommonOptions) -> None:
 \b
 Examples:
   corfu sequencer upgrade
-  corfu status                 has a note until this is done
 
 Run this command after you have upgraded all replicas, and while all of them run. It enables the
-features that every replica must support, such as failover while a chain is down. It cannot be
-undone: a replica without these features cannot start afterwards. A new cluster does not need it.
+features that the previous release lacks, and cannot be undone. This release has no such feature,
+and its leader enables all others by itself, so the command only confirms that.
 
 See docs/operate/upgrades.md.
 """,
