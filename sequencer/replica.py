@@ -92,6 +92,7 @@ from corfu.messages import (
     WriteMarksAre,
     members_of,
 )
+from corfu.messages.overloads import OVERLOADED, named_request
 from corfu.network_health import fault_counters
 from corfu.placement import PINNED_COUNTER, REPAIR_COUNTER, SPACE_COUNTER
 from corfu.ports import DiskOperation
@@ -192,6 +193,9 @@ _Query = GetLayout | GetStatus | GetHistory | GetTimes | GetReasons | GetState
 
 _INSPECTION_US = 500
 """Estimated cost of one of them."""
+
+_INDIRECT = frozenset((*REPLICA_INSPECTIONS, *OVERLOADED))
+"""The messages that are queued or translated before they are handled. Others need one lookup."""
 
 
 class ReplicaCore:
@@ -361,9 +365,12 @@ class ReplicaCore:
         # Other messages are late replies, or are meant for a unit, and are ignored.
         if handle is None:
             return self._out.drain()
-        if type(message) in REPLICA_INSPECTIONS:
-            job = partial(self._inspect, handle, message, sender)
-            return self._scheduler.submit(WorkKind.INSPECTION, message, sender, job, now)
+        if type(message) in _INDIRECT:
+            if type(message) in REPLICA_INSPECTIONS:
+                job = partial(self._inspect, handle, message, sender)
+                return self._scheduler.submit(WorkKind.INSPECTION, message, sender, job, now)
+            message = named_request(message)
+            handle = self._handlers[type(message)]
         handle(message, sender, now)
         return self._out.drain()
 

@@ -20,6 +20,7 @@ from corfu.keys import (
     show_key_name,
 )
 from corfu.messages.kinds import ROLES
+from corfu.messages.overloads import ActivateArchiveAsGateway, EnableTenants
 from corfu.types import Address, RequestId
 
 
@@ -132,6 +133,7 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.SetArchive: "configuring the archive",
     messages.SetStreamPolicy: "changing what a stream keeps",
     messages.SetTopicPolicies: "setting what a topic keeps",
+    ActivateArchiveAsGateway: "setting what a topic keeps",
     messages.CreateGatewayStream: "creating a stream for Kinesis or Pulsar",
     messages.RemoveDeletedStreams: "removing the names of deleted streams",
     messages.ReleaseName: "creating a table",
@@ -155,6 +157,7 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.ReportPulsarGateway: "running a gateway",
     messages.ListRights: "listing rights and quotas",
     messages.ChangeRights: "changing rights and quotas",
+    EnableTenants: "changing rights and quotas",
     messages.MarkGateway: "changing a gateway mark",
     messages.CreateKey: "creating a key",
     messages.RequireKeys: "changing whether keys are required",

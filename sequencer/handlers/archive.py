@@ -6,23 +6,20 @@ No I/O. The handler is part of `ReplicaCore` and puts its effects into the core'
 from __future__ import annotations
 
 from collections.abc import Sequence
-from typing import Protocol
+from typing import Protocol, assert_never
 
 from msgspec.structs import replace
 
 from corfu.messages import (
-    ACCEPTS_REPORTS,
     ARCHIVE_IS_OFF,
     ARCHIVE_TEXT_MAX,
     ARCHIVERS_MAX,
     ERASURES_MAX,
-    INCLUDE_IDLE,
     NAMES_PER_MESSAGE_MAX,
     STATES_PER_MESSAGE_MAX,
-    WITH_ERASURES,
-    WITH_MEMBERS,
     AbandonArchiveFile,
     AgesAre,
+    ArchiveConfig,
     ArchiveIs,
     ArchiveMembership,
     ArchivePlacement,
@@ -47,6 +44,19 @@ from corfu.messages import (
     StreamStatesAre,
     UpdateStreams,
     name_problem,
+)
+from corfu.messages.overloads import (
+    ActivateArchive,
+    ActivateArchiveAsGateway,
+    EraseKeys,
+    EvictOffsets,
+    GetArchiveMembers,
+    GetErasures,
+    GetIdleArchive,
+    ReportErasures,
+    SetArchivePlacement,
+    SetIdleArchive,
+    with_reports_accepted,
 )
 from corfu.sequencer.events import ArchiveRequested, PendingEffects
 from corfu.sequencer.state.archive import (
@@ -88,13 +98,10 @@ from .groups import ConsumerGroupHandler
 ARCHIVER_DEAD_S = 5.0
 """An archiver counts as dead after this long without a heartbeat."""
 
+_Query = GetArchive | GetIdleArchive | GetErasures | GetArchiveMembers
+
 _WITHOUT_ARCHIVE = (AddGatewayStream, ChangeGatewayStream, PurgeStreams, RenameDeleted)
 """The commands that are also accepted while the archive is off."""
-
-
-def _activates(command: DirectoryCommand) -> bool:
-    """Return True if the request for a command activates an idle archive."""
-    return isinstance(command, ChangeStream | RequestRun) or command == ChangeTopicPolicies(())
 
 
 class ArchiveContext(HandlerContext, Protocol):
@@ -122,11 +129,18 @@ class ArchiveHandler:
         """The reports in those heartbeats. An archiver of an earlier version sends none."""
         self._changing: set[RequestId] = set()
         self.requested_eviction = Offset(0)
-        """The highest offset below which a `RunArchive` has asked this replica to evict."""
+        """The highest offset below which an `EvictOffsets` has asked this replica to evict."""
         self.handlers: dict[type[Message], Handler] = {
             GetArchive: self._on_get_archive,
+            GetIdleArchive: self._on_get_archive,
+            GetErasures: self._on_get_archive,
+            GetArchiveMembers: self._on_get_archive,
             ArchiverHeartbeat: self._on_heartbeat,
             SetArchive: self._on_set_archive,
+            SetIdleArchive: self._on_set_archive,
+            SetArchivePlacement: self._on_set_placement,
+            ActivateArchive: self._on_activate,
+            ActivateArchiveAsGateway: self._on_activate_as_gateway,
             GetStreamStates: self._on_get_states,
             GetAges: self._on_get_ages,
             SetStreamPolicy: self._on_set_policy,
@@ -139,6 +153,9 @@ class ArchiveHandler:
             CommitManifest: self._on_commit,
             UpdateStreams: self._on_update_streams,
             RunArchive: self._on_run,
+            EvictOffsets: self._on_evict,
+            EraseKeys: self._on_erasures,
+            ReportErasures: self._on_erasures,
             AbandonArchiveFile: self._on_abandon,
         }
 
@@ -161,18 +178,15 @@ class ArchiveHandler:
         reports = tuple(self.reports[e.id] for e in self.archivers(now) if e.id in self.reports)
         return ArchiveMembership(placement_of(core.directory), reports, core.state.wanted_replicas)
 
-    def report(self, request: RequestId, now: float, group: str = "") -> ArchiveIs:
+    def report(self, request: RequestId, now: float) -> ArchiveIs:
         """Return the archive's state as this replica knows it."""
         core = self._core
         archivers = self.archivers(now) if core.leads else ()
-        accepted = accepted_revision(core.directory, group) if group else 0
-        epoch, status = core.state.active.epoch, self._status(now, group)
-        members = (self.membership(now),) if group == WITH_MEMBERS else ()
-        return ArchiveIs(request, epoch, status, archivers, accepted, core.leads, members)
+        epoch = core.state.active.epoch
+        return ArchiveIs(request, epoch, self._status(now), archivers, leads=core.leads)
 
-    def _status(self, now: float, group: str) -> ArchiveStatus | None:
+    def _status(self, now: float, idle: ArchiveConfig | None = None) -> ArchiveStatus | None:
         state, directory = self._core.state, self._core.directory
-        idle = idle_config_of(directory) if group == INCLUDE_IDLE else None
         if (config := idle or config_of(directory)) is None:
             return None
         progress = progress_of(directory)
@@ -200,14 +214,26 @@ class ArchiveHandler:
             keys_revision=revision_of(directory),
             has_gateways=directory.has_gateways,
             losses=losses_of(state),
-            erasures=(erasures_of(directory),) if group == WITH_ERASURES else (),
         )
 
     # Reads.
 
-    def _on_get_archive(self, message: GetArchive, sender: Address, now: float) -> None:
+    def _on_get_archive(self, message: _Query, sender: Address, now: float) -> None:
         def answer() -> Message:
-            return self.report(message.request, now, message.group)
+            reply, directory = self.report(message.request, now), self._core.directory
+            match message:
+                case GetArchive():
+                    return replace(reply, accepted=accepted_revision(directory, message.group))
+                case GetIdleArchive():
+                    return replace(reply, status=self._status(now, idle_config_of(directory)))
+                case GetErasures():
+                    erasures = (erasures_of(directory),)
+                    status = reply.status and replace(reply.status, erasures=erasures)
+                    return replace(reply, status=status)
+                case GetArchiveMembers():
+                    return replace(reply, membership=(self.membership(now),))
+                case _:
+                    assert_never(message)
 
         if message.confirmed:
             self._directory.confirm_and_reply(message, sender, answer, now)
@@ -219,8 +245,8 @@ class ArchiveHandler:
         texts = info.problem, info.version, *(each.zone + each.machine for each in message.report)
 
         def answer() -> Message:
-            reply = self.report(message.request, now, WITH_MEMBERS if message.report else "")
-            return replace(reply, accepted=ACCEPTS_REPORTS)
+            reply = with_reports_accepted(self.report(message.request, now))
+            return replace(reply, membership=(self.membership(now),)) if message.report else reply
 
         if not self._core.leads:
             self._core.not_leader(message.request, sender)
@@ -280,18 +306,34 @@ class ArchiveHandler:
 
     # Changes.
 
-    def _on_set_archive(self, message: SetArchive, sender: Address, now: float) -> None:
-        if not self._directory.admits(message, sender):
-            return
-        if message.placement:
-            self._set_placement(message, sender, now)
-        else:
+    def _on_set_archive(
+        self, message: SetArchive | SetIdleArchive, sender: Address, _now: float
+    ) -> None:
+        if self._directory.admits(message, sender):
             self._out.notify(ArchiveRequested(message, sender))
 
-    def _set_placement(self, message: SetArchive, sender: Address, now: float) -> None:
+    def _on_set_placement(self, message: SetArchivePlacement, sender: Address, now: float) -> None:
         least = message.config.copies
-        new = replace(message.placement[0], copies=max(least, self._core.state.wanted_replicas))
+        new = replace(message.placement, copies=max(least, self._core.state.wanted_replicas))
         self._change(ReplacePlacement(new, least), message, sender, now)
+
+    def _on_activate(self, message: ActivateArchive, sender: Address, now: float) -> None:
+        if self._core.directory.has_idle_archive:
+            self._directory.activate_archive(message, sender)
+        elif self._directory.admits(message, sender):
+            self._directory.send(sender, self.report(message.request, now))
+
+    def _on_activate_as_gateway(
+        self, message: ActivateArchiveAsGateway, sender: Address, _now: float
+    ) -> None:
+        if not self._directory.admits(message, sender):
+            return
+        if self._core.directory.has_idle_archive:
+            self._directory.activate_archive(message, sender)
+        elif self._core.directory.has_archive:
+            self._directory.send(sender, self._states(message, ()))
+        else:
+            self._directory.refuse(message, sender, ARCHIVE_IS_OFF)
 
     def _on_set_policy(self, message: SetStreamPolicy, sender: Address, now: float) -> None:
         change = message.change
@@ -341,7 +383,7 @@ class ArchiveHandler:
         self, message: SetTopicPolicies, sender: Address, now: float
     ) -> None:
         streams = [topic.stream for topic in message.topics]
-        start = max((topic.start for topic in message.topics), default=Offset(0))
+        start = max(topic.start for topic in message.topics)
         if self._fits(message, sender, streams) and self._is_granted(message, sender, start):
             self._change(ChangeTopicPolicies(message.topics), message, sender, now, streams)
 
@@ -358,9 +400,7 @@ class ArchiveHandler:
 
     def _on_update_streams(self, message: UpdateStreams, sender: Address, now: float) -> None:
         updates = message.updates
-        if message.erasures:
-            self._change_erasures(FinishErasures(message.erasures), message, sender, now)
-        elif self._fits(message, sender, (*updates.starts, *updates.written, *updates.empty)):
+        if self._fits(message, sender, (*updates.starts, *updates.written, *updates.empty)):
             if self._core.leads and updates.starts:
                 groups = self._core.group_handler
                 groups.mark_leading(now)
@@ -368,20 +408,23 @@ class ArchiveHandler:
             self._change(ChangeStarts(updates), message, sender, now)
 
     def _on_run(self, message: RunArchive, sender: Address, now: float) -> None:
-        if not self._is_granted(message, sender, message.run.until):
-            return
-        if message.erasures:
-            self._change_erasures(AddErasures(message.erasures), message, sender, now)
-        elif message.run.number or self._core.directory.has_idle_archive:
+        if self._is_granted(message, sender, message.run.until):
             self._change(RequestRun(message.run), message, sender, now)
+
+    def _on_evict(self, message: EvictOffsets, sender: Address, now: float) -> None:
+        if not self._is_granted(message, sender, message.until):
+            return
+        if self._core.directory.has_idle_archive:
+            self._directory.activate_archive(message, sender)
         elif self._directory.admits(message, sender):
-            self.requested_eviction = max(self.requested_eviction, message.run.until)
+            self.requested_eviction = max(self.requested_eviction, message.until)
             self._directory.send(sender, self.report(message.request, now))
 
-    def _change_erasures(
-        self, command: AddErasures | FinishErasures, message: Message, sender: Address, now: float
+    def _on_erasures(
+        self, message: EraseKeys | ReportErasures, sender: Address, now: float
     ) -> None:
-        erasures = command.erasures
+        erasures = message.erasures
+        command = (AddErasures if isinstance(message, EraseKeys) else FinishErasures)(erasures)
         if any(each.until > each.tail for each in erasures):
             self._directory.refuse(message, sender, "an erasure must end at or below its tail")
         elif len(erasures) > ERASURES_MAX:
@@ -430,7 +473,7 @@ class ArchiveHandler:
         directory = self._core.directory
         is_topics = isinstance(command, ChangeTopicPolicies) and directory.has_policies
         is_allowed = is_topics or isinstance(command, _WITHOUT_ARCHIVE)
-        if directory.has_idle_archive and _activates(command):
+        if directory.has_idle_archive and isinstance(command, ChangeStream | RequestRun):
             self._directory.activate_archive(message, sender)
         elif not (directory.has_archive or is_allowed):
             self._directory.refuse(message, sender, ARCHIVE_IS_OFF)

@@ -13,7 +13,6 @@ from corfu.cluster_features import ClusterFeature
 from corfu.messages import (
     ARCHIVE_IS_OFF,
     COMMANDS_STREAM,
-    HANDLES_REMOVAL,
     NAMES_PER_MESSAGE_MAX,
     SHAPES_PER_COMMAND_MAX,
     CellsAre,
@@ -44,6 +43,7 @@ from corfu.messages import (
     StreamsAre,
     name_problem,
 )
+from corfu.messages.overloads import EnableGateways, EnableRemoval, LookUpShapes
 from corfu.sequencer.events import (
     ArchiveRequested,
     KeysRequested,
@@ -93,9 +93,12 @@ class DirectoryHandler:
             EnableFeatures: self._on_enable_features,
             FindStreams: self._on_find_streams,
             ListStreams: self._on_list_streams,
+            EnableGateways: self._on_enable_gateways,
             ShapeStreams: self._on_shape_streams,
+            EnableRemoval: self._on_remove_streams,
             RemoveStreams: self._on_remove_streams,
             GetShapes: self._on_get_shapes,
+            LookUpShapes: self._on_get_shapes,
             RaiseCell: self._on_raise_cell,
             RaiseArchiveCell: self._on_raise_cell,
             GetCells: self._on_get_cells,
@@ -297,6 +300,9 @@ class DirectoryHandler:
 
     # Data kept for gateways: stream shapes and cells.
 
+    def _on_enable_gateways(self, message: EnableGateways, sender: Address, now: float) -> None:
+        self._change(ChangeShapes(()), message, sender, lambda: self._shapes(message, ()), now)
+
     def _on_shape_streams(self, message: ShapeStreams, sender: Address, now: float) -> None:
         names = [each.name for each in message.streams]
         if len(names) > SHAPES_PER_COMMAND_MAX:
@@ -305,17 +311,21 @@ class DirectoryHandler:
             command = ChangeShapes(message.streams)
             self._change(command, message, sender, lambda: self._shapes(message, names), now)
 
-    def _on_remove_streams(self, message: RemoveStreams, sender: Address, now: float) -> None:
+    def _on_remove_streams(
+        self, message: RemoveStreams | EnableRemoval, sender: Address, now: float
+    ) -> None:
+        streams = message.streams if isinstance(message, RemoveStreams) else ()
+
         def done(outcome: ApplyResult | None) -> None:
             self._changing.discard(message.request)
-            names = (each.name for each in message.streams)
+            names = (each.name for each in streams)
             self._send_streams(message, sender, names, is_newest=outcome is not None)
 
         if not self.admits(message, sender):
             return
-        if len(message.streams) > NAMES_PER_MESSAGE_MAX:
+        if len(streams) > NAMES_PER_MESSAGE_MAX:
             self.refuse(message, sender, f"more than {NAMES_PER_MESSAGE_MAX} names")
-        elif problem := next(filter(None, (name_problem(e.name) for e in message.streams)), None):
+        elif problem := next(filter(None, (name_problem(e.name) for e in streams)), None):
             self.refuse(message, sender, problem)
         elif not self._core.directory.has_gateways:
             self.refuse(message, sender, "no gateway has run in this cluster")
@@ -324,10 +334,12 @@ class DirectoryHandler:
         elif message.request not in self._changing:
             self._changing.add(message.request)
             is_removing = self._core.directory.is_removing
-            command = DeleteStreams(message.streams) if is_removing else StartRemoval()
+            command = DeleteStreams(streams) if is_removing else StartRemoval()
             self.propose(command, done, now)
 
-    def _on_get_shapes(self, message: GetShapes, sender: Address, now: float) -> None:
+    def _on_get_shapes(
+        self, message: GetShapes | LookUpShapes, sender: Address, now: float
+    ) -> None:
         def kept(outcome: ApplyResult | None) -> None:
             self._changing.discard(message.request)
             if outcome is None:
@@ -351,13 +363,13 @@ class DirectoryHandler:
         else:
             self.confirm(proceed, now)
 
-    def _names_to_keep(self, message: GetShapes) -> tuple[str, ...]:
+    def _names_to_keep(self, message: GetShapes | LookUpShapes) -> tuple[str, ...]:
         """Return the streams that must become permanent before the reply (`used-streams-stay`).
 
         In a cluster with gateways, an older client caches only the ids in replies to `GetShapes`.
         """
         directory = self._core.directory
-        if HANDLES_REMOVAL in message.names or not directory.is_removing:
+        if isinstance(message, LookUpShapes) or not directory.is_removing:
             return ()
         existing = filter(directory.stream_id, message.names)
         return tuple(name for name in existing if not directory.is_permanent(name))

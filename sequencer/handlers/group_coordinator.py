@@ -15,7 +15,6 @@ from typing import Protocol
 from corfu.cluster_features import ClusterFeature
 from corfu.errors import LimitError
 from corfu.messages import (
-    EXTENDED_NUMBER_MIN,
     GATEWAY_GROUPS,
     GROUP_SLOTS,
     IN_PROGRESS_MAX,
@@ -33,11 +32,12 @@ from corfu.messages import (
     MemberId,
     RangeCursor,
 )
+from corfu.messages.overloads import asks_extended_reply
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.groups import (
     PACKED_RANGE,
-    TOO_MANY_RANGES,
     ChangeRanges,
+    GroupProblem,
     RangeUpdate,
     SwitchMapping,
     are_valid_ranges,
@@ -370,7 +370,7 @@ class GroupCoordinator:
             )
             return GroupRefusal.TOO_MANY_MEMBERS, text
         if group.targets and room_for_ranges(self._core.directory) < 1:
-            return GroupRefusal.TOO_MANY_RUNS, TOO_MANY_RANGES
+            return GroupRefusal.TOO_MANY_RUNS, GroupProblem.TOO_MANY_RUNS
         return None
 
     def _record_heartbeat(self, member: MemberSession, heartbeat: GroupHeartbeat) -> None:
@@ -438,7 +438,7 @@ class GroupCoordinator:
             round(dead_ms * _LEASE_SHARE),
             round(dead_ms * min(share, _HEARTBEAT_SHARE_MAX)),
         )
-        if heartbeat.number < EXTENDED_NUMBER_MIN:
+        if not asks_extended_reply(heartbeat):
             return GroupHeartbeatReply(*fields)
         empty = group.gaps.trimmed_without(owned, group.uses_stored_slots)
         return ExtendedHeartbeatReply(*fields, group.mapping, group.crashes.suspects(owned), empty)

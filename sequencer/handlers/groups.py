@@ -11,7 +11,6 @@ from heapq import nsmallest
 from typing import Any, NamedTuple
 
 from corfu.messages import (
-    BY_KEY_NONCE,
     CUT_OFF_SUFFIX,
     GATEWAY_GROUPS,
     GROUP_SLOTS,
@@ -32,7 +31,6 @@ from corfu.messages import (
     GroupInputsAre,
     GroupIs,
     GroupMappingIs,
-    GroupMessage,
     GroupRefusal,
     GroupRefused,
     GroupsAre,
@@ -50,27 +48,24 @@ from corfu.messages import (
     SlotMapping,
     name_problem,
 )
+from corfu.messages.overloads import GetGroupInputs, HoldJobs, mapping_of_reset
 from corfu.sequencer.events import GroupScanRequested, PendingEffects
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.directory import DirectoryCommand, Kind
 from corfu.sequencer.state.gateways import shape_of
 from corfu.sequencer.state.groups import (
-    HAS_MEMBERS,
-    NO_GROUP,
-    NO_STREAM,
-    OLD_FENCE,
-    TOO_MANY_GROUPS,
-    TOO_MANY_RANGES,
     ChangeInputs,
     ChangeRanges,
     CreateGroup,
     DeleteGroup,
     ExtendLetterHold,
+    GroupProblem,
     ResetRanges,
     consumer_groups,
     find_group,
     inputs_of,
     mapping_of,
+    refusal_of,
 )
 from corfu.sequencer.state.guarded_rows import all_guarded, find_guarded, readable_id
 from corfu.sequencer.state.model import ApplyResult
@@ -92,15 +87,6 @@ _REPORT_POLL_S = 0.005
 _REPORTS_MAX = 16
 _HOLDS_LISTED_MAX = 5
 
-_REFUSALS = {
-    NO_GROUP: GroupRefusal.NO_GROUP,
-    NO_STREAM: GroupRefusal.NO_STREAM,
-    OLD_FENCE: GroupRefusal.OLD_FENCE,
-    HAS_MEMBERS: GroupRefusal.HAS_MEMBERS,
-    TOO_MANY_RANGES: GroupRefusal.TOO_MANY_RUNS,
-    TOO_MANY_GROUPS: GroupRefusal.TOO_MANY_GROUPS,
-}
-
 
 class _WaitingReport(NamedTuple):
     """A `ListGroups` or `GetGroup` that waits for a scan of `groups` up to `tail`."""
@@ -111,6 +97,14 @@ class _WaitingReport(NamedTuple):
     tail: Offset
     reply: Callable[[Offset], Message]
     until: float
+
+
+def _stream_count_problem(count: int) -> str:
+    return f"a group reads 1 to {GROUP_STREAMS_MAX} streams, not {count}"
+
+
+_NO_SUCH_GROUP = GroupRefusal.MALFORMED, _stream_count_problem(0)
+"""The released refusal of `GetGroupInputs` and `HoldJobs` for an unknown group or queue."""
 
 
 class ConsumerGroupHandler:
@@ -131,6 +125,8 @@ class ConsumerGroupHandler:
         self._stream_names: dict[int, str] = {}
         self._requests: dict[type[Message], Callable[[Any, Address], None]] = {
             OpenGroup: self._open,
+            GetGroupInputs: self._show_inputs,
+            HoldJobs: self._hold_jobs,
             ListGroups: self._list,
             GetGroup: self._show,
             GetGroupMapping: self._show_mapping,
@@ -190,7 +186,7 @@ class ConsumerGroupHandler:
 
     # Requests.
 
-    def _on_request(self, message: GroupMessage, sender: Address, now: float) -> None:
+    def _on_request(self, message: Message, sender: Address, now: float) -> None:
         if not self._directory_handler.admits(message, sender):
             return
         self.mark_leading(now)
@@ -226,8 +222,7 @@ class ConsumerGroupHandler:
             elif outcome.accepted:
                 then()
             else:
-                reason = _REFUSALS.get(outcome.reason, GroupRefusal.MALFORMED)
-                self._refuse(message, sender, reason, outcome.reason)
+                self._refuse(message, sender, refusal_of(outcome.reason), outcome.reason)
 
         self._directory_handler.propose(command, done, self._coordinator.now)
 
@@ -240,13 +235,8 @@ class ConsumerGroupHandler:
     def _open(self, message: OpenGroup, sender: Address) -> None:
         directory, names = self._core.directory, tuple(sorted(set(message.streams)))
         problem = next(filter(None, map(name_problem, names)), None)
-        if not names and message.start is None and (group := self.sessions(message.name)):
-            reply = GroupInputsAre(message.request, group.id, self._inputs(group))
-            self._directory_handler.send(sender, reply)
-        elif not names and message.start is not None and self._is_queue(message.name):
-            self._lower_hold(message, sender, message.start)
-        elif problem or not 0 < len(names) <= GROUP_STREAMS_MAX:
-            text = problem or f"a group reads 1 to {GROUP_STREAMS_MAX} streams, not {len(names)}"
+        if problem or len(names) > GROUP_STREAMS_MAX:
+            text = problem or _stream_count_problem(len(names))
             self._refuse(message, sender, GroupRefusal.MALFORMED, text)
         elif (found := find_group(directory, message.name)) is None:
             self._create(message, sender, names)
@@ -277,12 +267,19 @@ class ConsumerGroupHandler:
         names = self._names(sorted(group.streams))
         return inputs_of(self._core.directory, group.id) or GroupInputs(names, names)
 
+    def _show_inputs(self, message: GetGroupInputs, sender: Address) -> None:
+        if (group := self.sessions(message.name)) is None:
+            self._refuse(message, sender, *_NO_SUCH_GROUP)
+        else:
+            reply = GroupInputsAre(message.request, group.id, self._inputs(group))
+            self._directory_handler.send(sender, reply)
+
     def _change_inputs(self, message: ChangeGroupInputs, sender: Address) -> None:
         handler = self._directory_handler
         if (group := self.sessions(message.name)) is None:
-            self._refuse(message, sender, GroupRefusal.NO_GROUP, NO_GROUP)
+            self._refuse(message, sender, GroupRefusal.NO_GROUP, GroupProblem.NO_GROUP)
         elif group.targets or group.has_owners:
-            self._refuse(message, sender, GroupRefusal.HAS_MEMBERS, HAS_MEMBERS)
+            self._refuse(message, sender, GroupRefusal.HAS_MEMBERS, GroupProblem.HAS_MEMBERS)
         else:
             streams, start = self._inputs(group).streams, self._core.log_start
             command = ChangeInputs(message.name, message.group, streams, message.change, start)
@@ -293,19 +290,21 @@ class ConsumerGroupHandler:
         name = group.removesuffix(QUEUE_GROUP_SUFFIX)
         return name != group and find_guarded(self._core.directory, QUEUE_PREFIX + name) is not None
 
-    def _lower_hold(self, message: OpenGroup, sender: Address, cursor: Position) -> None:
-        if (group := self.sessions(message.name)) is None:
-            self._refuse(message, sender, GroupRefusal.NO_GROUP, NO_GROUP)
-        elif any(slots.cursor <= cursor for slots in group.table.ranges):
+    def _hold_jobs(self, message: HoldJobs, sender: Address) -> None:
+        if not self._is_queue(message.name):
+            self._refuse(message, sender, *_NO_SUCH_GROUP)
+        elif (group := self.sessions(message.name)) is None:
+            self._refuse(message, sender, GroupRefusal.NO_GROUP, GroupProblem.NO_GROUP)
+        elif any(slots.cursor <= message.start for slots in group.table.ranges):
             self._directory_handler.send(sender, GroupDone(message.request, group.id))
         else:
-            to = RangeCursor(0, GROUP_SLOTS, group.table.fence, cursor)
+            to = RangeCursor(0, GROUP_SLOTS, group.table.fence, message.start)
             command = ResetRanges(group.id, to, False, to.fence + 1)
-            self._decide(command, message, sender, lambda: self._open(message, sender))
+            self._decide(command, message, sender, lambda: self._hold_jobs(message, sender))
 
     def _hold_letters(self, message: HoldLetters, sender: Address) -> None:
         if not self._is_queue(message.name) or (group := self.sessions(message.name)) is None:
-            self._refuse(message, sender, GroupRefusal.NO_GROUP, NO_GROUP)
+            self._refuse(message, sender, GroupRefusal.NO_GROUP, GroupProblem.NO_GROUP)
         else:
             command, send = ExtendLetterHold(group.id, message.hold), self._directory_handler.send
             done = GroupDone(message.request, group.id)
@@ -322,7 +321,7 @@ class ConsumerGroupHandler:
                     self._coordinator.request_heartbeat(group.members.get(owner))
 
         if (group := self._coordinator.group(message.group)) is None:
-            self._refuse(message, sender, GroupRefusal.NO_GROUP, NO_GROUP)
+            self._refuse(message, sender, GroupRefusal.NO_GROUP, GroupProblem.NO_GROUP)
             return
         if message.forward_only and self._may_name_wrong_slot(group, message):
             text = (
@@ -336,7 +335,7 @@ class ConsumerGroupHandler:
 
     def _may_name_wrong_slot(self, group: GroupSessions, skip: ResetGroup) -> bool:
         """Return True if an older tool's skip could pass over the records of other keys."""
-        if group.mapping.current is SlotMapping.STORED or skip.nonce & BY_KEY_NONCE:
+        if group.mapping.current is SlotMapping.STORED or mapping_of_reset(skip) is SlotMapping.KEY:
             return False
         directory, (offset, index) = self._core.directory, skip.to.cursor
         reported = (held[:2] for each in self._members(group) for held in each.in_progress)
@@ -441,7 +440,7 @@ class ConsumerGroupHandler:
 
     def _show_mapping(self, message: GetGroupMapping, sender: Address) -> None:
         if (found := find_group(self._core.directory, message.name)) is None:
-            self._refuse(message, sender, GroupRefusal.NO_GROUP, NO_GROUP)
+            self._refuse(message, sender, GroupRefusal.NO_GROUP, GroupProblem.NO_GROUP)
         else:
             mapping = mapping_of(self._core.directory, found[0])
             self._directory_handler.send(sender, GroupMappingIs(message.request, mapping))

@@ -23,8 +23,10 @@ from corfu.messages import (
     guarded_refusal,
     is_removable,
 )
+from corfu.messages.overloads import EnableConditions, guarded_found
+from corfu.refusals import RetentionSetError, has_code
 from corfu.sequencer.state.dropped_tables import RemoveTable
-from corfu.sequencer.state.guarded import AddGuarded, group_of_done_table, retention_refusal
+from corfu.sequencer.state.guarded import AddGuarded, group_of_done_table
 from corfu.sequencer.state.guarded_rows import all_guarded, find_guarded, internal_ids
 from corfu.sequencer.state.mixed_writers import RecordPlainWriters, has_plain_writers
 from corfu.sequencer.state.model import ApplyResult
@@ -58,6 +60,7 @@ class GuardedHandler:
             CreateGuarded: self._on_create,
             FindGuarded: self._on_find,
             AllowMixedWriters: self._on_allow,
+            EnableConditions: self._on_enable_conditions,
             ListInternalStreams: self._on_list_internal,
             DropTable: self._on_drop,
         }
@@ -81,15 +84,27 @@ class GuardedHandler:
         else:
             self._propose(AddGuarded(message.name, message.kind), message, sender, now)
 
-    def _on_allow(self, message: AllowMixedWriters, sender: Address, now: float) -> None:
+    def _on_enable_conditions(
+        self, message: EnableConditions, sender: Address, _now: float
+    ) -> None:
+        if self._admits_while_granting(message, sender):
+            self._directory.send(sender, self._named(message, ()))
+
+    def _admits_while_granting(self, message: Message, sender: Address) -> bool:
         if not self._directory.admits(message, sender):
-            return
-        name, directory = message.name, self._core.directory
-        stream = find_guarded(directory, name)
+            return False
         if self._tail() is None:
             # Until the units are sealed, the previous leader can still grant tokens.
             self._core.reject(message.request, sender, Rejection.BUSY, "its epoch has not begun")
-        elif stream is not None and not is_removable(stream):
+            return False
+        return True
+
+    def _on_allow(self, message: AllowMixedWriters, sender: Address, now: float) -> None:
+        if not self._admits_while_granting(message, sender):
+            return
+        name, directory = message.name, self._core.directory
+        stream = find_guarded(directory, name)
+        if stream is not None and not is_removable(stream):
             self._directory.refuse(message, sender, guarded_refusal(name))
         elif stream is None or has_plain_writers(directory, stream.id):
             self._directory.send(sender, self._named(message, (name,)))
@@ -133,9 +148,7 @@ class GuardedHandler:
                 self._directory.ask_to_retry(message, sender)
             elif outcome.accepted:
                 self._directory.send(sender, self._named(message, (message.name,)))
-            elif self._core.directory.has_policies and outcome.reason == retention_refusal(
-                message.name
-            ):
+            elif self._core.directory.has_policies and has_code(RetentionSetError, outcome.reason):
                 self._directory.activate_archive(message, sender)
             else:
                 self._directory.refuse(message, sender, outcome.reason)
@@ -179,4 +192,4 @@ class GuardedHandler:
         directory = self._core.directory
         found = tuple(filter(None, (find_guarded(directory, name) for name in names)))
         has_deleted = any(state_of(directory, e.id).is_hidden for e in found if is_removable(e))
-        return GuardedAre(message.request, found, has_deleted)
+        return guarded_found(message.request, found, has_deleted=has_deleted)

@@ -23,6 +23,7 @@ from corfu.messages import (
     StreamPolicy,
     TopicPolicy,
 )
+from corfu.messages.overloads import ActivateArchiveAsGateway, EnableTenants
 from corfu.sequencer.events import OrderReceived, PendingEffects
 from corfu.sequencer.state.credentials import has_tenants, label_of, rules_of, valid_roles
 from corfu.sequencer.state.directory import Directory
@@ -44,9 +45,11 @@ from .directory import DirectoryHandler
 MARKED_REQUESTS = (
     ListRights,
     ChangeRights,
+    EnableTenants,
     RemoveStreams,
     RemoveDeletedStreams,
     SetTopicPolicies,
+    ActivateArchiveAsGateway,
     CreateGatewayStream,
     SetGatewayPolicy,
 )
@@ -57,11 +60,8 @@ _NO_KEYS = "rights and quotas belong to keys, and this cluster has none: see `co
 
 def needs_mark(directory: Directory, message: Message) -> bool:
     """Return False for the forms of `MARKED_REQUESTS` that any writer may send."""
-    if isinstance(message, RemoveStreams):
-        return bool(message.streams)
     if isinstance(message, SetTopicPolicies):
-        topics = message.topics
-        return not (topics and all(_is_within_retention(directory, each) for each in topics))
+        return not all(_is_within_retention(directory, each) for each in message.topics)
     return True
 
 
@@ -91,6 +91,7 @@ class TenantHandler:
             GetRightsStatus: self._on_get_status,
             ListRights: self._on_list,
             ChangeRights: self._on_change,
+            EnableTenants: self._on_change,
             MarkGateway: self._on_mark,
         }
 
@@ -154,7 +155,9 @@ class TenantHandler:
 
         self._directory.confirm_and_reply(message, sender, answer, now)
 
-    def _on_change(self, message: ChangeRights, sender: Address, now: float) -> None:
+    def _on_change(
+        self, message: ChangeRights | EnableTenants, sender: Address, now: float
+    ) -> None:
         name, directory = self.key_of_request(message.request), self._core.directory
         is_gateway = name is not None and role_of(name) < Role.ADMIN
         if (is_gateway or message.admin) and Role.ADMIN not in valid_roles(
@@ -162,7 +165,7 @@ class TenantHandler:
         ):
             text = "a gateway changes rights and quotas only for an admin who has logged in"
             self._directory.refuse(message, sender, text)
-        elif not message.changes:
+        elif isinstance(message, EnableTenants):
             self._directory.send(sender, self._status(message.request))
         else:
             self._change(ChangeKeyRights(message.based_on, message.changes), message, sender, now)

@@ -21,6 +21,7 @@ from corfu.messages import (
     SetArchive,
     UseArchive,
 )
+from corfu.messages.overloads import SetIdleArchive
 from corfu.sequencer.state.archive import ConfigureArchive, config_of, eviction_target, progress_of
 from corfu.sequencer.state.guarded import retention_refusal
 from corfu.sequencer.state.idle_archive import ConfigureIdleArchive
@@ -105,12 +106,13 @@ class ArchiveManager:
         """Handle a request in the background. If too many are in progress, the client retries."""
 
         async def answer() -> None:
-            if not isinstance(request, SetArchive):
-                reply = await self._activate_for(request)
-            elif not request.config.revision and self._context.core.directory.has_idle_archive:
+            is_idle = self._context.core.directory.has_idle_archive
+            if isinstance(request, SetIdleArchive) and is_idle:
                 reply = await self._configure_idle(request)
-            else:
+            elif isinstance(request, SetArchive | SetIdleArchive):
                 reply = await self._answer(request)
+            else:
+                reply = await self._activate_for(request)
             self._context.driver.send(sender, reply)
             del self._tasks[request.request]
 
@@ -127,7 +129,7 @@ class ArchiveManager:
         refusal = retention_refusal(table, problem) if table else problem
         return Rejected(request.request, epoch, Rejection.MALFORMED, refusal)
 
-    async def _configure_idle(self, request: SetArchive) -> Message:
+    async def _configure_idle(self, request: SetIdleArchive) -> Message:
         context = self._context
         if not (outcome := await context.decide(ConfigureIdleArchive(request.config))).accepted:
             epoch = context.state.active.epoch
@@ -135,7 +137,7 @@ class ArchiveManager:
         context.log("an operator has configured the archive")
         return context.core.archive_handler.report(request.request, context.now())
 
-    async def _answer(self, request: SetArchive) -> Message:
+    async def _answer(self, request: SetArchive | SetIdleArchive) -> Message:
         context, command = self._context, ConfigureArchive(request.config)
         was_on, old = context.core.directory.has_archive, config_of(context.core.directory)
         refusal = command.problem(context.core.directory)

@@ -79,6 +79,7 @@ from corfu.messages import (
     Trim,
 )
 from corfu.messages.keys import ARCHIVER_PREFIX
+from corfu.messages.overloads import ActivateArchive, EraseKeys, SetArchivePlacement, SetIdleArchive
 from corfu.rights import Quotas
 from corfu.runtime.key_manager import OPEN, REQUIRED, KeyManager
 from corfu.sequencer.paxos.proposer import majority
@@ -113,7 +114,8 @@ from .context import TermContext
 ORDERS = (
     *(Trim, SetGoal, SetMaintenance, Transfer, SetRetention, ResetGroup, RemoveGroup),
     *(CreateKey, RequireKeys, RevokeKey),
-    *(SetArchive, SetStreamPolicy, RunArchive, AbandonArchiveFile),
+    *(SetArchive, SetIdleArchive, SetArchivePlacement, ActivateArchive),
+    *(SetStreamPolicy, RunArchive, EraseKeys, AbandonArchiveFile),
 )
 """The administrative requests that the leader logs together with the sender's key."""
 
@@ -318,7 +320,7 @@ def _login(key: AccessKey, hash_: ScramHash, salt: bytes) -> Login:
     return Login(key.name, *hash_.verifiers(key.text().encode(), salt))
 
 
-def _order_text(order: Message) -> str | None:  # noqa: C901 - one case each
+def _order_text(order: Message) -> str | None:
     """Return a description of an order for the log; None for a dry run."""
     match order:
         case Trim():
@@ -331,8 +333,6 @@ def _order_text(order: Message) -> str | None:  # noqa: C901 - one case each
             return f"hand the lead to replica {order.to}"
         case SetRetention():
             return "set the retention"
-        case SetArchive() | SetStreamPolicy() | RunArchive() | AbandonArchiveFile():
-            return _archive_order_text(order)
         case ResetGroup():
             return f"reset the group {order.name[:249]!r}"
         case RemoveGroup():
@@ -346,7 +346,7 @@ def _order_text(order: Message) -> str | None:  # noqa: C901 - one case each
         case ChangeRights() | MarkGateway():
             return _rights_text(order)
         case _:
-            return None
+            return _archive_order_text(order)
 
 
 def _rights_text(order: ChangeRights | MarkGateway) -> str:
@@ -364,24 +364,24 @@ def _rights_text(order: ChangeRights | MarkGateway) -> str:
     return f"change rights{f' for the admin {order.admin!r}' * bool(order.admin)}: {text}"
 
 
-def _archive_order_text(
-    order: SetArchive | SetStreamPolicy | RunArchive | AbandonArchiveFile,
-) -> str | None:
+def _archive_order_text(order: Message) -> str | None:
     match order:
-        case SetArchive():
+        case SetArchive() | SetIdleArchive() | SetArchivePlacement():
             return "configure the archive"
         case SetStreamPolicy(change=change) if change.start:
             return f"delete the records of stream {change.stream} below {change.start}"
         case SetStreamPolicy(change=change):
             return f"set the policy of stream {change.stream}"
-        case RunArchive(erasures=erasures) if erasures:
+        case EraseKeys(erasures=erasures):
             return f"erase {len(erasures)} of the record keys of stream {erasures[0].key.stream}"
-        case RunArchive(run=run) if not run.number:
-            return None if run.until else "activate the archive"
+        case ActivateArchive():
+            return "activate the archive"
         case RunArchive(run=run):
             return "purge the archive" if run.purges else "apply the archive's policies"
         case AbandonArchiveFile():
             return f"abandon the archive file {order.name[:249]!r}"
+        case _:
+            return None
 
 
 def _rights_warnings(directory: Directory, order: KeyOrder, plan: KeyPlan) -> list[str]:

@@ -6,6 +6,7 @@ duplicate command changes nothing. The encodings are in docs/internals/formats.m
 
 from __future__ import annotations
 
+import enum
 import struct
 from bisect import bisect_right
 from collections.abc import Callable, Iterable
@@ -37,6 +38,7 @@ from corfu.messages import (
     GroupId,
     GroupInputs,
     GroupMapping,
+    GroupRefusal,
     InputChange,
     LetterHold,
     MemberId,
@@ -63,12 +65,23 @@ _INPUTS_BYTES = 48_000
 
 _RANGE_COUNT, _FENCE_FLOOR, _ROUND, _REPLICA = b"runs", b"fence", b"round", b"replica"
 
-NO_GROUP = "the group has been removed"
-NO_STREAM = "a stream of the group has just been removed with its Kafka topic"
-OLD_FENCE = "the group's slots were reassigned meanwhile: try again"
-HAS_MEMBERS = "the group has members: stop them first"
-TOO_MANY_RANGES = str(LimitError("runs", SLOT_RANGES_MAX))
-TOO_MANY_GROUPS = str(LimitError("groups", GROUPS_MAX))
+
+class GroupProblem(enum.StrEnum):
+    """Why a command is rejected, if clients get the `GroupRefusal` of the same name."""
+
+    NO_GROUP = "the group has been removed"
+    NO_STREAM = "a stream of the group has just been removed with its Kafka topic"
+    OLD_FENCE = "the group's slots were reassigned meanwhile: try again"
+    HAS_MEMBERS = "the group has members: stop them first"
+    TOO_MANY_RUNS = str(LimitError("runs", SLOT_RANGES_MAX))
+    TOO_MANY_GROUPS = str(LimitError("groups", GROUPS_MAX))
+
+
+def refusal_of(reason: str) -> GroupRefusal:
+    """Return the refusal for the reason of a rejected command."""
+    return GroupRefusal[reason.name] if isinstance(reason, GroupProblem) else GroupRefusal.MALFORMED
+
+
 _NO_REWIND = (
     "the group processes each record exactly once, and would skip all that it has processed: to "
     "process them again, remove the group (corfu group drop)"
@@ -381,10 +394,10 @@ class CreateGroup(DirectoryCommand, frozen=True):
         if refusal := name_problem(self.name, "group") or directory.full(Kind.GROUP):
             return refusal
         if room_for_ranges(directory) < 1:
-            return TOO_MANY_RANGES
+            return GroupProblem.TOO_MANY_RUNS
         # A removal may have been chosen after the leader looked up the ids.
         if directory.is_removing and not directory.has_streams(self.streams):
-            return NO_STREAM
+            return GroupProblem.NO_STREAM
         group = add_group(directory, self.name, self.streams, self.start)
         _accept_starts(directory, group)
         return None
@@ -451,13 +464,13 @@ class ResetRanges(DirectoryCommand, frozen=True):
         """Set the cursors and raise the fence, unless the request's fence is stale."""
         table, to = RangeTable.load(directory, self.group), self.to
         if table is None:
-            return NO_GROUP
+            return GroupProblem.NO_GROUP
         if not (self.nonce and are_valid_ranges([to])):
             return MALFORMED
         if table.nonce == self.nonce:
             return None
         if any(r.fence > to.fence for r in table.ranges if r.first < to.end and to.first < r.end):
-            return OLD_FENCE
+            return GroupProblem.OLD_FENCE
         reset = (r for r in table.ranges if r.first < to.end and to.first < r.end)
         rewinds = not self.forward_only and any(to.cursor < slots.cursor for slots in reset)
         if rewinds and done_table_of(directory, self.group) is not None:
@@ -474,7 +487,7 @@ class ResetRanges(DirectoryCommand, frozen=True):
         table.fence, table.nonce = table.fence + 1, self.nonce
         table.change(to.first, to.end, changed)
         if len(table.ranges) - before > max(0, room_for_ranges(directory)):
-            return TOO_MANY_RANGES
+            return GroupProblem.TOO_MANY_RUNS
         table.store(directory, self.group)
         if not self.forward_only:
             _accept_starts(directory, self.group)
@@ -509,13 +522,13 @@ class ChangeInputs(DirectoryCommand, frozen=True):
         """Change the streams, unless a slot has an owner (rule `streams-change-when-empty`)."""
         found, table = find_group(directory, self.name), RangeTable.load(directory, self.group)
         if found is None or table is None or found[0] != self.group:
-            return NO_GROUP
+            return GroupProblem.NO_GROUP
         old = inputs_of(directory, self.group) or GroupInputs(self.streams, self.streams)
         if refusal := self._problem(old, table):
             return refusal
         names = self.change.streams or old.streams
         if None in (ids := [readable_id(directory, name) for name in names]):
-            return NO_STREAM
+            return GroupProblem.NO_STREAM
         kept = {
             name: runs
             for name, runs in stream_cursors(old).items()
@@ -550,9 +563,9 @@ class ChangeInputs(DirectoryCommand, frozen=True):
         if not (is_sorted and len(names) <= GROUP_STREAMS_MAX and are_valid_ranges([start])):
             return MALFORMED
         if not is_next(old, self.change):
-            return OLD_FENCE
+            return GroupProblem.OLD_FENCE
         if any(slots.member != NO_MEMBER for slots in table.ranges):
-            return HAS_MEMBERS
+            return GroupProblem.HAS_MEMBERS
         return next(filter(None, map(name_problem, names)), None)
 
 
@@ -571,7 +584,7 @@ class ExtendLetterHold(DirectoryCommand, frozen=True):
     def apply(self, directory: Directory) -> str | None:
         """Merge the hold with the stored one."""
         if (table := RangeTable.load(directory, self.group)) is None:
-            return NO_GROUP
+            return GroupProblem.NO_GROUP
         cursor = min(slots.cursor for slots in table.ranges)
         hold = self.hold.merged(letter_hold_of(directory, self.group), cursor)
         if len(hold.streams) > GROUP_STREAMS_MAX or any(map(name_problem, hold.streams)):
@@ -600,11 +613,11 @@ class SwitchMapping(DirectoryCommand, frozen=True):
         """
         table = RangeTable.load(directory, self.group)
         if table is None:
-            return NO_GROUP
+            return GroupProblem.NO_GROUP
         if self.ballot < leasing_ballot(directory):
             return _LATER_LEADER
         if any(slots.member != NO_MEMBER for slots in table.ranges):
-            return HAS_MEMBERS
+            return GroupProblem.HAS_MEMBERS
         if is_mapping_fixed(directory, self.group, table):
             # Rule `done-fixes-mapping`.
             return None
@@ -636,7 +649,7 @@ class DeleteGroup(DirectoryCommand, frozen=True):
         if found is None or table is None or found[0] != self.group:
             return None
         if any(slots.member != NO_MEMBER for slots in table.ranges):
-            return HAS_MEMBERS
+            return GroupProblem.HAS_MEMBERS
         floor = max(table.fence, directory.number(Kind.OWN, _FENCE_FLOOR))
         directory.put_number(Kind.OWN, _FENCE_FLOOR, floor)
         _count_ranges(directory, -len(table.ranges))

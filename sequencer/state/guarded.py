@@ -18,7 +18,7 @@ from corfu.trim_holds import needs_all_rows
 from corfu.types import Offset, Position, StreamId
 
 from .directory import Directory, DirectoryCommand, Kind, OpenFeature
-from .groups import NO_GROUP, RangeTable, add_group
+from .groups import GroupProblem, RangeTable, add_group
 from .guarded_rows import find_guarded, store_guarded
 from .policies import set_guarded_policies
 from .retention import retention_of, table_title
@@ -64,7 +64,7 @@ class AddGuarded(DirectoryCommand, frozen=True):
         if name.startswith(DONE_PREFIX):
             group = group_of_done_table(name)
             if not is_table or group is None or RangeTable.load(directory, group) is None:
-                return NO_GROUP
+                return GroupProblem.NO_GROUP
         # Rule `compacted-or-retention`.
         cuts_tables = retention_of(directory).trims and not directory.has_archive
         if cuts_tables and needs_all_rows(name, self.kind):

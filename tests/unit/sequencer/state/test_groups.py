@@ -73,7 +73,10 @@ def test_reset_happens_once_and_is_not_undone(directory):
     state(directory, A, None, run(0, 1024, 2, 8))
     state(directory, A, None, run(0, 1024, 2, 4))
     assert reset.apply(directory) is None
-    assert ResetRanges(1, run(0, 1024, 1, 3), False, 78).apply(directory) == groups.OLD_FENCE
+    assert (
+        ResetRanges(1, run(0, 1024, 1, 3), False, 78).apply(directory)
+        == groups.GroupProblem.OLD_FENCE
+    )
     assert ResetRanges(1, run(5, 6, 2, 7), True, 79).apply(directory) is None
     assert stored(directory) == [(0, 1024, A, 2, 8)]
 
@@ -86,7 +89,7 @@ def test_command_of_an_earlier_leader_takes_nothing(directory):
 
 
 def test_group_made_again_has_another_id_and_no_lower_fence(directory):
-    assert DeleteGroup("g", 1).apply(directory) == groups.HAS_MEMBERS
+    assert DeleteGroup("g", 1).apply(directory) == groups.GroupProblem.HAS_MEMBERS
     state(directory, A, NO_MEMBER, run(0, 1024, 1, 5))
     assert DeleteGroup("g", 1).apply(directory) is None
     assert groups.room_for_ranges(directory) == groups.SLOT_RANGES_MAX
@@ -98,13 +101,18 @@ def test_group_made_again_has_another_id_and_no_lower_fence(directory):
 def test_limit_of_groups_has_its_own_error():
     directory = Directory()
     reported = [CreateGroup(f"g{n}", (7,), Position(0, 0)).apply(directory) for n in range(10_001)]
-    assert reported == [None] * GROUPS_MAX + [groups.TOO_MANY_GROUPS]
+    assert reported == [None] * GROUPS_MAX + [groups.GroupProblem.TOO_MANY_GROUPS]
 
 
 def test_range_limit_stops_splits_but_not_hand_overs(directory, monkeypatch):
     monkeypatch.setattr(groups, "SLOT_RANGES_MAX", 1)
-    assert CreateGroup("h", (7,), Position(0, 0)).apply(directory) == groups.TOO_MANY_RANGES
-    assert ResetRanges(1, run(5, 6, 1, 7), True, 1).apply(directory) == groups.TOO_MANY_RANGES
+    assert (
+        CreateGroup("h", (7,), Position(0, 0)).apply(directory) == groups.GroupProblem.TOO_MANY_RUNS
+    )
+    assert (
+        ResetRanges(1, run(5, 6, 1, 7), True, 1).apply(directory)
+        == groups.GroupProblem.TOO_MANY_RUNS
+    )
     state(directory, A, None, run(0, 10, 1, 9))
     state(directory, A, B, run(512, 1024, 1, 5))
     state(directory, A, None, run(0, 512, 1, 7))
