@@ -12,10 +12,7 @@ from corfu.client.cluster import Cluster
 from corfu.errors import LimitError, UnavailableError, UsageError
 from corfu.groups.assignment import HeartbeatPayload
 from corfu.messages import (
-    EXTENDED_NUMBER_MIN,
     GROUPS_MAX,
-    INPUTS_VERSION_MASK,
-    INPUTS_VERSION_SHIFT,
     SLOT_RANGES_MAX,
     GroupHeartbeat,
     GroupHeartbeatReply,
@@ -27,6 +24,7 @@ from corfu.messages import (
     MemberId,
     Message,
 )
+from corfu.messages.overloads import first_heartbeat_number
 from corfu.runtime.event_loop import ThreadSafeEvent, background_task
 from corfu.runtime.loggers import LOG
 from corfu.types import Address
@@ -84,8 +82,7 @@ class HeartbeatLoop:
         self._source = source
         self._identity = identity
         self.label = label
-        version_bits = (inputs_version & INPUTS_VERSION_MASK) << INPUTS_VERSION_SHIFT
-        self._numbers = itertools.count(version_bits + EXTENDED_NUMBER_MIN)
+        self._numbers = itertools.count(first_heartbeat_number(inputs_version))
         self._due = ThreadSafeEvent()
         self._listening: asyncio.Task[bool] | None = None
         source.wake_heartbeat = self._due.notify

@@ -24,6 +24,8 @@ request id, and a reply has the id of its request. This package re-exports its m
 - `tenants`: rights, quotas and gateway marks.
 - `kinesis`: signing keys and heartbeats of Kinesis gateways.
 - `pulsar`: heartbeats of Pulsar gateways. `gateway_reports` has what both kinds share.
+
+`overloads`, which is not re-exported, names the requests that are sent as special values of others.
 """
 
 from corfu.messages.archive import *

@@ -37,9 +37,6 @@ UNKNOWN_STREAM = StreamId(2**32 - 1)
 EVERY_START = 2**63
 """In `ReadArchive.accepted`: the reader accepts the present start of every stream."""
 
-INCLUDE_IDLE = "\0idle"
-"""As `GetArchive.group`: also report the status of an idle archive, instead of None."""
-
 ARCHIVE_IS_OFF = (
     "the archive is off, and streams have no policies without it: see `corfu archive on`"
 )
@@ -256,7 +253,7 @@ class ArchiveStatus(Struct, frozen=True):
         keys_revision: The revision of the cluster's key rules.
         has_gateways: Whether a Kafka gateway has ever run.
         losses: A digest that changes whenever offsets are declared lost; 0 if none are.
-        erasures: One item if the request asked `WITH_ERASURES`. Older programs cannot decode it.
+        erasures: One item in the reply to `GetErasures`. Older programs cannot decode it.
     """
 
     omits_empty_last_field: ClassVar[bool] = True
@@ -292,6 +289,7 @@ class GetArchive(SequencerMessage, frozen=True):
 
     If `confirmed`, only a leader replies, after a majority has confirmed it. Otherwise any replica
     replies from its applied state. `group` names the consumer group that will read, or is "".
+    Also carries `GetIdleArchive`, `GetErasures` and `GetArchiveMembers`.
     """
 
     confirmed: bool
@@ -304,7 +302,7 @@ class ArchiveIs(SequencerMessage, frozen=True):
 
     Only a replica that `leads` knows the live `archivers`. The first of them is the worker.
     `accepted` is the `ReadArchive.accepted` of the requested group. `membership` has one item
-    if the request had a report or asked `WITH_MEMBERS`; older programs cannot decode it.
+    if the request had a report or was `GetArchiveMembers`; older programs cannot decode it.
     """
 
     omits_empty_last_field: ClassVar[bool] = True
@@ -326,7 +324,7 @@ class ArchiveIs(SequencerMessage, frozen=True):
 class SetArchive(SequencerMessage, frozen=True):
     """Tool to leader: turn the archive on, or change its settings. It needs the next revision.
 
-    If `placement` has an item, only that and `config.copies` are stored.
+    Also carries `SetIdleArchive`, and in `placement`, `SetArchivePlacement`.
     """
 
     omits_empty_last_field: ClassVar[bool] = True
@@ -394,7 +392,7 @@ class TopicPolicy(Struct, frozen=True):
 class SetTopicPolicies(SequencerMessage, frozen=True):
     """Gateway to leader: store the policies of topics. The reply is a `StreamStatesAre`.
 
-    Without topics, it activates an idle archive.
+    Also carries `ActivateArchiveAsGateway`.
     """
 
     topics: tuple[TopicPolicy, ...]
@@ -459,7 +457,7 @@ class ReleaseName(SequencerMessage, frozen=True):
 class ArchiverHeartbeat(SequencerMessage, frozen=True):
     """Heartbeat of an archiver. The reply is an `ArchiveIs`, which may have to be `confirmed`.
 
-    `report` has one item once a leader has replied with `ACCEPTS_REPORTS`.
+    `report` has one item once a leader `accepts_reports`.
     """
 
     omits_empty_last_field: ClassVar[bool] = True
@@ -533,7 +531,7 @@ class StreamUpdates(Struct, frozen=True):
 class UpdateStreams(SequencerMessage, frozen=True):
     """Worker to leader: apply changes to streams. The reply is an `ArchiveIs`.
 
-    With `erasures`, which are finished or blocked, the leader applies those instead of `updates`.
+    `erasures` carries `ReportErasures`.
     """
 
     omits_empty_last_field: ClassVar[bool] = True
@@ -568,11 +566,8 @@ class AgesAre(SequencerMessage, frozen=True):
 class RunArchive(SequencerMessage, frozen=True):
     """Tool to leader: store a request, which needs the next number. The reply is an `ArchiveIs`.
 
-    With the number 0, it only asks to archive and evict the offsets below `run.until`. The leader
-    does not store that, so the sender repeats it until the trim mark is there.
-    With any number, it first activates an idle archive.
-
-    With `erasures`, the leader stores those instead of `run`.
+    It first activates an idle archive. Also carries `ActivateArchiveAsAdmin` and `EvictOffsets`,
+    and in `erasures`, `EraseKeys`.
     """
 
     run: ArchiveRun

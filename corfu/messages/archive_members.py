@@ -6,12 +6,6 @@ from msgspec import Struct
 
 from corfu.types import Address, Incarnation, Offset
 
-WITH_MEMBERS = "\0members"
-"""As `GetArchive.group`, this asks for `ArchiveIs.membership`. No group can have this name."""
-
-ACCEPTS_REPORTS = 1
-"""As `ArchiveIs.accepted` in the reply to a heartbeat: every replica knows `ArchiverReport`."""
-
 
 class ArchiveMember(Struct, frozen=True):
     """An archiver on which files are placed.

@@ -10,9 +10,6 @@ from xxhash import xxh3_64_intdigest
 
 from corfu.types import Address, Offset, StreamId
 
-WITH_ERASURES = "\0erasures"
-"""As `GetArchive.group`, this asks for `ArchiveStatus.erasures`. No group can have this name."""
-
 ERASURES_MAX = 500
 """The maximum number of unfinished erasures. A finished one leaves no row."""
 

@@ -74,21 +74,17 @@ class ShapedStream(Struct, frozen=True):
 class ShapeStreams(SequencerMessage, frozen=True):
     """Gateway to leader: set the shapes of streams, and create the streams if necessary.
 
-    Even with an empty list, this enables gateway support in the directory.
+    Also carries `EnableGateways`.
     """
 
     streams: tuple[ShapedStream, ...]
-
-
-HANDLES_REMOVAL = ""
-"""Not a valid name. In `GetShapes`, it states that the client appends only to permanent streams."""
 
 
 @numbered(191, Role.READER)
 class GetShapes(SequencerMessage, frozen=True):
     """Client to leader: look up the ids and shapes of these streams.
 
-    Unless the names include `HANDLES_REMOVAL`, the leader first makes the streams permanent.
+    The leader first makes the streams permanent, for older clients. Also carries `LookUpShapes`.
     """
 
     names: tuple[str, ...]
@@ -171,8 +167,8 @@ class LoginsAre(SequencerMessage, frozen=True):
 class RemoveStreams(SequencerMessage, frozen=True):
     """Gateway to leader: remove the streams of deleted topics, except those in native use.
 
-    The reply is a `StreamsAre` with the streams that have these names afterwards. Even with an
-    empty list, this enables `ClusterFeature.REMOVAL`.
+    The reply is a `StreamsAre` with the streams that have these names afterwards.
+    Also carries `EnableRemoval`.
     """
 
     streams: tuple[NamedStream, ...]

@@ -35,18 +35,6 @@ CUT_OFF_SUFFIX = " units=unreachable"
 STANDBY_SUFFIX = " state=standby"
 """Ends the label of a gateway that takes no slots because it lacks a listener."""
 
-EXTENDED_NUMBER_MIN = 1 << 32
-"""Heartbeats numbered from here on ask for an `ExtendedHeartbeatReply`.
-
-An older leader ignores messages that it does not know, but accepts any number.
-"""
-
-INPUTS_VERSION_SHIFT, INPUTS_VERSION_MASK = 44, (1 << 19) - 1
-"""These bits of a heartbeat's number are the low bits of the member's `GroupInputs.version`."""
-
-BY_KEY_NONCE = 1 << 63
-"""The bit of `ResetGroup.nonce` that states that a skip's slot is that of `SlotMapping.KEY`."""
-
 
 class SlotMapping(enum.IntEnum):
     """How a group maps records to hash slots. The numbers are stored and must never change.
@@ -108,9 +96,7 @@ class OpenGroup(GroupMessage, frozen=True):
 
     A group whose streams have ever changed answers OTHER_STREAMS, which locks out older members.
 
-    Without `streams`, the request has two other uses, which an older leader refuses as malformed.
-    With a `start`, it lowers the cursors of a queue's group to a job that is unfinished again
-    (rule `jobs-hold-retention`). Without one, it asks for `GroupInputsAre`.
+    Also carries `GetGroupInputs` and `HoldJobs`.
     """
 
     name: str
@@ -152,7 +138,8 @@ class GroupHeartbeat(GroupMessage, frozen=True):
     """Heartbeat of a group member, with its full state. The first one joins the group.
 
     Attributes:
-        number: Increases with each heartbeat. One below the highest received gets no reply.
+        number: Increases with each heartbeat. One below the highest received gets no reply. See
+            `first_heartbeat_number`.
         label: The member's display name, by default its host and process.
         cursors: Its progress in the slots that it keeps.
         released: Slots that it gives up: it has no record of them in progress, and delivers no more
@@ -220,7 +207,7 @@ class Suspects(NamedTuple):
 
 @numbered(157, reply=True)
 class ExtendedHeartbeatReply(GroupHeartbeatReply, frozen=True):
-    """Reply to a heartbeat whose number is at least `EXTENDED_NUMBER_MIN`.
+    """Reply to a heartbeat that `asks_extended_reply`.
 
     Attributes:
         mapping: The mapping to which `ranges` refer.
@@ -330,7 +317,7 @@ class ResetGroup(GroupMessage, frozen=True):
     The request is refused if one of the slots has a fence above `to.fence`. The slots keep their
     owners and get a new fence. `nonce` is random and non-zero, and identifies a retransmitted
     request. `forward_only`, which a skip uses, leaves slots unchanged that have already reached the
-    cursor. See also `BY_KEY_NONCE`.
+    cursor. See also `reset_nonce`.
     """
 
     name: str
@@ -424,7 +411,7 @@ class InputChange(Struct, frozen=True):
 
 @numbered(262, reply=True)
 class GroupInputsAre(Message, frozen=True):
-    """Reply to an `OpenGroup` without streams and start."""
+    """Reply to `GetGroupInputs`."""
 
     group: GroupId
     inputs: GroupInputs

@@ -97,7 +97,7 @@ class GetArchiveMembers(NamedRequest, frozen=True):
         return GetArchive(self.request, self.confirmed, _MEMBERS_GROUP)
 
 
-class ActivateArchive(NamedRequest, frozen=True):
+class ActivateArchiveAsAdmin(NamedRequest, frozen=True):
     """Admin to leader: turn the archive on if it is idle."""
 
     def to_wire(self) -> RunArchive:
@@ -303,7 +303,7 @@ def _from_run_archive(message: RunArchive) -> NamedRequest | None:
         return EraseKeys(request, message.erasures)
     if run.number:
         return None
-    return EvictOffsets(request, run.until) if run.until else ActivateArchive(request)
+    return EvictOffsets(request, run.until) if run.until else ActivateArchiveAsAdmin(request)
 
 
 def _from_set_archive(message: SetArchive) -> NamedRequest | None:

@@ -102,8 +102,8 @@ class RightsAre(SequencerMessage, frozen=True):
 class ChangeRights(SequencerMessage, frozen=True):
     """Marked key to leader: apply all changes or none, if the revision is still `based_on`.
 
-    A gateway names the `admin` who has logged in. Even without changes, this opens the directory
-    to tenants. The reply is a `RightsStatusIs`.
+    A gateway names the `admin` who has logged in. The reply is a `RightsStatusIs`. Also carries
+    `EnableTenants`.
     """
 
     based_on: int

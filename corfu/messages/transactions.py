@@ -143,8 +143,7 @@ class FindGuarded(SequencerMessage, frozen=True):
 class GuardedAre(SequencerMessage, frozen=True):
     """Leader to client: guarded streams.
 
-    In a listing, `more` says that another page follows. In a reply about names, it says that one
-    of the streams is deleted (rule `guarded-id-expires`). Older clients ignore it there.
+    In a listing, `more` says that another page follows. For other replies, see `guarded_found`.
     """
 
     streams: tuple[GuardedInfo, ...]
@@ -155,8 +154,8 @@ class GuardedAre(SequencerMessage, frozen=True):
 class AllowMixedWriters(SequencerMessage, frozen=True):
     """Client to leader: confirm that this and all later leaders check conditions on plain tokens.
 
-    With the empty name, that concerns all plain streams, and otherwise one guarded stream. The
-    reply is a `GuardedAre`, with that stream if it exists.
+    That concerns one guarded stream. The reply is a `GuardedAre`, with that stream if it exists.
+    Also carries `EnableConditions`.
     """
 
     name: str

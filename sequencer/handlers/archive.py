@@ -46,7 +46,7 @@ from corfu.messages import (
     name_problem,
 )
 from corfu.messages.overloads import (
-    ActivateArchive,
+    ActivateArchiveAsAdmin,
     ActivateArchiveAsGateway,
     EraseKeys,
     EvictOffsets,
@@ -139,7 +139,7 @@ class ArchiveHandler:
             SetArchive: self._on_set_archive,
             SetIdleArchive: self._on_set_archive,
             SetArchivePlacement: self._on_set_placement,
-            ActivateArchive: self._on_activate,
+            ActivateArchiveAsAdmin: self._on_activate,
             ActivateArchiveAsGateway: self._on_activate_as_gateway,
             GetStreamStates: self._on_get_states,
             GetAges: self._on_get_ages,
@@ -317,7 +317,7 @@ class ArchiveHandler:
         new = replace(message.placement, copies=max(least, self._core.state.wanted_replicas))
         self._change(ReplacePlacement(new, least), message, sender, now)
 
-    def _on_activate(self, message: ActivateArchive, sender: Address, now: float) -> None:
+    def _on_activate(self, message: ActivateArchiveAsAdmin, sender: Address, now: float) -> None:
         if self._core.directory.has_idle_archive:
             self._directory.activate_archive(message, sender)
         elif self._directory.admits(message, sender):

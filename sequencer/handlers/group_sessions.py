@@ -8,10 +8,7 @@ from operator import attrgetter
 from typing import NamedTuple
 
 from corfu.messages import (
-    EXTENDED_NUMBER_MIN,
     GROUP_SLOTS,
-    INPUTS_VERSION_MASK,
-    INPUTS_VERSION_SHIFT,
     NO_MEMBER,
     GroupHeartbeat,
     GroupId,
@@ -21,6 +18,7 @@ from corfu.messages import (
     SlotMapping,
     SlotRange,
 )
+from corfu.messages.overloads import asks_extended_reply, has_inputs_version
 from corfu.sequencer.state.directory import Directory
 from corfu.sequencer.state.groups import RangeTable, letter_hold_of
 from corfu.sequencer.state.guarded_rows import readable_id
@@ -134,8 +132,7 @@ class GroupSessions:
 
     def has_same_streams(self, heartbeat: GroupHeartbeat) -> bool:
         """Return False if the group's streams have changed since a member opened it."""
-        difference = heartbeat.number >> INPUTS_VERSION_SHIFT ^ self.inputs_version
-        return not (self.inputs_version and difference & INPUTS_VERSION_MASK)
+        return not self.inputs_version or has_inputs_version(heartbeat, self.inputs_version)
 
     def target_of(self, member: MemberId) -> SlotRange:
         """Return the slots that a member should own now."""
@@ -161,7 +158,7 @@ class GroupSessions:
     def join(self, heartbeat: GroupHeartbeat) -> list[MemberId]:
         """Handle a member's first heartbeat of this term. Return the members that lose slots."""
         self._unheard.discard(heartbeat.member)
-        if heartbeat.number < EXTENDED_NUMBER_MIN:
+        if not asks_extended_reply(heartbeat):
             self._legacy[heartbeat.member] = None
             if self.mapping != GroupMapping():
                 return []

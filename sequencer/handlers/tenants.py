@@ -42,7 +42,7 @@ from corfu.types import Address, RequestId
 from .context import Handler, HandlerContext
 from .directory import DirectoryHandler
 
-MARKED_REQUESTS = (
+MARKED_REQUESTS: tuple[type[Message], ...] = (
     ListRights,
     ChangeRights,
     EnableTenants,

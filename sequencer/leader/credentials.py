@@ -79,7 +79,12 @@ from corfu.messages import (
     Trim,
 )
 from corfu.messages.keys import ARCHIVER_PREFIX
-from corfu.messages.overloads import ActivateArchive, EraseKeys, SetArchivePlacement, SetIdleArchive
+from corfu.messages.overloads import (
+    ActivateArchiveAsAdmin,
+    EraseKeys,
+    SetArchivePlacement,
+    SetIdleArchive,
+)
 from corfu.rights import Quotas
 from corfu.runtime.key_manager import OPEN, REQUIRED, KeyManager
 from corfu.sequencer.paxos.proposer import majority
@@ -114,7 +119,7 @@ from .context import TermContext
 ORDERS = (
     *(Trim, SetGoal, SetMaintenance, Transfer, SetRetention, ResetGroup, RemoveGroup),
     *(CreateKey, RequireKeys, RevokeKey),
-    *(SetArchive, SetIdleArchive, SetArchivePlacement, ActivateArchive),
+    *(SetArchive, SetIdleArchive, SetArchivePlacement, ActivateArchiveAsAdmin),
     *(SetStreamPolicy, RunArchive, EraseKeys, AbandonArchiveFile),
 )
 """The administrative requests that the leader logs together with the sender's key."""
@@ -374,7 +379,7 @@ def _archive_order_text(order: Message) -> str | None:
             return f"set the policy of stream {change.stream}"
         case EraseKeys(erasures=erasures):
             return f"erase {len(erasures)} of the record keys of stream {erasures[0].key.stream}"
-        case ActivateArchive():
+        case ActivateArchiveAsAdmin():
             return "activate the archive"
         case RunArchive(run=run):
             return "purge the archive" if run.purges else "apply the archive's policies"

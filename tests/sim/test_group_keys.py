@@ -10,7 +10,8 @@ from msgspec.structs import replace
 
 from corfu.formats.labels import slot_of
 from corfu.groups.heartbeat import HeartbeatLoop
-from corfu.messages import EXTENDED_NUMBER_MIN, GroupHeartbeatReply, KeyHash, SlotMapping
+from corfu.messages import GroupHeartbeatReply, KeyHash, SlotMapping
+from corfu.messages.overloads import first_heartbeat_number
 from corfu.tools.cli.clients.group_client import GroupClient
 from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.cli.streams.group import _skipped
@@ -27,7 +28,9 @@ def legacy_members(monkeypatch):
     async def send_as_legacy(self, message):
         if message.label != "old":
             return await send(self, message)
-        reply = await send(self, replace(message, number=message.number - EXTENDED_NUMBER_MIN))
+        reply = await send(
+            self, replace(message, number=message.number - first_heartbeat_number(0))
+        )
         is_reply = isinstance(reply, GroupHeartbeatReply)
         return replace(reply, number=message.number) if is_reply else reply
 

@@ -28,6 +28,7 @@ from corfu.messages import (
     Retention,
     Shape,
 )
+from corfu.messages.overloads import LookUpShapes
 from corfu.refusals import RetentionSetError
 from corfu.sequencer.state.groups import find_group
 from corfu.tools.cli.clients.goal_client import set_goal
@@ -76,7 +77,8 @@ async def test_old_replica_cannot_join_a_cluster_with_gateways(world):
 async def test_client_of_a_cluster_without_gateways_never_asks_for_shapes(world):
     client, asked = await world.directory(), []
     for host in world.replicas:
-        host.process.core._handlers[GetShapes] = lambda *request: asked.append(request)
+        for kind in (GetShapes, LookUpShapes):
+            host.process.core._handlers[kind] = lambda *request: asked.append(request)
     await client.stream_ids(["a"], world.within(), create=True)
     assert await (await world.directory()).streams(world.within()) == {"a": 1}
     await asyncio.sleep(SHAPES_EVERY_S + 1)

@@ -21,7 +21,7 @@ NAMED = [
     (o.GetIdleArchive(ID), m.GetArchive(ID, True, "\0idle")),
     (o.GetErasures(ID), m.GetArchive(ID, True, "\0erasures")),
     (o.GetArchiveMembers(ID, False), m.GetArchive(ID, False, "\0members")),
-    (o.ActivateArchive(ID), m.RunArchive(ID, m.ArchiveRun(0, 0))),
+    (o.ActivateArchiveAsAdmin(ID), m.RunArchive(ID, m.ArchiveRun(0, 0))),
     (o.ActivateArchiveAsGateway(ID), m.SetTopicPolicies(ID, ())),
     (o.EvictOffsets(ID, 12), m.RunArchive(ID, m.ArchiveRun(0, 12))),
     (o.EraseKeys(ID, ERASURES), m.RunArchive(ID, m.ArchiveRun(0, 0), ERASURES)),

@@ -21,7 +21,6 @@ from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError
 from corfu.keys import Role
 from corfu.messages import (
-    EXTENDED_NUMBER_MIN,
     GROUP_SLOTS,
     NO_MEMBER,
     GroupHeartbeat,
@@ -32,6 +31,7 @@ from corfu.messages import (
     RangeCursor,
     SlotMapping,
 )
+from corfu.messages.overloads import first_heartbeat_number
 from corfu.runtime.driver import Driver
 from corfu.sequencer.process import ReplicaProcess
 from corfu.sequencer.state.directory import Directory
@@ -405,10 +405,10 @@ class _ObservedCluster(Cluster):
             self._host.on_heartbeat(message)
         on_wire = message
         if isinstance(message, GroupHeartbeat) and self._host.is_legacy:
-            on_wire = replace(message, number=message.number - EXTENDED_NUMBER_MIN)
+            on_wire = replace(message, number=message.number - first_heartbeat_number(0))
         answer = await super().ask_leader(on_wire, deadline, doing, budget_s, ask=ask)
         if isinstance(message, GroupHeartbeat) and isinstance(answer, GroupHeartbeatReply):
             if on_wire is not message:
-                answer = replace(answer, number=answer.number + EXTENDED_NUMBER_MIN)
+                answer = replace(answer, number=answer.number + first_heartbeat_number(0))
             self._host.on_reply(message, sent, answer)
         return answer
