@@ -24,15 +24,12 @@ from corfu.embedded.context import LocalContext
 from corfu.embedded.journal_writer import ENTRY_BYTES_TARGET, JournalWriter
 from corfu.embedded.reader import LocalReader
 from corfu.embedded.row_reader import RowReader
-from corfu.embedded.store import LocalStore
 from corfu.embedded.stream_changes import StreamChanges
 from corfu.errors import UnavailableError, UnwrittenError, UsageError
-from corfu.formats.compression import EntryCodec
 from corfu.formats.conditions import Condition, RowHashes
 from corfu.formats.filters import Filter
 from corfu.formats.value import Value
 from corfu.messages import GuardedInfo, GuardedKind, HistoryBounds, LetterHold, StreamPolicy
-from corfu.ports import DiskWorker
 from corfu.runtime.event_loop import retrieve_error, shielded, wait_until_done
 from corfu.scans.internal_rows import label_streams, streams_of, without_streams
 from corfu.stats import AppendStats
@@ -49,21 +46,11 @@ class LocalBackend(Backend):
     parts to which it delegates.
     """
 
-    def __init__(
-        self,
-        store: LocalStore,
-        worker: DiskWorker,
-        *,
-        loop: asyncio.AbstractEventLoop,
-        wall_us: Callable[[], int],
-        on_close: Callable[[], None],
-        codec: EntryCodec,
-    ) -> None:
-        """See `LocalLog` for the arguments."""
-        self.known = self._context = context = LocalContext(store, worker, loop, wall_us, codec)
+    def __init__(self, context: LocalContext, on_close: Callable[[], None]) -> None:
+        self.known = self._context = context
         self._catalog = context.catalog
         self._names = context.names
-        self._loop = loop
+        self._loop = context.loop
         self._on_close = on_close
         self._reader = LocalReader(context)
         self._writer = JournalWriter(context, self._reader.index)
@@ -71,7 +58,7 @@ class LocalBackend(Backend):
         self._appender = LocalAppender(context, self._writer)
         self._changes = StreamChanges(context, self._reader.row_reader(TIMEOUT_S), self._writer)
         self.cache = context.cache
-        self.codec = codec
+        self.codec = context.codec
         self.coordinator = context.coordinator
         self.queue_rules = QueueRules(_QUEUE_BYTES_MAX, is_ordered=False, groups_streams=False)
         self.known_ids = self._names.known
@@ -209,16 +196,12 @@ class LocalBackend(Backend):
         condition: Condition,
         deadline: float,
         slots: Sequence[int | None] | None = None,
-        *,
-        large: bool = False,
     ) -> tuple[Position, ...]:
         """See `Backend`."""
         assert slots is None, "only mirrors give slots, and their target is a cluster"
         return await self._appender.append_if(records, condition, deadline)
 
-    async def append(
-        self, records: tuple[AnyRecord, ...], deadline: float, *, large: bool = False
-    ) -> tuple[Position, ...]:
+    async def append(self, records: tuple[AnyRecord, ...], deadline: float) -> tuple[Position, ...]:
         """See `Backend`."""
         # A call that is cancelled while still queued is dropped from the queue.
         return await self._appender.enqueue(records, deadline).positions()

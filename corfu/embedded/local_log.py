@@ -6,12 +6,11 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractContextManager, nullcontext
 
+from corfu.embedded.context import LocalContext
 from corfu.embedded.groups import LocalGroupConnection
 from corfu.embedded.local_backend import TIMEOUT_S, LocalBackend
 from corfu.embedded.store import LocalStore
-from corfu.errors import (
-    UnavailableError,
-)
+from corfu.errors import UnavailableError
 from corfu.formats.compression import Compression, EntryCodec
 from corfu.formats.entry_ids import ClientId
 from corfu.log import Log
@@ -60,14 +59,8 @@ class LocalLog(Log):
             row_cache_bytes: See `ClientSettings`.
             large: See `corfu.connect`.
         """
-        self._backend = LocalBackend(
-            store,
-            worker,
-            loop=loop,
-            wall_us=wall_us,
-            on_close=on_close,
-            codec=codec or EntryCodec(Compression()),
-        )
+        context = LocalContext(store, worker, loop, wall_us, codec or EntryCodec(Compression()))
+        self._backend = LocalBackend(context, on_close)
         self._backend.row_cache_bytes = row_cache_bytes
         self._backend.large = large
         internals = LogInternals(
