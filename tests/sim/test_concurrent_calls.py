@@ -22,6 +22,7 @@ pytestmark = pytest.mark.more
 
 reliable_test = archive_test(network=RELIABLE_NETWORK)
 shares_scans = pytest.mark.rule("followers-share-scans")
+passes_writers = pytest.mark.rule("shared-scan-passes")
 
 
 async def fill(log, count, size=100):
@@ -223,7 +224,7 @@ def data_of(lists):
     return [[record.data for record in each] for each in lists]
 
 
-@shares_scans
+@passes_writers
 @FAULTS
 @pytest.mark.parametrize("key", [None, "k"])
 @pytest.mark.parametrize("count", [10, 40, 300])
@@ -246,7 +247,24 @@ async def test_writer_delays_only_the_followers_of_its_stream(scenario, count, k
     await asyncio.gather(*tasks, return_exceptions=True)
 
 
-@shares_scans
+@passes_writers
+@reliable_test
+async def test_many_dead_writers_delay_no_other_stream_and_share_one_hole_timeout(
+    scenario, monkeypatch
+):
+    monkeypatch.setattr(followers, "OWN_SCANS_MAX", 0)
+    writer, _, lists, tasks = await follow_streams(scenario, ["a", "b"])
+    for name in ("a", "unfollowed") * 5:
+        await hold_offset(scenario, "killed", name)
+    await writer.append_many([writer.stream(name).record(b"x") for name in "ab"])
+    await asyncio.sleep(PROMPT_S)
+    assert data_of(lists) == [[], [b"x"]]
+    await asyncio.sleep(1.5 * writer.settings.hole_timeout_s)
+    assert data_of(lists) == [[b"x"], [b"x"]]
+    assert all(task.cancel() for task in tasks)
+
+
+@passes_writers
 @FAULTS
 @reliable_test
 async def test_busy_followers_of_one_stream_share_the_wait_for_its_writer(
@@ -267,7 +285,7 @@ async def test_busy_followers_of_one_stream_share_the_wait_for_its_writer(
     assert log.endpoint.link.pending_count == 0
 
 
-@shares_scans
+@passes_writers
 @pytest.mark.parametrize("event", ["error", "overflow", "close"])
 @reliable_test
 async def test_follower_that_waits_for_a_writer_loses_nothing(scenario, monkeypatch, event):
