@@ -10,13 +10,12 @@ import asyncio
 from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, suppress
 from itertools import groupby
+from typing import TYPE_CHECKING
 
 from corfu.backend import GroupCursors
 from corfu.embedded.group_file import GROUPS_NAME, StoredGroup, encode_groups
 from corfu.errors import UnavailableError, UsageError
 from corfu.group_inputs import apply_change, as_runs, by_slot, is_next, lowest
-from corfu.groups.assignment import HeartbeatPayload
-from corfu.groups.heartbeat import HeartbeatSource, StreamsChangedError
 from corfu.journal.planner import replace_file
 from corfu.messages import (
     DONE_PREFIX,
@@ -33,6 +32,10 @@ from corfu.messages import (
 from corfu.ports import DiskWorker
 from corfu.runtime.event_loop import ThreadSafeEvent
 from corfu.types import NO_INCARNATION, OFFSET_MAX, Offset, Position, RequestId
+
+if TYPE_CHECKING:
+    from corfu.groups.assignment import HeartbeatPayload
+    from corfu.groups.heartbeat import HeartbeatSource
 
 _HEARTBEAT_MS = 1000
 _LEASE_MS = 2**53
@@ -283,6 +286,8 @@ class LocalGroupConnection:
 
     async def send_heartbeats(self, source: HeartbeatSource, admitted: Callable[[], None]) -> None:
         """See `GroupConnection`."""
+        from corfu.groups.heartbeat import StreamsChangedError
+
         if self._group.inputs.version != self._inputs.version:
             raise StreamsChangedError(f"the streams of group {self._name!r} have just changed")
         due = ThreadSafeEvent()

@@ -69,8 +69,12 @@ with corfu.sync.connect() as log:
 """
 
 
+@pytest.mark.parametrize("opening", ["connect()", "local('log')"])
 @pytest.mark.parametrize("script", [ASYNC, BLOCKING], ids=["async", "blocking"])
-def test_appends_and_reads_load_no_queue_table_or_group_code(shared_cluster, script):
-    loaded = program_output(shared_cluster.cluster, sys.executable, "-c", script).split()
-    assert "corfu.client.log_client" in loaded
+def test_appends_and_reads_load_no_queue_table_or_group_code(
+    shared_cluster, tmp_path, script, opening
+):
+    command = sys.executable, "-c", script.replace("connect()", opening)
+    loaded = program_output(shared_cluster.cluster, *command, cwd=tmp_path).split()
+    assert "corfu.log" in loaded
     assert [name for name in loaded if name.startswith(UNUSED)] == []
