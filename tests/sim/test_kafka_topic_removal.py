@@ -31,7 +31,7 @@ from corfu.messages import (
 from corfu.sequencer.state import directory as directory_module
 from corfu.sequencer.state.directory import Directory, Kind
 from corfu.sequencer.state.gateways import ChangeShapes
-from corfu.sequencer.state.groups import NO_STREAM, CreateGroup
+from corfu.sequencer.state.groups import CreateGroup, GroupProblem
 from corfu.sequencer.state.removal import DeleteStreams, StartRemoval
 from corfu.types import Position
 from tests.sim.gateways import Scenario, scenario_test
@@ -185,7 +185,7 @@ def test_group_is_not_created_on_a_stream_that_was_removed_after_the_request():
         assert command.apply(directory) is None
     stream = directory.stream_id("t")
     DeleteStreams((NamedStream("t", stream),)).apply(directory)
-    assert CreateGroup("g", (stream,), Position(0, 0)).apply(directory) == NO_STREAM
+    assert CreateGroup("g", (stream,), Position(0, 0)).apply(directory) == GroupProblem.NO_STREAM
 
 
 async def ids_for_older_client(log, *topics):
