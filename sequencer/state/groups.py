@@ -596,7 +596,7 @@ class ExtendLetterHold(DirectoryCommand, frozen=True):
 class SwitchMapping(DirectoryCommand, frozen=True):
     """Command of the leader of `ballot` that takes one step towards the slot mapping `to`.
 
-    It needs `REMOVAL_VERSION`, so no leader that ignores the mapping can be elected afterwards.
+    It needs `ClusterFeature.REMOVAL`, so no leader that ignores the mapping can be elected later.
     With `rewind`, all cursors first go back to the lowest.
     """
 
