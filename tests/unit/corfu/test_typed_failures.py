@@ -3,10 +3,12 @@
 import argparse
 
 import pytest
+from msgspec import json
 
+from corfu import codec
 from corfu.backlog.counter import CountProblem
 from corfu.errors import AccessError, CorruptionError, NotAppendedError
-from corfu.messages import GroupRefusal, Rejected, Rejection
+from corfu.messages import GroupRefusal, GroupRefused, Rejected, Rejection
 from corfu.refusals import (
     ArchiveOffError,
     RetentionSetError,
@@ -20,6 +22,7 @@ from corfu.sequencer.paxos.storage import DamagedReplicaError
 from corfu.sequencer.state.groups import GroupProblem, refusal_of
 from corfu.sequencer.state.guarded import retention_refusal
 from corfu.tools.cli.streams.group_options import warn_if_incomplete
+from corfu.types import RequestId
 
 
 def test_released_refusal_without_an_archive_has_its_own_exception():
@@ -60,3 +63,11 @@ def test_texts_of_other_processes():
     assert not reports_full_disk(NotAppendedError("not appended in time: unit 2 is busy"))
     assert without_remedy(AccessError("the key was revoked: get one")) == "the key was revoked"
     assert without_remedy(AccessError("no key")) == "no key"
+
+
+def test_typed_problems_are_sent_and_printed_as_their_texts():
+    def encoded(text):
+        return codec.encode(GroupRefused(RequestId(bytes(16), 1), GroupRefusal.NO_GROUP, text)).body
+
+    assert encoded(GroupProblem.NO_GROUP) == encoded("the group has been removed")
+    assert json.encode(CountProblem.UNFINISHED) == b'"the count is not finished"'
