@@ -82,7 +82,7 @@ class _Snapshot(NamedTuple):
 
 
 class UnitTarget:
-    """One unit behind a link; every reply is encoded, every append committed to a simulated disk."""
+    """One unit behind a link; replies are encoded, and appends committed to a simulated disk."""
 
     name = "unit"
     dispatched_min = 0.15
