@@ -66,8 +66,6 @@ class ArchiveManager:
         self._lags = CompactionLags()
         self.members = ArchiveMembers(context)
         self._measured: tuple[object, ...] = ()
-        self._capable: set[Incarnation] = set()
-        """The spares that are known to support the archive."""
         self._tasks: dict[RequestId | None, asyncio.Task[None]] = {}
         self.activator = ArchiveActivator(context, self._units_problem, self._lacks_space)
         self._watching: asyncio.Task[None] | None = None
@@ -97,10 +95,6 @@ class ArchiveManager:
         """Cancel all tasks, at the end of the term."""
         for task in filter(None, (self._watching, *self._tasks.values())):
             task.cancel()
-
-    def may_join(self, spare: Unit) -> bool:
-        """Return False if a spare may be too old to serve a cluster with an archive."""
-        return not self._context.core.directory.has_archive or spare.incarnation in self._capable
 
     def handle(self, request: Message, sender: Address) -> None:
         """Handle a request in the background. If too many are in progress, the client retries."""
@@ -168,20 +162,15 @@ class ArchiveManager:
     async def _check(self, units: list[Unit]) -> list[Unit]:
         """Ask units whether they support the archive. Return those that did not reply."""
         asks = [ask_to_use_archive(self._context, unit, None) for unit in units]
-        answers = dict(zip(units, await asyncio.gather(*asks), strict=True))
-        self._capable |= {unit.incarnation for unit in units if answers[unit]}
-        return [unit for unit in units if not answers[unit]]
+        answers = await asyncio.gather(*asks)
+        return [unit for unit, answer in zip(units, answers, strict=True) if not answer]
 
     # Eviction.
 
     async def _run(self) -> None:
-        context = self._context
         while True:
             self._wake.clear()
             await self.members.update()
-            spares = context.state.registered
-            self._capable &= {unit.incarnation for unit in spares}
-            await self._check([unit for unit in spares if not self.may_join(unit)])
             if self.may_evict():
                 await self._evict()
             with contextlib.suppress(TimeoutError):

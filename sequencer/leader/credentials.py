@@ -40,7 +40,6 @@ from corfu.messages import (
     GetKeyUses,
     GetLogins,
     GetSigningKeys,
-    GetStatus,
     KeyOrder,
     KeyRules,
     KeyRulesStored,
@@ -57,7 +56,6 @@ from corfu.messages import (
     MarkGateway,
     Message,
     Presence,
-    Probed,
     Rejected,
     Rejection,
     RemoveGroup,
@@ -74,7 +72,6 @@ from corfu.messages import (
     SetStreamPolicy,
     SigningKey,
     SigningKeysAre,
-    StatusIs,
     Transfer,
     Trim,
 )
@@ -111,7 +108,7 @@ from corfu.sequencer.state.tenants import (
     rights_revision,
     settings_of,
 )
-from corfu.sequencer.units.tracker import known_units, probe_of
+from corfu.sequencer.units.tracker import known_units
 from corfu.types import Address, Incarnation, Offset, RequestId
 
 from .context import TermContext
@@ -459,24 +456,12 @@ async def _ask_archivers(context: TermContext) -> list[ServerKeys]:
 
 
 async def _ask_server(context: TermContext, server: Server) -> tuple[ServerKeys, KeyUsesAre | None]:
-    at, new_request = _address(context, server), context.driver.new_request
-    # An old version ignores GetKeyUses, but answers this request.
-    old = (
-        probe_of(server, context.state, new_request())
-        if isinstance(server, Unit)
-        else GetStatus(new_request())
-    )
-    uses, old_reply = await asyncio.gather(
-        context.ask(at, GetKeyUses(new_request()), _ASK_S), context.ask(at, old, _ASK_S / 2)
-    )
+    at = _address(context, server)
+    uses = await context.ask(at, GetKeyUses(context.driver.new_request()), _ASK_S)
     if isinstance(uses, KeyUsesAre) and uses.incarnation == server.incarnation:
         keys = uses.cluster_keys
         return ServerKeys(_named(server), at, Presence.ANSWERS, keys, uses.required), uses
-    # Once keys are required, an old version cannot be reached at all.
-    rules = rules_of(context.core.directory) or OPEN
-    is_old = uses is None and isinstance(old_reply, Probed | StatusIs) and not rules.required
-    presence = Presence.OLD_VERSION if is_old else Presence.AWAY
-    return ServerKeys(_named(server), at, presence, (), required=False), None
+    return ServerKeys(_named(server), at, Presence.AWAY, (), required=False), None
 
 
 class _RulesDelivery(Struct, frozen=True):

@@ -361,9 +361,7 @@ class LeaderTerm:
         archive.may_evict = self._may_evict
         self._network = NetworkMonitor(context, self._on_network_sample)
         self._transfer = LeadershipTransfer(context, lambda: self._network.shared_faults)
-        detector = FailureDetector(
-            context, lambda spare: keys.may_join(spare) and archive.may_join(spare), self._network
-        )
+        detector = FailureDetector(context, keys.may_join, self._network)
         self._retained = RetainedTracker(context, self._wakeup.set)
         self._space = SpaceMonitor(context, placement.tracker, self._wakeup.set)
         self._reconfigurator = Reconfigurator(

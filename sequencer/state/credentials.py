@@ -188,9 +188,7 @@ class KeyInventory(Struct, frozen=True):
         """
         found: dict[str, list[str]] = {}
         for each in self.servers:
-            if each.presence is Presence.OLD_VERSION:
-                advice = "upgrade {}"
-            elif each.presence is Presence.AWAY:
+            if each.presence is Presence.AWAY:
                 if not away or each in self.spares:
                     continue
                 advice = "start or replace {} (no answer)"

@@ -13,7 +13,6 @@ from corfu.journal.execute import execute_all
 from corfu.keys import ClusterKey, Role
 from corfu.messages import (
     CreateKey,
-    GetKeyUses,
     Inspect,
     KeyRules,
     Presence,
@@ -66,13 +65,11 @@ def test_running_cluster_gets_keys_and_requires_them_without_a_pause():
 
 
 @keyed_test("open")
-async def test_first_order_names_absent_or_old_servers_and_later_ones_need_a_majority(world):
-    away, old = world.follower, world.units[0]
+async def test_first_order_names_absent_servers_and_later_ones_need_a_majority(world):
+    away = world.follower
     away.kill()
-    del old.process.core._handlers[GetKeyUses]
-    await world.refused(rf"replace replica {away.name[-1]} .*; upgrade unit 1$", "require")
+    await world.refused(rf"replace replica {away.name[-1]} \(no answer\)$", "require")
     await world.restart(away, world.first)
-    await world.restart(old, world.first)
     await world.create("shop")
     for undo, let_in in ((False, 0), (True, 5)):
         away = world.follower
