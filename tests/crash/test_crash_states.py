@@ -17,12 +17,15 @@ PART = sized(0.01, 0.02, 1.0)
 STATES_MIN = sized(80, 80, 300)
 """Of each kind of damage to each disk."""
 
+LARGER_SAMPLES = {("replica", "sector"): 1000, ("unit", "crash again"): 300}
+"""With fewer states, these end early in a trace, and their counts depend on the seed."""
+
 
 def portions() -> list[tuple[str, str, int, int]]:
     """Return (whose disk, damage, first seed, states) of each test."""
     found: list[tuple[str, str, int, int]] = []
     for (kind, damage), share in SHARES.items():
-        states = max(STATES_MIN, round(PART * share))
+        states = max(LARGER_SAMPLES.get((kind, damage), STATES_MIN), round(PART * share))
         count = -(-states // PORTION)
         found += [
             (kind, damage, first_seed(damage, 1 + 1000 * part), -(-states // count))
