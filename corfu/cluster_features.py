@@ -14,14 +14,14 @@ _ARCHIVE = 12
 
 
 class ClusterFeature(enum.Enum):
-    """A feature that the leader enables only if every replica supports it.
+    """A group of commands that the leader may propose once it has enabled the feature.
 
     Attributes:
         version: The version that a replica needs.
         command: The kind of the Paxos command that enables the feature.
         row: The kind and name of the directory row that the command writes. The four oldest
             commands raise `Directory.version` instead.
-        title: The feature's name in messages, after "a version without".
+        title: The feature's name in messages.
     """
 
     DIRECTORY = 1, 13, None, "streams, groups and retention"
@@ -33,7 +33,7 @@ class ClusterFeature(enum.Enum):
     TENANTS = 7, 56, (_OWN, b"tenants"), "tenants, quotas and gateway marks"
     TABLE_POLICIES = 8, 63, (_OWN, b"table-policies"), "a compaction lag for tables"
     DROPS = 9, 64, (_OWN, b"drops"), "tables that can be dropped"
-    CHAINS = 10, 66, (_OWN, b"chains"), "resizing and failover while a chain is down"
+    RELEASE_0_5 = 10, 66, (_OWN, b"chains"), "the features of release 0.5"
 
     def __init__(
         self, version: int, command: int, row: tuple[int, bytes] | None, title: str
@@ -47,5 +47,5 @@ class ClusterFeature(enum.Enum):
 NEWEST_VERSION = max(feature.version for feature in ClusterFeature)
 """The version that this release's replicas report."""
 
-OLDEST_VERSION = ClusterFeature.CHAINS.version
+OLDEST_VERSION = ClusterFeature.RELEASE_0_5.version
 """The version of the previous release, which every replica needs and every leader enables."""

@@ -84,7 +84,7 @@ class Goal(Struct, frozen=True):
     def feature(self) -> ClusterFeature | None:
         """The feature that a program needs to decode this goal; None if every release can."""
         is_original = self.kind <= GoalKind.REPLACE_REPLICA and not self.parameters
-        return None if is_original else ClusterFeature.CHAINS
+        return None if is_original else ClusterFeature.RELEASE_0_5
 
     def same_request(self, other: Goal) -> bool:
         """Return True if `other` requests the same change."""

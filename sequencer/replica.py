@@ -422,7 +422,7 @@ class ReplicaCore:
             "pulsar_gateways": pulsar,
             **self._gateway_reports.certificates.counts(now),
             **self._gateway_reports.logins.counts(now),
-            "can_upgrade": int(not self.directory.is_enabled(ClusterFeature.CHAINS)),
+            "can_upgrade": int(not self.directory.is_enabled(ClusterFeature.RELEASE_0_5)),
             "has_archive": int(self.directory.has_archive),
             "archive_idle": int(self.directory.has_idle_archive),
             "has_mirrors": int(has_mirrors(self.directory)),
@@ -801,7 +801,7 @@ class ReplicaCore:
         if self._relay_handler is not None:
             features |= FEATURE_RELAY | FEATURE_RELAY_IF
         # A follower of a leader of release 0.5 may still lack the features.
-        if self.directory.is_enabled(ClusterFeature.CHAINS):
+        if self.directory.is_enabled(ClusterFeature.RELEASE_0_5):
             features |= FEATURE_UPGRADED
         self._out.send(sender, FeaturesAre(message.request, features), ordered=False)
 

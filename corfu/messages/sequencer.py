@@ -171,7 +171,7 @@ class Moved(SequencerMessage, frozen=True):
 
 
 class TrimOption(enum.IntEnum):
-    """An option of `Trim`. A replica older than `ClusterFeature.CHAINS` drops such a request."""
+    """An option of `Trim`. A replica before release 0.5 drops such a request."""
 
     FORCE = 1
     """Delete the rows of tables too."""

@@ -218,7 +218,7 @@ class HistoryBoundsAre(SequencerMessage, frozen=True):
 class ReportHistoryGap(SequencerMessage, frozen=True):
     """Mirror to leader: raise `HistoryBounds.incomplete_until`. The reply is a `HistoryBoundsAre`.
 
-    Without `ClusterFeature.CHAINS`, nothing is stored.
+    Without `ClusterFeature.RELEASE_0_5`, nothing is stored.
     """
 
     stream: StreamId

@@ -56,7 +56,7 @@ def copies_min(directory: Directory, min_replicas: int) -> int:
 
 
 class ReplacePlacement(DirectoryCommand, frozen=True):
-    """Command that stores the next revision of the placement. It needs `ClusterFeature.CHAINS`.
+    """Command that stores the placement's next revision. It needs `ClusterFeature.RELEASE_0_5`.
 
     It also sets `ArchiveConfig.copies`, unless `copies` is 0.
     """

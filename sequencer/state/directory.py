@@ -160,7 +160,7 @@ class Directory:
             count -= self.number(Kind.OWN, EXEMPT_STREAMS) + self.number(Kind.OWN, RESTORED_STREAMS)
             count -= min(HIDDEN_STREAMS_MAX, self.number(Kind.ARCHIVE, HIDDEN_STREAMS))
             # Older replicas count the gateways' own streams too, and all must refuse alike.
-            if self.is_enabled(ClusterFeature.CHAINS):
+            if self.is_enabled(ClusterFeature.RELEASE_0_5):
                 count -= sum([self.stream_id(name) is not None for name in INTERNAL_STREAMS])
         elif kind is Kind.GUARDED:
             count -= min(HIDDEN_STREAMS_MAX, len(self.entries(Kind.HIDDEN_GUARDED)))

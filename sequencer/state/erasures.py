@@ -1,4 +1,4 @@
-"""The directory's rows for unfinished erasures. No I/O. They need `ClusterFeature.CHAINS`.
+"""The directory's rows for unfinished erasures. No I/O. They need `ClusterFeature.RELEASE_0_5`.
 
 The commands tolerate being applied late or twice, since a repeated erasure removes nothing more.
 """

@@ -164,7 +164,9 @@ class ChangeCell(DirectoryCommand, frozen=True):
 
     def stored_name(self, directory: Directory) -> str:
         """Return the name under which the cell is stored."""
-        is_alias = has_policies_stored(self.cell) and directory.is_enabled(ClusterFeature.CHAINS)
+        is_alias = has_policies_stored(self.cell) and directory.is_enabled(
+            ClusterFeature.RELEASE_0_5
+        )
         return TOPICS_CELL if is_alias else self.cell.name
 
     def problem(self) -> str | None:

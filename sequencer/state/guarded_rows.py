@@ -66,7 +66,7 @@ def store_guarded(directory: Directory, stream: GuardedInfo) -> None:
 def remove_internal(directory: Directory, table: GuardedInfo) -> None:
     """Remove an internal table. Its id is remembered, because its rows are deleted only later."""
     directory.remove(Kind.GUARDED, table.name.encode())
-    if directory.is_enabled(ClusterFeature.CHAINS):
+    if directory.is_enabled(ClusterFeature.RELEASE_0_5):
         directory.put(Kind.REMOVED_INTERNAL, table.id.to_bytes(8, "little"), b"")
         if len(rows := directory.entries(Kind.REMOVED_INTERNAL)) > GUARDED_MAX:
             directory.remove(Kind.REMOVED_INTERNAL, next(iter(rows)))

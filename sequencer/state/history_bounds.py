@@ -1,6 +1,6 @@
 """The directory's rows that say where each stream's history begins. No I/O.
 
-They exist only with `ClusterFeature.CHAINS`. Without a row, a history begins at offset 0, so every
+They need the features of 0.5. Without a row, a history begins at offset 0, so every
 trim of the log counts as a deletion from it (rule `history-has-bounds`).
 """
 
@@ -26,7 +26,7 @@ def bounds_of(directory: Directory, stream: StreamId) -> HistoryBounds:
 def raise_bounds(directory: Directory, stream: StreamId, new: HistoryBounds) -> None:
     """Raise each of a stream's bounds to at least that in `new`."""
     old = bounds_of(directory, stream)
-    if (new := old.merged(new)) != old and directory.is_enabled(ClusterFeature.CHAINS):
+    if (new := old.merged(new)) != old and directory.is_enabled(ClusterFeature.RELEASE_0_5):
         row = _ROW.pack(new.created, new.deleted, new.incomplete_until, new.compacted_until)
         directory.put(Kind.HISTORY, stream.to_bytes(8, "little"), row)
 

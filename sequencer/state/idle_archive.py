@@ -34,7 +34,7 @@ def idle_config_of(directory: Directory) -> ArchiveConfig | None:
 class OpenIdleArchive(OpenFeature, frozen=True):
     """Command that replaces `OpenChains` in a new cluster, and also creates the idle archive."""
 
-    feature = ClusterFeature.CHAINS
+    feature = ClusterFeature.RELEASE_0_5
 
     def apply(self, directory: Directory) -> str | None:
         """Enable the feature, and store the default settings unless there are others."""

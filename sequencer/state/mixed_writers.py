@@ -16,7 +16,7 @@ from .guarded_rows import find_guarded
 
 
 class RecordPlainWriters(DirectoryCommand, frozen=True):
-    """Command for `AllowMixedWriters`. It needs `ClusterFeature.CHAINS`."""
+    """Command for `AllowMixedWriters`. It needs `ClusterFeature.RELEASE_0_5`."""
 
     name: str
 

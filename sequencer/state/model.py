@@ -324,7 +324,7 @@ class ProposeLayout(Struct, frozen=True):
         units: The units of the new layout.
         chains_below: The new chains of each segment of the active layout, in order, for the offsets
             below T. Each segment keeps its number of chains, except that a trimmed one may take
-            those of the next segment once `ClusterFeature.CHAINS` is enabled.
+            those of the next segment once `ClusterFeature.RELEASE_0_5` is enabled.
         open_chains: The chains from T on; empty if appends must be refused.
         abandoned: Units whose disks an operator has declared gone. A chain of only such units may
             become empty, and all its offsets are then LOST.
@@ -345,7 +345,7 @@ class ProposeWithCopies(ProposeLayout, frozen=True):
     """A `ProposeLayout` that also appends units to the chains of closed ranges that they hold.
 
     A copy may cover only a part of a segment, and its chain may be one that this command abandons.
-    It needs `ClusterFeature.CHAINS`.
+    It needs `ClusterFeature.RELEASE_0_5`.
     """
 
     copies: tuple[Rebuilt, ...]
@@ -373,7 +373,7 @@ class ActivateLayout(Struct, frozen=True):
 class ActivateLiveChains(ActivateLayout, frozen=True):
     """An `ActivateLayout` that may leave whole chains of closed segments unsealed.
 
-    It needs `ClusterFeature.CHAINS`. The proposer must follow rule `unsealed-gets-no-tokens`.
+    It needs `ClusterFeature.RELEASE_0_5`. The proposer must follow rule `unsealed-gets-no-tokens`.
     """
 
 
@@ -448,13 +448,13 @@ class ReplaceReplica(Struct, frozen=True):
 
 
 class AddReplica(Struct, frozen=True):
-    """Command that admits `new`, from the next slot. It needs `ClusterFeature.CHAINS`."""
+    """Command that admits `new`, from the next slot. It needs `ClusterFeature.RELEASE_0_5`."""
 
     new: Replica
 
 
 class RemoveReplica(Struct, frozen=True):
-    """Command that removes a replica or a vacancy. It needs `ClusterFeature.CHAINS`."""
+    """Command that removes a replica or a vacancy. It needs `ClusterFeature.RELEASE_0_5`."""
 
     old: ReplicaId
     incarnation: Incarnation
@@ -475,9 +475,9 @@ class LoseOffsets(Struct, frozen=True):
 
 
 class OpenChains(OpenFeature, frozen=True):
-    """Command that enables `ClusterFeature.CHAINS`, once every replica supports it."""
+    """Command that enables `ClusterFeature.RELEASE_0_5`."""
 
-    feature = ClusterFeature.CHAINS
+    feature = ClusterFeature.RELEASE_0_5
 
 
 StateCommand = (

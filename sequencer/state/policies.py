@@ -112,7 +112,7 @@ def _forget(directory: Directory, state: StreamState) -> None:
 
 def _exempt_guarded(directory: Directory, deleted: Iterable[StreamId]) -> None:
     """Exempt deleted guarded streams, and the tables of deleted Pulsar topics, from their limit."""
-    if not directory.is_enabled(ClusterFeature.CHAINS):
+    if not directory.is_enabled(ClusterFeature.RELEASE_0_5):
         return
     guarded: set[bytes] | None = None
     for stream in deleted:
@@ -124,7 +124,7 @@ def _exempt_guarded(directory: Directory, deleted: Iterable[StreamId]) -> None:
 
 
 def exempt_earlier_deletions(directory: Directory) -> None:
-    """Exempt what was deleted before `ClusterFeature.CHAINS` from the limit of guarded streams."""
+    """Exempt what was deleted before version 10 from the limit of guarded streams."""
     if directory.number(Kind.ARCHIVE, HIDDEN_STREAMS):
         states = map(_decode, directory.entries(Kind.POLICY).values())
         _exempt_guarded(directory, (each.stream for each in states if each.is_hidden))
@@ -256,7 +256,7 @@ def is_hidden(directory: Directory, name: str) -> bool:
 
 def _record_topic_deletion(directory: Directory, topic: TopicPolicy, has_stream: bool) -> None:
     """Remember whether a topic's latest policy is that of its deletion, which alone has a start."""
-    if topic.start and has_stream and directory.is_enabled(ClusterFeature.CHAINS):
+    if topic.start and has_stream and directory.is_enabled(ClusterFeature.RELEASE_0_5):
         directory.put_number(Kind.DELETED_TOPIC, _key(topic.stream), topic.start)
         if directory.has_archive:
             raise_bounds(directory, topic.stream, HistoryBounds(deleted=topic.start))
@@ -359,7 +359,7 @@ class AddGatewayStream(DirectoryCommand, frozen=True):
 
     def apply(self, directory: Directory) -> str | None:
         """Create the stream if possible. The gateway's next lookup reports why it is missing."""
-        if not (directory.has_archive or directory.is_enabled(ClusterFeature.CHAINS)):
+        if not (directory.has_archive or directory.is_enabled(ClusterFeature.RELEASE_0_5)):
             return ARCHIVE_IS_OFF
         if directory.stream_id(self.name) is None:
             CreateStreams((self.name,)).apply(directory)
@@ -380,7 +380,7 @@ class ChangeGatewayStream(DirectoryCommand, frozen=True):
         """Change the stream only if gateways own its policy (rule `mark-is-checked`)."""
         change = self.change
         is_stored = directory.has_archive or (directory.has_idle_archive and not change.hides)
-        if not is_stored and directory.is_enabled(ClusterFeature.CHAINS):
+        if not is_stored and directory.is_enabled(ClusterFeature.RELEASE_0_5):
             return self._record_deletion(directory)
         if {state_of(directory, change.stream).owner, change.owner} != {PolicyOwner.GATEWAY}:
             return "only an admin may change the stream: gateways do not set its policy"

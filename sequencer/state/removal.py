@@ -27,7 +27,7 @@ def remove_stream(directory: Directory, name: str, stream: StreamId) -> None:
         directory.remove(kind, name.encode())
     forget_removed(directory, stream)
     table = find_guarded(directory, pulsar_state_table(stream))
-    if table is not None and directory.is_enabled(ClusterFeature.CHAINS):
+    if table is not None and directory.is_enabled(ClusterFeature.RELEASE_0_5):
         remove_internal(directory, table)
         expire_stream(directory, table.id)
 

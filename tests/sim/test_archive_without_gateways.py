@@ -199,7 +199,7 @@ def before_upgrade(monkeypatch):
     def refuse(handler, message, sender, _now):
         handler.refuse(message, sender, "counting Kafka offsets needs `corfu sequencer upgrade`")
 
-    leave_out_features(monkeypatch, ClusterFeature.CHAINS)
+    leave_out_features(monkeypatch, ClusterFeature.RELEASE_0_5)
     monkeypatch.setattr(DirectoryHandler, "_on_raise_cell", refuse)
     return monkeypatch
 

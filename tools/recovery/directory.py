@@ -179,8 +179,8 @@ class DirectoryUpdate:
             new = ArchiveConfig(1, self._hints.store, _HOT_S, _HOT_BYTES, len(archive.stores))
             self._execute(ConfigureArchive(new))
         if archive.is_spread and not has_placement(directory):
-            if not directory.is_enabled(ClusterFeature.CHAINS):
-                self._execute(enabling_command(ClusterFeature.CHAINS))
+            if not directory.is_enabled(ClusterFeature.RELEASE_0_5):
+                self._execute(enabling_command(ClusterFeature.RELEASE_0_5))
             self._execute(ReplacePlacement(ArchivePlacement(revision=1), copies=1))
             self.notes.append(
                 "no archiver has every file, so each file keeps as many copies as the chains have"

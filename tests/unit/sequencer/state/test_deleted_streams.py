@@ -26,7 +26,7 @@ def with_deleted_streams():
 def test_deleted_guarded_stream_counts_until_the_upgrade():
     directory = with_deleted_streams()
     assert directory.count(Kind.GUARDED) == 1
-    apply_command(fresh(((1,),)), directory, 1, enabling_command(ClusterFeature.CHAINS))
+    apply_command(fresh(((1,),)), directory, 1, enabling_command(ClusterFeature.RELEASE_0_5))
     assert directory.count(Kind.GUARDED) == 0
 
 
