@@ -211,8 +211,6 @@ class RollingRestart:
         status = self._wait_until_healthy()
         for number, service in enumerate(services[len(failed) :], len(failed) + 1):
             self.report(f"[{number}/{len(services)}] restarting {service}")
-            if service.name == f"sequencer-{status.leader}":
-                self._transfer_leadership(status)
             if service.role == "storage" and service.name in status.servers:
                 self._restart_unit(service)
             else:
@@ -221,15 +219,6 @@ class RollingRestart:
                 status = self._wait_until_healthy(service)
             else:
                 self.report(f"warning: {service} was not running before either: read its log")
-
-    def _transfer_leadership(self, status: _Status) -> None:
-        """Avoid an election timeout. A leader of an earlier release does not do this by itself."""
-        others = [each.id for each in status.replicas if each.up and each.id != status.leader]
-        if others:
-            done = self.platform.corfu("sequencer", "transfer", str(others[0]))
-            if done.status:
-                self.report(f"warning: appends will pause for an election: {done.error}")
-            self._wait_until_healthy()
 
     def _restart_unit(self, unit: Service) -> None:
         may_be_in_maintenance = True

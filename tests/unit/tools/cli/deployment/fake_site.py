@@ -67,7 +67,7 @@ class FakeCluster:
             del words[-2:]
         if "status" in words:
             return json.dumps(self._status())
-        if words[0] != "maintenance" and words[1] != "transfer":
+        if words[0] != "maintenance":
             assert self.goal is None
             self.commands.append(" ".join(words))
             self.goal = [int(each) if each.isdecimal() else each for each in words]

@@ -51,9 +51,7 @@ class FakePlatform:
     def corfu(self, *words):
         if "status" not in words:
             self.events.append(" ".join(words[1:3]))
-            if words[0] == "maintenance":
-                return self.on_maintenance()
-            self.leader = int(words[2])
+            return self.on_maintenance()
         member = {"up": True, "votes": True, "applied": 9} | self.version
         members = [member | {"id": id_} for id_ in (1, 2, 3)]
         members[1] |= self.replica_2
@@ -77,7 +75,7 @@ def platform():
 def test_replicas_come_first_with_the_leader_last_and_units_are_in_maintenance(platform):
     platform.roll()
     assert ", ".join(platform.events) == (
-        "sequencer-2, sequencer-3, transfer 2, sequencer-1, start 1, storage-1, end 1, "
+        "sequencer-2, sequencer-3, sequencer-1, start 1, storage-1, end 1, "
         "start 2, storage-2, end 2, gateway-1, console-1"
     )
     assert not platform.down()
