@@ -17,10 +17,7 @@ from corfu.config import LinkSettings
 from corfu.errors import CorfuError
 from corfu.link import Link
 from corfu.messages import (
-    FEATURE_FILTERS,
-    FEATURE_PUSH,
     REPLIES,
-    FeaturesAre,
     Message,
     ReadFiltered,
 )
@@ -87,8 +84,6 @@ class _Datagrams:
         with contextlib.suppress(Exception):
             async with asyncio.timeout(_CALL_S):
                 reply = await self._cluster.answer(to, message)
-            if isinstance(reply, FeaturesAre):
-                reply = replace(reply, features=reply.features | FEATURE_FILTERS | FEATURE_PUSH)
             self._link.send(OWN, reply, self._loop.time())
             for datagram, _ in self._link.outgoing():
                 if self.receive is not None:

@@ -14,7 +14,7 @@ from corfu.tools.lab.sim.options import RELIABLE_NETWORK
 from corfu.version_skew import is_old_unit
 from tests.sim.cluster import ClusterScenario, cluster_test, keyed_test, report_version
 
-pytestmark = pytest.mark.rule("one-release-apart")
+pytestmark = pytest.mark.rule("client-refuses-old-servers")
 
 REMEDY = "before 0.5.*upgrade the servers to 0.5 first, or stop all of them and start 0.6"
 
