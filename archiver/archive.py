@@ -300,7 +300,7 @@ class Archive:
     def _builds_index(self, name: str) -> bool:
         """Divide the missing indexes among the healthy archivers. A duplicate only wastes work."""
         ids = sorted(each.id for each in self._log.archive.archivers if not each.problem)
-        if not (ids and self._follower.is_upgraded):
+        if not ids:
             return self.is_worker
         return ids[digest_in(name) % len(ids)] == self.copies.own_id
 

@@ -116,11 +116,6 @@ class FileTree(Sequence[DataFile]):
         """The size of all files in bytes."""
         return self.root.size
 
-    @property
-    def has_pages(self) -> bool:
-        """Whether the tree was stored with pages."""
-        return any(child.page for child in self.root.children)
-
     def __len__(self) -> int:
         return self.root.count
 

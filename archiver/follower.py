@@ -20,7 +20,7 @@ from corfu.messages import (
     StreamState,
 )
 from corfu.messages.overloads import accepts_reports
-from corfu.types import Incarnation, StreamId
+from corfu.types import StreamId
 
 from .manifest import Manifest
 from .settings import REQUEST_TIMEOUT_S
@@ -44,8 +44,6 @@ class StateFollower:
         load_manifest: Returns a manifest. It must be set before a view is requested.
         placement: The placement in the last confirmed reply, so it never goes back.
         on_change: Called when `latest` or `placement` has changed.
-        upgraded: The live archivers that send reports, and so are not of an earlier version.
-        is_upgraded: Whether those are all live archivers. The replicas are then upgraded too.
     """
 
     def __init__(
@@ -60,8 +58,6 @@ class StateFollower:
         self._sends_reports = False
         self.placement: ArchivePlacement | None = None
         self.on_change: Callable[[], None] = lambda: None
-        self.upgraded: set[Incarnation] = set()
-        self.is_upgraded = False
         self._confirmations = SharedRound(self._confirm)
         self._loading = asyncio.Lock()
         self.latest: ArchiveView | None = None
@@ -79,8 +75,6 @@ class StateFollower:
         self._sends_reports |= accepts_reports(reply)
         if self._sends_reports and not report:
             return await self.heartbeat(confirmed=confirmed)
-        self.upgraded = {each.id for each in reply.members.reports}
-        self.is_upgraded = bool(report) and all(e.id in self.upgraded for e in reply.archivers)
         if reply.members.placement != self.placement:
             if confirmed:
                 self.placement = reply.members.placement

@@ -234,10 +234,8 @@ class Publisher:
     ) -> ArchiveView:
         """Store and commit the manifest after that of `view`. The `added` files are stored."""
         copies, frees_space = self._copies, edit.frees_space
-        manifest = edit.apply(view, added)
-        if self._follower.is_upgraded or view.manifest.files.has_pages:
-            manifest, pages = manifest.with_pages(copies.cluster)
-            await copies.put_pages(pages, frees_space=frees_space)
+        manifest, pages = edit.apply(view, added).with_pages(copies.cluster)
+        await copies.put_pages(pages, frees_space=frees_space)
         own, data = manifest.stored(copies.cluster)
         await copies.put(own, data, frees_space=frees_space)
         await copies.load_manifest(own)

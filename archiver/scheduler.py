@@ -75,7 +75,7 @@ class _Archiver(Struct, eq=False):
 
     Attributes:
         address: None for the worker itself.
-        is_ready: Whether it has answered a task request since its last failure. Old ones never do.
+        is_ready: Whether it has answered a task request since its last failure.
         tasks: Its open tasks.
         has_ended_tasks: Whether it may hold the memory of a task that has ended.
         load_s: The time that it has spent on steps, with exponential decay.

@@ -46,7 +46,7 @@ class Capacity:
 
 
 def capacity_of(health: Health, counts: Counts) -> Capacity | None:
-    """Return the leader's estimate; None without a leader, or with one of an older release."""
+    """Return the leader's estimate; None if no leader reports one."""
     leader = counts.get(health.leader_address, {}) if health.leader_address else {}
     if ROOM_COUNTER not in leader:
         return None

@@ -78,7 +78,7 @@ def usage_counters(usage: Mapping[ClusterLimit, Usage]) -> dict[str, int]:
 
 
 def usage_in(counters: Mapping[str, int]) -> dict[ClusterLimit, Usage]:
-    """Return the usage in a leader's counters. An older leader reports none."""
+    """Return the usage in a leader's counters."""
     return {
         limit: Usage(counters.get(f"used_{limit.label}", 0), maximum)
         for limit in ClusterLimit

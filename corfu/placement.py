@@ -19,7 +19,7 @@ from corfu.types import Address, UnitId
 Chain = tuple[UnitId, ...]
 
 REPAIR_COUNTER = "placement_repair"
-"""Counter of a replica: 1 if it repairs placement, 0 if not. Older versions do not report it."""
+"""Counter of a replica: 1 if it repairs placement, 0 if not."""
 
 SPACE_COUNTER = "placement_bytes_needed_"
 """Prefix of the leader's counters for the free space that a unit needs before a move can start."""

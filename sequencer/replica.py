@@ -24,13 +24,10 @@ from corfu.limits import usage_counters
 from corfu.maintenance import COPIED_COUNTER
 from corfu.messages import (
     CONSUMER_HOLDS_COUNTER,
-    FEATURE_MIXED_WRITERS,
-    FEATURE_QUEUE_CALLS,
     FEATURE_RELAY,
     FEATURE_RELAY_IF,
-    FEATURE_TOKEN_STREAMS,
     FEATURE_UPGRADED,
-    FEATURE_WRITE_MARKS,
+    REPLICA_BASE_FEATURES,
     REPLICA_LAG_COUNTER,
     SLOW_CLIENTS_COUNTER,
     VACANCY_COUNTER,
@@ -796,8 +793,7 @@ class ReplicaCore:
     # Requests from clients, units and tools.
 
     def _on_get_features(self, message: GetFeatures, sender: Address, _now: float) -> None:
-        features = FEATURE_TOKEN_STREAMS | FEATURE_WRITE_MARKS | FEATURE_QUEUE_CALLS
-        features |= FEATURE_MIXED_WRITERS
+        features = REPLICA_BASE_FEATURES
         if self._relay_handler is not None:
             features |= FEATURE_RELAY | FEATURE_RELAY_IF
         # A follower of a leader of release 0.5 may still lack the features.

@@ -19,19 +19,9 @@ from corfu.effects import Effect, Notify, Persist, Send
 from corfu.journal.planner import Journal
 from corfu.link_meter import LinkMeter
 from corfu.messages import (
-    FEATURE_CLOSED_READS,
     FEATURE_FAN_OUT,
-    FEATURE_FILTERS,
-    FEATURE_HEADS,
-    FEATURE_INSPECT_HEADERS,
-    FEATURE_KEYS,
-    FEATURE_OPEN,
     FEATURE_PARTIAL,
-    FEATURE_PUSH,
-    FEATURE_SLOTS,
-    FEATURE_SPARSE,
-    FEATURE_SPARSE_SCANS,
-    FEATURE_TOTALS,
+    UNIT_BASE_FEATURES,
     ArchiveUsed,
     Copy,
     Deliver,
@@ -582,21 +572,9 @@ class StorageUnit:
         return [Send(sender, used, ordered=False)]
 
     def _get_features(self, message: GetFeatures, sender: Address, _now: float) -> list[Effect]:
-        features = (
-            (FEATURE_FAN_OUT if self._context.settings.offers else 0)
-            | FEATURE_FILTERS
-            | FEATURE_HEADS
-            | FEATURE_INSPECT_HEADERS
-            | FEATURE_OPEN
-            | FEATURE_PUSH
-            | FEATURE_KEYS
-            | FEATURE_TOTALS
-            | FEATURE_SLOTS
-            | FEATURE_CLOSED_READS
-            | FEATURE_SPARSE
-            | FEATURE_SPARSE_SCANS
-            | FEATURE_PARTIAL
-        )
+        features = UNIT_BASE_FEATURES | FEATURE_PARTIAL
+        if self._context.settings.offers:
+            features |= FEATURE_FAN_OUT
         return [Send(sender, FeaturesAre(message.request, features), ordered=False)]
 
     def _ping(self, message: Ping, sender: Address, _now: float) -> list[Effect]:

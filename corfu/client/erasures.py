@@ -189,7 +189,7 @@ class ErasureClient:
             return f"the archiver at {address} reports: {result.text}"
         if isinstance(result, Completed):
             return ""
-        return f"the archiver at {address} does not answer: start or upgrade it"
+        return f"the archiver at {address} does not answer: start it"
 
 
 def _unit_problems(

@@ -2,7 +2,7 @@
 
 Kafka consumers cannot join a group unless commands can be appended, and the log cannot be trimmed
 unless a checkpoint can. Both must therefore still fit when other entries do not (rule
-`reserve-to-settle`). Older units ignore the header. No I/O.
+`reserve-to-settle`). No I/O.
 """
 
 from __future__ import annotations

@@ -80,7 +80,7 @@ class ArchiveMembership(Struct, frozen=True):
 
     Attributes:
         placement: None if every archiver keeps every file, or the archive is in an object store.
-        reports: An archiver of an earlier version has none.
+        reports: An archiver that has just started has none.
         chain_copies: The wanted number of units per chain.
     """
 

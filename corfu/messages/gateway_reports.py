@@ -40,7 +40,7 @@ class GatewayKeyCounters(Struct, frozen=True):
 class ReportCertificate(SequencerMessage, frozen=True):
     """Gateway to leader: the Unix time at which the certificate of a TLS listener expires.
 
-    It has no reply, so an older leader, which drops it, does not delay the gateway.
+    It has no reply, so a silent leader does not delay the gateway.
     """
 
     listener: str

@@ -15,9 +15,6 @@ from corfu.keys import Role
 from corfu.messages.groups import MemberId
 from corfu.messages.kinds import Message, numbered
 
-FEATURE_QUEUE_CALLS = 1 << 27
-"""A `FeaturesAre` bit: the replica accepts `CallDispatcher` and `PollCalls`."""
-
 CALL_BYTES_MAX = 768 << 10
 """The limit of one body, and of all bodies in one message."""
 

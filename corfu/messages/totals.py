@@ -7,9 +7,6 @@ from corfu.messages.kinds import numbered
 from corfu.messages.units import UnitMessage
 from corfu.types import Offset, StreamId
 
-FEATURE_TOTALS = 1 << 13
-"""A `FeaturesAre` bit: the unit accepts `GetTotals`."""
-
 TOTALS_PER_MESSAGE = 8192
 
 

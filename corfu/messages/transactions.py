@@ -12,10 +12,6 @@ from corfu.messages.kinds import numbered
 from corfu.messages.sequencer import GetToken, SequencerMessage, TailIs
 from corfu.types import Epoch, Offset, StreamId
 
-FEATURE_MIXED_WRITERS = 1 << 28
-"""The replica answers `AllowMixedWriters`, `GetHistoryBounds` and `ReportHistoryGap`."""
-
-
 LOCK_POLL_S = 0.2
 """The leader answers a request that waits for a row lock after at most this long."""
 

@@ -380,44 +380,15 @@ FEATURE_RELAY = 2
 FEATURE_RELAY_IF = 1 << 12
 """A `FeaturesAre` bit: the replica accepts `RelayAppendIf` while it is the leader."""
 
-FEATURE_WRITE_MARKS = 1 << 14
-"""A `FeaturesAre` bit: the replica accepts `GetWriteMarks`."""
-
-FEATURE_FILTERS = 4
-"""A `FeaturesAre` bit: the unit accepts `ReadFiltered`."""
-
-FEATURE_HEADS = 8
-"""A `FeaturesAre` bit: the unit supports the flags `READ_HEADS` and `READ_BURST`."""
-
-FEATURE_OPEN = 256
-"""A `FeaturesAre` bit: the unit supports the flag `READ_OPEN`."""
-
-FEATURE_PUSH = 1024
-"""A unit accepts `READ_PUSH`."""
-
-FEATURE_KEYS = 2048
-"""A `FeaturesAre` bit: the unit accepts `ReadKeyed` and `ReadLast`."""
-
-FEATURE_SLOTS = 1 << 15
-"""A `FeaturesAre` bit: the unit accepts the flag `READ_SLOTS`."""
-
-FEATURE_SPARSE = 1 << 16
-"""A `FeaturesAre` bit: the unit supports the flag `READ_SPARSE` in a `ReadLast`."""
-
-FEATURE_SPARSE_SCANS = 1 << 17
-"""A `FeaturesAre` bit: the unit supports that flag in a `ReadKeyed` too."""
-
-FEATURE_INSPECT_HEADERS = 1 << 20
-"""A `FeaturesAre` bit: the unit accepts `InspectHeaders`."""
-
-FEATURE_CLOSED_READS = 1 << 22
-"""The unit serves Reads of closed offsets even where it is not the tail unit."""
-
 FEATURE_PARTIAL = 1 << 24
 """A `FeaturesAre` bit: the unit accepts `ReadPartial` and `LoadDictionary`."""
 
-FEATURE_TOKEN_STREAMS = 512
-"""A `FeaturesAre` bit: the replica accepts token requests that name their streams."""
+UNIT_BASE_FEATURES = 0x53_AD0C
+REPLICA_BASE_FEATURES = 0x1800_4200
+"""The `FeaturesAre` bits that every server sets, and that only clients before release 0.6 test.
+
+docs/internals/formats.md lists their meanings.
+"""
 
 
 @numbered(50, Role.READER)

@@ -97,7 +97,7 @@ _RESOLVE_POLL_S = 0.02
 """Interval at which a request polls for the result of a host name lookup."""
 
 _LOOK_UP_S = 0.5
-"""Timeout of a `LookUp`, which replicas of earlier versions ignore."""
+"""Timeout of a `LookUp`, which a replica ignores unless it can resolve the name."""
 
 
 class _MultipartReply:

@@ -126,7 +126,7 @@ class ArchiveHandler:
         self._heard: dict[Incarnation, tuple[ArchiverInfo, float]] = {}
         """The archivers' last heartbeats, the longest-lived archiver first."""
         self.reports: dict[Incarnation, ArchiverReport] = {}
-        """The reports in those heartbeats. An archiver of an earlier version sends none."""
+        """The reports in those heartbeats. An archiver's first heartbeat has none."""
         self._changing: set[RequestId] = set()
         self.requested_eviction = Offset(0)
         """The highest offset below which an `EvictOffsets` has asked this replica to evict."""

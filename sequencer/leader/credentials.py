@@ -437,7 +437,6 @@ async def _ask_archivers(context: TermContext) -> list[ServerKeys]:
     """Return the cluster keys of the archivers that send heartbeats or hold files.
 
     An archiver without a cluster key is left out, because it counts as a client without a key.
-    An old version does not answer.
     """
     driver, core = context.driver, context.core
     addresses = {each.id: each.address for each in core.archive_handler.archivers(context.now())}

@@ -21,7 +21,7 @@ _IDLE_S, _IDLE_AFTER_S = 1.0, 3.0
 """The interval once there has been nothing to ask about for a while."""
 
 _SILENT_S_MAX = 60.0
-"""The interval doubles up to this while the head does not reply, as an older one does not."""
+"""The interval doubles up to this while the head does not reply."""
 
 
 async def sample_held_offsets(context: TermContext, layout: Layout, chain: int) -> None:

@@ -56,7 +56,7 @@ class NetworkMonitor:
         self._handler = context.core.network_handler
         self._servers: dict[ServerId, _Server] = {}
         self._unresponsive: set[ServerId] = set()
-        """The servers that did not report in the last sample. An older version never does."""
+        """The servers that did not report in the last sample."""
         self._long_sample_at = -math.inf
         self.faults = self._handler.faults(context.now())
         """The current findings. At first, they are those of the previous leader."""

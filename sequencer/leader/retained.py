@@ -26,7 +26,7 @@ _RANGES_MAX = 16
 """Maximum parts into which damage may split a range. A rebuild verifies the rest."""
 
 _RETRY_S = (1.0, 2.0, 4.0, 8.0)
-"""Pauses between the attempts to ask a unit. A unit of an older release never replies."""
+"""Pauses between the attempts to ask a unit."""
 
 
 class _NoReplyError(Exception):

@@ -95,8 +95,7 @@ class PaxosTerm:
         pause_s = settings.pause_s
         if all(each.id in self._waiting_longer for each in self._context.others):
             # Every follower has acknowledged the latest heartbeat and announced the longer timeout.
-            # An older version never does, and would mistake a longer pause for a dead leader. Even
-            # on a slow network there must be time to retransmit a lost heartbeat.
+            # Even on a slow network there must be time to retransmit a lost heartbeat.
             longest_s = settings.election_s_min + settings.extra_wait_s
             longest_s -= self._round_trip_s + _REPEATS * settings.heartbeat_s
             pause_s = max(pause_s, min(settings.long_pause_s, longest_s))

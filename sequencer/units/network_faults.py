@@ -19,7 +19,7 @@ from corfu.types import Address
 from .outliers import OutlierTracker
 
 FAULT_KEPT_S = 15.0
-"""How long a finding lasts if it cannot be measured, because a server is down or too old."""
+"""How long a finding lasts if it cannot be measured, because a server is down."""
 
 _NEIGHBOURS = 4
 """Links that each server adds to a sample. This covers all links among up to nine servers."""

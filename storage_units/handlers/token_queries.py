@@ -24,7 +24,7 @@ In a busy log, most open offsets belong to prompt writers, and are written befor
 """
 
 _TIMEOUT_S, _TIMEOUT_S_MAX = 0.01, 10.0
-"""Bounds of the wait for a reply. It doubles while the leader is silent, as an older one is."""
+"""Bounds of the wait for a reply. It doubles while the leader is silent."""
 
 _HOLD_S_MAX = 0.04
 """Followers wait for a query only while its timeout is at most this long."""

@@ -10,7 +10,7 @@ from corfu.cluster_features import NEWEST_VERSION, OLDEST_VERSION, ClusterFeatur
 from corfu.effects import Send
 from corfu.goals import Goal, GoalKind
 from corfu.messages import (
-    FEATURE_SLOTS,
+    FEATURE_FAN_OUT,
     Accept,
     AllowMixedWriters,
     Chosen,
@@ -19,6 +19,7 @@ from corfu.messages import (
     FeaturesAre,
     FindStreams,
     GetDirectory,
+    GetFeatures,
     KeyHash,
     Rejection,
     Shape,
@@ -59,6 +60,15 @@ def test_new_cluster_enables_its_features_and_has_no_gateway(replicas):
         assert {h.disk.read(IDENTITY_NAME, 8, 1)[0] for h in world.replicas} == {FORMAT_VERSION_MAX}
 
     ClusterScenario(replicas=replicas).play(test_body)
+
+
+@cluster_test()
+async def test_leader_reports_the_features_that_clients_of_earlier_releases_test(world):
+    log = await world.log()
+    await log.append(b"first")
+    request = GetFeatures(log.endpoint.new_request())
+    reply = await log.endpoint.ask(log.internals.backend.cluster.leader, request, 1.0)
+    assert all(reply.features >> bit & 1 for bit in (9, 14, 27, 28, 29))
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])
@@ -206,7 +216,7 @@ async def test_replica_is_admitted_only_with_every_enabled_feature(world):
 @cluster_test(units_per_chain=3)
 async def test_old_unit_is_left_out_of_its_chain_until_it_is_upgraded(world, monkeypatch):
     def reply_as_release_0_4(_unit, message, sender, _now):
-        return [Send(sender, FeaturesAre(message.request, FEATURE_SLOTS), ordered=False)]
+        return [Send(sender, FeaturesAre(message.request, FEATURE_FAN_OUT), ordered=False)]
 
     def chain():
         return {*world.leader.process.core.state.active.open_segment.chains[0]}

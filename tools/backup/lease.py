@@ -51,7 +51,7 @@ class ArchiveLease:
         await asyncio.gather(*(self._ask(each.address) for each in self._log.archive.archivers))
 
     async def _ask(self, archiver: Address) -> None:
-        # An archiver that is down or older grants no lease. A copy that fails is then repeated.
+        # An archiver that is down grants no lease. A copy that fails is then repeated.
         with suppress(UnansweredError):
             make = partial(LeaseArchiveFiles, number=self._number)
             await self._log.archive.connection.query(archiver, make, _REQUEST_S)

@@ -71,7 +71,7 @@ async def fetch_snapshot(log: LogClient, timeout_s: float) -> Snapshot:
 
 
 async def fetch_cluster_ms(log: LogClient) -> int | None:
-    """Return the cluster clock; None if the leader does not report it, as older ones do not."""
+    """Return the cluster clock; None if the leader does not reply."""
     ages = await _ask_leader(log, GetAges(log.endpoint.new_request()), AgesAre)
     return None if ages is None else ages.now_ms
 

@@ -367,7 +367,7 @@ class BackupWriter:
         age_ms = max(0, int(self._wall() * 1000) - point.time_ms)
 
         async def tell(replica: Address) -> None:
-            # A replica that is down or older shows no backup, or an earlier one.
+            # A replica that is down shows no backup, or an earlier one.
             with suppress(UnansweredError):
                 report = ReportBackup(endpoint.new_request(), point.end, age_ms)
                 await endpoint.ask(replica, report, _REPORT_S)

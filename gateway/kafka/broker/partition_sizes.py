@@ -23,8 +23,7 @@ class PartitionSizes:
             return cls(broker.trim_mark, {})
         usage = await broker.log.archive.usage(request_deadline(broker.log))
         archived = {(generation, number): size for generation, number, size in usage.partitions}
-        # An older archiver reports no partitions, so only the units' records are counted.
-        return cls(usage.end or broker.trim_mark, archived)
+        return cls(usage.end, archived)
 
     def size_of(self, key: PartitionKey, partition: Partition) -> int:
         """Return a partition's size in bytes. A part of an index page is estimated."""

@@ -85,7 +85,7 @@ class TrimLimitPublisher:
     async def run(self, leads: Callable[[], bool]) -> None:
         """Serve the leader's requests, until cancelled. `leads` is true for one gateway.
 
-        The others step in if a request stays unserved, as it does if that gateway is an older one.
+        The others step in if a request stays unserved.
         """
         was_pending = False
         for poll in count(1):

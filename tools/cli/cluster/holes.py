@@ -202,7 +202,7 @@ def _print(found: HoleReport, count: int | None) -> None:
     for line in advice(found.runs):
         console.print(line, soft_wrap=True)
     if found.slow_clients is None:
-        console.print("slow clients are unknown: the leader is older, or did not answer")
+        console.print("slow clients are unknown: the leader did not answer")
     elif found.slow_clients:
         for line in (*map(slow_client_text, found.slow_clients), REMEDY):
             console.print(Text(line), soft_wrap=True)

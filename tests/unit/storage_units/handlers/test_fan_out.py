@@ -8,19 +8,7 @@ from msgspec.structs import replace
 from corfu.effects import Effect, Persist, Send
 from corfu.layout import Segment
 from corfu.messages import (
-    FEATURE_CLOSED_READS,
     FEATURE_FAN_OUT,
-    FEATURE_FILTERS,
-    FEATURE_HEADS,
-    FEATURE_INSPECT_HEADERS,
-    FEATURE_KEYS,
-    FEATURE_OPEN,
-    FEATURE_PARTIAL,
-    FEATURE_PUSH,
-    FEATURE_SLOTS,
-    FEATURE_SPARSE,
-    FEATURE_SPARSE_SCANS,
-    FEATURE_TOTALS,
     AlreadyWritten,
     Copy,
     Deliver,
@@ -130,22 +118,9 @@ def give_all(chain: Chain, message: Write, *, to: tuple[int, ...] = (1, 2, 3)) -
 
 def test_unit_reports_its_features_also_if_offers_are_disabled() -> None:
     query = GetFeatures(request())
-    assert Bench.fresh(1).reply(query) == FeaturesAre(
-        query.request,
-        FEATURE_FAN_OUT
-        | FEATURE_FILTERS
-        | FEATURE_HEADS
-        | FEATURE_INSPECT_HEADERS
-        | FEATURE_OPEN
-        | FEATURE_PUSH
-        | FEATURE_KEYS
-        | FEATURE_SLOTS
-        | FEATURE_PARTIAL
-        | FEATURE_CLOSED_READS
-        | FEATURE_SPARSE
-        | FEATURE_TOTALS
-        | FEATURE_SPARSE_SCANS,
-    )
+    bits_of_release_0_5 = (0, 2, 3, 8, 10, 11, 13, 15, 16, 17, 20, 22, 24)
+    features = sum(1 << bit for bit in bits_of_release_0_5)
+    assert Bench.fresh(1).reply(query) == FeaturesAre(query.request, features)
     older = Bench.fresh(1, replace(SETTINGS, offers=False))
     older.epoch(THREE)
     assert older.reply(query).features == Bench.fresh(1).reply(query).features & ~FEATURE_FAN_OUT
