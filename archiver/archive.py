@@ -11,7 +11,37 @@ from collections.abc import Awaitable, Callable
 
 from msgspec.structs import replace
 
-from corfu.client.deleted_streams import REMOVAL_DELAY_S, remove_deleted_streams
+from corfu.archiver.copies.copies import Copies
+from corfu.archiver.copies.handover import FileHandover
+from corfu.archiver.copies.key_indexer import KeyIndexer
+from corfu.archiver.copies.peers import CHUNK_BYTES
+from corfu.archiver.copies.purge import confirm_deleted
+from corfu.archiver.files.catalog import Caches, Catalog
+from corfu.archiver.files.file_readers import BackgroundReader, QueryReader
+from corfu.archiver.files.file_tree import FileTree
+from corfu.archiver.files.follower import StateFollower, request_deadline
+from corfu.archiver.files.key_indexes import KeyIndexCache, KeyIndexReader
+from corfu.archiver.files.manifest import digest_in, number_in
+from corfu.archiver.files.placement import FilePlacement
+from corfu.archiver.files.stream_index import Indexer
+from corfu.archiver.files.view import ArchiveView
+from corfu.archiver.reads.partition_reads import PartitionReader
+from corfu.archiver.reads.reads import find_last, read, seek
+from corfu.archiver.reads.row_reducer import RowReducer
+from corfu.archiver.stores.problems import Problems
+from corfu.archiver.stores.settings import ArchiverSettings
+from corfu.archiver.stores.store import BadFileError, FileError, StoreError
+from corfu.archiver.worker.consumers import read_consumer_cursors
+from corfu.archiver.worker.cut_pipeline import CutPipeline
+from corfu.archiver.worker.inventory import Inventory
+from corfu.archiver.worker.maintenance import Maintenance, pending_run
+from corfu.archiver.worker.maintenance_tasks import MaintenanceTasks
+from corfu.archiver.worker.native_offsets import partition_ends
+from corfu.archiver.worker.publisher import OutdatedError, Publisher
+from corfu.archiver.worker.reader_holds import ReaderHolds
+from corfu.archiver.worker.scheduler import TaskScheduler
+from corfu.archiver.worker.task_runner import TaskRunner
+from corfu.client.directory.deleted_streams import REMOVAL_DELAY_S, remove_deleted_streams
 from corfu.client.log_client import LogClient
 from corfu.errors import ConflictError, CorfuError, UnavailableError
 from corfu.formats.archive_results import ArchiveResult, Completed, FileChunk, PartitionEnds
@@ -38,37 +68,7 @@ from corfu.messages.overloads import (
 )
 from corfu.types import Address, Offset
 
-from .catalog import Caches, Catalog
-from .consumers import read_consumer_cursors
-from .copies import Copies
-from .cut_pipeline import CutPipeline
-from .file_readers import BackgroundReader, QueryReader
-from .file_tree import FileTree
-from .follower import StateFollower, request_deadline
-from .handover import FileHandover
-from .inventory import Inventory
-from .key_indexer import KeyIndexer
-from .key_indexes import KeyIndexCache, KeyIndexReader
-from .maintenance import Maintenance, pending_run
-from .maintenance_tasks import MaintenanceTasks
-from .manifest import digest_in, number_in
-from .native_offsets import partition_ends
-from .partition_reads import PartitionReader
-from .peers import CHUNK_BYTES
-from .placement import FilePlacement
-from .problems import Problems
-from .publisher import OutdatedError, Publisher
-from .purge import confirm_deleted
-from .reader_holds import ReaderHolds
-from .reads import find_last, read, seek
 from .rebuild_handler import ManifestRebuildHandler
-from .row_reducer import RowReducer
-from .scheduler import TaskScheduler
-from .settings import ArchiverSettings
-from .store import BadFileError, FileError, StoreError
-from .stream_index import Indexer
-from .task_runner import TaskRunner
-from .view import ArchiveView
 
 _PLANNING_S = 20e-6
 """The pause between maintenance passes for each stream of each file. It bounds their CPU time."""

@@ -10,8 +10,17 @@ import random
 from collections.abc import Callable, Coroutine
 from types import ModuleType
 
+from corfu.archiver.copies.copies import Copies
+from corfu.archiver.copies.leases import FileLeases
+from corfu.archiver.files.follower import StateFollower, request_deadline
+from corfu.archiver.files.view import ArchiveView
+from corfu.archiver.stores.identity import ArchiverIdentity
+from corfu.archiver.stores.problems import Problems
+from corfu.archiver.stores.settings import REQUEST_TIMEOUT_S, ArchiverSettings
+from corfu.archiver.stores.store import ArchiveStore, FolderStore, StoreError, check_store
+from corfu.archiver.worker.checkpointer import Checkpointer
 from corfu.client.log_client import LogClient
-from corfu.effects import Effect, Notify
+from corfu.core.effects import Effect, Notify
 from corfu.errors import UnavailableError, UsageError
 from corfu.formats.archive_results import ArchiveResult, Completed
 from corfu.formats.compression import EntryCodec
@@ -38,16 +47,7 @@ from corfu.types import Address
 from corfu.version import installed_version
 
 from .archive import Archive
-from .checkpointer import Checkpointer
-from .copies import Copies
-from .follower import StateFollower, request_deadline
-from .identity import ArchiverIdentity
-from .leases import FileLeases
-from .problems import Problems
 from .queries import QueryServer
-from .settings import REQUEST_TIMEOUT_S, ArchiverSettings
-from .store import ArchiveStore, FolderStore, StoreError, check_store
-from .view import ArchiveView
 
 _FULL_SHARE = 0.8
 

@@ -6,6 +6,8 @@ import asyncio
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Coroutine
 
+from corfu.archiver.files.entries import UnreadableError
+from corfu.archiver.stores.store import BadFileError, OfflineFileError, StoreError
 from corfu.config import ENTRY_BYTES_MAX, PART_BYTES_MAX
 from corfu.errors import UnavailableError
 from corfu.formats.archive_results import ArchiveProblem, ArchiveResult, encode_result
@@ -20,9 +22,6 @@ from corfu.messages import (
 from corfu.messages.overloads import RunTaskStep, named_request
 from corfu.ports import Network
 from corfu.types import Address, Offset, RequestId
-
-from .entries import UnreadableError
-from .store import BadFileError, OfflineFileError, StoreError
 
 _QUERIES_MAX = 2048
 """Further queries are dropped, and their senders retransmit them."""

@@ -15,17 +15,12 @@ from msgspec import Struct
 from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
-from corfu.client.archive import NO_ARCHIVER
-from corfu.client.log_client import LogClient
-from corfu.errors import UnavailableError, UsageError
-from corfu.messages import ArchiveStatus, PolicyOwner, StoredFile
-from corfu.types import ClusterId, Offset, Range, StreamId
-
-from .catalog import REQUESTS_IN_FLIGHT_MAX, FileReader
-from .file_selection import Candidate, describe_file, matching, without_replaced
-from .file_tree import FileTree
-from .follower import request_deadline
-from .manifest import (
+from corfu.archiver.copies.remote_files import RemoteFiles
+from corfu.archiver.files.catalog import REQUESTS_IN_FLIGHT_MAX, FileReader
+from corfu.archiver.files.file_selection import Candidate, describe_file, matching, without_replaced
+from corfu.archiver.files.file_tree import FileTree
+from corfu.archiver.files.follower import request_deadline
+from corfu.archiver.files.manifest import (
     DATA,
     MANIFEST,
     CompactionProgress,
@@ -39,12 +34,16 @@ from .manifest import (
     files_digest,
     number_in,
 )
-from .manifest_loader import read_manifest
-from .remote_files import RemoteFiles
-from .rewriter import loss_file
-from .starts_file import decode_starts, starts_name
-from .store import BadFileError
-from .view import ArchiveView
+from corfu.archiver.files.manifest_loader import read_manifest
+from corfu.archiver.files.starts_file import decode_starts, starts_name
+from corfu.archiver.files.view import ArchiveView
+from corfu.archiver.stores.store import BadFileError
+from corfu.archiver.worker.rewriter import loss_file
+from corfu.client.archive.client import NO_ARCHIVER
+from corfu.client.log_client import LogClient
+from corfu.errors import UnavailableError, UsageError
+from corfu.messages import ArchiveStatus, PolicyOwner, StoredFile
+from corfu.types import ClusterId, Offset, Range, StreamId
 
 
 class Source(NamedTuple):

@@ -2,6 +2,11 @@
 
 from __future__ import annotations
 
+from corfu.archiver.copies.copies import Copies
+from corfu.archiver.files.follower import StateFollower, request_deadline
+from corfu.archiver.files.manifest import ManifestRoot, check_digest, digest_in, number_in
+from corfu.archiver.files.manifest_loader import read_manifest
+from corfu.archiver.stores.store import BadFileError, StoreError
 from corfu.client.log_client import LogClient
 from corfu.errors import UsageError
 from corfu.formats.archive_results import Completed, FileList
@@ -12,12 +17,6 @@ from corfu.messages import (
     StoredFile,
     WriteArchiveFile,
 )
-
-from .copies import Copies
-from .follower import StateFollower, request_deadline
-from .manifest import ManifestRoot, check_digest, digest_in, number_in
-from .manifest_loader import read_manifest
-from .store import BadFileError, StoreError
 
 
 class ManifestRebuildHandler:

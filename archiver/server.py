@@ -13,7 +13,10 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from corfu.addresses import is_unspecified
+from corfu.archiver.stores.identity import ArchiverIdentity, read_identity, write_identity
+from corfu.archiver.stores.settings import ArchiverSettings
+from corfu.archiver.stores.store import ArchiveStore
+from corfu.cluster.addresses import is_unspecified
 from corfu.errors import CorfuError, CorruptionError, UsageError
 from corfu.fastpath import native
 from corfu.keys import ClusterKey
@@ -36,10 +39,7 @@ from corfu.runtime.serving import (
 from corfu.runtime.udp import BoundDatagrams, bind_udp
 from corfu.types import Address, ClusterId, Incarnation
 
-from .identity import ArchiverIdentity, read_identity, write_identity
 from .process import ArchiverProcess
-from .settings import ArchiverSettings
-from .store import ArchiveStore
 
 DEFAULT_PORT = 9900
 
@@ -136,7 +136,7 @@ async def _announce(process: ArchiverProcess, log: ServerLog) -> None:
 
 def _open_store(url: str) -> ArchiveStore:
     # Imported late, because only an archive in S3 needs the `s3` extra.
-    from .s3 import open_s3
+    from corfu.archiver.stores.s3 import open_s3
 
     return open_s3(url)
 

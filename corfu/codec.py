@@ -6,11 +6,11 @@ frame's digest. `decode_body` either returns a message or raises WireError, for 
 digest detects accidental corruption, but does not authenticate the sender.
 
 A body holds the fields of a message that are not in the frame header. It is packed if its fields
-allow that, and is CBOR otherwise (`corfu.schema`). Packed fields are consecutive and big-endian,
-without names or padding, and nested values are inlined. Fields have a fixed width, except for
-addresses, which encode their own, and for lists and bytes. A list or bytes in the last field
-extends to the end of the body. Elsewhere it must be annotated with `U16` or `U32`: its length takes
-its place, and its contents follow the fixed fields.
+allow that, and is CBOR otherwise (`corfu.formats.schema`). Packed fields are consecutive and
+big-endian, without names or padding, and nested values are inlined. Fields have a fixed width,
+except for addresses, which encode their own, and for lists and bytes. A list or bytes in the last
+field extends to the end of the body. Elsewhere it must be annotated with `U16` or `U32`: its length
+takes its place, and its contents follow the fixed fields.
 
 Encoders and decoders are generated as source code from the fields of each class, as `NamedTuple`
 does, because looping over the fields for each message takes twice as long. One definition thus
@@ -41,9 +41,10 @@ from typing import Annotated, Any, NamedTuple, NoReturn, get_args, get_origin, g
 
 from xxhash import xxh3_64, xxh3_64_digest, xxh3_64_intdigest
 
-from corfu import schema
 from corfu.config import ENTRY_BYTES_MAX, HELD_MAX, NOTICE_ENTRIES_MAX
 from corfu.errors import WireError
+from corfu.formats import schema
+from corfu.formats.schema import BYTE_LENGTHS, field_names, is_composite, without_alias
 from corfu.messages import (
     FILTER_KEYS_MAX,
     FILTER_STREAMS_MAX,
@@ -74,7 +75,6 @@ from corfu.messages import (
     Sealed,
 )
 from corfu.messages.kinds import EXTENDED_KINDS
-from corfu.schema import BYTE_LENGTHS, field_names, is_composite, without_alias
 from corfu.types import OFFSET_MAX, Address, ClusterId, Epoch, Offset, RequestId, State
 
 # Bodies.

@@ -1,7 +1,7 @@
 """`Log`: the public API, shared by the cluster client and the embedded log.
 
-This module validates arguments and creates the handles. `corfu.log_internals` has what they share,
-and a `corfu.backend.Backend` provides everything that differs between the two kinds of log.
+This module validates arguments and creates the handles. `corfu.api.internals` has what they share,
+and a `corfu.api.backend.Backend` provides everything that differs between the two kinds of log.
 The code of tables, groups and queues is imported when a program first uses it.
 """
 
@@ -16,8 +16,10 @@ from datetime import datetime
 from types import TracebackType
 from typing import TYPE_CHECKING, Literal, Self, TypeVar, TypeVarTuple, overload
 
+from corfu.api.context import OTHER_LOOP
+from corfu.api.internals import LogInternals
 from corfu.client.appends.packing import Submitted
-from corfu.client.directory import checked_name, checked_streams
+from corfu.client.directory.client import checked_name, checked_streams
 from corfu.errors import DeletedRecordError, LogStateError, UnwrittenError, UsageError
 from corfu.formats.entry import ENTRY_HEAD_BYTES
 from corfu.formats.entry_ids import ClientId
@@ -25,8 +27,6 @@ from corfu.formats.labels import NewRecord
 from corfu.formats.large import is_part
 from corfu.formats.value import Value
 from corfu.guarded import GuardedStream
-from corfu.log_context import OTHER_LOOP
-from corfu.log_internals import LogInternals
 from corfu.places import (
     EARLIEST,
     LATEST,

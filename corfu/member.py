@@ -16,10 +16,11 @@ from functools import partial
 from types import CoroutineType, TracebackType
 from typing import Any, NamedTuple, Protocol, Self
 
-from corfu.client.directory import checked_name
+from corfu.api.internals import JoinedMember, LogInternals
+from corfu.api.retries import RETRY_S_MAX, RETRY_S_MIN
+from corfu.client.directory.client import checked_name
 from corfu.errors import NotAwaitedError, UnavailableError, UsageError
 from corfu.formats.labels import NewRecord
-from corfu.group_joiner import GroupJoiner
 from corfu.groups.assignment import AssignmentChange, WorkerState
 from corfu.groups.batch_assignment import BatchAssignment
 from corfu.groups.batch_iterator import BatchIterator
@@ -27,12 +28,11 @@ from corfu.groups.batch_options import BATCH_SIZE, BATCH_WAIT_S, BatchOptions, B
 from corfu.groups.dead_letters import MemberCrashedError, append_dead_letter
 from corfu.groups.group_connection import GroupConnection
 from corfu.groups.group_readers import GroupReaders
+from corfu.groups.handler_calls import check_handler, start_in_context
 from corfu.groups.input_reader import follow_streams
-from corfu.handler_calls import check_handler, start_in_context
-from corfu.log_internals import JoinedMember, LogInternals
+from corfu.groups.joiner import GroupJoiner
 from corfu.messages import GROUP_SLOTS, SlotMapping
 from corfu.places import EARLIEST, Edge, OnLost, Place, checked_integer, offset_of, time_us
-from corfu.retries import RETRY_S_MAX, RETRY_S_MIN
 from corfu.runtime.event_loop import ThreadSafeEvent, background_task, call_soon_if_open
 from corfu.runtime.interrupts import is_from_stop_signal
 from corfu.runtime.loggers import LOG

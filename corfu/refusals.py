@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import re
 
+from corfu.cluster.trim_holds import HELD_BACK
 from corfu.errors import (
     AccessError,
     AppendError,
@@ -30,7 +31,6 @@ from corfu.messages import (
     TABLE_WAS_DROPPED,
     Rejected,
 )
-from corfu.trim_holds import HELD_BACK
 from corfu.types import StreamId
 
 

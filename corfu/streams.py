@@ -9,9 +9,11 @@ from contextlib import aclosing
 from datetime import datetime
 from typing import TYPE_CHECKING, cast
 
+from corfu.api.internals import LogInternals
+from corfu.api.policy_arguments import Duration, checked_delay, checked_policy
 from corfu.client.appends.large_limits import check_record_size
 from corfu.client.appends.packing import Call, EntrySize, Submitted
-from corfu.client.directory import checked_streams
+from corfu.client.directory.client import checked_streams
 from corfu.errors import UnwrittenError, UsageError
 from corfu.formats.due_times import due_header
 from corfu.formats.labels import (
@@ -22,7 +24,6 @@ from corfu.formats.labels import (
     new_keyless_records,
     new_record,
 )
-from corfu.log_internals import LogInternals
 from corfu.messages import GuardedKind
 from corfu.places import (
     EARLIEST,
@@ -36,7 +37,6 @@ from corfu.places import (
     encode_text,
     time_us,
 )
-from corfu.policy_arguments import Duration, checked_delay, checked_policy
 from corfu.runtime.lazy_module import LazyModule
 from corfu.scans.arrow import table_of
 from corfu.scans.scanner import ScanOptions

@@ -12,7 +12,7 @@ from http import HTTPStatus
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from corfu.addresses import LOOPBACK_HOSTS
+from corfu.cluster.addresses import LOOPBACK_HOSTS
 from corfu.errors import UsageError
 from corfu.runtime.threads import BackgroundThread
 

@@ -10,8 +10,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from corfu.addresses import is_name, is_unspecified
-from corfu.layout import Replica
+from corfu.cluster.addresses import is_name, is_unspecified
+from corfu.cluster.layout import Replica
 from corfu.messages import GetStatus, Moved, StatusIs
 from corfu.ports import UnansweredError
 from corfu.types import Address, Ballot, ReplicaId

@@ -8,7 +8,7 @@ from __future__ import annotations
 import errno
 import math
 
-from corfu.disk_health import CHECK_ERROR_COUNTER, CHECK_WAIT_COUNTER
+from corfu.health.disks import CHECK_ERROR_COUNTER, CHECK_WAIT_COUNTER
 from corfu.ports import Allocate, DiskOperation, Remove, Sync, WriteAt
 
 _NAME = "disk-check.tmp"

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from corfu.effects import Effect, Notify, Persist, Send
-from corfu.layout import Replica
+from corfu.cluster.layout import Replica
+from corfu.core.effects import Effect, Notify, Persist, Send
 from corfu.messages import (
     AnnounceStop,
     GetMaintenance,

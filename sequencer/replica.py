@@ -14,14 +14,18 @@ from functools import partial
 from types import ModuleType
 from typing import TYPE_CHECKING, get_args
 
-from corfu.addresses import is_unspecified
-from corfu.cluster_features import ClusterFeature
-from corfu.effects import Effect
-from corfu.generations import generation_of
+from corfu.cluster.addresses import is_unspecified
+from corfu.cluster.features import ClusterFeature
+from corfu.cluster.generations import generation_of
+from corfu.cluster.layout import Unit
+from corfu.cluster.limits import usage_counters
+from corfu.cluster.maintenance import COPIED_COUNTER
+from corfu.cluster.placement import PINNED_COUNTER, REPAIR_COUNTER, SPACE_COUNTER
+from corfu.core.effects import Effect
+from corfu.core.scheduler import REPLICA_INSPECTIONS, Scheduler, WorkKind, WorkLimits
+from corfu.core.timers import Timers
+from corfu.health.network import fault_counters
 from corfu.journal.planner import Journal
-from corfu.layout import Unit
-from corfu.limits import usage_counters
-from corfu.maintenance import COPIED_COUNTER
 from corfu.messages import (
     CONSUMER_HOLDS_COUNTER,
     FEATURE_RELAY,
@@ -90,11 +94,7 @@ from corfu.messages import (
     members_of,
 )
 from corfu.messages.overloads import OVERLOADED, named_request
-from corfu.network_health import fault_counters
-from corfu.placement import PINNED_COUNTER, REPAIR_COUNTER, SPACE_COUNTER
 from corfu.ports import DiskOperation
-from corfu.scheduler import REPLICA_INSPECTIONS, Scheduler, WorkKind, WorkLimits
-from corfu.timers import Timers
 from corfu.types import (
     Address,
     Ballot,

@@ -13,12 +13,12 @@ from pathlib import Path
 
 from msgspec import structs
 
-from corfu import schema
-from corfu.addresses import is_loopback
+from corfu.cluster.addresses import is_loopback
+from corfu.cluster.layout import Unit
 from corfu.config import MIN_REPLICAS_DEFAULT, parse_settings
 from corfu.errors import CorfuError, CorruptionError, UsageError, WireError
+from corfu.formats import schema
 from corfu.keys import AccessKey, ClusterKey, Role
-from corfu.layout import Unit
 from corfu.messages import GetImage, GetState, ImagePart, StateIs
 from corfu.ports import DeniedError, Network, UnansweredError
 from corfu.runtime.binding import ServerAddresses, choose_server_addresses

@@ -7,13 +7,13 @@ from collections.abc import Callable
 
 from msgspec import Struct
 
-from corfu.effects import Effect, Send
+from corfu.core.effects import Effect, Send
+from corfu.core.timers import Timers
 from corfu.messages import (
     Ping,
     Pong,
     SilentUnit,
 )
-from corfu.timers import Timers
 from corfu.types import (
     Address,
     RequestId,

@@ -12,12 +12,12 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from corfu.addresses import is_unspecified
+from corfu.cluster.addresses import is_unspecified
+from corfu.cluster.layout import Layout, Unit
 from corfu.errors import CorruptionError
 from corfu.journal.execute import execute_all
 from corfu.journal.format import JournalError
 from corfu.keys import ClusterKey
-from corfu.layout import Layout, Unit
 from corfu.messages import (
     AnnounceStop,
     GetKeyUses,

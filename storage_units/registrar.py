@@ -10,11 +10,11 @@ from __future__ import annotations
 import math
 from collections.abc import Awaitable, Callable, Mapping
 
-from corfu.addresses import is_unspecified
+from corfu.cluster.addresses import is_unspecified
+from corfu.cluster.generations import generation_of, is_other_generation
+from corfu.cluster.layout import Unit
 from corfu.config import LAYOUT_POLL_S
 from corfu.errors import UsageError
-from corfu.generations import generation_of, is_other_generation
-from corfu.layout import Unit
 from corfu.messages import Register, Registered, Rejected
 from corfu.ports import (
     UnansweredError,

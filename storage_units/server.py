@@ -13,10 +13,10 @@ from collections.abc import Iterator, Sequence
 from functools import partial
 from pathlib import Path
 
-from corfu.addresses import parse_server_address
+from corfu.cluster.addresses import parse_server_address
+from corfu.cluster.placement import checked_name
 from corfu.errors import CorfuError, CorruptionError, UsageError
 from corfu.keys import ClusterKey
-from corfu.placement import checked_name
 from corfu.runtime.binding import ServerAddresses, choose_server_addresses
 from corfu.runtime.disk import FileDisk
 from corfu.runtime.fast_path_notice import warn_if_fast_path_is_missing

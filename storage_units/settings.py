@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec import Struct, field
 
 from corfu.config import BURST_BYTES_MAX, HELD_MAX, LinkSettings
-from corfu.scheduler import WorkLimits
+from corfu.core.scheduler import WorkLimits
 from corfu.types import Address
 
 from .storage.index import FILE_BYTES_MAX

@@ -14,10 +14,13 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from corfu.capacity import FILE_BYTES_COUNTER, JOURNAL_ROOM_COUNTER, JOURNAL_USED_COUNTER
-from corfu.effects import Effect, Notify, Persist, Send
+from corfu.cluster.capacity import FILE_BYTES_COUNTER, JOURNAL_ROOM_COUNTER, JOURNAL_USED_COUNTER
+from corfu.cluster.placement import location_counters
+from corfu.core.effects import Effect, Notify, Persist, Send
+from corfu.core.link_meter import LinkMeter
+from corfu.core.scheduler import Scheduler, WorkKind, WorkLimits
+from corfu.core.timers import Timers
 from corfu.journal.planner import Journal
-from corfu.link_meter import LinkMeter
 from corfu.messages import (
     FEATURE_FAN_OUT,
     FEATURE_PARTIAL,
@@ -74,10 +77,7 @@ from corfu.messages import (
     WrongEpoch,
 )
 from corfu.messages.overloads import PurgeJournal, named_request
-from corfu.placement import location_counters
 from corfu.ports import DiskOperation
-from corfu.scheduler import Scheduler, WorkKind, WorkLimits
-from corfu.timers import Timers
 from corfu.types import OFFSET_MAX, Address, Incarnation, Offset
 
 from .fast_path import UnitFastPath

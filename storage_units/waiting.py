@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from corfu.effects import Effect, Notify
+from corfu.core.effects import Effect, Notify
 from corfu.errors import CorruptionError
 from corfu.messages import Message, ReadRun, Reason, RecoverUnit, RecoveryStep, Refused
 from corfu.types import Address, Epoch, Incarnation, Offset

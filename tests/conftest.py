@@ -15,7 +15,7 @@ from tests.file_times import FileTimes
 from tests.sampling import SAMPLE_CPU_S, Sampler
 from tests.size import some
 
-_COMPUTES = ("sim", "crash", "exhaustive", "fuzz", "planted")
+_COMPUTES = ("tests/sim/", "tests/crash/", "tests/exhaustive/", "tests/fuzz/", "tests/planted/")
 """Folders whose tests are CPU-bound: each takes seconds of CPU time and never waits."""
 
 
@@ -84,7 +84,7 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.xdist_group(item.path.name))
     waits = [item for item in items if item.get_closest_marker("processes")]
     waits.sort(key=_own_timeout_s, reverse=True)
-    computes = [item for item in items if item.path.parent.name in _COMPUTES]
+    computes = [item for item in items if item.nodeid.startswith(_COMPUTES)]
     first = _merged(waits, computes)
     early = set(first)
     items[:] = [*first, *(item for item in items if item not in early)]

@@ -4,20 +4,20 @@
 """
 
 TESTS_BY_SOURCE = {
-    "corfu/runtime/call_process.py": ["tests/integration/test_queue_handlers.py"],
+    "corfu/runtime/call_process.py": ["tests/integration/queues/test_queue_handlers.py"],
     "corfu/runtime/event_loop.py": [
-        "tests/integration/test_program_exit.py",
+        "tests/integration/core/test_program_exit.py",
         "tests/unit/corfu/test_local_queues.py",
         "tests/unit/corfu/test_other_loop.py",
         "tests/unit/corfu/test_shielded.py",
     ],
     "corfu/runtime/interrupts.py": [
-        "tests/integration/test_queue_handlers.py",
-        "tests/integration/test_second_interrupt.py",
+        "tests/integration/queues/test_queue_handlers.py",
+        "tests/integration/core/test_second_interrupt.py",
     ],
     "corfu/runtime/udp.py": ["tests/unit/corfu/test_udp.py"],
     "corfu/sync/futures.py": ["tests/unit/corfu/test_sync_submit.py"],
-    "tools/lab/sim/loop.py": [
+    "tools/lab/sim/machine/loop.py": [
         "tests/unit/tools/test_sim_group.py",
         "tests/unit/tools/test_sim_loop.py",
     ],

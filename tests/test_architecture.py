@@ -26,6 +26,8 @@ ROOT = Path(__file__).parent.parent
 FOLDERS = ("archiver", "gateway", "sequencer", "storage_units", "tools")
 """Top-level folders that are installed as subpackages of `corfu`."""
 
+SIMULATOR = "corfu.tools.lab.sim"
+
 FUNCTION_LINES_MAX = 70
 """See "Style" in CONTRIBUTING.md."""
 
@@ -50,13 +52,13 @@ SHELLS = (
     "corfu/runtime/",
     "corfu/client/connecting.py",
     "corfu/embedded/opening.py",
-    "corfu/opening.py",
+    "corfu/api/opening.py",
     "corfu/fastpath/__init__.py",
     "corfu/sync",
-    "archiver/s3.py",
-    "archiver/s3_credentials.py",
-    "archiver/s3_environment.py",
-    "archiver/s3_listing.py",
+    "archiver/stores/s3.py",
+    "archiver/stores/s3_credentials.py",
+    "archiver/stores/s3_environment.py",
+    "archiver/stores/s3_listing.py",
     "archiver/server.py",
     "gateway/hosting.py",
     "gateway/http_server.py",
@@ -75,6 +77,7 @@ SHELLS = (
 """The only files that may perform I/O or read a clock."""
 
 LAYERS = {
+    "corfu.archiver": ("stores", "files", "reads", "copies", "worker"),
     "corfu.sequencer": (
         "settings events disk_check",
         "state",
@@ -110,10 +113,12 @@ LAYERS = {
 }
 """Layers of each package, lowest first. A module imports only from its own and lower layers."""
 
-PARTLY_LAYERED = {"corfu", "corfu.gateway.pulsar", "corfu.storage_units"}
+PARTLY_LAYERED = {"corfu", "corfu.archiver", "corfu.gateway.pulsar", "corfu.storage_units"}
 """Packages whose other modules lie both below and above their layers."""
 
 PRIVATE_ACCESS = {
+    # Tracing wraps the methods with which a log creates its streams.
+    "corfu.api": "_new_guarded_stream _new_stream",
     # This type exists only in the stub file of the compiled module.
     "corfu.client.appends": "_Call",
     # The blocking handles run the steps of `Member` and `WorkQueue` in the program's threads.
@@ -122,7 +127,7 @@ PRIVATE_ACCESS = {
         _buffer _check_entered _new_runner _session_runner _is_stopped _options _wait_for_job
     """,
     # The simulator audits the state of the code under test, and injects faults into it.
-    "corfu.tools.lab.sim": """
+    SIMULATOR: """
         _COMPACTED _control_sessions _datagrams _events _fast_path _fence _learner _lock
         _read_bytes _read_varint _routes _SMALL_TABLE_BYTES
         _LOAD_BYTES_MAX _next_ticket _STEP_BYTES _tickets
@@ -322,8 +327,10 @@ def test_private_names_are_used_only_in_their_package():
     """Without types, a name counts as a package's own if any of its modules defines it."""
     defined, used = defaultdict(set), defaultdict(set)
     for module in MODULES:
-        defined[module.package] |= module.private_names[0]
-        used[module.package] |= module.private_names[1]
+        # The folders of the simulator share one `World`.
+        package = SIMULATOR if module.package.startswith(SIMULATOR) else module.package
+        defined[package] |= module.private_names[0]
+        used[package] |= module.private_names[1]
     ours = set().union(*defined.values())
     foreign = {
         (package, name) for package in used for name in used[package] & ours - defined[package]
@@ -336,7 +343,7 @@ def test_private_names_are_used_only_in_their_package():
 
 def test_servers_and_tools_use_no_private_member_of_a_log():
     """This also covers names that their own packages define, such as `_backend`."""
-    logs = ("corfu.log", "corfu.log_context", "corfu.log_internals", "corfu.client.log_client")
+    logs = ("corfu.log", "corfu.api.context", "corfu.api.internals", "corfu.client.log_client")
     private = set().union(*(m.private_names[0] for m in MODULES if m.name in logs))
     assert "_backend" in private
     used = {m.path: m.private_names[1] & private for m in MODULES if m.path.startswith(FOLDERS)}

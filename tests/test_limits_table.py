@@ -3,7 +3,7 @@
 import re
 from pathlib import Path
 
-from corfu.limits import ClusterLimit
+from corfu.cluster.limits import ClusterLimit
 
 ROOT = Path(__file__).parent.parent
 STATE_MACHINES = "sequencer/state/*.py", "gateway/kafka/state/*.py"

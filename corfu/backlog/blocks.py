@@ -11,7 +11,7 @@ from operator import attrgetter, itemgetter
 from typing import NamedTuple
 
 from corfu.formats.labels import SLOTS
-from corfu.position_ranges import Range, merge_ranges
+from corfu.queues.position_ranges import Range, merge_ranges
 from corfu.types import Position
 
 BLOCK_RECORDS, _BLOCK_BYTES, _BLOCK_OFFSETS = 8192, 16 << 20, 100_000

@@ -10,7 +10,7 @@ from contextlib import aclosing
 from operator import attrgetter
 from typing import NamedTuple
 
-from corfu.backend import KEPT, Deletions
+from corfu.api.backend import KEPT, Deletions
 from corfu.backlog.blocks import BlockIndex, Counts, RecordSpan, ScannedRecords
 from corfu.errors import CorfuError, TrimmedError
 from corfu.formats.due_times import due_time

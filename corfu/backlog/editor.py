@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import TypeVar
 
+from corfu.api.internals import LogInternals
 from corfu.backlog.queue_lookup import QueueInfo, queue_info
 from corfu.errors import UnavailableError, UsageError
-from corfu.log_internals import LogInternals
 from corfu.messages import LetterHold
 from corfu.queues.change import QueueChange
 from corfu.queues.context import queue_group

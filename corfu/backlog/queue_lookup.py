@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from corfu.backend import GroupCursors
+from corfu.api.backend import GroupCursors
+from corfu.api.internals import LogInternals
 from corfu.errors import UsageError
-from corfu.log_internals import LogInternals
 from corfu.messages import QUEUE_GROUP_SUFFIX, QUEUE_PREFIX
 from corfu.queues.context import queue_group
 from corfu.queues.letter_rows import LetterRows

@@ -11,10 +11,9 @@ from contextlib import aclosing
 from functools import partial
 from typing import NamedTuple
 
-from corfu.backend import KEPT
+from corfu.api.backend import KEPT
 from corfu.backlog.editor import QueueEditor
 from corfu.errors import UsageError
-from corfu.position_ranges import position_after
 from corfu.queues.change import QueueChange
 from corfu.queues.letter_rows import (
     ORIGINS_KEY,
@@ -22,6 +21,7 @@ from corfu.queues.letter_rows import (
     dead_stream_row,
     is_omitted,
 )
+from corfu.queues.position_ranges import position_after
 from corfu.queues.reading import existing_streams
 from corfu.queues.state import Unfinished
 from corfu.stream_records import StreamRecord

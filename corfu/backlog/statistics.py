@@ -10,13 +10,13 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from corfu.backend import GroupCursors
+from corfu.api.backend import GroupCursors
+from corfu.api.internals import LogInternals
 from corfu.backlog.blocks import Counts, RecordSpan
 from corfu.backlog.counter import StreamSelection
 from corfu.backlog.queue_lookup import QueueInfo, queue_info_of_group
-from corfu.log_internals import LogInternals
 from corfu.messages import GROUP_SLOTS
-from corfu.position_ranges import position_after
+from corfu.queues.position_ranges import position_after
 from corfu.queues.ranges import NO_WORKER, UNSET, position_slot
 from corfu.queues.reading import existing_streams
 from corfu.queues.state import Unfinished

@@ -17,14 +17,22 @@ from typing import TYPE_CHECKING
 
 from msgspec.structs import replace
 
-from corfu.address_map import AddressMap, GivenAddressMap
-from corfu.addresses import GivenAddresses, is_loopback, is_name, is_unspecified, parse_addresses
+from corfu.api.opening import Dictionary, LogOpener, Trace, Tracing, dictionaries_of, trace_of
+from corfu.api.retries import LASTING_ERRORS, RETRY_S_MIN, retry
 from corfu.client.appends.fast_path import FastPathBinding
 from corfu.client.cluster import Cluster
 from corfu.client.heartbeat_runner import HeartbeatRunner, HeartbeatTask
 from corfu.client.log_client import LogClient
 from corfu.client.process_info import ProcessInfo
 from corfu.client.settings import ClientSettings
+from corfu.cluster.address_map import AddressMap, GivenAddressMap
+from corfu.cluster.addresses import (
+    GivenAddresses,
+    is_loopback,
+    is_name,
+    is_unspecified,
+    parse_addresses,
+)
 from corfu.config import LOOPBACK_DATAGRAM_BYTES_MAX, LinkSettings
 from corfu.errors import UnavailableError, UsageError
 from corfu.fastpath import native
@@ -32,9 +40,7 @@ from corfu.formats.compression import CodecName, Compression, EntryCodec, compre
 from corfu.keys import TEXT_PREFIX, AccessKey, Role, parse_key
 from corfu.log import close_with_loop
 from corfu.messages import ProcessName
-from corfu.opening import Dictionary, LogOpener, Trace, Tracing, dictionaries_of, trace_of
 from corfu.places import checked_timeout
-from corfu.retries import LASTING_ERRORS, RETRY_S_MIN, retry
 from corfu.runtime.endpoint import address_map_of, open_client_endpoint
 from corfu.runtime.event_loop import EventLoopCheck, ThreadSafeEvent, until_loop_ends
 from corfu.runtime.key_files import KeyFile, find_key

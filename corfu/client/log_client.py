@@ -12,19 +12,21 @@ from typing import TYPE_CHECKING, NamedTuple, Self
 
 from msgspec.structs import replace
 
+from corfu.api.internals import LogInternals
+from corfu.api.policy_arguments import Duration
 from corfu.client.appends.append import Appender
 from corfu.client.appends.fast_path import FastPathBinding
-from corfu.client.archive import ArchiveClient
+from corfu.client.archive.client import ArchiveClient
 from corfu.client.cluster import Cluster, Endpoint
 from corfu.client.cluster_backend import TRIM_BUDGET_S, ClusterBackend
-from corfu.client.directory import DirectoryClient
-from corfu.client.guarded_directory import GuardedDirectory
+from corfu.client.directory.client import DirectoryClient
+from corfu.client.directory.guarded import GuardedDirectory
+from corfu.client.directory.history_bounds import HistoryBoundsClient
+from corfu.client.directory.tenants import TenantClient
 from corfu.client.heartbeat_runner import HeartbeatRunner
-from corfu.client.history_bounds import HistoryBoundsClient
 from corfu.client.process_info import ProcessInfo
 from corfu.client.reads.bursts import OnValue
 from corfu.client.settings import ClientSettings
-from corfu.client.tenants import TenantClient
 from corfu.errors import UnavailableError, UsageError
 from corfu.formats.entry_ids import EntryIds, new_client_id
 from corfu.formats.filters import Filter
@@ -32,10 +34,8 @@ from corfu.formats.large import LargeAppend
 from corfu.formats.value import Value
 from corfu.keys import Role
 from corfu.log import Log
-from corfu.log_internals import LogInternals
 from corfu.messages import MemberId, TrimReached
 from corfu.places import checked_offset, trim_end
-from corfu.policy_arguments import Duration
 from corfu.scans.seek import span_times
 from corfu.streams import GivenHeaders, Stream
 from corfu.types import Address, ClusterId, Offset, Position, StreamId

@@ -9,11 +9,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Coroutine, Iterable
 
+from corfu.cluster.layout import Replica, Unit
+from corfu.cluster.version_skew import is_old_replica, is_old_unit
 from corfu.errors import OldReplicaError
-from corfu.layout import Replica, Unit
 from corfu.ports import Network
 from corfu.types import Address
-from corfu.version_skew import is_old_replica, is_old_unit
 
 _Check = Callable[[Network, Address], Awaitable[bool | None]]
 

@@ -14,6 +14,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Protocol
 
+from corfu.api.policy_arguments import TOMBSTONES_S
 from corfu.embedded.compaction import (
     CompactionPass,
     Policies,
@@ -32,7 +33,6 @@ from corfu.embedded.segment import POSTINGS_MAX, LocalSegment
 from corfu.errors import CorfuError
 from corfu.formats.filters import Filter
 from corfu.messages import UNKNOWN_STREAM, StreamPolicy
-from corfu.policy_arguments import TOMBSTONES_S
 from corfu.runtime.event_loop import background_task, wait_until_done
 from corfu.runtime.loggers import LOG
 from corfu.types import Offset, StreamId

@@ -12,10 +12,10 @@ from contextlib import AbstractContextManager, suppress
 from itertools import groupby
 from typing import TYPE_CHECKING
 
-from corfu.backend import GroupCursors
+from corfu.api.backend import GroupCursors
+from corfu.cluster.group_inputs import apply_change, as_runs, by_slot, is_next, lowest
 from corfu.embedded.group_file import GROUPS_NAME, StoredGroup, encode_groups
 from corfu.errors import UnavailableError, UsageError
-from corfu.group_inputs import apply_change, as_runs, by_slot, is_next, lowest
 from corfu.journal.planner import replace_file
 from corfu.messages import (
     DONE_PREFIX,

@@ -7,7 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
 
-from corfu.backend import ReplacedRecords, ScanRules, TombstoneCheck
+from corfu.api.backend import ReplacedRecords, ScanRules, TombstoneCheck
 from corfu.embedded.row_reader import RowReader
 from corfu.embedded.rows import first_offset, time_us_of, value_of
 from corfu.errors import MissedTombstoneError, TrimmedError

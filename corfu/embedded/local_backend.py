@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable, Coroutine, Sequence
 from contextlib import aclosing
 
-from corfu.backend import (
+from corfu.api.backend import (
     STRICT,
     Backend,
     Deletions,

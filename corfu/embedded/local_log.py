@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import AbstractContextManager, nullcontext
 
+from corfu.api.internals import LogInternals
 from corfu.embedded.context import LocalContext
 from corfu.embedded.groups import LocalGroupConnection
 from corfu.embedded.local_backend import TIMEOUT_S, LocalBackend
@@ -14,7 +15,6 @@ from corfu.errors import UnavailableError
 from corfu.formats.compression import Compression, EntryCodec
 from corfu.formats.entry_ids import ClientId
 from corfu.log import Log
-from corfu.log_internals import LogInternals
 from corfu.messages import MemberId
 from corfu.ports import DiskWorker
 from corfu.types import Position

@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 import xxhash
 
-from corfu.backend import KnownEdges
-from corfu.client.directory import nearest
+from corfu.api.backend import KnownEdges
+from corfu.client.directory.client import nearest
 from corfu.errors import (
     CorruptionError,
     LimitError,

@@ -9,6 +9,7 @@ import time
 from collections.abc import Sequence
 from pathlib import Path
 
+from corfu.api.opening import Dictionary, LogOpener, Trace, Tracing, dictionaries_of, trace_of
 from corfu.embedded.folder import LOCK_NAME, open_store
 from corfu.embedded.local_log import LocalLog
 from corfu.embedded.store import LocalStore
@@ -20,7 +21,6 @@ from corfu.journal.format import (
     JournalSettings,
 )
 from corfu.log import close_with_loop
-from corfu.opening import Dictionary, LogOpener, Trace, Tracing, dictionaries_of, trace_of
 from corfu.runtime.disk import FileDisk
 from corfu.runtime.disk_worker import ThreadDiskWorker
 from corfu.runtime.event_loop import EventLoopCheck, until_loop_ends

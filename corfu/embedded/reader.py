@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import AsyncGenerator, Sequence
 from functools import partial
 
-from corfu.backend import ScanRules, Suffix
+from corfu.api.backend import ScanRules, Suffix
 from corfu.embedded import history
 from corfu.embedded.context import LocalContext
 from corfu.embedded.index import LocalIndex

@@ -9,6 +9,7 @@ from array import array
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from typing import Generic, Protocol, TypeVar, final
 
+from corfu.cluster.layout import Layout
 from corfu.codec import Encoded
 from corfu.formats.batches import BatchInfo, Fields, Row
 from corfu.formats.conditions import Condition
@@ -19,7 +20,6 @@ from corfu.formats.reducer import PartialReader
 from corfu.formats.value import Value
 from corfu.groups.batch_iterator import BatchIterator as PythonBatchIterator
 from corfu.journal.tail import JournalTail as PythonJournalTail
-from corfu.layout import Layout
 from corfu.link.cipher import DatagramCipher as PythonDatagramCipher
 from corfu.messages import Entries, Entry, GetToken, GetTokenIf, Read, Shape
 from corfu.scans.columns import ColumnBuilder as PythonColumnBuilder

@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from corfu.core.steps import Steps
 from corfu.fastpath import native
 from corfu.formats.batches import (
     ExpandedBatch,
@@ -15,7 +16,6 @@ from corfu.formats.batches import (
     _run_native,
     expand_steps,
 )
-from corfu.steps import Steps
 
 TIME_MIN, TIME_MAX = -(2**63), 2**63 - 1
 

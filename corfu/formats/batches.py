@@ -29,6 +29,7 @@ from typing import Any, NamedTuple, TypeVar, TypeVarTuple
 from msgspec import Struct
 
 from corfu.config import ENTRY_BYTES_MAX
+from corfu.core.steps import Steps, finish
 from corfu.errors import WireError
 from corfu.fastpath import native
 from corfu.formats.entry import ENTRY_HEAD_BYTES, encode_entry, packed_bytes
@@ -41,7 +42,6 @@ from corfu.formats.labels import (
     encode_batch_headers,
 )
 from corfu.formats.large import LARGE_BYTES_MAX
-from corfu.steps import Steps, finish
 
 T = TypeVar("T")
 Args = TypeVarTuple("Args")

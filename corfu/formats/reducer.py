@@ -17,6 +17,7 @@ from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
 from corfu.config import ENTRY_BYTES_MAX
+from corfu.core.steps import Steps
 from corfu.errors import UsageError, WireError
 from corfu.formats.batches import BatchRecord, expand_steps, is_compressed, open_steps
 from corfu.formats.compression import (
@@ -54,7 +55,6 @@ from corfu.formats.partial import (
     encode_partial,
 )
 from corfu.formats.record_slots import keyless_slot
-from corfu.steps import Steps
 from corfu.types import Offset, StreamId
 
 T = TypeVar("T")

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from corfu.api.retries import RETRY_S_MAX, RETRY_S_MIN
 from corfu.errors import UsageError
 from corfu.places import checked_integer, checked_timeout
-from corfu.retries import RETRY_S_MAX, RETRY_S_MIN
 
 BATCH_SIZE, BATCH_WAIT_S = 500, 0.1
 """The defaults of `Member.batches`."""

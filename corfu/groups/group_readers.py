@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Collection
 from contextlib import aclosing
 from typing import Protocol
 
-from corfu.backend import ScanRules
+from corfu.api.backend import ScanRules
 from corfu.errors import TrimmedError
 from corfu.groups.assignment import Assignment
 from corfu.groups.reader_state import ReaderState, ReadPlan

@@ -6,8 +6,8 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Seq
 from contextlib import aclosing
 from functools import partial
 
-from corfu.backend import ScanRules
-from corfu.group_inputs import by_slot, cursors_ahead, lowest
+from corfu.api.backend import ScanRules
+from corfu.cluster.group_inputs import by_slot, cursors_ahead, lowest
 from corfu.messages import GroupInputs, SlotMapping
 from corfu.places import OnLost
 from corfu.scans.scanner import Scanner

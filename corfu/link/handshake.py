@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct, field, structs
 
 from corfu import codec
-from corfu.addresses import is_name, is_unspecified
+from corfu.cluster.addresses import is_name, is_unspecified
 from corfu.codec import NO_CLUSTER, Frame
 from corfu.errors import AccessError
 from corfu.keys import AccessKey, KeyName, Role, cluster_key_of, role_of

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 from collections import OrderedDict, deque
 
-from corfu import scheduler
+from corfu.core import scheduler
 from corfu.link.transfer import PendingRequest
 
 PARKED_HOLD_S = 0.01

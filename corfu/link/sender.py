@@ -6,9 +6,10 @@ import math
 import random
 
 from corfu import codec
-from corfu.addresses import is_loopback
+from corfu.cluster.addresses import is_loopback
 from corfu.codec import Encoded, Frame
 from corfu.config import BURST_BYTES_MAX, LinkSettings
+from corfu.core.scheduler import REPLICA_INSPECTIONS
 from corfu.link.control import ATTEMPT_MASK, COMPLETE, FLAG_TRANSFER, FragmentAck, gaps_in
 from corfu.link.counters import LinkCounters
 from corfu.link.deadlines import DeadlineHeap
@@ -30,7 +31,6 @@ from corfu.messages import (
     Write,
 )
 from corfu.messages.kinds import EXTENDED_KINDS
-from corfu.scheduler import REPLICA_INSPECTIONS
 from corfu.types import Address, RequestId
 
 PEERS_MAX = 4096

@@ -6,8 +6,8 @@ import enum
 
 from msgspec import Struct
 
+from corfu.cluster.layout import Layout
 from corfu.keys import Role
-from corfu.layout import Layout
 from corfu.messages.kinds import numbered
 from corfu.messages.sequencer import SequencerMessage
 from corfu.messages.units import Probe, TrimTo, UnitMessage

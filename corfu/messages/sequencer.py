@@ -6,9 +6,9 @@ import enum
 
 from msgspec import Struct
 
-from corfu.goals import Goal, GoalRecord, unwrap_from_status
+from corfu.cluster.goals import Goal, GoalRecord, unwrap_from_status
+from corfu.cluster.layout import Layout, Replica, Unit
 from corfu.keys import Role
-from corfu.layout import Layout, Replica, Unit
 from corfu.messages.kinds import Message, numbered
 from corfu.types import (
     Address,

@@ -5,12 +5,12 @@ A key is *marked* if it is an admin's, or a writer's whose name has the gateway 
 
 from __future__ import annotations
 
+from corfu.cluster.rights import KeyRights, Quotas, RightsChange
 from corfu.keys import KeyName, Role, ScramHash
 from corfu.messages.gateways import Login
 from corfu.messages.keys import ListKeys
 from corfu.messages.kinds import numbered
 from corfu.messages.sequencer import SequencerMessage
-from corfu.rights import KeyRights, Quotas, RightsChange
 
 TENANTS_LEVEL = 3
 """The lowest gateway level whose gateways enforce the rights of tenants."""

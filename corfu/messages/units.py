@@ -6,8 +6,8 @@ from typing import ClassVar
 
 from msgspec import Struct
 
+from corfu.cluster.layout import Layout
 from corfu.keys import Role
-from corfu.layout import Layout
 from corfu.messages.data import Reason as Reason
 from corfu.messages.erasures import PurgeStage
 from corfu.messages.kinds import Message, numbered

@@ -12,9 +12,9 @@ from contextvars import Context, copy_context
 from functools import partial
 from typing import NamedTuple, TypeVar
 
+from corfu.api.context import OTHER_LOOP
 from corfu.errors import UsageError
-from corfu.handler_calls import is_async_function, start_in_context
-from corfu.log_context import OTHER_LOOP
+from corfu.groups.handler_calls import is_async_function, start_in_context
 from corfu.queues.call_slots import ABORT_WAIT_S, REPORT_AFTER_S, CallSlot, new_slots
 from corfu.queues.jobs import Job
 from corfu.queues.runner import JobRunner

@@ -7,7 +7,8 @@ from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from typing import NamedTuple
 
-from corfu.backend import TombstoneCheck
+from corfu.api.backend import TombstoneCheck
+from corfu.api.internals import LogInternals
 from corfu.errors import ChangedError, CorfuError, TableDroppedError
 from corfu.formats.conditions import Condition
 from corfu.formats.labels import new_record
@@ -18,7 +19,6 @@ from corfu.formats.table_checkpoint import (
     encode_parts,
     part_key,
 )
-from corfu.log_internals import LogInternals
 from corfu.messages import GuardedInfo
 from corfu.queues.rows import Row
 from corfu.runtime.loggers import LOG

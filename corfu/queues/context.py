@@ -7,10 +7,10 @@ from collections.abc import Callable
 from datetime import datetime
 from typing import NamedTuple
 
-from corfu.client.directory import checked_name
+from corfu.api.internals import LogInternals
+from corfu.client.directory.client import checked_name
 from corfu.errors import UsageError
 from corfu.groups.group_connection import GroupConnection
-from corfu.log_internals import LogInternals
 from corfu.messages import QUEUE_GROUP_SUFFIX
 from corfu.places import Edge, OnLost, Place, checked_integer
 from corfu.queues.jobs import JobBuffer, Outcomes

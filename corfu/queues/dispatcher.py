@@ -16,10 +16,10 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
+from corfu.api.internals import LogInternals
 from corfu.errors import ChangedError, CorfuError, UsageError
 from corfu.groups.group_connection import GroupConnection
 from corfu.groups.reader_state import ORIGIN
-from corfu.log_internals import LogInternals
 from corfu.queues.change import QueueChange
 from corfu.queues.context import WorkerContext, queue_group
 from corfu.queues.follower import QueueFollower

@@ -7,11 +7,11 @@ from contextlib import aclosing, suppress
 from copy import deepcopy
 from functools import partial
 
-from corfu.backend import TombstoneCheck
+from corfu.api.backend import TombstoneCheck
+from corfu.api.internals import LogInternals
 from corfu.errors import ChangedError, TableDroppedError, UsageError
 from corfu.formats.conditions import Condition, written_keys
 from corfu.formats.labels import NewRecord, new_record
-from corfu.log_internals import LogInternals
 from corfu.messages import QUEUE_PREFIX, GuardedInfo
 from corfu.places import OnLost
 from corfu.queues.checkpointer import QueueCheckpointer, TableSnapshot

@@ -12,10 +12,10 @@ from contextlib import suppress
 
 from msgspec import Struct
 
+from corfu.api.policy_arguments import Duration, checked_delay
 from corfu.errors import PortableError, UsageError
 from corfu.formats.labels import Headers
 from corfu.groups.reader_state import no_op
-from corfu.policy_arguments import Duration, checked_delay
 from corfu.stream_records import StreamRecord
 from corfu.types import Position
 

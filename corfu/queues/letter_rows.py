@@ -14,8 +14,8 @@ from operator import itemgetter
 from msgspec.structs import replace
 
 from corfu.errors import WireError
-from corfu.position_ranges import Range, merge_ranges
 from corfu.queues.claims import DEAD_STREAM_PREFIX
+from corfu.queues.position_ranges import Range, merge_ranges
 from corfu.stream_records import StreamRecord
 from corfu.types import Position
 

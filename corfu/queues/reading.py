@@ -7,9 +7,9 @@ from collections.abc import AsyncGenerator, Collection, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 
-from corfu.backend import KEPT, ScanRules
+from corfu.api.backend import KEPT, ScanRules
+from corfu.api.internals import LogInternals
 from corfu.errors import TrimmedError, UnknownStreamError
-from corfu.log_internals import LogInternals
 from corfu.messages import QUEUE_GROUP_SUFFIX
 from corfu.places import OnLost
 from corfu.queues.letter_rows import LetterRows

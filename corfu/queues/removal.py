@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corfu.log_internals import LogInternals
+from corfu.api.internals import LogInternals
 from corfu.messages import QUEUE_PREFIX
 from corfu.queues.context import queue_group
 from corfu.transactional.tables import Table

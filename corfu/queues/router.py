@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Callable
 from contextlib import aclosing
 
+from corfu.api.internals import LogInternals
 from corfu.errors import CorfuError, UsageError
 from corfu.groups.group_connection import ClusterGroupConnection, GroupConnection
-from corfu.log_internals import LogInternals
 from corfu.queues.context import WorkerContext
 from corfu.queues.dispatcher import QueueDispatcher
 from corfu.queues.relay import CallPoller, QueueRelay

@@ -8,11 +8,11 @@ from collections.abc import Callable, Container, Coroutine, Iterator
 from contextlib import contextmanager
 from typing import NamedTuple
 
+from corfu.api.policy_arguments import Duration, checked_delay
 from corfu.errors import NotAwaitedError, UsageError
-from corfu.handler_calls import check_handler
+from corfu.groups.handler_calls import check_handler
 from corfu.member import Waker
 from corfu.places import checked_integer
-from corfu.policy_arguments import Duration, checked_delay
 from corfu.queues.context import WorkerContext
 from corfu.queues.jobs import Job, error_text
 from corfu.runtime.interrupts import (

@@ -8,9 +8,9 @@ from contextlib import aclosing
 
 from msgspec.structs import replace
 
+from corfu.api.internals import LogInternals
 from corfu.errors import UsageError
 from corfu.groups.group_connection import GroupConnection
-from corfu.log_internals import LogInternals
 from corfu.messages import RangeCursor
 from corfu.queues.context import WorkerContext
 from corfu.queues.delivery import JobDelivery

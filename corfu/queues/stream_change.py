@@ -13,13 +13,13 @@ from functools import partial
 from itertools import accumulate
 from typing import NamedTuple, TypeVar
 
+from corfu.api.internals import LogInternals
 from corfu.backlog.blocks import RecordSpan
 from corfu.backlog.counter import StreamSelection
+from corfu.cluster.group_inputs import lowest, stream_cursors
 from corfu.errors import UsageError
 from corfu.formats.due_times import due_time
-from corfu.group_inputs import lowest, stream_cursors
 from corfu.groups.reader_state import ORIGIN
-from corfu.log_internals import LogInternals
 from corfu.messages import GroupInputs, InputChange, RangeCursor
 from corfu.places import OnLost
 from corfu.queues.change import JOBS_PER_CHANGE, QueueChange, share_slots

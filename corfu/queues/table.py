@@ -7,8 +7,9 @@ from collections.abc import Awaitable, Callable
 from copy import copy
 from typing import TypeVar
 
+from corfu.api.internals import LogInternals
+from corfu.api.retries import LASTING_ERRORS, ConsumerBackoff, retry
 from corfu.errors import LostError
-from corfu.log_internals import LogInternals
 from corfu.messages import QUEUE_PREFIX
 from corfu.places import OnLost
 from corfu.queues.change import QueueChange
@@ -23,7 +24,6 @@ from corfu.queues.ranges import (
 from corfu.queues.rows import PARKED_PREFIX, rows_per_write
 from corfu.queues.stream_rows import STREAMS_KEY, SUSPENDED_PREFIX
 from corfu.queues.view import QueueView
-from corfu.retries import LASTING_ERRORS, ConsumerBackoff, retry
 from corfu.transactional.table_reader import Rows
 from corfu.transactional.tables import Table, read_rows
 from corfu.transactional.transactions import Caller, Transaction, run_transaction

@@ -10,12 +10,12 @@ from collections.abc import Callable, Coroutine
 from types import TracebackType
 from typing import Self
 
+from corfu.api.internals import JoinedWorker, LogInternals
+from corfu.api.policy_arguments import Duration
 from corfu.errors import AccessError, ChangedError, NotAwaitedError, UnavailableError, UsageError
-from corfu.group_joiner import GroupJoiner
 from corfu.groups.group_connection import GroupConnection
-from corfu.log_internals import JoinedWorker, LogInternals
+from corfu.groups.joiner import GroupJoiner
 from corfu.member import Waker, start_position, wait_for_admission
-from corfu.policy_arguments import Duration
 from corfu.queues.async_run import YIELD_INTERVAL_S, AsyncRun
 from corfu.queues.context import QueueOptions, WorkerContext, queue_group
 from corfu.queues.jobs import Job

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from functools import partial
 
-from corfu.address_map import AddressMap
-from corfu.addresses import is_name
-from corfu.name_cache import NameCache
+from corfu.cluster.address_map import AddressMap
+from corfu.cluster.addresses import is_name
+from corfu.runtime.name_cache import NameCache
 from corfu.runtime.resolver import Resolver
 from corfu.types import Address
 

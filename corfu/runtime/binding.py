@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Iterable
 from typing import NamedTuple
 
-from corfu.addresses import is_loopback, is_name
+from corfu.cluster.addresses import is_loopback, is_name
 from corfu.runtime.own_address import external_host, first_to_reply, has_listener
 from corfu.runtime.resolver import is_own_machine, is_own_name_entry, resolve_host
 from corfu.runtime.sockets import family_of, source_towards

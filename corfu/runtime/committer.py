@@ -11,7 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from typing import Protocol
 
-from corfu.effects import Send, SendEncoded
+from corfu.core.effects import Send, SendEncoded
 from corfu.messages import Entries
 from corfu.ports import DiskOperation, DiskWorker
 

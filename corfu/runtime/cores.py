@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import TYPE_CHECKING, Protocol, runtime_checkable
 
-from corfu.effects import Effect
+from corfu.core.effects import Effect
 from corfu.messages import Message
 from corfu.ports import DiskOperation
 from corfu.runtime.committer import CommitLog

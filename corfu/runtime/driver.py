@@ -17,10 +17,10 @@ from typing import TYPE_CHECKING, Any, assert_never
 
 from msgspec import structs
 
-from corfu.addresses import is_loopback, is_name
+from corfu.cluster.addresses import is_loopback, is_name
 from corfu.codec import Encoded, encode
 from corfu.config import BURST_BYTES_MAX, COMMIT_WAIT_COUNTER, RECEIVE_BUFFER_COUNTER
-from corfu.effects import Effect, Fetch, Notify, Persist, Send, SendEncoded
+from corfu.core.effects import Effect, Fetch, Notify, Persist, Send, SendEncoded
 from corfu.link import Link, LinkCounters
 from corfu.link.access import ROLE_BY_FIELDS, Denial, KeyPolicy
 from corfu.link.foreign_clusters import ForeignPeer

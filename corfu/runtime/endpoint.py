@@ -18,7 +18,7 @@ from typing import TYPE_CHECKING, Any, NamedTuple
 
 from msgspec import structs
 
-from corfu.address_map import ADDRESS_MAP_VARIABLE, AddressMap, GivenAddressMap
+from corfu.cluster.address_map import ADDRESS_MAP_VARIABLE, AddressMap, GivenAddressMap
 from corfu.config import CIPHER_OVERHEAD_BYTES, LinkSettings
 from corfu.errors import UsageError
 from corfu.fastpath import native as compiled

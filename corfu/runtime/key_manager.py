@@ -12,8 +12,8 @@ from collections.abc import Callable
 
 from xxhash import xxh3_64_intdigest
 
-from corfu import schema
 from corfu.errors import CorruptionError, UsageError, WireError
+from corfu.formats import schema
 from corfu.journal.planner import replace_file
 from corfu.keys import ClusterKey, ClusterKeyId, KeyName, derive
 from corfu.link import KeyPolicy

@@ -11,7 +11,7 @@ from collections.abc import Callable
 
 from xxhash import xxh3_64_digest
 
-from corfu.addresses import parse_addresses
+from corfu.cluster.addresses import parse_addresses
 from corfu.errors import UsageError
 from corfu.journal.planner import replace_file
 from corfu.ports import Disk, DiskWorker

@@ -10,7 +10,7 @@ import socket
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
-from corfu.addresses import is_loopback
+from corfu.cluster.addresses import is_loopback
 from corfu.codec import NO_CLUSTER, Frame, encode_frame
 from corfu.link.control import FRAGMENT_PROBE, KEEPALIVE_PROBE, FragmentProbe, encode_probe
 from corfu.runtime.portability import is_linux

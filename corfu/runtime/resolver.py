@@ -12,7 +12,7 @@ import socket
 from collections.abc import Callable, Iterable
 from functools import partial
 
-from corfu.addresses import is_loopback, is_name, is_unspecified
+from corfu.cluster.addresses import is_loopback, is_name, is_unspecified
 from corfu.runtime.own_address import external_host, has_listener
 from corfu.runtime.sockets import family_of, source_towards
 from corfu.runtime.threads import BackgroundThread, unpatched

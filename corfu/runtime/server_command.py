@@ -7,13 +7,13 @@ from collections.abc import Callable
 from pathlib import Path
 from typing import Any, TypeVar
 
-from corfu.addresses import parse_reachable, parse_server_address
-from corfu.aliases import aliased_value
+from corfu.cluster.addresses import parse_reachable, parse_server_address
 from corfu.errors import CorfuError, PortableError, UsageError
 from corfu.keys import ClusterKey
 from corfu.runtime.key_manager import check_cluster
 from corfu.runtime.server_log import ServerLog, report_error
 from corfu.runtime.standard_streams import write_fully
+from corfu.text.aliases import aliased_value
 from corfu.types import Address, ClusterId
 
 STATUS_CLEAN = 0

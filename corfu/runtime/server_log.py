@@ -17,8 +17,8 @@ from datetime import UTC, datetime
 from types import TracebackType
 from typing import Self
 
-from corfu.escaping import escape_text
 from corfu.runtime.standard_streams import write_blocking, write_fully
+from corfu.text.escaping import escape_text
 
 LINES_MAX = 1000
 """Most lines queued for a slow reader. Further lines are dropped and counted."""

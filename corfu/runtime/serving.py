@@ -14,7 +14,7 @@ from pathlib import Path
 from types import ModuleType
 from typing import Protocol, TypedDict
 
-from corfu.addresses import is_loopback
+from corfu.cluster.addresses import is_loopback
 from corfu.config import LOOPBACK_DATAGRAM_BYTES_MAX, LinkSettings
 from corfu.fastpath import native
 from corfu.runtime.disk import FileDisk

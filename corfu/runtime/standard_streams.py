@@ -8,7 +8,7 @@ import select
 import sys
 from typing import TYPE_CHECKING, TextIO
 
-from corfu.escaping import escape_text
+from corfu.text.escaping import escape_text
 
 if TYPE_CHECKING:
     from _typeshed import ReadableBuffer

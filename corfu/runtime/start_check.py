@@ -13,9 +13,10 @@ import random
 from collections.abc import Coroutine, Iterable
 from typing import Any
 
+from corfu.cluster.layout import Layout, Unit
+from corfu.cluster.version_skew import VERSION_REPLY_S, is_old_replica, is_old_unit, skew_text
 from corfu.config import LinkSettings
 from corfu.keys import ClusterKey
-from corfu.layout import Layout, Unit
 from corfu.link import KeyPolicy
 from corfu.messages import GetLayout, LayoutIs
 from corfu.ports import Disk, UnansweredError
@@ -25,7 +26,6 @@ from corfu.runtime.key_manager import OPEN, check_cluster, read_rules
 from corfu.runtime.server_command import STATUS_REFUSED, ExitError
 from corfu.runtime.udp import bind_udp
 from corfu.types import Address, ClusterId, Epoch
-from corfu.version_skew import VERSION_REPLY_S, is_old_replica, is_old_unit, skew_text
 
 _PORT_CHECK_AFTER_S = 0.02
 """A server that has not replied by now may be down, so its port is checked."""

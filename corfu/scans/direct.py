@@ -10,8 +10,8 @@ import weakref
 from collections.abc import Callable, Iterable
 from typing import Generic, TypeVar
 
+from corfu.api.context import LogContext
 from corfu.formats.value import Value
-from corfu.log_context import LogContext
 from corfu.scans.iterators import ChunkFetcher
 from corfu.stream_records import RecordSelector, StreamRecord
 

@@ -11,7 +11,8 @@ from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from typing import NamedTuple, Protocol
 
-from corfu.backend import Backend, ScanRules, Suffix, TombstoneCheck
+from corfu.api.backend import Backend, ScanRules, Suffix, TombstoneCheck
+from corfu.api.context import LogContext
 from corfu.errors import (
     ConflictError,
     CorfuError,
@@ -24,7 +25,6 @@ from corfu.errors import (
 from corfu.formats.filters import Filter, key_filter
 from corfu.formats.large import is_main
 from corfu.formats.value import Value
-from corfu.log_context import LogContext
 from corfu.places import OnLost
 from corfu.stream_records import RecordSelector, StreamRecord
 from corfu.types import Offset, State, StreamId

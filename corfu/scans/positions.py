@@ -5,7 +5,7 @@ from __future__ import annotations
 from bisect import bisect_left
 from collections.abc import Iterable
 
-from corfu.backend import Backend
+from corfu.api.backend import Backend
 from corfu.formats.large import is_main
 from corfu.formats.partial import STORED_RECORDS, ranges_of, reader_flags
 from corfu.messages import SlotMapping

@@ -7,7 +7,7 @@ from collections.abc import AsyncGenerator, Mapping
 from contextlib import aclosing
 from typing import TypeVar
 
-from corfu.backend import Backend
+from corfu.api.backend import Backend
 from corfu.errors import UsageError
 from corfu.types import StreamId
 

@@ -21,13 +21,13 @@ from importlib import import_module
 from typing import TYPE_CHECKING
 
 import corfu.client.connecting
-from corfu.address_map import GivenAddressMap
-from corfu.addresses import GivenAddresses
+from corfu.api.opening import Dictionary, Tracing
 from corfu.client.settings import ClientSettings
+from corfu.cluster.address_map import GivenAddressMap
+from corfu.cluster.addresses import GivenAddresses
 from corfu.config import LinkSettings
 from corfu.formats.compression import CodecName, Compression
 from corfu.keys import AccessKey
-from corfu.opening import Dictionary, Tracing
 from corfu.runtime.key_files import KeyFile
 from corfu.sync.arrow import ArrowScan
 from corfu.sync.futures import SubmittedFuture as SubmittedFuture

@@ -6,7 +6,7 @@ from collections.abc import Generator, Iterable
 from functools import partial
 from typing import TYPE_CHECKING
 
-from corfu.client.directory import checked_streams
+from corfu.client.directory.client import checked_streams
 from corfu.log import Log
 from corfu.places import Edge, OnLost, Place, check_on_lost, checked_place
 from corfu.scans.arrow import load_pyarrow, schema

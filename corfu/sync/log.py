@@ -11,12 +11,12 @@ from datetime import datetime
 from types import TracebackType
 from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, TypeVarTuple, overload
 
+from corfu.api.policy_arguments import Duration
 from corfu.errors import UsageError
 from corfu.fastpath import native
 from corfu.formats.labels import NewRecord
 from corfu.log import EARLIEST, LATEST, Edge, Log, LogStats, OnLost, Place
 from corfu.places import checked_record
-from corfu.policy_arguments import Duration
 from corfu.read_batch import Batch
 from corfu.runtime.lazy_module import LazyModule
 from corfu.runtime.program import print_error

@@ -13,7 +13,7 @@ from types import TracebackType
 from typing import Self
 
 from corfu.groups.batch_options import BATCH_SIZE, BATCH_WAIT_S, BatchOptions
-from corfu.handler_calls import refuse_coroutine
+from corfu.groups.handler_calls import refuse_coroutine
 from corfu.member import BatchHandler, Member, RecordHandler, Worker
 from corfu.runtime.threads import Mailbox, new_mailbox
 from corfu.streams import StreamRecord

@@ -10,7 +10,7 @@ from contextlib import suppress
 from contextvars import copy_context
 from functools import partial
 
-from corfu.handler_calls import refuse_coroutine
+from corfu.groups.handler_calls import refuse_coroutine
 from corfu.queues.call_slots import ABORT_WAIT_S, REPORT_AFTER_S, CallSlot, new_slots
 from corfu.queues.jobs import Job
 from corfu.queues.runner import JobRunner

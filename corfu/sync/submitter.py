@@ -17,10 +17,10 @@ from contextlib import suppress
 from functools import partial
 from types import ModuleType
 
+from corfu.api.internals import LogInternals
 from corfu.client.appends.packing import EARLIER_APPEND_FAILED, AnyRecord
 from corfu.client.appends.record_buffer import AnyBuffer
 from corfu.errors import CorfuError, NotAppendedError
-from corfu.log_internals import LogInternals
 from corfu.runtime.program import print_error
 from corfu.runtime.threads import new_reentrant_lock
 from corfu.sync.futures import RunCallback, SubmittedBatch, SubmittedFuture

@@ -6,10 +6,10 @@ from collections.abc import Callable, Coroutine, Generator
 from datetime import datetime
 from typing import Any, Protocol, TypeVar, overload
 
+from corfu.api.policy_arguments import Duration
 from corfu.errors import UsageError
-from corfu.handler_calls import refuse_coroutine
+from corfu.groups.handler_calls import refuse_coroutine
 from corfu.places import Edge, OnLost, Place
-from corfu.policy_arguments import Duration
 from corfu.streams import GivenHeaders, Stream, StreamRecord
 from corfu.sync.iterators import blocking
 from corfu.sync.thread import LogThread

@@ -5,7 +5,7 @@ from __future__ import annotations
 from types import TracebackType
 from typing import Self
 
-from corfu.policy_arguments import Duration
+from corfu.api.policy_arguments import Duration
 from corfu.queues.jobs import Job
 from corfu.queues.runner import Backoff, JobHandler, RunOptions
 from corfu.queues.work_queue import WorkQueue

@@ -15,9 +15,9 @@ from contextvars import ContextVar
 from dataclasses import dataclass
 from typing import TypeVar
 
+from corfu.api.context import LogContext
 from corfu.errors import AppendError, CorfuError, NotAppendedError
 from corfu.formats.conditions import Condition, RefusalLimitError, RowHashes
-from corfu.log_context import LogContext
 from corfu.messages import CONDITION_HASHES_MAX
 from corfu.runtime.event_loop import call_soon_if_open, wait_until_done
 from corfu.transactional.lock_queue import LockQueue

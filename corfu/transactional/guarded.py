@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corfu.backend import Backend
+from corfu.api.backend import Backend
 from corfu.client.appends.large_limits import check_large
 from corfu.client.appends.packing import EntrySize
 from corfu.errors import TooLargeError, UsageError

@@ -9,7 +9,7 @@ from __future__ import annotations
 from contextlib import aclosing
 from typing import NamedTuple
 
-from corfu.backend import KeyRemovals, ReplacedRecords, ScanRules
+from corfu.api.backend import KeyRemovals, ReplacedRecords, ScanRules
 from corfu.errors import LostError, TrimmedError, UnavailableError
 from corfu.messages import ErasedKey, HistoryBounds
 from corfu.places import EARLIEST, Edge, OnLost, Place, offset_of

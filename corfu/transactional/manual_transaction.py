@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterable
 from typing import Self
 
+from corfu.api.internals import LogInternals
 from corfu.formats.labels import NewRecord
-from corfu.log_internals import LogInternals
 from corfu.transactional.transactions import Transaction
 
 

@@ -13,13 +13,13 @@ from contextlib import closing
 from contextvars import copy_context
 from typing import NamedTuple, TypeVar
 
+from corfu.api.internals import LogInternals
+from corfu.api.retries import LASTING_ERRORS, RETRY_S_MAX, RETRY_S_MIN, ConsumerBackoff, retry
 from corfu.errors import ChangedError, CorfuError, NotAwaitedError, TooLargeError
 from corfu.formats.labels import SLOTS, NewRecord
 from corfu.groups.dead_letters import MemberCrashedError, append_dead_letter
-from corfu.handler_calls import start_in_context
-from corfu.log_internals import LogInternals
+from corfu.groups.handler_calls import start_in_context
 from corfu.messages import GROUP_SLOTS
-from corfu.retries import LASTING_ERRORS, RETRY_S_MAX, RETRY_S_MIN, ConsumerBackoff, retry
 from corfu.runtime.loggers import LOG
 from corfu.stream_records import StreamRecord
 from corfu.transactional.contention import TransactionLock

@@ -6,7 +6,8 @@ from collections.abc import AsyncGenerator, Collection, Mapping
 from contextlib import aclosing
 from functools import partial
 
-from corfu.backend import KEPT, STRICT, Backend, ScanRules, TombstoneCheck
+from corfu.api.backend import KEPT, STRICT, Backend, ScanRules, TombstoneCheck
+from corfu.api.internals import LogInternals
 from corfu.errors import (
     ChangedError,
     LogStateError,
@@ -18,7 +19,6 @@ from corfu.errors import (
 )
 from corfu.formats.conditions import CheckLog, Condition, ReadKeys, written_keys
 from corfu.formats.labels import NewRecord
-from corfu.log_internals import LogInternals
 from corfu.messages import CONDITION_HASHES_MAX, GuardedKind
 from corfu.places import EARLIEST, checked_offset
 from corfu.stream_records import StreamBatch

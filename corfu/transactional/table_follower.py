@@ -12,7 +12,7 @@ from contextlib import aclosing, suppress
 from copy import copy
 from typing import Any, TypeVar
 
-from corfu.backend import TombstoneCheck
+from corfu.api.backend import TombstoneCheck
 from corfu.errors import (
     ArchiveFileError,
     LostError,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 from contextlib import suppress
 
-from corfu.backend import TombstoneCheck
+from corfu.api.backend import TombstoneCheck
 from corfu.errors import LostError, MissedTombstoneError, TrimmedError, WireError
 from corfu.formats.table_checkpoint import (
     CHECKPOINT_PREFIX,

@@ -9,9 +9,9 @@ from collections.abc import AsyncGenerator, Callable, Collection, Iterable
 from contextlib import aclosing
 from typing import NamedTuple
 
-from corfu.backend import Backend, ScanRules, TombstoneCheck
+from corfu.api.backend import Backend, ScanRules, TombstoneCheck
+from corfu.api.context import LogContext
 from corfu.errors import LostError, MissedTombstoneError, TrimmedError, UsageError
-from corfu.log_context import LogContext
 from corfu.messages import GuardedInfo, GuardedKind, is_droppable
 from corfu.places import EARLIEST, OnLost
 from corfu.refusals import NameTakenError

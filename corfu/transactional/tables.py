@@ -10,7 +10,9 @@ from contextlib import aclosing, closing, suppress
 from functools import partial
 from typing import NamedTuple, TypeVar, overload
 
-from corfu.backend import TombstoneCheck
+from corfu.api.backend import TombstoneCheck
+from corfu.api.internals import LogInternals
+from corfu.api.policy_arguments import Duration, checked_policy
 from corfu.errors import (
     AppendError,
     NotAppendedError,
@@ -20,10 +22,8 @@ from corfu.errors import (
 )
 from corfu.formats.conditions import Condition
 from corfu.formats.labels import NewRecord, new_record
-from corfu.log_internals import LogInternals
 from corfu.messages import MIRROR_REGISTRY, GuardedInfo, GuardedKind, is_droppable
 from corfu.places import OnLost, checked_timeout
-from corfu.policy_arguments import Duration, checked_policy
 from corfu.refusals import NameTakenError
 from corfu.runtime.event_loop import wait_until_done
 from corfu.scans.iterators import ResumableIterator

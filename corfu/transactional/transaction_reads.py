@@ -11,10 +11,10 @@ import asyncio
 from collections.abc import Collection, Mapping
 from typing import NamedTuple
 
-from corfu.backend import RowMarks
+from corfu.api.backend import RowMarks
+from corfu.api.internals import LogInternals
 from corfu.errors import ChangedError, TableDroppedError, TrimmedError, UsageError
 from corfu.formats.conditions import ReadKeys
-from corfu.log_internals import LogInternals
 from corfu.places import OnLost
 from corfu.stream_records import StreamRecord
 from corfu.transactional.histories import HistoryQuery, OpenedStream

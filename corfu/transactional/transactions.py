@@ -9,7 +9,9 @@ from contextlib import contextmanager, suppress
 from datetime import datetime
 from typing import Any, TypeVar, overload
 
-from corfu.client.directory import checked_name
+from corfu.api.internals import LogInternals
+from corfu.api.policy_arguments import Duration
+from corfu.client.directory.client import checked_name
 from corfu.errors import (
     ChangedError,
     NotAppendedError,
@@ -21,9 +23,7 @@ from corfu.errors import (
 from corfu.formats.conditions import Condition, written_keys
 from corfu.formats.labels import NewRecord, slot_of
 from corfu.guarded import GuardedStream
-from corfu.log_internals import LogInternals
 from corfu.places import LATEST, Edge, OnLost, Place, check_on_lost, checked_offset, checked_place
-from corfu.policy_arguments import Duration
 from corfu.streams import GivenHeaders, Stream, StreamRecord, checked_bytes
 from corfu.transactional.contention import (
     PLAIN_WRITERS_ADVICE,

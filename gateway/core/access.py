@@ -11,12 +11,12 @@ import asyncio
 from collections.abc import Callable
 from contextlib import suppress
 
+from corfu.client.directory.tenants import KeyLogins
 from corfu.client.log_client import LogClient
-from corfu.client.tenants import KeyLogins
+from corfu.cluster.rights import Operation, Quotas, ResourceType, RuleSet
 from corfu.errors import NotMarkedError, UnavailableError
 from corfu.gateway.core.usage import KeyUsage
 from corfu.keys import KeyName, Role, ScramHash, role_of
-from corfu.rights import Operation, Quotas, ResourceType, RuleSet
 
 from .quotas import EXPANSION_MAX, REQUEST_BYTES_MIN, TokenBucket
 from .tasks import LOG, run_until_first

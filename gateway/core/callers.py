@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import abc
 
+from corfu.cluster.rights import Operation, ResourceType
 from corfu.keys import KeyName, Role, role_of
-from corfu.rights import Operation, ResourceType
 
 from .access import Principal
 

@@ -10,7 +10,7 @@ from itertools import takewhile
 from operator import attrgetter
 from typing import Generic, Protocol, TypeVar
 
-from corfu.backend import KEPT, FollowerHandle
+from corfu.api.backend import KEPT, FollowerHandle
 from corfu.client.log_client import LogClient
 from corfu.errors import TrimmedError
 from corfu.formats.filters import Filter

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from corfu.api.retries import LASTING_ERRORS
 from corfu.errors import AppendError, MissedTombstoneError, UnavailableError
-from corfu.retries import LASTING_ERRORS
 
 
 def is_temporary(error: Exception) -> bool:

@@ -11,11 +11,11 @@ import asyncio
 from collections.abc import AsyncIterator, Callable
 from contextlib import asynccontextmanager
 
-from corfu.client.deleted_streams import restore_name
-from corfu.client.directory import DirectoryClient
+from corfu.client.directory.client import DirectoryClient
+from corfu.client.directory.deleted_streams import restore_name
+from corfu.cluster.rights import Operation, ResourceType
 from corfu.errors import UnavailableError, UsageError
 from corfu.messages import HIDDEN_STREAMS_MAX
-from corfu.rights import Operation, ResourceType
 
 from .access import Principal
 from .catalog_entries import catalog_entry

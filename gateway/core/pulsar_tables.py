@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 
-from corfu.backend import TombstoneCheck
+from corfu.api.backend import TombstoneCheck
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError, UsageError
 from corfu.gateway.core.json_rows import decode_json_row

@@ -12,7 +12,7 @@ from functools import cached_property
 from typing import Self
 
 from corfu.client.log_client import LogClient
-from corfu.rights import WILDCARD, Operation, ResourceType, RuleSet
+from corfu.cluster.rights import WILDCARD, Operation, ResourceType, RuleSet
 
 from .callers import GatewayCaller
 

@@ -6,9 +6,9 @@ import asyncio
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import TypeVar
 
+from corfu.api.retries import retry
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError, PortableError
-from corfu.retries import retry
 from corfu.runtime.loggers import GATEWAY_LOG
 
 T = TypeVar("T")

@@ -15,10 +15,10 @@ from typing import Any
 
 from msgspec import Struct
 
+from corfu.cluster.rights import CLUSTER_NAME, Operation, ResourceType
 from corfu.gateway.core.access import Principal
 from corfu.gateway.kafka.handlers.config_defs import ConfigResourceType
 from corfu.gateway.kafka.state.errors import Code, RefusedError
-from corfu.rights import CLUSTER_NAME, Operation, ResourceType
 
 from . import messages as m
 from . import wire

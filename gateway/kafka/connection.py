@@ -20,13 +20,13 @@ from typing import cast
 
 from msgspec import Struct
 
+from corfu.core.steps import Steps
 from corfu.gateway.core.access import Principal
 from corfu.gateway.core.connections import CONNECTIONS_MAX, SMALL_BYTES_MAX, ConnectionSet
 from corfu.gateway.core.quotas import REQUEST_BYTES_MIN, TokenBucket
 from corfu.gateway.kafka.broker.scheduler import SliceScheduler, WorkBudget
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.keys import Role
-from corfu.steps import Steps
 
 from . import wire
 from .messages import (

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corfu.rights import Operation, ResourceType
+from corfu.cluster.rights import Operation, ResourceType
 
 from . import messages as m
 from .authorization import (

@@ -5,7 +5,7 @@ generates a reader and a writer function from its schema and the class in `messa
 use kio's own readers and writers, because they need separate classes for each version, copy the
 records, and take longer than an append. The tests compare the two implementations.
 
-A message may list many items, so the generated functions work in steps (see `corfu.steps`).
+A message may list many items, so the generated functions work in steps (see `corfu.core.steps`).
 """
 
 from __future__ import annotations
@@ -28,9 +28,9 @@ from kio.serial import entity_writer
 from kio.static.primitive import i16, i32Timedelta, i64
 from msgspec import Struct
 
+from corfu.core.steps import Steps, finish
 from corfu.fastpath import native
 from corfu.gateway.kafka.state.errors import Code, RefusedError
-from corfu.steps import Steps, finish
 
 from .messages import (
     FEATURES,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from corfu.cluster.rights import Operation, QuotaKind
 from corfu.gateway.core.callers import GatewayCaller
-from corfu.rights import Operation, QuotaKind
 
 from .encodings import BodyEncoding
 from .errors import ErrorType, KinesisError, invalid_argument

@@ -11,7 +11,7 @@ import math
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from contextlib import aclosing
 
-from corfu.backend import TombstoneCheck
+from corfu.api.backend import TombstoneCheck
 from corfu.client.log_client import LogClient
 from corfu.errors import ChangedError, UnavailableError
 from corfu.formats.conditions import Condition

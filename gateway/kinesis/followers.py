@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Iterator
 from contextlib import aclosing, contextmanager
 
-from corfu.backend import FollowerHandle
+from corfu.api.backend import FollowerHandle
 from corfu.client.log_client import LogClient
 from corfu.client.reads.followers import FollowerPool
 from corfu.gateway.core.tasks import run_periodically

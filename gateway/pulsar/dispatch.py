@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Coroutine
 
+from corfu.cluster.rights import Operation
 from corfu.errors import CorfuError, UsageError
-from corfu.rights import Operation
 
 from .authentication import TokenAuthenticator
 from .handlers.consumers import Consumer

@@ -11,7 +11,7 @@ import enum
 from collections.abc import Awaitable, Callable, Coroutine
 from typing import NamedTuple
 
-from corfu.rights import Operation
+from corfu.cluster.rights import Operation
 
 from .handlers import consumer_commands, lookup, producer_commands, schema_commands
 from .protocol.wire import Command, Proto

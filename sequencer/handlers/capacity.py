@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from corfu.placement import Chain
+from corfu.cluster.placement import Chain
 from corfu.sequencer.state.model import ReplicaState
 from corfu.types import Epoch, StreamId
 

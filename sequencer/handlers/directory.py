@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable, Iterable, Sequence
 from itertools import islice
 
-from corfu.cluster_features import ClusterFeature
+from corfu.cluster.features import ClusterFeature
 from corfu.messages import (
     ARCHIVE_IS_OFF,
     COMMANDS_STREAM,

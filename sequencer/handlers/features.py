@@ -9,14 +9,14 @@ from collections.abc import Callable
 from functools import partial
 from typing import NamedTuple
 
-from corfu.cluster_features import NEWEST_VERSION, OLDEST_VERSION, ClusterFeature
+from corfu.cluster.features import NEWEST_VERSION, OLDEST_VERSION, ClusterFeature
+from corfu.cluster.version_skew import skew_text
 from corfu.messages import Catchup, DirectoryIs, GetDirectory, Message, Rejection
 from corfu.sequencer.events import Alarm, PendingEffects
 from corfu.sequencer.state.directory import required_version
 from corfu.sequencer.state.membership import joining_replicas
 from corfu.sequencer.state.model import ApplyResult, enabling_command
 from corfu.types import Address, Incarnation, RequestId
-from corfu.version_skew import skew_text
 
 from .context import Handler, HandlerContext
 

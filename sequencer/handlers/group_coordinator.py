@@ -12,7 +12,8 @@ from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Protocol
 
-from corfu.cluster_features import ClusterFeature
+from corfu.cluster.features import ClusterFeature
+from corfu.core.timers import Timer, Timers
 from corfu.errors import LimitError
 from corfu.messages import (
     GATEWAY_GROUPS,
@@ -51,7 +52,6 @@ from corfu.sequencer.state.groups import (
 )
 from corfu.sequencer.state.model import ApplyResult
 from corfu.sequencer.state.retention import OffsetAges
-from corfu.timers import Timer, Timers
 from corfu.types import Address, Offset, Position
 
 from .context import HandlerContext

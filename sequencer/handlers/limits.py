@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from corfu.goals import GoalStatus
-from corfu.limits import PARTITIONS_CELL, ClusterLimit, Usage
+from corfu.cluster.goals import GoalStatus
+from corfu.cluster.limits import PARTITIONS_CELL, ClusterLimit, Usage
+from corfu.cluster.rights import RULES_MAX
 from corfu.messages import (
     ARCHIVERS_MAX,
     CELLS_MAX,
@@ -16,7 +17,6 @@ from corfu.messages import (
     SLOT_RANGES_MAX,
     STREAMS_MAX,
 )
-from corfu.rights import RULES_MAX
 from corfu.sequencer.state.archive import ABANDONED_MAX, progress_of
 from corfu.sequencer.state.directory import HIDDEN_STREAMS, Directory, Kind
 from corfu.sequencer.state.gateways import cell_of

@@ -12,9 +12,10 @@ from collections.abc import Iterable, Mapping
 
 from msgspec import MsgspecError, Struct, json
 
+from corfu.cluster.layout import Unit
+from corfu.cluster.maintenance import DURATION_S_MAX, RELEASED_COUNTER
+from corfu.formats.schema import INTEGER_MAX
 from corfu.journal.planner import replace_file
-from corfu.layout import Unit
-from corfu.maintenance import DURATION_S_MAX, RELEASED_COUNTER
 from corfu.messages import (
     AnnounceStop,
     GetMaintenance,
@@ -26,7 +27,6 @@ from corfu.messages import (
     ShareMaintenance,
 )
 from corfu.ports import Disk, DiskOperation
-from corfu.schema import INTEGER_MAX
 from corfu.sequencer.events import MaintenanceChanged, MaintenanceRequested, PendingEffects
 from corfu.sequencer.units.tracker import UnitTracker, known_units
 from corfu.types import Address, Epoch, Incarnation, UnitId

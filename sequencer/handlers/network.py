@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from corfu.link_meter import LinkMeter
+from corfu.core.link_meter import LinkMeter
+from corfu.core.timers import Timers
 from corfu.messages import (
     NO_FAULTS,
     LinksMeasured,
@@ -17,7 +18,6 @@ from corfu.messages import (
 )
 from corfu.sequencer.events import PendingEffects
 from corfu.sequencer.units.network_faults import FAULT_KEPT_S
-from corfu.timers import Timers
 from corfu.types import Address, Incarnation, RequestId, UnitId
 
 from .context import Handler

@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 from dataclasses import dataclass, field
 
+from corfu.core.timers import Timers
 from corfu.messages import (
     CALL_BYTES_MAX,
     NO_MEMBER,
@@ -23,7 +24,6 @@ from corfu.messages import (
     first_calls,
     name_problem,
 )
-from corfu.timers import Timers
 from corfu.types import Address, RequestId
 
 from .context import Handler

@@ -13,8 +13,8 @@ from __future__ import annotations
 
 import struct
 
+from corfu.cluster.layout import Layout
 from corfu.formats.token_streams import streams_of_entry
-from corfu.layout import Layout
 from corfu.messages import (
     RELAY_BYTES_MAX,
     AnyRelayAppend,

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from corfu.goals import wrap_for_status
+from corfu.cluster.goals import wrap_for_status
+from corfu.cluster.placement import Chain
 from corfu.messages import (
     EpochReason,
     EpochTime,
@@ -15,7 +16,6 @@ from corfu.messages import (
     ReplicaStatus,
     StatusIs,
 )
-from corfu.placement import Chain
 from corfu.sequencer.paxos.context import PaxosPhase
 from corfu.sequencer.paxos.node import PaxosNode
 from corfu.sequencer.paxos.storage import EpochHistory

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
+from corfu.cluster.layout import Unit
 from corfu.config import BLOCK_OFFSETS
-from corfu.layout import Unit
 from corfu.messages import Inspect, Inspected, OffsetRun
 from corfu.sequencer.units.tracker import known_units
 from corfu.types import Offset, State, UnitId

@@ -10,7 +10,7 @@ import asyncio
 import contextlib
 from collections.abc import Callable
 
-from corfu.layout import Unit
+from corfu.cluster.layout import Unit
 from corfu.messages import (
     ArchiveConfig,
     ArchiveUsed,

@@ -12,14 +12,14 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from msgspec.structs import replace
 
-from corfu.archiver_connection import ArchiverConnection, no_archiver_text
-from corfu.display import size_text
+from corfu.client.archive.connection import ArchiverConnection, no_archiver_text
 from corfu.messages import ArchiveConfig, ArchiverInfo, GuardedKind, StreamPolicy, StreamState
 from corfu.sequencer.state.credentials import revision_of
 from corfu.sequencer.state.directory import Directory, Kind
 from corfu.sequencer.state.guarded_rows import all_guarded
 from corfu.sequencer.state.idle_archive import ActivateArchive, idle_config_of
 from corfu.sequencer.state.policies import states_after
+from corfu.text.display import size_text
 from corfu.types import Offset, Range, StreamId
 
 from .context import TermContext

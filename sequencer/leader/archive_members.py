@@ -8,8 +8,8 @@ from collections.abc import Callable, Container, Iterable, Sequence
 
 from msgspec.structs import replace
 
+from corfu.cluster.placement import UnitLocation
 from corfu.messages import ARCHIVERS_MAX, ArchiveMember, ArchivePlacement
-from corfu.placement import UnitLocation
 from corfu.sequencer.handlers.archive import ARCHIVER_DEAD_S
 from corfu.sequencer.state.archive import config_of
 from corfu.sequencer.state.archive_placement import ReplacePlacement, placement_of

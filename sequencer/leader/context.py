@@ -13,8 +13,8 @@ from typing import Any, Protocol
 from msgspec import Struct
 from msgspec.structs import replace
 
-from corfu.effects import Effect
-from corfu.layout import Unit
+from corfu.cluster.layout import Unit
+from corfu.core.effects import Effect
 from corfu.messages import Message
 from corfu.ports import Clock, Network, UnansweredError
 from corfu.sequencer.replica import ReplicaCore

@@ -14,7 +14,9 @@ from functools import lru_cache, partial
 
 from msgspec import Struct
 
-from corfu.cluster_features import ClusterFeature
+from corfu.cluster.features import ClusterFeature
+from corfu.cluster.layout import Layout, Replica, Unit
+from corfu.cluster.rights import Quotas
 from corfu.errors import UsageError
 from corfu.keys import (
     AccessKey,
@@ -27,7 +29,6 @@ from corfu.keys import (
     role_of,
     signing_key,
 )
-from corfu.layout import Layout, Replica, Unit
 from corfu.messages import (
     KEYS_MAX,
     NOT_MARKED,
@@ -82,7 +83,6 @@ from corfu.messages.overloads import (
     SetArchivePlacement,
     SetIdleArchive,
 )
-from corfu.rights import Quotas
 from corfu.runtime.key_manager import OPEN, REQUIRED, KeyManager
 from corfu.sequencer.paxos.proposer import majority
 from corfu.sequencer.state.archive_placement import placement_of

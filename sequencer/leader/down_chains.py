@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from corfu.layout import Unit
+from corfu.cluster.layout import Unit
 from corfu.sequencer.state.machine import abandoned_units
 from corfu.sequencer.state.unsealed import units_of_down_chains, unsealed_units
 from corfu.sequencer.units.planner import UnitSurvey, plan

@@ -13,8 +13,8 @@ from collections.abc import Callable, Iterator, Mapping
 from msgspec import Struct
 from msgspec.structs import replace
 
-from corfu.generations import generation_of, is_other_generation
-from corfu.layout import Layout, Unit
+from corfu.cluster.generations import generation_of, is_other_generation
+from corfu.cluster.layout import Layout, Unit
 from corfu.sequencer.units.planner import UnitSurvey, plan
 from corfu.sequencer.units.tracker import UnitKey
 from corfu.types import Incarnation, SyncMode, UnitId

@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import asyncio
 
+from corfu.cluster.version_skew import is_old_replica, skew_text
 from corfu.sequencer.state.idle_archive import OpenIdleArchive
 from corfu.sequencer.state.membership import joining_replicas
 from corfu.sequencer.state.model import enabling_command
-from corfu.version_skew import is_old_replica, skew_text
 
 from .context import TermContext
 

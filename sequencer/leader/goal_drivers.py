@@ -7,8 +7,8 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from corfu.goals import Goal
-from corfu.layout import Leader
+from corfu.cluster.goals import Goal
+from corfu.cluster.layout import Leader
 from corfu.sequencer.state.model import EndGoal
 from corfu.sequencer.units.named_spares import placement_warning
 from corfu.sequencer.units.planner import GoalPreview, UnitSurvey, preview_goal, steps_left

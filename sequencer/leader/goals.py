@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from corfu.goals import REPLICA_GOAL_KINDS, Goal, GoalKind, GoalRecord, GoalStatus
+from corfu.cluster.goals import REPLICA_GOAL_KINDS, Goal, GoalKind, GoalRecord, GoalStatus
 from corfu.messages import (
     GoalIs,
     Rejected,

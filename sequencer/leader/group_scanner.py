@@ -14,7 +14,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple
 
-from corfu.chain_span import ChainSpan, spans_of
+from corfu.cluster.chain_span import ChainSpan, spans_of
 from corfu.config import PART_BYTES_MAX
 from corfu.formats.filters import ALL_SLOTS, Filter, streams_in
 from corfu.formats.stop_entry import stop_mark

@@ -5,7 +5,7 @@ Grants and writes do no work for this. A head gets five requests a second while 
 
 from __future__ import annotations
 
-from corfu.layout import Layout
+from corfu.cluster.layout import Layout
 from corfu.messages import EmptyFound, FindEmpty
 from corfu.types import Offset
 

@@ -12,11 +12,11 @@ from collections.abc import Callable, Collection, Iterable, Mapping
 
 from msgspec.structs import replace
 
-from corfu.effects import Notify
-from corfu.goals import GoalKind
-from corfu.layout import Unit
-from corfu.maintenance import attached_units, detached_units
-from corfu.placement import Chain
+from corfu.cluster.goals import GoalKind
+from corfu.cluster.layout import Unit
+from corfu.cluster.maintenance import attached_units, detached_units
+from corfu.cluster.placement import Chain
+from corfu.core.effects import Notify
 from corfu.sequencer.events import MaintenanceChanged
 from corfu.sequencer.state.copies import copies_of
 from corfu.sequencer.state.machine import active_goals

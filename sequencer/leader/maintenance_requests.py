@@ -8,10 +8,9 @@ from collections.abc import Callable
 
 from msgspec.structs import replace
 
-from corfu.display import duration_text
-from corfu.effects import Notify
-from corfu.layout import Unit
-from corfu.maintenance import DURATION_S_MAX, attached_units, detached_units
+from corfu.cluster.layout import Unit
+from corfu.cluster.maintenance import DURATION_S_MAX, attached_units, detached_units
+from corfu.core.effects import Notify
 from corfu.messages import (
     AnnounceStop,
     GetMaintenance,
@@ -33,6 +32,7 @@ from corfu.sequencer.state.model import ReplicaState
 from corfu.sequencer.units.planner import UnitSurvey
 from corfu.sequencer.units.read_only import joining_units
 from corfu.sequencer.units.tracker import known_units
+from corfu.text.display import duration_text
 from corfu.types import Address, ReplicaId, RequestId, UnitId
 
 from .context import RetryBackoff, TermContext

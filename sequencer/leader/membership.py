@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
+from corfu.cluster.goals import REPLICA_GOAL_KINDS, Goal
+from corfu.cluster.layout import Replica
 from corfu.config import LAYOUT_POLL_S
-from corfu.goals import REPLICA_GOAL_KINDS, Goal
-from corfu.layout import Replica
 from corfu.messages import DirectoryIs, GetDirectory, GetStatus, StatusIs
 from corfu.sequencer.paxos.proposer import majority
 from corfu.sequencer.state.directory import required_version

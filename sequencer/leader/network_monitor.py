@@ -11,7 +11,7 @@ from collections.abc import Callable
 from itertools import product
 from typing import NamedTuple
 
-from corfu.link_meter import PEERS_MAX, PINGS_MAX, measurement_s
+from corfu.core.link_meter import PEERS_MAX, PINGS_MAX, measurement_s
 from corfu.messages import NO_FAULTS, MeasureLinks, NetworkFaults, ServerId, ServerLink
 from corfu.sequencer.units.network_faults import (
     FAULT_KEPT_S,

@@ -13,12 +13,9 @@ from collections.abc import Callable, Mapping
 
 from msgspec.structs import replace
 
-from corfu.display import size_text
-from corfu.goals import GoalKind
-from corfu.health import FREE_BYTES_MIN
-from corfu.maintenance import detached_units
-from corfu.messages import CountsAre, GetCounts
-from corfu.placement import (
+from corfu.cluster.goals import GoalKind
+from corfu.cluster.maintenance import detached_units
+from corfu.cluster.placement import (
     REPAIR_COUNTER,
     Move,
     Placement,
@@ -28,13 +25,16 @@ from corfu.placement import (
     improving_moves,
     location_of,
 )
-from corfu.retirement import retired_units
+from corfu.cluster.retirement import retired_units
+from corfu.health.summary import FREE_BYTES_MIN
+from corfu.messages import CountsAre, GetCounts
 from corfu.sequencer.state.machine import active_goals
 from corfu.sequencer.state.model import ProposeLayout, ReplicaState
 from corfu.sequencer.units.pins import pinned_units
 from corfu.sequencer.units.planner import UnitSurvey, changes, rebuild_targets, rebuilds
 from corfu.sequencer.units.read_only import newest_chains
 from corfu.sequencer.units.tracker import known_units
+from corfu.text.display import size_text
 from corfu.types import Address, Epoch, Incarnation, UnitId
 
 from .context import RetryBackoff, TermContext

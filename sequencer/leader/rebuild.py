@@ -13,8 +13,8 @@ from collections import deque
 from collections.abc import Callable
 from functools import partial
 
+from corfu.cluster.layout import Layout
 from corfu.config import BLOCK_OFFSETS
-from corfu.layout import Layout
 from corfu.messages import Reason, Rebuild, RebuildDone, Refused
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.model import RecordRebuilt, ReplicaState

@@ -12,11 +12,12 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from corfu.capacity import DiskSpace
+from corfu.cluster.capacity import DiskSpace
+from corfu.cluster.layout import Layout, Leader, Unit
+from corfu.cluster.placement import Chain, Move
+from corfu.cluster.version_skew import is_old_unit, skew_text
 from corfu.config import WINDOW_OFFSETS_MAX
-from corfu.layout import Layout, Leader, Unit
 from corfu.messages import Install, Installed, Probed, Reason, Refused, Seal, Sealed
-from corfu.placement import Chain, Move
 from corfu.sequencer.state.copies import copies_of
 from corfu.sequencer.state.machine import successor
 from corfu.sequencer.state.model import (
@@ -31,7 +32,6 @@ from corfu.sequencer.units.planner import UnitSurvey, plan
 from corfu.sequencer.units.shared_addresses import with_distinct_addresses
 from corfu.sequencer.units.tracker import probe_of
 from corfu.types import Epoch, Incarnation, Offset, UnitId
-from corfu.version_skew import is_old_unit, skew_text
 
 from .archive import ask_to_use_archive
 from .context import RetryBackoff, TermContext

@@ -11,8 +11,8 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
+from corfu.cluster.layout import Layout, Segment, Unit, overlap
 from corfu.config import BLOCK_OFFSETS
-from corfu.layout import Layout, Segment, Unit, overlap
 from corfu.messages import (
     Inspect,
     Inspected,

@@ -5,18 +5,18 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 
-from corfu.display import counted, size_text
-from corfu.goals import CopiesChange, Goal, GoalKind, GoalStatus
-from corfu.health import percent
-from corfu.layout import Layout, Unit
-from corfu.maintenance import detached_units
+from corfu.cluster.goals import CopiesChange, Goal, GoalKind, GoalStatus
+from corfu.cluster.layout import Layout, Unit
+from corfu.cluster.maintenance import detached_units
+from corfu.cluster.retirement import retired_units
+from corfu.health.summary import percent
 from corfu.messages import Scrub, ScrubIs
-from corfu.retirement import retired_units
 from corfu.sequencer.state.machine import active_goals, apply, goal_record
 from corfu.sequencer.state.model import AddGoal, LowerCopies, ReplicaState
 from corfu.sequencer.state.replication_factor import copies_change, units_of_longer_chains
 from corfu.sequencer.units.planner import GoalPreview, UnitSurvey, rebuilds, run_ahead
 from corfu.sequencer.units.read_only import joining_units
+from corfu.text.display import counted, size_text
 from corfu.types import GoalId, Offset, UnitId
 
 from .context import TermContext

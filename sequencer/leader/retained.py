@@ -12,7 +12,7 @@ from collections.abc import Callable
 from msgspec import Struct
 from msgspec.structs import astuple, replace
 
-from corfu.layout import Unit
+from corfu.cluster.layout import Unit
 from corfu.messages import GetRetained, OffsetRun, Retained
 from corfu.sequencer.state.model import Rebuilt, RecordRebuilt
 from corfu.sequencer.units.planner import UnitSurvey

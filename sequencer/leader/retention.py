@@ -13,8 +13,7 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from corfu.display import retention_text
-from corfu.layout import Layout, overlap
+from corfu.cluster.layout import Layout, overlap
 from corfu.messages import (
     MEASURE_OFFSETS,
     GetRetention,
@@ -31,6 +30,7 @@ from corfu.sequencer.state.directory import Kind
 from corfu.sequencer.state.groups import consumer_groups
 from corfu.sequencer.state.model import RaiseTrimMark
 from corfu.sequencer.state.retention import ChangeRetention, retention_of, retention_problem
+from corfu.text.display import retention_text
 from corfu.types import Address, Offset, Range, RequestId, UnitId
 
 from .context import TermContext

@@ -6,11 +6,10 @@ import asyncio
 
 from msgspec.structs import replace
 
-from corfu.capacity import DiskSpace, SpaceLevel
-from corfu.display import size_text
-from corfu.goals import Goal, GoalRecord
-from corfu.maintenance import detached_units
-from corfu.retirement import MOVE, REMOVED, retired_units, retirements, segments_with
+from corfu.cluster.capacity import DiskSpace, SpaceLevel
+from corfu.cluster.goals import Goal, GoalRecord
+from corfu.cluster.maintenance import detached_units
+from corfu.cluster.retirement import MOVE, REMOVED, retired_units, retirements, segments_with
 from corfu.sequencer.state.machine import apply
 from corfu.sequencer.state.model import AddGoal, ProposeLayout, ReplicaState
 from corfu.sequencer.state.retirement import retirement_of
@@ -18,6 +17,7 @@ from corfu.sequencer.units.moves import bytes_to_copy, move_obstacle, moved_stri
 from corfu.sequencer.units.planner import GoalPreview, UnitSurvey, planned_chains, preview_goal
 from corfu.sequencer.units.read_only import joining_units
 from corfu.sequencer.units.retired import removed_units
+from corfu.text.display import size_text
 from corfu.types import UnitId
 
 from .goal_drivers import LayoutGoalDriver

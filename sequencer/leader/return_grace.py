@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from corfu.layout import Layout
+from corfu.cluster.layout import Layout
 from corfu.sequencer.units.planner import RebuildTask
 from corfu.types import UnitId
 

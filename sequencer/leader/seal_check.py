@@ -9,8 +9,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from corfu.cluster.layout import Layout, Segment
 from corfu.config import BLOCK_OFFSETS
-from corfu.layout import Layout, Segment
 from corfu.messages import Block, Sealed
 from corfu.sequencer.state.model import ReplicaState
 from corfu.types import Offset, UnitId

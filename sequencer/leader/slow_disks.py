@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from corfu.disk_health import PEERS_COUNTER, SLOW_COUNTER, SLOW_GOAL_PREFIX
-from corfu.goals import Goal, GoalKind
+from corfu.cluster.goals import Goal, GoalKind
+from corfu.health.disks import PEERS_COUNTER, SLOW_COUNTER, SLOW_GOAL_PREFIX
 from corfu.sequencer.state.model import AddGoal
 from corfu.sequencer.units.planner import UnitSurvey, plan, preview_goal, rebuilds
 from corfu.sequencer.units.slow_disks import SAMPLES, Counters, SlowDiskDetector

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from corfu.capacity import (
+from corfu.cluster.capacity import (
     FILE_BYTES_COUNTER,
     GROWTH_COUNTER,
     JOURNAL_ROOM_COUNTER,
@@ -15,9 +15,9 @@ from corfu.capacity import (
     SpaceLevel,
     disk_space,
 )
-from corfu.layout import Unit
+from corfu.cluster.layout import Unit
+from corfu.cluster.retirement import retired_units
 from corfu.messages import INTERNAL_STREAMS
-from corfu.retirement import retired_units
 from corfu.sequencer.handlers.capacity import FullChain
 from corfu.sequencer.units.growth import GrowthEstimator
 from corfu.sequencer.units.read_only import newest_chains

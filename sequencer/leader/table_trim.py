@@ -11,13 +11,13 @@ from __future__ import annotations
 from collections.abc import Callable
 from itertools import groupby
 
+from corfu.cluster.trim_holds import HELD_BACK, jobs_hold_text, needs_all_rows, tables_hold_text
 from corfu.formats.labels import NO_STREAM
 from corfu.messages import QUEUE_GROUP_SUFFIX, STATES_PER_MESSAGE_MAX, Rejected, Rejection
 from corfu.sequencer.state.guarded_rows import all_tables
 from corfu.sequencer.state.marks import ARCHIVED, mark_of
 from corfu.sequencer.state.policies import state_of
 from corfu.sequencer.state.table_trim import TrimStreams, trimmable_streams
-from corfu.trim_holds import HELD_BACK, jobs_hold_text, needs_all_rows, tables_hold_text
 from corfu.types import Offset, RequestId, StreamId
 
 from .archive_activation import ArchiveActivator

@@ -13,15 +13,15 @@ from collections import OrderedDict
 from collections.abc import Coroutine, Mapping
 from typing import Any
 
-from corfu.goals import GoalKind
-from corfu.layout import Layout, Unit
-from corfu.maintenance import attached_units
+from corfu.cluster.goals import GoalKind
+from corfu.cluster.layout import Layout, Unit
+from corfu.cluster.maintenance import attached_units
+from corfu.cluster.retirement import moving_units
 from corfu.messages import (
     Sealed,
     Trim,
     TrimReached,
 )
-from corfu.retirement import moving_units
 from corfu.sequencer.events import (
     ArchiveRequested,
     GoalRequested,

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
-from corfu.layout import Unit
-from corfu.maintenance import attached_units
+from corfu.cluster.layout import Unit
+from corfu.cluster.maintenance import attached_units
 from corfu.messages import NetworkFaults
 from corfu.sequencer.units.network_faults import replica_server
 from corfu.sequencer.units.tracker import known_units

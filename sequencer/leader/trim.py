@@ -10,9 +10,9 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
-from corfu.generations import generation_of
-from corfu.layout import Layout, Segment, Unit, overlap
-from corfu.maintenance import attached_units
+from corfu.cluster.generations import generation_of
+from corfu.cluster.layout import Layout, Segment, Unit, overlap
+from corfu.cluster.maintenance import attached_units
 from corfu.messages import (
     Fill,
     Filled,

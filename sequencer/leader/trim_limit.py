@@ -6,10 +6,10 @@ outdated view of it is safe. Asynchronous, using only the ports.
 
 from __future__ import annotations
 
+from corfu.cluster.trim_holds import REQUEST_CELL, SIZE_HELD_CELL, TrimHolds
 from corfu.messages import Cell, Rejected, Rejection
 from corfu.sequencer.state.gateways import ChangeCell, cell_of
 from corfu.sequencer.state.trim_holds import has_running_gateway, trim_holds_of
-from corfu.trim_holds import REQUEST_CELL, SIZE_HELD_CELL, TrimHolds
 from corfu.types import Offset, RequestId
 
 from .context import TermContext

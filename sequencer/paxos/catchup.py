@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from corfu import schema
 from corfu.config import PART_BYTES_MAX
 from corfu.errors import WireError
+from corfu.formats import schema
 from corfu.messages import (
     Catchup,
     Chosen,

@@ -6,7 +6,7 @@ import enum
 import random
 from typing import Protocol
 
-from corfu.layout import Replica
+from corfu.cluster.layout import Replica
 from corfu.messages import (
     Message,
     Nack,

@@ -9,7 +9,7 @@ from collections.abc import Callable
 
 from msgspec import Struct
 
-from corfu.layout import Replica
+from corfu.cluster.layout import Replica
 from corfu.messages import ChosenValue
 from corfu.sequencer.state.commands import apply_command
 from corfu.sequencer.state.directory import Directory

@@ -10,8 +10,8 @@ import random
 from collections.abc import Callable
 from typing import Any
 
+from corfu.cluster.layout import Replica
 from corfu.errors import WireError
-from corfu.layout import Replica
 from corfu.messages import (
     Accept,
     Accepted,

@@ -11,7 +11,7 @@ from collections.abc import Callable, Mapping
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from corfu.layout import Replica
+from corfu.cluster.layout import Replica
 from corfu.messages import OpenSlot, Promise
 from corfu.sequencer.state.model import ApplyResult, changes_membership
 from corfu.types import NO_BALLOT, Ballot, ReplicaId, RequestId, Slot

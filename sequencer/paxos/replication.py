@@ -10,7 +10,7 @@ Once the term's no-op is applied, `PaxosNode` emits `TermStarted`. The process t
 
 from __future__ import annotations
 
-from corfu.layout import Replica
+from corfu.cluster.layout import Replica
 from corfu.messages import (
     Accept,
     Accepted,

@@ -16,9 +16,9 @@ from typing import Annotated
 import xxhash
 from msgspec import Meta, MsgspecError, Struct, field, json
 
-from corfu import schema
-from corfu.cluster_features import NEWEST_VERSION
+from corfu.cluster.features import NEWEST_VERSION
 from corfu.errors import CorfuError, CorruptionError, WireError
+from corfu.formats import schema
 from corfu.journal.execute import execute_all
 from corfu.journal.format import (
     JournalError,

@@ -11,9 +11,10 @@ from functools import lru_cache
 from msgspec import Struct
 from msgspec.structs import replace
 
-from corfu import schema
-from corfu.archive_counts import COUNTS_CELL, ArchiveCounts
-from corfu.cluster_features import ClusterFeature
+from corfu.cluster.archive_counts import COUNTS_CELL, ArchiveCounts
+from corfu.cluster.features import ClusterFeature
+from corfu.cluster.trim_holds import LIMIT_CELL, POINTER_CELL, is_released
+from corfu.formats import schema
 from corfu.messages import (
     ARCHIVE_IS_OFF,
     ARCHIVE_TEXT_MAX,
@@ -23,7 +24,6 @@ from corfu.messages import (
     ManifestCommit,
     StoredFile,
 )
-from corfu.trim_holds import LIMIT_CELL, POINTER_CELL, is_released
 from corfu.types import Offset
 
 from .directory import (

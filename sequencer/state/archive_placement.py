@@ -9,7 +9,7 @@ from functools import lru_cache
 
 from msgspec.structs import replace
 
-from corfu import schema
+from corfu.formats import schema
 from corfu.messages import ARCHIVE_IS_OFF, ARCHIVERS_MAX, ArchivePlacement
 
 from .archive import config_of

@@ -7,8 +7,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from corfu.layout import Layout, Segment, merged
-from corfu.maintenance import detached_units
+from corfu.cluster.layout import Layout, Segment, merged
+from corfu.cluster.maintenance import detached_units
 from corfu.messages import ChainLoss, OffsetRun
 from corfu.types import Epoch, Offset, Range
 

@@ -6,7 +6,7 @@ from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
-from corfu.layout import Segment, overlap
+from corfu.cluster.layout import Segment, overlap
 from corfu.types import Range
 
 from .model import ProposeLayout, ProposeWithCopies, Rebuilt, ReplicaState

@@ -12,9 +12,9 @@ from msgspec import Struct
 from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
-from corfu import schema
-from corfu.cluster_features import ClusterFeature
+from corfu.cluster.features import ClusterFeature
 from corfu.errors import UsageError
+from corfu.formats import schema
 from corfu.keys import (
     FIRST_ADMIN_NUMBER,
     OWN_NUMBER,

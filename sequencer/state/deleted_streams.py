@@ -1,7 +1,7 @@
 """The commands that free the names of deleted streams. No I/O.
 
 A deleted stream keeps its name and id at first, because writers cache ids (rule `name-keeps-id`).
-`corfu/client/deleted_streams.py` decides when no writer can have the id any more.
+`corfu/client/directory/deleted_streams.py` decides when no writer can have the id any more.
 """
 
 from __future__ import annotations

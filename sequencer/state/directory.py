@@ -17,7 +17,7 @@ from typing import ClassVar
 from msgspec import Struct
 from xxhash import xxh3_64_intdigest
 
-from corfu.cluster_features import ClusterFeature
+from corfu.cluster.features import ClusterFeature
 from corfu.errors import LimitError, WireError
 from corfu.messages import (
     CELLS_MAX,

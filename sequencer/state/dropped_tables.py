@@ -9,7 +9,7 @@ import struct
 from collections.abc import Iterator
 from typing import NamedTuple
 
-from corfu.cluster_features import ClusterFeature
+from corfu.cluster.features import ClusterFeature
 from corfu.messages import (
     GUARDED_MAX,
     QUEUE_GROUP_SUFFIX,

@@ -8,7 +8,7 @@ from __future__ import annotations
 from msgspec import Struct
 from msgspec.structs import replace
 
-from corfu import schema
+from corfu.formats import schema
 from corfu.messages import (
     ARCHIVE_IS_OFF,
     ERASURES_MAX,

@@ -11,8 +11,9 @@ import struct
 
 from msgspec.structs import replace
 
-from corfu.archive_counts import COUNTS_CELL, FIRST_POINTER_NUMBER
-from corfu.cluster_features import ClusterFeature
+from corfu.cluster.archive_counts import COUNTS_CELL, FIRST_POINTER_NUMBER
+from corfu.cluster.features import ClusterFeature
+from corfu.cluster.trim_holds import POINTER_CELL, TOPICS_CELL
 from corfu.keys import Role
 from corfu.messages import (
     CELL_BYTES_MAX,
@@ -28,7 +29,6 @@ from corfu.messages import (
     name_problem,
 )
 from corfu.messages.overloads import has_policies_stored
-from corfu.trim_holds import POINTER_CELL, TOPICS_CELL
 from corfu.types import Offset, Position, StreamId
 
 from .directory import Directory, DirectoryCommand, Kind, OpenDirectory

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from abc import ABC, abstractmethod
 
-from corfu.goals import Goal, GoalKind, GoalRecord, GoalStatus
+from corfu.cluster.goals import Goal, GoalKind, GoalRecord, GoalStatus
 from corfu.types import GoalId
 
 from .model import ReplicaState

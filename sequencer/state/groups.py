@@ -16,9 +16,7 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
-from corfu import schema
-from corfu.errors import LimitError
-from corfu.group_inputs import (
+from corfu.cluster.group_inputs import (
     apply_change,
     by_slot,
     cursors_ahead,
@@ -27,6 +25,8 @@ from corfu.group_inputs import (
     stream_cursors,
     with_cursors,
 )
+from corfu.errors import LimitError
+from corfu.formats import schema
 from corfu.messages import (
     GATEWAY_GROUPS,
     GROUP_SLOTS,

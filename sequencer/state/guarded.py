@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from corfu.cluster_features import ClusterFeature
+from corfu.cluster.features import ClusterFeature
+from corfu.cluster.trim_holds import needs_all_rows
 from corfu.messages import (
     DONE_PREFIX,
     PULSAR_CATALOG,
@@ -14,7 +15,6 @@ from corfu.messages import (
     not_guarded_refusal,
 )
 from corfu.refusals import RetentionSetError, with_code
-from corfu.trim_holds import needs_all_rows
 from corfu.types import Offset, Position, StreamId
 
 from .directory import Directory, DirectoryCommand, Kind, OpenFeature

@@ -9,7 +9,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Iterator
 
-from corfu.cluster_features import ClusterFeature
+from corfu.cluster.features import ClusterFeature
 from corfu.messages import (
     DONE_PREFIX,
     GUARDED_MAX,

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import struct
 
-from corfu.cluster_features import ClusterFeature
+from corfu.cluster.features import ClusterFeature
 from corfu.messages import HistoryBounds
 from corfu.types import Offset, StreamId
 

@@ -8,8 +8,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from corfu import schema
-from corfu.cluster_features import ClusterFeature
+from corfu.cluster.features import ClusterFeature
+from corfu.formats import schema
 from corfu.messages import DEFAULT_ARCHIVE, ArchiveConfig, StreamPolicy
 
 from .archive import ConfigureArchive, limits_problem

@@ -12,11 +12,11 @@ from typing import assert_never
 from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
+from corfu.cluster.goals import REPLICA_GOAL_KINDS, Goal, GoalKind, GoalRecord, GoalStatus
+from corfu.cluster.layout import Layout, Segment, Unit, merged, problems
+from corfu.cluster.lineages import outside_chains
+from corfu.cluster.retirement import retired_units, retirements
 from corfu.config import WINDOW_OFFSETS_MAX
-from corfu.goals import REPLICA_GOAL_KINDS, Goal, GoalKind, GoalRecord, GoalStatus
-from corfu.layout import Layout, Segment, Unit, merged, problems
-from corfu.lineages import outside_chains
-from corfu.retirement import retired_units, retirements
 from corfu.types import OFFSET_MAX, Epoch, Incarnation, Offset, Range, UnitId
 
 from .copies import copy_problems, with_copies

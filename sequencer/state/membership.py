@@ -12,8 +12,15 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from corfu.goals import NO_REPLICA, REPLICA_GOAL_KINDS, Goal, GoalKind, GoalRecord, GoalStatus
-from corfu.layout import Replica
+from corfu.cluster.goals import (
+    NO_REPLICA,
+    REPLICA_GOAL_KINDS,
+    Goal,
+    GoalKind,
+    GoalRecord,
+    GoalStatus,
+)
+from corfu.cluster.layout import Replica
 from corfu.types import NO_INCARNATION, ReplicaId
 
 from .goal_rules import GoalRules, active_goals

@@ -15,11 +15,11 @@ import xxhash
 from msgspec import Struct
 from msgspec.structs import replace
 
-from corfu import schema
-from corfu.cluster_features import ClusterFeature
+from corfu.cluster.features import ClusterFeature
+from corfu.cluster.goals import Goal, GoalRecord
+from corfu.cluster.layout import Layout, Leader, Replica, Segment, Unit, problems
 from corfu.errors import UsageError, WireError
-from corfu.goals import Goal, GoalRecord
-from corfu.layout import Layout, Leader, Replica, Segment, Unit, problems
+from corfu.formats import schema
 from corfu.messages import ChainLoss
 from corfu.types import (
     NO_BALLOT,

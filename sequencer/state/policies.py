@@ -10,8 +10,8 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from corfu import schema
-from corfu.cluster_features import ClusterFeature
+from corfu.cluster.features import ClusterFeature
+from corfu.formats import schema
 from corfu.messages import (
     ARCHIVE_IS_OFF,
     KEEP_FOREVER,

@@ -10,7 +10,7 @@ whose id such a client may know is permanent too: see `StartRemoval` and `KeepSt
 
 from __future__ import annotations
 
-from corfu.cluster_features import ClusterFeature
+from corfu.cluster.features import ClusterFeature
 from corfu.messages import NamedStream, pulsar_state_table
 from corfu.types import StreamId
 

@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from corfu.cluster.goals import CopiesChange, Goal, GoalKind, GoalRecord, GoalStatus
+from corfu.cluster.layout import Layout
 from corfu.config import CHAIN_UNITS_MAX
-from corfu.goals import CopiesChange, Goal, GoalKind, GoalRecord, GoalStatus
-from corfu.layout import Layout
 from corfu.types import Offset, UnitId
 
 from .goal_rules import GoalRules, active_goals

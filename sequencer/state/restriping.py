@@ -6,9 +6,9 @@ can therefore move to the other chains of their segment only if all its offsets 
 
 from __future__ import annotations
 
-from corfu.goals import GoalKind
-from corfu.layout import Segment, Unit
-from corfu.placement import Chain
+from corfu.cluster.goals import GoalKind
+from corfu.cluster.layout import Segment, Unit
+from corfu.cluster.placement import Chain
 from corfu.types import Offset
 
 from .model import ProposeLayout, ReplicaState

@@ -12,6 +12,7 @@ from bisect import bisect_right
 from collections import deque
 from operator import itemgetter
 
+from corfu.cluster.trim_holds import STATE_TOPIC_REMEDY, needs_all_rows
 from corfu.messages import (
     DONE_PREFIX,
     KINESIS_PREFIX,
@@ -19,7 +20,6 @@ from corfu.messages import (
     PULSAR_PREFIX,
     Retention,
 )
-from corfu.trim_holds import STATE_TOPIC_REMEDY, needs_all_rows
 from corfu.types import Offset
 
 from .directory import Directory, DirectoryCommand, Kind

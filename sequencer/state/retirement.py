@@ -1,4 +1,4 @@
-"""The state machine's rules for RETIRE_CHAIN. `corfu/retirement.py` describes the goals.
+"""The state machine's rules for RETIRE_CHAIN. `corfu/cluster/retirement.py` describes the goals.
 
 A retired chain counts in `wanted_chains` until it is removed. Its units then become drained units.
 """
@@ -8,11 +8,11 @@ from __future__ import annotations
 from msgspec.structs import replace
 from xxhash import xxh3_128_digest
 
-from corfu.goals import NO_REPLICA, Goal, GoalKind, GoalRecord, GoalStatus
-from corfu.layout import Layout, overlap
-from corfu.lineages import connected_units, outside_chains
-from corfu.placement import Chain
-from corfu.retirement import (
+from corfu.cluster.goals import NO_REPLICA, Goal, GoalKind, GoalRecord, GoalStatus
+from corfu.cluster.layout import Layout, overlap
+from corfu.cluster.lineages import connected_units, outside_chains
+from corfu.cluster.placement import Chain
+from corfu.cluster.retirement import (
     MOVE,
     REMOVED,
     is_retirement,

@@ -15,11 +15,8 @@ from itertools import chain, groupby, islice
 from msgspec import Struct
 from msgspec.structs import replace
 
-from corfu import schema
-from corfu.cluster_features import ClusterFeature
-from corfu.keys import KeyName, Role, role_of
-from corfu.messages import RIGHTS_CHANGED, RIGHTS_PER_MESSAGE_MAX, name_problem
-from corfu.rights import (
+from corfu.cluster.features import ClusterFeature
+from corfu.cluster.rights import (
     DEFAULT_LABEL,
     RULES_MAX,
     KeyRights,
@@ -30,6 +27,9 @@ from corfu.rights import (
     Rule,
     quotas_in_force,
 )
+from corfu.formats import schema
+from corfu.keys import KeyName, Role, role_of
+from corfu.messages import RIGHTS_CHANGED, RIGHTS_PER_MESSAGE_MAX, name_problem
 
 from .credentials import label_of, revision_of, valid_roles
 from .directory import Directory, DirectoryCommand, Kind, OpenFeature

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+from corfu.cluster.trim_holds import CELLS, TrimHolds
 from corfu.messages import GATEWAYS_GROUP, NO_MEMBER
-from corfu.trim_holds import CELLS, TrimHolds
 from corfu.types import Offset
 
 from .directory import Directory

@@ -6,7 +6,7 @@ still complete the writes of its old epoch. That is safe, because no other unit 
 
 from __future__ import annotations
 
-from corfu.layout import Layout, Unit
+from corfu.cluster.layout import Layout, Unit
 from corfu.types import Offset, UnitId
 
 from .model import ReplicaState

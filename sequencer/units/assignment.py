@@ -12,7 +12,7 @@ from collections import Counter
 from collections.abc import Callable, Hashable, Iterator, Mapping, Sequence
 from typing import NamedTuple
 
-from corfu.placement import UnitLocation, overlap_of
+from corfu.cluster.placement import UnitLocation, overlap_of
 from corfu.types import UnitId
 
 _ZONE_COST = 1 << 32

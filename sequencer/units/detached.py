@@ -8,9 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from corfu.layout import Unit
-from corfu.maintenance import detached_units
-from corfu.placement import Chain
+from corfu.cluster.layout import Unit
+from corfu.cluster.maintenance import detached_units
+from corfu.cluster.placement import Chain
 from corfu.sequencer.state.machine import join_ranges
 from corfu.sequencer.state.model import Rebuilt, ReplicaState
 from corfu.types import Offset, Range, UnitId

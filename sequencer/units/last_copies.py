@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterable, Iterator
 
 from msgspec.structs import asdict, replace
 
-from corfu.layout import Layout, Unit, overlap
+from corfu.cluster.layout import Layout, Unit, overlap
 from corfu.messages import OffsetRun
 from corfu.sequencer.state.model import ProposeLayout, ProposeWithCopies, Rebuilt, ReplicaState
 from corfu.types import Offset, Range, UnitId

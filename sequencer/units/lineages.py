@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from corfu.layout import Layout
-from corfu.lineages import distinct_open_chains
-from corfu.placement import Chain
-from corfu.retirement import retired_units
+from corfu.cluster.layout import Layout
+from corfu.cluster.lineages import distinct_open_chains
+from corfu.cluster.placement import Chain
+from corfu.cluster.retirement import retired_units
 from corfu.sequencer.state.model import (
     ReplicaState,
 )

@@ -7,9 +7,9 @@ from collections import Counter, defaultdict
 from collections.abc import Iterator, Set
 from typing import NamedTuple
 
-from corfu.layout import Segment, Unit
-from corfu.placement import Chain
-from corfu.retirement import moving_units, retired_units, retirements, segments_with
+from corfu.cluster.layout import Segment, Unit
+from corfu.cluster.placement import Chain
+from corfu.cluster.retirement import moving_units, retired_units, retirements, segments_with
 from corfu.sequencer.state.machine import is_trimmed
 from corfu.sequencer.state.model import ReplicaState
 from corfu.sequencer.state.restriping import copied_until, keeps_lost_offsets

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from corfu.goals import Goal, GoalKind
-from corfu.retirement import retired_units
+from corfu.cluster.goals import Goal, GoalKind
+from corfu.cluster.retirement import retired_units
 from corfu.sequencer.state.goal_rules import active_goals
 from corfu.sequencer.state.model import ReplicaState
 

@@ -12,8 +12,8 @@ from itertools import combinations, islice
 from statistics import median_low
 from typing import NamedTuple
 
+from corfu.cluster.placement import Chain
 from corfu.messages import LossyServer, NetworkFaults, ServerId, ServerLink
-from corfu.placement import Chain
 from corfu.types import Address
 
 from .outliers import OutlierTracker

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corfu.goals import GoalKind, GoalStatus
+from corfu.cluster.goals import GoalKind, GoalStatus
 from corfu.sequencer.state.machine import still_holds
 from corfu.sequencer.state.model import ReplicaState
 from corfu.types import UnitId

@@ -23,14 +23,14 @@ from typing import NamedTuple
 from msgspec import Struct
 from msgspec.structs import replace
 
-from corfu.capacity import SpaceLevel
-from corfu.goals import Goal, GoalKind, GoalStatus
-from corfu.layout import Layout, Leader, Segment, Unit
-from corfu.lineages import connected_units, distinct_open_chains, locate_outside_chains
-from corfu.maintenance import detached_units
+from corfu.cluster.capacity import SpaceLevel
+from corfu.cluster.goals import Goal, GoalKind, GoalStatus
+from corfu.cluster.layout import Layout, Leader, Segment, Unit
+from corfu.cluster.lineages import connected_units, distinct_open_chains, locate_outside_chains
+from corfu.cluster.maintenance import detached_units
+from corfu.cluster.placement import Chain, Overlap, UnitLocation, location_of, overlap_of
+from corfu.cluster.retirement import retired_units, retirements
 from corfu.messages import OffsetRun
-from corfu.placement import Chain, Overlap, UnitLocation, location_of, overlap_of
-from corfu.retirement import retired_units, retirements
 from corfu.sequencer.state.copies import copies_of
 from corfu.sequencer.state.machine import (
     abandoned_units,

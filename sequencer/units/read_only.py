@@ -10,12 +10,12 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Mapping, Sequence, Set
 
-from corfu.capacity import SEGMENTS_MAX, DiskSpace, SpaceLevel
-from corfu.goals import GoalKind
-from corfu.lineages import outside_chains
-from corfu.maintenance import detached_units
-from corfu.placement import Chain
-from corfu.retirement import retired_units
+from corfu.cluster.capacity import SEGMENTS_MAX, DiskSpace, SpaceLevel
+from corfu.cluster.goals import GoalKind
+from corfu.cluster.lineages import outside_chains
+from corfu.cluster.maintenance import detached_units
+from corfu.cluster.placement import Chain
+from corfu.cluster.retirement import retired_units
 from corfu.sequencer.state.goal_rules import active_goals
 from corfu.sequencer.state.model import ReplicaState
 from corfu.sequencer.state.retirement import writable_chain_count

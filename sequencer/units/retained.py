@@ -13,9 +13,9 @@ from itertools import pairwise
 
 from msgspec.structs import replace
 
-from corfu.generations import generation_of
-from corfu.layout import Layout, Segment, Unit, overlap
-from corfu.maintenance import detached_units
+from corfu.cluster.generations import generation_of
+from corfu.cluster.layout import Layout, Segment, Unit, overlap
+from corfu.cluster.maintenance import detached_units
 from corfu.sequencer.state.machine import join_ranges
 from corfu.sequencer.state.model import Rebuilt, ReplicaState
 from corfu.types import OFFSET_MAX, Epoch, Incarnation, Offset, Range, SyncMode

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Sequence, Set
 
-from corfu.goals import Goal
-from corfu.maintenance import detached_units
-from corfu.retirement import REMOVED, is_retirement, retired_units, retirements
+from corfu.cluster.goals import Goal
+from corfu.cluster.maintenance import detached_units
+from corfu.cluster.retirement import REMOVED, is_retirement, retired_units, retirements
 from corfu.sequencer.state.model import ReplicaState
 from corfu.types import UnitId
 

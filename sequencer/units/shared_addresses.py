@@ -10,8 +10,8 @@ from collections.abc import Iterable, Mapping, Sequence
 
 from msgspec.structs import replace
 
-from corfu.layout import Unit
-from corfu.placement import Chain
+from corfu.cluster.layout import Unit
+from corfu.cluster.placement import Chain
 from corfu.types import Address, UnitId
 
 DISCARD_PORT = 9

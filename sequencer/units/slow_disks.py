@@ -10,7 +10,7 @@ from collections.abc import Mapping, Sequence
 from statistics import median_low
 from typing import NamedTuple
 
-from corfu.placement import Chain
+from corfu.cluster.placement import Chain
 from corfu.types import UnitId
 
 from .outliers import OutlierTracker

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections import Counter
 from collections.abc import Mapping, Sequence, Set
 
-from corfu.layout import Segment
-from corfu.placement import Chain, UnitLocation, overlap_of
-from corfu.retirement import retired_units
+from corfu.cluster.layout import Segment
+from corfu.cluster.placement import Chain, UnitLocation, overlap_of
+from corfu.cluster.retirement import retired_units
 from corfu.sequencer.state.model import ReplicaState
 from corfu.sequencer.state.replication_factor import copies_change
 from corfu.types import UnitId

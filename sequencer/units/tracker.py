@@ -12,9 +12,9 @@ from collections.abc import Callable, Iterable
 from msgspec import Struct
 from msgspec.structs import replace
 
-from corfu.addresses import is_loopback, is_name, is_unspecified
-from corfu.generations import generation_of
-from corfu.layout import Replica, Unit
+from corfu.cluster.addresses import is_loopback, is_name, is_unspecified
+from corfu.cluster.generations import generation_of
+from corfu.cluster.layout import Replica, Unit
 from corfu.messages import GenerationProbe, Probe, Probed, UnitStatus, UnitView
 from corfu.sequencer.events import PendingEffects
 from corfu.sequencer.settings import SequencerSettings

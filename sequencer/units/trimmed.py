@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corfu.placement import Chain
+from corfu.cluster.placement import Chain
 from corfu.sequencer.state.machine import is_trimmed
 from corfu.sequencer.state.model import ReplicaState
 

@@ -8,7 +8,8 @@ from collections.abc import Callable
 from msgspec import Struct
 
 from corfu.config import WINDOW_OFFSETS_MAX
-from corfu.effects import Effect, Send
+from corfu.core.effects import Effect, Send
+from corfu.core.scheduler import Scheduler
 from corfu.formats.reducer import EntryReducer
 from corfu.messages import (
     AlreadyWritten,
@@ -26,7 +27,6 @@ from corfu.messages import (
     Write,
     WrongEpoch,
 )
-from corfu.scheduler import Scheduler
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.storage.records import frozen_record
 from corfu.storage_units.storage.state import UnitState

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from corfu.cluster.generations import generation_of, is_other_generation
+from corfu.cluster.layout import Layout, problems
 from corfu.config import BLOCK_OFFSETS
-from corfu.effects import Effect, Send
-from corfu.generations import generation_of, is_other_generation
-from corfu.layout import Layout, problems
+from corfu.core.effects import Effect, Send
 from corfu.messages import (
     GenerationProbe,
     GenerationTrimTo,

@@ -7,7 +7,8 @@ from collections.abc import Callable, Iterable, Sequence
 from msgspec import Struct
 
 from corfu.config import HELD_MAX
-from corfu.effects import Effect, Send
+from corfu.core.effects import Effect, Send
+from corfu.core.timers import Timers
 from corfu.messages import (
     Copy,
     Entries,
@@ -15,7 +16,6 @@ from corfu.messages import (
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.storage.index import EntryName, entry_digest
 from corfu.storage_units.storage.store import Store
-from corfu.timers import Timers
 from corfu.types import Address, Digest, EntryId, Epoch, Incarnation, Offset, RequestId, State
 
 from .loads import RecordLoader

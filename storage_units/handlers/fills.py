@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 
-from corfu.effects import Effect, Send
+from corfu.core.effects import Effect, Send
 from corfu.messages import Fill, Filled, FillList, NotWritten, Reason
 from corfu.storage_units.storage.index import EntryName
 from corfu.storage_units.storage.state import ChainPosition

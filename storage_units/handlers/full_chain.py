@@ -10,11 +10,11 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
-from corfu.effects import Effect, Send
+from corfu.core.effects import Effect, Send
+from corfu.core.timers import Timers
 from corfu.messages import Reason, Refused
 from corfu.messages.overloads import full_disk_report, is_full_disk_report
 from corfu.storage_units.storage.state import ChainPosition
-from corfu.timers import Timers
 from corfu.types import Address, RequestId
 
 from .context import UnitContext

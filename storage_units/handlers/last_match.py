@@ -8,11 +8,11 @@ from functools import partial
 from xxhash import xxh3_64_intdigest
 
 from corfu.config import ENTRY_BYTES_MAX
-from corfu.effects import Effect, Send
+from corfu.core.effects import Effect, Send
+from corfu.core.scheduler import WorkKind
 from corfu.formats.archived_entry import NO_DETAILS, Row
 from corfu.formats.sparse import with_only_keys
 from corfu.messages import READ_SPARSE, UNSETTLED_MAX, Entries, Entry, ReadLast, Reason
-from corfu.scheduler import WorkKind
 from corfu.storage_units.storage.index import JUNK_NAME, StoredEntry
 from corfu.storage_units.storage.index_search import Candidates, IndexSearch
 from corfu.storage_units.storage.state import ChainPosition

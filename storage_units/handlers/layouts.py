@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corfu.effects import Effect, Send
+from corfu.core.effects import Effect, Send
 from corfu.messages import GetLayout, LayoutIs
 from corfu.types import Address, Offset
 

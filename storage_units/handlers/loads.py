@@ -17,9 +17,9 @@ from functools import partial
 
 from msgspec import Struct, field
 
-from corfu.effects import Effect, Fetch
+from corfu.core.effects import Effect, Fetch
+from corfu.core.scheduler import Job, Scheduler, Suspended, WorkKind
 from corfu.journal.format import DamagedRecordError, decode_record_header, journal_name
-from corfu.scheduler import Job, Scheduler, Suspended, WorkKind
 from corfu.storage_units.storage.extents import extents_of
 from corfu.storage_units.storage.index import (
     JUNK_NAME,

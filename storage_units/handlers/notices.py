@@ -11,7 +11,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from corfu.config import NOTICE_ENTRIES_MAX
-from corfu.effects import Effect, Send
+from corfu.core.effects import Effect, Send
 from corfu.messages import (
     Durable,
     FanOutWrite,

@@ -11,7 +11,9 @@ from functools import partial
 from msgspec.structs import replace
 
 from corfu.config import ENTRY_BYTES_MAX, HELD_MAX, PART_BYTES_MAX
-from corfu.effects import Effect, Send
+from corfu.core.effects import Effect, Send
+from corfu.core.scheduler import WorkKind
+from corfu.core.timers import Timers
 from corfu.formats.filters import Filter
 from corfu.formats.partial import ONLY_RANGES, RecordChoice
 from corfu.formats.token_streams import (
@@ -35,12 +37,10 @@ from corfu.messages import (
     ReadPartial,
     Reason,
 )
-from corfu.scheduler import WorkKind
 from corfu.storage_units.storage.index import PagedOutError
 from corfu.storage_units.storage.index_search import Candidates, IndexSearch
 from corfu.storage_units.storage.parked_reads import ParkedRead, ParkedReads
 from corfu.storage_units.storage.state import ChainPosition
-from corfu.timers import Timers
 from corfu.types import JUNK_ID, OFFSET_MAX, Address, Digest, Offset, State
 
 from .context import UnitContext

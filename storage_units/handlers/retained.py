@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corfu.effects import Effect, Send
+from corfu.core.effects import Effect, Send
 from corfu.messages import GetRetained, Retained, SealedIncarnation
 from corfu.storage_units.storage.stream_index import clip
 from corfu.types import OFFSET_MAX, Address, Incarnation, Offset, State

@@ -10,7 +10,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from corfu.config import ENTRY_BYTES_MAX, HELD_MAX, PART_BYTES_MAX
-from corfu.effects import Effect, Send, SendEncoded
+from corfu.core.effects import Effect, Send, SendEncoded
+from corfu.core.scheduler import Job
 from corfu.formats.archived_entry import NO_DETAILS, Row
 from corfu.formats.filters import Filter
 from corfu.formats.partial import NO_RECORDS
@@ -28,7 +29,6 @@ from corfu.messages import (
     ReadFiltered,
     ReadKeyed,
 )
-from corfu.scheduler import Job
 from corfu.storage_units.storage.index import JUNK_NAME, EntryName, StoredEntry, cell_location
 from corfu.types import JUNK_ID, OFFSET_MAX, Address, Digest, Offset, State
 

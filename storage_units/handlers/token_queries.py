@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Callable
 from itertools import islice
 
-from corfu.effects import Effect, Send
+from corfu.core.effects import Effect, Send
+from corfu.core.timers import Timers
 from corfu.messages import GetTokenStreams, TokenStreamsAre
-from corfu.timers import Timers
 from corfu.types import OFFSET_MAX, Address, Offset, RequestId
 
 from .context import UnitContext

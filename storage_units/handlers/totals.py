@@ -8,10 +8,10 @@ from functools import partial
 
 from xxhash import xxh3_64_intdigest
 
-from corfu.effects import Effect, Send
+from corfu.core.effects import Effect, Send
+from corfu.core.scheduler import WorkKind
 from corfu.formats.stream_totals import TOTAL
 from corfu.messages import TOTALS_PER_MESSAGE, GetTotals, TotalsAre
-from corfu.scheduler import WorkKind
 from corfu.storage_units.storage.posting_file import PostingFile
 from corfu.storage_units.storage.stream_index import clip, place_of
 from corfu.types import OFFSET_MAX, Address, Offset

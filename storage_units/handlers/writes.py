@@ -10,7 +10,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from corfu.config import ENTRY_BYTES_MAX
-from corfu.effects import Effect, Send
+from corfu.core.effects import Effect, Send
 from corfu.formats.disk_reserve import reserve_of
 from corfu.messages import (
     Deliver,

@@ -26,12 +26,12 @@ import math
 from collections import deque
 
 from corfu.config import ENTRY_BYTES_MAX
-from corfu.effects import Effect, Send
+from corfu.core.effects import Effect, Send
+from corfu.core.timers import Timers
 from corfu.messages import Fill
 from corfu.storage_units.handlers.context import UnitContext
 from corfu.storage_units.handlers.copies import EntryCopier, WantedEntry
 from corfu.storage_units.storage.state import ChainPosition
-from corfu.timers import Timers
 from corfu.types import Offset, RequestId
 
 _IN_FLIGHT_MAX = 16

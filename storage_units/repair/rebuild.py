@@ -12,8 +12,8 @@ from itertools import pairwise
 
 from msgspec import Struct
 
-from corfu.effects import Effect, Send
-from corfu.layout import Layout
+from corfu.cluster.layout import Layout
+from corfu.core.effects import Effect, Send
 from corfu.messages import (
     Reason,
     Rebuild,

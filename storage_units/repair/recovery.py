@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from corfu.cluster.generations import generation_of
 from corfu.config import ENTRY_BYTES_MAX
-from corfu.effects import Effect, Send
-from corfu.generations import generation_of
+from corfu.core.effects import Effect, Send
 from corfu.messages import (
     ReadRun,
     Reason,

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from corfu.config import HELD_MAX
-from corfu.effects import Effect, Send
+from corfu.core.effects import Effect, Send
 from corfu.messages import (
     Inspect,
     Inspected,

@@ -15,11 +15,12 @@ from collections.abc import Mapping, Sequence
 
 from msgspec.structs import replace
 
-from corfu.effects import Effect, Send
+from corfu.core.effects import Effect, Send
+from corfu.core.scheduler import WorkKind
+from corfu.core.timers import Timers
 from corfu.journal.format import journal_name
 from corfu.messages import Scrub, ScrubIs
 from corfu.messages.overloads import PurgeJournal
-from corfu.scheduler import WorkKind
 from corfu.storage_units.handlers.context import UnitContext
 from corfu.storage_units.handlers.fill_plan import RangeBuilder
 from corfu.storage_units.storage.index import (
@@ -34,7 +35,6 @@ from corfu.storage_units.storage.index import (
 from corfu.storage_units.storage.index_file import JunkRun, index_name, index_writer, is_valid_index
 from corfu.storage_units.storage.journal_files import FileContents
 from corfu.storage_units.storage.purge import JournalPurge
-from corfu.timers import Timers
 from corfu.types import Address, Offset, RequestId, State, UnitId
 
 _FIRST_PASS_DELAY_S = 60.0

@@ -8,8 +8,8 @@ from msgspec import Struct
 from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
-from corfu import schema
 from corfu.errors import CorfuError, CorruptionError, WireError
+from corfu.formats import schema
 from corfu.journal.execute import execute_all
 from corfu.journal.format import (
     JournalIdentity,

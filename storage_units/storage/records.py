@@ -22,9 +22,9 @@ from __future__ import annotations
 import enum
 import struct
 
-from corfu import schema
+from corfu.cluster.layout import Layout
+from corfu.formats import schema
 from corfu.journal.format import JournalRecord, RecordHeader
-from corfu.layout import Layout
 from corfu.types import (
     Digest,
     EntryId,

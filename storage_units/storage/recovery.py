@@ -8,8 +8,9 @@ from __future__ import annotations
 
 from types import ModuleType
 
-from corfu import schema
+from corfu.cluster.layout import Layout
 from corfu.errors import CorruptionError, WireError
+from corfu.formats import schema
 from corfu.journal.format import (
     JournalError,
     JournalLostError,
@@ -22,7 +23,6 @@ from corfu.journal.format import (
     record_bytes,
 )
 from corfu.journal.recovery import Damage, Recovered, create, recover
-from corfu.layout import Layout
 from corfu.ports import Disk
 from corfu.storage_units.settings import UnitSettings
 from corfu.types import (

@@ -9,9 +9,9 @@ from bisect import bisect_right
 
 from msgspec import Struct, field
 
-from corfu import schema
+from corfu.cluster.layout import Layout, Segment, Unit
+from corfu.formats import schema
 from corfu.journal.format import JournalRecord
-from corfu.layout import Layout, Segment, Unit
 from corfu.messages import SealedIncarnation
 from corfu.types import (
     Address,

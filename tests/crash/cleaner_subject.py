@@ -13,7 +13,7 @@ from corfu.errors import CorruptionError, LostError, UsageError
 from tests.crash.disk_state import DiskState
 from tests.crash.subject import Promised, Subject, View, WriteHistory
 from tests.crash.trace import PowerCut, RecordingDisk
-from tests.sim.embedded import Folder
+from tests.sim.embedded.logs import Folder
 
 _FILE_BYTES = 8192
 _STREAMS = ("a", "b")

@@ -15,8 +15,8 @@ from dataclasses import dataclass, field, replace
 
 from corfu import codec
 from corfu.client.log_client import LogClient
+from corfu.cluster.goals import Goal, GoalKind
 from corfu.errors import CorfuError
-from corfu.goals import Goal, GoalKind
 from corfu.messages import KINDS, Message
 from corfu.ports import WriteAt
 from corfu.sequencer.paxos.storage import encode_snapshot
@@ -26,8 +26,8 @@ from corfu.storage_units.process import UnitProcess
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.storage.identity import IDENTITY_NAME
 from corfu.tools.cli.clients.goal_client import set_goal
-from corfu.tools.lab.sim.network import SimNetwork
-from corfu.tools.lab.sim.operator import newest_core
+from corfu.tools.lab.sim.machine.network import SimNetwork
+from corfu.tools.lab.sim.operators.operator import newest_core
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK, Options
 from corfu.tools.lab.sim.world import Host, World
 from corfu.types import Address, GoalId

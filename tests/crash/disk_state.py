@@ -1,6 +1,6 @@
 """Model of what survives a crash on a disk, and enumeration of the resulting images.
 
-The rules are those of `tools/lab/sim/disk.py`, enumerated instead of drawn at random:
+The rules are those of `tools/lab/sim/machine/disk.py`, enumerated instead of drawn at random:
 
 - Data persisted by `sync` survives. Each 512-byte sector written since then survives or is lost
   independently, and one that was written twice may also have its first content.

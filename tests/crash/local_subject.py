@@ -26,9 +26,9 @@ from corfu.journal.format import (
 from corfu.ports import Disk, WriteAt
 from corfu.storage_units.storage.records import RecordKind
 from corfu.storage_units.storage.state import UnitState
-from corfu.tools.lab.sim.disk import Crashed
-from corfu.tools.lab.sim.disk_worker import DiskLatency, SimDiskWorker
-from corfu.tools.lab.sim.loop import ProcessTasks, VirtualLoop
+from corfu.tools.lab.sim.machine.disk import Crashed
+from corfu.tools.lab.sim.machine.disk_worker import DiskLatency, SimDiskWorker
+from corfu.tools.lab.sim.machine.loop import ProcessTasks, VirtualLoop
 from corfu.types import ClusterId, Incarnation, Offset, SyncMode, UnitId
 from tests.crash.subject import TRIMMED, Promised, Subject, Value, View, WriteHistory
 from tests.crash.trace import RecordingDisk, Trace

@@ -18,7 +18,7 @@ import corfu.storage_units.storage.identity
 import corfu.storage_units.storage.index_file
 import corfu.storage_units.storage.recovery
 import corfu.storage_units.unit
-from corfu.effects import Effect, Send
+from corfu.core.effects import Effect, Send
 from corfu.journal import format as journal_format
 from corfu.journal.execute import execute
 from corfu.journal.files import Releases

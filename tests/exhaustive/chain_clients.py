@@ -12,15 +12,15 @@ from collections.abc import Callable, Coroutine, Generator, Hashable, Mapping
 from types import SimpleNamespace
 from typing import Any, cast
 
-from corfu.chain_span import spans_of
 from corfu.client.appends.packing import Call, GrantedToken, OutgoingEntry, encode_calls
 from corfu.client.appends.write import Inconclusive, WriteOutcome, Writer, ask_fill
 from corfu.client.cluster import Cluster
 from corfu.client.reads.chain_reader import ChainReader, Retry
 from corfu.client.settings import ClientSettings
+from corfu.cluster.chain_span import spans_of
+from corfu.cluster.layout import Layout, Unit
 from corfu.errors import AppendError
 from corfu.formats.compression import Compression, EntryCodec
-from corfu.layout import Layout, Unit
 from corfu.messages import FanOutWrite, Message, NotWritten, Offer, Sealed, Stored
 from corfu.ports import UnansweredError
 from corfu.types import (

@@ -11,11 +11,12 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from corfu.effects import Effect, Send
+from corfu.cluster.layout import Layout
+from corfu.core.effects import Effect, Send
+from corfu.core.link_meter import LinkMeter
+from corfu.core.timers import Timer, Timers
 from corfu.journal.planner import Journal
 from corfu.journal.recovery import allocate_spares
-from corfu.layout import Layout
-from corfu.link_meter import LinkMeter
 from corfu.messages import Entries, Filled, Install, Message, Seal, Stored, Written
 from corfu.storage_units.handlers.context import UnitContext
 from corfu.storage_units.handlers.control import ControlHandler
@@ -32,8 +33,7 @@ from corfu.storage_units.storage.index import STATE_MASK, OffsetIndex
 from corfu.storage_units.storage.recovery import recover_store
 from corfu.storage_units.storage.store import Store
 from corfu.storage_units.unit import StorageUnit
-from corfu.timers import Timer, Timers
-from corfu.tools.lab.sim.disk import SimDisk
+from corfu.tools.lab.sim.machine.disk import SimDisk
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId, State, SyncMode
 from tests.unit.corfu.disk_faults import durable_copy
 from tests.unit.storage_units.unit_bench import CLUSTER, LEADER, WINDOW_END, unit_value

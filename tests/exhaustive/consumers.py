@@ -15,6 +15,7 @@ import struct
 from msgspec import Struct, msgpack
 from msgspec.structs import replace
 
+from corfu.core.steps import finish
 from corfu.gateway.kafka.messages import ConsumerGroupHeartbeatRequest as Heartbeat
 from corfu.gateway.kafka.messages import SyncGroupRequest
 from corfu.gateway.kafka.rebalance.base import JoinAttempt
@@ -34,7 +35,6 @@ from corfu.gateway.kafka.rebalance.rebalancer import GroupRebalancer
 from corfu.gateway.kafka.rebalance.subscriptions import TopicInfo, assignment_of
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.groups import CONSUMER, KafkaMember, Roster
-from corfu.steps import finish
 
 from .machine import Envelope, InternalAction, Outcome
 

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 
-from corfu.effects import Effect, Send
+from corfu.core.effects import Effect, Send
 from corfu.journal.execute import execute_all
 from corfu.journal.planner import Journal
 from corfu.ports import DiskOperation
 from corfu.runtime.committer import Committer
-from corfu.tools.lab.sim.disk import SimDisk
+from corfu.tools.lab.sim.machine.disk import SimDisk
 
 
 class _Timer:

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from corfu.layout import Replica
+from corfu.cluster.layout import Replica
 from corfu.sequencer.paxos import proposer
 from corfu.sequencer.state import machine, model
 from corfu.types import Address

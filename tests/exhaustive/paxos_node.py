@@ -11,7 +11,7 @@ import random
 from collections.abc import Hashable
 from typing import NamedTuple
 
-from corfu.effects import Effect, Notify, Send
+from corfu.core.effects import Effect, Notify, Send
 from corfu.journal.format import JournalRecord, JournalSettings
 from corfu.messages import Heartbeat, HeartbeatAck, OpenSlot, PaxosMessage, Promise, UnitView
 from corfu.sequencer.events import Alarm, PendingEffects, ReplicaRemoved
@@ -26,7 +26,7 @@ from corfu.sequencer.paxos.replication import PaxosTerm
 from corfu.sequencer.paxos.storage import ReplicaIdentity, VoteJournal, format_folder, restore
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.model import ApplyResult, ReplicaState, ReserveOffsets, first_state
-from corfu.tools.lab.sim.disk import SimDisk
+from corfu.tools.lab.sim.machine.disk import SimDisk
 from corfu.types import Ballot, Epoch, Incarnation, Offset, ReplicaId, Slot
 from tests.unit.corfu.disk_faults import durable_copy
 from tests.unit.sequencer.replica_bench import CLUSTER, bootstrap, incarnation, replica_address

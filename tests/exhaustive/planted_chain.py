@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from corfu.client.appends import write as write_module
 from corfu.client.appends.write import Inconclusive, WriteOutcome
 from corfu.client.cluster import Cluster
-from corfu.effects import Effect, Send
+from corfu.core.effects import Effect, Send
 from corfu.messages import (
     FanOutWrite,
     Fill,

@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from corfu.goals import GoalKind
-from corfu.placement import UnitLocation
+from corfu.cluster.goals import GoalKind
+from corfu.cluster.placement import UnitLocation
 from corfu.sequencer.state import machine, replication_factor
 from corfu.sequencer.state.model import (
     ActivateLayout,

@@ -13,8 +13,8 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from corfu.goals import GoalKind, GoalRecord, GoalStatus
-from corfu.layout import Segment
+from corfu.cluster.goals import GoalKind, GoalRecord, GoalStatus
+from corfu.cluster.layout import Segment
 from corfu.sequencer.state import machine, restriping
 from corfu.sequencer.state.model import (
     ActivateLayout,

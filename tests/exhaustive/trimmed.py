@@ -12,7 +12,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from corfu.layout import Segment
+from corfu.cluster.layout import Segment
 from corfu.sequencer.state import machine
 from corfu.sequencer.state.model import ActivateLayout, RaiseTrimMark, RecordRebuilt, ReplicaState
 from tests.unit.sequencer.state.states import activated, fresh, proposal, sealing, unit

@@ -10,9 +10,11 @@ from itertools import pairwise
 
 from xxhash import xxh3_64_intdigest
 
-from corfu import codec, schema
+from corfu import codec
+from corfu.cluster.layout import Layout, problems
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import CorruptionError, WireError
+from corfu.formats import schema
 from corfu.formats.batches import BadBatchError, Codec, check_batch, make_batch, open_batch
 from corfu.formats.compression import Compression, EntryCodec, MissingCodec
 from corfu.formats.entry import (
@@ -34,6 +36,7 @@ from corfu.formats.labels import (
     only_stream_of,
     summary_of,
 )
+from corfu.formats.schema import field_names
 from corfu.journal.format import (
     RECORD_HEADER_BYTES,
     SECTOR_BYTES,
@@ -43,7 +46,6 @@ from corfu.journal.format import (
     encode_record,
 )
 from corfu.journal.scan import scan_file
-from corfu.layout import Layout, problems
 from corfu.link import Link
 from corfu.messages import (
     KIND_OF,
@@ -54,14 +56,13 @@ from corfu.messages import (
     UnitMessage,
     members_of,
 )
-from corfu.schema import field_names
 from corfu.sequencer.paxos.storage import SNAPSHOT_NAME, encode_snapshot, read_snapshot
 from corfu.sequencer.state import model as state
 from corfu.sequencer.state.model import first_state
 from corfu.storage_units.storage.index_file import decode_index
 from corfu.tools.lab.history.files import HistoryFormatError, decode_history, encode_history
 from corfu.tools.lab.history.operations import Append, Mark, Operation, Outcome, Read
-from corfu.tools.lab.sim.disk import SimDisk
+from corfu.tools.lab.sim.machine.disk import SimDisk
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId, Slot, StreamId, UnitId
 from tests.unit.corfu.batching import RECORDS, entry_of, signed, xerial
 from tests.unit.corfu.compressing import clicks, dictionary, every_compression

@@ -22,7 +22,7 @@ from corfu.messages import (
     ReadFiltered,
 )
 from corfu.runtime.driver import Driver
-from corfu.tools.lab.sim.loop import VirtualLoop
+from corfu.tools.lab.sim.machine.loop import VirtualLoop
 from corfu.types import Address, Incarnation, RequestId
 from tests.filtering import Seen, only
 from tests.unit.corfu.client_world import REPLICAS, FakeCluster, filled_cluster

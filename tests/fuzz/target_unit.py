@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from corfu import codec
 from corfu.config import WINDOW_OFFSETS_MAX
-from corfu.effects import Send
+from corfu.core.effects import Send
 from corfu.fastpath import native
 from corfu.formats.partial import ONLY_RANGES
 from corfu.link import Link

@@ -15,12 +15,12 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
 from typing import Any, get_args, get_origin, get_type_hints
 
+from corfu.cluster.layout import Layout, Replica, Unit
+from corfu.formats.schema import INTEGER_MAX, field_names, is_struct
 from corfu.keys import ClusterKeyId, KeyName
-from corfu.layout import Layout, Replica, Unit
 from corfu.messages import Message
 from corfu.messages.data import AlreadyWritten, Durable, Entry, HeldOffset
 from corfu.messages.units import Block, Inspect
-from corfu.schema import INTEGER_MAX, field_names, is_struct
 from corfu.types import (
     OFFSET_MAX,
     Address,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import random
 
+from corfu.cluster.layout import Segment
 from corfu.formats.entry import encode_entry
-from corfu.layout import Segment
 from corfu.sequencer.state import model as state
 from corfu.storage_units.storage.index import entry_digest
 from corfu.types import JUNK_ID, Ballot, EntryId, Incarnation, Offset, ReplicaId, UnitId

@@ -12,7 +12,7 @@ from typing import Any
 import pytest
 import yaml
 
-from tests.integration.manual import blocks
+from tests.integration.manual.pages import blocks
 from tests.integration.running import DEADLINE_S, background
 
 ROLLOUT_CLIENT = Path(__file__).with_name("rollout_client.py")

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from corfu.addresses import parse_addresses
-from corfu.health import leader_of
+from corfu.cluster.addresses import parse_addresses
+from corfu.health.summary import leader_of
 from corfu.messages import StatusIs
 from corfu.tools.cli.clients.admin_client import ask_replicas
 from corfu.tools.cli.local.local_cluster import LocalCluster

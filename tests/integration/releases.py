@@ -24,7 +24,7 @@ from corfu.sequencer.state.model import decode
 from corfu.tools.cli.local.free_ports import free_base_port
 from corfu.tools.cli.local.local_cluster import server_program
 from corfu.tools.cli.local.processes import Process, stop_all
-from corfu.tools.lab.sim.disk import SimDisk
+from corfu.tools.lab.sim.machine.disk import SimDisk
 from corfu.types import Address
 from tests.integration.running import (
     DEADLINE_S,

@@ -10,12 +10,12 @@ from typing import NamedTuple
 
 from msgspec import Struct
 
+from corfu.cluster.rights import Operation as Op
+from corfu.cluster.rights import ResourceType, Rule
 from corfu.formats.batches import make_batch
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.authorization import DENIED
 from corfu.gateway.kafka.state.errors import Code
-from corfu.rights import Operation as Op
-from corfu.rights import ResourceType, Rule
 
 TOPIC, GROUP, CLUSTER, TXN = ResourceType
 DENIALS = frozenset(DENIED.values())

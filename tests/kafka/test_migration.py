@@ -26,7 +26,7 @@ import corfu
 from corfu.tools.cli.local.free_ports import free_base_port
 from tests.integration.archived_cluster import archived_cluster, evict_all
 from tests.integration.gateways import create_topic
-from tests.integration.manual import blocks
+from tests.integration.manual.pages import blocks
 from tests.integration.running import background, eventually
 from tests.kafka import downloads
 

@@ -4,14 +4,15 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from corfu.archiver import compaction, reads
 from corfu.archiver.archive import Archive
-from corfu.archiver.compaction import Compaction
-from corfu.archiver.copies import Copies
-from corfu.archiver.entries import OpenEntry
-from corfu.archiver.inventory import Inventory
-from corfu.archiver.kafka_offsets import KafkaOffsets
-from corfu.archiver.store import FolderStore
+from corfu.archiver.copies.copies import Copies
+from corfu.archiver.files.entries import OpenEntry
+from corfu.archiver.reads import reads
+from corfu.archiver.stores.store import FolderStore
+from corfu.archiver.worker import compaction
+from corfu.archiver.worker.compaction import Compaction
+from corfu.archiver.worker.inventory import Inventory
+from corfu.archiver.worker.kafka_offsets import KafkaOffsets
 from corfu.client.cluster_backend import ClusterBackend
 from corfu.client.settings import ClientSettings
 from corfu.groups.group_readers import GroupReaders
@@ -24,8 +25,8 @@ from corfu.sequencer.state.archive import ReplaceManifest
 from corfu.sequencer.state.policies import ChangeStream
 from corfu.sequencer.state.retention import OffsetAges
 from corfu.storage_units.handlers.selection import Selector
-from corfu.tools.lab.sim.disk_worker import DiskLatency
-from corfu.tools.lab.sim.network import NetworkSettings
+from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
+from corfu.tools.lab.sim.machine.network import NetworkSettings
 from corfu.tools.lab.sim.options import SMALL_ARCHIVER
 
 from .bug import LOSSY, NEVER_S, Bug, sim_options

@@ -5,8 +5,8 @@ from __future__ import annotations
 from dataclasses import dataclass, replace
 from typing import Any
 
-from corfu.tools.lab.sim.disk_worker import DiskLatency
-from corfu.tools.lab.sim.network import NetworkSettings
+from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
+from corfu.tools.lab.sim.machine.network import NetworkSettings
 from corfu.tools.lab.sim.options import Options
 from corfu.types import SyncMode
 

@@ -8,7 +8,7 @@ from corfu.client.appends.pending import PendingAppends
 from corfu.client.appends.tokens import TokenFetcher
 from corfu.client.appends.write import Writer
 from corfu.client.reads.read import Reader
-from corfu.tools.lab.sim.network import NetworkSettings
+from corfu.tools.lab.sim.machine.network import NetworkSettings
 
 from .bug import LOSSY, NEVER_S, Bug, sim_options
 from .planting import edit

@@ -16,8 +16,8 @@ from corfu.storage_units.handlers.writes import WriteHandler
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.storage.recovery import Replayer
 from corfu.storage_units.storage.state import UnitState
-from corfu.tools.lab.sim.disk_worker import DiskLatency
-from corfu.tools.lab.sim.network import NetworkSettings
+from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
+from corfu.tools.lab.sim.machine.network import NetworkSettings
 
 from .bug import LOSSY, Bug, sim_options
 from .planting import edit

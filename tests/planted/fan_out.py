@@ -12,8 +12,8 @@ from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units.handlers import writes
 from corfu.storage_units.handlers.selection import Selector
 from corfu.storage_units.handlers.writes import WriteHandler
-from corfu.tools.lab.sim.disk_worker import DiskLatency
-from corfu.tools.lab.sim.network import NetworkSettings
+from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
+from corfu.tools.lab.sim.machine.network import NetworkSettings
 
 from .bug import LOSSY, NEVER_S, Bug, sim_options
 from .planting import edit

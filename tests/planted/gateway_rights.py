@@ -5,8 +5,8 @@ from corfu.gateway.kafka.handlers import metadata, produce_rights
 from corfu.gateway.kafka.handlers.fetch import FetchHandler
 from corfu.gateway.kafka.rebalance.subscriptions import TopicCatalog
 from corfu.gateway.kafka.router import RequestRouter
-from tests.sim import test_kafka_quotas as quotas
-from tests.sim import test_kafka_rights as rights
+from tests.sim.kafka import test_kafka_quotas as quotas
+from tests.sim.kafka import test_kafka_rights as rights
 
 from .planting import edit
 

@@ -13,8 +13,8 @@ from __future__ import annotations
 
 from corfu.sequencer.handlers import status
 from corfu.sequencer.handlers.tokens import TokenHandler
-from corfu.tools.lab.sim.disk_worker import DiskLatency
-from corfu.tools.lab.sim.network import NetworkSettings
+from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
+from corfu.tools.lab.sim.machine.network import NetworkSettings
 
 from .bug import Bug, sim_options
 from .planting import edit

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from corfu.archiver import entries
-from corfu.archiver.indexed_reads import IndexedRead
+from corfu.archiver.files import entries
+from corfu.archiver.reads.indexed_reads import IndexedRead
 from corfu.client.settings import ClientSettings
 from corfu.scans.last_record import LastRecordSearch
 from corfu.sequencer.handlers.conditions import WriteMarks
@@ -14,7 +14,7 @@ from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.storage import terms
 from corfu.storage_units.storage.index_search import IndexSearch
 from corfu.storage_units.storage.stream_index import PostingIndex
-from corfu.tools.lab.sim.indexes import INDEX_FAULT
+from corfu.tools.lab.sim.clients.indexes import INDEX_FAULT
 from corfu.transactional.row_cache import RowCache
 from corfu.transactional.row_versions import RowVersions
 from corfu.transactional.transaction_reads import TransactionReads

@@ -7,7 +7,7 @@ from corfu.storage_units.handlers.selection import Selector
 from corfu.storage_units.handlers.writes import WriteHandler
 from corfu.storage_units.storage.recovery import Replayer
 from corfu.storage_units.storage.store import Store
-from corfu.tools.lab.sim.disk_worker import DiskLatency
+from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 
 from .bug import Bug, sim_options
 from .planting import edit

@@ -13,7 +13,7 @@ from corfu.sequencer.paxos.proposer import ElectionAttempt, Proposals
 from corfu.sequencer.paxos.replication import PaxosTerm
 from corfu.sequencer.paxos.voting import VoteHandler
 from corfu.sequencer.process import ReplicaProcess
-from corfu.tools.lab.sim.network import NetworkSettings
+from corfu.tools.lab.sim.machine.network import NetworkSettings
 
 from .bug import Bug, sim_options
 from .planting import edit

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corfu import placement
+from corfu.cluster import placement
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.units import planner
 

@@ -7,7 +7,7 @@ from corfu.gateway.pulsar.handlers.producers import TopicProducers
 from corfu.gateway.pulsar.service import PulsarService
 from corfu.gateway.pulsar.topics.topic import LoadedTopic
 from corfu.gateway.pulsar.topics.topic_state import TopicState
-from corfu.tools.lab.sim.network import NetworkSettings
+from corfu.tools.lab.sim.machine.network import NetworkSettings
 
 from .bug import Bug, sim_options
 from .planting import edit

@@ -1,6 +1,6 @@
 """Planted bugs in the pushes to stream followers.
 
-`tests/sim/test_pushes.py` plants those that need a particular sequence of events.
+`tests/sim/reads/test_pushes.py` plants those that need a particular sequence of events.
 """
 
 from __future__ import annotations

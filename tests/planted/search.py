@@ -7,21 +7,21 @@ import time
 from dataclasses import dataclass
 
 from corfu.tools.lab.history.violations import RULES
-from corfu.tools.lab.sim.archive import RULES as ARCHIVE_RULES
-from corfu.tools.lab.sim.cancellation import RULES as CANCELLATION_RULES
-from corfu.tools.lab.sim.kafka import RULES as KAFKA_RULES
-from corfu.tools.lab.sim.large import RULES as LARGE_RULES
-from corfu.tools.lab.sim.link_auditor import RULES as KEY_RULES
-from corfu.tools.lab.sim.mirrors import RULES as MIRROR_RULES
-from corfu.tools.lab.sim.progress import RULES as PROGRESS_RULES
-from corfu.tools.lab.sim.pulsar import RULES as PULSAR_RULES
-from corfu.tools.lab.sim.queues import RULES as QUEUE_RULES
+from corfu.tools.lab.sim.archive.workload import RULES as ARCHIVE_RULES
+from corfu.tools.lab.sim.checks.link_auditor import RULES as KEY_RULES
+from corfu.tools.lab.sim.checks.progress import RULES as PROGRESS_RULES
+from corfu.tools.lab.sim.checks.tenant_auditor import RULES as TENANT_RULES
+from corfu.tools.lab.sim.clients.cancellation import RULES as CANCELLATION_RULES
+from corfu.tools.lab.sim.clients.large import RULES as LARGE_RULES
+from corfu.tools.lab.sim.clients.mirrors import RULES as MIRROR_RULES
+from corfu.tools.lab.sim.clients.queues import RULES as QUEUE_RULES
+from corfu.tools.lab.sim.clients.shared_stream_history import RULES as SHARED_STREAM_RULES
+from corfu.tools.lab.sim.clients.stream_changes import RULES as STREAM_CHANGE_RULES
+from corfu.tools.lab.sim.clients.transactions import RULES as TRANSACTION_RULES
+from corfu.tools.lab.sim.fault.stalled_writers import RULES as STALLED_RULES
+from corfu.tools.lab.sim.gateway.kafka import RULES as KAFKA_RULES
+from corfu.tools.lab.sim.gateway.pulsar import RULES as PULSAR_RULES
 from corfu.tools.lab.sim.seed import simulate
-from corfu.tools.lab.sim.shared_stream_history import RULES as SHARED_STREAM_RULES
-from corfu.tools.lab.sim.stalled_writers import RULES as STALLED_RULES
-from corfu.tools.lab.sim.stream_changes import RULES as STREAM_CHANGE_RULES
-from corfu.tools.lab.sim.tenant_auditor import RULES as TENANT_RULES
-from corfu.tools.lab.sim.transactions import RULES as TRANSACTION_RULES
 
 from .bug import Bug
 from .planting import plant

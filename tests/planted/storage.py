@@ -2,9 +2,9 @@
 
 from __future__ import annotations
 
+from corfu.core.scheduler import Scheduler
 from corfu.journal import format as journal_format
 from corfu.journal.recovery import _Recovery
-from corfu.scheduler import Scheduler
 from corfu.storage_units.process import UnitProcess
 from corfu.storage_units.repair.scrub import Scrubber
 from corfu.storage_units.storage.recovery import Replayer

@@ -8,9 +8,9 @@ from corfu.gateway.kinesis.catalog import StreamCatalog
 from corfu.gateway.kinesis.handlers import puts, reads
 from corfu.gateway.kinesis.router import ROUTES
 from corfu.sequencer.leader.credentials import KeyHandler
-from tests.sim import test_kinesis_keys as keys
-from tests.sim import test_kinesis_records as records
-from tests.sim import test_kinesis_resharding as resharding
+from tests.sim.kinesis import test_kinesis_keys as keys
+from tests.sim.kinesis import test_kinesis_records as records
+from tests.sim.kinesis import test_kinesis_resharding as resharding
 
 from .planting import edit, plant
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from corfu.client.appends.tokens import TokenFetcher
 from corfu.client.appends.write import Writer
-from corfu.client.guarded_directory import GuardedDirectory
+from corfu.client.directory.guarded import GuardedDirectory
 from corfu.client.settings import ClientSettings
 from corfu.formats.conditions import Condition
 from corfu.member import Worker
@@ -12,7 +12,7 @@ from corfu.sequencer.handlers import relay
 from corfu.sequencer.handlers.conditions import WriteMarks
 from corfu.sequencer.handlers.tokens import TokenHandler
 from corfu.sequencer.settings import SequencerSettings
-from corfu.tools.lab.sim.disk_worker import DiskLatency
+from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from corfu.transactional import stream_conditions
 from corfu.transactional.processing import Processor
 from corfu.transactional.table_follower import TableFollower

@@ -7,7 +7,7 @@ from corfu.sequencer.leader.trim import OffsetCloser, TrimOperation
 from corfu.storage_units.handlers.control import ControlHandler
 from corfu.storage_units.repair.rebuild import RebuildHandler
 from corfu.storage_units.storage.identity import UnitIdentity
-from corfu.tools.lab.sim.network import NetworkSettings
+from corfu.tools.lab.sim.machine.network import NetworkSettings
 
 from .bug import LOSSY, Bug, sim_options
 from .planting import edit

@@ -4,9 +4,9 @@ import asyncio
 
 from msgspec.structs import replace
 
-from corfu.archiver.file_tree import FileTree
-from corfu.archiver.manifest import MANIFEST, Manifest, stored_file
-from corfu.archiver.store import BadFileError, OfflineFileError
+from corfu.archiver.files.file_tree import FileTree
+from corfu.archiver.files.manifest import MANIFEST, Manifest, stored_file
+from corfu.archiver.stores.store import BadFileError, OfflineFileError
 from corfu.messages import CommitManifest, ManifestCommit
 from tests.sim.backup import Source
 from tests.sim.harness import as_test

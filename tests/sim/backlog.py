@@ -1,6 +1,6 @@
 """Test helpers: queues with backlogs and dead letters."""
 
-from tests.sim.queues import ack_all, with_jobs, worker
+from tests.sim.queues.workers import ack_all, with_jobs, worker
 
 
 async def counts(log, queue="q"):

@@ -7,9 +7,9 @@ from corfu.tools.backup.plan import Planner
 from corfu.tools.backup.restore import Restorer
 from corfu.tools.backup.selection import Selector
 from corfu.tools.backup.writer import BackupSettings, BackupWriter
-from corfu.tools.lab.sim.object_store import SimObjectStore
-from corfu.tools.lab.sim.restores import restore_into
-from tests.sim.archive import ArchiveScenario
+from corfu.tools.lab.sim.archive.restores import restore_into
+from corfu.tools.lab.sim.machine.object_store import SimObjectStore
+from tests.sim.archive.cluster import ArchiveScenario
 
 
 def ignore(_text):

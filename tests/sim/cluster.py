@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 
 from corfu.client.cluster import Cluster
-from corfu.client.keys import KeyAdmin
+from corfu.client.directory.keys import KeyAdmin
 from corfu.client.settings import ClientSettings
 from corfu.errors import (
     UsageError,

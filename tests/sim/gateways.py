@@ -5,7 +5,7 @@ from dataclasses import replace
 
 from corfu.formats.labels import SLOTS
 from corfu.gateway.kafka import messages as m
-from corfu.tools.lab.sim.gateways import GatewayHost
+from corfu.tools.lab.sim.gateway.kafka_hosts import GatewayHost
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
 from tests.sim.harness import as_test, play

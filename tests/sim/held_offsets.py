@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from corfu.tools.lab.sim.client_processes import connect
+from corfu.tools.lab.sim.fault.client_processes import connect
 
 STALL_S = 0.2
 PROMPT_S = 0.03

@@ -19,9 +19,9 @@ from corfu.formats.batches import Codec, make_batch
 from corfu.formats.compression import Compression
 from corfu.gateway.kafka import messages as m
 from corfu.sequencer.settings import SequencerSettings
-from corfu.tools.lab.sim.indexes import damage_index_files, with_index_settings
-from corfu.tools.lab.sim.recovery import wait_for_redundancy
-from tests.sim.archive import SETTINGS, ArchiveScenario
+from corfu.tools.lab.sim.checks.recovery import wait_for_redundancy
+from corfu.tools.lab.sim.clients.indexes import damage_index_files, with_index_settings
+from tests.sim.archive.cluster import SETTINGS, ArchiveScenario
 from tests.sim.gateways import OPTIONS
 
 PLAIN_STREAMS = ("busy", "quiet", "topic")

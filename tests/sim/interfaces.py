@@ -8,7 +8,8 @@ import asyncio
 import json
 
 import corfu
-from corfu.client.keys import KeyAdmin
+from corfu.client.directory.keys import KeyAdmin
+from corfu.cluster.rights import QuotaChange, QuotaKind, RightsChange
 from corfu.gateway.core.tasks import run_until_first
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.state.errors import Code
@@ -17,11 +18,10 @@ from corfu.gateway.pulsar.authentication import TokenAuthenticator
 from corfu.gateway.pulsar.service import PulsarService
 from corfu.gateway.pulsar.topics.ownership import GatewayUrls
 from corfu.keys import Role, parse_key
-from corfu.rights import QuotaChange, QuotaKind, RightsChange
 from tests.sim import kafka_admin as kafka
 from tests.sim.harness import as_test
 from tests.sim.kafka_logins import log_in
-from tests.sim.kinesis import Client, KinesisScenario
+from tests.sim.kinesis.site import Client, KinesisScenario
 
 HOUR_S = 3600
 PROTOCOLS = "Kafka", "Kinesis", "Pulsar"

@@ -3,8 +3,8 @@
 import asyncio
 
 from corfu.gateway.kafka.state.errors import Code
-from corfu.tools.lab.sim.kafka_clients import Client, Observations
-from corfu.tools.lab.sim.kafka_transactions import TOPIC, Producer, read_committed
+from corfu.tools.lab.sim.gateway.kafka_clients import Client, Observations
+from corfu.tools.lab.sim.gateway.kafka_transactions import TOPIC, Producer, read_committed
 
 
 def client(scenario):

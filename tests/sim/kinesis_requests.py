@@ -2,10 +2,10 @@
 
 import asyncio
 
-from corfu.client.keys import KeyAdmin
+from corfu.client.directory.keys import KeyAdmin
+from corfu.cluster.rights import RightsChange
 from corfu.keys import Role, parse_key
-from corfu.rights import RightsChange
-from tests.sim.kinesis import HALF, Client, arn, shard
+from tests.sim.kinesis.site import HALF, Client, arn, shard
 
 
 class Site:

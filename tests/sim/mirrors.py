@@ -10,7 +10,7 @@ from corfu.tools.mirror.copier import Mirror
 from corfu.tools.mirror.promotion import Promotion
 from corfu.tools.mirror.state import MirrorSpec
 from corfu.tools.mirror.status import mirror_states, read_differences
-from tests.sim.kinesis import KinesisScenario
+from tests.sim.kinesis.site import KinesisScenario
 
 SHOP = MirrorSpec(("carts", "sold", "stock"), ("seller",), "")
 

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from corfu.errors import AppendError
 from corfu.messages import StreamPolicy
-from tests.sim.kinesis import kinesis_test
+from tests.sim.kinesis.site import kinesis_test
 
 OUTAGE_S = 28
 DELAYS_S = (0, 7, 14)

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.sim.archive import ArchiveScenario
-from tests.sim.embedded import Folder
+from tests.sim.archive.cluster import ArchiveScenario
+from tests.sim.embedded.logs import Folder
 
 
 def on_both(body):

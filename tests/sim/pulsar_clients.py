@@ -12,10 +12,10 @@ from corfu.gateway.pulsar.protocol.message_ids import EARLIEST
 from corfu.gateway.pulsar.protocol.names import parse_topic
 from corfu.gateway.pulsar.protocol.wire import ACK_CUMULATIVE, POSITION_EARLIEST, Command, SubType
 from corfu.gateway.pulsar.service import PulsarTopicSettings
-from corfu.tools.lab.sim.pulsar_clients import payloads_of
-from corfu.tools.lab.sim.pulsar_hosts import PulsarHost
+from corfu.tools.lab.sim.gateway.pulsar_clients import payloads_of
+from corfu.tools.lab.sim.gateway.pulsar_hosts import PulsarHost
 from tests.pulsar_bodies import batch_body, body_of
-from tests.sim.archive import ArchiveScenario
+from tests.sim.archive.cluster import ArchiveScenario
 from tests.sim.harness import as_test
 
 QUIET_S = 0.3

@@ -3,7 +3,8 @@
 import asyncio
 import json
 
-from corfu.client.keys import KeyAdmin
+from corfu.client.directory.keys import KeyAdmin
+from corfu.cluster.rights import RightsChange
 from corfu.gateway.core.pulsar_rows import NamespaceRow
 from corfu.gateway.core.tasks import run_until_first
 from corfu.gateway.pulsar.admin.app import AdminApp
@@ -17,8 +18,7 @@ from corfu.gateway.pulsar.protocol.wire import (
 from corfu.gateway.pulsar.service import PulsarService
 from corfu.gateway.pulsar.topics.ownership import GatewayUrls
 from corfu.keys import Role, parse_key
-from corfu.rights import RightsChange
-from corfu.tools.lab.sim.pulsar_hosts import PulsarTransport
+from corfu.tools.lab.sim.gateway.pulsar_hosts import PulsarTransport
 
 
 class Client(PulsarTransport):

@@ -24,12 +24,12 @@ import pytest
 from corfu.formats.value import Value
 from corfu.keys import Role
 from corfu.runtime.driver import Driver
-from corfu.tools.lab.sim import link_auditor
 from corfu.tools.lab.sim import seed as seed_module
+from corfu.tools.lab.sim.checks import link_auditor
+from corfu.tools.lab.sim.checks.invariants import RuleBroken
+from corfu.tools.lab.sim.fault.stalled_writers import StalledWriters
 from corfu.tools.lab.sim.features import draw_with_features, with_low_cost
-from corfu.tools.lab.sim.invariants import RuleBroken
 from corfu.tools.lab.sim.options import BASE_KINDS, STORM_KINDS
-from corfu.tools.lab.sim.stalled_writers import StalledWriters
 from corfu.types import State
 
 FILTER_MODULES = {

@@ -3,7 +3,7 @@
 import asyncio
 import itertools
 
-from corfu.tools.lab.sim.disk_worker import DiskLatency
+from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
 from tests.sim.cluster import ClusterScenario
 from tests.sim.harness import as_test

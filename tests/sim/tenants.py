@@ -2,11 +2,11 @@
 
 import asyncio
 
-from corfu.client.keys import KeyAdmin
+from corfu.client.directory.keys import KeyAdmin
+from corfu.cluster.rights import Operation, QuotaChange, QuotaKind, RightsChange, Rule
 from corfu.gateway.core.access import POLL_EVERY_S
 from corfu.keys import Role
-from corfu.rights import Operation, QuotaChange, QuotaKind, RightsChange, Rule
-from corfu.tools.lab.sim.gateways import GatewayHost
+from corfu.tools.lab.sim.gateway.kafka_hosts import GatewayHost
 from tests.kafka.tenant_requests import GROUP, TOPIC, TXN
 from tests.sim.kafka_logins import log_in
 

@@ -3,9 +3,9 @@
 import asyncio
 import contextlib
 
-from corfu.maintenance import detached_units
-from corfu.tools.lab.sim.disk_worker import DiskLatency
-from corfu.tools.lab.sim.recovery import missing_redundancy, newest_state
+from corfu.cluster.maintenance import detached_units
+from corfu.tools.lab.sim.checks.recovery import missing_redundancy, newest_state
+from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from tests.sim.cluster import ClusterScenario
 from tests.sim.harness import as_test
 

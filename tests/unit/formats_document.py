@@ -9,15 +9,15 @@ import re
 from pathlib import Path
 from typing import Any
 
+import corfu.cluster.goals
+import corfu.cluster.layout
+import corfu.cluster.rights
 import corfu.formats.entry
 import corfu.formats.labels
-import corfu.goals
 import corfu.journal.format
 import corfu.journal.state
-import corfu.layout
 import corfu.link.control
 import corfu.messages
-import corfu.rights
 import corfu.sequencer.paxos.storage
 import corfu.sequencer.state.model
 import corfu.storage_units.storage.identity
@@ -48,12 +48,12 @@ BLOCKS: dict[tuple[str, str], str] = {
 }
 
 MODULES = (
-    corfu.rights,
+    corfu.cluster.rights,
     corfu.codec,
     corfu.formats.entry,
-    corfu.goals,
+    corfu.cluster.goals,
     corfu.formats.labels,
-    corfu.layout,
+    corfu.cluster.layout,
     corfu.journal.format,
     corfu.journal.state,
     corfu.link.control,

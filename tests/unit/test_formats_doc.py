@@ -9,10 +9,10 @@ import msgspec
 import pytest
 from xxhash import xxh3_64_intdigest
 
+import corfu.cluster.layout
 import corfu.embedded.folder
 import corfu.formats.entry
 import corfu.journal.format
-import corfu.layout
 import corfu.link.control
 import corfu.messages
 import corfu.sequencer.paxos.storage
@@ -21,12 +21,13 @@ import corfu.storage_units.storage.identity
 import corfu.storage_units.storage.index_file
 import corfu.storage_units.storage.records
 import corfu.types
-from corfu import codec, schema
+from corfu import codec
 from corfu.config import LinkSettings
 from corfu.embedded.group_file import StoredGroup, encode_groups, read_groups
 from corfu.embedded.manifest import LocalManifest, encode_manifest, read_manifest
 from corfu.embedded.names import StoredNames, encode_names, read_names
 from corfu.embedded.segment import SegmentEncoder
+from corfu.formats import schema
 from corfu.formats.archived_entry import NO_DETAILS, Row
 from corfu.formats.batches import check_batch, encode_batches, open_batch
 from corfu.formats.compression import CodecName, Compression, EntryCodec
@@ -39,7 +40,7 @@ from corfu.messages import Message
 from corfu.sequencer.paxos import storage
 from corfu.sequencer.paxos.acceptor import AcceptedRecord, Acceptor, AcceptorDoubt, PromisedRecord
 from corfu.sequencer.state import model as state
-from corfu.tools.lab.sim.disk import SimDisk
+from corfu.tools.lab.sim.machine.disk import SimDisk
 from corfu.types import Address, Incarnation, Slot
 from tests.unit.formats_document import (
     BLOCKS,
@@ -170,7 +171,7 @@ def test_batches_example_agrees() -> None:
 
 def test_layout_example_agrees() -> None:
     assert schema.pack(value_of("layout")) == hex_of("layout")
-    assert schema.unpack(corfu.layout.Layout, hex_of("layout")) == value_of("layout")
+    assert schema.unpack(corfu.cluster.layout.Layout, hex_of("layout")) == value_of("layout")
 
 
 # Files.

@@ -5,8 +5,9 @@ from __future__ import annotations
 import cbor2
 import pytest
 
-from corfu import codec, schema
+from corfu import codec
 from corfu.errors import WireError
+from corfu.formats import schema
 from corfu.formats.entry import decode_entry, encode_entry
 from corfu.journal.execute import execute_all
 from corfu.journal.format import JournalRecord, JournalSettings, record_bytes
@@ -16,7 +17,7 @@ from corfu.link.transfer import fragments_of
 from corfu.sequencer.state.model import RaiseTrimMark
 from corfu.storage_units.storage.identity import UnitIdentity
 from corfu.storage_units.storage.index import length_bound, length_code
-from corfu.tools.lab.sim.disk import SimDisk
+from corfu.tools.lab.sim.machine.disk import SimDisk
 from corfu.types import Offset
 from tests.unit.formats_document import hex_of, value_of
 

@@ -13,17 +13,17 @@ from typing import Any
 
 import pytest
 
-import corfu.archiver.identity
+import corfu.archiver.stores.identity
+import corfu.cluster.goals
+import corfu.cluster.layout
 import corfu.embedded.folder
 import corfu.embedded.group_file
 import corfu.embedded.names
 import corfu.embedded.store
 import corfu.formats.archived_entry
 import corfu.formats.entry
-import corfu.goals
 import corfu.journal.format
 import corfu.journal.state
-import corfu.layout
 import corfu.link.control
 import corfu.messages
 import corfu.sequencer.paxos.storage
@@ -33,13 +33,14 @@ import corfu.storage_units.storage.index_file
 import corfu.storage_units.storage.records
 import corfu.storage_units.storage.state
 import corfu.types
-from corfu import codec, config, schema
+from corfu import codec, config
 from corfu.embedded.disk_reserve import RESERVE_NAME
 from corfu.embedded.manifest import MANIFEST_NAME, segment_name
+from corfu.formats import schema
+from corfu.formats.schema import field_names, is_struct
 from corfu.messages import KINDS
 from corfu.runtime import key_manager
 from corfu.runtime.known_replicas import REPLICAS_NAME
-from corfu.schema import field_names, is_struct
 from corfu.sequencer.handlers.maintenance import WINDOWS_NAME
 from corfu.sequencer.paxos import storage
 from corfu.sequencer.state import directory
@@ -67,7 +68,7 @@ LAYOUTS: dict[str, tuple[struct.Struct, ...]] = {
     "Snapshot": (storage._SNAPSHOT,),
     "Directory": (state._IMAGE_HEAD, state._IMAGE_BODY),
     "Row of the directory": (directory._ROW,),
-    "Identity of an archiver": (corfu.archiver.identity._FILE,),
+    "Identity of an archiver": (corfu.archiver.stores.identity._FILE,),
     "Row of a data file": (corfu.formats.archived_entry.ROW_HEAD,),
     "Identity of an embedded log": (corfu.embedded.folder._IDENTITY,),
 }
@@ -181,8 +182,8 @@ def test_data_messages_are_listed_with_their_numbers() -> None:
         corfu.types.State,
         corfu.messages.Reason,
         corfu.messages.Rejection,
-        corfu.goals.GoalKind,
-        corfu.goals.GoalStatus,
+        corfu.cluster.goals.GoalKind,
+        corfu.cluster.goals.GoalStatus,
         corfu.messages.PolicyOwner,
         corfu.journal.format.Origin,
     ],

@@ -7,7 +7,7 @@ from pathlib import Path
 from msgspec import json
 
 from corfu import Position
-from corfu.tools.lab.sim.disk import SimDisk
+from corfu.tools.lab.sim.machine.disk import SimDisk
 from examples.recommender.checks import quality, replay
 from examples.recommender.model import Model, Update, learn
 from examples.recommender.producer import append, produce

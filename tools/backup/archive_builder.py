@@ -11,13 +11,13 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Sequence
 
 from msgspec.structs import replace
 
-from corfu.archiver.data_file import FileWriter
-from corfu.archiver.entries import describe
-from corfu.archiver.file_tree import FileTree
-from corfu.archiver.large_rows import large_row
-from corfu.archiver.manifest import CompactionProgress, DataFile, Manifest
-from corfu.archiver.settings import ArchiverSettings
-from corfu.archiver.store import ArchiveStore
+from corfu.archiver.files.data_file import FileWriter
+from corfu.archiver.files.entries import describe
+from corfu.archiver.files.file_tree import FileTree
+from corfu.archiver.files.manifest import CompactionProgress, DataFile, Manifest
+from corfu.archiver.stores.settings import ArchiverSettings
+from corfu.archiver.stores.store import ArchiveStore
+from corfu.archiver.worker.large_rows import large_row
 from corfu.formats.archived_entry import NO_DETAILS, Row
 from corfu.formats.compression import Compression, EntryCodec
 from corfu.formats.value import Value

@@ -9,10 +9,10 @@ from operator import attrgetter
 
 from msgspec.structs import replace
 
-from corfu.archiver.data_file import BlockRows, DataBlock, decode_footer
-from corfu.archiver.manifest import DataFile, Manifest
-from corfu.archiver.manifest_loader import read_manifest
-from corfu.archiver.store import ArchiveStore
+from corfu.archiver.files.data_file import BlockRows, DataBlock, decode_footer
+from corfu.archiver.files.manifest import DataFile, Manifest
+from corfu.archiver.files.manifest_loader import read_manifest
+from corfu.archiver.stores.store import ArchiveStore
 from corfu.formats.archived_entry import Row, decode_rows
 from corfu.types import Offset
 

@@ -6,7 +6,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from itertools import chain
 
-from corfu.archiver.store import ArchiveStore
+from corfu.archiver.stores.store import ArchiveStore
 from corfu.types import ClusterId
 
 from .clock import elapsed_ms

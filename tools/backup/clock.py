@@ -5,7 +5,7 @@ The cluster clock counts only time that replicas have observed, so a wrong date 
 
 from __future__ import annotations
 
-from corfu.display import duration_text
+from corfu.text.display import duration_text
 
 from .files import RestorePoint
 

@@ -8,9 +8,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from corfu import schema
-from corfu.client.empty_ranges import EMPTY_RANGES_CELL
-from corfu.cluster_features import ClusterFeature
+from corfu.client.archive.empty_ranges import EMPTY_RANGES_CELL
+from corfu.cluster.features import ClusterFeature
+from corfu.cluster.trim_holds import POINTER_CELL
+from corfu.formats import schema
 from corfu.formats.labels import NO_STREAM
 from corfu.messages import (
     QUEUE_GROUP_SUFFIX,
@@ -69,7 +70,6 @@ from corfu.sequencer.state.policies import (
 )
 from corfu.sequencer.state.retention import limit_samples
 from corfu.sequencer.state.tenants import keep_rights_revision
-from corfu.trim_holds import POINTER_CELL
 from corfu.types import Offset, Position, StreamId
 
 from .files import NO_GATEWAYS

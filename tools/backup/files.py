@@ -15,11 +15,11 @@ from typing import NamedTuple, TypeVar
 from msgspec import DecodeError, Struct, msgpack
 from xxhash import xxh3_64_intdigest
 
-from corfu.archiver.store import ArchiveStore, BadFileError, StoreError
-from corfu.display import exact_time_text
+from corfu.archiver.stores.store import ArchiveStore, BadFileError, StoreError
 from corfu.errors import UsageError
 from corfu.messages import StoredFile
 from corfu.sequencer.state.directory import Directory
+from corfu.text.display import exact_time_text
 from corfu.types import ClusterId, Offset, Range
 
 PREFIX = "backup-"

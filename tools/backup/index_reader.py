@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from corfu.archiver.store import ArchiveStore
+from corfu.archiver.stores.store import ArchiveStore
 from corfu.messages import StoredFile
 
 from .files import BackupFileError, FileList, Index, IndexName, read_index, read_list

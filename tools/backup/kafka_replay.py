@@ -11,9 +11,9 @@ from collections import deque
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
-from corfu.archiver.entries import describe
-from corfu.archiver.manifest import PartitionKey
-from corfu.archiver.store import ArchiveStore
+from corfu.archiver.files.entries import describe
+from corfu.archiver.files.manifest import PartitionKey
+from corfu.archiver.stores.store import ArchiveStore
 from corfu.errors import MissingCodecError
 from corfu.formats.archived_entry import NO_DETAILS, Row
 from corfu.formats.compression import Compression, EntryCodec

@@ -7,7 +7,7 @@ from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from functools import partial
 
-from corfu.archiver.leases import LEASE_S
+from corfu.archiver.copies.leases import LEASE_S
 from corfu.client.log_client import LogClient
 from corfu.messages import LeaseArchiveFiles
 from corfu.ports import UnansweredError

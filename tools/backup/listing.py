@@ -7,7 +7,7 @@ from itertools import groupby
 
 from xxhash import xxh3_128_digest
 
-from corfu.archiver.store import ArchiveStore
+from corfu.archiver.stores.store import ArchiveStore
 from corfu.errors import UsageError
 from corfu.messages import StoredFile
 from corfu.types import ClusterId

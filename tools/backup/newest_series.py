@@ -10,7 +10,7 @@ from collections.abc import Sequence
 from contextlib import aclosing
 from typing import NamedTuple
 
-from corfu.archiver.store import ArchiveStore
+from corfu.archiver.stores.store import ArchiveStore
 from corfu.types import ClusterId
 
 from .files import PREFIX, BackupFileError, Index, RestorePoint

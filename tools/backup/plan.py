@@ -7,9 +7,9 @@ from dataclasses import dataclass
 from itertools import zip_longest
 from typing import NamedTuple
 
-from corfu.display import exact_time_text
 from corfu.errors import UsageError
 from corfu.sequencer.state.machine import join_ranges
+from corfu.text.display import exact_time_text
 from corfu.types import Offset, Range
 
 from .catalog import Catalog

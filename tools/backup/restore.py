@@ -11,17 +11,16 @@ from collections.abc import AsyncGenerator, Callable, Mapping, Sequence
 from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
-from corfu.archiver.file_tree import FileTree
-from corfu.archiver.identity import IDENTITY_NAME, ArchiverIdentity
-from corfu.archiver.manifest import MANIFEST, DataFile, Manifest, stored_file
-from corfu.archiver.placement import FilePlacement
-from corfu.archiver.store import ArchiveStore
-from corfu.cluster_features import ClusterFeature
-from corfu.display import size_text
+from corfu.archiver.files.file_tree import FileTree
+from corfu.archiver.files.manifest import MANIFEST, DataFile, Manifest, stored_file
+from corfu.archiver.files.placement import FilePlacement
+from corfu.archiver.stores.identity import IDENTITY_NAME, ArchiverIdentity
+from corfu.archiver.stores.store import ArchiveStore
+from corfu.cluster.features import ClusterFeature
+from corfu.cluster.rights import DEFAULT_LABEL
 from corfu.errors import UsageError
 from corfu.messages import ArchivePlacement, StoredFile
 from corfu.ports import Disk
-from corfu.rights import DEFAULT_LABEL
 from corfu.sequencer.paxos.acceptor import AcceptorDoubt
 from corfu.sequencer.paxos.storage import ReplicaIdentity, format_folder
 from corfu.sequencer.settings import SequencerSettings
@@ -36,6 +35,7 @@ from corfu.sequencer.state.model import RESTORED_SLOT, Bootstrap, first_state, i
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.storage.identity import UnitIdentity
 from corfu.storage_units.storage.loader import UnitLoader
+from corfu.text.display import size_text
 from corfu.types import ClusterId, Offset, Range, ReplicaId, Slot, UnitId
 
 from .archive_builder import ArchiveBuilder, OnFile

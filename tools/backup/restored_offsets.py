@@ -10,8 +10,8 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from corfu.archiver.manifest import DataFile, PartitionKey
-from corfu.archiver.native_offsets import NO_RECORDS, count_rows, with_counts
+from corfu.archiver.files.manifest import DataFile, PartitionKey
+from corfu.archiver.worker.native_offsets import NO_RECORDS, count_rows, with_counts
 from corfu.formats.archived_entry import Row
 from corfu.formats.compression import EntryCodec
 from corfu.types import Offset

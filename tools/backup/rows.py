@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import AsyncGenerator, Sequence
 
-from corfu.archiver.store import ArchiveStore
+from corfu.archiver.stores.store import ArchiveStore
 from corfu.errors import WireError
 from corfu.formats.compression import EntryCodec
 from corfu.formats.entry import (

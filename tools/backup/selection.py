@@ -6,12 +6,12 @@ from collections.abc import Sequence
 from itertools import chain, pairwise
 from typing import NamedTuple
 
-from corfu.archiver.store import ArchiveStore
-from corfu.display import exact_time_text
+from corfu.archiver.stores.store import ArchiveStore
 from corfu.errors import UsageError
 from corfu.sequencer.state.dropped_tables import dropped_tables
 from corfu.sequencer.state.guarded_rows import all_tables
 from corfu.sequencer.state.policies import state_of
+from corfu.text.display import exact_time_text
 from corfu.types import Offset, Range, StreamId
 
 from .archive_reader import ArchiveReader

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from typing import NamedTuple, TypeVar
 
-from corfu import schema
 from corfu.client.log_client import LogClient
 from corfu.errors import AccessError, UnavailableError
+from corfu.formats import schema
 from corfu.messages import (
     AgesAre,
     GetAges,

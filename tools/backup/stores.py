@@ -7,8 +7,8 @@ import os
 from contextlib import suppress
 from pathlib import Path
 
-from corfu.archiver.s3 import open_s3
-from corfu.archiver.store import ArchiveStore, BadFileError, FileFilter, StoreError, any_file
+from corfu.archiver.stores.s3 import open_s3
+from corfu.archiver.stores.store import ArchiveStore, BadFileError, FileFilter, StoreError, any_file
 from corfu.errors import UsageError
 from corfu.runtime.portability import sync_file, sync_folder
 

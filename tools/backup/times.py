@@ -6,8 +6,8 @@ from collections.abc import Iterator
 from contextlib import aclosing
 from typing import NamedTuple
 
-from corfu.archiver.entries import head_of_row
-from corfu.archiver.store import ArchiveStore
+from corfu.archiver.files.entries import head_of_row
+from corfu.archiver.stores.store import ArchiveStore
 from corfu.types import Offset, Range
 
 from .archive_reader import ArchiveReader

@@ -17,19 +17,19 @@ from typing import NamedTuple, NoReturn
 from msgspec import Struct
 from msgspec.structs import replace
 
-from corfu.archiver.copies import read_file
-from corfu.archiver.manifest import Manifest
-from corfu.archiver.manifest_loader import ManifestLoader
-from corfu.archiver.store import ArchiveStore, StoreError
-from corfu.client.archive import NO_ARCHIVER
+from corfu.archiver.copies.copies import read_file
+from corfu.archiver.files.manifest import Manifest
+from corfu.archiver.files.manifest_loader import ManifestLoader
+from corfu.archiver.stores.store import ArchiveStore, StoreError
+from corfu.client.archive.client import NO_ARCHIVER
 from corfu.client.log_client import LogClient
-from corfu.display import size_text
 from corfu.errors import UnavailableError, UsageError
 from corfu.messages import ReportBackup, StoredFile
 from corfu.ports import UnansweredError
 from corfu.sequencer.state.archive import progress_of
 from corfu.sequencer.state.machine import join_ranges
 from corfu.sequencer.state.marks import log_start_of
+from corfu.text.display import size_text
 from corfu.types import Address, ClusterId, Offset, Range, State
 
 from .archive_reader import lost_offsets

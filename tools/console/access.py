@@ -9,7 +9,7 @@ from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from corfu.addresses import LOOPBACK_HOSTS
+from corfu.cluster.addresses import LOOPBACK_HOSTS
 
 PUBLIC_PATHS = ("/livez", "/readyz", "/console.css")
 

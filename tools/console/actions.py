@@ -16,11 +16,11 @@ from typing import Annotated, Any, assert_never
 
 from msgspec import Meta, Struct
 
-from corfu.addresses import parse_addresses
-from corfu.display import timestamp_text
+from corfu.cluster.addresses import parse_addresses
+from corfu.cluster.goals import Goal, GoalKind, GoalStatus
 from corfu.errors import CorfuError
-from corfu.goals import Goal, GoalKind, GoalStatus
 from corfu.messages import StatusIs
+from corfu.text.display import timestamp_text
 from corfu.tools.cli.clients.admin_client import connect_admin
 from corfu.tools.cli.clients.goal_client import (
     WATCH_TIMEOUT_S,

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from corfu.capacity_health import capacity_of
-from corfu.health import read_only_chains
+from corfu.health.capacity import capacity_of
+from corfu.health.summary import read_only_chains
 from corfu.tools.cli.reports.polling import ClusterSnapshot
 
 from .metric_types import Metric, single

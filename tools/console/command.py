@@ -7,7 +7,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from corfu.addresses import LOOPBACK_HOSTS, parse_address, parse_addresses
+from corfu.cluster.addresses import LOOPBACK_HOSTS, parse_address, parse_addresses
 from corfu.errors import UsageError
 from corfu.keys import Role
 from corfu.tools.cli.common.compression_options import dictionary_option

@@ -12,11 +12,11 @@ from math import isinf
 from typing import TYPE_CHECKING
 
 from corfu.backlog.statistics import RecordLag
-from corfu.escaping import escape_label
-from corfu.health import down_chains, is_detached, is_retired, is_up
-from corfu.limits import usage_in
+from corfu.cluster.limits import usage_in
+from corfu.health.summary import down_chains, is_detached, is_retired, is_up
 from corfu.link.path_mtu import REDUCED_PATHS_COUNTER
 from corfu.messages import GroupSummary, KeysAre, RebuildStatus
+from corfu.text.escaping import escape_label
 from corfu.tools.cli.clients.group_starts import PassedStart
 from corfu.tools.cli.clients.queue_client import QueueStatus
 from corfu.tools.cli.reports.certificate_status import certificate_expiries

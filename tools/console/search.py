@@ -14,7 +14,7 @@ from dataclasses import dataclass, field
 from itertools import chain, repeat
 from typing import NamedTuple
 
-from corfu.backend import KEPT, Edges
+from corfu.api.backend import KEPT, Edges
 from corfu.client.log_client import LogClient
 from corfu.errors import (
     ConflictError,

@@ -11,7 +11,7 @@ import heapq
 from collections.abc import Mapping
 from contextlib import suppress
 
-from corfu.backend import TombstoneCheck
+from corfu.api.backend import TombstoneCheck
 from corfu.client.log_client import LogClient
 from corfu.errors import LostError, MissedTombstoneError, TrimmedError
 from corfu.messages import GuardedInfo

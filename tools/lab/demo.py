@@ -30,10 +30,10 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 from rich.text import Text
 
-from corfu.addresses import parse_addresses
+from corfu.cluster.addresses import parse_addresses
 from corfu.errors import CorfuError
 from corfu.fastpath import native
-from corfu.health import leader_of
+from corfu.health.summary import leader_of
 from corfu.tools.cli.clients.admin_client import ask_replicas
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import use_key

@@ -17,7 +17,7 @@ import msgspec
 from msgspec import msgpack
 from msgspec.structs import asdict, astuple, replace
 
-from corfu.backend import TombstoneCheck
+from corfu.api.backend import TombstoneCheck
 from corfu.client.log_client import LogClient
 from corfu.gateway.core import kinesis_rows as kinesis
 from corfu.gateway.core import pulsar_rows as pulsar

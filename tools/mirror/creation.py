@@ -8,7 +8,7 @@ from contextlib import suppress
 from msgspec import msgpack
 from msgspec.structs import replace
 
-from corfu.client.directory import checked_name
+from corfu.client.directory.client import checked_name
 from corfu.client.log_client import LogClient
 from corfu.errors import ChangedError, UsageError
 from corfu.gateway.kafka.broker.checkpoints import request_deadline

@@ -8,8 +8,8 @@ from msgspec import msgpack
 
 from corfu.backlog.queue_lookup import queue_info_of_group
 from corfu.client.log_client import LogClient
-from corfu.position_ranges import merge_ranges
 from corfu.queues.letter_rows import Origin, dead_stream_row, origins_row, range_row
+from corfu.queues.position_ranges import merge_ranges
 from corfu.transactional.table_reader import Rows
 from corfu.types import Position
 

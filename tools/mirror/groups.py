@@ -8,9 +8,9 @@ from operator import gt
 
 from corfu.client.backlog_queries import group_inputs, list_groups
 from corfu.client.log_client import LogClient
+from corfu.cluster.group_inputs import by_slot, cursors_ahead, stream_cursors
 from corfu.errors import UnavailableError, UsageError
 from corfu.gateway.kafka.broker.checkpoints import request_deadline
-from corfu.group_inputs import by_slot, cursors_ahead, stream_cursors
 from corfu.messages import (
     DONE_PREFIX,
     GROUP_SLOTS,

@@ -10,7 +10,7 @@ from typing import NamedTuple
 
 from msgspec import Struct, msgpack
 
-from corfu.backend import KEPT
+from corfu.api.backend import KEPT
 from corfu.client.log_client import LogClient
 from corfu.formats.labels import NewRecord, new_record
 from corfu.formats.value import Value

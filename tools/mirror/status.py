@@ -13,12 +13,12 @@ from typing import NamedTuple
 
 from msgspec import msgpack, to_builtins
 
-from corfu.backend import KEPT
+from corfu.api.backend import KEPT
 from corfu.client.log_client import LogClient
-from corfu.display import duration_text
 from corfu.messages import MIRROR_PREFIX, GuardedInfo
 from corfu.places import EARLIEST
 from corfu.stream_records import StreamRecord
+from corfu.text.display import duration_text
 from corfu.types import Offset, Position
 
 from .positions import scan_kept

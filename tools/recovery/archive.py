@@ -8,8 +8,8 @@ from dataclasses import dataclass, replace
 
 from xxhash import xxh3_64_intdigest
 
-from corfu.archiver.data_file import decode_footer
-from corfu.archiver.manifest import (
+from corfu.archiver.files.data_file import decode_footer
+from corfu.archiver.files.manifest import (
     MANIFEST,
     DataFile,
     Manifest,
@@ -17,8 +17,8 @@ from corfu.archiver.manifest import (
     number_in,
     stored_file,
 )
-from corfu.archiver.manifest_loader import ManifestLoader
-from corfu.archiver.store import ArchiveStore, BadFileError
+from corfu.archiver.files.manifest_loader import ManifestLoader
+from corfu.archiver.stores.store import ArchiveStore, BadFileError
 from corfu.messages import StoredFile
 from corfu.types import ClusterId, StreamId
 

@@ -13,9 +13,9 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from corfu import schema
-from corfu.cluster_features import ClusterFeature
-from corfu.display import retention_text
+from corfu.cluster.features import ClusterFeature
+from corfu.cluster.trim_holds import POINTER_CELL, REQUEST_CELL
+from corfu.formats import schema
 from corfu.formats.labels import NO_STREAM
 from corfu.gateway.kafka.broker.checkpoints import CheckpointPointer
 from corfu.gateway.kafka.state.model import GatewayState
@@ -67,7 +67,7 @@ from corfu.sequencer.state.policies import (
     store_state,
 )
 from corfu.sequencer.state.retention import ChangeRetention, retention_of
-from corfu.trim_holds import POINTER_CELL, REQUEST_CELL
+from corfu.text.display import retention_text
 from corfu.types import Offset, Position, Range, Slot, StreamId
 
 from .archive import FoundArchive

@@ -11,9 +11,9 @@ from collections.abc import Sequence
 
 from msgspec.structs import replace
 
-from corfu.generations import generation_of
-from corfu.goals import GoalStatus
-from corfu.layout import Leader, Replica, Segment, merged
+from corfu.cluster.generations import generation_of
+from corfu.cluster.goals import GoalStatus
+from corfu.cluster.layout import Leader, Replica, Segment, merged
 from corfu.sequencer.state.machine import join_ranges
 from corfu.sequencer.state.membership import REMOVED_MAX
 from corfu.sequencer.state.model import LeftUnit, ReplicaState, SealedFor, past_layouts

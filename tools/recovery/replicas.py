@@ -10,14 +10,15 @@ import asyncio
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
 
-from corfu.archiver.manifest import Manifest
-from corfu.archiver.store import ArchiveStore, BadFileError
+from corfu.archiver.files.manifest import Manifest
+from corfu.archiver.stores.store import ArchiveStore, BadFileError
+from corfu.cluster.generations import generation_of, next_generation_epoch
+from corfu.cluster.goals import GoalStatus
+from corfu.cluster.layout import Replica
+from corfu.cluster.trim_holds import POINTER_CELL
 from corfu.gateway.kafka.broker.checkpoints import CheckpointPointer
-from corfu.generations import generation_of, next_generation_epoch
-from corfu.goals import GoalStatus
 from corfu.journal.execute import execute_all
 from corfu.journal.planner import replace_file
-from corfu.layout import Replica
 from corfu.messages import CHECKPOINTS_STREAM, GetStatus, RecoveryStep, StatusIs
 from corfu.ports import Disk
 from corfu.sequencer.paxos.storage import forced_snapshot_operations
@@ -27,7 +28,6 @@ from corfu.sequencer.state.directory import Directory
 from corfu.sequencer.state.gateways import cell_of
 from corfu.sequencer.state.marks import LOG_START, mark_of
 from corfu.sequencer.state.model import ReplicaState, encode_image
-from corfu.trim_holds import POINTER_CELL
 from corfu.types import Address, Epoch, Offset, Range, Slot
 
 from .archive import FoundArchive, find_archive, unexplained_trim

@@ -8,8 +8,8 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from corfu.archiver.file_tree import FileTree
-from corfu.archiver.store import ArchiveStore, BadFileError
+from corfu.archiver.files.file_tree import FileTree
+from corfu.archiver.stores.store import ArchiveStore, BadFileError
 from corfu.messages import CHECKPOINTS_STREAM, StoredFile
 from corfu.sequencer.state.archive import ArchiveProgress, progress_of, store_progress
 from corfu.sequencer.state.directory import Directory, Kind

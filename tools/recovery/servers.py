@@ -7,8 +7,8 @@ from collections.abc import Callable, Iterable, Iterator, Sequence
 from typing import NamedTuple, TypeVar
 
 from corfu.client.cluster import Endpoint
+from corfu.cluster.layout import Layout, Unit, overlap
 from corfu.errors import AccessError, CorfuError
-from corfu.layout import Layout, Unit, overlap
 from corfu.messages import (
     GetServer,
     Message,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
-from corfu.generations import generation_of
+from corfu.cluster.generations import generation_of
 from corfu.storage_units.storage.offline import OfflineStore
 from corfu.tools.backup.files import EntryRow
 from corfu.types import OFFSET_MAX, Offset, Range, State, UnitId

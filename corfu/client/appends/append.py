@@ -33,7 +33,7 @@ from corfu.client.appends.record_buffer import AnyBuffer, RecordBuffer
 from corfu.client.appends.sender import EntrySender, timeout_error
 from corfu.client.appends.stream_resolver import StreamResolver
 from corfu.client.cluster import Cluster
-from corfu.client.directory import DirectoryClient
+from corfu.client.directory.client import DirectoryClient
 from corfu.client.process_info import ProcessInfo
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import AppendUnknownError, CorfuError, NotAppendedError

@@ -8,8 +8,8 @@ from functools import partial
 from corfu.client.appends.large_writer import LargeEntry
 from corfu.client.appends.packing import Call, Encode, OutgoingEntry, data_of, encode_calls
 from corfu.client.cluster import Cluster
-from corfu.client.directory import DirectoryClient
-from corfu.client.gateway_level import check_large_allowed
+from corfu.client.directory.client import DirectoryClient
+from corfu.client.directory.gateway_level import check_large_allowed
 from corfu.formats.entry_ids import EntryIds
 from corfu.formats.labels import NewRecord, encode_new_headers, slot_of
 from corfu.formats.large import LargeAppend

@@ -19,6 +19,7 @@ from typing import TypeVar, cast
 import xxhash
 from msgspec import Struct
 
+from corfu.cluster.layout import Layout
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import AppendError, CorfuError, UsageError
 from corfu.formats.compression import EntryCodec
@@ -36,7 +37,6 @@ from corfu.formats.token_streams import (
     TokenStreams,
     streams_of_entry,
 )
-from corfu.layout import Layout
 from corfu.messages import Shape
 from corfu.runtime.event_loop import retrieve_error, shielded
 from corfu.types import Digest, EntryId, Offset, Position, RequestId, StreamId, Token

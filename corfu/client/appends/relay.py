@@ -22,8 +22,8 @@ from corfu.client.appends.stalls import TAIL_AGE_S, StallMonitor
 from corfu.client.appends.tokens import TokenFetcher
 from corfu.client.appends.write import Inconclusive, describe_reply, offset_state_in
 from corfu.client.cluster import Cluster
+from corfu.cluster.layout import Layout, Unit
 from corfu.errors import AppendUnknownError, UnavailableError
-from corfu.layout import Layout, Unit
 from corfu.messages import (
     RELAY_BYTES_MAX,
     AlreadyWritten,

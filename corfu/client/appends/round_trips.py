@@ -11,7 +11,7 @@ from collections.abc import Callable, Sequence
 
 from corfu.client.appends.packing import GrantedToken, OutgoingEntry
 from corfu.client.cluster import Cluster, Spawn
-from corfu.layout import Layout, Unit
+from corfu.cluster.layout import Layout, Unit
 from corfu.messages import FEATURE_FAN_OUT, FEATURE_RELAY
 from corfu.ports import UnansweredError
 from corfu.types import Address, Epoch, Offset, UnitId

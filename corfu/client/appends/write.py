@@ -27,9 +27,9 @@ from corfu.client.appends.packing import GrantedToken, OutgoingEntry
 from corfu.client.appends.round_trips import RoundTrips
 from corfu.client.appends.tokens import TokenFetcher
 from corfu.client.cluster import Cluster
+from corfu.cluster.layout import Layout, Unit
 from corfu.config import BURST_BYTES_MAX
 from corfu.errors import AppendUnknownError, NotAppendedError
-from corfu.layout import Layout, Unit
 from corfu.messages import (
     AlreadyWritten,
     Fill,

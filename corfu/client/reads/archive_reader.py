@@ -11,10 +11,10 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterator
 from contextlib import aclosing, suppress
 from typing import TypeVar
 
-from corfu.backend import ReplacedRecords, ScanRules, TombstoneCheck
-from corfu.client.archive import ArchiveClient
+from corfu.api.backend import ReplacedRecords, ScanRules, TombstoneCheck
+from corfu.client.archive.client import ArchiveClient
 from corfu.client.cluster import Cluster
-from corfu.client.directory import DirectoryClient
+from corfu.client.directory.client import DirectoryClient
 from corfu.client.reads.chain_reader import EvictedError
 from corfu.errors import (
     ArchiveFileError,

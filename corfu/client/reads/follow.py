@@ -11,14 +11,14 @@ import asyncio
 from collections.abc import AsyncGenerator, Coroutine
 from contextlib import aclosing, suppress
 
-from corfu.chain_span import ChainSpan, spans_of
 from corfu.client.cluster import Cluster
 from corfu.client.reads.chain_reader import ReadResult, Retry
 from corfu.client.reads.read import Reader
+from corfu.cluster.chain_span import ChainSpan, spans_of
+from corfu.cluster.layout import Layout
 from corfu.errors import UnavailableError
 from corfu.formats.large import is_part
 from corfu.formats.value import Value
-from corfu.layout import Layout
 from corfu.types import Offset
 
 _AHEAD_OFFSETS = 1024

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from contextlib import aclosing
 from itertools import islice
 
-from corfu.backend import FollowerHandle
+from corfu.api.backend import FollowerHandle
 from corfu.client.cluster import Cluster, Spawn
 from corfu.client.reads.read import Reader
 from corfu.client.reads.shared_scan import FollowerBuffer, ScanUnits, SharedScan, Values, streams_at

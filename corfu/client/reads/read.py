@@ -13,15 +13,15 @@ from collections.abc import AsyncGenerator, Coroutine, Sequence
 
 from msgspec import Struct, field
 
-from corfu.chain_span import ChainSpan, spans_of
 from corfu.client.cluster import Backoff, Cluster, Spawn
 from corfu.client.reads.cache import ValueCache
 from corfu.client.reads.chain_reader import ChainReader, HoleTimeout, ReadResult, Retry
 from corfu.client.reads.read_ahead import ReadAhead
+from corfu.cluster.chain_span import ChainSpan, spans_of
+from corfu.cluster.layout import Layout, Segment
 from corfu.config import PART_BYTES_MAX
 from corfu.errors import UnavailableError, UnwrittenError
 from corfu.formats.value import Decode, Value, data_value, total_size
-from corfu.layout import Layout, Segment
 from corfu.runtime.event_loop import wait_until_done
 from corfu.types import Offset
 

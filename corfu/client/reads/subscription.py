@@ -10,7 +10,6 @@ import math
 from collections.abc import Collection
 from typing import Protocol
 
-from corfu.chain_span import ChainSpan
 from corfu.client.appends.write import describe_reply
 from corfu.client.cluster import Cluster
 from corfu.client.reads.chain_reader import (
@@ -20,6 +19,7 @@ from corfu.client.reads.chain_reader import (
     Retry,
     filtered_request,
 )
+from corfu.cluster.chain_span import ChainSpan
 from corfu.config import PART_BYTES_MAX
 from corfu.errors import ConflictError
 from corfu.formats.filters import Filter

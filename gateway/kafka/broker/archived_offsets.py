@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
-from corfu.archive_counts import COUNTS_CELL, missing_offsets_warning
 from corfu.client.log_client import LogClient
+from corfu.cluster.archive_counts import COUNTS_CELL, missing_offsets_warning
 from corfu.formats.archive_results import PartitionEnds
 from corfu.formats.generations import stream_of
 from corfu.gateway.core.tasks import LOG

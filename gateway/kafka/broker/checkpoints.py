@@ -16,8 +16,10 @@ from typing import NamedTuple
 
 from msgspec import DecodeError
 
-from corfu.archive_counts import FIRST_POINTER_NUMBER
 from corfu.client.log_client import LogClient
+from corfu.cluster.archive_counts import FIRST_POINTER_NUMBER
+from corfu.cluster.trim_holds import POINTER_CELL
+from corfu.core.steps import Steps
 from corfu.errors import ConflictError
 from corfu.formats.disk_reserve import Reserve
 from corfu.formats.entry import encode_entry
@@ -27,8 +29,6 @@ from corfu.gateway.kafka.state.errors import NewerFormatError
 from corfu.gateway.kafka.state.levels import LATEST_LEVEL
 from corfu.gateway.kafka.state.model import GatewayState, unpack_state
 from corfu.messages import Cell
-from corfu.steps import Steps
-from corfu.trim_holds import POINTER_CELL
 from corfu.types import Offset, State, StreamId
 
 REQUEST_TIMEOUT_S = 10.0

@@ -12,7 +12,7 @@ from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
-from corfu.client.gateway_level import LARGE_LEVEL
+from corfu.client.directory.gateway_level import LARGE_LEVEL
 from corfu.errors import ConflictError
 from corfu.formats.batches import BATCH_BYTES_MAX, fit_entry
 from corfu.formats.labels import BATCH_COPY, BatchLabel, batch_labels

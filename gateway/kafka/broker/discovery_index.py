@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from itertools import takewhile
 
-from corfu.client.directory import DirectoryClient
+from corfu.client.directory.client import DirectoryClient
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.types import StreamId
 

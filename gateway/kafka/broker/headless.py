@@ -11,6 +11,7 @@ import random
 from contextlib import suppress
 
 from corfu.client.log_client import LogClient
+from corfu.cluster.trim_holds import LIMIT_CELL, POINTER_CELL, is_released
 from corfu.errors import UnavailableError
 from corfu.formats.disk_reserve import Reserve
 from corfu.gateway.core.tasks import POLL_INTERVAL_S, run_until_first
@@ -21,7 +22,6 @@ from corfu.gateway.kafka.state.commands import (
     InitTransactionalId,
     next_index_command,
 )
-from corfu.trim_holds import LIMIT_CELL, POINTER_CELL, is_released
 from corfu.types import OFFSET_MAX, Offset
 
 from .archived_offsets import prefer_archive

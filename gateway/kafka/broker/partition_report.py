@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 from corfu.client.log_client import LogClient
+from corfu.cluster.limits import PARTITIONS_CELL
 from corfu.gateway.kafka.state.topics import PARTITIONS_MAX
-from corfu.limits import PARTITIONS_CELL
 from corfu.messages import CELLS_MAX, Cell
 
 from .checkpoints import request_deadline

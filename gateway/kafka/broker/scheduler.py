@@ -14,8 +14,8 @@ from collections.abc import AsyncIterator, Callable, Coroutine, Iterable, Iterat
 from itertools import islice
 from typing import TypeVar
 
+from corfu.core.steps import Steps
 from corfu.gateway.core.turn_budget import TurnBudget
-from corfu.steps import Steps
 
 T = TypeVar("T")
 R = TypeVar("R")

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from corfu.client.deleted_streams import check_unused, restore_name
+from corfu.client.directory.deleted_streams import check_unused, restore_name
 from corfu.formats.generations import GENERATION_STEP
 from corfu.gateway.core.tasks import run_periodically
 from corfu.gateway.kafka.state.commands import DeleteTopic

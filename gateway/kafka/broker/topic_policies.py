@@ -13,8 +13,9 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from corfu.api.policy_arguments import TOMBSTONES_S
+from corfu.client.archive.stream_policies import discard_idle_policy
 from corfu.client.log_client import LogClient
-from corfu.client.stream_policies import discard_idle_policy
 from corfu.errors import NotMarkedError
 from corfu.gateway.core.catalog_entries import Interface
 from corfu.gateway.core.ownership import Limits, RetentionRight, StreamOwnership, limits_in_force
@@ -30,7 +31,6 @@ from corfu.messages import (
     StreamState,
     TopicPolicy,
 )
-from corfu.policy_arguments import TOMBSTONES_S
 from corfu.types import Offset, StreamId
 
 from .checkpoints import request_deadline

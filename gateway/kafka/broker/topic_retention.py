@@ -13,21 +13,21 @@ from heapq import nsmallest
 
 from msgspec.structs import replace
 
-from corfu import schema
 from corfu.client.log_client import LogClient
-from corfu.display import retention_text
-from corfu.errors import UsageError
-from corfu.gateway.kafka.state.errors import Code, RefusedError
-from corfu.gateway.kafka.state.model import GatewayState
-from corfu.messages import RETENTION_IS_SET, Cell
-from corfu.messages.overloads import with_policies_stored
-from corfu.trim_holds import (
+from corfu.cluster.trim_holds import (
     LISTED_MAX,
     TOPICS_CELL,
     UNLIMITED,
     TopicRetention,
     TopicRetentions,
 )
+from corfu.errors import UsageError
+from corfu.formats import schema
+from corfu.gateway.kafka.state.errors import Code, RefusedError
+from corfu.gateway.kafka.state.model import GatewayState
+from corfu.messages import RETENTION_IS_SET, Cell
+from corfu.messages.overloads import with_policies_stored
+from corfu.text.display import retention_text
 
 from .checkpoints import request_deadline
 from .topic_policies import protect_topics

@@ -13,7 +13,7 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from corfu.client.deleted_streams import restore_name
+from corfu.client.directory.deleted_streams import restore_name
 from corfu.errors import LimitError
 from corfu.formats.labels import SLOTS
 from corfu.gateway.core.catalog_entries import Interface

@@ -15,12 +15,7 @@ from collections.abc import Callable, Mapping
 from contextlib import suppress
 from itertools import count
 
-from corfu import schema
-from corfu.errors import UnavailableError
-from corfu.formats.disk_reserve import Reserve
-from corfu.gateway.kafka.state.model import GatewayState
-from corfu.messages import Cell
-from corfu.trim_holds import (
+from corfu.cluster.trim_holds import (
     HOLD_EVERYTHING,
     LIMIT_CELL,
     REQUEST_CELL,
@@ -29,6 +24,11 @@ from corfu.trim_holds import (
     TopicRetentions,
     TrimLimit,
 )
+from corfu.errors import UnavailableError
+from corfu.formats import schema
+from corfu.formats.disk_reserve import Reserve
+from corfu.gateway.kafka.state.model import GatewayState
+from corfu.messages import Cell
 from corfu.types import Offset
 
 from .checkpoints import CheckpointPointer, request_deadline

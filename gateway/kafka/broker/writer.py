@@ -17,7 +17,7 @@ from typing import NamedTuple, TypeVar, cast
 from msgspec import Struct
 from msgspec.structs import replace
 
-from corfu.client.gateway_level import LARGE_LEVEL
+from corfu.client.directory.gateway_level import LARGE_LEVEL
 from corfu.errors import (
     AppendError,
     AppendUnknownError,

@@ -10,6 +10,8 @@ from collections.abc import Iterable, Iterator
 from itertools import groupby
 from typing import NamedTuple
 
+from corfu.cluster.rights import RULES_MAX, Operation, ResourceType, RightsChange, Rule
+from corfu.core.steps import Steps
 from corfu.errors import AccessError, CorfuError, UnavailableError
 from corfu.gateway.core.access import AccessControl
 from corfu.gateway.core.failures import is_temporary
@@ -28,8 +30,6 @@ from corfu.gateway.kafka.messages import (
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.keys import Role
 from corfu.messages import RIGHTS_PER_MESSAGE_MAX
-from corfu.rights import RULES_MAX, Operation, ResourceType, RightsChange, Rule
-from corfu.steps import Steps
 
 from .admin_common import report_errors
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import math
 from collections.abc import Sequence
 
+from corfu.cluster.rights import DEFAULT_LABEL, QuotaChange, QuotaKind, RightsChange
 from corfu.gateway.core.access import AccessControl
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.checkpoints import request_deadline
@@ -19,7 +20,6 @@ from corfu.gateway.kafka.messages import (
     RequestContext,
 )
 from corfu.gateway.kafka.state.errors import Code, RefusedError
-from corfu.rights import DEFAULT_LABEL, QuotaChange, QuotaKind, RightsChange
 
 from .acls import leader_refusals, require_admin
 from .admin_common import report_errors

@@ -16,6 +16,7 @@ from typing import Protocol
 from msgspec import Struct
 
 from corfu.codec import Encoded, encode
+from corfu.core.steps import finish
 from corfu.gateway.kafka import wire
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.read_cache import ReadCache, find_led_partition
@@ -23,7 +24,6 @@ from corfu.gateway.kafka.messages import ListOffsetsRequest, Request
 from corfu.gateway.kafka.state.errors import Code
 from corfu.gateway.kafka.state.partitions import NO_TIME
 from corfu.messages import GetTail, TailIs
-from corfu.steps import finish
 from corfu.types import RequestId
 
 from .offsets import EARLIEST, LATEST, READ_COMMITTED

@@ -13,6 +13,8 @@ from itertools import chain, islice, zip_longest
 
 from msgspec import Struct, field
 
+from corfu.cluster.rights import Operation, ResourceType
+from corfu.core.steps import Steps
 from corfu.errors import UnavailableError
 from corfu.formats.batches import at_offset, copy_at_offset, is_transactional, make_empty
 from corfu.gateway.core.access import Principal
@@ -43,8 +45,6 @@ from corfu.gateway.kafka.state.partitions import (
     MarkerExtent,
     NativeExtent,
 )
-from corfu.rights import Operation, ResourceType
-from corfu.steps import Steps
 
 from .coalescing import Coalescer
 from .delayed_fetch import DelayedFetch, FetchSteps, FetchTimers

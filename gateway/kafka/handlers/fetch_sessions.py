@@ -11,6 +11,7 @@ from collections.abc import Iterable, Sequence
 
 from msgspec import Struct
 
+from corfu.core.steps import Steps
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.read_cache import LedPartition
 from corfu.gateway.kafka.messages import (
@@ -22,7 +23,6 @@ from corfu.gateway.kafka.messages import (
 )
 from corfu.gateway.kafka.state.commands import AppliedEntry
 from corfu.gateway.kafka.state.errors import Code
-from corfu.steps import Steps
 
 from .delayed_fetch import WaitingFetch
 from .idle_partitions import IdlePartitions

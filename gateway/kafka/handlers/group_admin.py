@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Sequence
 from contextlib import suppress
 
+from corfu.cluster.rights import ResourceType
+from corfu.core.steps import Steps
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.read_cache import LedPartition, ReadCache
 from corfu.gateway.kafka.broker.scheduler import WorkBudget
@@ -34,8 +36,6 @@ from corfu.gateway.kafka.state.groups import (
 )
 from corfu.gateway.kafka.state.model import slot_of_name
 from corfu.keys import Role
-from corfu.rights import ResourceType
-from corfu.steps import Steps
 
 from .active_group import ActiveKafkaGroup
 from .groups import ITEM_US, KafkaGroupHandler, require_group_id

@@ -9,6 +9,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
 from functools import lru_cache
 
+from corfu.core.steps import Steps
 from corfu.errors import UnavailableError
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.scheduler import WorkBudget
@@ -50,7 +51,6 @@ from corfu.gateway.kafka.state.groups import (
 from corfu.gateway.kafka.state.model import GatewayState, slot_of_name
 from corfu.gateway.kafka.state.partitions import PartitionKey
 from corfu.gateway.kafka.wire import write_item
-from corfu.steps import Steps
 
 from .active_group import ActiveKafkaGroup
 

@@ -9,9 +9,9 @@ from __future__ import annotations
 from collections.abc import Iterable, Iterator, Sequence
 from itertools import chain, filterfalse, islice, repeat
 
+from corfu.core.steps import Steps
 from corfu.gateway.kafka import wire
 from corfu.gateway.kafka.messages import FetchRequest, FetchResponse, PartlyEncoded, TopicReference
-from corfu.steps import Steps
 
 _ITEMS_PER_STEP = 256
 _TOPIC_US = 3

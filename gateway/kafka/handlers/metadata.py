@@ -11,6 +11,8 @@ from collections.abc import AsyncIterator, Sequence
 from functools import partial
 from itertools import filterfalse, starmap
 
+from corfu.cluster.rights import Operation, ResourceType, RuleSet
+from corfu.core.steps import Steps
 from corfu.errors import UnavailableError
 from corfu.formats.labels import SLOTS
 from corfu.gateway.core.access import Principal
@@ -63,8 +65,6 @@ from corfu.gateway.kafka.state.topics import Topic
 from corfu.gateway.kafka.wire import write_item
 from corfu.keys import Role
 from corfu.messages import KeyHash
-from corfu.rights import Operation, ResourceType, RuleSet
-from corfu.steps import Steps
 from corfu.types import StreamId
 
 from .admin_common import (

@@ -20,8 +20,10 @@ from functools import partial
 from msgspec import Struct
 from msgspec.structs import replace
 
-from corfu.client.gateway_level import LARGE_LEVEL
+from corfu.client.directory.gateway_level import LARGE_LEVEL
+from corfu.cluster.rights import Operation, ResourceType
 from corfu.config import ENTRY_BYTES_MAX
+from corfu.core.steps import Steps
 from corfu.errors import UnavailableError
 from corfu.formats.batch_search import find_invalid_records
 from corfu.formats.batches import (
@@ -57,8 +59,6 @@ from corfu.gateway.kafka.state.model import find_partition
 from corfu.gateway.kafka.state.partitions import NO_TIME, PartitionKey, sequence_after
 from corfu.gateway.kafka.state.topics import Topic
 from corfu.gateway.kafka.wire import produce_codec
-from corfu.rights import Operation, ResourceType
-from corfu.steps import Steps
 
 from .coalescing import Coalescer
 from .guarded_topics import GuardedTopics

@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from corfu.cluster.rights import Operation, ResourceType
 from corfu.formats.batches import BATCH_HEAD_BYTES, is_transactional, sequence_fields
 from corfu.gateway.kafka.messages import ProduceRequest
 from corfu.gateway.kafka.state.errors import Code
 from corfu.gateway.kafka.state.model import GatewayState
-from corfu.rights import Operation, ResourceType
 
 
 def authorize_batch(

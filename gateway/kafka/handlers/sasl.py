@@ -19,8 +19,8 @@ from weakref import WeakKeyDictionary
 
 from msgspec import Struct
 
+from corfu.client.directory.tenants import KeyLogins
 from corfu.client.log_client import LogClient
-from corfu.client.tenants import KeyLogins
 from corfu.errors import UsageError
 from corfu.gateway.core.access import AccessControl
 from corfu.gateway.core.external_logins import (

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from collections.abc import Callable, Hashable, Sequence
 
+from corfu.core.steps import Steps
 from corfu.gateway.kafka.messages import MetadataRequest, MetadataResponse, PartlyEncoded
 from corfu.gateway.kafka.state.errors import Code
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.gateway.kafka.state.topics import Topic
 from corfu.gateway.kafka.wire import write_item
-from corfu.steps import Steps
 
 from .admin_common import REPLICAS_MAX
 

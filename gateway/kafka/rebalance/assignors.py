@@ -12,8 +12,8 @@ from collections import Counter
 from collections.abc import Callable, Collection, Mapping
 from operator import itemgetter
 
+from corfu.core.steps import Steps
 from corfu.gateway.kafka.state.groups import KafkaMember, PartitionAssignment
-from corfu.steps import Steps
 
 from .subscriptions import TopicCatalog, TopicInfo, TopicPartition, assignment_of
 

@@ -14,6 +14,7 @@ from collections.abc import Mapping
 from msgspec import Struct
 from msgspec.structs import replace
 
+from corfu.core.steps import Steps
 from corfu.gateway.kafka.messages import (
     ConsumerGroupHeartbeatRequest,
     ConsumerGroupHeartbeatResponse,
@@ -22,7 +23,6 @@ from corfu.gateway.kafka.messages import (
 )
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.groups import CONSUMER, GroupPhase, KafkaMember, Roster
-from corfu.steps import Steps
 
 from .assignors import ASSIGNORS, assign
 from .base import GroupProtocol, JoinAttempt, JoinCallback, SyncCallback, check_sync, sync_response

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from corfu.core.steps import Steps
 from corfu.gateway.kafka.messages import (
     ConsumerGroupHeartbeatResponse,
 )
@@ -15,7 +16,6 @@ from corfu.gateway.kafka.state.groups import (
     Roster,
     RosterChange,
 )
-from corfu.steps import Steps
 
 from .base import JoinAttempt, JoinCallback
 from .classic import ClassicProtocol

@@ -8,9 +8,9 @@ from typing import NamedTuple
 
 import re2
 
+from corfu.cluster.rights import Operation, ResourceType, RuleSet
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.groups import KafkaMember, PartitionAssignment
-from corfu.rights import Operation, ResourceType, RuleSet
 
 REGEX_BYTES_MAX = 256 << 10
 """Size limit of a compiled regex. RE2's time is proportional to this and to the name's length."""

@@ -17,8 +17,9 @@ from typing import NamedTuple, TypeVar
 from msgspec import Raw, Struct, field, msgpack
 from msgspec.structs import asdict, replace
 
-from corfu.client.gateway_level import LARGE_LEVEL
+from corfu.client.directory.gateway_level import LARGE_LEVEL
 from corfu.config import ENTRY_BYTES_MAX
+from corfu.core.steps import Steps, finish
 from corfu.errors import MissingCodecError, WireError
 from corfu.fastpath import native
 from corfu.formats.compression import EntryCodec, MissingCodec
@@ -40,7 +41,6 @@ from corfu.formats.large import head_of_main, is_main, is_part
 from corfu.formats.value import Value
 from corfu.gateway.core.usage import KeyUsage
 from corfu.messages import STREAMS_MAX
-from corfu.steps import Steps, finish
 from corfu.types import Offset, Position, StreamId
 
 from .deleted_streams import DeletedStreams

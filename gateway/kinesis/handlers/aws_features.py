@@ -7,10 +7,10 @@ claim that records are encrypted.
 
 from __future__ import annotations
 
+from corfu.cluster.rights import Operation
 from corfu.gateway.kinesis import requests as r
 from corfu.gateway.kinesis.calls import KinesisCall, KinesisReply
 from corfu.gateway.kinesis.service import KinesisService
-from corfu.rights import Operation
 
 _NO_METRICS: KinesisReply = {"CurrentShardLevelMetrics": [], "DesiredShardLevelMetrics": []}
 """The metrics that are enabled before and after a request."""

@@ -6,6 +6,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from corfu.cluster.rights import Operation
 from corfu.gateway.core.kinesis_rows import ConsumerRow, StreamRow
 from corfu.gateway.core.subscription_rights import SubscriptionRights
 from corfu.gateway.kinesis import requests as r
@@ -20,7 +21,6 @@ from corfu.gateway.kinesis.errors import (
 from corfu.gateway.kinesis.positions import decode_token, encode_token
 from corfu.gateway.kinesis.rows import with_tags
 from corfu.gateway.kinesis.service import KinesisService, KinesisStream
-from corfu.rights import Operation
 
 CONSUMERS_MAX = 50
 _PAGE_MAX = 100

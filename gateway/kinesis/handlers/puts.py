@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from corfu.client.appends.packing import chunks
+from corfu.cluster.rights import Operation, QuotaKind
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import CorfuError
 from corfu.formats.labels import NewRecord, new_record
@@ -18,7 +19,6 @@ from corfu.gateway.kinesis.service import KinesisService, KinesisStream
 from corfu.gateway.kinesis.shards import HASH_HEADER, HASH_KEYS, hash_key
 from corfu.messages import is_removable
 from corfu.refusals import GuardedStreamError
-from corfu.rights import Operation, QuotaKind
 from corfu.types import Position
 
 REQUEST_BYTES_MAX = 10 << 20

@@ -10,6 +10,7 @@ from operator import itemgetter
 from msgspec import Struct, field
 from msgspec.structs import replace
 
+from corfu.cluster.rights import Operation, QuotaKind
 from corfu.gateway.core.chunks import seek_stream
 from corfu.gateway.core.kinesis_rows import Shard, shard_id
 from corfu.gateway.kinesis import requests as r
@@ -25,7 +26,6 @@ from corfu.gateway.kinesis.positions import (
 )
 from corfu.gateway.kinesis.service import KinesisService, KinesisStream, missing_stream
 from corfu.gateway.kinesis.shards import find_shard
-from corfu.rights import Operation, QuotaKind
 from corfu.types import Offset, Position
 
 from .shards import hash_key_range

@@ -6,6 +6,7 @@ import math
 
 from msgspec.structs import replace
 
+from corfu.cluster.rights import Operation
 from corfu.gateway.core.kinesis_rows import RETENTION_HOURS_MAX, RETENTION_HOURS_MIN, StreamRow
 from corfu.gateway.core.ownership import RetentionRight
 from corfu.gateway.kinesis.calls import KinesisCall, KinesisReply
@@ -16,7 +17,6 @@ from corfu.gateway.kinesis.requests import (
 )
 from corfu.gateway.kinesis.service import HOUR_S, KinesisService, KinesisStream
 from corfu.messages import StreamPolicy, StreamState
-from corfu.rights import Operation
 
 
 async def increase_retention(

@@ -9,6 +9,7 @@ from typing import assert_never
 from msgspec import Struct
 from msgspec.structs import replace
 
+from corfu.cluster.rights import Operation
 from corfu.gateway.core.kinesis_rows import Shard, StreamRow, shard_id
 from corfu.gateway.core.partition_quota import (
     PartitionAllowance,
@@ -28,7 +29,6 @@ from corfu.gateway.kinesis.requests import (
 )
 from corfu.gateway.kinesis.service import KinesisService, missing_stream
 from corfu.gateway.kinesis.shards import Resharding, find_shard
-from corfu.rights import Operation
 from corfu.types import Offset
 
 _PAGE_SHARDS_MAX = 1000

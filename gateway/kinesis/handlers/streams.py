@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from corfu.cluster.rights import Operation
 from corfu.errors import AccessError, LimitError, UsageError
 from corfu.gateway.core.catalog_entries import Interface
 from corfu.gateway.core.kinesis_rows import RECORD_KIB_MIN, THIS_ENTRY, StreamRow
@@ -15,7 +16,6 @@ from corfu.gateway.kinesis.rows import DEFAULT_ROW, DEFAULT_SHARDS, with_tags
 from corfu.gateway.kinesis.service import KinesisService, KinesisStream
 from corfu.gateway.kinesis.shards import OPEN_SHARDS_MAX, uniform_shards
 from corfu.messages import STREAMS_MAX, name_problem
-from corfu.rights import Operation
 
 from .retention import retention_hours
 from .shards import describe_shard, shard_allowance

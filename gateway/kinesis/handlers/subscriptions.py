@@ -6,6 +6,7 @@ from collections.abc import AsyncGenerator
 
 from msgspec.structs import replace
 
+from corfu.cluster.rights import Operation, QuotaKind
 from corfu.gateway.core.kinesis_rows import shard_id
 from corfu.gateway.core.subscription_rights import SubscriptionRights
 from corfu.gateway.kinesis.calls import KinesisCall, KinesisReply, end_dry_run
@@ -15,7 +16,6 @@ from corfu.gateway.kinesis.positions import ShardIterator, gap_number
 from corfu.gateway.kinesis.requests import SubscribeToShardInput
 from corfu.gateway.kinesis.service import KinesisService, KinesisStream
 from corfu.gateway.kinesis.shards import find_shard
-from corfu.rights import Operation, QuotaKind
 from corfu.types import Offset
 
 from .consumers import ConsumerName, claim_consumer

@@ -6,13 +6,13 @@ from collections.abc import Collection, Mapping
 
 from msgspec.structs import replace
 
+from corfu.cluster.rights import Operation
 from corfu.gateway.core.kinesis_rows import StreamRow
 from corfu.gateway.core.subscription_rights import SubscriptionRights
 from corfu.gateway.kinesis import requests as r
 from corfu.gateway.kinesis.calls import KinesisCall, KinesisReply, resource_of
 from corfu.gateway.kinesis.rows import with_tags
 from corfu.gateway.kinesis.service import KinesisService
-from corfu.rights import Operation
 
 from .consumers import ConsumerName
 

@@ -9,6 +9,7 @@ from urllib.parse import parse_qsl
 
 import msgspec
 
+from corfu.cluster.rights import Operation
 from corfu.errors import AccessError, CorfuError, UsageError
 from corfu.gateway.core.http_exchange import (
     PEER_CERTIFICATE,
@@ -29,7 +30,6 @@ from corfu.gateway.pulsar.protocol.names import stream_prefix
 from corfu.gateway.pulsar.retries import retry_request
 from corfu.gateway.pulsar.service import PulsarService
 from corfu.gateway.pulsar.topics.catalog import TopicExistsError
-from corfu.rights import Operation
 
 from .calls import AdminCall, AdminResponse
 from .routes import Access, Route, find_route

@@ -11,10 +11,10 @@ from http import HTTPStatus
 from msgspec import Struct
 from msgspec.structs import replace
 
+from corfu.cluster.rights import Operation
 from corfu.gateway.core.http_exchange import HttpError
 from corfu.gateway.core.pulsar_rows import NamespaceRow, Strategy
 from corfu.gateway.pulsar.protocol.names import DEFAULT_NAMESPACE, checked_namespace, stream_prefix
-from corfu.rights import Operation
 
 from .calls import CLUSTER, AdminCall, AdminResponse, conflict, not_found, precondition_failed
 

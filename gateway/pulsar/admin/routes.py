@@ -8,8 +8,8 @@ from http import HTTPStatus
 from typing import NamedTuple
 from urllib.parse import unquote, unquote_plus
 
+from corfu.cluster.rights import Operation
 from corfu.gateway.core.http_exchange import HttpError
-from corfu.rights import Operation
 
 from . import namespaces, retention, schemas, subscriptions, topics
 from .calls import AdminCall

@@ -15,6 +15,7 @@ from urllib.parse import quote
 
 from msgspec import Meta, Struct
 
+from corfu.cluster.rights import Operation
 from corfu.gateway.core.http_exchange import HttpError
 from corfu.gateway.core.subscription_rights import SubscriptionRights
 from corfu.gateway.pulsar.delivery.subscriptions import TopicSubscriptions
@@ -24,7 +25,6 @@ from corfu.gateway.pulsar.protocol.names import NO_PARTITION
 from corfu.gateway.pulsar.protocol.wire import decode_body
 from corfu.gateway.pulsar.topics.catalog import check_partition
 from corfu.gateway.pulsar.topics.topic import LoadedTopic
-from corfu.rights import Operation
 
 from .calls import AdminCall, AdminResponse, conflict, not_found, precondition_failed
 

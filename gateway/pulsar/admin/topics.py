@@ -4,13 +4,13 @@ from __future__ import annotations
 
 from msgspec import Struct
 
+from corfu.cluster.rights import Operation
 from corfu.gateway.core.partition_quota import partition_allowance
 from corfu.gateway.core.pulsar_rows import TopicRow
 from corfu.gateway.pulsar.handlers import creation
 from corfu.gateway.pulsar.handlers.lookup import check_listener
 from corfu.gateway.pulsar.protocol.names import NO_PARTITION, TopicName
 from corfu.gateway.pulsar.topics.catalog import checked_partitions, partition_names
-from corfu.rights import Operation
 
 from .calls import AdminCall, conflict, not_found, precondition_failed
 from .retention import scale_size_limit

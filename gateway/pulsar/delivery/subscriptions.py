@@ -10,6 +10,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from weakref import WeakValueDictionary
 
+from corfu.cluster.rights import Operation
 from corfu.gateway.core.pulsar_rows import TopicRow, horizon_key, parse_queue_name, queue_name
 from corfu.gateway.core.subscription_rights import SubscriptionRights
 from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError, not_allowed
@@ -20,7 +21,6 @@ from corfu.gateway.pulsar.topics.batch_reader import BatchReader, CompactedView,
 from corfu.gateway.pulsar.topics.topic import LoadedTopic
 from corfu.queues.rows import load_queues, new_queue
 from corfu.queues.state import QueueCursor, QueueState
-from corfu.rights import Operation
 from corfu.types import Offset, Position
 
 from .dispatchers import KeySharedDispatcher, SingleActiveDispatcher

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 
+from corfu.cluster.rights import Operation
 from corfu.gateway.core.subscription_rights import SubscriptionRights
 from corfu.gateway.pulsar.delivery.subscription import PulsarSubscription
 from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError, not_allowed
@@ -30,7 +31,6 @@ from corfu.gateway.pulsar.service import PulsarService
 from corfu.gateway.pulsar.session import Session
 from corfu.gateway.pulsar.topics.batch_reader import Start
 from corfu.gateway.pulsar.topics.topic import LoadedTopic
-from corfu.rights import Operation
 from corfu.types import Position
 
 from .consumers import Consumer

@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Any
 
+from corfu.cluster.rights import Operation
 from corfu.gateway.pulsar.delivery.subscription import PulsarSubscription
 from corfu.gateway.pulsar.protocol.errors import not_allowed, not_ready
 from corfu.gateway.pulsar.protocol.message_ids import ack_set_of
@@ -21,7 +22,6 @@ from corfu.gateway.pulsar.session import Session, check_attachment
 from corfu.gateway.pulsar.topics.batch_reader import CompactedView
 from corfu.gateway.pulsar.topics.batches import StoredBatch
 from corfu.gateway.pulsar.topics.key_shared import HASHES, HashRange
-from corfu.rights import Operation
 from corfu.stats import ThroughputCounter
 
 _RANGES_MAX = HASHES // 2

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from contextlib import suppress
 
+from corfu.cluster.rights import Operation
 from corfu.gateway.core.partition_quota import partition_allowance
 from corfu.gateway.core.pulsar_rows import TopicRow
 from corfu.gateway.pulsar.authentication import PulsarCaller
@@ -12,7 +13,6 @@ from corfu.gateway.pulsar.protocol.names import NO_PARTITION, TopicName
 from corfu.gateway.pulsar.service import PulsarService
 from corfu.gateway.pulsar.topics.catalog import TopicExistsError, check_partition
 from corfu.gateway.pulsar.topics.topic import LoadedTopic
-from corfu.rights import Operation
 
 
 async def create_topic(

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+from corfu.cluster.rights import Operation
 from corfu.gateway.pulsar.protocol.errors import not_allowed
 from corfu.gateway.pulsar.protocol.names import NO_PARTITION, checked_namespace, parse_topic
 from corfu.gateway.pulsar.protocol.wire import (
@@ -14,7 +15,6 @@ from corfu.gateway.pulsar.protocol.wire import (
 from corfu.gateway.pulsar.service import PulsarService
 from corfu.gateway.pulsar.session import Session
 from corfu.gateway.pulsar.topics.catalog import check_partition, partition_names, topic_not_found
-from corfu.rights import Operation
 
 from .retry_topics import keeps_dead_letter_topic
 

@@ -5,7 +5,8 @@ from __future__ import annotations
 from collections.abc import Coroutine
 from contextlib import suppress
 
-from corfu.client.gateway_level import check_large_allowed
+from corfu.client.directory.gateway_level import check_large_allowed
+from corfu.cluster.rights import Operation
 from corfu.errors import UsageError
 from corfu.gateway.core.partition_quota import check_write
 from corfu.gateway.core.subscription_rights import SubscriptionRights
@@ -18,7 +19,6 @@ from corfu.gateway.pulsar.session import Session, check_attachment
 from corfu.gateway.pulsar.topics.topic import LoadedTopic
 from corfu.messages import is_removable
 from corfu.refusals import GuardedStreamError
-from corfu.rights import Operation
 
 from .creation import open_topic
 from .producers import Producer, ProducerPhase, TopicProducers

@@ -6,11 +6,11 @@ all topics of a namespace would share. For each that is missing, it uses `TOPIC-
 
 from __future__ import annotations
 
+from corfu.cluster.rights import Operation
 from corfu.gateway.pulsar.authentication import PulsarCaller
 from corfu.gateway.pulsar.protocol.names import TopicName
 from corfu.gateway.pulsar.service import PulsarService
 from corfu.gateway.pulsar.topics.catalog import topic_not_found
-from corfu.rights import Operation
 
 _RETRY, _DEAD_LETTERS = "-RETRY", "-DLQ"
 

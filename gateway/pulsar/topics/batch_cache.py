@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 from msgspec import Struct, field
 
-from corfu.backend import FollowerHandle
+from corfu.api.backend import FollowerHandle
 from corfu.client.log_client import LogClient
 from corfu.formats.value import Value
 from corfu.gateway.core.chunks import CACHE_BYTES, CHUNK_BYTES, ChunkStore, scan_kept

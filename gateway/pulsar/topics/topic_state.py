@@ -9,7 +9,7 @@ from __future__ import annotations
 
 from functools import partial
 
-from corfu.backend import TombstoneCheck
+from corfu.api.backend import TombstoneCheck
 from corfu.client.log_client import LogClient
 from corfu.gateway.core.pulsar_rows import StateRange
 from corfu.transactional.table_reader import Rows, TableReader, TableSource, apply_records

@@ -12,7 +12,7 @@ from functools import partial
 from pathlib import Path
 
 import corfu
-from corfu.addresses import parse_addresses
+from corfu.cluster.addresses import parse_addresses
 from corfu.config import LinkSettings
 from corfu.errors import AppendUnknownError, NotAppendedError
 from corfu.tools.cli.clients.admin_client import connect_admin

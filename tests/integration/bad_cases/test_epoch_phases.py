@@ -14,7 +14,7 @@ from pathlib import Path
 
 import pytest
 
-from corfu.addresses import parse_addresses
+from corfu.cluster.addresses import parse_addresses
 from corfu.messages import (
     Accept,
     Accepted,

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 
-from corfu.addresses import parse_addresses
+from corfu.cluster.addresses import parse_addresses
 from corfu.messages import Inspect, Inspected, InspectedOffset
 from corfu.tools.cli.clients.admin_client import connect_admin
 from corfu.tools.cli.local.local_cluster import LocalCluster

@@ -3,9 +3,9 @@
 import asyncio
 from contextlib import aclosing
 
-from corfu.archiver.catalog import Caches, Catalog
-from corfu.archiver.data_file import FileWriter
-from corfu.archiver.settings import ArchiverSettings
+from corfu.archiver.files.catalog import Caches, Catalog
+from corfu.archiver.files.data_file import FileWriter
+from corfu.archiver.stores.settings import ArchiverSettings
 from corfu.formats.archived_entry import NO_DETAILS, Row
 
 BLOCK_BYTES = 8000

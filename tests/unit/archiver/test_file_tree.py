@@ -8,18 +8,18 @@ import pytest
 from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
-from corfu.archiver import file_tree
-from corfu.archiver.catalog import Caches, Catalog
-from corfu.archiver.data_file import Contents
-from corfu.archiver.file_tree import DataFile, FileTree
-from corfu.archiver.inventory import Inventory
-from corfu.archiver.manifest import DATA, Fingerprint, Manifest, files_digest, stored_file
-from corfu.archiver.manifest_loader import ManifestLoader
-from corfu.archiver.merges import MergePlanner
-from corfu.archiver.settings import ArchiverSettings
-from corfu.archiver.store import BadFileError
-from corfu.archiver.stream_index import Indexer
-from corfu.archiver.view import ArchiveView
+from corfu.archiver.files import file_tree
+from corfu.archiver.files.catalog import Caches, Catalog
+from corfu.archiver.files.data_file import Contents
+from corfu.archiver.files.file_tree import DataFile, FileTree
+from corfu.archiver.files.manifest import DATA, Fingerprint, Manifest, files_digest, stored_file
+from corfu.archiver.files.manifest_loader import ManifestLoader
+from corfu.archiver.files.stream_index import Indexer
+from corfu.archiver.files.view import ArchiveView
+from corfu.archiver.stores.settings import ArchiverSettings
+from corfu.archiver.stores.store import BadFileError
+from corfu.archiver.worker.inventory import Inventory
+from corfu.archiver.worker.merges import MergePlanner
 from corfu.messages import StoredFile, StreamState
 from tests.integration.releases import unpacked
 

@@ -4,14 +4,14 @@ import random
 
 import pytest
 
-from corfu.archiver import key_index_file
-from corfu.archiver.data_file import FileWriter
-from corfu.archiver.entries import describe
-from corfu.archiver.file_selection import describe_file
-from corfu.archiver.key_index_file import build_key_index, may_contain, stream_key_hashes
-from corfu.archiver.key_indexes import KeyIndexCache, KeyIndexReader
-from corfu.archiver.manifest import DATA, stored_file
-from corfu.archiver.store import BadFileError
+from corfu.archiver.files import key_index_file
+from corfu.archiver.files.data_file import FileWriter
+from corfu.archiver.files.entries import describe
+from corfu.archiver.files.file_selection import describe_file
+from corfu.archiver.files.key_index_file import build_key_index, may_contain, stream_key_hashes
+from corfu.archiver.files.key_indexes import KeyIndexCache, KeyIndexReader
+from corfu.archiver.files.manifest import DATA, stored_file
+from corfu.archiver.stores.store import BadFileError
 from corfu.formats import record_keys
 from corfu.formats.archive_filter import LOOKUPS_MAX, ArchiveFilter
 from corfu.formats.archived_entry import NO_DETAILS, Row

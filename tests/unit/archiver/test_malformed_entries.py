@@ -8,13 +8,13 @@ from types import SimpleNamespace
 
 import pytest
 
-from corfu.archiver.data_file import FileWriter
-from corfu.archiver.entries import OpenEntry, UnreadableError, describe, keys_by_stream
-from corfu.archiver.erased_records import ErasedRecords
-from corfu.archiver.manifest import Manifest
-from corfu.archiver.native_offsets import count_rows, with_counts
-from corfu.archiver.partition_sizes import partition_sizes
-from corfu.archiver.view import ArchiveView
+from corfu.archiver.files.data_file import FileWriter
+from corfu.archiver.files.entries import OpenEntry, UnreadableError, describe, keys_by_stream
+from corfu.archiver.files.manifest import Manifest
+from corfu.archiver.files.view import ArchiveView
+from corfu.archiver.reads.partition_sizes import partition_sizes
+from corfu.archiver.worker.erased_records import ErasedRecords
+from corfu.archiver.worker.native_offsets import count_rows, with_counts
 from corfu.formats.archived_entry import NO_DETAILS, Row
 from corfu.formats.batches import Codec, make_batch
 from corfu.formats.compression import Compression, EntryCodec

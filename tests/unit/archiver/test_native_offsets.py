@@ -1,7 +1,7 @@
 """The counts of Kafka offsets before the first gateway, and their cell."""
 
-from corfu.archive_counts import ArchiveCounts
-from corfu.archiver.native_offsets import count_rows
+from corfu.archiver.worker.native_offsets import count_rows
+from corfu.cluster.archive_counts import ArchiveCounts
 from corfu.formats.archived_entry import NO_DETAILS, Row
 from corfu.formats.compression import Compression, EntryCodec, MissingCodec
 from corfu.formats.entry import encode_entry

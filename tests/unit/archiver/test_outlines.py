@@ -5,14 +5,14 @@ import tracemalloc
 import pytest
 from xxhash import xxh3_64_intdigest
 
-from corfu.archiver.catalog import Caches, Catalog
-from corfu.archiver.data_file import FileWriter, decode_summary
-from corfu.archiver.file_selection import describe_file
-from corfu.archiver.file_tree import FileTree
-from corfu.archiver.manifest import Fingerprint, Manifest, files_digest
-from corfu.archiver.outline import Outline, encode_streams
-from corfu.archiver.settings import ArchiverSettings
-from corfu.archiver.stream_index import Indexer
+from corfu.archiver.files.catalog import Caches, Catalog
+from corfu.archiver.files.data_file import FileWriter, decode_summary
+from corfu.archiver.files.file_selection import describe_file
+from corfu.archiver.files.file_tree import FileTree
+from corfu.archiver.files.manifest import Fingerprint, Manifest, files_digest
+from corfu.archiver.files.outline import Outline, encode_streams
+from corfu.archiver.files.stream_index import Indexer
+from corfu.archiver.stores.settings import ArchiverSettings
 from corfu.formats.archived_entry import NO_DETAILS, Row
 from corfu.messages import StoredFile
 

@@ -5,8 +5,8 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from corfu.archiver.manifest import key_index_name
-from corfu.archiver.placement import FilePlacement
+from corfu.archiver.files.manifest import key_index_name
+from corfu.archiver.files.placement import FilePlacement
 from corfu.messages import ArchiveMember, ArchivePlacement
 from corfu.sequencer.leader.archive_members import next_members
 from corfu.types import Address

@@ -4,8 +4,8 @@ import sys
 
 import pytest
 
-from corfu.archiver.s3 import open_s3, parse_s3_url
-from corfu.archiver.store import StoreError
+from corfu.archiver.stores.s3 import open_s3, parse_s3_url
+from corfu.archiver.stores.store import StoreError
 from tests.integration.s3 import use_endpoint
 
 

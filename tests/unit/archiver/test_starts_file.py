@@ -3,9 +3,9 @@
 import pytest
 from msgspec.structs import replace
 
-from corfu.archiver.manifest import MANIFEST, Manifest, stored_file
-from corfu.archiver.starts_file import decode_starts, starts_name
-from corfu.archiver.store import BadFileError
+from corfu.archiver.files.manifest import MANIFEST, Manifest, stored_file
+from corfu.archiver.files.starts_file import decode_starts, starts_name
+from corfu.archiver.stores.store import BadFileError
 from tests.integration.releases import unpacked
 
 

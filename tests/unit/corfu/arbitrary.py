@@ -9,11 +9,11 @@ from typing import Any, get_type_hints
 from hypothesis import strategies as st
 
 from corfu.config import NOTICE_ENTRIES_MAX
+from corfu.formats.schema import field_names
 from corfu.keys import ClusterKeyId, KeyName
 from corfu.messages import KINDS, Message
 from corfu.messages.data import AlreadyWritten, Durable, Entry, HeldOffset
 from corfu.messages.units import Block, Inspect
-from corfu.schema import field_names
 from corfu.types import (
     OFFSET_MAX,
     Address,

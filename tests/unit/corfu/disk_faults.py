@@ -3,7 +3,7 @@
 import errno
 import random
 
-from corfu.tools.lab.sim.disk import SECTOR_BYTES, Crashed, FolderCopy, SimDisk
+from corfu.tools.lab.sim.machine.disk import SECTOR_BYTES, Crashed, FolderCopy, SimDisk
 
 
 class CrashingDisk(SimDisk):

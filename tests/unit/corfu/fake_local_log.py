@@ -11,7 +11,7 @@ from corfu.formats.entry_ids import ClientId
 from corfu.journal.execute import execute_all
 from corfu.journal.format import JournalSettings
 from corfu.ports import DiskOperation
-from corfu.tools.lab.sim.disk import SimDisk
+from corfu.tools.lab.sim.machine.disk import SimDisk
 
 
 class StallingWorker:

@@ -1,6 +1,6 @@
 """Test helpers: builds layouts from lists of chains."""
 
-from corfu.layout import Layout, Leader, Segment, Unit
+from corfu.cluster.layout import Layout, Leader, Segment, Unit
 from corfu.types import (
     NO_BALLOT,
     Address,

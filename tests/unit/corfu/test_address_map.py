@@ -2,8 +2,8 @@
 
 import pytest
 
-from corfu.address_map import AddressMap
-from corfu.addresses import parse_address as at
+from corfu.cluster.address_map import AddressMap
+from corfu.cluster.addresses import parse_address as at
 from corfu.errors import UsageError
 from corfu.runtime.address_book import AddressBook
 

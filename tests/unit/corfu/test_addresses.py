@@ -3,7 +3,7 @@ from __future__ import annotations
 import pytest
 
 import corfu
-from corfu.addresses import (
+from corfu.cluster.addresses import (
     format_tried,
     is_unspecified,
     parse_address,

@@ -9,7 +9,7 @@ import pytest
 
 import corfu
 from corfu import Position
-from corfu.addresses import parse_addresses
+from corfu.cluster.addresses import parse_addresses
 from corfu.keys import ClusterKey, Role
 from corfu.types import ClusterId
 from tests.sim.members import simulated

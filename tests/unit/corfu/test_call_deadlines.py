@@ -4,7 +4,7 @@ import asyncio
 
 from corfu.client.appends import deadlines
 from corfu.client.appends.packing import Call
-from corfu.tools.lab.sim.loop import VirtualLoop
+from corfu.tools.lab.sim.machine.loop import VirtualLoop
 
 
 def test_deadlines_still_expire_after_pruning_has_removed_every_call():

@@ -7,11 +7,11 @@ from collections.abc import Callable, Iterator
 
 import pytest
 
-from corfu.effects import Send
+from corfu.core.effects import Send
 from corfu.messages import Entries, Entry, Pong
 from corfu.ports import DiskOperation, Sync
 from corfu.runtime.committer import DEFERRED_READ_BYTES_MAX, MARK_IDLE_S, Committer
-from corfu.tools.lab.sim.loop import VirtualLoop
+from corfu.tools.lab.sim.machine.loop import VirtualLoop
 from corfu.types import Address, Incarnation, RequestId, State, UnitId
 from tests.unit.corfu.fake_commits import FakeJournal, FakeWorker
 

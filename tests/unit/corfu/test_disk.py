@@ -24,7 +24,7 @@ from corfu.ports import (
     WriteAt,
 )
 from corfu.runtime.disk import FileDisk
-from corfu.tools.lab.sim.disk import SimDisk
+from corfu.tools.lab.sim.machine.disk import SimDisk
 from tests.unit.corfu.journal_folder import IDENTITY, SETTINGS, data_record
 
 

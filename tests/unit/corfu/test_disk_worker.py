@@ -21,7 +21,7 @@ from corfu.ports import (
 )
 from corfu.runtime.disk import FileDisk
 from corfu.runtime.disk_worker import ThreadDiskWorker
-from corfu.tools.lab.sim.disk import SimDisk
+from corfu.tools.lab.sim.machine.disk import SimDisk
 
 
 class Loop:

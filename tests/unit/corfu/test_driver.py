@@ -12,14 +12,14 @@ from types import ModuleType
 import pytest
 
 from corfu.config import LinkSettings
-from corfu.effects import Effect, Fetch, Persist, Send
+from corfu.core.effects import Effect, Fetch, Persist, Send
 from corfu.fastpath import native
 from corfu.messages import Entries, Entry, GetSpace, GetStatus, Message, Ping, Pong, SpaceIs
 from corfu.ports import UnansweredError
 from corfu.runtime.committer import MARK_IDLE_S, SPARE_RETRY_S
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import fast_path_endpoint
-from corfu.tools.lab.sim.loop import VirtualLoop
+from corfu.tools.lab.sim.machine.loop import VirtualLoop
 from corfu.types import (
     Address,
     Digest,

@@ -3,9 +3,16 @@
 import cbor2
 import pytest
 
-from corfu import schema
+from corfu.cluster.goals import (
+    Goal,
+    GoalKind,
+    GoalRecord,
+    GoalStatus,
+    unwrap_from_status,
+    wrap_for_status,
+)
 from corfu.errors import WireError
-from corfu.goals import Goal, GoalKind, GoalRecord, GoalStatus, unwrap_from_status, wrap_for_status
+from corfu.formats import schema
 
 ID = bytes(range(16))
 

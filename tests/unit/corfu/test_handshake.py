@@ -14,7 +14,7 @@ from corfu import AccessError, UnavailableError
 from corfu.client.cluster import Cluster
 from corfu.client.settings import ClientSettings
 from corfu.config import LinkSettings
-from corfu.effects import Send
+from corfu.core.effects import Send
 from corfu.fastpath import native
 from corfu.keys import ClusterKey, Role
 from corfu.link import KeyPolicy
@@ -36,7 +36,7 @@ from corfu.messages import (
 )
 from corfu.ports import DeniedError, UnansweredError
 from corfu.runtime.endpoint import open_endpoint
-from corfu.tools.lab.sim.loop import VirtualLoop
+from corfu.tools.lab.sim.machine.loop import VirtualLoop
 from corfu.types import Address, State
 
 CLUSTER, ID = b"cluster1", b"entry-id-0000001"

@@ -23,7 +23,7 @@ from corfu.journal.format import (
 )
 from corfu.journal.planner import replace_file
 from corfu.ports import Allocate, DiskOperation, Remove, Rename, Sync, SyncFolder, WriteAt
-from corfu.tools.lab.sim.disk import SimDisk
+from corfu.tools.lab.sim.machine.disk import SimDisk
 from tests.unit.corfu.journal_folder import Folder, data_record
 
 pytestmark = pytest.mark.usefixtures("tails")

@@ -20,7 +20,7 @@ from corfu.journal.format import (
 from corfu.journal.planner import Journal
 from corfu.journal.recovery import Recovered, create, recover
 from corfu.ports import DiskOperation
-from corfu.tools.lab.sim.disk import Crashed
+from corfu.tools.lab.sim.machine.disk import Crashed
 from corfu.types import ClusterId, Incarnation
 from tests.size import some
 from tests.unit.corfu.disk_faults import CrashingDisk, durable_copy

@@ -18,7 +18,7 @@ from corfu.journal.format import (
     journal_name,
 )
 from corfu.journal.planner import Journal
-from corfu.tools.lab.sim.disk import Crashed, SimDisk
+from corfu.tools.lab.sim.machine.disk import Crashed, SimDisk
 from corfu.types import ClusterId, Incarnation
 from tests.size import sized
 from tests.unit.corfu.disk_faults import durable_copy, make_unreadable, truncate

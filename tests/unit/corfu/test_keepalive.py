@@ -7,7 +7,7 @@ import itertools
 import pytest
 
 from corfu.client.cluster import NEW_CLIENT_S
-from corfu.layout import Segment
+from corfu.cluster.layout import Segment
 from corfu.link.control import FRAGMENT_PROBE
 from corfu.link.keepalive import KEEPALIVE_RETRY_S, KEEPALIVE_S, Keepalives
 from corfu.types import Address, Offset, UnitId

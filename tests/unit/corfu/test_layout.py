@@ -3,8 +3,8 @@
 from hypothesis import given
 from hypothesis import strategies as st
 
-from corfu import schema
-from corfu.layout import Layout, Segment, merged, overlap, problems
+from corfu.cluster.layout import Layout, Segment, merged, overlap, problems
+from corfu.formats import schema
 from corfu.types import Offset, Range, UnitId
 from tests.unit.corfu.layouts import layout
 

@@ -5,9 +5,9 @@ import itertools
 import pytest
 from msgspec.structs import replace
 
-from corfu.link_meter import PEERS_MAX, PINGS_MAX, LinkMeter
+from corfu.core.link_meter import PEERS_MAX, PINGS_MAX, LinkMeter
+from corfu.core.timers import Timers
 from corfu.messages import NO_FAULTS, LinksMeasured, MeasureLinks, Pong
-from corfu.timers import Timers
 from corfu.types import Address, RequestId
 
 OWN = bytes(16)

@@ -6,7 +6,7 @@ import errno
 import pytest
 
 import corfu
-from corfu.tools.lab.sim.disk import SimDisk
+from corfu.tools.lab.sim.machine.disk import SimDisk
 from tests.sim.members import join, produce
 from tests.unit.corfu.fake_local_log import fake_log
 

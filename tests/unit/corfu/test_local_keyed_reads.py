@@ -7,7 +7,7 @@ import pytest
 import corfu
 import corfu.sync
 from corfu.storage_units.storage.posting_file import POSTINGS_PREFIX
-from corfu.tools.lab.sim.disk import SimDisk
+from corfu.tools.lab.sim.machine.disk import SimDisk
 from tests.keyed_reads import append_keys, check_keys, listed
 from tests.unit.corfu.fake_local_log import fake_log
 

@@ -22,7 +22,7 @@ from corfu.errors import (
     UnwrittenError,
     UsageError,
 )
-from corfu.tools.lab.sim.disk import SimDisk
+from corfu.tools.lab.sim.machine.disk import SimDisk
 from corfu.types import Offset, Position, State
 from tests.unit.corfu.fake_local_log import fake_log
 

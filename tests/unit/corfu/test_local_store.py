@@ -19,7 +19,7 @@ from corfu.journal.execute import execute_all
 from corfu.journal.format import JournalIdentity, JournalSettings
 from corfu.journal.recovery import recover
 from corfu.ports import WriteAt
-from corfu.tools.lab.sim.disk import Crashed
+from corfu.tools.lab.sim.machine.disk import Crashed
 from corfu.types import ClusterId, Incarnation, Offset
 from tests.size import sized, some
 from tests.unit.corfu.disk_faults import CrashingDisk

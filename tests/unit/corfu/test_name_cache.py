@@ -8,10 +8,10 @@ from collections.abc import Callable, Iterator
 import pytest
 
 from corfu.messages import Message, Ping, Pong
-from corfu.name_cache import NEGATIVE_TTL_S, SILENT_S, TTL_S, NameCache
 from corfu.ports import UnansweredError
 from corfu.runtime.driver import Driver
-from corfu.tools.lab.sim.loop import VirtualLoop
+from corfu.runtime.name_cache import NEGATIVE_TTL_S, SILENT_S, TTL_S, NameCache
+from corfu.tools.lab.sim.machine.loop import VirtualLoop
 from corfu.types import Address, UnitId
 from tests.unit.corfu.fake_datagrams import PEER, FakeDatagrams, new_link
 

@@ -4,8 +4,15 @@ import pytest
 
 from corfu import codec
 from corfu import messages as m
+from corfu.cluster.goals import (
+    Goal,
+    GoalKind,
+    GoalRecord,
+    GoalStatus,
+    unwrap_from_status,
+    wrap_for_status,
+)
 from corfu.formats.archive_filter import ArchiveFilter
-from corfu.goals import Goal, GoalKind, GoalRecord, GoalStatus, unwrap_from_status, wrap_for_status
 from corfu.messages import overloads as o
 from corfu.types import Position, RequestId
 

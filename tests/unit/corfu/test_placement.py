@@ -7,7 +7,7 @@ from itertools import permutations
 
 import pytest
 
-from corfu.placement import (
+from corfu.cluster.placement import (
     Placement,
     UnitLocation,
     after_move,

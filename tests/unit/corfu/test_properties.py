@@ -8,9 +8,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from corfu import schema
+from corfu.cluster.layout import Layout, Segment, merged, overlap, problems
 from corfu.codec import Frame
-from corfu.layout import Layout, Segment, merged, overlap, problems
+from corfu.formats import schema
 from corfu.link.control import FLAG_TRANSFER
 from corfu.link.counters import LinkCounters
 from corfu.link.reassembly import Reassembly

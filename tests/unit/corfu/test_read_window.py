@@ -2,8 +2,8 @@
 
 import pytest
 
+from corfu.core.scheduler import CLIENT_REQUESTS_MAX
 from corfu.messages import Entries, Read
-from corfu.scheduler import CLIENT_REQUESTS_MAX
 from tests.unit.corfu.link_world import A, B, Faults, World, ping
 
 pytestmark = pytest.mark.rule("reads-fit-the-queue")

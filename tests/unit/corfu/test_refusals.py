@@ -3,6 +3,7 @@
 import pytest
 
 from corfu import messages
+from corfu.cluster.trim_holds import HELD_BACK
 from corfu.errors import LimitError, NotMarkedError, TableDroppedError, UsageError
 from corfu.messages import Rejected, Rejection
 from corfu.refusals import (
@@ -14,7 +15,6 @@ from corfu.refusals import (
     error_of,
     with_code,
 )
-from corfu.trim_holds import HELD_BACK
 
 # The current text, the released text, and its exception. Never edit a released text.
 GOLDEN = [

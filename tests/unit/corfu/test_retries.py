@@ -3,7 +3,7 @@
 import pytest
 
 from corfu import errors
-from corfu.retries import LASTING_ERRORS, ConsumerBackoff, retry
+from corfu.api.retries import LASTING_ERRORS, ConsumerBackoff, retry
 
 OUTAGE, CONFLICT = errors.UnavailableError("no leader"), errors.ChangedError("changed")
 LASTING = [errors.OldReplicaError(("replica 1",)), errors.ArchiveFileError("1.data", "missing")]

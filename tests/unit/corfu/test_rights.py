@@ -5,8 +5,7 @@ import random
 import pytest
 
 import corfu
-from corfu.keys import ClusterKey, Role, parse_key
-from corfu.rights import (
+from corfu.cluster.rights import (
     CLUSTER_NAME,
     Operation,
     QuotaChange,
@@ -17,6 +16,7 @@ from corfu.rights import (
     RuleSet,
     quotas_in_force,
 )
+from corfu.keys import ClusterKey, Role, parse_key
 
 TOPIC, GROUP = ResourceType.TOPIC, ResourceType.GROUP
 IMPLIED_BY = {

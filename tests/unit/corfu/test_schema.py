@@ -8,8 +8,8 @@ import cbor2
 import pytest
 from msgspec import Struct
 
-from corfu import schema
 from corfu.errors import WireError
+from corfu.formats import schema
 from corfu.types import OFFSET_MAX, Address, ClusterId, Incarnation, Offset, Range
 
 

@@ -6,7 +6,7 @@ from contextlib import closing
 import pytest
 
 from corfu.runtime.event_loop import shielded, wait_until_done
-from corfu.tools.lab.sim.loop import VirtualLoop
+from corfu.tools.lab.sim.machine.loop import VirtualLoop
 
 
 @pytest.mark.parametrize(

@@ -15,10 +15,10 @@ from opentelemetry.sdk.trace.export.in_memory_span_exporter import InMemorySpanE
 from opentelemetry.trace import SpanKind, StatusCode
 
 import corfu
+from corfu.api.telemetry import trace_calls
 from corfu.client.log_client import LogClient
 from corfu.errors import NotAppendedError, UnwrittenError, UsageError
 from corfu.messages import GetToken, Message
-from corfu.telemetry import trace_calls
 from corfu.types import Address, Offset, Position
 from tests.unit.corfu.client_world import DROP, Drop, FakeCluster, run
 

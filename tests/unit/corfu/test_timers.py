@@ -2,7 +2,7 @@
 
 import pytest
 
-from corfu.timers import Timers
+from corfu.core.timers import Timers
 
 
 def test_deadline_follows_the_first_timer_wherever_it_is_set():

@@ -2,12 +2,18 @@
 
 import pytest
 
-from corfu import schema
+from corfu.cluster.trim_holds import (
+    UNLIMITED,
+    LimitReason,
+    TopicRetention,
+    TopicRetentions,
+    TrimHolds,
+)
+from corfu.formats import schema
 from corfu.formats.disk_reserve import Reserve, reserve_of
 from corfu.formats.entry import encode_entry
 from corfu.formats.labels import Label, encode_headers
 from corfu.messages import CELL_BYTES_MAX, Cell, Retention
-from corfu.trim_holds import UNLIMITED, LimitReason, TopicRetention, TopicRetentions, TrimHolds
 
 
 def holds(trim_mark=0, **values):

@@ -15,7 +15,7 @@ import pytest
 import uvloop
 
 from corfu.config import LOOPBACK_DATAGRAM_BYTES_MAX, LinkSettings
-from corfu.effects import Effect, Send
+from corfu.core.effects import Effect, Send
 from corfu.fastpath import native
 from corfu.keys import ClusterKey, Role
 from corfu.link import KeyPolicy, Link

@@ -8,7 +8,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from corfu.codec import Frame, decode_untrusted, encode_frame
-from corfu.schema import INTEGER_MAX
+from corfu.formats.schema import INTEGER_MAX
 from corfu.types import ClusterId, Epoch, Incarnation, Offset, RequestId
 
 U64 = st.integers(0, INTEGER_MAX)

@@ -8,8 +8,8 @@ from types import ModuleType
 from hypothesis import given
 from hypothesis import strategies as st
 
+from corfu.formats.schema import INTEGER_MAX
 from corfu.messages import GetTail, GetToken
-from corfu.schema import INTEGER_MAX
 from corfu.sequencer.handlers import grants as fallback
 from corfu.sequencer.handlers.tokens import TokenHandler
 from corfu.sequencer.settings import TOKENS_PER_REQUEST_MAX, SequencerSettings

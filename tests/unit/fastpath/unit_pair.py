@@ -8,7 +8,7 @@ from types import ModuleType
 
 from msgspec.structs import replace
 
-from corfu.effects import Effect, Fetch, Send
+from corfu.core.effects import Effect, Fetch, Send
 from corfu.journal.execute import execute_all
 from corfu.journal.recovery import allocate_spares
 from corfu.messages import Deliver, Durable, FanOutWrite, Message, Offer, Read, Write

@@ -13,10 +13,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from types import ModuleType
 
-from corfu.effects import Effect, Notify, Send
+from corfu.cluster.layout import Leader, Replica, Unit
+from corfu.core.effects import Effect, Notify, Send
 from corfu.journal.execute import execute_all
 from corfu.journal.format import JournalSettings
-from corfu.layout import Leader, Replica, Unit
 from corfu.messages import GetToken, Grant, Message, Probe, Probed
 from corfu.sequencer.events import Alarm, ReplicaRemoved, TermStarted
 from corfu.sequencer.paxos.storage import (
@@ -37,7 +37,7 @@ from corfu.sequencer.state.model import (
     SealedUnit,
     enabling_command,
 )
-from corfu.tools.lab.sim.disk import SimDisk
+from corfu.tools.lab.sim.machine.disk import SimDisk
 from corfu.types import (
     Address,
     Ballot,

@@ -7,14 +7,14 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
-from corfu.layout import Replica, Unit
+from corfu.cluster.layout import Replica, Unit
 from corfu.sequencer.address_updater import AddressUpdater
 from corfu.sequencer.process import ReplicaProcess
 from corfu.sequencer.state.membership import is_listed
 from corfu.sequencer.state.model import MoveReplica, changes_membership, encode
 from corfu.sequencer.units.tracker import UnitLocator
-from corfu.tools.lab.sim.disk_worker import SimDiskWorker
-from corfu.tools.lab.sim.network import SimDatagrams
+from corfu.tools.lab.sim.machine.disk_worker import SimDiskWorker
+from corfu.tools.lab.sim.machine.network import SimDatagrams
 from corfu.tools.lab.sim.world import Host, World
 from corfu.types import Address, Incarnation, ReplicaId, UnitId
 from tests.unit.sequencer.leader.term_harness import client, core, granting, in_world, leader, until

@@ -8,7 +8,7 @@ from types import ModuleType
 from typing import TYPE_CHECKING
 
 from corfu import codec
-from corfu.effects import Send
+from corfu.core.effects import Send
 from corfu.messages import Entries, Message
 from corfu.storage_units.unit import StorageUnit
 from corfu.types import Address, ClusterId

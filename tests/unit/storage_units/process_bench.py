@@ -8,8 +8,8 @@ from dataclasses import dataclass, field
 
 from msgspec.structs import replace
 
-from corfu.effects import Effect
-from corfu.layout import Layout, Unit
+from corfu.cluster.layout import Layout, Unit
+from corfu.core.effects import Effect
 from corfu.link import Link
 from corfu.messages import (
     Message,
@@ -23,10 +23,10 @@ from corfu.runtime.driver import Driver
 from corfu.storage_units.process import UnitProcess, format_unit
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.storage.identity import UnitIdentity, read_identity
-from corfu.tools.lab.sim.disk import SimDisk
-from corfu.tools.lab.sim.disk_worker import DiskLatency, SimDiskWorker
-from corfu.tools.lab.sim.loop import VirtualLoop
-from corfu.tools.lab.sim.network import NetworkSettings, SimNetwork
+from corfu.tools.lab.sim.machine.disk import SimDisk
+from corfu.tools.lab.sim.machine.disk_worker import DiskLatency, SimDiskWorker
+from corfu.tools.lab.sim.machine.loop import VirtualLoop
+from corfu.tools.lab.sim.machine.network import NetworkSettings, SimNetwork
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId, SyncMode
 from tests.unit.storage_units.unit_bench import (
     CLUSTER,

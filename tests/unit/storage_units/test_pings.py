@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from corfu.effects import Send
+from corfu.core.effects import Send
 from corfu.messages import Ping, Pong, SilentUnit
 from corfu.types import Address, RequestId, UnitId
 from tests.unit.storage_units.unit_bench import LEADER, OTHER, Bench, layout, unit_value, write

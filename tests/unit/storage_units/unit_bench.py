@@ -11,10 +11,10 @@ from typing import ClassVar
 from msgspec.structs import replace
 
 from corfu import codec
-from corfu.effects import Effect, Fetch, Persist, Send, SendEncoded
+from corfu.cluster.layout import Layout, Leader, Replica, Segment, Unit
+from corfu.core.effects import Effect, Fetch, Persist, Send, SendEncoded
 from corfu.journal.execute import execute_all
 from corfu.journal.recovery import allocate_spares
-from corfu.layout import Layout, Leader, Replica, Segment, Unit
 from corfu.messages import (
     Durable,
     Fill,

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corfu.layout import Layout, Leader, Replica, Segment, Unit
+from corfu.cluster.layout import Layout, Leader, Replica, Segment, Unit
 from corfu.messages import ReplicaRole, StatusIs, UnitStatus
 from corfu.types import (
     NO_INCARNATION,

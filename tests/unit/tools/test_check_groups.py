@@ -18,7 +18,7 @@ from corfu.tools.lab.history.files import (
 )
 from corfu.tools.lab.history.summary import summary_of
 from corfu.tools.lab.history.violations import STREAM_RULES
-from corfu.tools.lab.sim.groups import check_range_change
+from corfu.tools.lab.sim.clients.groups import check_range_change
 from corfu.tools.lab.workload.records import RECORD_KEYS
 from corfu.tools.operations import Append, Cursors, FinalLog, Handling, Join, Reset, Scan, Trim
 from corfu.types import Position

@@ -4,7 +4,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from corfu.health import (
+from corfu.cluster.layout import Segment, Unit
+from corfu.cluster.placement import location_counters
+from corfu.health.summary import (
     assess,
     leader_of,
     with_disk_usage,
@@ -14,9 +16,7 @@ from corfu.health import (
     with_socket_buffers,
     with_vacancies,
 )
-from corfu.layout import Segment, Unit
 from corfu.messages import VACANCY_COUNTER, RebuildStatus, ReplicaStatus
-from corfu.placement import location_counters
 from corfu.tools.cli.reports.placement_status import with_placement, zone_lines
 from corfu.types import NO_INCARNATION, Address, Epoch, Offset, UnitId
 from tests.unit.tools.statuses import (

@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from corfu.health import assess
-from corfu.layout import Layout, Leader, Replica, Segment, Unit
+from corfu.cluster.layout import Layout, Leader, Replica, Segment, Unit
+from corfu.health.summary import assess
 from corfu.messages import ReplicaRole, StatusIs, UnitStatus
 from corfu.tools.lab.nemesis.plan import FaultKind, survivable_kinds
 from corfu.tools.lab.nemesis.victims import (

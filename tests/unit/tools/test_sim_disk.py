@@ -10,9 +10,9 @@ import random
 import pytest
 
 from corfu.ports import Allocate, Disk, DiskOperation, DiskWorker, Sync, SyncFolder, WriteAt
-from corfu.tools.lab.sim.disk import SECTOR_BYTES, Crashed, SimDisk
-from corfu.tools.lab.sim.disk_worker import DiskLatency, SimDiskWorker
-from corfu.tools.lab.sim.loop import VirtualLoop
+from corfu.tools.lab.sim.machine.disk import SECTOR_BYTES, Crashed, SimDisk
+from corfu.tools.lab.sim.machine.disk_worker import DiskLatency, SimDiskWorker
+from corfu.tools.lab.sim.machine.loop import VirtualLoop
 
 OLD, NEW = b"o" * SECTOR_BYTES, b"n" * SECTOR_BYTES
 

@@ -8,10 +8,10 @@ from dataclasses import replace
 
 import pytest
 
-from corfu.tools.lab.sim.bit_rot import BitRot
-from corfu.tools.lab.sim.machine_faults import MachineFaults
-from corfu.tools.lab.sim.nemesis import Nemesis
-from corfu.tools.lab.sim.network_faults import NetworkFaults
+from corfu.tools.lab.sim.fault.bit_rot import BitRot
+from corfu.tools.lab.sim.fault.machine_faults import MachineFaults
+from corfu.tools.lab.sim.fault.nemesis import Nemesis
+from corfu.tools.lab.sim.fault.network_faults import NetworkFaults
 from corfu.tools.lab.sim.options import (
     BASE_KINDS,
     EXTRA_KINDS,

@@ -5,8 +5,8 @@ import random
 
 import pytest
 
-from corfu.tools.lab.sim.loop import VirtualLoop
-from corfu.tools.lab.sim.network import NetworkSettings, SimNetwork
+from corfu.tools.lab.sim.machine.loop import VirtualLoop
+from corfu.tools.lab.sim.machine.network import NetworkSettings, SimNetwork
 from corfu.types import Address
 
 A, B = Address("10.0.0.1", 1), Address("10.0.0.2", 2)

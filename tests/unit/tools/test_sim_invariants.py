@@ -2,7 +2,7 @@ from __future__ import annotations
 
 import pytest
 
-from corfu.tools.lab.sim.invariants import RuleBroken, reports_violation
+from corfu.tools.lab.sim.checks.invariants import RuleBroken, reports_violation
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
 

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 import pytest
 
 from corfu.errors import UsageError
-from corfu.tools.lab.sim.loop import (
+from corfu.tools.lab.sim.machine.loop import (
     FAILURE_GRACE_S,
     SimulationError,
     SimulationStalled,
@@ -310,7 +310,7 @@ def test_note_same_parts_same_hash_other_time_other_hash() -> None:
 
 _PROGRAM = """
 import asyncio, random
-from corfu.tools.lab.sim.loop import VirtualLoop
+from corfu.tools.lab.sim.machine.loop import VirtualLoop
 loop, rng = VirtualLoop(), random.Random(5)
 async def worker(name):
     for step in range(20):

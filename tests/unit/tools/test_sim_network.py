@@ -10,8 +10,8 @@ from dataclasses import replace
 import pytest
 
 from corfu.ports import Datagrams
-from corfu.tools.lab.sim.loop import VirtualLoop
-from corfu.tools.lab.sim.network import NetworkSettings, PathFault, SimDatagrams, SimNetwork
+from corfu.tools.lab.sim.machine.loop import VirtualLoop
+from corfu.tools.lab.sim.machine.network import NetworkSettings, PathFault, SimDatagrams, SimNetwork
 from corfu.types import Address
 
 A, B, C = (Address("10.0.0.1", port) for port in (1, 2, 3))

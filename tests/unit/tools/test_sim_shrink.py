@@ -7,7 +7,7 @@ from dataclasses import replace
 import pytest
 
 from corfu.tools.lab.sim.draw import draw
-from corfu.tools.lab.sim.nemesis import Fault
+from corfu.tools.lab.sim.fault.nemesis import Fault
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK, Options
 from corfu.tools.lab.sim.overrides import (
     OverrideError,

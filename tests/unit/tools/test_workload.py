@@ -15,7 +15,7 @@ import pytest
 from corfu.errors import AppendUnknownError, NotAppendedError, UsageError
 from corfu.log import Log
 from corfu.tools.lab.history.operations import Append, Fill, Operation, Outcome, Scan, Trim
-from corfu.tools.lab.sim import queues, transactions
+from corfu.tools.lab.sim.clients import queues, transactions
 from corfu.tools.lab.workload import (
     final_log,
     members,
@@ -91,7 +91,7 @@ def test_workload_uses_every_operation_that_a_log_has() -> None:
             if owner in ("self.log", "self._log", "log"):
                 used.add(node.func.attr)
     # The simulator does not depend on pyarrow, and a listing is no operation on the log's contents.
-    # tests/sim/test_arrow.py and tests/unit/corfu/test_api_arguments.py cover these.
+    # tests/sim/reads/test_arrow.py and tests/unit/corfu/test_api_arguments.py cover these.
     untested = {"scan_arrow", "follow_arrow", "to_arrow", "streams"}
     # In tests/sim, test_backlog.py, test_queue_changes.py and test_tables.py cover these.
     untested |= {"queue_stats", "group_lag", "cancel_job", "replay_dead_letters", "drop_queue"}

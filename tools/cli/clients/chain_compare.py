@@ -6,8 +6,8 @@ import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
+from corfu.cluster.layout import Layout, overlap
 from corfu.config import BLOCK_OFFSETS
-from corfu.layout import Layout, overlap
 from corfu.messages import InspectedOffset
 from corfu.types import Offset, Range, State, UnitId
 

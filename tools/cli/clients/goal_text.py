@@ -4,7 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from corfu.goals import REPLICA_GOAL_KINDS, CopiesChange, Goal, GoalKind, GoalRecord, GoalStatus
+from corfu.cluster.goals import (
+    REPLICA_GOAL_KINDS,
+    CopiesChange,
+    Goal,
+    GoalKind,
+    GoalRecord,
+    GoalStatus,
+)
 from corfu.messages import StatusIs
 
 from .retirement_text import move_progress

@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
 from corfu.backlog.statistics import RecordLag
-from corfu.client.directory import checked_name
+from corfu.client.directory.client import checked_name
 from corfu.client.log_client import LogClient
 from corfu.messages import NO_MEMBER, GroupIs, GroupSummary, MemberId, name_problem
 from corfu.tools.cli.common.failure import CommandError, Status

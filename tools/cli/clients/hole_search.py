@@ -7,8 +7,8 @@ import enum
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, replace
 
+from corfu.cluster.layout import Layout, Segment, Unit, overlap
 from corfu.config import BLOCK_OFFSETS
-from corfu.layout import Layout, Segment, Unit, overlap
 from corfu.messages import Inspect, Inspected, InspectedOffset, TailSample
 from corfu.types import JUNK_ID, Digest, Offset, Range, State, UnitId
 

@@ -6,9 +6,9 @@ import math
 from collections.abc import Callable, Mapping, Sequence
 
 from corfu.client.cluster import Cluster
+from corfu.cluster.maintenance import detached_units
 from corfu.errors import CorfuError, UnavailableError
-from corfu.health import all_chains, is_up, rebuild_problems, released_problems
-from corfu.maintenance import detached_units
+from corfu.health.summary import all_chains, is_up, rebuild_problems, released_problems
 from corfu.messages import (
     CountsAre,
     GetCounts,

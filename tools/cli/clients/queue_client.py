@@ -9,9 +9,9 @@ from typing import NamedTuple
 
 from corfu.backlog.queue_lookup import queue_info
 from corfu.backlog.statistics import QueueStats, queue_stats
-from corfu.client.directory import nearest
+from corfu.client.directory.client import nearest
 from corfu.client.log_client import LogClient
-from corfu.limits import ClusterLimit, usage_in
+from corfu.cluster.limits import ClusterLimit, usage_in
 from corfu.messages import (
     QUEUE_GROUP_SUFFIX,
     QUEUE_PREFIX,

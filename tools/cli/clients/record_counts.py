@@ -8,7 +8,7 @@ from dataclasses import dataclass, field
 from itertools import islice
 from typing import NamedTuple
 
-from corfu.backend import KEPT
+from corfu.api.backend import KEPT
 from corfu.client.log_client import LogClient
 from corfu.errors import ConflictError, MissingCodecError, TrimmedError, WireError
 from corfu.formats.compression import EntryCodec, MissingCodec

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from typing import NamedTuple
 
-from corfu.goals import Goal
-from corfu.health import percent
+from corfu.cluster.goals import Goal
+from corfu.cluster.retirement import MOVE, REMOVED, is_retirement, moving_units, segments_with
+from corfu.health.summary import percent
 from corfu.messages import StatusIs
-from corfu.retirement import MOVE, REMOVED, is_retirement, moving_units, segments_with
 from corfu.types import Offset, UnitId
 
 

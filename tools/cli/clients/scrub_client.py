@@ -7,7 +7,7 @@ import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
-from corfu.health import leader_of
+from corfu.health.summary import leader_of
 from corfu.messages import Scrub, ScrubIs, StatusIs, UnitStatus
 from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.cli.common.failure import CommandError, Status

@@ -5,8 +5,8 @@ from __future__ import annotations
 import asyncio
 from dataclasses import dataclass
 
-from corfu.addresses import parse_addresses
-from corfu.health import Health, leader_of
+from corfu.cluster.addresses import parse_addresses
+from corfu.health.summary import Health, leader_of
 from corfu.messages import ReplicaRole, ReplicaStatus, StatusIs, Transfer
 from corfu.tools.cli.clients.admin_client import connect_admin
 from corfu.tools.cli.common.failure import CommandError, Status

@@ -5,13 +5,13 @@ from __future__ import annotations
 import asyncio
 from typing import NamedTuple
 
-from corfu.client.archive import NO_ARCHIVER
+from corfu.client.archive.client import NO_ARCHIVER
+from corfu.client.directory.trim_holds import read_trim_holds
 from corfu.client.log_client import LogClient
-from corfu.client.trim_holds import read_trim_holds
-from corfu.display import retention_text, size_text
 from corfu.errors import UnavailableError
 from corfu.formats.archive_results import ArchiveUsage
 from corfu.messages import PolicyOwner, Retention, StreamPolicy, StreamState
+from corfu.text.display import retention_text, size_text
 from corfu.tools.cli.common.common_options import request_deadline
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import warn

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corfu.client.directory import nearest
+from corfu.client.directory.client import nearest
 from corfu.client.log_client import LogClient
 from corfu.messages import GuardedInfo, GuardedKind, name_problem
 from corfu.tools.cli.common.common_options import request_deadline

@@ -7,7 +7,7 @@ import time
 
 import click
 
-from corfu.addresses import is_name, parse_address, parse_addresses
+from corfu.cluster.addresses import is_name, parse_address, parse_addresses
 from corfu.errors import UsageError
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.single_option import SingleOption

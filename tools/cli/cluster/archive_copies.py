@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corfu.addresses import parse_addresses
+from corfu.cluster.addresses import parse_addresses
 from corfu.tools.cli.clients.admin_client import AdminClient, with_any_key
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import use_key

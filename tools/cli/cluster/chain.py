@@ -10,11 +10,11 @@ from functools import partial
 import click
 from rich.table import Table
 
-from corfu.display import duration_text
-from corfu.goals import GoalKind
-from corfu.health import Health, all_chains, percent, read_only_chains
+from corfu.cluster.goals import GoalKind
+from corfu.cluster.retirement import MOVE
+from corfu.health.summary import Health, all_chains, percent, read_only_chains
 from corfu.messages import RebuildStatus, StatusIs
-from corfu.retirement import MOVE
+from corfu.text.display import duration_text
 from corfu.tools.cli.clients.admin_client import AdminClient, cluster_health, run_admin
 from corfu.tools.cli.clients.chain_compare import Difference, compare
 from corfu.tools.cli.clients.goal_client import new_goal

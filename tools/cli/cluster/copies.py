@@ -6,8 +6,8 @@ import json
 
 import click
 
+from corfu.cluster.goals import CopiesChange, GoalKind, GoalRecord, GoalStatus
 from corfu.config import CHAIN_UNITS_MAX, MIN_REPLICAS_DEFAULT
-from corfu.goals import CopiesChange, GoalKind, GoalRecord, GoalStatus
 from corfu.messages import StatusIs
 from corfu.tools.cli.clients.goal_client import new_goal
 from corfu.tools.cli.clients.goal_text import goal_as_json, goal_progress

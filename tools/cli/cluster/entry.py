@@ -10,11 +10,10 @@ from dataclasses import dataclass, field, replace
 
 import click
 
-from corfu.addresses import parse_addresses
-from corfu.client.stream_listing import StreamListing
-from corfu.display import exact_time_text
+from corfu.client.directory.stream_listing import StreamListing
+from corfu.cluster.addresses import parse_addresses
+from corfu.cluster.layout import Layout, Unit
 from corfu.errors import WireError
-from corfu.escaping import escape_name
 from corfu.formats.archive_results import ArchiveProblem, EntryPage
 from corfu.formats.archived_entry import Row, decode_rows, joined_head
 from corfu.formats.compression import Compression, EntryCodec, MissingCodec
@@ -32,8 +31,7 @@ from corfu.formats.entry_ids import client_of
 from corfu.formats.labels import NO_STREAM, BatchLabel, batch_indexes, batch_labels, summary_of
 from corfu.formats.large import is_main, is_part, parts_of
 from corfu.formats.value import Value
-from corfu.health import Health
-from corfu.layout import Layout, Unit
+from corfu.health.summary import Health
 from corfu.messages import (
     EVERY_START,
     Copy,
@@ -47,6 +45,8 @@ from corfu.messages import (
     ReadArchive,
     StreamsAre,
 )
+from corfu.text.display import exact_time_text
+from corfu.text.escaping import escape_name
 from corfu.tools.cli.clients.admin_client import AdminClient, connect_admin
 from corfu.tools.cli.clients.hole_search import Age, Diagnosis, HoleState, age_of, diagnose, inspect
 from corfu.tools.cli.common.arguments import PLACE, OffsetCommand, PlaceArgument

@@ -8,7 +8,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 import click
 
 from corfu.client.cluster import Cluster
-from corfu.goals import Goal, GoalRecord, GoalStatus
+from corfu.cluster.goals import Goal, GoalRecord, GoalStatus
 from corfu.messages import GoalIs, StatusIs
 from corfu.tools.cli.clients.goal_client import (
     WATCH_TIMEOUT_S,

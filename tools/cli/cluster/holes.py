@@ -10,8 +10,8 @@ from dataclasses import dataclass
 import click
 from rich.text import Text
 
-from corfu.addresses import parse_addresses
-from corfu.layout import Layout
+from corfu.cluster.addresses import parse_addresses
+from corfu.cluster.layout import Layout
 from corfu.messages import CountsAre, GetCounts, GetHoles, HolesAre, SlowClient
 from corfu.tools.cli.clients.admin_client import AdminClient, connect_admin
 from corfu.tools.cli.clients.hole_search import HoleRun, HoleSearch, HoleState

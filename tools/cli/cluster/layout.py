@@ -7,10 +7,10 @@ import json
 import click
 from msgspec.structs import replace
 
-from corfu.display import timestamp_text
-from corfu.health import Health
-from corfu.layout import Layout
+from corfu.cluster.layout import Layout
+from corfu.health.summary import Health
 from corfu.messages import StatusIs
+from corfu.text.display import timestamp_text
 from corfu.tools.cli.clients.admin_client import AdminClient, run_admin
 from corfu.tools.cli.common.common_options import CommonOptions, common_options
 from corfu.tools.cli.common.failure import CommandError, Status

@@ -7,12 +7,12 @@ from collections.abc import Callable, Sequence
 
 import click
 
-from corfu.addresses import parse_addresses
-from corfu.display import duration_text, size_text
-from corfu.health import is_retired
-from corfu.maintenance import DURATION_S_MAX
+from corfu.cluster.addresses import parse_addresses
+from corfu.cluster.maintenance import DURATION_S_MAX
+from corfu.cluster.placement import location_of
+from corfu.health.summary import is_retired
 from corfu.messages import MaintenanceIs, UnitMaintenance
-from corfu.placement import location_of
+from corfu.text.display import duration_text, size_text
 from corfu.tools.cli.clients.admin_client import connect_admin
 from corfu.tools.cli.clients.maintenance_client import (
     end_maintenance,

@@ -8,11 +8,11 @@ from collections.abc import Iterable, Sequence
 
 import click
 
-from corfu.addresses import parse_addresses, parse_reachable
+from corfu.cluster.addresses import parse_addresses, parse_reachable
+from corfu.cluster.goals import NO_REPLICA, REPLICA_GOAL_KINDS, Goal, GoalKind, GoalStatus
+from corfu.cluster.layout import Replica
 from corfu.errors import UsageError
-from corfu.goals import NO_REPLICA, REPLICA_GOAL_KINDS, Goal, GoalKind, GoalStatus
-from corfu.health import Health, even_size_remarks
-from corfu.layout import Replica
+from corfu.health.summary import Health, even_size_remarks
 from corfu.messages import StatusIs
 from corfu.sequencer.state.membership import REPLICAS_MAX
 from corfu.tools.cli.clients.admin_client import ask_replicas, cluster_health

@@ -10,7 +10,7 @@ from pathlib import Path
 
 import click
 
-from corfu.addresses import parse_addresses
+from corfu.cluster.addresses import parse_addresses
 from corfu.messages import OffsetRun
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.archive import config_of

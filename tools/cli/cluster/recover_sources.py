@@ -15,7 +15,7 @@ from typing import Any
 
 import click
 
-from corfu.addresses import parse_reachable
+from corfu.cluster.addresses import parse_reachable
 from corfu.config import LinkSettings
 from corfu.errors import CorruptionError, UnavailableError, UsageError
 from corfu.fastpath import native as compiled

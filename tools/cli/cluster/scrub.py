@@ -13,8 +13,8 @@ from rich.live import Live
 from rich.progress_bar import ProgressBar
 from rich.table import Table
 
-from corfu.addresses import parse_addresses
-from corfu.health import assess
+from corfu.cluster.addresses import parse_addresses
+from corfu.health.summary import assess
 from corfu.messages import ScrubIs
 from corfu.tools.cli.clients.admin_client import AdminClient, connect_admin
 from corfu.tools.cli.clients.scrub_client import ScrubProgress, best_status, scrub_text, start_scrub

@@ -6,8 +6,8 @@ import json
 
 import click
 
-from corfu.cluster_features import NEWEST_VERSION
-from corfu.health import Health
+from corfu.cluster.features import NEWEST_VERSION
+from corfu.health.summary import Health
 from corfu.keys import Role
 from corfu.tools.cli.clients.admin_client import cluster_health
 from corfu.tools.cli.clients.sequencer_client import (

@@ -21,12 +21,12 @@ from rich.segment import Segment
 from rich.table import Table
 from rich.text import Text
 
-from corfu.departures import departure_text
-from corfu.display import duration_text
+from corfu.cluster.goals import GoalStatus
 from corfu.errors import CorfuError
-from corfu.goals import GoalStatus
-from corfu.health import rebuild_problems
+from corfu.health.departures import departure_text
+from corfu.health.summary import rebuild_problems
 from corfu.messages import StatusIs
+from corfu.text.display import duration_text
 from corfu.tools.cli.clients.goal_text import goal_progress
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import CommandError

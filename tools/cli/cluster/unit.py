@@ -6,7 +6,7 @@ import json
 
 import click
 
-from corfu.goals import GoalKind
+from corfu.cluster.goals import GoalKind
 from corfu.messages import StatusIs
 from corfu.tools.cli.clients.admin_client import cluster_health
 from corfu.tools.cli.clients.goal_client import new_goal

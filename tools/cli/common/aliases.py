@@ -11,7 +11,7 @@ from typing import Any
 
 import click
 
-from corfu.aliases import aliased_value
+from corfu.text.aliases import aliased_value
 
 
 class AliasedGroup(click.Group):

@@ -7,9 +7,9 @@ from typing import cast
 
 import click
 
+from corfu.api.opening import dictionaries_of
 from corfu.errors import UsageError
 from corfu.formats.compression import LEVELS_MAX, CodecName, Compression
-from corfu.opening import dictionaries_of
 
 from .failure import CommandError, Status
 from .options import Command

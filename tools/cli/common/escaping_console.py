@@ -11,7 +11,7 @@ from rich.segment import Segment, Segments
 from rich.table import Table
 from rich.text import Text
 
-from corfu.escaping import escape_text
+from corfu.text.escaping import escape_text
 
 _WRAPPED_ROWS_MAX = 500
 """Rich needs about a millisecond to lay out a row, so longer tables are printed as plain lines."""

@@ -6,8 +6,8 @@ import sys
 from collections.abc import Sequence
 from typing import TYPE_CHECKING, Any
 
-from corfu.display import counted as counted
-from corfu.escaping import escape_name
+from corfu.text.display import counted as counted
+from corfu.text.escaping import escape_name
 from corfu.types import Incarnation, Offset, UnitId
 
 if TYPE_CHECKING:

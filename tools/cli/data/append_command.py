@@ -12,7 +12,7 @@ from typing import Any, BinaryIO
 import click
 
 import corfu
-from corfu.client.directory import checked_name
+from corfu.client.directory.client import checked_name
 from corfu.formats.entry import RECORD_BYTES_MAX
 from corfu.formats.labels import Headers
 from corfu.formats.large import LARGE_BYTES_MAX, LARGE_LABEL_BYTES_MAX

@@ -9,7 +9,7 @@ from functools import lru_cache
 import msgspec
 from msgspec import UNSET, Struct, UnsetType
 
-from corfu.client.directory import checked_name
+from corfu.client.directory.client import checked_name
 from corfu.errors import UsageError
 from corfu.formats.labels import Headers
 from corfu.stream_records import TIME_RANGE_US

@@ -19,8 +19,8 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
-from corfu.display import size_text
 from corfu.scans.arrow import load_pyarrow, schema
+from corfu.text.display import size_text
 from corfu.tools.cli.common.output import Output
 from corfu.tools.cli.common.progress import spinner
 from corfu.tools.cli.common.tables import counted

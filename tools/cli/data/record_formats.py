@@ -10,8 +10,8 @@ from functools import partial
 from typing import cast
 
 from corfu.errors import UsageError
-from corfu.escaping import escape_bytes
 from corfu.streams import StreamRecord
+from corfu.text.escaping import escape_bytes
 from corfu.tools.cli.common.position_json import time_text
 from corfu.types import Record
 

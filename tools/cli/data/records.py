@@ -8,7 +8,7 @@ from pathlib import Path
 
 import click
 
-from corfu.client.directory import checked_name
+from corfu.client.directory.client import checked_name
 from corfu.places import OnLost
 from corfu.tools.cli.common.arguments import (
     OFFSET,

@@ -8,7 +8,7 @@ from dataclasses import dataclass
 
 from msgspec.structs import replace
 
-from corfu.addresses import parse_address
+from corfu.cluster.addresses import parse_address
 from corfu.errors import UsageError
 
 from .apply_inventory import Inventory, Phase, Request, Server, match, was_removed, with_members

@@ -6,7 +6,7 @@ from collections import Counter
 from collections.abc import Iterator, Mapping, Sequence
 from itertools import combinations, product
 
-from corfu.placement import Chain, Overlap, Replacement, UnitLocation, overlap_of
+from corfu.cluster.placement import Chain, Overlap, Replacement, UnitLocation, overlap_of
 from corfu.types import UnitId
 
 Locations = Mapping[UnitId, UnitLocation]

@@ -15,7 +15,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from corfu.addresses import parse_addresses
+from corfu.cluster.addresses import parse_addresses
 from corfu.errors import UsageError
 from corfu.tools.cli.common.options import warn
 

@@ -13,8 +13,8 @@ from itertools import product
 
 from msgspec.structs import replace
 
+from corfu.cluster.placement import Chain, Replacement, UnitLocation, after_move, overlap_of
 from corfu.errors import UsageError
-from corfu.placement import Chain, Replacement, UnitLocation, after_move, overlap_of
 from corfu.tools.cli.common.tables import counted
 from corfu.types import UnitId
 

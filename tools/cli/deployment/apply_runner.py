@@ -7,10 +7,10 @@ from typing import Protocol
 
 from msgspec.structs import replace
 
-from corfu.display import duration_text
 from corfu.errors import UsageError
-from corfu.health import percent
+from corfu.health.summary import percent
 from corfu.sequencer.state.model import decode_bootstrap
+from corfu.text.display import duration_text
 from corfu.tools.cli.common.failure import CommandError, Status
 
 from .apply_inventory import Inventory, Phase, Server, with_joined

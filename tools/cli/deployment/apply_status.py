@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from corfu.placement import Chain
+from corfu.cluster.placement import Chain
 from corfu.types import UnitId
 
 

@@ -9,7 +9,7 @@ from pathlib import Path
 
 import click
 
-from corfu.addresses import parse_addresses
+from corfu.cluster.addresses import parse_addresses
 from corfu.sequencer.state.model import decode_bootstrap
 from corfu.storage_units.settings import JOURNAL_MB, JOURNAL_MB_DEFAULT
 from corfu.tools.cli.common.aliases import AliasedOption

@@ -6,7 +6,7 @@ import ipaddress
 import re
 from collections.abc import Iterable
 
-from corfu.addresses import is_loopback, is_name, parse_address
+from corfu.cluster.addresses import is_loopback, is_name, parse_address
 from corfu.errors import UsageError
 from corfu.types import Address
 

@@ -14,7 +14,7 @@ from typing import NamedTuple
 
 from msgspec import structs
 
-from corfu.addresses import is_name, parse_reachable
+from corfu.cluster.addresses import is_name, parse_reachable
 from corfu.errors import UsageError
 from corfu.keys import ClusterKey
 from corfu.runtime.key_files import write_key_file

@@ -8,10 +8,10 @@ from dataclasses import dataclass, field
 
 import msgspec
 
-from corfu.addresses import parse_addresses, parse_reachable
-from corfu.aliases import aliased_value
+from corfu.cluster.addresses import parse_addresses, parse_reachable
 from corfu.config import MIN_REPLICAS_DEFAULT
 from corfu.errors import UsageError
+from corfu.text.aliases import aliased_value
 from corfu.tools.cli.common.tables import counted
 from corfu.types import Address, SyncMode
 

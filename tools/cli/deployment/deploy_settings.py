@@ -8,9 +8,9 @@ from collections.abc import Callable, Mapping
 from difflib import get_close_matches
 from typing import NamedTuple
 
-from corfu.addresses import parse_addresses, parse_reachable
-from corfu.archiver.s3 import parse_s3_url
-from corfu.archiver.store import StoreError
+from corfu.archiver.stores.s3 import parse_s3_url
+from corfu.archiver.stores.store import StoreError
+from corfu.cluster.addresses import parse_addresses, parse_reachable
 from corfu.errors import UsageError
 from corfu.gateway.core.identities import CERTIFICATE_FIELDS, MappingRule
 from corfu.messages import name_problem

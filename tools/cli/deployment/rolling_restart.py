@@ -9,9 +9,9 @@ from typing import NamedTuple, Protocol, TypeVar
 
 import msgspec
 
-from corfu.display import duration_text
-from corfu.health import SILENT_MS
+from corfu.health.summary import SILENT_MS
 from corfu.refusals import reports_loss
+from corfu.text.display import duration_text
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.version import is_too_old
 

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
-from corfu.addresses import LOOPBACK_HOSTS, parse_address, parse_addresses
+from corfu.cluster.addresses import LOOPBACK_HOSTS, parse_address, parse_addresses
 from corfu.formats.labels import SLOTS
 from corfu.gateway.kafka.state.levels import LATEST_LEVEL
 from corfu.gateway.kafka.state.listeners import LISTENERS_MAX, default_listener_name

@@ -6,7 +6,7 @@ import socket
 
 import click
 
-from corfu.addresses import is_unspecified, parse_address, parse_addresses, parse_reachable
+from corfu.cluster.addresses import is_unspecified, parse_address, parse_addresses, parse_reachable
 from corfu.keys import Role
 from corfu.places import OnLost
 from corfu.tools.cli.common.compression_options import dictionary_option

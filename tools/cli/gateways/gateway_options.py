@@ -8,7 +8,7 @@ from contextlib import contextmanager
 
 import click
 
-from corfu.addresses import is_unspecified, parse_reachable
+from corfu.cluster.addresses import is_unspecified, parse_reachable
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import Command
 from corfu.types import Address

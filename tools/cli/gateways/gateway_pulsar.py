@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import click
 
-from corfu.addresses import LOOPBACK_HOSTS, is_unspecified, parse_address, parse_addresses
+from corfu.cluster.addresses import LOOPBACK_HOSTS, is_unspecified, parse_address, parse_addresses
 from corfu.keys import Role
 from corfu.places import OnLost
 from corfu.tools.cli.common.compression_options import dictionary_option

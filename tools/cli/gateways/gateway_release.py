@@ -6,8 +6,8 @@ import json
 
 import click
 
+from corfu.client.directory.trim_holds import release_compacted_topics, release_trim_limit
 from corfu.client.log_client import LogClient
-from corfu.client.trim_holds import release_compacted_topics, release_trim_limit
 from corfu.gateway.core.membership import live_gateways
 from corfu.keys import Role
 from corfu.tools.cli.common.common_options import (

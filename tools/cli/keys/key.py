@@ -13,13 +13,13 @@ from pathlib import Path
 import click
 from msgspec.structs import replace
 
-from corfu.addresses import parse_addresses
-from corfu.client.directory import checked_name
-from corfu.client.keys import KeyAdmin
+from corfu.client.directory.client import checked_name
+from corfu.client.directory.keys import KeyAdmin
+from corfu.cluster.addresses import parse_addresses
+from corfu.cluster.rights import RightsChange
 from corfu.errors import AccessError, UnavailableError
 from corfu.keys import CLUSTER_KEYS_MAX, ClusterKey, Role, parse_key, role_of, show_key_name
 from corfu.messages import KeysAre, KeysChanged
-from corfu.rights import RightsChange
 from corfu.runtime.key_files import find_cluster_keys, write_key_file
 from corfu.tools.cli.clients.admin_client import connect_admin_with_key
 from corfu.tools.cli.common.common_options import (

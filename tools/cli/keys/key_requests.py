@@ -7,7 +7,7 @@ from collections.abc import Awaitable, Callable, Sequence
 import click
 
 from corfu.client.cluster import Cluster
-from corfu.client.keys import KeyAdmin
+from corfu.client.directory.keys import KeyAdmin
 from corfu.errors import AccessError, UnavailableError, UsageError
 from corfu.tools.cli.cluster.goals import run_at_leader
 from corfu.tools.cli.common.common_options import CommonOptions

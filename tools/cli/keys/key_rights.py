@@ -10,12 +10,8 @@ from typing import Any
 import click
 from msgspec.structs import asdict
 
-from corfu.client.keys import KeyAdmin, checked_label
-from corfu.display import size_text
-from corfu.errors import UsageError
-from corfu.keys import Role, role_of
-from corfu.messages import KeysAre
-from corfu.rights import (
+from corfu.client.directory.keys import KeyAdmin, checked_label
+from corfu.cluster.rights import (
     DEFAULT_LABEL,
     QUOTA_MAX,
     KeyRights,
@@ -29,6 +25,10 @@ from corfu.rights import (
     RuleSet,
     quotas_in_force,
 )
+from corfu.errors import UsageError
+from corfu.keys import Role, role_of
+from corfu.messages import KeysAre
+from corfu.text.display import size_text
 from corfu.tools.cli.common.arguments import SIZE
 from corfu.tools.cli.common.common_options import CommonOptions, common_options, dry_run_option
 from corfu.tools.cli.common.failure import CommandError, Status

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import click
 
-from corfu.archiver.copies import read_file
-from corfu.archiver.manifest import DataFile, Manifest
-from corfu.archiver.manifest_loader import read_manifest
-from corfu.archiver.store import BadFileError, StoreError
-from corfu.client.archive import NO_ARCHIVER
-from corfu.client.archive_placement import may_lack_folders
+from corfu.archiver.copies.copies import read_file
+from corfu.archiver.files.manifest import DataFile, Manifest
+from corfu.archiver.files.manifest_loader import read_manifest
+from corfu.archiver.stores.store import BadFileError, StoreError
+from corfu.client.archive.client import NO_ARCHIVER
+from corfu.client.archive.placement import may_lack_folders
 from corfu.client.log_client import LogClient
 from corfu.keys import Role
 from corfu.messages import StoredFile

@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 import click
 
-from corfu.client.directory import checked_name
+from corfu.client.directory.client import checked_name
 from corfu.client.log_client import LogClient
 from corfu.keys import Role
 from corfu.messages import PolicyOwner

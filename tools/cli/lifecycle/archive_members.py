@@ -7,8 +7,7 @@ from contextlib import contextmanager
 
 import click
 
-from corfu.addresses import parse_reachable
-from corfu.client.archive_placement import (
+from corfu.client.archive.placement import (
     MoveProgress,
     OnProgress,
     retire_archivers,
@@ -19,9 +18,10 @@ from corfu.client.archive_placement import (
     with_retired,
 )
 from corfu.client.log_client import LogClient
-from corfu.escaping import escape_name
+from corfu.cluster.addresses import parse_reachable
 from corfu.keys import Role
 from corfu.messages import ARCHIVERS_MAX, ArchiveIs
+from corfu.text.escaping import escape_name
 from corfu.tools.cli.common.common_options import (
     CommonOptions,
     common_options,

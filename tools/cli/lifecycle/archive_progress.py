@@ -4,11 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from corfu.client.archive import NO_ARCHIVER
+from corfu.client.archive.client import NO_ARCHIVER
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError
-from corfu.escaping import escape_name
 from corfu.messages import ArchiverInfo, ArchiveStatus
+from corfu.text.escaping import escape_name
 from corfu.tools.cli.common.common_options import request_deadline
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import warn

@@ -7,12 +7,12 @@ from collections.abc import Iterator
 import click
 
 from corfu.archiver.rebuild import ManifestRebuild, RebuildPlan, Source
-from corfu.archiver.store import ArchiveStore
-from corfu.client.archive_placement import may_lack_folders
+from corfu.archiver.stores.store import ArchiveStore
+from corfu.client.archive.placement import may_lack_folders
 from corfu.client.log_client import LogClient
 from corfu.errors import UsageError
-from corfu.escaping import escape_name
 from corfu.keys import Role
+from corfu.text.escaping import escape_name
 from corfu.tools.backup.files import PREFIX
 from corfu.tools.backup.stores import open_store
 from corfu.tools.cli.common.common_options import CommonOptions, common_options, request_deadline

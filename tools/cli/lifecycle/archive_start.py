@@ -6,12 +6,12 @@ from pathlib import Path
 
 import click
 
-from corfu.addresses import parse_addresses, parse_reachable, parse_server_address
-from corfu.archiver.settings import ArchiverSettings
+from corfu.archiver.stores.settings import ArchiverSettings
 from corfu.client.settings import ClientSettings
+from corfu.cluster.addresses import parse_addresses, parse_reachable, parse_server_address
+from corfu.cluster.placement import checked_name
 from corfu.errors import CorfuError
 from corfu.formats.compression import Compression, EntryCodec
-from corfu.placement import checked_name
 from corfu.runtime.key_files import find_cluster_keys
 from corfu.runtime.server_log import ServerLog, run_logged
 from corfu.runtime.standard_streams import occupy_standard_streams

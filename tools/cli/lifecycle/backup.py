@@ -11,12 +11,12 @@ from pathlib import Path
 
 import click
 
-from corfu.archiver.store import ArchiveStore
+from corfu.archiver.stores.store import ArchiveStore
 from corfu.client.log_client import LogClient
-from corfu.display import duration_text, exact_time_text, size_text, timestamp_text
 from corfu.keys import Role
 from corfu.messages import StoredFile
 from corfu.runtime.serving import locked
+from corfu.text.display import duration_text, exact_time_text, size_text, timestamp_text
 from corfu.tools.backup.catalog import Catalog, Progress, read_catalog, verify
 from corfu.tools.backup.files import PREFIX, RestorePoint
 from corfu.tools.backup.gaps import gaps_text

@@ -7,12 +7,12 @@ import json
 import click
 
 import corfu
+from corfu.api.policy_arguments import checked_policy
+from corfu.client.directory.trim_holds import read_trim_holds
 from corfu.client.log_client import LogClient
-from corfu.client.trim_holds import read_trim_holds
-from corfu.display import duration_text, retention_text, size_text
 from corfu.errors import UnavailableError
 from corfu.messages import Retention, RetentionIs, StreamPolicy
-from corfu.policy_arguments import checked_policy
+from corfu.text.display import duration_text, retention_text, size_text
 from corfu.tools.cli.common.arguments import SIZE, TIME
 from corfu.tools.cli.common.common_options import (
     CommonOptions,

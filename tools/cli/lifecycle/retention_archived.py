@@ -10,12 +10,11 @@ from functools import partial
 import click
 from msgspec.structs import replace
 
-from corfu.archiver.kafka_offsets import CheckpointReader
-from corfu.archiver.reader_holds import ReaderHolds
-from corfu.client.directory import checked_name
+from corfu.archiver.worker.kafka_offsets import CheckpointReader
+from corfu.archiver.worker.reader_holds import ReaderHolds
+from corfu.client.directory.client import checked_name
+from corfu.client.directory.trim_holds import read_trim_holds
 from corfu.client.log_client import LogClient
-from corfu.client.trim_holds import read_trim_holds
-from corfu.display import retention_text, size_text
 from corfu.gateway.core.catalog_entries import Interface
 from corfu.gateway.core.stream_registry import StreamRegistry
 from corfu.messages import (
@@ -29,6 +28,7 @@ from corfu.messages import (
     StreamPolicy,
     StreamState,
 )
+from corfu.text.display import retention_text, size_text
 from corfu.tools.cli.clients.stream_policy import (
     PAUSED,
     StreamBytes,

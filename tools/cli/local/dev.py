@@ -19,10 +19,10 @@ from typing import Any
 import click
 
 import corfu
-from corfu.addresses import parse_addresses
-from corfu.display import timestamp_text
+from corfu.cluster.addresses import parse_addresses
 from corfu.messages import ARCHIVERS_MAX, StatusIs
 from corfu.runtime.fast_path_notice import warn_if_fast_path_is_missing
+from corfu.text.display import timestamp_text
 from corfu.tools.cli.clients.admin_client import ask_replicas
 from corfu.tools.cli.common.aliases import AliasedOption
 from corfu.tools.cli.common.failure import CommandError, Status

@@ -8,9 +8,9 @@ from collections.abc import Mapping, Sequence
 from contextlib import closing
 from pathlib import Path
 
+from corfu.cluster.layout import Replica, Unit
 from corfu.config import MIN_REPLICAS_DEFAULT
 from corfu.keys import ClusterKey
-from corfu.layout import Replica, Unit
 from corfu.runtime.disk import FileDisk
 from corfu.runtime.key_files import write_key_file
 from corfu.sequencer.process import format_replica

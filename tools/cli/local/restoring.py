@@ -12,7 +12,7 @@ from typing import NamedTuple, TypeVar
 
 import click
 
-from corfu.archiver.store import ArchiveStore, check_store
+from corfu.archiver.stores.store import ArchiveStore, check_store
 from corfu.keys import ClusterKey
 from corfu.runtime.disk import FileDisk
 from corfu.sequencer.settings import SequencerSettings

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from dataclasses import replace
 
-from corfu.display import duration_text
-from corfu.health import Health
+from corfu.health.summary import Health
 from corfu.messages import CERTIFICATE_COUNTER_PREFIX
+from corfu.text.display import duration_text
 from corfu.tools.cli.clients.admin_client import Counts
 
 EXPIRY_WARNING_S = 14 * 86400

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
-from corfu.address_map import ADDRESS_MAP_VARIABLE
-from corfu.health import Health, is_up
+from corfu.cluster.address_map import ADDRESS_MAP_VARIABLE
+from corfu.health.summary import Health, is_up
 from corfu.messages import GetServer, GetStatus, Inspected, StatusIs, UnitStatus
 from corfu.ports import DeniedError, UnansweredError
 from corfu.tools.cli.clients.admin_client import SERVER_TIMEOUT_S, AdminClient

@@ -5,13 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
+from corfu.cluster.trim_holds import TrimHolds
 from corfu.gateway.kafka.state.levels import (
     LATEST_LEVEL,
     UPGRADE_ADVICE,
     listeners_in_label,
     parse_label,
 )
-from corfu.health import Health
+from corfu.health.summary import Health
 from corfu.messages import (
     CUT_OFF_SUFFIX,
     GATEWAYS_GROUP,
@@ -25,7 +26,6 @@ from corfu.messages import (
     Retention,
 )
 from corfu.tools.cli.clients.admin_client import SERVER_TIMEOUT_S, AdminClient, Counts, leader_with
-from corfu.trim_holds import TrimHolds
 
 _CELLS_TIMEOUT_S = 1.0
 

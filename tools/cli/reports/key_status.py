@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from corfu.addresses import is_loopback
-from corfu.display import duration_text
+from corfu.cluster.addresses import is_loopback
 from corfu.keys import cluster_key_of, role_of, show_key_name
 from corfu.messages.keys import KeysAre, ListedKey, Presence, ServerKeys
+from corfu.text.display import duration_text
 from corfu.tools.cli.common.tables import counted, first_names
 
 _NAMED_MAX = 8

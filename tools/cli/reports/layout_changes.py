@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corfu.layout import Layout, Segment
+from corfu.cluster.layout import Layout, Segment
 from corfu.tools.cli.common.tables import offsets_text
 from corfu.types import UnitId
 

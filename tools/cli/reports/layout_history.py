@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from corfu.health import Health
-from corfu.layout import Layout
+from corfu.cluster.layout import Layout
+from corfu.health.summary import Health
 from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.cli.reports.layout_changes import changes
 from corfu.types import Epoch

@@ -5,8 +5,8 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
-from corfu.health import Health
-from corfu.limits import ClusterLimit, Usage, usage_in
+from corfu.cluster.limits import ClusterLimit, Usage, usage_in
+from corfu.health.summary import Health
 from corfu.tools.cli.clients.admin_client import Counts
 
 LimitUsage = Mapping[ClusterLimit, Usage]

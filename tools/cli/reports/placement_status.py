@@ -7,9 +7,7 @@ from dataclasses import replace
 
 from msgspec import structs
 
-from corfu.display import size_text
-from corfu.health import Health, is_up
-from corfu.placement import (
+from corfu.cluster.placement import (
     PINNED_COUNTER,
     REPAIR_COUNTER,
     SPACE_COUNTER,
@@ -19,6 +17,8 @@ from corfu.placement import (
     improving_moves,
     location_of,
 )
+from corfu.health.summary import Health, is_up
+from corfu.text.display import size_text
 from corfu.tools.cli.clients.admin_client import Counts
 from corfu.types import Address, UnitId
 

@@ -15,13 +15,13 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 import corfu
-from corfu.addresses import parse_addresses
-from corfu.capacity_health import with_chain_space
-from corfu.client.gateway_level import gateway_level
+from corfu.client.directory.gateway_level import gateway_level
 from corfu.client.log_client import LogClient
-from corfu.disk_health import with_degraded_units
+from corfu.cluster.addresses import parse_addresses
 from corfu.errors import CorfuError
-from corfu.health import (
+from corfu.health.capacity import with_chain_space
+from corfu.health.disks import with_degraded_units
+from corfu.health.summary import (
     Health,
     awaits_probe,
     is_up,

@@ -7,8 +7,8 @@ from dataclasses import asdict
 from itertools import pairwise
 from typing import Any
 
-from corfu.departures import departure_text
-from corfu.goals import GoalStatus
+from corfu.cluster.goals import GoalStatus
+from corfu.health.departures import departure_text
 from corfu.messages import UnitStatus
 from corfu.tools.cli.clients.goal_text import goal_progress
 from corfu.tools.cli.clients.sequencer_client import replica_rows

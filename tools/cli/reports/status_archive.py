@@ -5,14 +5,12 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 
-from corfu.archive_counts import COUNTS_CELL, missing_offsets_warning
-from corfu.archiver_connection import ArchiverConnection, MakeQuery
+from corfu.client.archive.connection import ArchiverConnection, MakeQuery
 from corfu.client.settings import ClientSettings
-from corfu.display import duration_text, size_text
-from corfu.escaping import escape_name
+from corfu.cluster.archive_counts import COUNTS_CELL, missing_offsets_warning
 from corfu.formats.archive_results import ArchiveProblem, ArchiveResult, ArchiveUsage, EntryPage
 from corfu.formats.archived_entry import Row, decode_rows
-from corfu.health import Health, lost_texts
+from corfu.health.summary import Health, lost_texts
 from corfu.messages import (
     EVERY_START,
     UNKNOWN_STREAM,
@@ -31,6 +29,8 @@ from corfu.messages import (
 )
 from corfu.messages.overloads import GetArchiveMembers
 from corfu.ports import UnansweredError
+from corfu.text.display import duration_text, size_text
+from corfu.text.escaping import escape_name
 from corfu.tools.cli.clients.admin_client import SERVER_TIMEOUT_S, AdminClient, Counts, leader_with
 from corfu.tools.cli.clients.stream_policy import PAUSED
 from corfu.tools.cli.common.tables import counted, offset_range_text

@@ -2,8 +2,7 @@
 
 from __future__ import annotations
 
-from corfu.display import duration_text
-from corfu.health import Health
+from corfu.health.summary import Health
 from corfu.messages import (
     CONSUMER_HOLDS_COUNTER,
     QUEUE_GROUP_SUFFIX,
@@ -11,6 +10,7 @@ from corfu.messages import (
     ConsumerHoldsAre,
     GetConsumerHolds,
 )
+from corfu.text.display import duration_text
 from corfu.tools.cli.clients.admin_client import SERVER_TIMEOUT_S, AdminClient, Counts, leader_with
 from corfu.tools.cli.common.tables import counted
 

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import corfu
 from corfu.errors import CorfuError
-from corfu.health import Health
+from corfu.health.summary import Health
 from corfu.tools.cli.clients.admin_client import AdminClient, Counts, leader_with
 from corfu.tools.cli.common.options import STATUS_TIMEOUT_S
 

@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from msgspec.structs import asdict
 
-from corfu.health import Health
+from corfu.health.summary import Health
 from corfu.messages import (
     GetKinesisGateways,
     GetPulsarGateways,

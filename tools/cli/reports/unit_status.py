@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import dataclass
 
-from corfu.departures import Departure, departures
-from corfu.health import Health, all_chains, is_detached, is_up, percent, silent_state
+from corfu.health.departures import Departure, departures
+from corfu.health.network import affected_units
+from corfu.health.summary import Health, all_chains, is_detached, is_up, percent, silent_state
 from corfu.messages import RebuildStatus, StatusIs, UnitStatus
-from corfu.network_health import affected_units
 from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.types import Offset, UnitId
 

@@ -8,15 +8,15 @@ from dataclasses import dataclass, replace
 from itertools import compress
 from typing import NamedTuple
 
-from corfu.escaping import escape_name
+from corfu.cluster.version_skew import is_old_replica, is_old_unit, skew_text
 from corfu.gateway.kafka.state.levels import parse_label
 from corfu.gateway.kafka.state.versions import gateway_version, stored_versions
-from corfu.health import Health, is_up
+from corfu.health.summary import Health, is_up
 from corfu.messages import ArchiverInfo, Cell, MemberStatus
+from corfu.text.escaping import escape_name
 from corfu.tools.cli.clients.admin_client import AdminClient, Counts, leader_with
 from corfu.types import Address
 from corfu.version import UNKNOWN_VERSION, VERSION_COUNTER_PREFIX, is_too_old
-from corfu.version_skew import is_old_replica, is_old_unit, skew_text
 
 _UPGRADE_NOTE = (
     "features such as failover while a chain is down are off: once all replicas run this version, "

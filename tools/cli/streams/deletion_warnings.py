@@ -6,10 +6,10 @@ from collections.abc import AsyncIterator, Iterator, Mapping
 
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError
-from corfu.escaping import escape_name
 from corfu.gateway.core.pulsar_rows import parse_queue_name
 from corfu.queues.ranges import parked_records, stored_ranges
 from corfu.queues.table import QueueTable
+from corfu.text.escaping import escape_name
 from corfu.tools.cli.clients.group_listing import GroupListing, list_groups
 from corfu.tools.cli.clients.queue_client import queue_of_group
 from corfu.tools.cli.common.failure import CommandError, Status

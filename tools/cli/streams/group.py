@@ -12,9 +12,9 @@ import click
 
 from corfu.backlog.statistics import RecordLag
 from corfu.client.log_client import LogClient
-from corfu.display import duration_text
-from corfu.escaping import escape_name
 from corfu.messages import GROUP_SLOTS, GroupIs, GroupSummary, MemberId, SlotMapping
+from corfu.text.display import duration_text
+from corfu.text.escaping import escape_name
 from corfu.tools.cli.clients.group_client import GroupClient
 from corfu.tools.cli.clients.group_listing import (
     KAFKA,

@@ -9,8 +9,8 @@ import click
 
 from corfu.backlog.counter import CountProblem
 from corfu.client.log_client import LogClient
-from corfu.display import duration_text
 from corfu.messages import GroupIs
+from corfu.text.display import duration_text
 from corfu.tools.cli.clients.group_client import GroupClient
 from corfu.tools.cli.common.arguments import parse_place, parse_time, position_of
 from corfu.tools.cli.common.common_options import CommonOptions

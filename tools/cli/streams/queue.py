@@ -8,12 +8,12 @@ from collections.abc import Awaitable, Callable
 
 import click
 
-from corfu.display import duration_text
 from corfu.errors import AccessError
 from corfu.keys import Role
 from corfu.messages import GroupIs, GroupSummary
 from corfu.queues.context import queue_group
 from corfu.queues.stream_change import RemovedStream, removed_streams
+from corfu.text.display import duration_text
 from corfu.tools.cli.clients.group_client import GroupClient
 from corfu.tools.cli.clients.queue_client import (
     Progress,

@@ -11,7 +11,7 @@ from corfu.backlog.cancellation import CancelResult, cancel_job
 from corfu.backlog.editor import QueueEditor
 from corfu.backlog.queue_lookup import queue_info
 from corfu.backlog.replay import Replay
-from corfu.client.directory import checked_name
+from corfu.client.directory.client import checked_name
 from corfu.errors import CorfuError
 from corfu.tools.cli.clients.group_client import GroupClient
 from corfu.tools.cli.clients.queue_client import find_queue

@@ -11,12 +11,12 @@ from typing import Any
 
 import click
 
-from corfu.client.directory import checked_name
+from corfu.client.directory.client import checked_name
 from corfu.client.log_client import LogClient
-from corfu.display import duration_text, exact_time_text, retention_text, size_text
 from corfu.errors import TrimmedError, UnknownStreamError
-from corfu.escaping import escape_name
 from corfu.messages import PolicyOwner, Shape, StreamState
+from corfu.text.display import duration_text, exact_time_text, retention_text, size_text
+from corfu.text.escaping import escape_name
 from corfu.tools.cli.clients.group_listing import (
     KAFKA,
     NATIVE,

@@ -8,14 +8,14 @@ from dataclasses import dataclass
 import click
 from msgspec.structs import replace
 
-from corfu.client.directory import checked_name
-from corfu.client.empty_ranges import record_empty_range
+from corfu.client.archive.empty_ranges import record_empty_range
+from corfu.client.archive.stream_policies import store_deletion
+from corfu.client.directory.client import checked_name
 from corfu.client.log_client import LogClient
-from corfu.client.stream_policies import store_deletion
-from corfu.display import size_text
 from corfu.keys import Role
 from corfu.messages import KEEP_FOREVER, PolicyOwner, StreamState
 from corfu.places import trim_end
+from corfu.text.display import size_text
 from corfu.tools.cli.clients.stream_policy import StreamBytes, measure, read_state
 from corfu.tools.cli.common.arguments import OFFSET, OffsetCommand
 from corfu.tools.cli.common.common_options import CommonOptions, change_options, request_deadline

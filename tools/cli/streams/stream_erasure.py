@@ -7,12 +7,12 @@ from contextlib import suppress
 
 import click
 
-from corfu.client.directory import checked_name
+from corfu.client.directory.client import checked_name
 from corfu.client.log_client import LogClient
-from corfu.display import counted
 from corfu.errors import ConflictError, LostError, MissingCodecError
 from corfu.keys import Role
 from corfu.messages import ERASURES_MAX, GuardedKind
+from corfu.text.display import counted
 from corfu.tools.cli.clients.stream_policy import read_state
 from corfu.tools.cli.common.common_options import CommonOptions, change_options, request_deadline
 from corfu.tools.cli.common.options import require_role

@@ -13,7 +13,7 @@ import click
 
 from corfu.client.log_client import LogClient
 from corfu.errors import TableDroppedError
-from corfu.escaping import escape_bytes
+from corfu.text.escaping import escape_bytes
 from corfu.tools.cli.clients.table_client import find_table, table_names
 from corfu.tools.cli.common.common_options import CommonOptions, change_options, common_options
 from corfu.tools.cli.common.compression_options import dictionary_option

@@ -9,7 +9,7 @@ from typing import Any
 
 import click
 
-from corfu.client.directory import checked_name
+from corfu.client.directory.client import checked_name
 from corfu.client.settings import ClientSettings
 from corfu.config import Scalar, parse_settings
 from corfu.tools.cli.common.aliases import AliasedOption

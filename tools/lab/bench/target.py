@@ -9,8 +9,8 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from dataclasses import dataclass
 from pathlib import Path
 
-from corfu.addresses import parse_addresses
-from corfu.health import Health
+from corfu.cluster.addresses import parse_addresses
+from corfu.health.summary import Health
 from corfu.storage_units.settings import JOURNAL_MB_DEFAULT
 from corfu.tools.cli.clients.admin_client import ask_health
 from corfu.tools.cli.common.failure import CommandError, Status

@@ -14,11 +14,9 @@ from typing import Any, Literal
 from msgspec import json
 
 import corfu
-from corfu.client.keys import KeyAdmin
+from corfu.client.directory.keys import KeyAdmin
 from corfu.client.log_client import LogClient
-from corfu.keys import Role, parse_key
-from corfu.messages import RIGHTS_PER_MESSAGE_MAX
-from corfu.rights import (
+from corfu.cluster.rights import (
     RULES_MAX,
     Operation,
     QuotaChange,
@@ -27,6 +25,8 @@ from corfu.rights import (
     RightsChange,
     Rule,
 )
+from corfu.keys import Role, parse_key
+from corfu.messages import RIGHTS_PER_MESSAGE_MAX
 from corfu.runtime.key_files import write_key_file
 
 from . import tenant_client

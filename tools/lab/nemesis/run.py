@@ -12,9 +12,9 @@ from functools import partial
 from typing import TypeVar
 
 import corfu
-from corfu.addresses import parse_addresses
+from corfu.cluster.addresses import parse_addresses
 from corfu.errors import CorfuError, UnavailableError
-from corfu.health import Health, assess
+from corfu.health.summary import Health, assess
 from corfu.tools.cli.clients.admin_client import ask_replicas, connect_admin
 from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.cli.local.local_cluster import LocalCluster

@@ -10,8 +10,8 @@ from __future__ import annotations
 from collections.abc import Iterator
 from dataclasses import dataclass
 
-from corfu.health import Health
-from corfu.layout import Layout
+from corfu.cluster.layout import Layout
+from corfu.health.summary import Health
 from corfu.messages import StatusIs, UnitStatus
 from corfu.types import ReplicaId, UnitId
 

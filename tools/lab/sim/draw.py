@@ -16,11 +16,12 @@ from corfu.client.settings import ClientSettings
 from corfu.config import HELD_MAX
 from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units.settings import UnitSettings
+from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
+from corfu.tools.lab.sim.machine.network import NetworkSettings
+from corfu.tools.lab.sim.machine.randomness import generator
 from corfu.tools.lab.workload.members import MemberOptions
 from corfu.types import SyncMode
 
-from .disk_worker import DiskLatency
-from .network import NetworkSettings
 from .options import (
     ADDRESS_KINDS,
     BASE_KINDS,
@@ -36,7 +37,6 @@ from .options import (
     STORM_KINDS,
     Options,
 )
-from .randomness import generator
 
 ROT_SHARE = 0.35
 """Fraction of the seeds with bit rot."""

@@ -12,11 +12,12 @@ from dataclasses import replace
 
 from msgspec import structs
 
-from corfu.archiver.settings import ArchiverSettings
+from corfu.archiver.stores.settings import ArchiverSettings
 from corfu.formats.compression import Compression
 from corfu.gateway.kafka.state.levels import FIRST_LEVEL, LATEST_LEVEL
+from corfu.tools.lab.sim.machine.randomness import generator
+from corfu.tools.lab.sim.operators.disasters import with_disasters
 
-from .disasters import with_disasters
 from .draw import draw
 from .options import (
     ARCHIVE_STEPS,
@@ -34,7 +35,6 @@ from .options import (
     TRIM_KINDS,
     Options,
 )
-from .randomness import generator
 
 SMALL_SHARE = 0.5
 """Fraction of the eligible seeds with an archive or transactions whose cluster is small."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from corfu.cluster_features import NEWEST_VERSION
+from corfu.cluster.features import NEWEST_VERSION
 from corfu.sequencer.handlers.features import INITIAL_FEATURES
 from corfu.sequencer.paxos.acceptor import AcceptorDoubt
 from corfu.sequencer.paxos.storage import ReplicaIdentity, format_folder, read_snapshot
@@ -13,9 +13,9 @@ from corfu.sequencer.state.idle_archive import OpenIdleArchive
 from corfu.sequencer.state.model import RESTORED_SLOT, enabling_command
 from corfu.storage_units.storage.identity import UnitIdentity
 from corfu.storage_units.storage.loader import UnitLoader
+from corfu.tools.lab.sim.machine.disk import SimDisk
 from corfu.types import Offset, Range
 
-from .disk import SimDisk
 from .world import World
 
 

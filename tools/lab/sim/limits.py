@@ -2,7 +2,7 @@
 
 A lowercase name is a field of the settings in `Options`. An uppercase name is a constant of a
 module below `corfu`, without its leading underscore. Such a constant must be read at run time, and
-not in a default argument or another constant. `tests/sim/test_limits.py` checks this.
+not in a default argument or another constant. `tests/sim/seeds/test_limits.py` checks this.
 
 Only limits that make a process wait, evict, split or fall back belong here. A limit that refuses a
 user's request would need a workload that expects the error.
@@ -21,8 +21,9 @@ from types import ModuleType
 
 from msgspec import structs
 
+from corfu.tools.lab.sim.machine.randomness import generator
+
 from .options import Options
-from .randomness import generator
 
 LIMITS: dict[str, tuple[int, ...]] = {
     # Links.
@@ -46,9 +47,9 @@ LIMITS: dict[str, tuple[int, ...]] = {
     "client.reads.filtered.CHAINS_AHEAD_MAX": (1, 3),
     "client.reads.filtered.BUSY_BYTES": (500, 2000),
     "client.reads.follow.AHEAD_OFFSETS": (8, 64),
-    "client.reads.followers.OWN_SCANS_MAX": (0, 1),
     "client.reads.read_ahead.WINDOWS_MAX": (2, 3),
-    "client.reads.shared_scan.BUFFER_BYTES_MAX": (1000, 10_000),
+    "client.reads.shared_follows.OWN_SCANS_MAX": (0, 1),
+    "client.reads.shared_follows.BUFFER_BYTES_MAX": (1000, 10_000),
     "client.reads.subscription.EARLY_MAX": (1, 2),
     "scans.large_reader.READS_MAX": (1, 2),
     "scans.scanner.CHUNK_BATCHES_MAX": (1, 2),
@@ -190,6 +191,24 @@ LIMITS: dict[str, tuple[int, ...]] = {
 }
 """The values that a seed may draw for each limit."""
 
+_MOVED = {
+    "archiver.catalog": "archiver.files.catalog",
+    "archiver.file_selection": "archiver.files.file_selection",
+    "archiver.file_tree": "archiver.files.file_tree",
+    "archiver.follower": "archiver.files.follower",
+    "archiver.indexed_reads": "archiver.reads.indexed_reads",
+    "archiver.kafka_offsets": "archiver.worker.kafka_offsets",
+    "archiver.key_index_file": "archiver.files.key_index_file",
+    "archiver.pacer": "archiver.stores.pacer",
+    "archiver.partition_reads": "archiver.reads.partition_reads",
+    "capacity": "cluster.capacity",
+    "client.reads.shared_follows.BUFFER_BYTES_MAX": "client.reads.shared_scan",
+    "client.reads.shared_follows.OWN_SCANS_MAX": "client.reads.followers",
+    "link_meter": "core.link_meter",
+    "scheduler": "core.scheduler",
+}
+"""The modules of moved constants. A limit keeps its name, from which seeds draw its value."""
+
 PYTHON_ONLY = frozenset(
     (
         "formats.reducer.MIXED_BYTES_MIN",
@@ -274,7 +293,7 @@ def check_limits(options: Options) -> None:
 def find_constant(name: str) -> tuple[ModuleType, str]:
     """Return the module that defines a limit, and the constant's name there."""
     path, _, constant = name.rpartition(".")
-    module = import_module(f"corfu.{path}")
+    module = import_module(f"corfu.{_MOVED.get(name) or _MOVED.get(path, path)}")
     return module, constant if hasattr(module, constant) else f"_{constant}"
 
 

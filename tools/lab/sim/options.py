@@ -4,19 +4,18 @@ from __future__ import annotations
 
 from dataclasses import dataclass, field
 
-from corfu.archiver.settings import ArchiverSettings
+from corfu.archiver.stores.settings import ArchiverSettings
 from corfu.client.settings import ClientSettings
 from corfu.config import LinkSettings
 from corfu.gateway.kafka.state.levels import LATEST_LEVEL
 from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units.settings import UnitSettings
+from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
+from corfu.tools.lab.sim.machine.network import NetworkSettings
 from corfu.tools.lab.workload.members import MemberOptions
 from corfu.tools.lab.workload.options import WorkloadOptions
 from corfu.transactional.transaction_reads import UNCONTENDED_COMMITS_MIN
 from corfu.types import SyncMode
-
-from .disk_worker import DiskLatency
-from .network import NetworkSettings
 
 BASE_KINDS = (
     "kill",
@@ -79,7 +78,7 @@ PARTIAL_KINDS = (
 """Partial failures, which some runs have in addition to their other faults."""
 
 LASTING_KINDS = (*PARTIAL_KINDS, "replaced_disk")
-"""Faults during which a cluster must stay available. See `availability.py`."""
+"""Faults during which a cluster must stay available. See `checks/availability.py`."""
 
 GROUP_KINDS = (
     "member_stops",

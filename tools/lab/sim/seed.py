@@ -13,41 +13,15 @@ from corfu.keys import Role
 from corfu.tools.lab.history.checker import check
 from corfu.tools.lab.history.operations import Append, FinalLog, Handling, Operation, Outcome, Trim
 from corfu.tools.lab.history.options import CheckOptions, LostChain
-from corfu.tools.lab.workload.final_log import FinalLogError, compare_units, read_final_log
-from corfu.tools.lab.workload.recorder import Recorder
-from corfu.tools.lab.workload.records import create_streams
-from corfu.tools.lab.workload.workload import Workload
-from corfu.types import Offset
-
-from .archive import SimulatedArchive
-from .availability import check_availability
-from .backup_checks import BackupChecker
-from .backups import SimulatedBackups
-from .cancellation import CancellationWorkload
-from .copies import CopiesOperator
-from .disasters import Disasters
-from .draw import draw
-from .first_offset import start_log_at
-from .full_chains import FullChains
-from .gateway_fleet import fleet_faults
-from .group_faults import GroupFaults
-from .groups import SimulatedGroups
-from .indexes import index_constants
-from .invariants import RuleBroken
-from .key_faults import KeyFaults
-from .key_operator import KeyOperator
-from .large import LargeWorkload
-from .limits import lowered_limits
-from .link_auditor import LinkAuditor
-from .load_auditor import audited_loads
-from .loop import SimulationError
-from .mirrors import MirrorWorkload, QueueMirrorWorkload
-from .nemesis import Fault, Nemesis
-from .operator import Operator
-from .options import Options
-from .progress import check_progress
-from .queues import QueueWorkload
-from .recovery import (
+from corfu.tools.lab.sim.archive.backup_checks import BackupChecker
+from corfu.tools.lab.sim.archive.backups import SimulatedBackups
+from corfu.tools.lab.sim.archive.workload import SimulatedArchive
+from corfu.tools.lab.sim.checks.availability import check_availability
+from corfu.tools.lab.sim.checks.invariants import RuleBroken
+from corfu.tools.lab.sim.checks.link_auditor import LinkAuditor
+from corfu.tools.lab.sim.checks.load_auditor import audited_loads
+from corfu.tools.lab.sim.checks.progress import check_progress
+from corfu.tools.lab.sim.checks.recovery import (
     check_placement_stays,
     compare_replicas,
     missing_redundancy,
@@ -55,18 +29,44 @@ from .recovery import (
     wait_for_redundancy,
     wait_for_repair,
 )
-from .replica_changes import FAULTS_S_PER_COUNT, ReplicaChanges
-from .retirement import RETIREMENT_FAULTS_S, RetirementOperator
-from .shared_stream import SharedStreamWorkload
-from .stalled_writers import StalledWriters
-from .stream_changes import StreamChangeWorkload
-from .totals_check import check_totals
-from .transactions import TransactionWorkload, transaction_constants
+from corfu.tools.lab.sim.checks.totals_check import check_totals
+from corfu.tools.lab.sim.clients.cancellation import CancellationWorkload
+from corfu.tools.lab.sim.clients.group_faults import GroupFaults
+from corfu.tools.lab.sim.clients.groups import SimulatedGroups
+from corfu.tools.lab.sim.clients.indexes import index_constants
+from corfu.tools.lab.sim.clients.large import LargeWorkload
+from corfu.tools.lab.sim.clients.mirrors import MirrorWorkload, QueueMirrorWorkload
+from corfu.tools.lab.sim.clients.queues import QueueWorkload
+from corfu.tools.lab.sim.clients.shared_stream import SharedStreamWorkload
+from corfu.tools.lab.sim.clients.stream_changes import StreamChangeWorkload
+from corfu.tools.lab.sim.clients.transactions import TransactionWorkload, transaction_constants
+from corfu.tools.lab.sim.fault.full_chains import FullChains
+from corfu.tools.lab.sim.fault.key_faults import KeyFaults
+from corfu.tools.lab.sim.fault.nemesis import Fault, Nemesis
+from corfu.tools.lab.sim.fault.stalled_writers import StalledWriters
+from corfu.tools.lab.sim.gateway.fleet import fleet_faults
+from corfu.tools.lab.sim.machine.loop import SimulationError
+from corfu.tools.lab.sim.operators.copies import CopiesOperator
+from corfu.tools.lab.sim.operators.disasters import Disasters
+from corfu.tools.lab.sim.operators.key_operator import KeyOperator
+from corfu.tools.lab.sim.operators.operator import Operator
+from corfu.tools.lab.sim.operators.replica_changes import FAULTS_S_PER_COUNT, ReplicaChanges
+from corfu.tools.lab.sim.operators.retirement import RETIREMENT_FAULTS_S, RetirementOperator
+from corfu.tools.lab.workload.final_log import FinalLogError, compare_units, read_final_log
+from corfu.tools.lab.workload.recorder import Recorder
+from corfu.tools.lab.workload.records import create_streams
+from corfu.tools.lab.workload.workload import Workload
+from corfu.types import Offset
+
+from .draw import draw
+from .first_offset import start_log_at
+from .limits import lowered_limits
+from .options import Options
 from .world import Host, World
 
 if TYPE_CHECKING:
-    from .kafka import SimulatedGateways
-    from .pulsar import PulsarWorkload
+    from corfu.tools.lab.sim.gateway.kafka import SimulatedGateways
+    from corfu.tools.lab.sim.gateway.pulsar import PulsarWorkload
 
 PROGRESS_TIMEOUT_S = 10.0
 """Virtual seconds within which clients must make progress after a minority has stopped.
@@ -172,11 +172,11 @@ def _new_gateways(
     """Create the run's gateways. They are imported here, because they need extras."""
     gateways = pulsar = None
     if world.options.gateways:
-        from .kafka import SimulatedGateways
+        from corfu.tools.lab.sim.gateway.kafka import SimulatedGateways
 
         gateways = SimulatedGateways(world, recorder)
     if world.options.pulsar_gateways:
-        from .pulsar import PulsarWorkload
+        from corfu.tools.lab.sim.gateway.pulsar import PulsarWorkload
 
         pulsar = PulsarWorkload(world)
     return gateways, pulsar

@@ -15,8 +15,8 @@ from typing import TypeVar
 from corfu.client.settings import ClientSettings
 from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units.settings import UnitSettings
+from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 
-from .disk_worker import DiskLatency
 from .options import RELIABLE_NETWORK, TOPIC_KINDS, Options
 from .seed import SeedReport, simulate
 

@@ -26,9 +26,13 @@ from corfu.tools.cli.common.tables import new_console
 from corfu.tools.cli.gateways.gateway import require_extra
 from corfu.tools.cli.gateways.gateway_pulsar import require_pulsar_extra
 from corfu.tools.cli.local.processes import interrupts_deferred, pool_initializer
+from corfu.tools.lab.sim.archive.archiver_changes import with_some_archiver_changes
+from corfu.tools.lab.sim.clients.indexes import with_some_keyed_reads
+from corfu.tools.lab.sim.fault.full_chains import with_some_full_chains
+from corfu.tools.lab.sim.operators.copies import with_some_copies_changes
+from corfu.tools.lab.sim.operators.replica_changes import with_some_replica_changes
+from corfu.tools.lab.sim.operators.retirement import with_some_retirements
 
-from .archiver_changes import with_some_archiver_changes
-from .copies import with_some_copies_changes
 from .draw import (
     with_some_address_faults,
     with_some_high_offsets,
@@ -44,13 +48,9 @@ from .features import (
     with_low_cost,
     with_some_shared_streams,
 )
-from .full_chains import with_some_full_chains
-from .indexes import with_some_keyed_reads
 from .limits import check_limits, draw_limits
 from .options import Options
 from .overrides import OverrideError, apply_overrides, override_texts, parse_overrides
-from .replica_changes import with_some_replica_changes
-from .retirement import with_some_retirements
 from .seed import SeedReport
 from .seed import simulate as run_seed
 from .shrink import ShrinkResult, shrink

@@ -23,11 +23,11 @@ from corfu.client.heartbeat_runner import HeartbeatRunner
 from corfu.client.log_client import LogClient
 from corfu.client.process_info import ProcessInfo
 from corfu.client.settings import ClientSettings
+from corfu.cluster.layout import Replica, Unit
 from corfu.config import LinkSettings
 from corfu.fastpath import native
 from corfu.journal.format import JournalSettings
 from corfu.keys import AccessKey, ClusterKey, Role
-from corfu.layout import Replica, Unit
 from corfu.messages import ProcessName
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint
@@ -40,6 +40,16 @@ from corfu.sequencer.state.model import Bootstrap, ReplicaState
 from corfu.storage_units.process import UnitProcess, format_unit
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.storage.identity import UnitRemovedError
+from corfu.tools.lab.sim.checks.invariants import RuleBroken, reports_violation, unit_without_mark
+from corfu.tools.lab.sim.fault.blocked_loops import block_repeatedly
+from corfu.tools.lab.sim.machine.cpu import FAST_PATH_SPEEDUP, SimCpu
+from corfu.tools.lab.sim.machine.disk import Crashed, SimDisk
+from corfu.tools.lab.sim.machine.disk_worker import DiskLatency, SimDiskWorker
+from corfu.tools.lab.sim.machine.loop import GROUP, ProcessTasks, VirtualLoop
+from corfu.tools.lab.sim.machine.name_server import SimNameServer
+from corfu.tools.lab.sim.machine.network import SimDatagrams, SimNetwork
+from corfu.tools.lab.sim.machine.randomness import generator
+from corfu.tools.lab.sim.operators.placement import draw_locations
 from corfu.types import (
     Address,
     ClusterId,
@@ -51,17 +61,7 @@ from corfu.types import (
     UnitId,
 )
 
-from .blocked_loops import block_repeatedly
-from .cpu import FAST_PATH_SPEEDUP, SimCpu
-from .disk import Crashed, SimDisk
-from .disk_worker import DiskLatency, SimDiskWorker
-from .invariants import RuleBroken, reports_violation, unit_without_mark
-from .loop import GROUP, ProcessTasks, VirtualLoop
-from .name_server import SimNameServer
-from .network import SimDatagrams, SimNetwork
 from .options import RELIABLE_NETWORK, Options
-from .placement import draw_locations
-from .randomness import generator
 
 
 class World:

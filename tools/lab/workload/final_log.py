@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from contextlib import aclosing
 
-from corfu.backend import KEPT
+from corfu.api.backend import KEPT
+from corfu.cluster.layout import Layout
 from corfu.errors import LostError, TrimmedError
-from corfu.layout import Layout
 from corfu.log import Log
 from corfu.messages import Inspect, Inspected, InspectedOffset, Reason, Refused
 from corfu.places import OnLost

@@ -4,11 +4,11 @@ import random
 
 import pytest
 
+from corfu.core.steps import finish
 from corfu.fastpath import native
 from corfu.formats import batch_search, batches
 from corfu.formats.batch_search import TIME_MAX, find_invalid_records, find_time
 from corfu.formats.batches import BadBatchError, Codec, check_batch_steps, make_batch, stamped
-from corfu.steps import finish
 
 needs_fast_path = pytest.mark.skipif(native() is None, reason="the fast path is not built")
 

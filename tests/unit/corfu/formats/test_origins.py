@@ -2,7 +2,7 @@
 
 import pytest
 
-from corfu.archiver.entries import OpenEntry, UnreadableError
+from corfu.archiver.files.entries import OpenEntry, UnreadableError
 from corfu.errors import WireError
 from corfu.formats.archived_entry import EntryDetails, Row
 from corfu.formats.compression import Compression, EntryCodec

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from corfu.fastpath import native
 from corfu.groups.member_batch import MemberBatch, RecordRange
-from corfu.tools.lab.sim.disk import SimDisk
+from corfu.tools.lab.sim.machine.disk import SimDisk
 from tests.unit.corfu.fake_local_log import fake_log
 
 

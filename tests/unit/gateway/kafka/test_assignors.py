@@ -5,12 +5,12 @@ import random
 import pytest
 from msgspec.structs import replace
 
+from corfu.core.steps import finish
 from corfu.gateway.kafka.rebalance.assignors import ASSIGNORS, assign
 from corfu.gateway.kafka.rebalance.classic_encoding import read_assignment, write_assignment
 from corfu.gateway.kafka.rebalance.subscriptions import TopicCatalog, TopicInfo, partitions_of
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.groups import KafkaMember
-from corfu.steps import finish
 
 
 def assigned(members, **sizes):

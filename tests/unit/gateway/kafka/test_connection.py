@@ -13,8 +13,8 @@ from corfu.gateway.kafka.broker.scheduler import SliceScheduler
 from corfu.gateway.kafka.connection import CLIENT_TIMEOUT_S, ClientConnection, ConnectionManager
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.keys import Role
-from corfu.tools.lab.sim.gateways import SimConnection
-from corfu.tools.lab.sim.loop import VirtualLoop
+from corfu.tools.lab.sim.gateway.kafka_hosts import SimConnection
+from corfu.tools.lab.sim.machine.loop import VirtualLoop
 
 LARGE = 200_000
 

@@ -18,7 +18,7 @@ from corfu.gateway.kafka.state import commands as c
 from corfu.gateway.kafka.state import conflicts, deferred, model, partitions
 from corfu.gateway.kafka.state.deferred import DeferredEntries, DeferredOperation, complete
 from corfu.gateway.kafka.state.model import GatewayState
-from corfu.tools.lab.sim.kafka import canonical_bytes
+from corfu.tools.lab.sim.gateway.kafka import canonical_bytes
 from corfu.types import State
 from tests.planted.planting import edit, plant
 from tests.size import sized

@@ -2,11 +2,11 @@
 
 import pytest
 
+from corfu.core.steps import finish
 from corfu.fastpath import native
 from corfu.gateway.kafka import wire
 from corfu.gateway.kafka.messages import FetchRequest, FetchResponse, PartlyEncoded
 from corfu.gateway.kafka.state.errors import Code
-from corfu.steps import finish
 from tests.unit.gateway.kafka.damaged_frames import damaged
 
 pytestmark = pytest.mark.skipif(native() is None, reason="needs the fast path")

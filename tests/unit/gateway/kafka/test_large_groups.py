@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from corfu.core.steps import finish
 from corfu.gateway.kafka.messages import ConsumerGroupHeartbeatRequest as Heartbeat
 from corfu.gateway.kafka.messages import SyncGroupRequest
 from corfu.gateway.kafka.rebalance import consumer
@@ -13,7 +14,6 @@ from corfu.gateway.kafka.rebalance.rebalancer import GroupRebalancer
 from corfu.gateway.kafka.rebalance.subscriptions import TopicInfo, assignment_of
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.groups import KafkaMember, Roster
-from corfu.steps import finish
 
 TOPICS = {"t": TopicInfo(b"t", 24), "u": TopicInfo(b"u", 7)}
 

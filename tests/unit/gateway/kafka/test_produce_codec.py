@@ -5,12 +5,12 @@ import random
 import pytest
 from crc32c import crc32c
 
+from corfu.core.steps import finish
 from corfu.fastpath import native
 from corfu.formats.batches import Codec, check_batch, make_batch
 from corfu.gateway.kafka import wire
 from corfu.gateway.kafka.messages import ProduceRequest, ProduceResponse
 from corfu.gateway.kafka.state.errors import Code
-from corfu.steps import finish
 from tests.unit.gateway.kafka.damaged_frames import damaged
 
 pytestmark = pytest.mark.skipif(native() is None, reason="needs the fast path")

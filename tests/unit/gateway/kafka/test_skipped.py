@@ -13,7 +13,7 @@ from corfu.gateway.kafka.state import commands as c
 from corfu.gateway.kafka.state import model, skipped
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.gateway.kafka.state.skipped import ALL_STREAMS, Divergence, SkippedEntries
-from corfu.tools.lab.sim.kafka import canonical_bytes
+from corfu.tools.lab.sim.gateway.kafka import canonical_bytes
 from corfu.types import State
 from tests.planted.planting import edit, plant
 from tests.size import sized

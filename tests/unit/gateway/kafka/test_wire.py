@@ -14,11 +14,11 @@ from kio.schema.errors import ErrorCode
 from kio.serial import entity_reader, entity_writer
 from msgspec import Struct
 
+from corfu.core.steps import finish
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka import wire
 from corfu.gateway.kafka.messages import RESPONSES
 from corfu.gateway.kafka.state.errors import Code, RefusedError
-from corfu.steps import finish
 
 pytestmark = pytest.mark.xdist_group("kafka wire")
 each_kind = pytest.mark.parametrize("kind", RESPONSES, ids=lambda kind: kind.__name__)

@@ -6,7 +6,7 @@ from corfu.messages import ReportBackup
 from corfu.sequencer.events import PendingEffects
 from corfu.sequencer.handlers.backup import BackupHandler
 from corfu.sequencer.paxos.storage import BACKUP_NAME, last_backup_operations, read_last_backup
-from corfu.tools.lab.sim.disk import SimDisk
+from corfu.tools.lab.sim.machine.disk import SimDisk
 from corfu.types import Address
 
 SENDER = Address("10.0.0.9", 7000)

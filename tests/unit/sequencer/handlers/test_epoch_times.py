@@ -10,7 +10,7 @@ from corfu.messages import EpochReason, EpochTime
 from corfu.sequencer.handlers.status import EpochTimes
 from corfu.sequencer.paxos.storage import PAST_NAME, EpochHistory, past_operations, read_past
 from corfu.sequencer.state.model import HISTORY_MAX
-from corfu.tools.lab.sim.disk import SimDisk
+from corfu.tools.lab.sim.machine.disk import SimDisk
 from corfu.types import Epoch
 
 

@@ -5,7 +5,7 @@ import pytest
 from corfu.journal.execute import execute_all
 from corfu.journal.planner import replace_file
 from corfu.sequencer.handlers.maintenance import WINDOWS_NAME, MaintenanceWindows
-from corfu.tools.lab.sim.disk import SimDisk
+from corfu.tools.lab.sim.machine.disk import SimDisk
 
 SAMPLE = b'{"epoch":7,"serial":2,"expiries":{"3":1800000600.0},"leaving":[5]}'
 BEGAN = -1_800_000_000.0

@@ -4,9 +4,9 @@ from itertools import count
 
 import pytest
 
+from corfu.core.timers import Timers
 from corfu.messages import CALL_BYTES_MAX, CallBody, CallDispatcher, CallState, PollCalls
 from corfu.sequencer.handlers.queue_calls import QueueCallHandler
-from corfu.timers import Timers
 
 PENDING, ANSWERED, APPOINTED = CallState
 

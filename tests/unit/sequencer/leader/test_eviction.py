@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from corfu.tools.lab.sim.disk_worker import DiskLatency
+from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
 from tests.unit.sequencer.leader.term_harness import core, leader, run_world, until

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corfu.layout import Layout, Unit
+from corfu.cluster.layout import Layout, Unit
 from corfu.messages import Probed, UnitView
 from corfu.sequencer.leader.failure_detector import UnitCondition, broken_links, droppable
 from corfu.sequencer.units.tracker import UnitTracker

@@ -7,8 +7,8 @@ import asyncio
 import pytest
 
 from corfu.client.log_client import LogClient
+from corfu.cluster.layout import Segment
 from corfu.errors import NotAppendedError, UnavailableError
-from corfu.layout import Segment
 from corfu.sequencer.leader import reconfiguration
 from corfu.sequencer.units.planner import NO_OUTAGE, Outage, find_outage
 from corfu.tools.lab.sim.options import Options

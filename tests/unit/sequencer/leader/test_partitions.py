@@ -7,8 +7,8 @@ import dataclasses
 
 import pytest
 
-from corfu.tools.lab.sim.disk_worker import DiskLatency
-from corfu.tools.lab.sim.network import NetworkSettings
+from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
+from corfu.tools.lab.sim.machine.network import NetworkSettings
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
 from tests.size import sized, some

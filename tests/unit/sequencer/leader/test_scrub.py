@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from corfu.effects import Effect
+from corfu.core.effects import Effect
 from corfu.errors import LostError
 from corfu.journal.format import journal_name
 from corfu.messages import Inspect, Scrub, ScrubIs

@@ -9,8 +9,8 @@ from typing import Any
 import pytest
 
 from corfu.client.log_client import LogClient
+from corfu.cluster.layout import Layout, Unit
 from corfu.errors import UsageError
-from corfu.layout import Layout, Unit
 from corfu.messages import Refused, Sealed, Trim, TrimReached
 from corfu.ports import UnansweredError
 from corfu.sequencer.leader.context import TermContext

@@ -5,8 +5,8 @@ from __future__ import annotations
 import random
 from collections.abc import Sequence
 
-from corfu import schema
-from corfu.effects import Effect, Notify, Send
+from corfu.core.effects import Effect, Notify, Send
+from corfu.formats import schema
 from corfu.journal.execute import execute_all
 from corfu.messages import (
     Accept,
@@ -27,7 +27,7 @@ from corfu.sequencer.paxos.storage import read_identity, restore
 from corfu.sequencer.process import format_replica
 from corfu.sequencer.replica import ReplicaCore
 from corfu.sequencer.state.model import Noop, RegisterUnit, encode, first_state
-from corfu.tools.lab.sim.disk import SimDisk
+from corfu.tools.lab.sim.machine.disk import SimDisk
 from corfu.types import Ballot, ReplicaId, RequestId, Slot
 from tests.unit.sequencer.replica_bench import SETTINGS, bootstrap, incarnation, replica_address
 from tests.unit.sequencer.state.states import unit

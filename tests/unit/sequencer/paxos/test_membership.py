@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from corfu.layout import Replica
+from corfu.cluster.layout import Replica
 from corfu.messages import (
     Accept,
     Accepted,

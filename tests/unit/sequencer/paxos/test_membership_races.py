@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from corfu.layout import Replica
+from corfu.cluster.layout import Replica
 from corfu.messages import Accept, Accepted, Catchup, Chosen, Heartbeat, Prepare, PreVote
 from corfu.sequencer.paxos.acceptor import AcceptorDoubt
 from corfu.sequencer.state.model import ApplyResult, Command, RegisterUnit, ReplaceReplica

@@ -21,7 +21,7 @@ from corfu.sequencer.paxos.storage import (
 from corfu.sequencer.process import format_replica
 from corfu.sequencer.server import main
 from corfu.sequencer.state.model import decode_bootstrap, encode_bootstrap, first_state
-from corfu.tools.lab.sim.disk import SimDisk
+from corfu.tools.lab.sim.machine.disk import SimDisk
 from corfu.types import ReplicaId, Slot
 from tests.unit.sequencer.replica_bench import CLUSTER, SETTINGS, bootstrap, incarnation
 

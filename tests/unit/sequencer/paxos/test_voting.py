@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from corfu.effects import Effect, Persist, Send
+from corfu.core.effects import Effect, Persist, Send
 from corfu.journal.execute import execute_all
 from corfu.messages import (
     Accept,

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from corfu.goals import Goal, GoalKind
-from corfu.layout import Layout, Leader, Unit
+from corfu.cluster.goals import Goal, GoalKind
+from corfu.cluster.layout import Layout, Leader, Unit
 from corfu.sequencer.state.machine import apply
 from corfu.sequencer.state.model import (
     ActivateLayout,

@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from corfu.layout import Replica, Unit, problems
+from corfu.cluster.layout import Replica, Unit, problems
 from corfu.messages import ChainLoss, OffsetRun
 from corfu.sequencer.state.chain_loss import TOO_SCATTERED, lose_offsets
 from corfu.sequencer.state.machine import losses_of

@@ -2,7 +2,7 @@
 
 import pytest
 
-from corfu.cluster_features import ClusterFeature
+from corfu.cluster.features import ClusterFeature
 from corfu.messages import DeletedStream, GuardedKind, StreamState
 from corfu.sequencer.state import deleted_streams
 from corfu.sequencer.state.commands import apply_command

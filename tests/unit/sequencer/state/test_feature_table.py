@@ -2,7 +2,7 @@
 
 import pytest
 
-from corfu.cluster_features import NEWEST_VERSION, ClusterFeature
+from corfu.cluster.features import NEWEST_VERSION, ClusterFeature
 from corfu.sequencer.paxos.storage import identity_version
 from corfu.sequencer.state.directory import Directory, OpenDirectory, required_version
 from corfu.sequencer.state.idle_archive import OpenIdleArchive

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from corfu.goals import GoalKind, GoalStatus
+from corfu.cluster.goals import GoalKind, GoalStatus
 from corfu.sequencer.state.machine import ENDED_KEPT, apply, goal_record
 from corfu.sequencer.state.model import AddGoal, LeftUnit, ReplicaState
 from corfu.sequencer.units.planner import plan

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from corfu import schema
+from corfu.cluster.layout import Layout, Segment
 from corfu.codec import BODY_BYTES_MAX
-from corfu.layout import Layout, Segment
+from corfu.formats import schema
 from corfu.messages import HistoryIs
 from corfu.sequencer.handlers.status import history_of
 from corfu.sequencer.state.model import (

@@ -7,11 +7,11 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from corfu import schema
+from corfu.cluster.goals import Goal, GoalKind
+from corfu.cluster.layout import Layout, Leader, Replica, problems
 from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.errors import WireError
-from corfu.goals import Goal, GoalKind
-from corfu.layout import Layout, Leader, Replica, problems
+from corfu.formats import schema
 from corfu.sequencer.state.machine import apply
 from corfu.sequencer.state.model import (
     ActivateLayout,

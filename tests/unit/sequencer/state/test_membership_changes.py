@@ -2,8 +2,8 @@
 
 import pytest
 
-from corfu.goals import Goal, GoalKind
-from corfu.layout import Replica
+from corfu.cluster.goals import Goal, GoalKind
+from corfu.cluster.layout import Replica
 from corfu.sequencer.state.machine import apply
 from corfu.sequencer.state.membership import REMOVED_MAX, REPLICAS_MAX, next_change
 from corfu.sequencer.state.model import AddGoal, AddReplica, EndGoal, RemoveReplica

@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from corfu.goals import GoalKind
-from corfu.layout import Layout, Unit
+from corfu.cluster.goals import GoalKind
+from corfu.cluster.layout import Layout, Unit
 from corfu.sequencer.state.model import (
     AddGoal,
     CloseUntil,

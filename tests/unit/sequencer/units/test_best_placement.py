@@ -6,8 +6,8 @@ from itertools import combinations, product
 import pytest
 from msgspec.structs import replace
 
-from corfu.goals import GoalKind
-from corfu.placement import Placement, UnitLocation, after_move, improving_moves, overlap_of
+from corfu.cluster.goals import GoalKind
+from corfu.cluster.placement import Placement, UnitLocation, after_move, improving_moves, overlap_of
 from corfu.sequencer.units.named_spares import placement_warning
 from corfu.sequencer.units.planner import plan
 from tests.size import sized

@@ -5,9 +5,9 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from corfu.capacity import DiskSpace
-from corfu.goals import GoalKind
-from corfu.placement import UnitLocation
+from corfu.cluster.capacity import DiskSpace
+from corfu.cluster.goals import GoalKind
+from corfu.cluster.placement import UnitLocation
 from corfu.sequencer.state.model import CloseUntil
 from corfu.sequencer.state.replication_factor import copies_change
 from corfu.sequencer.units.planner import run_ahead

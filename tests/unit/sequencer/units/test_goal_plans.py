@@ -7,8 +7,8 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from corfu.goals import GoalKind
-from corfu.layout import Unit
+from corfu.cluster.goals import GoalKind
+from corfu.cluster.layout import Unit
 from corfu.sequencer.state.machine import active_goals, reached
 from corfu.sequencer.state.model import CloseUntil, RegisterUnit, ReplicaState
 from corfu.sequencer.units.planner import UnitSurvey, changes, plan, rebuilds

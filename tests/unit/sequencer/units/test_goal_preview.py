@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from corfu.goals import GoalKind
+from corfu.cluster.goals import GoalKind
 from corfu.sequencer.state.model import CloseUntil, RecordRebuilt, RegisterUnit, ReplicaState
 from corfu.sequencer.units.planner import UnitSurvey, preview_goal, steps_left
 from corfu.types import Offset, UnitId

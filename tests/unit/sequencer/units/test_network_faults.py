@@ -5,9 +5,9 @@ from collections import Counter
 
 import pytest
 
-from corfu.link_meter import PEERS_MAX, PINGS_MAX
+from corfu.core.link_meter import PEERS_MAX, PINGS_MAX
+from corfu.health.network import fault_counters, faults_in
 from corfu.messages import NO_FAULTS
-from corfu.network_health import fault_counters, faults_in
 from corfu.sequencer.units.network_faults import (
     NetworkFaultDetector,
     PingResult,

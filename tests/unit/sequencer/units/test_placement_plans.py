@@ -7,9 +7,9 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from corfu.goals import Goal, GoalKind
-from corfu.layout import Unit
-from corfu.placement import Placement, Replacement, UnitLocation, improving_moves
+from corfu.cluster.goals import Goal, GoalKind
+from corfu.cluster.layout import Unit
+from corfu.cluster.placement import Placement, Replacement, UnitLocation, improving_moves
 from corfu.sequencer.leader.placement import is_stable, space_needed, with_move
 from corfu.sequencer.state.model import (
     AddGoal,

@@ -7,7 +7,7 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from corfu.layout import Unit
+from corfu.cluster.layout import Unit
 from corfu.sequencer.state.model import CloseUntil, RecordRebuilt, RegisterUnit
 from corfu.sequencer.units.planner import UnitSurvey, changes, plan, rebuilds
 from corfu.types import Address, Offset, UnitId

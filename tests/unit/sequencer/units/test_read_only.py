@@ -5,8 +5,8 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from corfu.capacity import DiskSpace
-from corfu.maintenance import detached_units
+from corfu.cluster.capacity import DiskSpace
+from corfu.cluster.maintenance import detached_units
 from corfu.sequencer.handlers.capacity import FullChain
 from corfu.sequencer.state.model import CloseUntil, RecordRebuilt
 from corfu.sequencer.units import read_only

@@ -7,8 +7,8 @@ import itertools
 import pytest
 from msgspec.structs import replace
 
-from corfu.effects import Send
-from corfu.layout import Unit
+from corfu.cluster.layout import Unit
+from corfu.core.effects import Send
 from corfu.messages import Probe
 from corfu.sequencer.events import PendingEffects
 from corfu.sequencer.state.model import first_state

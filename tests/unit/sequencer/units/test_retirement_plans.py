@@ -5,10 +5,10 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from corfu.capacity import DiskSpace
-from corfu.goals import GoalKind
-from corfu.maintenance import detached_units
-from corfu.retirement import MOVE, retired_units, retirements
+from corfu.cluster.capacity import DiskSpace
+from corfu.cluster.goals import GoalKind
+from corfu.cluster.maintenance import detached_units
+from corfu.cluster.retirement import MOVE, retired_units, retirements
 from corfu.sequencer.leader.retirement import preview_retirement
 from corfu.sequencer.state.machine import active_goals, apply, reached
 from corfu.sequencer.state.model import (

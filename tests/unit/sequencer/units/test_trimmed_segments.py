@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from corfu.layout import Segment
+from corfu.cluster.layout import Segment
 from corfu.sequencer.state.model import RaiseTrimMark
 from corfu.sequencer.units.planner import changes, plan
 from corfu.sequencer.units.trimmed import merged_chains

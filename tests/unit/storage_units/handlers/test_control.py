@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from corfu.config import BLOCK_OFFSETS
-from corfu.effects import Persist, Send
+from corfu.core.effects import Persist, Send
 from corfu.messages import (
     Block,
     Installed,

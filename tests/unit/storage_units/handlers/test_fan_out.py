@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from corfu.effects import Effect, Persist, Send
-from corfu.layout import Segment
+from corfu.cluster.layout import Segment
+from corfu.core.effects import Effect, Persist, Send
 from corfu.messages import (
     FEATURE_FAN_OUT,
     AlreadyWritten,

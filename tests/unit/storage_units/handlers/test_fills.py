@@ -5,8 +5,8 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from corfu.effects import Persist, Send
-from corfu.layout import Segment
+from corfu.cluster.layout import Segment
+from corfu.core.effects import Persist, Send
 from corfu.messages import (
     Copy,
     Entries,

@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import astuple, replace
 
 from corfu import codec
-from corfu.effects import Fetch, Send
+from corfu.core.effects import Fetch, Send
 from corfu.formats.compression import Compression, EntryCodec
 from corfu.formats.entry import encode_entry, head_of
 from corfu.formats.filters import ALL_SLOTS, slot_bits

@@ -5,7 +5,7 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from corfu.effects import Fetch, Persist
+from corfu.core.effects import Fetch, Persist
 from corfu.formats.filters import ALL_SLOTS
 from corfu.messages import (
     Copy,

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from corfu.config import NOTICE_ENTRIES_MAX
-from corfu.effects import Effect, Persist, Send
+from corfu.core.effects import Effect, Persist, Send
 from corfu.journal.execute import execute_all
 from corfu.messages import (
     Copy,

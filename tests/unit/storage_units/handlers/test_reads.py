@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from corfu.config import PART_BYTES_MAX
-from corfu.effects import Effect, Fetch, Persist, Send
+from corfu.core.effects import Effect, Fetch, Persist, Send
 from corfu.messages import Copy, Entries, Entry, Reason, Refused, Write, WrongEpoch
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.storage.index import entry_digest

@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
-from corfu.effects import Persist, Send
+from corfu.core.effects import Persist, Send
 from corfu.journal.execute import execute_all
 from corfu.messages import (
     AlreadyWritten,

@@ -2,9 +2,9 @@
 
 import pytest
 
-from corfu.effects import Fetch, Send
+from corfu.cluster.layout import Segment
+from corfu.core.effects import Fetch, Send
 from corfu.journal.format import RECORD_HEADER_BYTES, journal_name
-from corfu.layout import Segment
 from corfu.messages import (
     Copy,
     Entries,

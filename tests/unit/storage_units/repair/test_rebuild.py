@@ -4,8 +4,8 @@ from __future__ import annotations
 
 import pytest
 
-from corfu.effects import Send
-from corfu.layout import Segment
+from corfu.cluster.layout import Segment
+from corfu.core.effects import Send
 from corfu.messages import (
     Copy,
     Entries,

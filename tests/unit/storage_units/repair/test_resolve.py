@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from corfu.effects import Persist, Send
+from corfu.core.effects import Persist, Send
 from corfu.messages import Copy, Entries, Entry, Reason, Resolution, Resolve, Resolved, WrongEpoch
 from corfu.storage_units.storage.index import entry_digest
 from corfu.types import JUNK_ID, Digest, EntryId, Epoch, Offset, State

@@ -7,7 +7,7 @@ from itertools import pairwise
 import pytest
 from msgspec.structs import replace
 
-from corfu.effects import Effect, Fetch, Send
+from corfu.core.effects import Effect, Fetch, Send
 from corfu.journal.format import journal_name
 from corfu.messages import Copy, Entries, Fill, Inspect, Inspected, Reason, Refused, Scrub, ScrubIs
 from corfu.storage_units.settings import UnitSettings

@@ -7,7 +7,7 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from corfu.effects import Fetch
+from corfu.core.effects import Fetch
 from corfu.journal.execute import execute_all
 from corfu.journal.format import Location, journal_name
 from corfu.storage_units.storage.index import SERIAL_AT, OffsetIndex, PagedOutError, pack_cell

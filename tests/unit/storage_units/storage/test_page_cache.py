@@ -20,7 +20,7 @@ from corfu.storage_units.storage.identity import (
     read_identity,
     write_identity,
 )
-from corfu.tools.lab.sim.disk import SimDisk
+from corfu.tools.lab.sim.machine.disk import SimDisk
 from corfu.types import Address, Epoch, Offset, State, SyncMode
 from tests.unit.storage_units.process_bench import (
     ONE,

@@ -30,7 +30,7 @@ from corfu.messages import (
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.storage.index import SERIAL_AT
 from corfu.storage_units.storage.index_file import FileIndex, encode_index, index_name
-from corfu.tools.lab.sim.disk import Crashed
+from corfu.tools.lab.sim.machine.disk import Crashed
 from corfu.types import JUNK_ID, Digest, Epoch, Incarnation, Offset, Range, State, UnitId
 from tests.size import some
 from tests.unit.corfu.disk_faults import CrashingDisk, durable_copy

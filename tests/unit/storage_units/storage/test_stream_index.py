@@ -16,7 +16,7 @@ from corfu.storage_units.storage.identity import EarlierIncarnation
 from corfu.storage_units.storage.index import cell_location
 from corfu.storage_units.storage.posting_file import PostingFile
 from corfu.storage_units.storage.stream_index import PostingIndex
-from corfu.tools.lab.sim.disk import Crashed
+from corfu.tools.lab.sim.machine.disk import Crashed
 from corfu.types import OFFSET_MAX, Range, State
 from tests.unit.corfu.disk_faults import truncate
 from tests.unit.storage_units.indexed_unit import IndexedUnit, keyed_entry

@@ -16,7 +16,7 @@ from typing import NamedTuple
 
 import click
 
-from corfu.addresses import parse_addresses
+from corfu.cluster.addresses import parse_addresses
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.common.options import output_option, use_key
 from corfu.tools.cli.common.progress import progress_line

@@ -9,7 +9,7 @@ from collections import deque
 from collections.abc import Callable
 from pathlib import Path
 
-from corfu.effects import Send
+from corfu.core.effects import Send
 from corfu.runtime.committer import Committer
 from corfu.runtime.disk import FileDisk
 from corfu.runtime.disk_worker import ThreadDiskWorker

@@ -12,10 +12,10 @@ from collections.abc import Callable
 from dataclasses import dataclass, field
 from pathlib import Path
 
-from corfu.effects import Effect, Send
+from corfu.cluster.layout import Layout, Leader, Replica, Segment, Unit
+from corfu.core.effects import Effect, Send
 from corfu.journal.execute import execute_all
 from corfu.journal.recovery import allocate_spares
-from corfu.layout import Layout, Leader, Replica, Segment, Unit
 from corfu.messages import (
     Install,
     Message,

@@ -15,7 +15,7 @@ from dataclasses import dataclass
 from types import ModuleType
 from typing import TYPE_CHECKING
 
-from corfu.effects import Effect
+from corfu.core.effects import Effect
 from corfu.errors import UnavailableError
 from corfu.fastpath import native
 from corfu.link import Link

@@ -9,8 +9,8 @@ import pytest
 from msgspec.structs import replace
 
 from corfu.client.log_client import LogClient
+from corfu.cluster.layout import Segment
 from corfu.errors import AppendUnknownError, NotAppendedError
-from corfu.layout import Segment
 from corfu.messages import (
     Fill,
     Filled,

@@ -10,7 +10,7 @@ import pytest
 from corfu import ClientSettings, connect
 from corfu.client.appends.round_trips import _PROBES_MAX
 from corfu.client.log_client import LogClient
-from corfu.layout import Segment
+from corfu.cluster.layout import Segment
 from corfu.messages import (
     AlreadyWritten,
     FanOutWrite,

@@ -7,6 +7,7 @@ import asyncio
 import pytest
 
 from corfu.client.log_client import LogClient
+from corfu.cluster.layout import Segment
 from corfu.errors import (
     JunkError,
     LostError,
@@ -15,7 +16,6 @@ from corfu.errors import (
     UnwrittenError,
     UsageError,
 )
-from corfu.layout import Segment
 from corfu.log import LATEST
 from corfu.messages import (
     Copy,

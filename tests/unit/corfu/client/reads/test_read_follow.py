@@ -8,13 +8,13 @@ import pytest
 
 import corfu.log
 from corfu.client.log_client import LogClient
+from corfu.cluster.layout import Segment
 from corfu.errors import (
     JunkError,
     UnavailableError,
     UnwrittenError,
     UsageError,
 )
-from corfu.layout import Segment
 from corfu.messages import (
     Entries,
     Fill,

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 import corfu.log
 from corfu.client.log_client import LogClient
+from corfu.cluster.layout import Segment
 from corfu.errors import LostError, TrimmedError, UnavailableError, UnwrittenError, UsageError
-from corfu.layout import Segment
 from corfu.messages import Entries, Fill, Message, Read
 from corfu.types import Address, Offset, Position, State
 from tests.unit.corfu.client_world import (

@@ -6,8 +6,8 @@ import asyncio
 
 import pytest
 
+from corfu.cluster.layout import Layout, Segment
 from corfu.config import BLOCK_OFFSETS
-from corfu.layout import Layout, Segment
 from corfu.messages import HolesAre, TailSample
 from corfu.tools.cli.clients.hole_search import (
     Age,

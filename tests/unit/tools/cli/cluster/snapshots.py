@@ -6,7 +6,7 @@ from collections.abc import Mapping
 
 from rich.console import Console
 
-from corfu.health import assess
+from corfu.health.summary import assess
 from corfu.messages import TailIs
 from corfu.tools.cli.cluster.top import View, screen
 from corfu.tools.cli.reports.polling import ClusterSnapshot, ServerSample

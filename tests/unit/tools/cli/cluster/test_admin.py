@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from corfu.health import Health, assess
-from corfu.layout import Layout, Leader, Segment, Unit
+from corfu.cluster.layout import Layout, Leader, Segment, Unit
+from corfu.health.summary import Health, assess
 from corfu.messages import RebuildStatus, ReplicaRole, ReplicaStatus, StatusIs, UnitStatus
 from corfu.tools.cli.cluster import sequencer, unit
 from corfu.tools.cli.reports.layout_changes import changes

@@ -7,7 +7,7 @@ import asyncio
 import pytest
 from msgspec import structs
 
-from corfu.layout import Segment
+from corfu.cluster.layout import Segment
 from corfu.messages import InspectedOffset, RebuildStatus
 from corfu.tools.cli.clients.chain_compare import Difference, compare, differences
 from corfu.tools.cli.cluster.chain import rebuild_text

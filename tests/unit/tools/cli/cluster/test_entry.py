@@ -6,10 +6,10 @@ from dataclasses import replace
 
 import pytest
 
+from corfu.cluster.layout import Segment
 from corfu.formats.compression import CodecName, Compression, EntryCodec
 from corfu.formats.entry import encode_entry
 from corfu.formats.entry_ids import ClientId, EntryIds
-from corfu.layout import Segment
 from corfu.messages import InspectedOffset
 from corfu.tools.cli.clients.hole_search import Age
 from corfu.tools.cli.cluster.entry import (

@@ -9,7 +9,7 @@ import pytest
 from msgspec import structs
 from rich.console import Console
 
-from corfu.health import assess
+from corfu.health.summary import assess
 from corfu.tools.cli.cluster.top import View, Viewport, keys_of, screen
 from corfu.tools.cli.reports.polling import Latency, entries_rate, rate, response_latency
 from corfu.types import Address, Epoch

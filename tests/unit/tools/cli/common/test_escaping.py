@@ -15,8 +15,8 @@ import click
 import pytest
 from rich.text import Text
 
-from corfu.escaping import escape_bytes, escape_label, escape_name, escape_text
 from corfu.runtime.standard_streams import TerminalWriter
+from corfu.text.escaping import escape_bytes, escape_label, escape_name, escape_text
 from corfu.tools.cli.common.tables import name_cell, new_console, plain_table
 
 BIDI = {"LRE", "RLE", "LRO", "RLO", "PDF", "LRI", "RLI", "FSI", "PDI"}

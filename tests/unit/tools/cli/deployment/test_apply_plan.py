@@ -5,7 +5,7 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from corfu.placement import UnitLocation, overlap_of
+from corfu.cluster.placement import UnitLocation, overlap_of
 from corfu.tools.cli.deployment.apply_assignment import MachineAssigner
 from corfu.tools.cli.deployment.apply_inventory import Inventory
 from corfu.tools.cli.deployment.apply_plan import plan_steps

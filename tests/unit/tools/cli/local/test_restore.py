@@ -7,8 +7,8 @@ from pathlib import Path
 import pytest
 import yaml
 
-from corfu.cluster_features import ClusterFeature
-from corfu.display import exact_time_text
+from corfu.cluster.features import ClusterFeature
+from corfu.cluster.trim_holds import POINTER_CELL
 from corfu.gateway.kafka.broker import checkpoints
 from corfu.messages import (
     COMMANDS_STREAM,
@@ -20,13 +20,13 @@ from corfu.messages import (
 from corfu.sequencer.state.directory import Directory, Kind
 from corfu.sequencer.state.gateways import ChangeCell, ChangeShapes, OpenGateways, cell_of, shape_of
 from corfu.sequencer.state.retention import RecordTailSample, samples_of
+from corfu.text.display import exact_time_text
 from corfu.tools.backup.directory import adapt_to_new_cluster, drop_keys, gateway_era, merge_later
 from corfu.tools.cli.common.position_json import time_text
 from corfu.tools.cli.deployment.deploy import _WRITERS
 from corfu.tools.cli.deployment.deploy_file import load_cluster_file
 from corfu.tools.cli.deployment.deploy_restore import RestoreSource, restore_in
 from corfu.tools.cli.local.restoring import parse_end
-from corfu.trim_holds import POINTER_CELL
 
 PLAN = """\
 chains = 1

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from corfu.departures import departure_text, departures
-from corfu.display import duration_text
-from corfu.layout import Layout, Segment
+from corfu.cluster.layout import Layout, Segment
+from corfu.health.departures import departure_text, departures
+from corfu.text.display import duration_text
 from corfu.types import Epoch, Offset, UnitId
 from tests.unit.corfu.client_world import make_layout
 

@@ -6,8 +6,8 @@ from dataclasses import replace
 import pytest
 from msgspec import structs
 
-from corfu.health import assess
-from corfu.layout import Segment
+from corfu.cluster.layout import Segment
+from corfu.health.summary import assess
 from corfu.messages import UNKNOWN_STREAM, ArchiveIs
 from corfu.tools.cli.reports.snapshot_json import snapshot_json
 from corfu.tools.cli.reports.status_archive import (

@@ -1,0 +1,1 @@
+"""The copies of archive files, and their transfer between archivers."""

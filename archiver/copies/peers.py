@@ -1,0 +1,192 @@
+"""An archiver's requests to the other archivers: reads of their files, and requests to copy."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Sequence
+from functools import partial
+
+from corfu.archiver.files.catalog import LruCache
+from corfu.archiver.stores.store import ArchiveStore, BadFileError, FileError, StoreError
+from corfu.client.log_client import LogClient
+from corfu.formats.archive_results import ArchiveProblem, Completed, FileChunk
+from corfu.messages import ArchiverInfo, CopyArchiveFiles, ReadArchiveFile, StoredFile
+from corfu.ports import UnansweredError
+from corfu.types import Address, Incarnation
+
+from .local_files import LocalFiles
+
+CHUNK_BYTES = 4 << 20
+
+NO_COPY = "is missing or damaged, and no running archiver has a copy"
+
+_FIRST_BUDGET_S, _CHUNK_BUDGET_S = 0.4, 5.0
+"""Time for a peer to begin its reply: while other peers remain to be asked, and otherwise."""
+
+_COPY_BUDGET_S = 60.0
+"""Time for a peer to copy and sync new files. The wait ends sooner if its heartbeats stop."""
+
+_SLOW_COPY_S, _SLOW_S = 10.0, 300.0
+"""A peer whose copy of a new file exceeds the first time counts as slow for the second."""
+
+_POLL_S = 0.5
+_SILENT_S = 10.0
+"""A peer that has not answered a read is asked last for this long."""
+
+_SOURCES_MAX = 4096
+
+
+async def read_chunk(
+    log: LogClient,
+    source: Address,
+    name: str,
+    position: int,
+    length: int,
+    budget_s: float = _CHUNK_BUDGET_S,
+) -> memoryview:
+    """Return up to `CHUNK_BYTES` of an archiver's copy. May raise UnansweredError, StoreError."""
+    make = partial(ReadArchiveFile, name=name, position=position, length=length)
+    result = await log.archive.connection.query(source, make, budget_s)
+    if isinstance(result, ArchiveProblem) and not result.file:
+        raise StoreError(f"the archiver at {source} reports: {result.text}")
+    if not isinstance(result, FileChunk) or len(result.data) != length:
+        raise BadFileError(name, f"is missing at the archiver at {source}")
+    return result.data
+
+
+class Peers:
+    """The live archivers, as the leader last reported them."""
+
+    def __init__(
+        self, log: LogClient, local: LocalFiles, own_id: Incarnation, own: Callable[[], Address]
+    ) -> None:
+        self._log = log
+        self._local = local
+        self._own_id = own_id
+        self._own = own
+        self._slow_until: dict[Incarnation, float] = {}
+
+    def is_slow(self, peer: ArchiverInfo) -> bool:
+        """Return True if a peer has recently delayed a commit, for example by a stalled disk."""
+        return peer.id in self._slow_until and self._log.endpoint.now() < self._slow_until[peer.id]
+
+    def ranked(self, name: str) -> list[ArchiverInfo]:
+        """Return the live archivers, including this one, with the owners of a file first.
+
+        After a folder is replaced, the leader briefly lists two archivers at one address. They must
+        not count as two copies, so only the later one is returned.
+        """
+        placement, own = self._local.placement, self._own()
+        live = [e for e in self._log.archive.archivers if e.id == self._own_id or e.address != own]
+        ranking = placement.ranking(name) if placement.places(name) else []
+        ranks = {id_: rank for rank, id_ in enumerate(ranking)}
+        distinct = {each.address: each for each in live}.values()
+        return sorted(distinct, key=lambda each: ranks.get(each.id, len(ranks)))
+
+    def sources(self, name: str) -> list[Address]:
+        """Return the addresses of the other live archivers, with the owners of a file first."""
+        return [each.address for each in self.ranked(name) if each.id != self._own_id]
+
+    async def ask_to_copy(
+        self,
+        peer: ArchiverInfo,
+        files: Sequence[StoredFile],
+        *,
+        frees_space: bool = False,
+        as_owner_in: int | None = None,
+    ) -> str | None:
+        """Return why a peer has not copied files from this archiver; None if it has.
+
+        `as_owner_in` is the digest of a placement; see `CopyArchiveFiles.owner`.
+        """
+        archive, address = self._log.archive, peer.address
+        make = partial(
+            CopyArchiveFiles, source=self._own(), files=tuple(files), frees_space=frees_space,
+            owner=() if as_owner_in is None else ((peer.id, as_owner_in),),
+        )  # fmt: skip
+        began = self._log.endpoint.now()
+        asking = asyncio.ensure_future(archive.connection.query(address, make, _COPY_BUDGET_S))
+        try:
+            while not asking.done() and any(e.address == address for e in archive.archivers):
+                await asyncio.wait([asking], timeout=_POLL_S)
+            result = asking.result() if asking.done() else None
+        except UnansweredError:
+            result = None
+        finally:
+            asking.cancel()
+            if as_owner_in is None and (now := self._log.endpoint.now()) - began > _SLOW_COPY_S:
+                self._slow_until[peer.id] = now + _SLOW_S
+        if isinstance(result, Completed):
+            return None
+        if isinstance(result, ArchiveProblem):
+            return f"the archiver at {address} reports: {result.text}"
+        return f"the archiver at {address} did not answer"
+
+
+class PlacedFileReader:
+    """Reads any file of the archive: from this archiver's store, or else from a peer.
+
+    Attributes:
+        peer_bytes: The number of bytes that were read from peers.
+    """
+
+    def __init__(
+        self, log: LogClient, store: ArchiveStore, local: LocalFiles, peers: Peers
+    ) -> None:
+        self._log = log
+        self._store = store
+        self._local = local
+        self._peers = peers
+        self._silent_until: dict[Address, float] = {}
+        self._sources = LruCache[str, Address](_SOURCES_MAX)
+        """The peer from which each file was last read."""
+        self._avoided = LruCache[str, Address](_SOURCES_MAX)
+        self.peer_bytes = 0
+
+    def on_damage(self, name: str) -> None:
+        """Prefer another peer for a file, since the last one may have returned damaged bytes."""
+        if (source := self._sources.get(name)) is not None:
+            self._avoided.put(name, source, 1)
+
+    async def get(self, name: str, position: int, length: int) -> bytes:
+        """See `ArchiveStore`."""
+        local, end = self._local, position + length
+        if not local.placement.places(name) or (name in local.sizes and name not in local.damaged):
+            try:
+                return await self._store.get(name, position, length)
+            except BadFileError:
+                # A surplus copy may just have been deleted.
+                if local.owns(name):
+                    raise
+        try:
+            starts = range(position, end, CHUNK_BYTES)
+            parts = [await self._from_peer(name, at, min(CHUNK_BYTES, end - at)) for at in starts]
+        except FileError:
+            if name not in local.sizes:
+                raise
+            # The other blocks of a damaged copy are still readable.
+            return await self._store.get(name, position, length)
+        self.peer_bytes += length
+        return b"".join(parts)
+
+    async def _from_peer(self, name: str, position: int, length: int) -> memoryview:
+        now, avoided = self._log.endpoint.now, self._avoided.get(name)
+        self._silent_until = {k: until for k, until in self._silent_until.items() if until > now()}
+        sources = self._peers.sources(name)
+        sources.sort(key=lambda each: (each == avoided, each in self._silent_until))
+        failure = ""
+        for budget_s in (_FIRST_BUDGET_S, _CHUNK_BUDGET_S):
+            for source in list(sources):
+                try:
+                    data = await read_chunk(self._log, source, name, position, length, budget_s)
+                except BadFileError:
+                    sources.remove(source)
+                except (UnansweredError, StoreError) as error:
+                    self._silent_until[source] = now() + _SILENT_S
+                    failure = f"the archiver at {source}: {str(error) or 'no answer'}"
+                else:
+                    self._sources.put(name, source, 1)
+                    return data
+        if sources:
+            raise FileError(name, f"cannot read the archive file {name} from {failure}")
+        raise BadFileError(name, NO_COPY)

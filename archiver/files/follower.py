@@ -1,0 +1,141 @@
+"""An archiver's heartbeats, and its copy of the archive's replicated state."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping
+
+from corfu.archiver.stores.settings import REQUEST_TIMEOUT_S
+from corfu.archiver.stores.store import BadFileError
+from corfu.client.cluster import SharedRound
+from corfu.client.log_client import LogClient
+from corfu.errors import UnavailableError
+from corfu.messages import (
+    ARCHIVE_IS_OFF,
+    ArchiveIs,
+    ArchivePlacement,
+    ArchiverHeartbeat,
+    ArchiverInfo,
+    ArchiverReport,
+    ArchiveStatus,
+    StoredFile,
+    StreamState,
+)
+from corfu.messages.overloads import accepts_reports
+from corfu.types import StreamId
+
+from .manifest import Manifest
+from .view import ArchiveView
+
+_FORGOTTEN_MAX = 1000
+"""The states are fetched again when this many of them no longer exist at the sequencer."""
+
+
+def request_deadline(log: LogClient) -> float:
+    """Return the deadline for a request to the cluster that starts now."""
+    return log.endpoint.now() + REQUEST_TIMEOUT_S
+
+
+class StateFollower:
+    """Keeps a view of the archive up to date. Every call may raise UnavailableError.
+
+    Attributes:
+        latest: The newest view that was loaded, if any.
+        load_manifest: Returns a manifest. It must be set before a view is requested.
+        placement: The placement in the last confirmed reply, so it never goes back.
+        on_change: Called when `latest` or `placement` has changed.
+    """
+
+    def __init__(
+        self,
+        log: LogClient,
+        describe: Callable[[], ArchiverInfo],
+        report: Callable[[], ArchiverReport],
+    ) -> None:
+        self._log = log
+        self._describe = describe
+        self._report = report
+        self._sends_reports = False
+        self.placement: ArchivePlacement | None = None
+        self.on_change: Callable[[], None] = lambda: None
+        self._confirmations = SharedRound(self._confirm)
+        self._loading = asyncio.Lock()
+        self.latest: ArchiveView | None = None
+        self.load_manifest: Callable[[StoredFile], Awaitable[Manifest]] | None = None
+
+    def close(self) -> None:
+        """Cancel the requests in progress."""
+        self._confirmations.cancel()
+
+    async def heartbeat(self, *, confirmed: bool) -> ArchiveIs:
+        """Send a heartbeat, and return the leader's reply."""
+        log, report = self._log, (self._report(),) if self._sends_reports else ()
+        message = ArchiverHeartbeat(log.endpoint.new_request(), self._describe(), confirmed, report)
+        reply = await log.archive.expect_report(message, request_deadline(log), "heartbeat")
+        self._sends_reports |= accepts_reports(reply)
+        if self._sends_reports and not report:
+            return await self.heartbeat(confirmed=confirmed)
+        if reply.members.placement != self.placement:
+            if confirmed:
+                self.placement = reply.members.placement
+                self.on_change()
+            else:
+                # This reply may be from a former leader. A failure is retried with the next one.
+                await self._confirmations.join()
+        return reply
+
+    async def _confirm(self) -> ArchiveIs | UnavailableError:
+        try:
+            return await self.heartbeat(confirmed=True)
+        except UnavailableError as error:
+            # Nobody may be waiting any more, and a task's unretrieved exception would be logged.
+            return error
+
+    async def current(self) -> ArchiveView:
+        """Return a view with every change made before this call (rule `read-confirms`).
+
+        Raises:
+            StoreError: The manifest cannot be read.
+        """
+        failed: StoredFile | None = None
+        while True:
+            reply = await self._confirmations.join()
+            if isinstance(reply, UnavailableError):
+                raise UnavailableError(str(reply))
+            if reply.status is None or self.load_manifest is None:
+                raise UnavailableError(ARCHIVE_IS_OFF if reply.status is None else "it is starting")
+            try:
+                return await self._view_of(reply.status)
+            except BadFileError as error:
+                # A newer manifest may have replaced it, and it may be deleted.
+                if reply.status.manifest == failed:
+                    error.args = (f"{error}: if it is lost, run corfu archive rebuild",)
+                    raise
+                failed = reply.status.manifest
+
+    async def _view_of(self, status: ArchiveStatus) -> ArchiveView:
+        assert self.load_manifest is not None
+        async with self._loading:
+            old = self.latest
+            if old is not None and (old.status == status or old.status.number > status.number):
+                return old
+            manifest = Manifest() if old is None else old.manifest
+            if status.manifest is not None and manifest.number != status.number:
+                manifest = await self.load_manifest(status.manifest)
+            self.latest = ArchiveView(status, manifest, *await self._states(old, status))
+            self.on_change()
+            return self.latest
+
+    async def _states(
+        self, old: ArchiveView | None, status: ArchiveStatus
+    ) -> tuple[Mapping[StreamId, StreamState], int]:
+        states: Mapping[StreamId, StreamState] = {}
+        revision = 0
+        if old is not None and len(old.states) <= status.stream_count + _FORGOTTEN_MAX:
+            states, revision = old.states, old.revision
+        if revision < status.revision:
+            changed, revision = await self._log.archive.states(
+                request_deadline(self._log), revision
+            )
+            states = {**states, **{state.stream: state for state in changed}}
+        return states, revision

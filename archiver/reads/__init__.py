@@ -1,0 +1,1 @@
+"""Reads of archived records, for clients and gateways."""

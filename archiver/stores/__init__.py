@@ -1,0 +1,1 @@
+"""Where archive files are stored: folders and S3."""

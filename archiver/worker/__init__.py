@@ -1,0 +1,1 @@
+"""The worker's tasks: archiving, eviction, compaction, retention and erasure."""

@@ -1,0 +1,109 @@
+"""Writes the Kafka gateways' checkpoints while no gateway runs (rule `archivers-checkpoint`).
+
+Cuts, evictions and trims wait for those checkpoints. The archivers take turns, so that they share
+the cost of replaying the log. Asynchronous, using only the ports.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+import random
+from collections.abc import Mapping
+
+from corfu.archiver.files.follower import request_deadline
+from corfu.archiver.stores.problems import Problems
+from corfu.client.log_client import LogClient
+from corfu.cluster.archive_counts import COUNTS_CELL
+from corfu.cluster.trim_holds import LIMIT_CELL, POINTER_CELL, REQUEST_CELL, TrimLimit, is_released
+from corfu.errors import CorfuError
+from corfu.gateway.core.membership import live_gateways
+from corfu.gateway.kafka.broker.checkpoints import CheckpointPointer
+from corfu.gateway.kafka.broker.headless import HeadlessBroker
+from corfu.messages import CUT_OFF_SUFFIX, Cell
+from corfu.types import Incarnation, Offset
+
+_TASK = "Kafka checkpoint"
+
+_TAKEOVER_S = 10.0
+"""The next archiver steps in after this long, in case the one whose turn it is cannot."""
+
+_FIRST_GATEWAY_S = 5.0
+"""The interval of the check for a first gateway, and its time to write the first checkpoint."""
+
+_REPEAT_S = 2.0
+"""The pause after an attempt that has changed nothing, as during an open transaction."""
+
+
+class Checkpointer:
+    """Serves the requests for a checkpoint that no gateway serves."""
+
+    def __init__(
+        self, log: LogClient, own: Incarnation, problems: Problems, rng: random.Random
+    ) -> None:
+        self._log = log
+        self._own = own
+        self._problems = problems
+        self._rng = rng
+        self._turn = 0
+        """The number of the trim limit's cell, which each served request increments."""
+        self._pending_since = math.inf
+        self._repeat_at = -math.inf
+
+    async def run(self, ready: asyncio.Event, poll_s: float) -> None:
+        """Look for requests from when `ready` is set, until cancelled."""
+        log = self._log
+        await ready.wait()
+        while True:
+            pause_s = _FIRST_GATEWAY_S
+            try:
+                if await log.directory.has_gateways(request_deadline(log)):
+                    await self._step()
+                    pause_s = poll_s
+            except CorfuError as error:
+                self._problems.failed(_TASK, error)
+            else:
+                self._problems.succeeded(_TASK)
+            await asyncio.sleep(pause_s)
+
+    async def _step(self) -> None:
+        log = self._log
+        cells = await log.directory.cells(request_deadline(log))
+        wanted = Offset(cells[REQUEST_CELL].number if REQUEST_CELL in cells else 0)
+        if (turn := cells[LIMIT_CELL].number if LIMIT_CELL in cells else 0) != self._turn:
+            self._turn, self._pending_since, self._repeat_at = turn, math.inf, -math.inf
+        if not _is_pending(cells, wanted) or await self._has_live_gateway():
+            self._pending_since = math.inf
+            return
+        now = log.endpoint.now()
+        self._pending_since = min(self._pending_since, now)
+        delay_s = self._rank() * _TAKEOVER_S + (0 if POINTER_CELL in cells else _FIRST_GATEWAY_S)
+        if now >= max(self._pending_since + delay_s, self._repeat_at):
+            broker = HeadlessBroker(log, self._rng)
+            await broker.advance_to(wanted)
+            for name in broker.aborted:
+                self._problems.warn(f"aborted the Kafka transaction of {name!r}: no gateway runs")
+            self._repeat_at = log.endpoint.now() + _REPEAT_S
+
+    async def _has_live_gateway(self) -> bool:
+        members = await live_gateways(self._log, request_deadline(self._log))
+        return any(not each.label.endswith(CUT_OFF_SUFFIX) for each in members)
+
+    def _rank(self) -> int:
+        """Return how many archivers come before this one in the current turn."""
+        ids = sorted({self._own, *(each.id for each in self._log.archive.archivers)})
+        return (ids.index(self._own) - self._turn) % len(ids)
+
+
+def _is_pending(cells: Mapping[str, Cell], wanted: Offset) -> bool:
+    """Return True if something waits for a checkpoint, or for a higher trim limit."""
+    limit = cells.get(LIMIT_CELL)
+    if is_released(limit) and COUNTS_CELL not in cells:
+        # Only the cuts of an upgraded cluster want checkpoints after a release.
+        return False
+    if POINTER_CELL not in cells:
+        # An older gateway cannot write the first checkpoint after counted cuts.
+        return wanted > 0 or (limit is not None and COUNTS_CELL in cells)
+    if limit is None or is_released(limit):
+        return CheckpointPointer.of_cell(cells[POINTER_CELL]).at < wanted
+    return TrimLimit.from_cell(limit).offset < wanted

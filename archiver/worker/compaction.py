@@ -1,0 +1,345 @@
+"""Compaction by key: removes each record that a later record of its key has replaced.
+
+A record can be part of two *views*. Native readers get a stream's records, including the copies of
+committed transactions. Kafka's consumers get a partition's records, including the originals. A
+record is removed only if every view that has it also has a later record of its key (rule
+`compaction-keeps-views`). A tombstone is removed some time after the last earlier record of its key
+(rule `tombstone-goes-last`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+from collections import defaultdict
+from collections.abc import Container, Iterable, Mapping, Sequence
+from contextlib import aclosing
+from functools import partial
+from hashlib import blake2b
+
+from msgspec.structs import replace
+
+from corfu.archiver.files.ages import older_than
+from corfu.archiver.files.catalog import Catalog
+from corfu.archiver.files.data_file import Contents
+from corfu.archiver.files.entries import OpenEntry, RecordGroup, UnreadableError, describe
+from corfu.archiver.files.manifest import CompactionProgress, DataFile, PartitionKey
+from corfu.archiver.files.view import ArchiveView
+from corfu.archiver.stores.pacer import Pacer
+from corfu.formats.archived_entry import Row
+from corfu.formats.compression import EntryCodec
+from corfu.messages import (
+    STATES_PER_MESSAGE_MAX,
+    UNKNOWN_STREAM,
+    AgesAre,
+    PolicyOwner,
+    PolicyVersions,
+)
+from corfu.types import OFFSET_MAX, Offset, StreamId
+
+from .inventory import Inventory
+
+Scope = StreamId | PartitionKey
+"""The records among which keys are compared: a stream's, or a partition's."""
+
+_KEY_BYTES_MAX = 32
+"""A longer key is represented by a cryptographic hash of 33 bytes, which no shorter key equals."""
+
+_INDEX_BITS = 33
+
+
+async def due_streams(
+    inventory: Inventory, ages: AgesAre, covered: Container[StreamId], *, is_forced: bool
+) -> dict[StreamId, Offset]:
+    """Return the streams to compact now, except `covered`, each with the end of its pass.
+
+    A stream is due when its new records are as large as its compacted ones, so each byte is read
+    only a few times.
+    """
+    view, due = inventory.view, {}
+    for stream in inventory.ranges:
+        state, done = (
+            view.state_of(stream),
+            view.manifest.compactions.get(stream, CompactionProgress()),
+        )
+        policy, limit = state.policy, view.status.trim_mark
+        if not policy.compacts or state.owner is PolicyOwner.UNADOPTED or stream in covered:
+            continue
+        if policy.lag_s_min:
+            limit = min(limit, older_than(ages, policy.lag_s_min))
+        new = await inventory.kept_bytes(stream, done.until, limit) if limit > done.until else 0
+        overdue = min(limit, older_than(ages, policy.lag_s_max)) if policy.lag_s_max else 0
+        is_late = overdue > done.until and await inventory.kept_bytes(stream, done.until, overdue)
+        is_large = new and new >= await inventory.kept_bytes(stream, 0, done.until)
+        if is_forced or is_late or is_large or 0 < done.due_ms <= ages.now_ms:
+            due[stream] = max(limit, done.until)
+    return dict(list(due.items())[:STATES_PER_MESSAGE_MAX])
+
+
+def policy_versions(view: ArchiveView, streams: Iterable[StreamId]) -> PolicyVersions:
+    """Return the versions of some streams' policies."""
+    return PolicyVersions(None, tuple((s, view.state_of(s).version) for s in streams))
+
+
+def _short_keys(group: RecordGroup) -> Sequence[bytes | None]:
+    keys = group.keys
+    if max(map(len, filter(None, keys)), default=0) <= _KEY_BYTES_MAX:
+        return keys
+    return [
+        key if key is None or len(key) <= _KEY_BYTES_MAX else blake2b(key, digest_size=33).digest()
+        for key in keys
+    ]
+
+
+def _places(group: RecordGroup) -> list[int]:
+    """Return a number for each record that orders them. Its lowest bit marks a tombstone."""
+    entry, base = group.entry, group.entry.row.offset << _INDEX_BITS
+    indexes = entry.row.details.indexes
+    own = group.indexes if indexes is None else map(indexes.__getitem__, group.indexes)
+    places = [(base + index) << 1 for index in own]
+    for number in group.nulls:
+        places[number] |= 1
+    return places
+
+
+class Compaction:
+    """One pass over some streams: `find_latest`, and then `compact` for each row of `files`.
+
+    Attributes:
+        files: The files that have records to cover, in the order in which to rewrite them.
+        now_ms: The cluster time. The caller advances it between files.
+        dropped: The offset after each stream's highest dropped tombstone. The caller clears it.
+        unreadable: Why an entry of the streams could not be compacted; "" if all could.
+    """
+
+    def __init__(
+        self,
+        catalog: Catalog,
+        codec: EntryCodec,
+        view: ArchiveView,
+        limits: Mapping[StreamId, Offset],
+        now_ms: int,
+    ) -> None:
+        self._catalog = catalog
+        self._codec = codec
+        self._view = view
+        self._limits = dict(limits)
+        self._done = {s: view.manifest.compactions.get(s, CompactionProgress()) for s in limits}
+        self._latest: defaultdict[Scope, dict[bytes | None, int]] = defaultdict(dict)
+        self._key_count = 0
+        self._has_new = False
+        self._earlier: dict[tuple[Scope, bytes | None], bool] = {}
+        """The keys with a record before their last tombstone; True if such a record stays."""
+        self._unreadable_at = dict.fromkeys(limits, OFFSET_MAX)
+        self._due_ms: dict[StreamId, int] = {}
+        self.dropped: dict[StreamId, Offset] = {}
+        self.files: list[DataFile] = []
+        self.now_ms = now_ms
+        self.unreadable = ""
+
+    @property
+    def based_on(self) -> PolicyVersions:
+        """The policies that the pass applies."""
+        return policy_versions(self._view, self._limits)
+
+    @property
+    def view(self) -> ArchiveView:
+        """The archive at the start of the pass."""
+        return self._view
+
+    def progress(self, *, is_complete: bool) -> dict[StreamId, CompactionProgress]:
+        """Return the streams' progress after some of the files, or after all."""
+        return {
+            stream: CompactionProgress(limit, limit, self._due_ms.get(stream, 0))
+            if is_complete
+            else replace(self._done[stream], passed=limit)
+            for stream, limit in self._limits.items()
+        }
+
+    def _own_files(self) -> Sequence[DataFile]:
+        return self._catalog.files_of(self._view.manifest, tuple(sorted(self._limits)))
+
+    def _covers(self, contents: Contents) -> bool:
+        return any(
+            found.first < self._limits.get(stream, 0) and found.last >= self._view.start_of(stream)
+            for stream, found in contents.streams.items()
+        )
+
+    def _is_covered(self, stream: StreamId, offset: Offset) -> bool:
+        return self._view.start_of(stream) <= offset < self._limits.get(stream, 0)
+
+    def _scopes(self, group: RecordGroup) -> list[Scope]:
+        scopes: list[Scope] = [group.stream] if group.is_native else []
+        # Before the first gateway, both views have the same records.
+        if group.span is None or (scopes and not self._view.status.has_gateways):
+            return scopes
+        return [*scopes, (group.span.generation, group.span.partition)]
+
+    # The first phase finds the latest record of each key.
+
+    async def find_latest(self, keys_max: int) -> None:
+        """Read the new records and the old tombstones. Beyond `keys_max`, the pass ends earlier."""
+
+        def wants(contents: Contents) -> bool:
+            ranges = ((s, r) for s, r in contents.streams.items() if s in self._limits)
+            is_new = any(found.last >= self._done[stream].until for stream, found in ranges)
+            has_own = self._covers(contents) and (is_new or contents.has_tombstones)
+            return has_own or UNKNOWN_STREAM in contents.streams
+
+        end, needs = max(self._limits.values()), partial(self._view.needs, self._limits)
+        runs = self._catalog.runs(self._own_files(), wants, end=end, needs=needs)
+        async with aclosing(runs):
+            async for run in runs:
+                for row in run.rows():
+                    # Without a new record, the next pass would end at the same offset.
+                    if self._key_count >= keys_max and self._has_new:
+                        self._end_at(row.offset)
+                        break
+                    self._note_keys(row, has_room=2 * self._key_count < keys_max)
+                if self._key_count >= keys_max and row.offset >= max(self._limits.values()):
+                    break
+                await asyncio.sleep(0)
+        if not await self._find_files():
+            await self._find_earlier()
+
+    def _end_at(self, offset: Offset) -> None:
+        done = self._done
+        self._limits = {
+            s: min(limit, max(offset, done[s].until)) for s, limit in self._limits.items()
+        }
+
+    def _note_keys(self, row: Row, *, has_room: bool) -> None:
+        """Record a row's keys. Old tombstones get half of the room, so that a pass advances."""
+        streams = [stream for stream, _ in describe(row, self._codec)[0]]
+        if streams == [UNKNOWN_STREAM]:
+            if row.entry and row.offset >= self._view.start_of(UNKNOWN_STREAM):
+                self._hold_tombstones(row, list(self._limits), "its streams are unknown")
+            return
+        covered = [stream for stream in streams if self._is_covered(stream, row.offset)]
+        new = [stream for stream in covered if row.offset >= self._done[stream].until]
+        self._has_new |= bool(new)
+        if not (new or (covered and has_room and row.details.tombstones)):
+            return
+        try:
+            for group in OpenEntry(row, self._codec).groups():
+                if group.stream in covered and not self._view.is_deleted(group):
+                    self._note_group(group, only_tombstones=group.stream not in new)
+        except UnreadableError as error:
+            self._hold_tombstones(row, covered, str(error))
+
+    def _note_group(self, group: RecordGroup, *, only_tombstones: bool) -> None:
+        pairs = list(zip(_short_keys(group), _places(group), strict=True))
+        pairs = [pairs[number] for number in group.nulls] if only_tombstones else pairs
+        for scope in self._scopes(group):
+            latest = self._latest[scope]
+            self._key_count -= len(latest)
+            latest.update(pairs)
+            latest.pop(None, None)
+            self._key_count += len(latest)
+
+    def _hold_tombstones(self, row: Row, streams: Sequence[StreamId], why: str) -> None:
+        """Keep the later tombstones of these streams, since the row may have their keys."""
+        self.unreadable = f"offset {row.offset} is not compacted, and holds back tombstones: {why}"
+        for stream in streams:
+            self._unreadable_at[stream] = min(self._unreadable_at[stream], row.offset)
+
+    async def _find_files(self) -> bool:
+        """Set `files`. Return True if going through them visits each stream in log order."""
+        view, catalog, limits, pacer = self._view, self._catalog, self._limits, Pacer()
+        end, lasts, is_in_order = max(limits.values()), dict[StreamId, Offset](), True
+        for file in self._own_files():
+            if pacer.is_due(0, len(limits)):
+                await asyncio.sleep(0)
+            is_needed = file.start < end and view.needs(limits, file, await catalog.outline(file))
+            if is_needed and self._covers(summary := await catalog.summary(file)):
+                self.files.append(file)
+                for stream in summary.streams.keys() & limits.keys():
+                    is_in_order &= lasts.get(stream, -1) < summary.streams[stream].first
+                    lasts[stream] = summary.streams[stream].last
+        return is_in_order
+
+    async def _find_earlier(self) -> None:
+        """Find the records before each tombstone in advance, by a trial of the second phase."""
+        async with aclosing(self._catalog.runs(self.files, self._covers)) as runs:
+            async for run in runs:
+                for row in run.rows():
+                    self.compact(row)
+                await asyncio.sleep(0)
+        self._due_ms.clear()
+
+    # The second phase removes records.
+
+    def compact(self, row: Row) -> Row | None:
+        """Return what stays of a row: the same object if it is unchanged."""
+        streams = [s for s, _ in describe(row, self._codec)[0] if self._is_covered(s, row.offset)]
+        if not streams:
+            return row
+        old = dict(row.details.tombstones)
+        stamps: defaultdict[StreamId, list[int]] = defaultdict(list)
+
+        def keep(group: RecordGroup) -> Sequence[int]:
+            if group.stream not in streams or self._view.is_deleted(group):
+                return range(len(group.indexes))
+            return self._kept(group, old.get(group.stream, 0), stamps[group.stream])
+
+        try:
+            kept = OpenEntry(row, self._codec).with_only(keep)
+        except UnreadableError as error:
+            self._hold_tombstones(row, streams, str(error))
+            return row
+        new = {stream: since_ms for stream, since_ms in old.items() if stream not in streams}
+        for stream, found in stamps.items():
+            if found:
+                new[stream] = max(found) if all(found) else 0
+                self._schedule(stream, new[stream])
+        if kept is None or new == old:
+            return kept
+        return kept._replace(details=replace(kept.details, tombstones=tuple(sorted(new.items()))))
+
+    def _schedule(self, stream: StreamId, since_ms: int) -> None:
+        if since_ms:
+            due_ms = since_ms + 1000 * self._view.state_of(stream).policy.tombstones_s
+            self._due_ms[stream] = min(due_ms, self._due_ms.get(stream, due_ms))
+
+    def _kept(self, group: RecordGroup, since_ms: int, stamps: list[int]) -> list[int]:
+        """Return the records of a group that stay, and add the stamps of their tombstones."""
+        scopes = self._scopes(group)
+        if not scopes:
+            # An aborted batch that shares its entry with a committed one.
+            return []
+        keys, places = _short_keys(group), _places(group)
+        stays = [False] * len(keys)
+        later_by_scope = [[self._latest[scope].get(key, 0) for key in keys] for scope in scopes]
+        for later in later_by_scope:
+            stays = [s or last <= at for s, last, at in zip(stays, later, places, strict=True)]
+        for scope, later in zip(scopes, later_by_scope, strict=True):
+            for number in [n for n, last in enumerate(later) if last & 1 and last > places[n]]:
+                name = scope, keys[number]
+                self._earlier[name] = self._earlier.get(name, False) or stays[number]
+        for number in group.nulls:
+            if stays[number] and keys[number] is not None:
+                stamp = self._stamp(group, scopes, keys[number], places[number], since_ms)
+                stays[number] = stamp is not None
+                if stamp is not None:
+                    stamps.append(stamp)
+                else:
+                    until = Offset(group.entry.row.offset + 1)
+                    self.dropped[group.stream] = max(until, self.dropped.get(group.stream, until))
+        return [number for number, is_kept in enumerate(stays) if is_kept]
+
+    def _stamp(
+        self, group: RecordGroup, scopes: list[Scope], key: bytes | None, place: int, since_ms: int
+    ) -> int | None:
+        """Return since when a tombstone has no earlier record: 0 if it has, and None to drop it."""
+        if self._unreadable_at[group.stream] < group.entry.row.offset:
+            return 0
+        latest = {scope: self._latest[scope].get(key, 0) for scope in scopes}
+        if any(last < place for last in latest.values()):
+            # There was no room to look for its earlier records.
+            return since_ms
+        earlier = [self._earlier.get((scope, key)) for scope in scopes if latest[scope] == place]
+        if True in earlier:
+            return 0
+        if False in earlier or not since_ms:
+            return max(1, self.now_ms)
+        delay_ms = 1000 * self._view.state_of(group.stream).policy.tombstones_s
+        return None if self.now_ms - since_ms >= delay_ms else since_ms

@@ -1,0 +1,205 @@
+"""The worker's cuts: archivers build consecutive ranges concurrently, and it commits them in order.
+
+A cut may end before its range does, because of its size or an open transaction. The rest becomes a
+new cut. After any failure, the uncommitted cuts are discarded and planned again.
+"""
+
+from __future__ import annotations
+
+import asyncio
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from corfu.archiver.files.catalog import Catalog
+from corfu.archiver.files.follower import StateFollower
+from corfu.archiver.files.manifest import PartitionKey
+from corfu.archiver.files.view import ArchiveView
+from corfu.archiver.stores.settings import ArchiverSettings
+from corfu.client.log_client import LogClient
+from corfu.errors import CorfuError, UnavailableError
+from corfu.messages import ArchiveStatus
+from corfu.types import Offset
+
+from .native_offsets import ends_for_cut
+from .publisher import ManifestEdit, OutdatedError
+from .range_planner import RangePlanner
+from .scheduler import AssignedTask, PeerFailedError, TaskKind, TaskScheduler
+from .tasks import BuildCut, Built, RangeRead, ReadRange
+
+_GATEWAY_PATIENCE_S = 120
+"""After this much lag, a wait for Kafka offsets is reported as a problem."""
+
+
+class _Cut(Struct, eq=False):
+    """An uncommitted cut of `[start, end)`. `waits_for` says why it cannot be built yet."""
+
+    task: AssignedTask
+    start: Offset
+    end: Offset
+    waits_for: str = ""
+
+
+class CutPipeline:
+    """The uncommitted cuts. There are at most as many as archivers that get tasks."""
+
+    def __init__(
+        self,
+        log: LogClient,
+        follower: StateFollower,
+        catalog: Catalog,
+        scheduler: TaskScheduler,
+        settings: ArchiverSettings,
+    ) -> None:
+        self._log = log
+        self._follower = follower
+        self._catalog = catalog
+        self._scheduler = scheduler
+        self._settings = settings
+        self._planner = RangePlanner(log, settings.file_bytes)
+        self._cuts: list[tuple[_Cut, asyncio.Task[ManifestEdit]]] = []
+        """The cuts in log order, each with the asyncio task that returns its edit."""
+        self._basis = Offset(0), 0, False
+        """The archive's end, its losses and whether it has gateways, as the cuts assume them."""
+        self._failure: type[CorfuError] | None = None
+        """The type of the last failure, if there was no commit since."""
+        self._ends: dict[PartitionKey, int] | None = None
+        """The ends of the partitions at `_counted_until`, if cuts count their own records."""
+        self._counted_until = Offset(0)
+        self._counted = asyncio.Condition()
+
+    def discard(self, kept: int = 0) -> None:
+        """Discard all but the first cuts."""
+        while len(self._cuts) > kept:
+            cut, building = self._cuts.pop()
+            building.cancel()
+            self._scheduler.release(cut.task)
+
+    async def step(self) -> bool:
+        """Start the cuts that are due, and commit the first ones. Return True after a commit.
+
+        Raises:
+            OutdatedError: The cuts must be planned again.
+            StoreError: A file cannot be stored.
+            UnavailableError: The cluster has not answered, or Kafka offsets are overdue.
+        """
+        try:
+            while await self._start_cuts(view := await self._follower.current()):
+                first, building = self._cuts[0]
+                await asyncio.wait([building], timeout=self._settings.heartbeat_s)
+                if building.done():
+                    await self._commit(view)
+                    return True
+                if first.waits_for:
+                    break
+        except CorfuError as error:
+            self._failure = type(error)
+            self.discard()
+            raise
+        if self._cuts and view.status.lag_s >= _GATEWAY_PATIENCE_S:
+            raise UnavailableError(self._cuts[0][0].waits_for)
+        return False
+
+    async def _start_cuts(self, view: ArchiveView) -> bool:
+        """Assign ranges to the free archivers. Return True if any cut is in progress."""
+        status, cuts = view.status, self._cuts
+        if (basis := (status.archived, status.losses, status.has_gateways)) != self._basis:
+            self._basis = basis
+            self.discard()
+        if cuts and (limit := cuts[0][0].start) > status.archived:
+            end = await self._planner.end_of_file(status.archived, limit) or limit
+            self.discard(kept=self._count_max() - 1)
+            self._start(view, status.archived, end)
+        while len(cuts) < self._count_max():
+            start = cuts[-1][0].end if cuts else status.archived
+            if (end := await self._due_end(status, start)) <= start:
+                break
+            await self._load_ends(view)
+            # An archiver may have failed meanwhile.
+            if len(cuts) < self._count_max():
+                self._start(view, start, end)
+        return bool(cuts)
+
+    def _count_max(self) -> int:
+        if self._failure not in (None, PeerFailedError):
+            # During an outage of the store, further cuts would only load the units.
+            return 1
+        return self._scheduler.archiver_count
+
+    async def _due_end(self, status: ArchiveStatus, start: Offset) -> Offset:
+        """Return the end of the cut that begins at `start`, or `start` if none is due."""
+        if status.closed_until <= start:
+            return start
+        if (end := await self._planner.end_of_file(start, status.closed_until)) is not None:
+            return end
+        is_awaited = start < max(status.evict_until, status.run.until)
+        is_due = is_awaited or status.lag_s >= self._settings.cut_s
+        return status.closed_until if is_due and start == status.archived else start
+
+    async def _load_ends(self, view: ArchiveView) -> None:
+        if view.status.has_gateways:
+            self._ends = None
+        elif not self._cuts or self._ends is None:
+            ends = await ends_for_cut(self._log, self._catalog, view.manifest)
+            if ends is not None and self._cuts:
+                raise OutdatedError("the archive has begun to assign Kafka offsets")
+            self._ends = None if ends is None else dict(ends)
+            self._counted_until = view.status.archived
+
+    def _start(self, view: ArchiveView, start: Offset, end: Offset) -> None:
+        # The worker repeats a failed cut itself, so that failing peers cannot stop the archive.
+        is_local = self._failure is not None and not self._cuts
+        cut = _Cut(self._scheduler.assign(TaskKind.CUT, is_local=is_local), start, end)
+        self._cuts.append((cut, asyncio.create_task(self._build(view, cut))))
+        self._cuts.sort(key=lambda each: each[0].start)
+
+    async def _build(self, view: ArchiveView, cut: _Cut) -> ManifestEdit:
+        run, counts = self._scheduler.run, self._ends is not None
+        read = await run(cut.task, ReadRange(cut.start, cut.end, counts), RangeRead)
+        step = BuildCut(
+            follows_trim=cut.start == view.status.archived > view.manifest.end,
+            defers_index=self._has_backlog(view.status, cut),
+            partition_ends=await self._ends_before(cut, read) if counts else {},
+        )
+        while (built := await run(cut.task, step, Built)).edit is None:
+            cut.waits_for = built.remark
+            await asyncio.sleep(self._settings.heartbeat_s)
+        return built.edit
+
+    async def _ends_before(self, cut: _Cut, read: RangeRead) -> dict[PartitionKey, int]:
+        """Wait until all earlier offsets are counted. Return the ends of a cut's partitions."""
+        async with self._counted:
+            await self._counted.wait_for(lambda: self._counted_until == cut.start)
+            assert self._ends is not None
+            before = {key: self._ends.get(key, 0) for key in read.totals}
+            self._ends |= {key: before[key] + total for key, total in read.totals.items()}
+            self._counted_until = read.end
+            self._counted.notify_all()
+        return before
+
+    def _has_backlog(self, status: ArchiveStatus, cut: _Cut) -> bool:
+        """Return True if each archiver's next file is due, and this is not for an operator's run.
+
+        Indexing must not delay the eviction, or the disks of the units could fill up.
+        """
+        offsets = self._scheduler.archiver_count * (cut.end - cut.start)
+        return status.closed_until - cut.end >= offsets and status.run.until <= cut.start
+
+    async def _commit(self, view: ArchiveView) -> None:
+        """Commit the first cut in one manifest with the finished ones that follow it."""
+        edit, tasks = self._cuts[0][1].result(), [self._cuts[0][0].task]
+        for cut, building in self._cuts[1:]:
+            is_built = building.done() and not (building.exception() or cut.task.failure.done())
+            if not is_built or (merged := edit.merged(building.result())) is None:
+                break
+            edit = merged
+            tasks.append(cut.task)
+        if edit.partition_ends is not None and not view.manifest.partition_ends:
+            ends = await ends_for_cut(self._log, self._catalog, view.manifest) or {}
+            edit = replace(edit, partition_ends={**ends, **edit.partition_ends})
+        await self._scheduler.commit(edit, tasks)
+        assert edit.cut is not None
+        self._basis, self._failure = (edit.cut[1], *self._basis[1:]), None
+        del self._cuts[: len(tasks)]
+        for task in tasks:
+            self._scheduler.release(task)

@@ -1,0 +1,349 @@
+"""The worker's upkeep of the archive: retention, rewrites, erasures, compaction and merges."""
+
+from __future__ import annotations
+
+from collections.abc import Callable, Mapping
+from contextlib import aclosing, suppress
+from functools import partial
+
+from corfu.archiver.files.ages import older_than
+from corfu.archiver.files.data_file import Contents
+from corfu.archiver.files.follower import StateFollower, request_deadline
+from corfu.archiver.files.manifest import DataFile, Fingerprint, PartitionCutoff, PartitionKey
+from corfu.archiver.files.stream_index import Indexer
+from corfu.archiver.files.tail_samples import TailSamples
+from corfu.archiver.files.view import ArchiveView
+from corfu.archiver.stores.settings import ArchiverSettings
+from corfu.archiver.stores.store import FileError
+from corfu.client.log_client import LogClient
+from corfu.formats.compression import EntryCodec
+from corfu.formats.generations import stream_of
+from corfu.gateway.kafka.state.topics import Topic
+from corfu.messages import (
+    STATES_PER_MESSAGE_MAX,
+    AgesAre,
+    ArchiveRun,
+    ArchiveStatus,
+    PolicyOwner,
+    PolicyVersions,
+    StreamUpdates,
+)
+from corfu.types import Offset, StreamId
+
+from .compaction import due_streams
+from .consumers import read_consumer_cursors
+from .eraser import Eraser
+from .eviction import eviction_target
+from .inventory import Cutoffs, Inventory
+from .kafka_offsets import CheckpointReader
+from .maintenance_tasks import MaintenanceTasks
+from .merges import MergePlanner
+from .publisher import ManifestEdit, OutdatedError, Publisher
+from .reader_holds import ReaderHolds
+from .rewriter import Rewriter
+
+_DEAD_SHARE, _DEAD_SHARE_IF_FULL = 0.5, 0.1
+"""A file is rewritten when this share of it is dead. At a half, no more is written than freed."""
+
+
+def pending_run(status: ArchiveStatus) -> ArchiveRun | None:
+    """Return the operator's request that is not yet carried out, once its offsets are ready."""
+    run = status.run
+    reached = status.trim_mark if run.purges else status.archived
+    return run if run.number > status.finished_run and reached >= run.until else None
+
+
+class Maintenance:
+    """Applies the policies. Every call may raise OutdatedError, StoreError and UnavailableError.
+
+    A pass skips the work that needs an unreadable file, and raises that file's error at its end.
+    """
+
+    def __init__(
+        self,
+        log: LogClient,
+        codec: EntryCodec,
+        follower: StateFollower,
+        indexer: Indexer,
+        publisher: Publisher,
+        checkpoints: CheckpointReader,
+        settings: ArchiverSettings,
+        *,
+        tasks: MaintenanceTasks,
+        warn: Callable[[str], None],
+        is_disk_full: Callable[[], bool],
+    ) -> None:
+        self._log = log
+        self._codec = codec
+        self._follower = follower
+        self._indexer = indexer
+        self._catalog = indexer.catalog
+        self._publisher = publisher
+        self._checkpoints = checkpoints
+        self._readers = ReaderHolds(log, self._checkpoints)
+        self._settings = settings
+        self._tasks = tasks
+        self._warn = warn
+        self._is_disk_full = is_disk_full
+        self._rewriter = Rewriter(indexer.catalog, codec, settings)
+        self._eraser = Eraser(log, codec, follower, indexer.catalog, publisher, settings, warn=warn)
+        self._merges = MergePlanner(settings.file_bytes, settings.merge_files)
+        self._samples = TailSamples()
+        self._failures: dict[DataFile, FileError] = {}
+        """The files that this pass has needed and could not read."""
+        self._forced = 0, set[StreamId]()
+        """The number of a run, and the streams that were compacted for it."""
+        self._empty_count = 0
+        """The fewest deleted topics without records that there were since the last report."""
+
+    async def run_once(self) -> int:
+        """Do all work that is due. Return the size of the inventory, which planning visits."""
+        view = await self._follower.current()
+        self._failures = {}
+        if view.status.abandoned:
+            view = await self._publisher.publish(await self._rewriter.abandon(view))
+        run, is_paused = pending_run(view.status), view.status.config.is_paused
+        ages = await self._ages()
+        if not is_paused:
+            await self._raise_starts(await self._inventory(), ages)
+        await self._assign_revisions()
+        await self._remove_deleted(run, ages)
+        await self._eraser.run_once(self._on_failure)
+        if not is_paused:
+            await self._compact(run)
+        inventory = await self._inventory()
+        # A merge applies no policy, so its failure does not hold back a run.
+        is_finished = run is not None and inventory.failure_of(run.stream) is None
+        await self._store_outlines(inventory.view)
+        await self._merge()
+        await self._update_names(inventory)
+        if run is not None and is_finished:
+            await self._publisher.publish(ManifestEdit(finished_run=run.number))
+        if (failure := inventory.failure_of(None)) is not None:
+            raise failure
+        return inventory.planning_size
+
+    async def _ages(self) -> AgesAre:
+        return self._samples.refine(await self._log.archive.ages(request_deadline(self._log)))
+
+    async def _inventory(self) -> Inventory:
+        view = await self._follower.current()
+        return await Inventory.of(self._indexer, self._codec, view, self._failures)
+
+    def _on_failure(self, view: ArchiveView, error: FileError) -> DataFile:
+        """Record the failure of a data file, and return the file. Raise that of any other file."""
+        if (file := next((f for f in view.manifest.files if f.name == error.name), None)) is None:
+            raise error
+        self._failures[file] = error
+        return file
+
+    async def _store_outlines(self, view: ArchiveView) -> None:
+        """Add outlines and a fingerprint, if an earlier version or a restore has left them out."""
+        files, known = view.manifest.files, self._catalog.known_outline
+        outlines = {f.name: each for f in files.without_outline() if (each := known(f))}
+        if outlines or (view.status.manifest and Fingerprint.of(view.status.manifest) is None):
+            await self._publisher.publish(ManifestEdit(outlines=outlines))
+
+    # Retention only raises starts. Rewrites then remove what is below them.
+
+    async def _evicted_cutoffs(self, inventory: Inventory, ages: AgesAre) -> Cutoffs:
+        """Return the cutoffs up to the trim mark, and have the other due records evicted."""
+        status = inventory.view.status
+        consumers = await read_consumer_cursors(self._log, inventory.view, ages, self._readers)
+        due = await inventory.cutoffs(ages, status.archived, self._checkpoints, consumers)
+        if (target := await eviction_target(inventory, due, ages)) <= status.trim_mark:
+            streams = {stream: min(at, status.trim_mark) for stream, at in due.streams.items()}
+            return Cutoffs(streams, due.partitions)
+        await self._log.archive.request_eviction(target, request_deadline(self._log))
+        return await inventory.cutoffs(ages, status.trim_mark, self._checkpoints, consumers)
+
+    async def _raise_starts(self, inventory: Inventory, ages: AgesAre) -> None:
+        view = inventory.view
+        cutoffs, partitions = await self._evicted_cutoffs(inventory, ages)
+        for topic in await self._topics_with_deleted_records(inventory):
+            try:
+                first_kept = await self._first_kept(inventory, topic)
+            except FileError as error:
+                self._on_failure(view, error)
+            else:
+                cutoffs[topic.stream] = max(cutoffs[topic.stream], first_kept)
+        starts = [
+            (stream, start)
+            for stream, cutoff in cutoffs.items()
+            if cutoff > view.start_of(stream)
+            and (start := await inventory.start_for(stream, cutoff)) > view.start_of(stream)
+        ]
+        for at in range(0, len(starts), STATES_PER_MESSAGE_MAX):
+            part = tuple(starts[at : at + STATES_PER_MESSAGE_MAX])
+            versions = tuple((stream, view.state_of(stream).version) for stream, _ in part)
+            based_on = PolicyVersions(ages.retention.revision, versions)
+            await self._publisher.update_streams(StreamUpdates(based_on, part))
+        above_start = {
+            stream: {key: at for key, at in own.items() if at > cutoffs[stream]}
+            for stream, own in partitions.items()
+        }
+        await self._raise_cutoffs(view, ages.retention.revision, above_start)
+
+    async def _raise_cutoffs(
+        self,
+        view: ArchiveView,
+        retention: int,
+        new: Mapping[StreamId, Mapping[PartitionKey, Offset]],
+    ) -> None:
+        """Commit new cutoffs of partitions, given the revision of the log's retention."""
+        streams = [stream for stream, own in new.items() if own]
+        for at in range(0, len(streams), STATES_PER_MESSAGE_MAX):
+            part = streams[at : at + STATES_PER_MESSAGE_MAX]
+            based_on = PolicyVersions(retention, tuple((s, view.state_of(s).version) for s in part))
+            cutoffs = {key: PartitionCutoff(to) for s in part for key, to in new[s].items()}
+            await self._publisher.publish(
+                ManifestEdit(partition_cutoffs=cutoffs, based_on=based_on)
+            )
+
+    async def _assign_revisions(self) -> None:
+        """Give new cutoffs a revision, so that native readers can accept the deletion.
+
+        The revision is created after the cutoffs' commit. A reader that began before the deletion
+        has therefore accepted only lower ones, and gets an error (rule `size-by-partition`).
+        """
+        view = self._follower.latest or await self._follower.current()
+        cutoffs, assigned = view.manifest.partition_cutoffs, dict[PartitionKey, PartitionCutoff]()
+        for stream, own in view.partition_cutoffs.items():
+            if keys := [key for key in own if cutoffs[key].revision > view.revision]:
+                # If the policy has just changed, the next pass tries again.
+                with suppress(OutdatedError):
+                    revision = await self._publisher.next_revision(view.state_of(stream))
+                    assigned |= {key: PartitionCutoff(own[key], revision) for key in keys}
+        if assigned:
+            await self._publisher.publish(ManifestEdit(partition_cutoffs=assigned))
+
+    async def _topics_with_deleted_records(self, inventory: Inventory) -> list[Topic]:
+        """Return the topics on which Kafka's DeleteRecords was used, if their configs decide."""
+        view = inventory.view
+        managed = [s for s in inventory.ranges if view.state_of(s).owner is PolicyOwner.TOPIC]
+        state = await self._checkpoints.refresh() if managed else None
+        topics = [] if state is None else filter(None, map(state.topic_of, managed))
+        return [topic for topic in topics if any(each.start for each in topic.partitions)]
+
+    async def _first_kept(self, inventory: Inventory, topic: Topic) -> Offset:
+        """Return the offset of the oldest record that any of a topic's partitions keeps."""
+        view, generation = inventory.view, topic.generation
+
+        def is_kept(key: tuple[int, int], end: int) -> bool:
+            is_known = key[0] == generation and key[1] < len(topic.partitions)
+            return end > topic.partitions[key[1]].start if is_known else key[0] >= generation
+
+        def wants(contents: Contents) -> bool:
+            own = (
+                each
+                for each in contents.partitions.items()
+                if stream_of(each[0][0]) == topic.stream
+            )
+            return topic.stream in contents.streams and any(is_kept(k, r.end) for k, r in own)
+
+        start, end = view.start_of(topic.stream), view.status.trim_mark
+        files = self._catalog.files_of(view.manifest, (topic.stream,))
+        needs = partial(view.needs, [topic.stream])
+        async with aclosing(self._catalog.runs(files, wants, start, end, needs=needs)) as runs:
+            async for run in runs:
+                for row in run.rows():
+                    spans = (
+                        s for s in row.details.spans if stream_of(s.generation) == topic.stream
+                    )
+                    if any(is_kept((s.generation, s.partition), s.end) for s in spans):
+                        return row.offset
+        return end
+
+    async def _remove_deleted(self, run: ArchiveRun | None, ages: AgesAre) -> None:
+        inventory = await self._inventory()
+        if (edit := await self._rewriter.drop_dead(inventory)) is not None:
+            await self._publisher.publish(edit)
+            inventory = await self._inventory()
+        view = inventory.view
+        share = _DEAD_SHARE_IF_FULL if self._is_disk_full() else _DEAD_SHARE
+        dead = await inventory.dead_bytes(share, partial(_must_erase, view, run, ages))
+        # The files that need the least room come first, in case the disk is full.
+        due = [[each.file] for each in sorted(dead, key=lambda e: e.file.stored.size - e.dead)]
+        for failure in await self._tasks.rewrite(due, is_serial=self._is_disk_full()):
+            self._on_failure(view, failure)
+
+    async def _compact(self, run: ArchiveRun | None) -> None:
+        """Compact up to the present trim mark, so that new records do not delay the other work."""
+        covered, ends = set[StreamId](), dict[StreamId, Offset]()
+        if run is not None and run.number != self._forced[0]:
+            self._forced = run.number, set()
+        # A run that waits for a file must not compact the other streams again in each pass.
+        forced = self._forced[1]
+        while True:
+            inventory, ages = await self._inventory(), await self._ages()
+            limits = {}
+            if run is not None:
+                limits = await due_streams(inventory, ages, covered | forced, is_forced=True)
+            limits = limits or await due_streams(inventory, ages, covered, is_forced=False)
+            if not limits:
+                return
+            await self._eraser.limit_compaction(inventory.view, limits)
+            ends = limits | ends
+            try:
+                progress = await self._tasks.compact(inventory.view, limits)
+            except FileError as error:
+                file = self._on_failure(inventory.view, error)
+                covered |= {s for s in limits if self._catalog.may_affect(file, s)} or set(limits)
+                continue
+            # A pass that ran out of room for keys is continued.
+            done = {s for s, each in progress.items() if each.until >= min(limits[s], ends[s])}
+            covered |= done
+            forced |= done
+
+    async def _merge(self) -> None:
+        view = await self._follower.current()
+        unreadable = {file.name for file in self._failures}
+        while files := self._merges.next_merge(view.manifest.files, unreadable):
+            for error in await self._tasks.rewrite([files]):
+                unreadable.add(self._on_failure(view, error).name)
+            view = self._follower.latest or view
+
+    async def _update_names(self, inventory: Inventory) -> None:
+        """Show deleted streams that have new records, and forget removed ones that have none."""
+        view, written, empty = inventory.view, [], []
+        for stream, state in view.states.items():
+            last = found.last if (found := inventory.ranges.get(stream)) else None
+            if state.is_hidden and last is not None and last >= state.start:
+                written.append((stream, last))
+            is_gone = last is None and 0 < state.start <= view.status.archived
+            if is_gone and state.owner is PolicyOwner.TOPIC and not inventory.failure_of(stream):
+                empty.append(stream)
+        # Gateways remove a deleted topic's name only after many more, so these are sent in bulk.
+        self._empty_count = min(self._empty_count, len(empty))
+        if len(empty) >= self._empty_count + STATES_PER_MESSAGE_MAX:
+            self._empty_count = len(empty)
+            for at in range(0, len(empty), STATES_PER_MESSAGE_MAX):
+                part = tuple(empty[at : at + STATES_PER_MESSAGE_MAX])
+                await self._publisher.update_streams(StreamUpdates(empty=part))
+        if written:
+            part_written = tuple(written[:STATES_PER_MESSAGE_MAX])
+            await self._publisher.update_streams(StreamUpdates(written=part_written))
+
+
+def _must_erase(
+    view: ArchiveView, run: ArchiveRun | None, ages: AgesAre, summary: Contents
+) -> bool:
+    """Return True if a purge or a maximum lag requires some files' deleted records to go now."""
+    if run is not None and run.purges:
+        if (stream := run.stream) is None:
+            return True
+        if (found := summary.streams.get(stream)) and found.first < view.complete_from(stream):
+            return True
+    return bool(view.with_lag_max) and _is_overdue(view, summary, ages)
+
+
+def _is_overdue(view: ArchiveView, summary: Contents, ages: AgesAre) -> bool:
+    """Return True if a file has a deleted record that is older than its maximum compaction lag.
+
+    Compaction ignores deleted records, so retention and trims would otherwise postpone erasure.
+    """
+    return any(
+        (lag_s := view.state_of(stream).policy.lag_s_max)
+        and found.first < min(view.start_of(stream), older_than(ages, lag_s))
+        for stream, found in summary.streams.items()
+    )

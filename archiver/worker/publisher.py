@@ -1,0 +1,283 @@
+"""Turns the worker's new files into the next manifest: stores, checks, copies and commits them."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
+from functools import partial
+
+from msgspec import Struct, field
+from msgspec.structs import replace
+
+from corfu.archiver.copies.copies import Copies
+from corfu.archiver.files.data_file import NewFile
+from corfu.archiver.files.follower import StateFollower, request_deadline
+from corfu.archiver.files.manifest import (
+    CompactionProgress,
+    DataFile,
+    Manifest,
+    PartitionCutoff,
+    PartitionKey,
+)
+from corfu.archiver.files.outline import Outline
+from corfu.archiver.files.view import ArchiveView
+from corfu.archiver.stores.store import StoreError
+from corfu.client.log_client import LogClient
+from corfu.errors import AccessError, CorfuError, UsageError
+from corfu.formats.generations import stream_of
+from corfu.messages import (
+    CommitManifest,
+    Erasure,
+    ManifestCommit,
+    Message,
+    PolicyVersions,
+    StreamChange,
+    StreamState,
+    StreamUpdates,
+    UpdateStreams,
+)
+from corfu.messages.overloads import ReportErasures
+from corfu.types import Offset, StreamId
+
+from .counts_cell import record_counted
+from .native_offsets import forget_deleted, is_complete
+
+
+class OutdatedError(CorfuError):
+    """Something that a step was based on has changed. The worker plans again."""
+
+
+class ManifestEdit(Struct, frozen=True, kw_only=True):
+    """One step of the worker.
+
+    Attributes:
+        added: The new files.
+        removed: The files that they replace.
+        cut: The offsets that the archive gains. It must begin at the archive's end.
+        losses: For a cut, the `ArchiveStatus.losses` under which its entries were read.
+        frees_space: Whether the step frees more than it writes, and so may use a disk's reserve.
+        is_uncounted: See `ManifestCommit`.
+        partition_starts: Starts of partitions that the manifest must have at least.
+        partition_ends: For a cut that has counted its own records, the ends that it changes.
+        missing_until: For such a cut, the offset after the last entry that it could not count.
+        partition_cutoffs: New cutoffs of partitions. A cutoff never decreases.
+        compactions: The new progress of streams.
+        dropped_tombstones: For some of them, the offset after the highest one that this step drops.
+        generations: The generations of all topics, if known. The starts of others are dropped.
+        based_on: The policies by which records were removed.
+        finished_run: The operator's request that this step completes.
+        abandoned: The abandoned files that this step deals with.
+        outlines: Outlines for the files that have none, by name.
+        defers_index: Whether the key indexes of the new files are left to the background.
+    """
+
+    added: Sequence[NewFile] = ()
+    removed: Sequence[DataFile] = ()
+    cut: tuple[Offset, Offset] | None = None
+    losses: int | None = None
+    frees_space: bool = True
+    is_uncounted: bool = False
+    partition_starts: Mapping[PartitionKey, int] = field(default_factory=dict)
+    partition_ends: Mapping[PartitionKey, int] | None = None
+    missing_until: Offset = Offset(0)
+    partition_cutoffs: Mapping[PartitionKey, PartitionCutoff] = field(default_factory=dict)
+    compactions: Mapping[StreamId, CompactionProgress] = field(default_factory=dict)
+    dropped_tombstones: Mapping[StreamId, Offset] = field(default_factory=dict)
+    generations: frozenset[int] | None = None
+    based_on: PolicyVersions = PolicyVersions()
+    finished_run: int = 0
+    abandoned: tuple[str, ...] = ()
+    outlines: Mapping[str, Outline] = field(default_factory=dict)
+    defers_index: bool = False
+
+    def merged(self, later: ManifestEdit) -> ManifestEdit | None:
+        """Return one edit for two rewrites or two adjacent cuts; None if they do not fit together.
+
+        Their tasks still have the new files, so neither edit lists any.
+        """
+        assert not [*self.added, *later.added]
+        starts = dict(self.partition_starts)
+        starts |= {key: max(at, starts.get(key, 0)) for key, at in later.partition_starts.items()}
+        combined: dict[str, object] = {
+            "removed": [*self.removed, *later.removed],
+            "frees_space": self.frees_space or later.frees_space,
+            "partition_starts": starts,
+            "missing_until": max(self.missing_until, later.missing_until),
+            "added": (),
+            "defers_index": False,
+        }
+        if self.cut and later.cut and self.cut[1] == later.cut[0]:
+            combined["cut"] = self.cut[0], later.cut[1]
+        if self.partition_ends is not None and later.partition_ends is not None:
+            combined["partition_ends"] = {**self.partition_ends, **later.partition_ends}
+        if self.generations is not None and later.generations is not None:
+            combined["generations"] = self.generations | later.generations
+        edit = replace(self, **combined)
+        return edit if edit == replace(later, **combined) else None
+
+    def check(self, view: ArchiveView) -> None:
+        """Raise OutdatedError if the step no longer fits the archive."""
+        if not all(file in view.manifest.files for file in self.removed):
+            raise OutdatedError("another worker has replaced a file")
+        if self.cut is not None and self.cut[0] != view.status.archived:
+            raise OutdatedError("the archive's end has moved")
+        ends = self.partition_ends
+        if ends is not None and not (is_complete(ends) or view.manifest.partition_ends):
+            raise OutdatedError("the manifest has lost the ends of its partitions")
+
+    def apply(self, view: ArchiveView, added: Sequence[DataFile]) -> Manifest:
+        """Return the next manifest. Raises OutdatedError if the step no longer fits."""
+        self.check(view)
+        old = view.manifest
+        files = old.files.edited(added, self.removed)
+        if self.outlines:
+            lacking = (file for file in files.without_outline() if file.name in self.outlines)
+            files = files.edited(replace(f, outline=self.outlines[f.name]) for f in lacking)
+        starts = dict(old.partition_starts)
+        for key, start in self.partition_starts.items():
+            starts[key] = max(start, starts.get(key, 0))
+        ends = old.partition_ends if self.cut is None else {}
+        if self.partition_ends is not None:
+            ends = {**old.partition_ends, **self.partition_ends}
+            forget_deleted(starts, ends)
+        compactions = dict(old.compactions)
+        for stream, new in self.compactions.items():
+            before = compactions.get(stream, CompactionProgress())
+            dropped_until = self.dropped_tombstones.get(stream, Offset(0))
+            compactions[stream] = replace(
+                new,
+                passed=max(new.passed, before.passed),
+                dropped_until=max(dropped_until, before.dropped_until),
+                dropped_in=old.number + 1 if dropped_until else before.dropped_in,
+            )
+        cutoffs = old.partition_cutoffs | {
+            key: new
+            for key, new in self.partition_cutoffs.items()
+            if new.offset >= view.cutoff_of(key)
+        }
+        return Manifest(
+            old.number + 1,
+            old.end if self.cut is None else self.cut[1],
+            files,
+            {
+                k: v
+                for k, v in starts.items()
+                if self.generations is None or k[0] in self.generations
+            },
+            {each: p for each, p in compactions.items() if p.passed > view.start_of(each)},
+            {k: c for k, c in cutoffs.items() if c.offset > view.start_of(stream_of(k[0]))},
+            partition_ends=ends,
+        )
+
+
+FileSource = Callable[[int, int], Awaitable[list[DataFile]]]
+"""Stores new files, given their manifest's number and the fewest copies that they need."""
+
+
+class Publisher:
+    """Commits the worker's steps, one at a time.
+
+    Every call may raise OutdatedError, StoreError and UnavailableError.
+
+    Attributes:
+        bytes_written: The size of all data files that this process has committed.
+    """
+
+    def __init__(
+        self,
+        log: LogClient,
+        follower: StateFollower,
+        copies: Copies,
+        inline_summary_bytes: int,
+        index_keys: Callable[[DataFile, bytes], Awaitable[None]],
+    ) -> None:
+        self._index_keys = index_keys
+        self._log = log
+        self._follower = follower
+        self._copies = copies
+        self._inline_bytes = inline_summary_bytes
+        self._lock = asyncio.Lock()
+        self.bytes_written = 0
+
+    async def publish(self, edit: ManifestEdit, source: FileSource | None = None) -> ArchiveView:
+        """Commit a step, and return a view that includes it. `source` has the files of tasks."""
+        async with self._lock:
+            view = await self._follower.current()
+            edit.check(view)
+            store = source or partial(self.store_files, edit)
+            try:
+                added = await store(view.manifest.number + 1, view.status.copies_min)
+            except CorfuError:
+                self._copies.on_shared_write(None)
+                raise
+            self._copies.on_shared_write([file.stored for file in added])
+            return await self._commit(view, edit, added)
+
+    async def store_files(self, edit: ManifestEdit, number: int, copies_min: int) -> list[DataFile]:
+        """Store an edit's files for the manifest `number`, with their copies and key indexes."""
+        new_files, frees_space = edit.added, edit.frees_space
+        copies = self._copies
+        if not copies.is_shared and (running := 1 + len(copies.peers())) < copies_min:
+            raise StoreError(f"only {running} of the {copies_min} archivers that it needs run")
+        added = [each.named(copies.cluster, number, self._inline_bytes) for each in new_files]
+        for new, file in zip(new_files, added, strict=True):
+            await new.check(file)
+            await copies.store_new(file.stored, new.data, copies_min, frees_space=frees_space)
+        if not edit.defers_index:
+            for new, file in zip(new_files, added, strict=True):
+                await self._index_keys(file, new.data)
+        return added
+
+    async def _commit(
+        self, view: ArchiveView, edit: ManifestEdit, added: Sequence[DataFile]
+    ) -> ArchiveView:
+        """Store and commit the manifest after that of `view`. The `added` files are stored."""
+        copies, frees_space = self._copies, edit.frees_space
+        manifest, pages = edit.apply(view, added).with_pages(copies.cluster)
+        await copies.put_pages(pages, frees_space=frees_space)
+        own, data = manifest.stored(copies.cluster)
+        await copies.put(own, data, frees_space=frees_space)
+        await copies.load_manifest(own)
+        await copies.replicate([own], view.status.copies_min, frees_space=frees_space)
+        if edit.partition_ends is not None:
+            await record_counted(self._log, view.status, manifest.end, edit.missing_until)
+        commit = ManifestCommit(
+            manifest.number, own, manifest.end, edit.is_uncounted, edit.based_on, edit.finished_run,
+            edit.abandoned,
+        )  # fmt: skip
+        await self._ask(CommitManifest(self._log.endpoint.new_request(), commit, edit.losses))
+        self.bytes_written += sum(file.stored.size for file in added)
+        view = await self._follower.current()
+        await copies.delete_garbage(view)
+        return view
+
+    async def update_streams(self, updates: StreamUpdates) -> None:
+        """Raise the starts of streams, or change their states otherwise."""
+        await self._ask(UpdateStreams(self._log.endpoint.new_request(), updates))
+
+    async def finish_erasures(self, results: Sequence[Erasure]) -> None:
+        """Report erasures as finished, or as blocked."""
+        request = self._log.endpoint.new_request()
+        await self._ask(ReportErasures(request, tuple(results)).to_wire())
+
+    async def next_revision(self, state: StreamState) -> int:
+        """Store a stream's policy again, and return the new revision that its state then has."""
+        change = StreamChange(state.stream, state.version, state.owner, state.policy)
+        with _outdated_if_refused():
+            new = await self._log.archive.change_stream(change, request_deadline(self._log))
+        return new.revision
+
+    async def _ask(self, message: Message) -> None:
+        with _outdated_if_refused():
+            await self._log.archive.expect_report(message, request_deadline(self._log), "commit")
+
+
+@contextmanager
+def _outdated_if_refused() -> Iterator[None]:
+    try:
+        yield
+    except AccessError:
+        raise
+    except UsageError as error:
+        raise OutdatedError(str(error)) from error

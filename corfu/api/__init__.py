@@ -1,0 +1,1 @@
+"""What the public classes share: the interface of a backend, retries and telemetry."""

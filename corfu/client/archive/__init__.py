@@ -1,0 +1,1 @@
+"""A client's requests about the archive, stream policies and erasures."""

@@ -1,0 +1,232 @@
+"""Erases record keys, and then has every server confirm that its folder lacks their values."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Callable, Collection, Iterator, Mapping
+from contextlib import contextmanager
+
+from corfu.client.archive.client import NO_ARCHIVER, ArchiveClient
+from corfu.errors import ConflictError, UnavailableError, UsageError
+from corfu.formats.archive_results import ArchiveProblem, Completed
+from corfu.messages import (
+    ArchiveIs,
+    ArchiveQuery,
+    ErasedKey,
+    Erasure,
+    GetStatus,
+    PurgeStage,
+    ScrubIs,
+    StatusIs,
+    UnitStatus,
+)
+from corfu.messages.overloads import ConfirmFilesDeleted, PurgeJournal
+from corfu.ports import UnansweredError
+from corfu.types import Address, Incarnation, Offset, RequestId, StreamId
+
+_POLL_S = 0.25
+_UNIT_BUDGET_S, _ARCHIVER_BUDGET_S = 1.0, 10.0
+_WIPE = "start it, or wipe its folder and name it with --wiped"
+
+
+class Waiter:
+    """Decides how long an erasure or a purge waits. This one waits until a fixed deadline."""
+
+    def __init__(self, now: Callable[[], float], deadline: float) -> None:
+        self._now = now
+        self._deadline = deadline
+
+    def request_deadline(self) -> float:
+        """Return the deadline of a request that starts now."""
+        return max(self._deadline, self._now() + 1.0)
+
+    def on_wait(self, activity: str, problem: str) -> None:
+        """Raise UnavailableError to stop waiting. `problem` is "" if the work can proceed."""
+        if self._now() >= self._deadline:
+            raise UnavailableError(problem or f"the timeout has expired while {activity}")
+
+
+class ErasureClient:
+    """An admin's erasures and purges. Every call may raise UnavailableError and UsageError."""
+
+    def __init__(self, archive: ArchiveClient, waiter: Waiter) -> None:
+        self._archive = archive
+        self._cluster = archive.cluster
+        self._waiter = waiter
+        self._deadline = waiter.request_deadline
+
+    async def erase(self, stream: StreamId, ends: Mapping[bytes, Offset]) -> None:
+        """Remove each key's records below its offset from the files that readers use.
+
+        Raises:
+            ConflictError: An entry that may have one of the keys cannot be decoded.
+        """
+        tail = await self._tail()
+        own = {ErasedKey.of(stream, key): until for key, until in ends.items()}
+        erasures = tuple(Erasure(key, until, tail) for key, until in own.items())
+        await self._archive.add_erasures(erasures, self._deadline())
+        await self._wait_until_erased(lambda each: each.key in own)
+
+    async def purge_deleted(self, stream: StreamId | None) -> None:
+        """Apply all policies, and return once no folder has what a stream, or any, has deleted."""
+        archive = self._archive
+        if (await archive.activate(self._deadline())).config.is_paused:
+            raise UsageError("cannot purge while retention is paused: see `corfu archive show`")
+        run = await archive.request_run(self._deadline(), purges=True, stream=stream)
+        with _unfinished("the purge is stored, but files may still hold deleted records"):
+            while (await archive.status(self._deadline())).finished_run < run.number:
+                await self._pause("rewriting the archive's files", self._archive_problem())
+        keys = {each.key for each in (await archive.erasures(self._deadline())).pending}
+        await self._wait_until_erased(lambda e: e.key in keys and stream in (None, e.key.stream))
+        await self.purge()
+
+    async def purge_erased(self, stream: StreamId | None, wiped: Collection[str] = ()) -> None:
+        """Wait for the erasures of a stream or of all, and `purge`, if a key was ever erased."""
+        before = await self._archive.erasures(self._deadline())
+        keys = {each.key for each in before.pending if stream in (None, each.key.stream)}
+        if keys or before.finished:
+            await self._wait_until_erased(lambda each: each.key in keys)
+            await self.purge(wiped)
+
+    async def purge(self, wiped: Collection[str] = ()) -> None:
+        """Return once no folder has what finished erasures removed (`purge-asks-every-folder`).
+
+        `wiped` has the ids of units and the addresses of archivers that need not answer.
+        """
+        with _unfinished("readers no longer get the records, but files may still hold them"):
+            number = (await self._archive.status(self._deadline())).number
+            await self._purge_units(wiped)
+            await self._purge_archivers(number, wiped)
+
+    async def _tail(self) -> Offset:
+        return (await self._cluster.confirmed_tail(self._deadline())).tail
+
+    async def _pause(self, activity: str, problem: str) -> None:
+        self._waiter.on_wait(activity, problem)
+        await self._cluster.endpoint.sleep(_POLL_S)
+
+    def _archive_problem(self) -> str:
+        """Return why no archiver can work; "" if one can."""
+        archivers = self._archive.archivers
+        problems = [f"the archiver at {e.address} reports: {e.problem}" for e in archivers]
+        return next(iter(problems), NO_ARCHIVER) if all(e.problem for e in archivers) else ""
+
+    async def _wait_until_erased(self, is_own: Callable[[Erasure], bool]) -> None:
+        with _unfinished("the erasure is stored, and the archivers will finish it"):
+            while own := [
+                *filter(is_own, (await self._archive.erasures(self._deadline())).pending)
+            ]:
+                if all(each.blocked_at is not None for each in own):
+                    raise ConflictError(
+                        f"an erasure is unfinished: the entry at offset {own[0].blocked_at} may "
+                        "have its key, and the archivers cannot decode it. Their log has the "
+                        "reason. Restart them with the missing --dictionary or library, or trim "
+                        "the entry's streams beyond it, and then erase the key again"
+                    )
+                await self._pause("removing the records from the archive", self._archive_problem())
+
+    async def _purge_units(self, wiped: Collection[str]) -> None:
+        # The parts of large appends and the copies of transactions follow the erased offsets.
+        evicted = until = await self._tail()
+        while True:
+            await self._archive.request_eviction(evicted, self._deadline())
+            # A unit that joins after this eviction cannot copy an entry below it.
+            trim_mark = (await self._archive.status(self._deadline())).trim_mark
+            layout = await self._leader_status()
+            stages = await asyncio.gather(*(self._ask_unit(each, until) for each in layout.units))
+            problems = [*_unit_problems(layout, stages, wiped)]
+            is_waiting = PurgeStage.WAITING in stages or trim_mark < until
+            if not (problems or is_waiting):
+                return
+            if is_waiting and trim_mark >= evicted:
+                # A file is removed once its later entries are evicted too.
+                evicted = await self._tail()
+            problem = "; ".join(problems) or self._archive_problem()
+            await self._pause("replacing the units' journal files", problem)
+
+    async def _leader_status(self) -> StatusIs:
+        while True:
+            request = GetStatus(self._cluster.endpoint.new_request())
+            reply = await self._cluster.ask_leader(request, self._deadline(), "list the units")
+            if isinstance(reply, StatusIs) and reply.granting:
+                return reply
+            # Every replica answers that request, but only the leader confirms the tail.
+            await self._pause("listing the units", "")
+            await self._tail()
+
+    async def _ask_unit(self, unit: UnitStatus, until: Offset) -> PurgeStage | None:
+        endpoint = self._cluster.endpoint
+        request = PurgeJournal(endpoint.new_request(), unit.unit, unit.incarnation, until).to_wire()
+        try:
+            reply = await endpoint.ask(unit.address, request, _UNIT_BUDGET_S)
+        except UnansweredError:
+            return None
+        return reply.purge[0] if isinstance(reply, ScrubIs) and reply.purge else None
+
+    async def _purge_archivers(self, number: int, wiped: Collection[str]) -> None:
+        purged: set[Incarnation] = set()
+        while True:
+            reply = await self._archive.report_members(self._deadline())
+            departed = (await self._archive.erasures(self._deadline())).departed_archivers
+            asked = [each for each in reply.archivers if each.id not in purged]
+            found = await asyncio.gather(*(self._ask_archiver(e.address, number) for e in asked))
+            purged |= {each.id for each, problem in zip(asked, found, strict=True) if not problem}
+            if not (problems := [*filter(None, found), *_absent_archivers(reply, departed, wiped)]):
+                return
+            await self._pause("deleting the archive's replaced files", "; ".join(problems))
+
+    async def _ask_archiver(self, address: Address, number: int) -> str:
+        """Return why an archiver may still have a replaced file; "" if it has none."""
+
+        def make(request: RequestId, burst_bytes: int) -> ArchiveQuery:
+            return ConfirmFilesDeleted(request, burst_bytes, number).to_wire()
+
+        try:
+            result = await self._archive.connection.query(address, make, _ARCHIVER_BUDGET_S)
+        except UnansweredError:
+            result = None
+        if isinstance(result, ArchiveProblem):
+            return f"the archiver at {address} reports: {result.text}"
+        if isinstance(result, Completed):
+            return ""
+        return f"the archiver at {address} does not answer: start it"
+
+
+def _unit_problems(
+    status: StatusIs, stages: list[PurgeStage | None], wiped: Collection[str]
+) -> Iterator[str]:
+    for unit, stage in zip(status.units, stages, strict=True):
+        if stage is PurgeStage.DISK_FULL:
+            yield f"unit {unit.unit} has no room for two new journal files: free some of its disk"
+        elif stage is None and str(unit.unit) not in wiped:
+            yield f"unit {unit.unit} is down or does not support purges: upgrade or {_WIPE}"
+    yield from (
+        f"unit {n} has left the cluster: {_WIPE}" for n in status.gone if str(n) not in wiped
+    )
+
+
+def _absent_archivers(
+    reply: ArchiveIs, departed: Collection[Address], wiped: Collection[str]
+) -> Iterator[str]:
+    """Describe the archivers that may have files, and are not running."""
+    assert reply.status is not None
+    config, live = reply.status.config, {each.id for each in reply.archivers}
+    if not live:
+        yield NO_ARCHIVER
+    elif (placement := reply.members.placement) is not None:
+        down = [each.address for each in placement.members if each.id not in live]
+        for address in (*down, *departed):
+            if str(address) not in wiped:
+                yield f"the archiver at {address} is down: {_WIPE}"
+    elif not config.store:
+        named = {each for each in wiped if not each.isdigit()}
+        if len(named | {str(each.address) for each in reply.archivers}) < config.copies:
+            yield f"one of the {config.copies} archivers is down: {_WIPE}"
+
+
+@contextmanager
+def _unfinished(state: str) -> Iterator[None]:
+    try:
+        yield
+    except UnavailableError as error:
+        raise UnavailableError(f"{state}: {error}", "unknown") from error

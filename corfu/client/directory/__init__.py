@@ -1,0 +1,1 @@
+"""A client's requests to the directory: streams, tables, keys and tenants."""

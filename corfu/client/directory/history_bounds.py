@@ -1,0 +1,35 @@
+"""A client's requests about where a stream's history begins.
+
+Calls raise the errors of `DirectoryClient.ask`.
+"""
+
+from __future__ import annotations
+
+from corfu.client.cluster import Cluster
+from corfu.client.directory.client import DirectoryClient
+from corfu.messages import GetHistoryBounds, HistoryBounds, HistoryBoundsAre, ReportHistoryGap
+from corfu.types import Offset, StreamId
+
+
+class HistoryBoundsClient:
+    """Sends `GetHistoryBounds` and `ReportHistoryGap`."""
+
+    def __init__(self, cluster: Cluster, directory: DirectoryClient) -> None:
+        self._cluster = cluster
+        self._directory = directory
+
+    async def get(self, stream: StreamId, deadline: float) -> HistoryBounds:
+        """See `Backend.history_bounds`."""
+        message = GetHistoryBounds(self._cluster.endpoint.new_request(), stream)
+        doing = "find the start of a history"
+        return (await self._directory.expect(HistoryBoundsAre, message, deadline, doing)).bounds
+
+    async def report_gap(self, stream: StreamId, until: Offset, deadline: float) -> bool:
+        """Store that records are missing below `until`.
+
+        Returns False if the leader runs release 0.5, and `corfu sequencer upgrade` was never run.
+        """
+        message = ReportHistoryGap(self._cluster.endpoint.new_request(), stream, until)
+        doing = "mark a history as incomplete"
+        reply = await self._directory.expect(HistoryBoundsAre, message, deadline, doing)
+        return reply.bounds.incomplete_until >= until

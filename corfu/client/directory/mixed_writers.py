@@ -1,0 +1,52 @@
+"""A client's permission to use conditions on plain streams, and plain appends on guarded ones.
+
+A leader before release 0.5 would check a condition without regard to plain tokens, and a cluster of
+0.5 can return to such a leader until `corfu sequencer upgrade`. The permission is therefore given
+only after that command, and never expires (rule `mixed-needs-upgrade`).
+"""
+
+from __future__ import annotations
+
+from corfu.client.cluster import Cluster
+from corfu.client.directory.client import DirectoryClient
+from corfu.client.directory.guarded import GuardedDirectory
+from corfu.messages import AllowMixedWriters, GuardedAre, GuardedKind, is_removable
+from corfu.messages.overloads import EnableConditions
+
+
+class MixedWriterClient:
+    """Sends `AllowMixedWriters`. Calls raise the errors of `DirectoryClient.ask`."""
+
+    def __init__(
+        self, cluster: Cluster, directory: DirectoryClient, guarded: GuardedDirectory
+    ) -> None:
+        self._cluster = cluster
+        self._directory = directory
+        self._guarded = guarded
+        self.allows_conditions = False
+        directory.allow_plain_appends = self.allow_plain_appends
+
+    async def allow_conditions(self, deadline: float) -> None:
+        """See `Backend.require_plain_conditions`."""
+        message = EnableConditions(self._cluster.endpoint.new_request()).to_wire()
+        await self._directory.expect(GuardedAre, message, deadline, "use a condition")
+        self.allows_conditions = True
+
+    async def allow_plain_appends(self, name: str, deadline: float) -> None:
+        """Put a guarded stream's id into `DirectoryClient.permanent`, and restore it if deleted.
+
+        Does nothing if the name is no longer guarded.
+
+        Raises:
+            GuardedStreamError: It is a table or internal, or the cluster is not upgraded.
+        """
+        directory, cached = self._directory, self._guarded.cached((name,))
+        message = AllowMixedWriters(self._cluster.endpoint.new_request(), name)
+        reply = await directory.expect(GuardedAre, message, deadline, f"append to {name!r}")
+        found = reply.streams
+        self._guarded.update(cached, found)
+        for stream in filter(is_removable, found):
+            self._guarded.expire_id(stream.id)
+            if await self._guarded.create(name, GuardedKind.STREAM, deadline) == stream:
+                directory.permanent[name] = stream.id
+                directory.deleted.discard(name)

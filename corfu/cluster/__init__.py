@@ -1,0 +1,1 @@
+"""The values that describe a cluster: its layout, goals, limits, rights and features."""

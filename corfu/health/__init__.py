@@ -1,0 +1,1 @@
+"""The problems and remarks that tools derive from the servers' reports."""

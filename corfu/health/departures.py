@@ -1,0 +1,61 @@
+"""Storage units that have left the layout and not returned, derived from the layout history."""
+
+from __future__ import annotations
+
+from collections.abc import Collection, Sequence
+from dataclasses import dataclass
+from itertools import pairwise
+
+from corfu.cluster.layout import Layout, Unit
+from corfu.text.display import timestamp_text
+from corfu.types import Epoch, UnitId
+
+
+@dataclass(frozen=True, slots=True)
+class Departure:
+    """A unit that left the layout in `epoch`. `abandoned`: an operator abandoned its chain."""
+
+    unit: Unit
+    epoch: Epoch
+    abandoned: bool
+
+
+def departures(past: Sequence[Layout], gone: Collection[UnitId]) -> tuple[Departure, ...]:
+    """Return the departures of these units, as far as the retained layouts show them.
+
+    Args:
+        past: Activated layouts, oldest first.
+        gone: The units to look for.
+    """
+    found: dict[UnitId, Departure] = {}
+    for before, after in pairwise(past):
+        stayed = {unit.id for unit in after.units}
+        for unit in before.units:
+            if unit.id in gone and unit.id not in stayed:
+                # A later departure replaces an earlier one: the unit may have returned and left
+                # again.
+                abandoned = _was_abandoned(before, after, unit.id)
+                found[unit.id] = Departure(unit, after.epoch, abandoned)
+    return tuple(found[id_] for id_ in sorted(found))
+
+
+def _was_abandoned(before: Layout, after: Layout, id_: UnitId) -> bool:
+    return any(
+        id_ in chain and not now.chains[number]
+        for now in after.segments
+        if now.end is not None
+        for segment in before.segments
+        if len(segment.chains) == len(now.chains)
+        and max(segment.start, now.start) < min(segment.end or now.end, now.end)
+        for number, chain in enumerate(segment.chains)
+    )
+
+
+def departure_text(departure: Departure, at: float | None) -> str:
+    """Describe a departure and its remedy. `at` is its Unix time, or None if unknown."""
+    unit = departure.unit
+    when = "" if at is None else f" at {timestamp_text(at)}"
+    left = f"unit {unit.id}, at {unit.address}, left the layout{when} (epoch {departure.epoch})"
+    if departure.abandoned:
+        return f"{left}: it was abandoned, and comes back only if it is formatted again"
+    return f"{left}: start it again, and it comes back by itself; if its disk is lost, add a spare"

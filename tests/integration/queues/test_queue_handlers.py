@@ -1,0 +1,252 @@
+"""The limits of `run` with real threads, processes and signals."""
+
+import asyncio
+import json
+import os
+import signal
+import subprocess
+import sys
+import threading
+import time
+from contextlib import contextmanager, suppress
+from contextvars import ContextVar, copy_context
+
+import pytest
+
+import corfu
+from corfu.queues import work_queue
+from corfu.runtime.interrupts import CallInterrupted, InterruptibleCaller, observe_stop_signals
+from tests.integration.queues import handler_worker
+
+pytestmark = [pytest.mark.processes, pytest.mark.more]
+
+both_apis = pytest.mark.parametrize("api", ["sync", "async"])
+long = pytest.mark.long(cpu_s=4)
+
+TENANT = ContextVar("tenant")
+
+
+@pytest.fixture(autouse=True)
+def _slow_claims_awaited(monkeypatch):
+    monkeypatch.setattr(work_queue, "_CLAIM_WAIT_S", handler_worker.CLAIM_WAIT_S)
+
+
+def append(folder, jobs):
+    with corfu.sync.local(folder, file_bytes=4 << 20) as log:
+        log.stream("jobs").append_many(jobs)
+
+
+def results(folder):
+    """Return the number of waiting jobs, and the error of each dead letter."""
+    with corfu.sync.local(folder) as log:
+        errors = {e.data: dict(e.headers)["corfu.error"] for e in log.stream("dead").scan()}
+        return log.queue_stats("q").waiting, errors
+
+
+def run(folder, api, handle, tries=1, **options):
+    joining = handler_worker.OPTIONS | {"tries": tries}
+
+    async def run_async():
+        async with corfu.local(folder) as log, log.queue("q", **joining) as queue:
+            await queue.run(handle, **options)
+
+    if api == "async":
+        asyncio.run(run_async())
+        return
+    with corfu.sync.local(folder) as log, log.queue("q", **joining) as queue:
+        queue.run(handle, **options)
+
+
+@contextmanager
+def started(folder, api, jobs, **options):
+    """Yield a worker's process once it has started `parallel` jobs."""
+    append(folder, jobs)
+    argv = sys.executable, "-P", handler_worker.__file__, folder, api, json.dumps(options)
+    pipes = {"stdout": subprocess.PIPE, "stderr": subprocess.PIPE, "bufsize": 0}
+    with subprocess.Popen(argv, start_new_session=True, **pipes) as worker:
+        try:
+            for _ in range(options.get("parallel", 1)):
+                assert worker.stdout.readline() == b"start\n"
+            yield worker
+        finally:
+            if worker.poll() is None:
+                os.killpg(worker.pid, signal.SIGKILL)
+
+
+def output(worker):
+    """Return the lines of a worker, once it and all its descendants have ended."""
+    return worker.communicate(timeout=60)[0].split()
+
+
+@pytest.mark.rule("queue-call-keeps-claim")
+@both_apis
+@pytest.mark.parametrize("parallel", [1, 2])
+def test_timed_out_thread_keeps_its_slot_and_job_until_it_ends(tmp_path, api, parallel):
+    running, seen = [], []
+
+    def handle(job):
+        running.append(job.data)
+        seen.append(running.copy())
+        try:
+            while job:
+                with suppress(Exception):
+                    time.sleep(0.3)
+        finally:
+            running.remove(job.data)
+
+    append(tmp_path, jobs := [b"a", b"b", b"c"])
+    # After a stall, the idle timeout can end the worker before a retry is delivered.
+    for _ in range(3):
+        if len(seen) < 6:
+            run(tmp_path, api, handle, tries=2, parallel=parallel, timeout=0.1, backoff=0)
+    assert (len(seen), max(map(len, seen)), running) == (6, parallel, [])
+    assert all(len(set(each)) == len(each) for each in seen)
+    error = b"TimeoutError: the job did not finish in 0.1 s"
+    assert results(tmp_path) == (0, dict.fromkeys(jobs, error))
+
+
+def test_async_call_that_blocks_beyond_its_timeout_fails(tmp_path):
+    async def handle(_job):
+        time.sleep(0.05)  # noqa: ASYNC251
+
+    append(tmp_path, [b"a"])
+    run(tmp_path, "async", handle, timeout=0.01)
+    assert results(tmp_path)[1][b"a"].startswith(b"TimeoutError")
+
+
+@pytest.mark.parametrize(
+    "wrap",
+    [
+        lambda work, job: work(job),
+        lambda work, job: asyncio.get_running_loop().create_task(work(job)),
+    ],
+    ids=["coroutine", "task"],
+)
+def test_ordinary_function_may_return_an_awaitable(tmp_path, wrap):
+    done, all_started = [], asyncio.Barrier(3)
+
+    async def work(job):
+        await all_started.wait()
+        done.append(job.position)
+
+    append(tmp_path, [b""] * 150)
+    run(tmp_path, "async", lambda job: wrap(work, job), parallel=3, timeout=60)
+    assert (len(done), results(tmp_path)) == (150, (0, {}))
+
+
+def test_each_blocking_call_has_its_own_copy_of_the_context(tmp_path):
+    seen = []
+
+    def handle(*_):
+        seen.append(TENANT.set("call").old_value)
+        if len(seen) in (60, 90):
+            member.stop()
+
+    TENANT.set("program")
+    for api, parallel in (("sync", 1), ("sync", 2), ("async", 2)):
+        append(tmp_path, [b""] * 10)
+        run(tmp_path, api, handle, parallel=parallel)
+    with corfu.sync.local(tmp_path) as log:
+        with log.group("run", streams=["jobs"]) as member:
+            member.run(handle, parallel=2)
+        with log.group("process", streams=["jobs"]) as member:
+            member.process(handle)
+    assert seen == ["program"] * 90
+
+
+def test_interrupt_that_races_with_the_end_of_a_call_stays_inside_it():
+    caller, context, sent, caught = InterruptibleCaller(), copy_context(), [], 0
+
+    def interrupt():
+        while len(sent) < 30:
+            sent.extend([None] * caller.interrupt_if_due(0))
+            time.sleep(0)
+
+    (thread := threading.Thread(target=interrupt, daemon=True)).start()
+    while thread.is_alive():
+        try:
+            caller.call(context, abs, 0, 0)
+        except CallInterrupted:
+            caught += 1
+    assert caught == len(sent)
+
+
+def test_signal_observers_restore_the_handler_in_any_order():
+    calls = []
+    before = signal.signal(signal.SIGTERM, own := lambda *_: calls.append("program"))
+    first, second = (observe_stop_signals(lambda n=n: calls.append(n)) for n in (1, 2))
+    first.__enter__()
+    with second:
+        first.__exit__(None, None, None)
+        signal.raise_signal(signal.SIGTERM)
+    assert signal.signal(signal.SIGTERM, before) is own
+    assert calls == [2, "program"]
+
+
+@pytest.mark.parametrize(
+    ("api", "options", "number"),
+    [
+        ("sync", {"parallel": 1, "timeout": 100}, signal.SIGINT),
+        ("sync", {"parallel": 4}, signal.SIGINT),
+        ("sync", {"parallel": 4}, signal.SIGTERM),
+        ("async", {"parallel": 1}, signal.SIGINT),
+        ("async", {"parallel": 4}, signal.SIGINT),
+        ("thread", {"parallel": 1}, signal.SIGINT),
+        ("sync", {"parallel": 2, "processes": True}, signal.SIGINT),
+        pytest.param("async", {"parallel": 2, "processes": True}, signal.SIGINT, marks=long),
+    ],
+)
+def test_signal_to_the_process_group_uses_no_try_and_runs_finally(tmp_path, api, options, number):
+    count = options["parallel"]
+    jobs = [b"subprocess"] * (count if api == "thread" else 10)
+    with started(tmp_path, api, jobs, **options) as worker:
+        os.killpg(worker.pid, number)
+        assert output(worker) == [b"finally:subprocess"] * count
+    assert results(tmp_path) == (len(jobs), {})
+
+
+@both_apis
+@pytest.mark.parametrize("processes", [False, pytest.param(True, marks=long)])
+def test_second_ctrl_c_ends_the_remaining_calls(tmp_path, api, processes):
+    jobs = [b"gil" if processes else b"loop"] * 2
+    with started(tmp_path, api, jobs, parallel=2, processes=processes) as worker:
+        worker.send_signal(signal.SIGINT)
+        assert b"waiting for the calls in progress (2)" in worker.stderr.readline()
+        worker.send_signal(signal.SIGINT)
+        assert output(worker) == ([] if processes else [b"finally:loop"] * 2)
+    assert results(tmp_path)[1] == {}
+
+
+@pytest.mark.parametrize("api", [pytest.param("sync", marks=long), "async"])
+def test_processes_stop_any_handler_and_report_each_outcome(tmp_path, api):
+    jobs = [b"gil", b"subprocess", b"crash", b"error", b"retry", b"async", b"good"]
+    with started(tmp_path, api, jobs, processes=True, timeout=2) as worker:
+        assert {b"finally:subprocess", b"finally:good"} < set(output(worker))
+    errors = {
+        **dict.fromkeys(jobs[:2], b"TimeoutError: the job did not finish in 2 s"),
+        b"crash": b"ProcessDiedError: the handler's process was killed by signal 9",
+        b"error": b"ValueError: bad",
+        b"retry": b"retried in each of 1 tries",
+        b"async": b"awaited",
+    }
+    assert (worker.returncode, results(tmp_path)) == (0, (0, errors))
+
+
+def test_processes_end_with_a_killed_worker(tmp_path):
+    with started(tmp_path, "sync", [b"gil"], processes=True) as worker:
+        worker.kill()
+        assert output(worker) == []
+
+
+def test_handler_that_a_process_cannot_import_is_refused_and_uses_no_try(tmp_path):
+    program = f"""
+import corfu.sync
+def handle(job): pass
+with corfu.sync.local({str(tmp_path)!r}) as log, log.queue("q", **{handler_worker.OPTIONS}) as q:
+    q.run(handle, processes=True)
+"""
+    append(tmp_path, [b""])
+    argv = sys.executable, "-Pc", program
+    errors = subprocess.run(argv, capture_output=True, timeout=60, check=False).stderr
+    assert b"define the handler at the top level of a file" in errors
+    assert results(tmp_path) == (1, {})

@@ -1,0 +1,81 @@
+"""Stored folders whose directory rows are in a snapshot, so that no command creates them again.
+
+In `cluster`, the key "eve" of the stream "users" was erased. The key "ada" was erased after the
+archivers were killed, one of which had lost its place by then. A worker of the queue "killed" died
+with a job. `abandoned` is the replica of a cluster that abandoned its chain while unit 3 had a
+copy of the first offsets.
+"""
+
+from functools import partial
+
+import pytest
+
+import corfu
+from corfu.cluster.limits import ClusterLimit, Usage
+from corfu.gateway.kafka.broker.checkpoints import read_checkpoint
+from corfu.gateway.kafka.state.groups import UNUSED_DIGEST, UNUSED_SINCE
+from corfu.sequencer.handlers.limits import limit_usage
+from corfu.sequencer.state.copies import copies_of
+from corfu.sequencer.state.directory import Kind
+from corfu.sequencer.state.erasures import erasures_of
+from corfu.sequencer.state.groups import inputs_of, letter_hold_of
+from corfu.sequencer.state.guarded_rows import internal_ids
+from corfu.sequencer.state.history_bounds import bounds_of
+from corfu.sequencer.state.mixed_writers import with_plain_writers
+from corfu.sequencer.state.policies import is_deleted_topic, state_of
+from corfu.tools.backup.directory import checkpoint_part
+from tests.integration.releases import on_free_ports, read_replica, unpacked
+from tests.integration.running import DEADLINE_S, dev, remove_journals, until
+
+pytestmark = [pytest.mark.processes, pytest.mark.more]
+
+CHANGED_GROUP, DROPPED_DONE_TABLE, QUEUE_WITH_REPLAY, GUARDED_STREAM = 9, 11, 15, 16
+"""Ids in the folder `cluster`."""
+
+
+@pytest.fixture
+def stored(tmp_path):
+    yield unpacked("dcd99eb1", tmp_path)
+    remove_journals(tmp_path)
+
+
+def test_rows_of_streams_groups_and_erasures_are_decoded(stored):
+    state, directory, _ = read_replica(stored / "cluster/sequencer-1")
+    erasures = erasures_of(directory)
+    assert [each.key.stream for each in erasures.pending] == [directory.stream_id("users")]
+    assert (erasures.finished, len(erasures.departed_archivers)) == (1, 1)
+    inputs = inputs_of(directory, CHANGED_GROUP)
+    assert (inputs.original, inputs.streams) == (("a", "b"), ("a",))
+    assert letter_hold_of(directory, QUEUE_WITH_REPLAY).streams == ("dead",)
+    assert list(with_plain_writers(directory)) == [GUARDED_STREAM]
+    assert DROPPED_DONE_TABLE in internal_ids(directory, 0)
+    assert state_of(directory, directory.stream_id("jobs")).policy.deletes_finished
+
+    topic = directory.stream_id("gone")
+    assert is_deleted_topic(directory, state_of(directory, topic))
+    assert bounds_of(directory, topic).deleted == 2056
+    usage = limit_usage(state, directory, archivers=0, kinesis=0, pulsar=0)
+    assert usage[ClusterLimit.KAFKA_PARTITIONS] == Usage(3, 100_000)
+
+
+def test_proposal_with_a_last_copy_and_row_of_a_new_topic_are_decoded(stored):
+    state, directory, commands = read_replica(stored / "abandoned/sequencer-1")
+    ((copy,),) = filter(None, map(copies_of, commands))
+    assert (copy.unit, copy.start, copy.end) == (3, 0, 2048)
+    assert [each.chains for each in state.active.segments] == [((3,),), ((),), ()]
+    assert list(directory.entries(Kind.NEW_TOPIC)) == [directory.get(Kind.STREAM, b"new")]
+
+
+async def test_cluster_finishes_its_erasure_and_keeps_its_job_and_unused_group(stored):
+    async def users():
+        return [each.data async for each in log.stream("users").scan()]
+
+    _, directory, _ = read_replica(stored / "cluster/sequencer-1")
+    with dev(on_free_ports(stored / "cluster")) as running:
+        async with corfu.connect(running.cluster, timeout=DEADLINE_S) as log:
+            read = partial(log.internals.backend.read, deadline=log.internals.deadline(None))
+            kafka = await read_checkpoint(read, checkpoint_part(directory))
+            assert kafka.groups.configs["unused"].keys() == {UNUSED_SINCE, UNUSED_DIGEST}
+            await until(users, lambda found: found == [b"bob"])
+            async with log.queue("killed", streams=["tasks"], idle_timeout=DEADLINE_S) as queue:
+                assert (await anext(aiter(queue))).data == b"task"

@@ -1,0 +1,129 @@
+"""A client refuses servers that are more than one release older, and names the remedy."""
+
+import pickle
+from contextlib import suppress
+
+import pytest
+
+from corfu.cluster.features import OLDEST_VERSION
+from corfu.cluster.version_skew import is_old_unit
+from corfu.errors import OldReplicaError, UnavailableError
+from corfu.link import core
+from corfu.messages import KIND_OF, FindGuarded, GetDirectory, GetFeatures, GetTotals, ReadKeyed
+from corfu.storage_units import unit
+from corfu.tools.lab.sim.options import RELIABLE_NETWORK
+from tests.sim.cluster import ClusterScenario, cluster_test, keyed_test, report_version
+
+pytestmark = pytest.mark.rule("client-refuses-old-servers")
+
+REMEDY = "before 0.5.*upgrade the servers to 0.5 first, or stop all of them and start 0.6"
+
+
+def ignore(host, *kinds):
+    for kind in kinds:
+        host.process.core._handlers[kind] = lambda *_: []
+
+
+def make_old(replica, release="0.4"):
+    if release == "0.1":
+        ignore(replica, GetDirectory)
+    else:
+        report_version(replica, OLDEST_VERSION - 1)
+
+
+@pytest.mark.parametrize("release", ["0.1", "0.4"])
+@cluster_test()
+async def test_open_names_an_old_leader(world, release):
+    await world.log()
+    for host in world.replicas:
+        make_old(host, release)
+    began = world.loop.now
+    with pytest.raises(OldReplicaError, match=REMEDY) as caught:
+        await world.log()
+    assert world.loop.now - began < 3
+    (name,) = caught.value.replicas
+    assert name.startswith("replica ")
+    assert name.endswith(f" at {world.leader.address}")
+    copy = pickle.loads(pickle.dumps(caught.value))
+    assert (str(copy), copy.replicas) == (str(caught.value), (name,))
+
+
+@pytest.mark.parametrize("keys", ["off", "on"])
+def test_open_waits_for_no_timeout_with_replicas_of_the_last_release(monkeypatch, keys):
+    async def steps(world):
+        await world.log()
+        for _ in range(5):
+            began = world.loop.now
+            await world.log()
+            assert world.loop.now - began < 0.003
+
+    monkeypatch.setattr(core, "_DISCOVERY_KINDS", core._DISCOVERY_KINDS - {KIND_OF[GetDirectory]})
+    ClusterScenario(keys=keys, network=RELIABLE_NETWORK).play(steps)
+
+
+@cluster_test()
+async def test_old_follower_does_not_keep_a_client_from_a_current_leader(world):
+    await world.log()
+    make_old(world.follower)
+    for number in range(12):
+        async with await world.log() as log:
+            await log.stream("s").append(b"x")
+            assert len([each async for each in log.stream("s").scan()]) == number + 1
+
+
+@cluster_test()
+async def test_trim_is_never_sent_to_an_old_leader_behind_current_followers(world):
+    writer = await world.log()
+    end = (await writer.append(b"kept")).offset + 1
+    make_old(world.leader)
+    logs = []
+    for _ in range(12):
+        with suppress(OldReplicaError):
+            logs.append(await world.log())
+    assert logs
+    for log in logs:
+        with pytest.raises(OldReplicaError, match=REMEDY):
+            await log.trim(end)
+    assert [each.data async for each in writer.scan()] == [b"kept"]
+
+
+@cluster_test(replicas=1)
+async def test_timeout_after_a_downgrade_names_the_leader_until_it_is_upgraded(world):
+    async def restart():
+        leader.kill()
+        leader.start()
+        await log.append(b"learns the epoch")
+
+    log, leader = await world.log(), world.replicas[0]
+    await restart()
+    make_old(leader)
+    ignore(leader, FindGuarded)
+    with pytest.raises(OldReplicaError, match=REMEDY):
+        await log.guarded.find(["t"], world.within(3))
+    await restart()
+    ignore(leader, FindGuarded)
+    with pytest.raises(UnavailableError, match="no leader answered in time"):
+        await log.guarded.find(["t"], world.within(3))
+
+
+@pytest.mark.parametrize("release", ["0.2", "0.4"])
+@keyed_test(native_share=0.0)
+async def test_follower_of_an_old_unit_ends_with_an_error(world, monkeypatch, release):
+    log = await world.log()
+    await log.stream("s").append(b"x", key="k")
+    monkeypatch.setattr(unit, "FEATURE_PARTIAL", 0)
+    for host in world.units:
+        ignore(host, ReadKeyed, GetTotals, *([GetFeatures] if release == "0.2" else []))
+    with pytest.raises(OldReplicaError, match=rf"^unit \d+ at .*{REMEDY}"):
+        await anext(log.stream("s").follow(0, key="k"))
+
+
+@cluster_test(older_share=1.0)
+async def test_unit_without_offers_is_not_taken_for_an_old_one(world):
+    log, (host,) = await world.log(), world.units
+    assert await is_old_unit(log.endpoint, host.address) is False
+    # This is how release 0.5 behaves with that setting.
+    ignore(host, GetFeatures)
+    assert await is_old_unit(log.endpoint, host.address) is False
+    host.kill()
+    assert await is_old_unit(log.endpoint, host.address) is None

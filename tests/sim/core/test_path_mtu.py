@@ -1,0 +1,91 @@
+"""A cluster whose network silently drops large datagrams."""
+
+import asyncio
+import random
+
+import pytest
+
+from corfu.health.summary import with_reduced_paths
+from corfu.link.path_mtu import RAISE_S_MAX
+from corfu.messages import Cell
+from corfu.tools.cli.clients.admin_client import AdminClient
+from corfu.tools.lab.sim.machine.network import PathFault
+from corfu.tools.lab.sim.options import RELIABLE_NETWORK
+from tests.sim.cluster import ClusterScenario
+from tests.sim.released_clients import FILTER_MODULES, connect, released_clients
+
+pytestmark = [pytest.mark.more, pytest.mark.rule("large-datagrams-are-probed")]
+
+RECORDS = [random.Random(size).randbytes(size) for size in (5000, 1000, 100_000)]
+
+
+def run(steps, **options):
+    ClusterScenario(units_per_chain=3, network=RELIABLE_NETWORK, **options).play(steps)
+
+
+def limit_paths(world, hosts, size):
+    world.network.path_faults += [PathFault([each.address], above_bytes=size) for each in hosts]
+
+
+async def first_records(follower, count):
+    return [(await anext(follower)).data for _ in range(count)]
+
+
+@pytest.mark.parametrize(
+    ("configured", "carried", "keys", "native_share"),
+    [(8900, 1472, "off", 1), (8900, 1472, "on", 0), (1200, 1072, "on", 1), (8900, 512, "off", 0)],
+)
+def test_appends_reads_pushes_and_paxos_continue(configured, carried, keys, native_share):
+    async def steps(world):
+        writer, reader, follower = [await world.log() for _ in range(3)]
+        await writer.stream("s").append(b"first")
+        pushed = follower.stream("s").follow(0)
+        await anext(pushed)
+        following = asyncio.ensure_future(first_records(pushed, len(RECORDS)))
+        limit_paths(world, [*world.units, *world.replicas], carried)
+        async with asyncio.timeout(25):
+            for record in RECORDS:
+                position = await writer.stream("s").append(record)
+                assert (await reader.read(position)).data == record
+            assert await following == RECORDS
+            await writer.directory.raise_cell(Cell("large", 1, bytes(3000)), world.within())
+        assert world.leader.process._driver.link.paths.sizes.reduced.keys() & {*world.sequencers}
+        async with asyncio.timeout(0.3):
+            await reader.read(await writer.append(RECORDS[0]))
+        assert world.leader.process.core.state.active.epoch == 1
+
+    run(steps, datagram_bytes_max=configured, keys=keys, native_share=native_share)
+
+
+def test_reduced_size_is_reported_until_the_path_is_repaired():
+    async def steps(world):
+        log, admin = await world.log(), AdminClient(world.open_driver(None))
+        health = await admin.health(str(world.sequencers[0]), 1)
+
+        async def reduced_paths():
+            counts = await admin.counts([each.address for each in world.units], 5)
+            return with_reduced_paths(health, counts).remarks
+
+        head, middle, _ = world.units
+        world.network.path_faults.append(PathFault([head.address], [middle.address], 1, 1472))
+        await log.append(RECORDS[0], timeout=4)
+        assert f"large datagrams from {head.address}, so" in (await reduced_paths())[0]
+        assert head.process.driver.link.paths.sizes.reduced == {middle.address: 1200}
+        world.network.heal()
+        await asyncio.sleep(RAISE_S_MAX / 10)
+        assert await reduced_paths() == ()
+
+    run(steps, datagram_bytes_max=8900, replicas=1)
+
+
+@pytest.mark.parametrize("commit", FILTER_MODULES)
+def test_released_client_gets_smaller_datagrams(commit):
+    async def steps(world):
+        position = await (await world.log()).append(RECORDS[0])
+        reader = await connect(commit, world)
+        limit_paths(world, world.units, 1072)
+        async with asyncio.timeout(4):
+            assert await first_records(reader.follow(position.offset), 1) == RECORDS[:1]
+
+    with released_clients(commit):
+        run(steps, keys="on", replicas=1, native_share=1)

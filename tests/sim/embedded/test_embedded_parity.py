@@ -1,0 +1,200 @@
+"""Retention, deletion and erasure: each test runs against a cluster and against an embedded log.
+
+`place.log()` returns a new client, or the reopened log, so that no cache has the records.
+"""
+
+import asyncio
+
+import pytest
+
+import corfu
+from tests.sim.archive.cluster import fill, read, whole
+from tests.sim.embedded.logs import Folder, all_bytes
+from tests.sim.parity import on_both
+
+
+def stored(place):
+    hosts = [place] if isinstance(place, Folder) else [*place.units, *place.archivers]
+    return b"".join(all_bytes(host.disk) for host in hosts)
+
+
+@on_both
+async def test_stream_trim_keeps_the_other_records_at_their_positions(place, log):
+    records, plain = await fill(log, 4), await whole(log)
+    first, only_a, mixed, start = (plain[n][0].offset for n in (0, 1, 2, 12))
+    assert await log.stream("a").trim(start) == await log.stream("a").trim(mixed) == start
+    gone = {e.position for e in records if e.stream == "a" and e.position.offset < start}
+    for _ in range(2):
+        assert await read(log, "a", "b") == [each for each in records if each.position not in gone]
+        assert await whole(log) == [each for each in plain if each[0] not in gone]
+        with pytest.raises(corfu.TrimmedError, match=f"0 was trimmed: stream a begins at {start}"):
+            await read(log, "a", start=0)
+        for position in (only_a, corfu.Position(mixed, 0)):
+            with pytest.raises(corfu.TrimmedError, match="deleted by the retention or compaction"):
+                await log.read(position)
+        assert (await log.read(corfu.Position(mixed, 1))).key == b"k0"
+        assert await log.stream("a").last(key="k0") is None
+        assert (await log.trim(0), await log.seek(1.0)) == (0, first)
+        await log.purge("a")
+        log = await place.log()
+    assert b"only-a00001" not in stored(place)
+
+
+@on_both
+async def test_deleted_stream_is_hidden_until_it_is_used_again(place, log):
+    await fill(log, 3)
+    for name in "ab":
+        await log.stream(name).delete()
+    assert (await log.streams(), await read(log, "a", "b")) == ([], [])
+    assert b"secret" in stored(place)
+    await log.purge()
+    assert b"secret" not in stored(place)
+    await log.stream("a").create()
+    position = await log.stream("b").append("again")
+    log = await place.log()
+    assert [each.position for each in await read(log, "a", "b")] == [position]
+    await asyncio.sleep(20)
+    await log.stream("b").trim(corfu.LATEST)
+    assert await log.streams() == ["a", "b"]
+
+
+@on_both
+async def test_time_and_size_limits_act_by_themselves(place, log):
+    timed, sized = log.stream("timed"), log.stream("sized")
+    await timed.append("old")
+    positions = [await sized.append(bytes(1000)) for _ in range(30)]
+    await timed.retain(time=120)
+    await sized.retain(size=10_000)
+    await asyncio.sleep(100)
+    await timed.append("new")
+    assert len(await read(log, "timed")) == 2
+    await asyncio.sleep(100)
+    assert [each.data for each in await read(log, "timed")] == [b"new"]
+    kept = [each.position for each in await read(log, "sized")]
+    assert 9 <= len(kept) <= 15
+    assert kept == positions[-len(kept) :]
+
+
+@on_both
+async def test_compaction_keeps_last_records_and_then_drops_tombstones(place, log):
+    stream = log.stream("s")
+    for key, data in (("a", "1"), ("b", "2"), (None, "3"), ("a", "4"), ("b", None)):
+        await stream.append(data, key=key)
+    records = await read(log, "s")
+    await stream.retain(compact=True, tombstones=30)
+    await log.purge()
+    assert await read(log, "s", start=0) == records[2:]
+    await asyncio.sleep(100)
+    assert await read(await place.log(), "s") == records[2:4]
+
+
+@on_both
+async def test_table_is_compacted_within_its_lag_and_dropped_for_good(place, log):
+    table = log.table("t")
+    await table.put("row", "replaced")
+    await table.put("row", "current value")
+    await table.retain(max_compaction_lag=10)
+    await asyncio.sleep(100)
+    assert [each.data for each in await read(log, "t")] == [b"current value"]
+    await table.drop()
+    await asyncio.sleep(70)
+    await log.purge()
+    assert b"current value" not in stored(place)
+
+
+@on_both
+async def test_erasure_removes_one_key_from_readers_and_files(place, log):
+    records = await fill(log, 6)
+    assert await log.stream("b").erase_key("k1") == await log.tail()
+    kept = [each for each in records if (each.stream, each.key) != ("b", b"k1")]
+    assert await read(log, "a", "b", start=0) == kept
+    log = await place.log()
+    assert await log.stream("b").last(key="k1") is None
+    await log.stream("b").erase_key("k1", purge=True)
+    assert [n for n in range(6) if b"secret%05d" % n not in stored(place)] == [1, 4]
+    await log.stream("b").append("later", key="k1")
+    *earlier, later = await read(log, "a", "b")
+    assert (earlier, later.data) == (kept, b"later")
+
+
+@on_both
+async def test_erasure_before_an_offset_keeps_the_later_records(place, log):
+    stream = log.stream("a")
+    await stream.append("secret", key="ada")
+    last = await stream.append("erased", key="ada")
+    with pytest.raises(corfu.UsageError, match="tail"):
+        await stream.erase_key("ada", before=last.offset + 1000)
+    assert await stream.erase_key("ada", before=0) == 0
+    assert len(await read(log, "a")) == 2
+    assert await stream.erase_key("ada", before=last.offset, purge=True) == last.offset
+    assert [each.position for each in await read(await place.log(), "a")] == [last]
+    assert b"secret" not in stored(place)
+
+
+@on_both
+async def test_concurrent_trims_of_a_stream_all_succeed(place, log):
+    stream = log.stream("a")
+    positions = [await stream.append("record") for _ in range(4)]
+    await asyncio.gather(*[stream.trim(each.offset) for each in positions])
+    assert [each.position for each in await read(log, "a")] == positions[-1:]
+
+
+@on_both
+async def test_erasure_of_a_row_deletes_it(place, log):
+    table = log.table("t")
+    for key, value in (("ada", "secret 1"), ("bob", "kept"), ("ada", "secret 2")):
+        await table.put(key, value)
+    assert await table.get("ada") == b"secret 2"
+    await table.erase_key("ada", purge=True)
+    assert (await table.get("ada"), await table.items()) == (None, [(b"bob", b"kept")])
+    assert b"secret" not in stored(place)
+
+
+@on_both
+async def test_trim_preserves_tables_unless_it_is_forced(place, log):
+    await log.append("before")
+    await log.table("t").put("row", "value")
+    await fill(log, 2)
+    end = (await log.append("snapshot")).offset
+    assert await log.trim(end) == end
+    log = await place.log()
+    assert await log.table("t").get("row") == b"value"
+    assert [data for _, data, *_ in await whole(log)] == [b"value", b"snapshot"]
+    with pytest.raises(corfu.TrimmedError):
+        await whole(log, end - 1)
+    assert await log.trim(end, force=True) == await log.trim(0) == end
+    with pytest.raises(corfu.TrimmedError, match="may have had rows"):
+        await (await place.log()).table("t").get("row")
+
+
+@on_both
+async def test_only_an_earlier_group_notices_a_stream_trim(place, log):
+    async def first(group, **options):
+        async with log.group(group, streams=["s"], **options) as member:
+            return (await anext(aiter(member))).data
+
+    for data in "123":
+        last = await log.stream("s").append(data)
+    assert await first("early") == b"1"
+    with pytest.raises(corfu.UsageError, match="the group early reads the stream"):
+        await log.stream("s").delete()
+    await log.stream("s").trim(last.offset)
+    log = await place.log()
+    with pytest.raises(corfu.TrimmedError):
+        await first("early")
+    assert await first("late") == await first("early", on_trimmed="skip") == b"3"
+
+
+@on_both
+async def test_refusals(place, log):
+    await log.table("t").put("row", "value")
+    for name, text in (("t", "^the stream is a table"), ("none", "no stream")):
+        stream = log.stream(name)
+        for call in (stream.retain(time=1), stream.retain(), stream.trim(1), stream.delete()):
+            with pytest.raises(corfu.UsageError, match=text):
+                await call
+    for call in (log.stream("none").erase_key("k"), log.purge("none")):
+        with pytest.raises(corfu.UnknownStreamError):
+            await call
+    with pytest.raises(corfu.UsageError, match="must be a"):
+        await log.purge(5)

@@ -1,0 +1,124 @@
+"""Several listeners per gateway, and the standby of a gateway that lacks one."""
+
+import asyncio
+
+import pytest
+
+from corfu.errors import UsageError
+from corfu.gateway.kafka import messages as m
+from corfu.gateway.kafka.broker.recovery import BrokerSettings
+from corfu.gateway.kafka.state.commands import RaiseLevel
+from corfu.gateway.kafka.state.errors import Code
+from corfu.gateway.kafka.state.levels import member_label
+from corfu.gateway.kafka.state.listeners import Listener
+from corfu.health.summary import Health
+from corfu.messages import MemberStatus
+from corfu.tools.cli.reports.gateway_status import with_gateways
+from corfu.tools.lab.sim.gateway.kafka_hosts import PORT, GatewayHost
+from tests.sim.gateways import scenario_test
+from tests.sim.kafka_admin import about
+
+TLS_PORT = 9093
+KEYS = [f"group-{number}" for number in range(16)]
+
+
+def start(scenario, name, *ports):
+    host = GatewayHost(scenario, name)
+    host.listeners = tuple(
+        Listener("SSL" if port == TLS_PORT else "PLAINTEXT", name, port, port == TLS_PORT)
+        for port in ports
+    )
+    scenario.gateways.append(host)
+    host.start()
+    return host
+
+
+async def advertised(host, listener=0):
+    """Return the addresses that a client is given, and whether it can reach every leader."""
+    line = host.connect(listener=listener)
+    metadata = await line.ask(about("t"))
+    addresses = {(each.host, each.port) for each in metadata.brokers}
+    cluster = await line.ask(m.DescribeClusterRequest())
+    assert {(each.host, each.port) for each in cluster.brokers} == addresses
+    found = (await line.ask(m.FindCoordinatorRequest(coordinator_keys=KEYS))).coordinators
+    assert {(each.host, each.port) for each in found if not each.error_code} <= addresses
+    codes = {each.error_code for each in metadata.topics[0].partitions}
+    return addresses, codes == {Code.NONE}
+
+
+@scenario_test()
+async def test_cluster_moves_from_plain_to_tls_one_gateway_at_a_time(scenario):
+    (first,) = scenario.gateways
+    await scenario.create("t", 16)
+    a = start(scenario, "a", PORT, TLS_PORT)
+    await scenario.settled()
+    assert await advertised(a) == ({("gateway1", PORT), ("a", PORT)}, True)
+    assert await advertised(a, 1) == ({("a", TLS_PORT)}, False)
+
+    first.stop()
+    b = start(scenario, "b", PORT, TLS_PORT)
+    await scenario.settled()
+    assert await advertised(b) == ({("a", PORT), ("b", PORT)}, True)
+    assert await advertised(b, 1) == ({("a", TLS_PORT), ("b", TLS_PORT)}, True)
+
+    b.stop()
+    c = start(scenario, "c", TLS_PORT)
+    await asyncio.sleep(6)
+    assert await advertised(a) == ({("a", PORT)}, True)
+    assert await advertised(c) == ({("a", TLS_PORT)}, True)
+
+    a.kill()
+    await scenario.settled()
+    assert await advertised(c) == ({("c", TLS_PORT)}, True)
+
+
+@scenario_test()
+async def test_tls_gateway_beside_a_plain_one_leads_nothing_and_stops_cleanly(scenario, caplog):
+    await scenario.create("t", 16)
+    tls = start(scenario, "tls", TLS_PORT)
+    await asyncio.sleep(10)
+    assert await advertised(scenario.gateways[0]) == ({("gateway1", PORT)}, True)
+    assert caplog.text.count("on standby: the other gateways have the listener PLAINTEXT") == 1
+    tls.stop()
+    await asyncio.sleep(1)
+    assert tls.group is None
+
+
+@scenario_test()
+async def test_gateways_with_different_listeners_that_start_together_do_not_share_slots(scenario):
+    await scenario.create("t", 16)
+    scenario.gateways[0].stop()
+    await asyncio.sleep(5)
+    hosts = start(scenario, "a", PORT), start(scenario, "b", TLS_PORT)
+    await asyncio.sleep(15)
+    assert sorted([(await advertised(host))[1] for host in hosts]) == [False, True]
+
+
+@scenario_test(settings=BrokerSettings(initial_level=1))
+async def test_listeners_are_registered_when_the_level_rises(scenario):
+    failures, scenario.fail = [], lambda error: failures.append(error)
+    await scenario.create("t", 16)
+    start(scenario, "early", PORT, TLS_PORT)
+    await asyncio.sleep(3)
+    (error,) = failures
+    assert isinstance(error, UsageError)
+    assert "several listeners need gateway level 2" in str(error)
+    broker = scenario.gateways[0].gateway.broker
+    assert not broker.state.nodes[broker.node].listeners
+    await broker.write(RaiseLevel(2))
+    await asyncio.sleep(1)
+    assert broker.state.nodes[broker.node].listeners == broker.listeners
+
+
+@pytest.mark.parametrize(
+    ("offered", "problems", "remarks"),
+    [
+        ([["A", "B/TLS"], ["B/TLS", "A"], []], 0, 0),
+        ([["A", "B/TLS"], ["A"]], 0, 1),
+        ([["A"], ["A/TLS"]], 2, 0),
+    ],
+)
+def test_status_reports_listeners_that_only_some_gateways_have(offered, problems, remarks):
+    members = [MemberStatus(1, member_label("a:1", titles), None, 0, ()) for titles in offered]
+    health = with_gateways(Health(None, None, (), ()), members)
+    assert (len(health.problems), len(health.remarks)) == (problems, remarks)

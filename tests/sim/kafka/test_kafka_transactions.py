@@ -1,0 +1,255 @@
+"""Kafka transactions as seen by consumers, native readers and admin tools."""
+
+import asyncio
+
+import pytest
+from msgspec.structs import replace
+
+from corfu.formats.entry import encode_entry
+from corfu.formats.labels import batch_labels, encode_batch_headers
+from corfu.gateway.kafka import messages as m
+from corfu.gateway.kafka.broker import commit_copier as copies
+from corfu.gateway.kafka.broker.commit_copier import CommitCopier
+from corfu.gateway.kafka.handlers import transactions as transaction_handler
+from corfu.gateway.kafka.state import transactions
+from corfu.gateway.kafka.state.errors import Code
+from corfu.tools.lab.sim.gateway.kafka_transactions import (
+    TOPIC,
+    FencedError,
+    Producer,
+    stable_offset,
+)
+from tests.sim.gateways import scenario_test
+from tests.sim.kafka.forced_trim import release_and_trim
+from tests.sim.kafka_transactions import client, consumed, native, started
+
+each_version = pytest.mark.parametrize("version", [1, 2])
+
+
+@each_version
+@scenario_test(gateways=2)
+async def test_open_transaction_holds_up_consumers_but_no_native_reader(scenario, version):
+    slow, quick = (
+        await started(scenario, "slow", version),
+        await started(scenario, "quick", version),
+    )
+    assert await slow.write(0, b"slow") == 0
+    await slow.commit_offset(5)
+    for data in (b"aborted", b"quick"):
+        await quick.write(0, data)
+        await quick.commit_offset(len(data))
+        await quick.end(commits=data == b"quick")
+    assert (await consumed(scenario), await native(scenario)) == ({}, [b"quick"])
+    assert [await stable_offset(slow.client, each) for each in ("slow", "quick")] == [None, 5]
+    await slow.end(commits=True)
+    assert await consumed(scenario) == {0: b"slow", 3: b"quick"}
+    assert await native(scenario) == [b"quick", b"slow"]
+    assert await stable_offset(slow.client, "slow") == 5
+
+
+@each_version
+@scenario_test()
+async def test_another_process_commits_after_the_gateway_was_killed(scenario, version):
+    first = await started(scenario, version=version)
+    await first.write(0, b"x")
+    scenario.gateways[0].kill()
+    scenario.gateways[0].start()
+    for _ in range(2):
+        resumed = Producer(client(scenario), "a", version)
+        resumed.by = first.by
+        await resumed.end(commits=True)
+    assert (await consumed(scenario), await native(scenario)) == ({0: b"x"}, [b"x"])
+
+
+@scenario_test()
+async def test_late_commit_on_an_old_connection_ends_no_later_transaction(scenario):
+    old = scenario.gateways[0].connect()
+    producer = await started(scenario, version=1)
+    await producer.write(0, b"whole")
+    await producer.end(commits=True)
+    await producer.write(0, b"half")
+    late = await old.ask(m.EndTxnRequest("a", *producer.by, True), 3)
+    assert late.error_code is Code.NOT_COORDINATOR
+    await producer.end(commits=False)
+    assert await consumed(scenario) == {0: b"whole"}
+    assert old.is_closing()
+
+
+@scenario_test(gateways=2)
+async def test_new_coordinator_closes_only_the_connections_that_it_would_reject(scenario):
+    producer = await started(scenario, version=1)
+    await producer.write(0, b"x")
+    old = await scenario.coordinator("a")
+    (new,) = [host for host in scenario.gateways if host is not old]
+    lines = unknown, own, other, plain, consumer = [new.connect() for _ in range(5)]
+    await unknown.ask(m.MetadataRequest())
+    for line, name in ((own, "a"), (other, "b"), (plain, None)):
+        await line.ask(m.ProduceRequest(name, acks=-1), 7)
+    await consumer.ask(m.FetchRequest())
+    old.stop()
+    await scenario.settled()
+    assert [line.is_closing() for line in lines] == [True, True, False, False, False]
+    reply = await new.connect().ask(m.EndTxnRequest("a", *producer.by, True), 3)
+    assert reply.error_code is Code.NONE
+
+
+@scenario_test(gateways=2)
+async def test_id_created_after_a_handover_may_use_an_older_connection(scenario):
+    old = await scenario.coordinator("a")
+    (line,) = [host.connect() for host in scenario.gateways if host is not old]
+    old.stop()
+    await scenario.settled()
+    given = await line.ask(m.InitProducerIdRequest("a", 60_000), 3)
+    by = given.producer_id, given.producer_epoch
+    assert (await line.ask(m.AddOffsetsToTxnRequest("a", *by, "g"))).error_code is Code.NONE
+    assert (await line.ask(m.EndTxnRequest("a", *by, True), 3)).error_code is Code.NONE
+
+
+@pytest.mark.parametrize("sends", [False, True])
+@scenario_test()
+async def test_producer_that_announces_offsets_and_sends_none_is_disconnected(scenario, sends):
+    producer, line = await started(scenario), scenario.gateways[0].connect()
+    await line.ask(m.AddOffsetsToTxnRequest("a", *producer.by, "a"))
+    await asyncio.sleep(3)
+    if sends:
+        await producer.commit_offset(1)
+    await asyncio.sleep(3)
+    assert line.is_closing() != sends
+    await producer.end(commits=True)
+
+
+@scenario_test(gateways=2)
+async def test_next_coordinator_aborts_on_time_and_forgets_the_idle_id(scenario, monkeypatch):
+    monkeypatch.setattr(transactions, "IDLE_MS", 4000)
+    monkeypatch.setattr(transaction_handler, "_CHECKS_PER_SWEEP", 2)
+    producer = await started(scenario, timeout_ms=3000)
+    await producer.write(0, b"x")
+    await producer.commit_offset(1)
+    (await scenario.coordinator("a")).stop()
+    await asyncio.sleep(2.5)
+    assert await stable_offset(client(scenario), "a") is None
+    await asyncio.sleep(2)
+    assert await stable_offset(client(scenario), "a") == 0
+    with pytest.raises(FencedError):
+        await producer.end(commits=True)
+    await asyncio.sleep(6)
+    assert not (await scenario.ask(m.ListTransactionsRequest())).transaction_states
+
+
+@scenario_test()
+async def test_transaction_commits_what_a_trim_has_left_of_it(scenario, caplog):
+    producer, log = await started(scenario), await scenario.log()
+    await producer.write(0, b"trimmed")
+    await release_and_trim(log, await log.tail())
+    await producer.write(0, b"left")
+    await asyncio.sleep(3)
+    await producer.end(commits=True)
+    assert (await consumed(scenario), await native(scenario)) == ({1: b"left"}, [b"left"])
+    assert not scenario.gateways[0].gateway.broker.state.transactions.uncopied
+    assert "no copy of 1 committed" in caplog.text
+
+
+@scenario_test()
+async def test_malformed_entry_in_a_transaction_stops_no_copies(scenario):
+    producer, log = await started(scenario), await scenario.log()
+    await producer.write(0, b"before")
+    value = await log.entry_at(await log.tail() - 1)
+    (label,) = batch_labels(value.headers)
+    headers = encode_batch_headers([replace(label, partition=1)])
+    await log.append_entry(encode_entry(value.records, value.timestamp_us + 1, headers)[:-1])
+    await producer.write(0, b"after")
+    assert scenario.gateways[0].gateway.broker.state.topic(TOPIC).partitions[1].open
+    await producer.end(commits=True)
+    assert await native(scenario) == [b"before", b"after"]
+
+
+@scenario_test(gateways=2)
+async def test_next_leader_copies_the_rest_of_a_large_transaction(scenario, monkeypatch):
+    producer, copy = await started(scenario), CommitCopier._copy
+    records = [b"1", b"2", b"3"]
+    leader = await scenario.leader(TOPIC)
+
+    async def copy_and_hang(self, due):
+        await copy(self, due)
+        monkeypatch.undo()
+        await asyncio.Event().wait()
+
+    monkeypatch.setattr(copies, "_READS_MAX", 1)
+    monkeypatch.setattr(CommitCopier, "_copy", copy_and_hang)
+    for record in records:
+        await producer.write(0, record)
+    await producer.end(commits=True)
+    assert await native(scenario) == records[:1]
+    leader.kill()
+    await scenario.settled()
+    assert await native(scenario) == records
+
+
+@scenario_test(gateways=2)
+async def test_tools_list_each_id_once_and_describe_it(scenario):
+    producers = {name: await started(scenario, name) for name in ("a1", "a2", "b1", "b2")}
+    await producers["a2"].write(2, b"x")
+
+    async def listed(**filters):
+        request = m.ListTransactionsRequest(**filters)
+        reply = [await host.connect().ask(request) for host in scenario.gateways]
+        return sorted(each.transactional_id for one in reply for each in one.transaction_states)
+
+    assert await listed() == list(producers)
+    assert await listed(transactional_id_pattern=".1") == ["a1", "b1"]
+    assert await listed(producer_id_filters=[producers["b2"].by[0]]) == ["b2"]
+    assert await listed(state_filters=["Ongoing"], duration_filter=500) == []
+    await asyncio.sleep(1)
+    assert await listed(state_filters=["Ongoing"], duration_filter=500) == ["a2"]
+    reply = await scenario.ask(m.ListTransactionsRequest(["Dead", "Asleep"]))
+    assert (reply.unknown_state_filters, reply.transaction_states) == (["Asleep"], [])
+    reply = await scenario.ask(m.ListTransactionsRequest(transactional_id_pattern="("))
+    assert reply.error_code is Code.INVALID_REGULAR_EXPRESSION
+    one, none = (await scenario.ask(m.DescribeTransactionsRequest(["a2", "c"]))).transaction_states
+    assert (one.producer_id, one.producer_epoch) == producers["a2"].by
+    assert one.topics == [m.DescribeTransactionsResponse.Topic(TOPIC, [2])]
+    assert none.error_code is Code.TRANSACTIONAL_ID_NOT_FOUND
+
+
+@scenario_test(gateways=2)
+async def test_wrong_requests_get_the_codes_of_their_versions(scenario):
+    old, by = (await started(scenario)).by, (await started(scenario)).by
+    host = await scenario.coordinator("a")
+    line, (other,) = (
+        host.connect(),
+        [each.connect() for each in scenario.gateways if each is not host],
+    )
+    init = m.InitProducerIdRequest
+    for request, version, code in (
+        (init("", 1000), 4, Code.INVALID_REQUEST),
+        (init("a", 1000, 5, -1), 4, Code.INVALID_REQUEST),
+        (init("a", 1000, *old), 3, Code.INVALID_PRODUCER_EPOCH),
+        (init("a", 1000, *old), 4, Code.PRODUCER_FENCED),
+        (m.EndTxnRequest("a", *old), 1, Code.INVALID_PRODUCER_EPOCH),
+        (m.AddOffsetsToTxnRequest("a", *old, "g"), 2, Code.PRODUCER_FENCED),
+        (m.EndTxnRequest("a", 1, 0), 5, Code.INVALID_PRODUCER_ID_MAPPING),
+    ):
+        assert (await line.ask(request, version)).error_code is code
+    assert (await other.ask(init("a", 1000))).error_code is Code.NOT_COORDINATOR
+    add = m.AddPartitionsToTxnRequest
+    (reply,) = (
+        await line.ask(add("a", *by, [add.Topic(TOPIC, [0, 3])]))
+    ).results_by_topic_v3_and_below
+    assert [each.partition_error_code for each in reply.results_by_partition] == [
+        Code.OPERATION_NOT_ATTEMPTED,
+        Code.UNKNOWN_TOPIC_OR_PARTITION,
+    ]
+    commit_offset = m.TxnOffsetCommitRequest
+    asked = [
+        commit_offset.Partition(0),
+        commit_offset.Partition(1, committed_metadata="x" * 4097),
+        commit_offset.Partition(-1),
+    ]
+    (reply,) = (
+        await line.ask(commit_offset("a", "a", *by, topics=[commit_offset.Topic(TOPIC, asked)]))
+    ).topics
+    assert [each.error_code for each in reply.partitions] == [
+        Code.NONE,
+        Code.OFFSET_METADATA_TOO_LARGE,
+        Code.UNKNOWN_TOPIC_OR_PARTITION,
+    ]

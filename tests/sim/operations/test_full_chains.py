@@ -1,0 +1,239 @@
+"""Full chains in simulated clusters: leaving the open segment, repairs outside it, and returns."""
+
+import asyncio
+import contextlib
+
+import pytest
+
+from corfu.cluster.goals import Goal, GoalKind, GoalStatus
+from corfu.errors import AppendError, NotAppendedError
+from corfu.health.capacity import capacity_of, with_chain_space
+from corfu.health.summary import assess, with_refused
+from corfu.tools.cli.clients.goal_client import newest_status, set_goal, watch
+from corfu.tools.cli.clients.maintenance_client import end_maintenance, start_maintenance
+from corfu.tools.cli.cluster.chain import chain_table
+from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
+from tests.sim.harness import as_test
+from tests.sim.unit_outages import Scenario
+
+pytestmark = [pytest.mark.more, pytest.mark.rule("full-chain-leaves")]
+
+MIB = 1 << 20
+RECORD = b"r" * 55_000
+
+
+class Filling(Scenario):
+    """A cluster with small disks."""
+
+    @property
+    def opened(self):
+        return self.layout.open_segment.chains
+
+    @property
+    def first_chains(self):
+        """The chains, over all segments, that are not open."""
+        return {c for segment in self.layout.segments for c in segment.chains} - {*self.opened}
+
+    async def fill_first_chain(self):
+        while any(1 in chain for chain in self.opened):
+            await self.append(RECORD)
+            await asyncio.sleep(0.5)
+        await asyncio.sleep(1)
+
+    async def fill_all(self, record=RECORD, gap_s=0.15):
+        """Append until that fails; return the duration of each append."""
+        times = []
+        with contextlib.suppress(AppendError):
+            while True:
+                began = self.loop.time()
+                self.records[await self.writer.append(record, timeout=3)] = record
+                times.append(self.loop.time() - began)
+                await asyncio.sleep(gap_s)
+        return times
+
+    async def trim(self, kept=0):
+        positions = sorted(self.records)[len(self.records) - kept :]
+        await self.writer.trim(positions[0].offset if kept else await self.writer.tail())
+        self.records = {each: self.records[each] for each in positions}
+
+    async def report(self):
+        """Return the health and the capacity, as `corfu status` finds them."""
+        counts = {host.address: host.process.core.counts(host.clock) for host in self.hosts}
+        health = with_chain_space(assess((), [await newest_status(self.operator)]), counts)
+        return health, capacity_of(health, counts)
+
+    async def reach(self, kind, *units):
+        goal = Goal(self.rng.randbytes(16), kind, units)
+        reply = await set_goal(self.operator, goal, 10)
+        assert reply.record is not None, reply
+        async with asyncio.timeout(40):
+            record = await watch(self.operator, goal.id, lambda _: None, 10)
+        assert record.status is GoalStatus.DONE
+
+
+def disks(*sizes_mib, chains=2, copies=2, file_kib=128, **options):
+    """Run a test with these disks. Units beyond those of the chains are spares."""
+
+    def run(test_body):
+        async def whole(world):
+            await world.prepare()
+            await test_body(world)
+            await world.check_records()
+
+        world = Filling(
+            chains=chains,
+            units_per_chain=copies,
+            spares=len(sizes_mib) - chains * copies,
+            unit_journal_bytes=file_kib << 10,
+            latency=DiskLatency(stall_probability=0, sync_s_max=0.002),
+            change_gap_s=1.0,
+            snapshot_slots=1000,
+            **options,
+        )
+        for host, size in zip(world.units, sizes_mib, strict=True):
+            host.disk.capacity_bytes = int(size * MIB)
+        world.play(whole)
+
+    return as_test(run)
+
+
+@disks(8, 16, 40, chains=3, copies=1, replicas=1, file_kib=256, native_share=1.0)
+async def test_records_fill_90_percent_of_unequal_disks_without_slow_appends(world):
+    times = await world.fill_all(bytes(125_000))
+    share = sum(map(len, world.records.values())) / (64 * MIB)
+    assert share >= 0.9
+    assert max(times[: len(times) * 95 // 100]) < 0.1
+    assert len(world.layout.segments) < 8
+
+
+@disks(2, 1, 9, 9)
+async def test_full_chain_stays_out_through_failovers_and_returns_after_a_trim(world):
+    follower = aiter((await world.log()).follow(0))
+    await world.fill_first_chain()
+    for hosts in ([world.leader], world.hosts):
+        for host in hosts:
+            host.kill()
+            host.start()
+        await world.append()
+        await asyncio.sleep(3)
+    assert [each.chains for each in world.layout.segments] == [((1, 2), (3, 4)), ((3, 4),)]
+    assert [(await anext(follower)).position for _ in world.records] == [*world.records]
+    await world.trim()
+    await world.until(lambda: world.opened == ((1, 2), (3, 4)), 5)
+    for _ in range(4):
+        await world.append()
+    assert [(await anext(follower)).position for _ in world.records] == [*world.records]
+    await follower.aclose()
+
+
+@pytest.mark.parametrize("fault", ["none", "leader", "spare restarts", "spare dies"])
+@disks(2, 2, 9, 9, 1, 9, 2.125)
+async def test_read_only_chain_is_repaired_with_the_spare_of_its_size(world, fault):
+    """The spare has room for one more journal file, because a restart leaves one partly used."""
+    await world.fill_first_chain()
+    world.units[0].kill()
+    await world.until(lambda: world.detached == [7])
+    if fault != "none":
+        (world.leader if fault == "leader" else world.units[6]).kill()
+    if fault == "spare restarts":
+        world.units[6].start()
+    await world.until(lambda: world.first_chains == {(2, 6 if fault == "spare dies" else 7)})
+    assert len(world.layout.segments) == 2
+    world.units[1].kill()
+
+
+@disks(9, 1, 9, 9)
+async def test_failed_unit_returns_to_its_read_only_chain_without_copying(world):
+    await world.fill_first_chain()
+    world.units[0].kill()
+    await world.until(lambda: world.first_chains == {(2,)})
+    world.units[0].start()
+    await world.until(lambda: world.first_chains == {(2, 1)})
+    assert (world.copied, len(world.layout.segments)) == (0, 2)
+
+
+@disks(1, 9, 9, 9, 9)
+async def test_maintenance_in_a_read_only_chain_takes_no_substitute(world):
+    await world.fill_first_chain()
+    await start_maintenance(world.operator, [1], 60, 10)
+    await world.until(lambda: world.detached == [1])
+    await asyncio.sleep(3)
+    assert (world.detached, world.opened) == ([1], ((3, 4),))
+    await end_maintenance(world.operator, [1], 10)
+    await world.until(lambda: world.first_chains == {(2, 1)})
+    assert (world.copied, len(world.layout.segments)) == (0, 2)
+
+
+@disks(2, 9, 2, 9, 9, copies=1)
+async def test_only_copies_are_drained_and_a_larger_disk_reopens_the_chain(world):
+    await world.fill_first_chain()
+    await world.reach(GoalKind.DRAIN_UNIT, 1)
+    await world.reach(GoalKind.REPLACE_UNIT, 2, 5)
+    assert [each.chains for each in world.layout.segments] == [((3,), (5,)), ((5,),)]
+    await world.reach(GoalKind.REPLACE_UNIT, 3, 4)
+    assert (world.opened, world.first_chains) == (((4,), (5,)), set())
+
+
+@disks(2, 4, copies=1)
+async def test_retention_at_the_limit_accumulates_no_segments(world):
+    for _ in range(4):
+        await world.fill_first_chain()
+        await world.trim(kept=2)
+        await world.until(lambda: len(world.opened) == 2, 5)
+        await world.until(lambda: len(world.layout.segments) <= 3, 5)
+
+
+@pytest.mark.rule("reserve-stops-tokens")
+@pytest.mark.parametrize("remedy", ["trim", "add", "replace"])
+@disks(1, 2, 9, copies=1)
+async def test_full_cluster_refuses_appends_clearly_until_it_gets_space(world, remedy):
+    await world.fill_all()
+    tail = None
+    while tail != (tail := await world.writer.tail()):
+        for _ in range(5):
+            with pytest.raises(NotAppendedError, match=r"the disk of unit \d is full$"):
+                await world.writer.append(RECORD, timeout=0.2)
+    await world.check_records()
+    if remedy == "trim":
+        await world.trim()
+    elif remedy == "add":
+        await world.reach(GoalKind.ADD_CHAIN, 3)
+    else:
+        await world.reach(GoalKind.REPLACE_UNIT, 1, 3)
+        world.units[0].kill()
+    await asyncio.sleep(3)
+    async with world.appending():
+        for _ in range(10):
+            await world.append(RECORD)
+
+
+@disks(1, 9, 999, 999, replicas=1)
+async def test_status_is_healthy_and_names_the_read_only_chain_and_its_unusable_space(world):
+    await world.fill_first_chain()
+    health, _ = await world.report()
+    read_only, unequal = health.remarks
+    assert with_refused(health, {world.units[0].address: "no space"}).problems == ()
+    assert list(chain_table(health.best).columns[2].cells) == ["up", "read-only"]
+    assert read_only.startswith("the chain of units 1, 2 is read-only, because unit 1 has only")
+    assert unequal.startswith("the chain of units 1, 2 cannot use 8.")
+
+
+@disks(99, chains=1, copies=1, replicas=1)
+async def test_other_files_on_a_disk_reduce_the_room_but_are_no_growth(world):
+    await asyncio.sleep(5)
+    world.units[0].disk.capacity_bytes -= 50 * MIB
+    await asyncio.sleep(35)
+    _, capacity = await world.report()
+    assert capacity.room_bytes < 49 * MIB
+    assert capacity.growth_bytes_per_hour < 30 * MIB
+
+
+@disks(2, 5, copies=1, replicas=1)
+async def test_time_until_full_is_estimated_within_a_fifth(world):
+    began = world.loop.time()
+    filling = asyncio.ensure_future(world.fill_all(gap_s=1))
+    assert (await world.report())[1].full_in_s is None
+    await asyncio.sleep(45)
+    _, capacity = await world.report()
+    await filling
+    assert capacity.full_in_s == pytest.approx(world.loop.time() - began - 48, rel=0.2)

@@ -1,0 +1,148 @@
+"""`corfu status`, `corfu top`, the console and the metrics report the same problems."""
+
+import asyncio
+from collections import Counter
+
+import pytest
+from rich.console import Console
+
+from corfu.messages import GetCounts, GetDirectory, GetFeatures, GetServer, GetTotals, Inspect
+from corfu.ports import UnansweredError
+from corfu.tools.cli.clients.admin_client import AdminClient
+from corfu.tools.cli.cluster import status, top
+from corfu.tools.cli.reports.polling import take_snapshot
+from corfu.tools.cli.reports.snapshot_json import snapshot_json
+from corfu.tools.console.metrics import exposition
+from corfu.tools.lab.sim.machine.network import PathFault
+from corfu.tools.lab.sim.options import RELIABLE_NETWORK
+from tests.sim.cluster import cluster_test, report_version
+from tests.sim.gateways import scenario_test
+
+pytestmark = pytest.mark.more
+
+CHAIN = {"units_per_chain": 2, "network": RELIABLE_NETWORK}
+
+
+class Poller:
+    """Polls like the console, and counts its requests. Servers ignore the `ignored` types."""
+
+    def __init__(self, world, blocked=(), ignored=None):
+        self.world, self.cluster = world, ",".join(map(str, world.sequencers))
+        self.client = AdminClient(world.open_driver(None))
+        world.network.block([self.client.driver.address], [host.address for host in blocked])
+        self.snapshot, self.requests, self.took_s = None, Counter(), 0
+        ask = self.client.driver.ask
+
+        async def counted_ask(to, message, budget_s):
+            self.requests[type(message)] += 1
+            if type(message) in (ignored or {}).get(to, ()):
+                await asyncio.sleep(budget_s)
+                raise UnansweredError
+            return await ask(to, message, budget_s)
+
+        self.client.driver.ask = counted_ask
+
+    async def poll(self):
+        self.requests.clear()
+        began = self.world.loop.time()
+        self.snapshot = await take_snapshot(self.client, self.cluster, 2, self.snapshot)
+        self.took_s = self.world.loop.time() - began
+        return list(self.snapshot.health.problems)
+
+    async def problems(self):
+        """Return the problems of `corfu status`, checking that all other views have them too."""
+        found = status.as_json(await status.report_of(self.client, self.cluster, 2))["problems"]
+        for _ in range(2):
+            await self.poll()
+            assert snapshot_json([self.snapshot])["problems"] == found
+            assert f"corfu_problems {len(found)}" in exposition(self.snapshot).splitlines()
+            console = Console(width=1000)
+            with console.capture() as captured:
+                console.print(top.screen([self.snapshot], top.View({"problems"})))
+            assert all(each in captured.get() for each in found)
+            assert (": degraded" in captured.get()) == bool(found)
+        return found
+
+
+@cluster_test(**CHAIN)
+async def test_healthy_cluster_has_no_problem_and_a_later_poll_sends_no_probes(world):
+    await asyncio.sleep(4)
+    poller = Poller(world)
+    assert await poller.problems() == []
+    assert not {GetDirectory, GetFeatures, GetServer, Inspect} & poller.requests.keys()
+    assert poller.took_s < 0.1
+
+
+@scenario_test(gateways=2, network=RELIABLE_NETWORK)
+async def test_gateway_that_is_cut_off_from_the_units_is_a_problem_in_every_view(scenario):
+    units = [unit.address for unit in scenario.units]
+    scenario.network.partition([scenario.gateways[0].address], units)
+    await asyncio.sleep(20)
+    (problem,) = await Poller(scenario).problems()
+    assert "cannot reach the storage units" in problem
+
+
+@cluster_test(**CHAIN)
+async def test_blocked_path_is_a_problem_in_every_view_and_does_not_delay_each_poll(world):
+    await asyncio.sleep(4)
+    poller = Poller(world, blocked=world.units[:1])
+    (problem,) = await poller.problems()
+    assert "answers the replicas, but not this machine" in problem
+    assert poller.took_s < 0.5
+
+
+@cluster_test(**CHAIN)
+async def test_poller_notices_a_blocked_path_although_the_layout_stays(world):
+    await asyncio.sleep(4)
+    poller = Poller(world)
+    assert await poller.poll() == []
+    world.network.block([poller.client.driver.address], [world.units[0].address])
+    await asyncio.sleep(10)
+    (problem,) = await poller.poll()
+    assert "answers the replicas, but not this machine" in problem
+
+
+@cluster_test(**CHAIN)
+async def test_poller_waits_only_once_for_units_that_do_not_answer_the_leader(world):
+    await asyncio.sleep(4)
+    world.network.path_faults.append(PathFault([u.address for u in world.units], world.sequencers))
+    await asyncio.sleep(10)
+    poller = Poller(world)
+    await poller.poll()
+    assert poller.took_s > 2
+    assert any("does not answer the leader" in each for each in await poller.poll())
+    assert poller.took_s < 0.5
+
+
+@cluster_test(**CHAIN)
+async def test_stopped_unit_is_reported_as_stopped_and_not_as_old(world):
+    await asyncio.sleep(4)
+    world.units[1].kill()
+    (problem,) = await Poller(world).poll()
+    assert "has just stopped answering" in problem
+
+
+@cluster_test(**CHAIN)
+async def test_replica_is_a_problem_if_it_is_more_than_one_release_behind(world):
+    await asyncio.sleep(4)
+    report_version(world.follower, 10)
+    assert await Poller(world).problems() == []
+    report_version(world.follower, 9)
+    (problem,) = await Poller(world).problems()
+    assert problem.startswith(f"replica {world.follower.name[-1]} (version ")
+    assert "runs a release before 0.5" in problem
+
+
+@cluster_test(**CHAIN)
+async def test_servers_that_ignore_all_newer_requests_are_of_the_first_release(world):
+    await asyncio.sleep(4)
+    newer = GetCounts, GetDirectory, GetFeatures, GetServer, GetTotals
+    poller = Poller(
+        world, ignored=dict.fromkeys((world.follower.address, world.units[0].address), newer)
+    )
+    assert [
+        each.partition(" runs a release before 0.5")[0] for each in await poller.problems()
+    ] == [
+        f"replica {world.follower.name[-1]} (version unknown)",
+        "unit 1 (version unknown)",
+    ]

@@ -1,0 +1,61 @@
+"""Pulsar names that no stream can have, in the binary protocol and the admin API."""
+
+from urllib.parse import quote_plus
+
+import pytest
+
+from corfu.gateway.pulsar.protocol.errors import ServerError
+from corfu.gateway.pulsar.protocol.names import NAME_BYTES_MAX, parse_topic
+from corfu.gateway.pulsar.protocol.wire import Command
+from corfu.keys import Role
+from tests.pulsar_bodies import body_of
+from tests.sim.kinesis.site import kinesis_test
+from tests.sim.pulsar_clients import refusal
+from tests.sim.pulsar_site import Site
+
+pytestmark = pytest.mark.more
+
+NAMES = "a b", "a+b", "a%20b", "订单?#", "pulsar:topics", "n" * NAME_BYTES_MAX
+
+
+@kinesis_test(keys="on", unit_journal_bytes=4 << 20)
+async def test_names_are_the_same_in_commands_and_in_the_paths_of_javas_admin_client(scenario):
+    site = await Site.open(scenario, has_keys=True)
+    token = await site.token("boss", Role.ADMIN)
+
+    async def admin(method, path, body=None):
+        status, result = await site.rest(token, method, f"admin/v2/{path}", body)
+        assert status < 300, result
+        return result
+
+    await admin("PUT", "namespaces/t:1/n=2", {"deduplicationEnabled": True})
+    for name in (*NAMES, NAMES[0]):
+        topic, path = f"persistent://t:1/n=2/{name}", f"persistent/t:1/n=2/{quote_plus(name)}"
+        client = await site.connect(token)
+        await client.request(Command.PRODUCER, topic=topic, producer_id=1, producer_name=name)
+        await admin("PUT", f"{path}/subscription/{quote_plus(quote_plus(name))}")
+        client.publish(body_of(b"x"))
+        await client.expect(Command.SEND_RECEIPT)
+        await admin("PUT", f"{path}/unload")
+        await (await (await site.connect(token)).consume(topic, name)).expect(Command.MESSAGE)
+        assert await admin("GET", f"{path}/subscriptions") == [name]
+        assert await admin("GET", "persistent/t:1/n=2") == [topic]
+        await admin("DELETE", f"{path}?force=true")
+    assert (await site.rest(token, "PUT", "admin/v2/persistent/t:1/n=2/%ff"))[0] == 400
+
+
+@kinesis_test()
+async def test_escaped_stream_name_is_no_second_name_of_its_topic(scenario):
+    client = await (await (await Site.open(scenario)).connect()).produce("a b")
+    refused = await refusal(client.produce(parse_topic("a b").stream, 2))
+    assert refused is ServerError.NOT_ALLOWED_ERROR
+
+
+@kinesis_test()
+async def test_subscription_name_that_is_encoded_once_is_the_second_choice(scenario):
+    site, path = await Site.open(scenario), "admin/v2/persistent/public/default/t"
+    for created in ("", "/subscription/a%252Bb", "/subscription/a%2Bb"):
+        assert (await site.rest(None, "PUT", path + created))[0] == 204
+    for left in (["a+b"], []):
+        assert (await site.rest(None, "DELETE", f"{path}/subscription/a%2Bb"))[0] == 204
+        assert await site.rest(None, "GET", f"{path}/subscriptions") == (200, left)

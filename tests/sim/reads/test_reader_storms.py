@@ -1,0 +1,85 @@
+"""Many readers at once, on units whose reads take CPU time."""
+
+import asyncio
+from dataclasses import replace
+
+import pytest
+
+from corfu.core.effects import Notify
+from corfu.messages import GetStatus, StatusIs
+from corfu.sequencer.events import DiskCheckDue
+from corfu.storage_units.handlers.selection import Selector
+from corfu.tools.lab.sim.draw import READ_BYTE_S, with_storms
+from corfu.tools.lab.sim.seed import simulate
+from corfu.tools.lab.sim.world import World
+from tests.planted.bug import sim_options
+from tests.sim.harness import play
+from tests.size import sized
+from tests.unit.sequencer.leader.term_harness import client, core, epoch, leader
+
+pytestmark = [pytest.mark.sized, pytest.mark.rule("bulk-work-yields")]
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("native_share", [0.0, 1.0])
+@pytest.mark.parametrize("seed", range(sized(1, 3, 30)))
+def test_units_keep_reading_their_sockets_during_reader_storms(native_share, seed):
+    options = replace(with_storms(sim_options(native_share=native_share)), kinds=("reader_storm",))
+    report = simulate(seed, options)
+    assert report.problem is None
+    if "reader_storm" not in report.faults:
+        assert seed, "the first seed must draw a storm"
+        pytest.skip("this seed ends before its first fault")
+
+
+def in_world(steps, seed=1, **options):
+    world = World(seed, sim_options(**options))
+    play(world, steps(world))
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("seed", range(1, sized(2, 4, 30)))
+def test_readers_that_queue_for_longer_than_their_timeout_are_served_once(monkeypatch, seed):
+    selections, select = [], Selector.select
+
+    def counted(self, offsets, *arguments, **options):
+        selections.append(offsets)
+        return select(self, offsets, *arguments, **options)
+
+    monkeypatch.setattr(Selector, "select", counted)
+
+    async def steps(world):
+        log, call = await client(world)
+        for number in range(100):
+            await call(log.append(b"%100d" % number))
+        readers = [(await client(world))[0] for _ in range(60)]
+        before = epoch(world)
+
+        async def scan(reader):
+            return sum([len(batch) async for batch in reader.scan_batches()])
+
+        await scan(log)
+        alone, began = len(selections), world.loop.now
+        assert await asyncio.gather(*map(scan, readers)) == [100] * 60
+        assert world.loop.now - began > 1.0
+        # About a dozen Reads time out before a notice arrives. Each is sent again with a new id,
+        # which replaces it in the queue unless the unit has served it in the meantime.
+        assert 0 < 60 * alone <= len(selections) - alone <= 60 * alone + 2
+        assert epoch(world) == before
+
+    in_world(steps, seed, read_byte_s=12 * READ_BYTE_S)
+
+
+def test_replica_serves_a_flood_of_status_requests_over_several_turns():
+    async def steps(world):
+        replica = core(await leader(world))
+        driver = world.open_driver(None)
+        requests = [GetStatus(driver.new_request()) for _ in range(50)]
+        turns = [[each for one in requests for each in replica.handle(one, driver.address, 0.0)]]
+        while replica.has_work:
+            turns.append(replica.work(0.0))
+        turns[0].remove(Notify(DiskCheckDue()))
+        assert max(map(len, turns)) <= 4
+        assert [type(each.message) for turn in turns for each in turn] == [StatusIs] * 50
+
+    in_world(steps)

@@ -1,0 +1,1 @@
+"""Simulated archivers and backups, with their workloads and checks."""

@@ -1,0 +1,70 @@
+"""Checks of the erasures in a simulated archive: the rules `erased` and `purged`."""
+
+from __future__ import annotations
+
+from collections.abc import Iterable
+
+from corfu.client.archive.erasures import ErasureClient, Waiter
+from corfu.client.log_client import LogClient
+from corfu.messages import ErasedKey, Erasure
+from corfu.sequencer.state.directory import Directory
+from corfu.sequencer.state.erasures import erasures_of
+from corfu.tools.lab.sim.checks.invariants import RuleBroken
+from corfu.tools.lab.sim.world import World
+from corfu.types import StreamId
+
+from .files import StoredRecord
+
+_SEARCHED_BYTES_MIN = 10
+"""A shorter value could occur in a file by chance."""
+
+
+class ErasureAuditor:
+    """Follows the erasures in the directory."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._pending: dict[ErasedKey, Erasure] = {}
+        self._until: dict[ErasedKey, int] = {}
+
+    def covers(self, stream: StreamId, key: bytes | None, offset: int) -> bool:
+        """Return True if an erasure of a record was ever stored."""
+        return key is not None and offset < self._until.get(ErasedKey.of(stream, key), 0)
+
+    def follow(self, directory: Directory, records: Iterable[StoredRecord], trim_mark: int) -> None:
+        """Raise RuleBroken if an erasure has finished while one of its records is readable."""
+        before, self._pending = self._pending, {e.key: e for e in erasures_of(directory).pending}
+        for key, erasure in self._pending.items():
+            self._until[key] = max(erasure.until, self._until.get(key, 0))
+        if not (ended := {k: each.until for k, each in before.items() if k not in self._pending}):
+            return
+        self._world.count("erasures finished")
+        if max(ended.values()) > trim_mark:
+            raise RuleBroken(f"erased: the units still serve the offsets from {trim_mark} on")
+        for each in records:
+            if each.key and each.position.offset < ended.get(
+                ErasedKey.of(each.stream, each.key), 0
+            ):
+                raise RuleBroken(f"erased: a finished erasure has left {each}")
+
+    async def check_purge(self, log: LogClient, records: Iterable[StoredRecord]) -> None:
+        """Purge, and search the folders of the running servers for the erased records."""
+        world, now = self._world, log.endpoint.now
+        erased = (e.data for e in records if self.covers(e.stream, e.key, e.position.offset))
+        values = [data for data in erased if data and len(data) >= _SEARCHED_BYTES_MIN]
+        hosts = {str(number): host for number, host in enumerate(world.units, 1)}
+        hosts |= {str(host.address): host for host in world.archiver_hosts}
+        stopped = [name for name, host in hosts.items() if not host.running]
+        waiter = Waiter(now, deadline := now() + world.options.settle_s)
+        # The machines of lost and retired archivers no longer exist.
+        placement = (await log.archive.report_members(deadline)).members.placement
+        known = [each.address for each in placement.members] if placement else []
+        known += (await log.archive.erasures(deadline)).departed_archivers
+        stopped += [str(address) for address in known if str(address) not in hosts]
+        await ErasureClient(log.archive, waiter).purge_erased(None, stopped)
+        for host in (host for name, host in hosts.items() if values and name not in stopped):
+            for file in host.disk.names():
+                content = host.disk.read(file, 0, host.disk.size(file))
+                if left := [value for value in values if value in content]:
+                    raise RuleBroken(f"purged: {file} of {host.name} still has {left[0]!r:.40}")
+            world.count("folders searched for erased values")

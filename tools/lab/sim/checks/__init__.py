@@ -1,0 +1,1 @@
+"""The invariants and progress checks of a seed."""

@@ -1,0 +1,1 @@
+"""The workloads of native clients: groups, queues, transactions and mirrors."""

@@ -1,0 +1,1 @@
+"""The faults that a seed injects, and the nemesis that schedules them."""

@@ -1,0 +1,54 @@
+"""Disks that are nearly full during the faults, so that their chains become read-only."""
+
+from __future__ import annotations
+
+import asyncio
+from dataclasses import replace
+
+from corfu.tools.lab.sim.checks.recovery import wait_for_redundancy
+from corfu.tools.lab.sim.machine.randomness import generator
+from corfu.tools.lab.sim.options import RESTORE_KINDS, STORM_KINDS, Options
+from corfu.tools.lab.sim.world import World
+
+FULL_CHAIN_SHARE = 0.4
+"""Fraction of the eligible seeds, which have several chains, in which disks fill up."""
+
+
+def with_some_full_chains(options: Options, seed: int) -> Options:
+    """Let disks fill up in some of the seeds without other features."""
+    is_special = options.has_features or options.disasters
+    if is_special or options.chains < 2 or options.kinds in (RESTORE_KINDS, STORM_KINDS):
+        return options
+    return replace(options, full_chains=generator("full chains", seed).random() < FULL_CHAIN_SHARE)
+
+
+class FullChains:
+    """Lets one disk after another report no free space. It still has enough for restarts."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._rng = generator("full disks", world.seed)
+        self._task: asyncio.Task[None] | None = None
+
+    def begin(self) -> None:
+        """Start to fill disks, if the run has full chains."""
+        if self._world.options.full_chains:
+            self._task = asyncio.create_task(self._run(), name="full chains")
+
+    async def _run(self) -> None:
+        world = self._world
+        for _ in range(self._rng.randint(1, 3)):
+            chosen = self._rng.choice(world.units)
+            for host in world.units:
+                host.disk.reports_full = host is chosen
+            world.count("disk nearly full")
+            world.note(chosen.name, "is nearly full")
+            await asyncio.sleep(self._rng.uniform(0.5, 2))
+
+    async def finish(self) -> None:
+        """Wait until all chains are repaired, also a read-only one, and then give that room."""
+        if self._task is not None:
+            await self._task
+            await wait_for_redundancy(self._world)
+            for host in self._world.units:
+                host.disk.reports_full = False

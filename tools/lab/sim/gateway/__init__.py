@@ -1,0 +1,1 @@
+"""Simulated Kafka and Pulsar gateways, with their clients and checks."""

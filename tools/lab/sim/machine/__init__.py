@@ -1,0 +1,1 @@
+"""Simulated machines: the event loop, CPUs, disks, the network and other services."""

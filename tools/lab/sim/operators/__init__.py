@@ -1,0 +1,1 @@
+"""Simulated operators, who resize, repair and recover the cluster."""
