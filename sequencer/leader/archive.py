@@ -31,6 +31,7 @@ from corfu.types import Address, Incarnation, Offset, Range, RequestId
 
 from .archive_activation import ArchiveActivator
 from .archive_members import ArchiveMembers
+from .compaction_lags import CompactionLags
 from .context import TermContext
 from .group_scanner import prepare_trim
 from .retention import SizeMeasurement
@@ -62,6 +63,7 @@ class ArchiveManager:
         self._wake = asyncio.Event()
         self._sizes: dict[Range, int] = {}
         self._by_size = Offset(0)
+        self._lags = CompactionLags()
         self.members = ArchiveMembers(context)
         self._measured: tuple[object, ...] = ()
         self._tasks: dict[RequestId | None, asyncio.Task[None]] = {}
@@ -209,6 +211,7 @@ class ArchiveManager:
             min(cold, self.members.replicated_until()),
             context.core.archive_handler.requested_eviction,
             eviction_target(directory, ages),
+            self._lags.eviction_target(directory, ages),
             mark_of(directory, LOG_START),
         )
 
