@@ -242,7 +242,7 @@ def test_every_release_has_a_sample_folder_that_a_test_opens() -> None:
     }
     rows = rows_of("Formats by release")
     assert {name for row in rows for name in row[3].split(", ")} == folders
-    sources = "".join(path.read_text() for path in tests.glob("*.py"))
+    sources = "".join(path.read_text() for path in tests.rglob("*.py"))
     unit_tests = "".join(path.read_text() for path in Path(__file__).parent.rglob("test_*.py"))
     folders -= set(re.findall(r'unpacked\("(\w+)"', unit_tests))
     assert [name for name in folders if f'"{name}"' not in sources] == []
