@@ -132,4 +132,5 @@ class FeatureHandler:
             self._answer_catchup(held.catchup, held.sender, now)
         elif message.incarnation not in self._reported_old:
             self._reported_old.add(message.incarnation)
-            self._out.notify(Alarm(skew_text([f"replica {held.catchup.replica} at {held.sender}"])))
+            why = skew_text([f"replica {held.catchup.replica} at {held.sender}"])
+            self._out.notify(Alarm(f"a server is left out: {why}"))

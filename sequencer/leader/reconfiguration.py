@@ -228,7 +228,8 @@ class Reconfigurator:
         )
         if is_old and isinstance(answer, Probed):
             self._detector.mark_too_old(answer.session)
-            self._log_once(f"ALARM: {skew_text([f'unit {unit.id} at {unit.address}'])}")
+            why = skew_text([f"unit {unit.id} at {unit.address}"])
+            self._log_once(f"ALARM: a server is left out: {why}")
             return False
         if isinstance(answer, Refused) and answer.reason is Reason.WRONG_INCARNATION:
             self._log_once(

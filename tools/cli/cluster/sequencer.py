@@ -196,7 +196,7 @@ Examples:
   corfu sequencer upgrade
 
 Run this command after you have upgraded all replicas, and while all of them run. It enables the
-features that the previous release lacks, and cannot be undone. This release has no such feature,
+features that would prevent a downgrade, and cannot be undone. This release adds no such feature,
 and its leader enables all others by itself, so the command only confirms that.
 
 See docs/operate/upgrades.md.

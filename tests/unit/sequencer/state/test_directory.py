@@ -12,6 +12,7 @@ from corfu.errors import CorruptionError, WireError
 from corfu.journal.execute import execute_all
 from corfu.journal.format import JournalSettings
 from corfu.messages import FindStreams, NotLeader, Transfer
+from corfu.sequencer.handlers.features import INITIAL_FEATURES
 from corfu.sequencer.paxos.node import _values
 from corfu.sequencer.paxos.storage import (
     directory_operations,
@@ -28,7 +29,7 @@ from corfu.sequencer.state.directory import (
     Kind,
     OpenDirectory,
 )
-from corfu.sequencer.state.model import decode, encode
+from corfu.sequencer.state.model import decode, enabling_command, encode
 from corfu.sequencer.state.retention import STEP_S_MAX, OffsetAges, RecordTailSample, samples_of
 from tests.unit.sequencer.replica_bench import SETTINGS, ReplicaCluster
 
@@ -85,7 +86,11 @@ def test_partitioned_leader_does_not_report_a_stream_as_missing():
     pump = ReplicaCluster(1)
     pump.start()
     pump.run_until(lambda: pump.granting() is not None)
-    pump.cut_off.add(leader := pump.leader())
+    leader = pump.leader()
+    for command in map(enabling_command, INITIAL_FEATURES):
+        pump.act(leader, lambda core, it=command: core.propose(it, lambda _: None, pump.now))
+    pump.run_until(lambda: not pump.core(leader).feature_handler.missing)
+    pump.cut_off.add(leader)
     pump.deliver(leader, FindStreams(pump.request(), ("a",), False))
     pump.run(2)
     assert [type(message) for _, _, message in pump.to_client] == [NotLeader]
