@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 import gc
+import re
 import signal
 from collections.abc import Iterator, Sequence
 from itertools import chain, zip_longest
+from pathlib import Path
 
 import pytest
 from hypothesis import settings
@@ -17,6 +19,10 @@ from tests.size import some
 
 _COMPUTES = ("tests/sim/", "tests/crash/", "tests/exhaustive/", "tests/fuzz/", "tests/planted/")
 """Folders whose tests are CPU-bound: each takes seconds of CPU time and never waits."""
+
+
+_DEFAULT_SELECTION = "not long and not more"
+_SLOW_FILE = re.compile(r"^pytestmark = (\[[^]]*?)?pytest\.mark\.(more|long)\b", re.MULTILINE)
 
 
 def pytest_addoption(parser: pytest.Parser) -> None:
@@ -66,6 +72,14 @@ def _normalize_process() -> None:
     settings.load_profile("tests")
     if hasattr(providers, "_get_local_constants"):
         providers._get_local_constants = lambda: providers._local_constants
+
+
+def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool | None:
+    """Do not import a file whose tests would all be deselected: each worker would compile it."""
+    is_default = config.getoption("markexpr") == _DEFAULT_SELECTION
+    if is_default and collection_path.match("test_*.py"):
+        return True if _SLOW_FILE.search(collection_path.read_text()) else None
+    return None
 
 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:

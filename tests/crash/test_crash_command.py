@@ -12,6 +12,7 @@ from corfu.journal.folder import JournalFolder
 from tests.crash.__main__ import main
 
 
+@pytest.mark.more
 def test_correct_code_prints_statistics_and_exits_0(tmp_path: Path) -> None:
     path = tmp_path / "figures.json"
     arguments = ["--states", "600", "--kind", "local", "--damage", "cut", "--damage", "flip"]

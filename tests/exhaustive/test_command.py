@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import json
 
+import pytest
 from click.testing import CliRunner
 
 from .__main__ import main
@@ -11,6 +12,7 @@ from .models import models
 from .planted import PLANTED
 
 
+@pytest.mark.more
 def test_search_of_one_model_prints_statistics_and_exits_0() -> None:
     done = CliRunner().invoke(main, ["paxos-third-ballot", "--max-states", "500"])
     assert done.exit_code == 0
@@ -19,6 +21,7 @@ def test_search_of_one_model_prints_statistics_and_exits_0() -> None:
     assert "1 models, 500 states" in done.output
 
 
+@pytest.mark.more
 def test_budgets_of_faults_are_taken_from_the_command_line() -> None:
     arguments = ["chain-clients", "--max-states", "0", "-o", "json"]
     faults = ["--losses", "0", "--duplicates", "0", "--patience", "0"]

@@ -77,6 +77,7 @@ def explore(name: str, states_max: int) -> Report:
 
 
 @pytest.mark.rule("held-above-first")  # the models `parallel-*`
+@pytest.mark.more
 @pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", EXHAUSTED if SIZE == "full" else ["parallel-three"])
 def test_fully_explored_model_keeps_every_rule(name: str) -> None:

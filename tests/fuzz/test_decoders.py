@@ -18,6 +18,7 @@ from .decoders import DECODERS, seeds_of
 _NUMBERS = (b"\xff" * 8, b"\0" * 8, b"\x1b" + b"\xff" * 8, b"1e999", b"[" * 3000, b"NaN", b"-1")
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("name", DECODERS)
 def test_decoder_keeps_its_contract_on_mutants_of_valid_input(name: str) -> None:
     rng = random.Random(name)
@@ -43,6 +44,7 @@ def test_decoder_keeps_its_contract_on_mutants_of_valid_input(name: str) -> None
         check(bytes(mutant))
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("name", DECODERS)
 def test_decoder_keeps_its_contract_on_arbitrary_bytes(name: str) -> None:
     check = DECODERS[name]

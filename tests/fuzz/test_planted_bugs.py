@@ -31,6 +31,7 @@ from .target_link import LinkTarget
 from .world import UNIT_NAMES
 
 
+@pytest.mark.more
 def test_corpus_has_every_kind_of_the_registry_in_every_form() -> None:
     forms = build(UNIT_NAMES, 1).forms
     control = {FRAGMENT_ACK, FRAGMENT_PROBE}
@@ -41,6 +42,7 @@ def test_corpus_has_every_kind_of_the_registry_in_every_form() -> None:
     assert all(forms[kind] == {"control"} for kind in control)
 
 
+@pytest.mark.more
 def test_corpus_is_valid_and_its_messages_decode() -> None:
     target = LinkTarget(1)
     for sample in every_datagram(target.corpus):
@@ -51,6 +53,7 @@ def test_corpus_is_valid_and_its_messages_decode() -> None:
     assert whole == {kind.__name__ for kind in KINDS.values()}
 
 
+@pytest.mark.more
 def test_mutants_are_deterministic_and_nearly_all_differ_from_the_corpus() -> None:
     corpus = build(UNIT_NAMES, 1)
     one, other = Mutator(corpus, 7), Mutator(corpus, 7)
@@ -152,10 +155,10 @@ def _run_until_found(target: str) -> None:
         ("link", held_bytes_are_not_counted_back),
         ("link", decoder_of_lists_raises),
         ("link", strangers_are_taken),
-        ("unit", window_is_not_looked_at),
+        pytest.param("unit", window_is_not_looked_at, marks=pytest.mark.more),
         pytest.param("unit", resolutions_reach_above_the_window, marks=pytest.mark.long),
         pytest.param("replica", paxos_values_are_not_screened, marks=pytest.mark.more),
-        ("replica", handler_grants_an_offset_twice),
+        pytest.param("replica", handler_grants_an_offset_twice, marks=pytest.mark.more),
         pytest.param("client", slow_writers_are_believed, marks=pytest.mark.long),
     ],
 )
@@ -180,6 +183,7 @@ def test_replay_reproduces_a_crash(monkeypatch: pytest.MonkeyPatch) -> None:
     assert replay("link", 5, first.value.number) == first.value.datagram
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("words", [("needed <= role", "True"), ("requester != name", "False")])
 def test_missing_role_or_name_check_is_found_by_authenticated_mutants(words):
     broken = planting.plant([planting.edit(DatagramCipher, "_filter_frames", words)])

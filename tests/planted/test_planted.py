@@ -26,7 +26,7 @@ from .search import Finding, InvalidBugError, run_planted, search, violation_of
 pytestmark = pytest.mark.sized
 
 FOUND = saved.load()
-FAST_S = sized(0.2, 0.5, 2.0)
+FAST_S = sized(0.07, 0.5, 2.0)
 REPLAY_SEEDS = 300
 SECONDS_LONG = 300.0
 """CPU time limit of a search. A busy machine needs three times as much as an idle one."""

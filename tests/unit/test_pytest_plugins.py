@@ -5,9 +5,11 @@ import re
 import subprocess
 import sys
 from pathlib import Path
+from types import SimpleNamespace
 
 import pytest
 
+from tests.conftest import pytest_ignore_collect
 from tests.sampling import choose_sample
 
 CPU_S = {f"test_{seconds}": seconds for seconds in range(1, 21)}
@@ -51,3 +53,23 @@ def test_parallel_run_has_the_sample_and_counts_the_cpu_time_of_children(tmp_pat
     assert re.findall(r"^test_suite.py::.*", output, re.M) == expected
     (cpu_s,) = re.findall(r"([\d.]+) +2  test_suite.py$", output, re.M)
     assert float(cpu_s) >= 0.3
+
+
+@pytest.mark.parametrize(
+    ("marks", "is_slow"),
+    [
+        ("pytestmark = pytest.mark.more", True),
+        ("pytestmark = [\n    pytest.mark.processes,\n    pytest.mark.long(cpu_s=2),\n]", True),
+        ("pytestmark = [pytest.mark.sized]\n@pytest.mark.more\ndef test_one(): pass", False),
+        ("pytestmark = pytest.mark.sized\nCASES = [pytest.mark.long]", False),
+    ],
+)
+def test_only_the_default_run_leaves_out_files_without_its_tests(tmp_path, marks, is_slow):
+    def is_ignored(selection):
+        config = SimpleNamespace(getoption={"markexpr": selection}.get)
+        return bool(pytest_ignore_collect(tmp_path / "test_suite.py", config))
+
+    (tmp_path / "test_suite.py").write_text(f"import pytest\n{marks}\n")
+    assert is_ignored("not long and not more") is is_slow
+    assert not is_ignored("more")
+    assert not is_ignored("")

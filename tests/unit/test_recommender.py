@@ -4,6 +4,7 @@ import asyncio
 import re
 from pathlib import Path
 
+import pytest
 from msgspec import json
 
 from corfu import Position
@@ -53,6 +54,7 @@ def test_model_is_the_same_when_shoppers_overtake():
     assert model.digest() == model_of(updates).digest() != model_of(updates[1:]).digest()
 
 
+@pytest.mark.more
 def test_model_beats_most_popular_on_held_out_sessions():
     shop = Shop(1)
     hits = quality(shop, model_of(updates_of(events_of(shop, 3000))))

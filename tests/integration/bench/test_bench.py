@@ -272,6 +272,7 @@ def test_idle_reports_the_usage_of_each_process_and_cleans_up(folder: Path) -> N
     assert found["all"]["wakeups_per_s"] > 0
 
 
+@pytest.mark.more
 def test_text_has_a_table_of_figures_and_one_of_processes(running: Dev, folder: Path) -> None:
     result = _bench(folder, "append", "--cluster", running.cluster, *SHORT[:-2])
     assert result.returncode == 0, result.stderr

@@ -109,6 +109,7 @@ async def said(process: Process, *words: str) -> None:
 
 # What a flip does is judged in full by tests/crash, and healing at each place of a chain by the
 # simulator's `rot`: here is one real unit each, and the others are sampled.
+@pytest.mark.more
 @pytest.mark.parametrize("unit", only((1,), (1, 2, 3), cpu_s=4))
 async def test_bit_flip_in_a_stopped_units_journal_is_reported_and_repaired(
     tmp_path: Path, unit: int

@@ -36,6 +36,7 @@ def _shell(text: str, cluster: str) -> tuple[int, str]:
     return done.returncode, done.stderr.decode()
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("text", "said"),
     [

@@ -121,6 +121,7 @@ def test_append_of_a_file_reports_the_positions(cluster: str, tmp_path: Path) ->
     assert result.stdout.startswith(b"appended 2 records (2 bytes) at ")
 
 
+@pytest.mark.more
 def test_append_from_a_pipe_appends_each_line_as_it_arrives(cluster: str) -> None:
     before = corfu("tail", cluster=cluster).stdout.decode().strip()
     with subprocess.Popen(
@@ -325,6 +326,7 @@ def test_garbage_datagrams_change_nothing(cluster: str, running: Dev) -> None:
     assert corfu("read", "--from", totals["first"], cluster=cluster).stdout == b"still here\n"
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("name", ["append", "status"])
 def test_commands_without_a_running_cluster_time_out(name: str) -> None:
     address = f"127.0.0.1:{free_base_port(1)}"

@@ -31,6 +31,7 @@ from tests.integration.running import (
 pytestmark = pytest.mark.processes
 
 
+@pytest.mark.more
 def test_dev_with_a_command_exits_with_its_status_and_leaves_no_process(tmp_path: Path) -> None:
     folder = tmp_path / "log"
     script = (

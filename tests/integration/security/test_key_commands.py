@@ -13,6 +13,7 @@ from tests.integration.running import complaint, corfu, free_shape, on_terminal,
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("key commands")]
 
 
+@pytest.mark.more
 def test_dev_with_keys_admits_only_clients_with_a_key(tmp_path):
     script = f"""cd {tmp_path}; umask 022
         corfu key create writer shop > shop.key

@@ -41,6 +41,7 @@ async def test_readers_get_the_same_records_from_the_archive_and_the_units(scena
     assert scenario.data_files(0) == scenario.data_files(1) == scenario.data_files(2) != []
 
 
+@pytest.mark.more
 @archive_test()
 async def test_follower_and_group_continue_while_the_units_evict(scenario):
     log = await scenario.archive_on()
@@ -58,6 +59,7 @@ async def test_follower_and_group_continue_while_the_units_evict(scenario):
             records = (await fill(log))[-len(records) :]
 
 
+@pytest.mark.more
 @archive_test()
 async def test_seek_and_junk_are_answered_from_the_archive(scenario):
     log = await scenario.archive_on()
@@ -74,6 +76,7 @@ async def test_seek_and_junk_are_answered_from_the_archive(scenario):
         await reader.read(junk + 1)
 
 
+@pytest.mark.more
 @archive_test(client=ClientSettings(large=True))
 async def test_large_append_is_joined_in_the_archive(scenario):
     log = await scenario.archive_on()
@@ -88,6 +91,7 @@ async def test_large_append_is_joined_in_the_archive(scenario):
     assert [each[1] for each in await whole(reader)] == [data]
 
 
+@pytest.mark.more
 @pytest.mark.rule("start-after-last-removed")
 @archive_test()
 async def test_retention_of_one_stream_keeps_the_others_at_their_positions(scenario):
@@ -112,6 +116,7 @@ async def test_retention_of_one_stream_keeps_the_others_at_their_positions(scena
     assert (await reader.read(Position(last.offset, 2))).data.startswith(b"mixed-plain")
 
 
+@pytest.mark.more
 @archive_test()
 async def test_log_retention_spares_a_stream_that_is_kept_forever(scenario):
     log = await scenario.archive_on()
@@ -139,6 +144,7 @@ async def test_log_retention_does_not_wait_for_the_cut_interval_or_the_hot_time(
         assert [record.data for record in await read(await scenario.log(), "a")] == kept
 
 
+@pytest.mark.more
 @archive_test()
 async def test_size_limit_keeps_at_least_that_many_bytes(scenario):
     log = await scenario.archive_on()
@@ -152,6 +158,7 @@ async def test_size_limit_keeps_at_least_that_many_bytes(scenario):
     assert kept[-1].data.startswith(b"0599")
 
 
+@pytest.mark.more
 @pytest.mark.rule("name-keeps-id")
 @archive_test()
 async def test_deleted_stream_is_unreadable_at_once_and_returns_with_a_record(scenario):
@@ -175,6 +182,7 @@ async def test_deleted_stream_is_unreadable_at_once_and_returns_with_a_record(sc
     assert await reader.streams() == ["a", "b"]
 
 
+@pytest.mark.more
 @pytest.mark.rule("skip-by-stream")
 @archive_test()
 async def test_group_accepts_earlier_deletions_and_reports_later_ones(scenario):
@@ -198,6 +206,7 @@ async def test_group_accepts_earlier_deletions_and_reports_later_ones(scenario):
     assert await consume("new") == positions
 
 
+@pytest.mark.more
 @archive_test()
 async def test_trim_of_the_log_cuts_the_archive_too(scenario):
     log = await scenario.archive_on()
@@ -216,6 +225,7 @@ async def test_trim_of_the_log_cuts_the_archive_too(scenario):
     assert (await whole(log), scenario.data_files()) == ([], [])
 
 
+@pytest.mark.more
 @pytest.mark.rule("compaction-keeps-views")
 @pytest.mark.rule("tombstone-goes-last")
 @pytest.mark.parametrize("keys_max", [1000, 6])
@@ -244,6 +254,7 @@ def test_compaction_keeps_the_last_record_of_each_key_and_later_drops_tombstones
     play()
 
 
+@pytest.mark.more
 @archive_test()
 async def test_scan_that_compaction_passes_extends_its_end(scenario):
     log = await scenario.archive_on()
@@ -259,6 +270,7 @@ async def test_scan_that_compaction_passes_extends_its_end(scenario):
         assert [r.data async for r in scan if r.key == b"k1499"] == [b"newer"]
 
 
+@pytest.mark.more
 @pytest.mark.rule("missing-is-loud")
 @archive_test(archivers=2)
 async def test_damaged_file_is_repaired_and_without_a_copy_named_until_abandoned(scenario):
@@ -290,6 +302,7 @@ async def test_damaged_file_is_repaired_and_without_a_copy_named_until_abandoned
         await read(log, "a")
 
 
+@pytest.mark.more
 @pytest.mark.rule("trim-behind-archive", "stored-before-named")
 @archive_test(archivers=2, units_per_chain=2)
 async def test_units_keep_everything_while_too_few_archivers_run(scenario):
@@ -308,6 +321,7 @@ async def test_units_keep_everything_while_too_few_archivers_run(scenario):
     assert await read(await scenario.log(), "a", "b") == records
 
 
+@pytest.mark.more
 @archive_test(archivers=2, keys="on")
 async def test_archive_works_with_access_keys(scenario):
     log = await scenario.archive_on()
@@ -370,6 +384,7 @@ async def test_key_rotation_waits_for_the_archivers(scenario, was_down):
     assert all(new.id in each.cluster_keys for each in status.servers)
 
 
+@pytest.mark.more
 @archive_test(archiver={"cut_s": 1})
 async def test_small_files_are_merged(scenario):
     log = await scenario.archive_on()

@@ -40,6 +40,7 @@ async def test_wrong_store_or_too_few_archivers_leave_the_archive_off(scenario):
     assert await change(resumes=True) == ArchiveConfig(4, "", 60, 0, 1, False)
 
 
+@pytest.mark.more
 @archive_test()
 async def test_stream_figures_follow_trims_deletions_and_compaction_in_the_archive(scenario):
     log = await scenario.archive_on()
@@ -71,6 +72,7 @@ async def test_stream_figures_follow_trims_deletions_and_compaction_in_the_archi
     assert "no archiver is running" in (await meter_of(log).measure(ReadBudget())).problems[0]
 
 
+@pytest.mark.more
 @archive_test(archiver={"cut_s": 3600})
 async def test_cut_leaves_out_the_records_of_a_deleted_stream(scenario):
     log = await scenario.archive_on()

@@ -35,6 +35,7 @@ async def fill(scenario, topic="t", batches=30):
         await produce(scenario, *rows, topic=topic, codec=Codec(n % 5))
 
 
+@pytest.mark.more
 @pytest.mark.rule("offsets-from-checkpoint")
 @archive_test(gateways=1, settings=SMALL_PAGES)
 async def test_consumers_get_the_same_offsets_from_the_archive(scenario):
@@ -61,6 +62,7 @@ async def test_consumers_get_the_same_offsets_from_the_archive(scenario):
     assert await consume(scenario) == before[0] | {len(before[0]): (None, b"on the units")}
 
 
+@pytest.mark.more
 @archive_test(gateways=1, settings=SMALL_PAGES)
 async def test_aborted_transactions_stay_out_and_an_open_one_stays_on_the_units(scenario):
     log = await scenario.archive_on()
@@ -84,6 +86,7 @@ async def test_aborted_transactions_stay_out_and_an_open_one_stays_on_the_units(
     assert {at: data for at, (_, data) in (await consume(scenario, topic=TOPIC)).items()} == before
 
 
+@pytest.mark.more
 @pytest.mark.rule("compaction-keeps-views")
 @archive_test(gateways=1)
 async def test_compacted_topic_keeps_its_offsets_beside_a_topic_that_expires(scenario):
@@ -110,6 +113,7 @@ async def test_compacted_topic_keeps_its_offsets_beside_a_topic_that_expires(sce
     assert await list_offset(scenario, EARLIEST, "events") == 90
 
 
+@pytest.mark.more
 @archive_test(gateways=1)
 async def test_topic_configs_deletions_and_trims_take_effect(scenario):
     log = await scenario.archive_on()
@@ -141,6 +145,7 @@ async def test_topic_configs_deletions_and_trims_take_effect(scenario):
     assert list(await consume(scenario, 36)) == [36, 37, 38]
 
 
+@pytest.mark.more
 @archive_test(gateways=1)
 async def test_earlier_configs_only_protect_until_they_are_adopted(scenario):
     await scenario.create("t", configs={"retention.ms": "1"})
@@ -168,6 +173,7 @@ async def test_earlier_configs_only_protect_until_they_are_adopted(scenario):
     assert await counts() == [0, 7, 15]
 
 
+@pytest.mark.more
 @archive_test(gateways=1)
 async def test_admin_policy_is_described_and_cannot_be_changed_by_configs(scenario):
     log = await scenario.archive_on()

@@ -107,6 +107,7 @@ async def test_adding_restarting_retiring_and_losing_an_archiver_move_only_its_s
     assert (await log.archive.usage(scenario.deadline())).unindexed_files == 0
 
 
+@pytest.mark.more
 @placed_test(archivers=3)
 async def test_existing_archive_keeps_all_copies_until_it_is_rebalanced(scenario):
     log = await scenario.archive_on()
@@ -124,6 +125,7 @@ async def test_existing_archive_keeps_all_copies_until_it_is_rebalanced(scenario
         assert not host.process.archive.key_cache.scanned_files
 
 
+@pytest.mark.more
 @pytest.mark.rule("evict-when-replicated")
 @placed_test(archivers=3, units_per_chain=3)
 async def test_outage_holds_eviction_back_and_a_deletion_overrides_that_with_a_warning(scenario):
@@ -175,6 +177,7 @@ async def test_expecting_fewer_archivers_removes_one_that_is_stopped(scenario):
     await scenario.run_archive(log)
 
 
+@pytest.mark.more
 @pytest.mark.rule("owners-confirm")
 @placed_test(archivers=2, units_per_chain=2)
 async def test_archivers_that_each_take_the_other_for_the_owner_delete_nothing(scenario):

@@ -38,6 +38,7 @@ def test_parts_of_two_results_are_not_accepted_as_one():
         decode_result(old[:50] + new[50:])
 
 
+@pytest.mark.more
 @archive_test(chains=2, units_per_chain=2)
 async def test_trim_of_a_stream_returns_only_when_every_unit_has_evicted(scenario):
     log = await scenario.archive_on(hot_s=3600)
@@ -48,6 +49,7 @@ async def test_trim_of_a_stream_returns_only_when_every_unit_has_evicted(scenari
             assert unit.process.core.store.unit_state.trim_mark > position.offset
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("deletion", ["compaction", "trim"])
 def test_scan_turns_to_the_archive_when_the_parts_of_a_large_append_are_evicted(deletion):
     @archive_test(client=ClientSettings(large=True))
@@ -73,6 +75,7 @@ def test_scan_turns_to_the_archive_when_the_parts_of_a_large_append_are_evicted(
     play()
 
 
+@pytest.mark.more
 @archive_test(client=ClientSettings(large=True))
 async def test_scan_keeps_its_extended_end_when_it_turns_to_the_archive_again(scenario):
     log = await scenario.archive_on(hot_s=3600)
@@ -101,6 +104,7 @@ async def test_scan_keeps_its_extended_end_when_it_turns_to_the_archive_again(sc
         assert [record.data async for record in scan] == [b"large", b"newer"]
 
 
+@pytest.mark.more
 @archive_test(archiver={"keys_max": 4})
 async def test_compaction_advances_although_old_tombstones_fill_its_memory(scenario):
     log = await scenario.archive_on()
@@ -114,6 +118,7 @@ async def test_compaction_advances_although_old_tombstones_fill_its_memory(scena
     assert [record.data async for record in stream.scan() if record.data] == [b"new"]
 
 
+@pytest.mark.more
 @archive_test(archiver={"keys_max": 4})
 async def test_run_ends_although_keys_arrive_faster_than_compaction(scenario):
     log = await scenario.archive_on()
@@ -136,6 +141,7 @@ async def test_run_ends_although_keys_arrive_faster_than_compaction(scenario):
     assert next(passes) > 1
 
 
+@pytest.mark.more
 @archive_test()
 async def test_fill_of_an_evicted_offset_reports_its_value(scenario):
     log = await scenario.archive_on()

@@ -29,6 +29,7 @@ async def send(scenario, log, kind, value):
     return await log.archive.expect_report(message, scenario.deadline(), "commit")
 
 
+@pytest.mark.more
 @pytest.mark.rule("commit-compares")
 @archive_test()
 async def test_commit_on_an_old_manifest_or_policy_is_refused(scenario):
@@ -54,6 +55,7 @@ async def test_commit_on_an_old_manifest_or_policy_is_refused(scenario):
     assert await read(log, "a", "b") == records
 
 
+@pytest.mark.more
 @pytest.mark.rule("lost-stays-lost")
 @pytest.mark.parametrize("is_committing", [False, True])
 @archive_test(archiver={"cut_s": 3600})
@@ -86,6 +88,7 @@ async def test_offset_reported_as_lost_is_not_archived_from_the_workers_buffer(
         await (await scenario.log()).read(position)
 
 
+@pytest.mark.more
 @archive_test()
 async def test_archiver_that_often_restarts_with_an_empty_folder_is_admitted(scenario):
     log = await scenario.archive_on()
@@ -105,6 +108,7 @@ async def test_archiver_that_often_restarts_with_an_empty_folder_is_admitted(sce
         await heartbeat(100, 100)
 
 
+@pytest.mark.more
 @pytest.mark.rule("checked-before-named")
 @archive_test()
 async def test_file_that_lacks_a_block_is_not_committed(scenario, monkeypatch):
@@ -127,6 +131,7 @@ async def test_file_that_lacks_a_block_is_not_committed(scenario, monkeypatch):
     assert await read(log, "a", "b") == records
 
 
+@pytest.mark.more
 @pytest.mark.rule("garbage-by-number")
 @archive_test()
 async def test_unlisted_file_is_deleted_only_once_its_number_is_committed(scenario):
@@ -145,6 +150,7 @@ async def test_unlisted_file_is_deleted_only_once_its_number_is_committed(scenar
     assert {next_one.name, later.name} & set(scenario.data_files()) == {later.name}
 
 
+@pytest.mark.more
 @pytest.mark.rule("read-confirms")
 @archive_test(archiver={"heartbeat_s": 3.0})
 async def test_read_right_after_a_deletion_gets_no_deleted_record(scenario):
@@ -158,6 +164,7 @@ async def test_read_right_after_a_deletion_gets_no_deleted_record(scenario):
         ]
 
 
+@pytest.mark.more
 @pytest.mark.rule("counters-read-units")
 @archive_test()
 async def test_stored_entries_never_come_from_the_archive(scenario):

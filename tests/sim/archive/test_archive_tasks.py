@@ -90,6 +90,7 @@ def test_six_archivers_cut_a_backlog_several_times_as_fast_as_one(monkeypatch):
     assert elapsed_s[1] > 3.5 * elapsed_s[6]
 
 
+@pytest.mark.more
 @bucket_test(archivers=3, archiver=SMALL)
 async def test_all_archivers_run_each_kind_of_task_and_leave_no_garbage(scenario, monkeypatch):
     runners = defaultdict(set)
@@ -171,6 +172,7 @@ async def test_slow_archiver_gets_few_tasks(scenario, monkeypatch):
     assert 0 < 5 * slow < min(first, last)
 
 
+@pytest.mark.more
 @archive_test(archivers=2, archiver=SMALL)
 async def test_archiver_of_an_earlier_version_gets_no_task(scenario, monkeypatch):
     monkeypatch.delitem(OVERLOADED, WriteArchiveFile)
@@ -182,6 +184,7 @@ async def test_archiver_of_an_earlier_version_gets_no_task(scenario, monkeypatch
     assert not [line for host in scenario.archivers for line in host.log if "WARNING" in line]
 
 
+@pytest.mark.more
 @pytest.mark.rule("cuts-commit-in-order")
 @archive_test(archivers=3, archiver=SMALL)
 async def test_ranges_that_are_too_large_are_split_and_keep_their_kafka_offsets(
@@ -224,6 +227,7 @@ async def test_concurrent_cuts_keep_the_offsets_of_a_kafka_topic(scenario):
     assert await consume(scenario) == records
 
 
+@pytest.mark.more
 @pytest.mark.rule("step-runs-once")
 @archive_test(archiver={"cut_s": 3600})
 async def test_repeated_late_and_malformed_requests_run_no_step(scenario):

@@ -43,6 +43,7 @@ async def append_pairs(log):
     return [(await log.append_many(pair))[0].offset for pair in pairs]
 
 
+@pytest.mark.more
 @archive_test()
 async def test_entry_shows_an_evicted_offset_as_archived(scenario):
     log = await scenario.archive_on(hot_s=3600)
@@ -71,6 +72,7 @@ async def test_entry_shows_an_evicted_offset_as_archived(scenario):
     assert "it is archived, but no archiver" in (await entry(log, second))["readers_get"]
 
 
+@pytest.mark.more
 @archive_test(archivers=2)
 async def test_status_reports_sizes_missing_archivers_and_abandoned_files(scenario):
     log = await scenario.archive_on()
@@ -106,6 +108,7 @@ async def test_status_reports_sizes_missing_archivers_and_abandoned_files(scenar
     assert "only 1 of 2 archivers is running" in (await health_of(log)).problems[0]
 
 
+@pytest.mark.more
 @archive_test()
 async def test_browser_and_sizes_skip_what_streams_have_deleted(scenario):
     log = await scenario.archive_on()
@@ -126,6 +129,7 @@ async def test_browser_and_sizes_skip_what_streams_have_deleted(scenario):
     assert [each.data async for each in scan] == kept[1:]
 
 
+@pytest.mark.more
 @archive_test()
 async def test_group_is_trimmed_only_if_a_stream_deletes_what_it_has_not_read(scenario):
     log = await scenario.archive_on()

@@ -9,6 +9,7 @@ from corfu.formats.large import LargeAppend
 from tests.sim.archive.cluster import archive_test, read
 
 
+@pytest.mark.more
 @archive_test()
 async def test_large_append_with_an_unknown_dictionary_is_archived_with_its_parts(scenario):
     log, writer = await scenario.archive_on(), await scenario.dictionary_log()

@@ -70,6 +70,7 @@ async def do_nothing(*_):
     pass
 
 
+@pytest.mark.more
 @pytest.mark.rule("first-gateway-continues")
 @archive_test(keys="on")
 async def test_first_gateway_serves_all_archived_records(scenario):
@@ -226,6 +227,7 @@ async def test_records_archived_before_the_upgrade_are_reported_as_missing(
     assert await warning_of(scenario, log) is None
 
 
+@pytest.mark.more
 @pytest.mark.rule("archivers-checkpoint")
 @archive_test(gateways=1, keys="on")
 async def test_deletion_without_a_gateway_finishes_its_transactions(scenario, monkeypatch):

@@ -52,6 +52,7 @@ async def purge(log, *wiped):
     await ErasureClient(log.archive, Waiter(now, now() + 15)).purge_erased(None, wiped)
 
 
+@pytest.mark.more
 @pytest.mark.rule("erased-from-every-file")
 @archive_test(archivers=2, client=ClientSettings(large=True))
 async def test_erasure_removes_only_the_earlier_records_of_its_key(scenario):
@@ -80,6 +81,7 @@ async def test_erasure_removes_only_the_earlier_records_of_its_key(scenario):
     assert not scenario.replicas[0].process.core.directory.entries(Kind.ERASURE)
 
 
+@pytest.mark.more
 @archive_test(idle_archive=True)
 async def test_table_loses_the_row_and_its_history(scenario):
     log, other = await scenario.log(), await scenario.log()
@@ -198,6 +200,7 @@ async def test_purge_waits_for_the_lease_of_a_backup(scenario):
     assert not holders(scenario)
 
 
+@pytest.mark.more
 @archive_test(keys="on")
 async def test_only_admins_erase_and_unfinished_erasures_are_limited(scenario):
     log = await scenario.archive_on()

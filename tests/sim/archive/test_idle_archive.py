@@ -57,6 +57,7 @@ NEEDS = {
 }
 
 
+@pytest.mark.more
 @archive_test(**IDLE)
 async def test_plain_log_with_retention_is_trimmed_and_never_archived(scenario):
     log, files = await started(scenario), scenario.archivers[0].disk.names()
@@ -73,6 +74,7 @@ async def test_plain_log_with_retention_is_trimmed_and_never_archived(scenario):
     ]
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("need", NEEDS)
 @archive_test(**IDLE)
 async def test_request_is_refused_without_an_archiver_and_succeeds_with_one(scenario, need):
@@ -103,6 +105,7 @@ async def test_new_cluster_without_all_features_keeps_its_archive_off(scenario):
         await log.stream("s").delete()
 
 
+@pytest.mark.more
 @idle_site
 async def test_refused_requests_leave_the_archive_idle(site):
     scenario = site.scenario
@@ -145,6 +148,7 @@ async def test_log_that_does_not_fit_is_not_archived(scenario):
     assert await log.archive.is_idle()
 
 
+@pytest.mark.more
 @archive_test(replicas=3, **IDLE)
 async def test_deletion_right_after_a_failover_waits_for_the_archivers(scenario):
     log = await started(scenario)
@@ -152,6 +156,7 @@ async def test_deletion_right_after_a_failover_waits_for_the_archivers(scenario)
     await log.stream("s").delete(timeout=30)
 
 
+@pytest.mark.more
 def test_store_that_is_chosen_while_idle_is_checked_and_used():
     async def body(scenario):
         stores[STORE_URL] = SimObjectStore(scenario)
@@ -167,6 +172,7 @@ def test_store_that_is_chosen_while_idle_is_checked_and_used():
     ArchiveScenario(stores=stores, keys="on", **IDLE).play(body)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("is_idle", [False, True])
 def test_restored_cluster_keeps_the_mode_of_its_backup(is_idle):
     async def write(source):
@@ -266,6 +272,7 @@ async def test_turning_the_archive_on_by_hand_deletes_nothing(site):
     assert (await native.state("Kinesis")).policy == StreamPolicy()
 
 
+@pytest.mark.more
 @idle_site
 async def test_retention_change_by_an_older_gateway_discards_the_stored_policies(site):
     directory, deadline = site.log.directory, site.scenario.deadline()

@@ -107,6 +107,7 @@ def test_restore_equals_the_prefix_on_other_chains(hot_s):
         restored.play(check)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("has_earlier_point", [True, False])
 def test_restored_group_has_no_cursor_above_the_end_and_continues(has_earlier_point):
     async def write(source):
@@ -191,6 +192,7 @@ def test_policies_and_starts_are_restored_and_a_time_undoes_a_deletion():
     assert Restored(source, archivers=2).play(check) == (a, [])
 
 
+@pytest.mark.more
 def test_restore_to_a_time_stops_at_the_first_later_entry():
     async def write(source):
         log, times = await source.log(), []
@@ -287,6 +289,7 @@ def test_kafka_offsets_stay_the_same_when_the_units_evict_between_points():
     Restored(source, 1, **options).play(check)
 
 
+@pytest.mark.more
 def test_trim_that_overtakes_the_backup_is_recorded_as_a_gap():
     async def write(source):
         log = await source.log()
@@ -373,6 +376,7 @@ def test_backup_that_is_interrupted_at_any_write_leaves_a_valid_one():
     Source().play(write)
 
 
+@pytest.mark.more
 def test_second_backup_copies_only_new_entries_and_verify_names_bad_files():
     async def write(source):
         log, objects = await source.log(), source.store.objects

@@ -54,6 +54,7 @@ async def problems(source):
     return [each.name for each in await verify(source.store, catalog, ignore)]
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("count", [2_000, 20_000])
 def test_series_that_drops_and_adds_files_writes_a_few_kilobytes_at_any_size(count):
     files = entry_files(count)
@@ -93,6 +94,7 @@ async def test_memory_does_not_grow_with_indexes_that_each_list_every_file(sourc
     assert peaks[1] < peaks[0] + 2e6
 
 
+@pytest.mark.more
 @backup_test
 async def test_old_backup_is_pruned_rarely_but_at_once_for_a_lower_keep(source):
     with pytest.MonkeyPatch.context() as patch:
@@ -109,6 +111,7 @@ async def test_old_backup_is_pruned_rarely_but_at_once_for_a_lower_keep(source):
     assert {file.name for file in listed} == source.store.objects.keys() - catalog.listing.named
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("is_deleted", [False, True])
 @backup_test
 async def test_bad_list_is_reported_and_the_next_point_is_complete(source, is_deleted):
@@ -125,6 +128,7 @@ async def test_bad_list_is_reported_and_the_next_point_is_complete(source, is_de
     assert objects.keys() >= {*entries}
 
 
+@pytest.mark.more
 @backup_test
 async def test_earlier_version_of_an_index_keeps_its_lists(source):
     for count in range(1, 20):

@@ -32,6 +32,7 @@ async def test_store_that_refuses_deletions_gets_every_point_and_is_asked_once(s
     assert writer.cleanup_error is not None
 
 
+@pytest.mark.more
 @backup_test
 async def test_later_points_of_a_series_list_only_its_indexes(source):
     log, sizes, listed = await source.log(), source.store.sizes, []
@@ -68,6 +69,7 @@ async def test_series_is_continued_although_the_next_one_has_left_its_marker(sou
     assert [*points, await source.back_up()] == await points_of(source)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("series_s", [0, 3600])
 @backup_test
 async def test_second_backup_is_noticed_and_its_point_is_kept(source, series_s):
@@ -78,6 +80,7 @@ async def test_second_backup_is_noticed_and_its_point_is_kept(source, series_s):
     assert [*points, await writer.add_point()] == await points_of(source)
 
 
+@pytest.mark.more
 @backup_test
 async def test_index_that_is_stored_late_hides_no_later_point(source):
     log, objects = await source.log(), source.store.objects

@@ -50,6 +50,7 @@ async def test_two_processes_copy_each_record_once_and_in_order(east, west):
     assert "east.b" in copy.directory.guarded
 
 
+@pytest.mark.more
 @pytest.mark.rule("copies-are-not-copied")
 @two_clusters
 async def test_opposite_mirrors_copy_only_originals(east, west):
@@ -76,6 +77,7 @@ async def test_opposite_mirrors_copy_only_originals(east, west):
         await opened(west, west, None)
 
 
+@pytest.mark.more
 @pytest.mark.rule("gaps-stop")
 @two_clusters
 async def test_trimmed_records_stop_the_mirror_until_they_are_skipped(east, west):
@@ -95,6 +97,7 @@ async def test_trimmed_records_stop_the_mirror_until_they_are_skipped(east, west
     assert [each[1] for each in await contents(await west.log(), ["a"])] == [b"copied", b"kept"]
 
 
+@pytest.mark.more
 @two_clusters
 async def test_opposite_mirrors_continue_after_a_trim_unless_their_cursor_is_gone(east, west):
     log, copy, spec = await east.log(), await west.log(), MirrorSpec(("a",), (), "east.")
@@ -118,6 +121,7 @@ async def test_opposite_mirrors_continue_after_a_trim_unless_their_cursor_is_gon
             await again
 
 
+@pytest.mark.more
 @two_clusters
 async def test_mirror_restarts_and_is_promoted_after_its_target_has_lost_offsets(east, west):
     log, copy, warnings = await east.log(), await west.log(), []
@@ -139,6 +143,7 @@ async def test_mirror_restarts_and_is_promoted_after_its_target_has_lost_offsets
     assert "may repeat records or lack outputs" in group.problem
 
 
+@pytest.mark.more
 @pytest.mark.rule("cursors-behind-outputs", "translate-exactly")
 @two_clusters
 async def test_each_copied_input_has_one_output_after_a_promotion_under_load(east, west):
@@ -174,6 +179,7 @@ async def test_each_copied_input_has_one_output_after_a_promotion_under_load(eas
     assert await copy.table("stock").get("n") == b"%d" % len(inputs)
 
 
+@pytest.mark.more
 @two_clusters
 async def test_monitor_finds_the_last_commit_far_behind_the_tail(east, west):
     log, copy, spec = await east.log(), await west.log(), MirrorSpec(("a",), (), "")
@@ -202,6 +208,7 @@ async def test_monitor_finds_the_last_commit_far_behind_the_tail(east, west):
     assert await phases() == [("east", "promoted", False)]
 
 
+@pytest.mark.more
 @pytest.mark.rule("translate-exactly")
 @two_clusters
 async def test_promoted_queue_skips_no_job_although_the_copies_have_other_slots(east, west):

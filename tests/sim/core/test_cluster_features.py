@@ -112,6 +112,7 @@ async def as_earlier_release(world, monkeypatch):
     return log
 
 
+@pytest.mark.more
 @pytest.mark.rule("features-come-first")
 @pytest.mark.parametrize("is_restored", [False, True])
 @pytest.mark.parametrize("seed", range(12))
@@ -153,6 +154,7 @@ async def test_upgraded_cluster_gets_every_feature_but_no_archive_without_a_sile
     assert not world.leader.process.core.directory.has_policies
 
 
+@pytest.mark.more
 @pytest.mark.rule("features-come-first", "mixed-needs-upgrade")
 @pytest.mark.parametrize("is_first_release", [False, True])
 @pytest.mark.parametrize("remedy", ["stop", "upgrade"])
@@ -212,6 +214,7 @@ async def test_replica_is_admitted_only_with_every_enabled_feature(world):
     assert (await set_goal(cluster, goal, 8.0)).accepted
 
 
+@pytest.mark.more
 @pytest.mark.rule("one-release-apart")
 @cluster_test(units_per_chain=3)
 async def test_old_unit_is_left_out_of_its_chain_until_it_is_upgraded(world, monkeypatch):
@@ -236,6 +239,7 @@ async def test_old_unit_is_left_out_of_its_chain_until_it_is_upgraded(world, mon
     await until(lambda: chain() == {1, 2, 3}, 30)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(("loss", "delay_s"), [(0.0, 0.125), (0.2, 0.1), (0.3, 0.001)])
 @cluster_test()
 async def test_current_server_behind_a_slow_and_lossy_link_is_not_taken_for_old(

@@ -68,6 +68,7 @@ async def test_orders_outlast_the_retention_of_the_log(scenario):
         await orders.execute("1", PLACED)
 
 
+@pytest.mark.more
 @archive_test(idle_archive=True)
 async def test_order_refuses_commands_during_and_after_its_erasure(scenario):
     orders = await opened(scenario, Orders)

@@ -49,6 +49,7 @@ def around_parts(log, before=lambda _: asyncio.sleep(0), after=lambda: asyncio.s
     writer._write_parts = delayed
 
 
+@pytest.mark.more
 @EITHER_PATH
 def test_every_reader_gets_the_joined_record_and_no_part(native_share):
     async def steps(_world, writer, reader):
@@ -180,6 +181,7 @@ def test_timeout_during_the_parts_is_not_appended_and_leaves_no_main_entry(nativ
     run_large(steps, native_share=native_share)
 
 
+@pytest.mark.more
 @pytest.mark.rule("one-large-at-a-time")
 @pytest.mark.parametrize("streams", [None, ["s"]])
 def test_follower_of_a_busy_log_learns_to_wait_for_a_slow_writer(streams):

@@ -106,6 +106,7 @@ async def test_timeout_after_a_downgrade_names_the_leader_until_it_is_upgraded(w
         await log.guarded.find(["t"], world.within(3))
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("release", ["0.2", "0.4"])
 @keyed_test(native_share=0.0)
 async def test_follower_of_an_old_unit_ends_with_an_error(world, monkeypatch, release):

@@ -66,6 +66,7 @@ async def append_and_fail_over(world):
     require_in_order(RETRY.replace("replica", replica), trace)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("native_share", [0, 1])
 def test_append_and_failover_send_the_documented_messages(native_share):
     defaults = SequencerSettings()

@@ -67,6 +67,7 @@ async def assert_recovers(world, log, appended):
     await until(lambda: len(state(world).active.open_segment.chains) == 2, 15)
 
 
+@pytest.mark.more
 @pytest.mark.rule("unsealed-stays-open", "unsealed-returns-in-new-epoch")
 @cluster_test(**TWO_CHAINS)
 async def test_live_chain_serves_appends_and_scans_through_repeated_elections(world):
@@ -243,6 +244,7 @@ def test_unit_of_the_live_chain_stops_and_returns(spares, is_announced):
     ClusterScenario(**TWO_CHAINS, spares=spares).play(test_body)
 
 
+@pytest.mark.more
 @pytest.mark.rule("addresses-differ")
 @cluster_test(**TWO_CHAINS | {"units_per_chain": 1})
 async def test_unit_at_the_address_of_a_dead_one_does_not_answer_for_its_chain(world):

@@ -31,6 +31,7 @@ async def overwrite(log, count):
     return sorted(rows.items())
 
 
+@pytest.mark.more
 @embedded_test()
 async def test_overwritten_table_keeps_its_rows_in_bounded_disk_and_memory(folder):
     log = await folder.log()
@@ -44,6 +45,7 @@ async def test_overwritten_table_keeps_its_rows_in_bounded_disk_and_memory(folde
     assert await log.table("quiet").get("row") == b"first"
 
 
+@pytest.mark.more
 @embedded_test()
 async def test_short_lived_programs_free_space(folder):
     for _ in range(30):
@@ -80,6 +82,7 @@ async def test_plain_log_copies_nothing_and_keeps_its_format(folder):
     assert (folder.segments(), version(folder)) == ([], 2)
 
 
+@pytest.mark.more
 @embedded_test()
 async def test_earlier_folder_is_cleaned_only_on_request(folder):
     await folder.log()
@@ -93,6 +96,7 @@ async def test_earlier_folder_is_cleaned_only_on_request(folder):
     assert (await log.table("t").items(), version(folder)) == (rows, 3)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("has_table", [False, True])
 @embedded_test()
 async def test_deletion_frees_a_full_disk(folder, has_table):
@@ -112,6 +116,7 @@ async def test_deletion_frees_a_full_disk(folder, has_table):
     assert await log.table("t").items() == rows
 
 
+@pytest.mark.more
 @embedded_test()
 async def test_appends_slow_down_for_a_cleaner_that_is_behind(folder):
     log = await folder.log()
@@ -124,6 +129,7 @@ async def test_appends_slow_down_for_a_cleaner_that_is_behind(folder):
         assert folder.size() < 14 * FILE_BYTES
 
 
+@pytest.mark.more
 @embedded_test()
 async def test_transactions_and_readers_are_correct_during_cleaning(folder):
     log = await folder.log()
@@ -197,6 +203,7 @@ async def test_reads_of_a_segment_use_its_index(folder):
     assert [int(each.data) async for each in log.stream("a").scan(key="k2")] == [2, 802]
 
 
+@pytest.mark.more
 @embedded_test()
 async def test_compaction_of_too_many_keys_takes_several_passes(folder, monkeypatch):
     monkeypatch.setattr("corfu.embedded.compaction._KEYS_MAX", 10)
@@ -239,6 +246,7 @@ async def test_damaged_segment_is_a_loss_even_after_a_rewrite(folder, fault):
         assert name not in folder.segments()
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("size", "others"),
     [(10, [bytes(70_000)] * 3), (60_000, [b"b"] * 2 * BLOCK_ROWS_MAX)],

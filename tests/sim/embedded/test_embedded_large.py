@@ -56,6 +56,7 @@ async def test_records_read_alike_from_the_cache_the_journal_and_segments(folder
         log = await folder.log()
 
 
+@pytest.mark.more
 @large_test
 async def test_compaction_erasure_and_trims_remove_the_parts(folder):
     log = await folder.log()

@@ -13,6 +13,7 @@ from tests.sim.members import letters, produce, simulated, supervise
 pytestmark = pytest.mark.rule("crash-counts-alone")
 
 
+@pytest.mark.more
 @simulated
 async def test_record_that_crashes_at_once_is_the_only_dead_letter(log, world):
     await produce(log, range(10), keys=5)

@@ -82,6 +82,7 @@ class Workers:
         )
 
 
+@pytest.mark.more
 @simulated
 async def test_key_has_one_owner_across_partition_counts_streams_and_writers(log, world):
     await shape(log, 2)
@@ -149,6 +150,7 @@ async def test_rolling_upgrade_with_a_backlog_skips_and_repeats_nothing(log, wor
     assert workers.is_ordered(range(200), 10)
 
 
+@pytest.mark.more
 @pytest.mark.rule("one-owner-below-barrier")
 @simulated
 async def test_backlog_under_stored_slots_has_one_owner_and_keeps_key_order(log, world):
@@ -170,6 +172,7 @@ async def test_backlog_under_stored_slots_has_one_owner_and_keeps_key_order(log,
     assert workers.is_ordered([*backlog, *range(60, 90)], 3)
 
 
+@pytest.mark.more
 @pytest.mark.rule("legacy-needs-stored")
 @simulated
 async def test_legacy_member_alone_continues_from_the_lowest_cursor(log, world):
@@ -215,6 +218,7 @@ async def test_group_maps_by_key_while_a_replica_is_down(log, world):
     await workers.stop()
 
 
+@pytest.mark.more
 @simulated
 async def test_skip_uses_the_slot_of_the_key_and_an_older_tool_is_refused(log, world):
     await shape(log, 1)

@@ -23,6 +23,7 @@ async def reset(log, to):
     assert isinstance(answer, GroupDone)
 
 
+@pytest.mark.more
 @simulated
 async def test_record_at_which_a_loop_exits_is_redelivered_unless_done(log, world):
     await produce(log, range(6), keys=3)
@@ -73,6 +74,7 @@ async def test_members_that_come_and_go_with_many_in_progress_process_nothing_tw
         assert fences == sorted(fences)
 
 
+@pytest.mark.more
 @simulated
 async def test_handler_that_raises_ends_run_after_the_others_and_is_not_done(log, world):
     await produce(log, range(4), keys=2)
@@ -87,6 +89,7 @@ async def test_handler_that_raises_ends_run_after_the_others_and_is_not_done(log
     assert await rest(log) == [0, 2, 3]
 
 
+@pytest.mark.more
 @simulated
 async def test_record_that_fails_every_try_is_dead_lettered_and_its_slot_continues(log, world):
     positions, tried = await produce(log, range(2)), []
@@ -128,6 +131,7 @@ async def test_reset_while_running_redelivers_records_under_a_higher_fence(log, 
     assert changes[1][2] >= positions[1]
 
 
+@pytest.mark.more
 @simulated
 async def test_stuck_handler_is_cancelled_when_its_record_is_skipped(log, world):
     positions = await produce(log, range(2))
@@ -143,6 +147,7 @@ async def test_stuck_handler_is_cancelled_when_its_record_is_skipped(log, world)
     assert await rest(log) == []
 
 
+@pytest.mark.more
 @simulated
 async def test_cancelled_run_gives_its_records_back(log, world):
     await produce(log, range(3), keys=3)
@@ -152,6 +157,7 @@ async def test_cancelled_run_gives_its_records_back(log, world):
     assert await rest(log) == [0]
 
 
+@pytest.mark.more
 @simulated
 async def test_cursor_below_the_trim_mark_is_an_error_or_skipped(log, world):
     assert await rest(log) == []
@@ -163,6 +169,7 @@ async def test_cursor_below_the_trim_mark_is_an_error_or_skipped(log, world):
     assert await rest(log, on_trimmed="skip") == [1]
 
 
+@pytest.mark.more
 @simulated
 async def test_member_that_is_cut_off_stops_with_its_lease_and_comes_back(log, world):
     await produce(log, range(3))
@@ -194,6 +201,7 @@ async def test_log_that_is_closed_ends_the_loop(log, world):
     await closing
 
 
+@pytest.mark.more
 @simulated
 async def test_start_counts_for_the_first_member_only(log, world):
     await produce(log, [0])
@@ -221,6 +229,7 @@ async def test_invalid_arguments_are_reported(log, world):
         await member.__aenter__()
 
 
+@pytest.mark.more
 @simulated
 async def test_stop_releases_idle_slots_at_once_and_a_busy_one_after_its_record(log, world):
     await produce(log, range(2))

@@ -14,6 +14,7 @@ def numbers(batch):
     return [int(record.data) for record in batch]
 
 
+@pytest.mark.more
 @simulated
 async def test_batch_is_done_only_when_the_next_is_requested(log, world):
     await produce(log, range(100), keys=7)
@@ -33,6 +34,7 @@ async def test_batch_is_done_only_when_the_next_is_requested(log, world):
     assert await rest(log) == list(range(70, 100))
 
 
+@pytest.mark.more
 @simulated
 async def test_batch_waits_to_fill_and_a_cancelled_wait_loses_nothing(log, world):
     async with join(log, idle_timeout=0.5) as member:
@@ -52,6 +54,7 @@ async def test_batch_waits_to_fill_and_a_cancelled_wait_loses_nothing(log, world
                 member.batches(**wrong)
 
 
+@pytest.mark.more
 @simulated
 async def test_idle_timeout_ends_run_only_when_all_workers_are_idle(log, world):
     await produce(log, [0])
@@ -69,6 +72,7 @@ async def test_idle_timeout_ends_run_only_when_all_workers_are_idle(log, world):
         assert [*seen, *numbers([record async for record in member])] == [0, 1, 2]
 
 
+@pytest.mark.more
 @simulated
 async def test_failing_batch_is_retried_and_only_its_bad_records_are_dead_letters(log, world):
     await produce(log, range(60), keys=5)
@@ -90,6 +94,7 @@ async def test_failing_batch_is_retried_and_only_its_bad_records_are_dead_letter
     assert (calls.count([23]), len(calls) < 25) == (2, True)
 
 
+@pytest.mark.more
 @simulated
 async def test_skip_cancels_a_stuck_batch_and_its_other_records_are_redelivered(log, world):
     position = (await produce(log, range(6), keys=3))[1]

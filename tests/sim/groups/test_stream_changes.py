@@ -48,6 +48,7 @@ async def consume(log, kind, streams, **options):
         return await drain(consumer)
 
 
+@pytest.mark.more
 @on_both
 async def test_each_stream_continues_where_it_was_left(place, log):
     for appended, streams, expected in (
@@ -108,6 +109,7 @@ async def test_removed_stream_keeps_delays_tries_cancellations_and_replays(place
         assert await drain(queue) == "b3"
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("commits", range(7))
 @embedded_test()
 async def test_interrupted_change_is_completed_by_any_worker(folder, monkeypatch, commits):
@@ -132,6 +134,7 @@ async def test_interrupted_change_is_completed_by_any_worker(folder, monkeypatch
     assert await consume(await folder.log(), "queue", "abc") == "b2 b3 c1"
 
 
+@pytest.mark.more
 @on_both
 async def test_process_stays_exactly_once_if_cursors_were_not_stored(place, log):
     def copy(tx, record):

@@ -106,6 +106,7 @@ async def refusal_of(client, token):
     return last.error_message
 
 
+@pytest.mark.more
 @simulated()
 async def test_kafka_refuses_invalid_tokens_with_the_reason(world):
     site = await KafkaSite(world).start()
@@ -121,6 +122,7 @@ async def test_kafka_refuses_invalid_tokens_with_the_reason(world):
     assert (await site.log_in("boss")).connection.session.role is Role.ADMIN
 
 
+@pytest.mark.more
 @simulated()
 async def test_kafka_login_expires_unless_the_same_name_reauthenticates(world):
     site = await KafkaSite(world).start()
@@ -141,6 +143,7 @@ async def test_kafka_login_expires_unless_the_same_name_reauthenticates(world):
     ]
 
 
+@pytest.mark.more
 @simulated()
 async def test_kafka_logins_have_the_rights_quota_and_revocation_of_their_key(world):
     site = await KafkaSite(world).start()
@@ -165,6 +168,7 @@ async def test_kafka_logins_have_the_rights_quota_and_revocation_of_their_key(wo
     assert "revoked" in await refusal_of(site.connect(), site.issuer.token("ads"))
 
 
+@pytest.mark.more
 @simulated()
 async def test_kafka_certificate_logs_in_only_if_enabled_valid_and_without_sasl(world):
     site = await KafkaSite(world).start()
@@ -189,6 +193,7 @@ async def test_kafka_certificate_logs_in_only_if_enabled_valid_and_without_sasl(
     assert [await is_served(each) for each in (client, site.connect(shop))] == [False, False]
 
 
+@pytest.mark.more
 @simulated()
 async def test_kafka_without_a_leader_reauthenticates_and_does_not_refuse_logins(world):
     site = await KafkaSite(world).start()
@@ -327,6 +332,7 @@ async def test_pulsar_connection_lasts_while_it_gets_new_tokens_and_its_key_is_v
     assert all(client.connection.session.login_expiry.done() for client, *_ in cases)
 
 
+@pytest.mark.more
 @simulated()
 async def test_each_issuer_has_its_own_rules_and_cannot_extend_anothers_login(world):
     site = await KafkaSite(world).start()

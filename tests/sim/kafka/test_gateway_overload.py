@@ -101,6 +101,7 @@ async def test_kinesis_builds_a_few_events_per_turn(scenario, monkeypatch):
     assert max(pages) <= 12 < 40 <= sum(pages)
 
 
+@pytest.mark.more
 @scenario_test(2)
 async def test_metadata_encodes_a_topic_again_only_after_a_change(scenario, monkeypatch):
     async def leaders():

@@ -28,6 +28,7 @@ from tests.sim.kafka_admin import (
 )
 
 
+@pytest.mark.more
 @scenario_test(gateways=3)
 async def test_metadata_is_the_same_everywhere_and_follows_deaths_and_stops(scenario):
     topic_id = await scenario.create("t", 12)
@@ -54,6 +55,7 @@ async def test_metadata_is_the_same_everywhere_and_follows_deaths_and_stops(scen
             await scenario.settled()
 
 
+@pytest.mark.more
 @scenario_test(gateways=2)
 async def test_topic_is_auto_created_once_and_only_for_a_writer_that_allows_it(scenario):
     reader = scenario.gateways[0].connect(role=Role.READER)
@@ -67,6 +69,7 @@ async def test_topic_is_auto_created_once_and_only_for_a_writer_that_allows_it(s
     assert [len((await scenario.ask(about(), version)).topics) for version in (0, 1)] == [1, 0]
 
 
+@pytest.mark.more
 @scenario_test(defaults=TopicDefaults(partitions=7, auto_create=False))
 async def test_defaults_are_used_and_reported(scenario):
     assert codes((await scenario.ask(about("t", make=True))).topics) == [
@@ -79,6 +82,7 @@ async def test_defaults_are_used_and_reported(scenario):
     assert await configs(scenario, "2", ConfigResourceType.BROKER) is Code.INVALID_REQUEST
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_create_topics_validates_each_topic_separately(scenario):
     await (await scenario.log()).stream("native").append(b"x")
@@ -108,6 +112,7 @@ async def test_create_topics_validates_each_topic_separately(scenario):
     assert codes((await scenario.ask(flood)).topics) == [Code.POLICY_VIOLATION] * 10
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_delete_topics_by_an_old_id_spares_the_recreated_topic(scenario):
     old = await scenario.create("t")
@@ -121,6 +126,7 @@ async def test_delete_topics_by_an_old_id_spares_the_recreated_topic(scenario):
         assert (codes(reply.responses), await names(scenario)) == ([code], left)
 
 
+@pytest.mark.more
 @scenario_test(gateways=2)
 async def test_configs_altered_at_one_gateway_are_reported_by_another(scenario):
     await scenario.create("t", configs={"segment.ms": "5", "flush.ms": "6"})
@@ -155,6 +161,7 @@ async def test_configs_altered_at_one_gateway_are_reported_by_another(scenario):
     )
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_retention_reads_back_as_set_or_as_the_logs_and_excludes_compaction(scenario):
     await scenario.create("t", configs={"retention.ms": "5"})
@@ -165,6 +172,7 @@ async def test_retention_reads_back_as_set_or_as_the_logs_and_excludes_compactio
     assert await alter(scenario, "t", ("cleanup.policy", SET, "compact")) is Code.POLICY_VIOLATION
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_unreachable_cluster_never_makes_a_topic_unknown(scenario):
     await scenario.create("t")
@@ -175,6 +183,7 @@ async def test_unreachable_cluster_never_makes_a_topic_unknown(scenario):
         await configs(scenario, "u")
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_broker_configs_read_back_as_set_or_are_refused(scenario):
     broker = ConfigResourceType.BROKER
@@ -216,6 +225,7 @@ async def held(scenario, partition):
     return found
 
 
+@pytest.mark.more
 @scenario_test(gateways=3)
 async def test_more_partitions_move_no_record_and_no_leader_and_native_keys_follow(scenario):
     await scenario.create("t", 3)
@@ -241,6 +251,7 @@ async def test_more_partitions_move_no_record_and_no_leader_and_native_keys_foll
         assert await held(scenario, number) == [*share(number, 3), *share(number, 7), b"last"]
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("remembered", [True, False])
 @scenario_test(gateways=2)
 async def test_more_partitions_keep_their_records_when_the_command_is_trimmed(scenario, remembered):
@@ -265,6 +276,7 @@ async def test_more_partitions_keep_their_records_when_the_command_is_trimmed(sc
     assert [await held(scenario, number) for number in range(8)] == [[b"kept"]] * 8
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_many_topics_at_once_do_not_flood_the_sequencer(scenario, monkeypatch):
     directory = scenario.gateways[0].gateway.broker.log.directory
@@ -291,6 +303,7 @@ async def test_many_topics_at_once_do_not_flood_the_sequencer(scenario, monkeypa
     assert counts["names"] < 1000
 
 
+@pytest.mark.more
 @scenario_test(gateways=2)
 async def test_log_dirs_count_each_partition_once_without_what_is_trimmed(scenario):
     await scenario.create("t", 2)

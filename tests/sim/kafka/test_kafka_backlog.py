@@ -29,6 +29,7 @@ async def consume_after_restart(scenario, monkeypatch):
     return await consume(scenario), sizes
 
 
+@pytest.mark.more
 @scenario_test(chains=2)
 async def test_batches_that_share_entries_are_read_alone(scenario, monkeypatch):
     await scenario.create("t")
@@ -46,6 +47,7 @@ async def test_batches_that_share_entries_are_read_alone(scenario, monkeypatch):
     assert COUNT * len(batch(0)) < sum(sizes) < 2 * COUNT * len(batch(0))
 
 
+@pytest.mark.more
 @scenario_test(chains=1)
 async def test_scattered_native_entries_are_read_together(scenario, monkeypatch):
     await scenario.create("t")
@@ -58,6 +60,7 @@ async def test_scattered_native_entries_are_read_together(scenario, monkeypatch)
     assert 0 < len(sizes) <= 5
 
 
+@pytest.mark.more
 @scenario_test(chains=1, settings=BrokerSettings(page_extents=7))
 async def test_index_pages_are_read_together(scenario, monkeypatch):
     await scenario.create("t")
@@ -68,6 +71,7 @@ async def test_index_pages_are_read_together(scenario, monkeypatch):
     assert len(sizes) <= 4
 
 
+@pytest.mark.more
 @pytest.mark.skipif(native() is None, reason="needs the compiled path")
 @pytest.mark.parametrize("bursts_fail", [False, True])
 @scenario_test(chains=1, native_share=1.0)

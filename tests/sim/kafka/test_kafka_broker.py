@@ -144,6 +144,7 @@ def simulated(steps):
     return test
 
 
+@pytest.mark.more
 @simulated
 async def test_gateway_that_stops_hands_over_at_once_and_gets_its_id_back(world, log, a):
     b = await start(world, "b", 512)
@@ -159,6 +160,7 @@ async def test_gateway_that_stops_hands_over_at_once_and_gets_its_id_back(world,
     await agree(again, b)
 
 
+@pytest.mark.more
 @simulated
 async def test_writes_of_a_resumed_frozen_gateway_have_no_effect(world, log, a):
     topic = a.broker.state.topic("t")
@@ -176,6 +178,7 @@ async def test_writes_of_a_resumed_frozen_gateway_have_no_effect(world, log, a):
     assert [record.data async for record in log.scan(raw=True)].count(b"batch") == 1
 
 
+@pytest.mark.more
 @simulated
 async def test_node_id_of_a_living_gateway_is_refused_and_a_frozen_one_loses_it(world, log, a):
     with pytest.raises(UsageError, match="another gateway runs as node 1, at a:9092"):
@@ -193,6 +196,7 @@ async def test_node_id_of_a_living_gateway_is_refused_and_a_frozen_one_loses_it(
         await b.task
 
 
+@pytest.mark.more
 @simulated
 async def test_trim_under_a_running_gateway_changes_nothing(world, log, a):
     await log.trim(await log.tail())
@@ -201,6 +205,7 @@ async def test_trim_under_a_running_gateway_changes_nothing(world, log, a):
     assert (b.ends(), b.broker.state.topic("t").configs) == ([7], {"a": "b"})
 
 
+@pytest.mark.more
 @simulated
 async def test_trim_after_a_release_makes_offsets_jump_above_all_reported(world, log, a):
     assert await a.produce(5000) == 7
@@ -213,6 +218,7 @@ async def test_trim_after_a_release_makes_offsets_jump_above_all_reported(world,
     await agree(a, b)
 
 
+@pytest.mark.more
 @simulated
 async def test_command_longer_than_an_entry_is_applied_whole(world, log, a):
     await configure_topic(a.broker, a.broker.state.topic("t"), {"a": None, "c": "d" * 9000})
@@ -220,6 +226,7 @@ async def test_command_longer_than_an_entry_is_applied_whole(world, log, a):
     assert b.broker.state.topic("t").configs == {"c": "d" * 9000}
 
 
+@pytest.mark.more
 @simulated
 async def test_native_streams_are_topics_until_deleted_and_restart_when_recreated(world, log, a):
     await log.stream("empty").create()
@@ -238,6 +245,7 @@ async def test_native_streams_are_topics_until_deleted_and_restart_when_recreate
     assert [a.broker.state.topic_by_id(each.id) for each in (old, new)] == [None, new]
 
 
+@pytest.mark.more
 @simulated
 async def test_entry_lost_after_one_gateway_counted_it_changes_no_offset(world, log, a):
     b = Process(world, "b")
@@ -250,6 +258,7 @@ async def test_entry_lost_after_one_gateway_counted_it_changes_no_offset(world, 
     assert (b.broker.state.era, b.ends()) == (2, [7])
 
 
+@pytest.mark.more
 @simulated
 async def test_entry_lost_with_all_gateways_that_counted_it_moves_later_offsets_above_the_floor(
     world, log, a
@@ -267,6 +276,7 @@ async def test_entry_lost_with_all_gateways_that_counted_it_moves_later_offsets_
     assert b.broker.state.topic("t").configs == {"a": "b"}
 
 
+@pytest.mark.more
 @simulated
 async def test_trim_ahead_of_all_gateways_keeps_the_most_advanced_state(world, log, a):
     b = await start(world, "b", 512)
@@ -281,6 +291,7 @@ async def test_trim_ahead_of_all_gateways_keeps_the_most_advanced_state(world, l
     assert (b.ends(), b.broker.state.topic("t").configs) == ([SETTINGS.floor_step], {"a": "c"})
 
 
+@pytest.mark.more
 @simulated
 async def test_checkpoint_torn_by_a_crash_is_not_read(world, log, a):
     await configure_topic(a.broker, a.broker.state.topic("t"), {"c": "d" * 20_000})
@@ -292,6 +303,7 @@ async def test_checkpoint_torn_by_a_crash_is_not_read(world, log, a):
     assert (b.ends(), len(b.broker.state.topic("t").configs)) == ([7], 2)
 
 
+@pytest.mark.more
 @simulated
 async def test_idle_gateway_appends_only_what_keeps_it_ahead_of_retention(world, log, a):
     await asyncio.sleep(3)
@@ -333,6 +345,7 @@ async def test_append_with_unknown_outcome_is_applied_exactly_once(world, log, a
     assert (a.ends(), a.broker.state.topic("t").configs) == ([9], {"a": "new"})
 
 
+@pytest.mark.more
 @simulated
 async def test_malformed_entries_are_skipped_and_a_newer_level_stops_the_gateway(world, log, a):
     notes = encode_headers([Label(a.broker.state.streams.notes)])
@@ -354,6 +367,7 @@ async def test_malformed_entries_are_skipped_and_a_newer_level_stops_the_gateway
         await a.task
 
 
+@pytest.mark.more
 @simulated
 async def test_compacted_topics_and_retention_are_mutually_exclusive(world, log, a):
     compact, deadline = {"cleanup.policy": "compact"}, log.endpoint.now() + 60
@@ -372,6 +386,7 @@ async def test_compacted_topics_and_retention_are_mutually_exclusive(world, log,
     assert refused.value.code is Code.POLICY_VIOLATION
 
 
+@pytest.mark.more
 @simulated
 async def test_topic_made_at_two_gateways_at_once_has_the_shape_of_the_first(world, log, a):
     b = await start(world, "b", 512)
@@ -382,6 +397,7 @@ async def test_topic_made_at_two_gateways_at_once_has_the_shape_of_the_first(wor
     assert log.directory.shapes["n"].partitions == len(made.partitions)
 
 
+@pytest.mark.more
 @simulated
 async def test_read_only_replayer_has_the_state_after_a_trim(world, log, a):
     await log.trim(await log.tail())
@@ -392,6 +408,7 @@ async def test_read_only_replayer_has_the_state_after_a_trim(world, log, a):
     following.cancel()
 
 
+@pytest.mark.more
 @simulated
 async def test_large_state_is_not_rewritten_for_a_few_changes(world, log, a):
     await configure_topic(a.broker, a.broker.state.topic("t"), {"c": "d" * 20_000})
@@ -402,6 +419,7 @@ async def test_large_state_is_not_rewritten_for_a_few_changes(world, log, a):
     assert await log.tail() == tail + 1
 
 
+@pytest.mark.more
 @simulated
 async def test_malformed_checkpoint_is_an_error_until_a_gateway_writes_the_next(world, log, a):
     offset = (await log.append(b"no checkpoint")).offset
@@ -420,6 +438,7 @@ async def test_topic_beyond_the_total_partition_limit_is_refused(world, log, a):
     assert len(a.broker.state.topics) == 2
 
 
+@pytest.mark.more
 @simulated
 async def test_gateway_reads_awaited_entries_immediately_and_others_rarely(world, log, a):
     b = await start(world, "b", 512)
@@ -443,6 +462,7 @@ async def test_gateway_reads_awaited_entries_immediately_and_others_rarely(world
         assert leader.ends() == [7 + count + number]
 
 
+@pytest.mark.more
 @simulated
 async def test_many_new_topics_ask_the_directory_a_few_at_a_time(world, log, a):
     ask, steps = a.log.directory.ask, []

@@ -36,6 +36,7 @@ async def partitions_with_records(line, partitions, bytes_max=1 << 20, wait_ms=5
     return {each.partition_index for each in response.responses[0].partitions if each.records}
 
 
+@pytest.mark.more
 @pytest.mark.usefixtures("busy")
 @pytest.mark.parametrize("partitions", [3, 20])
 @scenario_test()
@@ -62,6 +63,7 @@ async def test_serial_producer_backlog_and_single_partition_do_not_wait(scenario
         assert await partitions_with_records(line, 1) == {0}
 
 
+@pytest.mark.more
 @pytest.mark.usefixtures("busy")
 @scenario_test()
 async def test_batches_that_arrive_behind_an_entry_in_flight_share_the_next(scenario):

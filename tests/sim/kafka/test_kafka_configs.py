@@ -38,6 +38,7 @@ async def copy(scenario, name, given):
     return f"{name}-copy"
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("write", [replace_all, set_each, copy])
 @scenario_test()
 async def test_written_back_description_changes_one_config_and_pins_no_retention(scenario, write):
@@ -54,6 +55,7 @@ async def test_written_back_description_changes_one_config_and_pins_no_retention
         assert (await values(scenario, written))["retention.ms"] == f"{next_retention_s}000"
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_retention_that_is_set_on_purpose_is_stored_and_survives_a_write_back(scenario):
     await scenario.create("created", configs={"retention.ms": "-1"})
@@ -66,6 +68,7 @@ async def test_retention_that_is_set_on_purpose_is_stored_and_survives_a_write_b
         assert await own_values(scenario, name) == {"retention.ms": "-1"}
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_every_numeric_config_reads_back_as_set_or_is_refused(scenario):
     await scenario.create("t")

@@ -25,6 +25,7 @@ async def auto_create(asker, *topics):
     return codes((await asker.ask(about(*topics, make=True))).topics)
 
 
+@pytest.mark.more
 @scenario_test(gateways=2)
 async def test_refused_topic_is_auto_created_by_no_gateway_even_after_restarts(scenario):
     await (await scenario.log()).directory.set_retention(60, 0, scenario.loop.time() + 10)
@@ -47,6 +48,7 @@ async def test_refused_topic_is_auto_created_by_no_gateway_even_after_restarts(s
     assert stored == {"no-auto-create": {"large": "", "compacted": "", "wide": ""}}
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_topic_is_auto_created_after_a_validation_or_once_it_has_existed(scenario):
     await create(scenario, New("validated", 0, 1), validate_only=True)
@@ -58,6 +60,7 @@ async def test_topic_is_auto_created_after_a_validation_or_once_it_has_existed(s
     assert await auto_create(scenario, "validated", "created", "native") == [Code.NONE] * 3
 
 
+@pytest.mark.more
 @scenario_test(gateways=2)
 async def test_auto_creation_does_not_overtake_a_request_for_many_topics(scenario):
     first, second = (host.connect() for host in scenario.gateways)

@@ -72,6 +72,7 @@ async def produce_across_topic_changes(scenario):
     return results, labels
 
 
+@pytest.mark.more
 def test_results_and_labels_equal_those_of_the_python_fallback(monkeypatch):
     accepted, apply = [], LogWriter.apply_accepted
     monkeypatch.setattr(LogWriter, "apply_accepted", lambda *given: accepted.append(apply(*given)))
@@ -137,6 +138,7 @@ async def test_closing_connection_answers_its_direct_produce_first(scenario):
     assert line.is_closing()
 
 
+@pytest.mark.more
 @scenario_test(2)
 async def test_cached_routes_end_with_the_leadership_of_their_partitions(scenario):
     await scenario.create("t", 2)
@@ -153,6 +155,7 @@ async def test_cached_routes_end_with_the_leadership_of_their_partitions(scenari
     assert len(await natively(scenario)) == 3
 
 
+@pytest.mark.more
 @scenario_test(settings=BrokerSettings(floor_step=4))
 async def test_no_offset_above_the_floor_is_acknowledged(scenario):
     await scenario.create("t")

@@ -24,6 +24,7 @@ def sessions_of(scenario):
     return scenario.gateways[0].gateway._routes[m.FetchRequest][0].__self__._sessions
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_incremental_response_lists_only_the_changed_partitions(scenario):
     await scenario.create("t", 3)
@@ -124,6 +125,7 @@ async def test_large_min_bytes_does_not_delay_a_backlog(scenario):
         assert len(batches_in(await asyncio.wait_for(fetched, 1))) == 2
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("has_fast_path", [False, True] if native() else [False])
 @scenario_test()
 async def test_empty_fetch_is_dispatched_only_after_a_change(scenario, has_fast_path):

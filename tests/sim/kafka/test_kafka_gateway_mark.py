@@ -70,6 +70,7 @@ async def delete(scenario, name):
     return (await scenario.ask(request)).responses[0]
 
 
+@pytest.mark.more
 @pytest.mark.rule("mark-is-checked")
 @archive_test(gateways=1, keys="on")
 async def test_unmarked_gateway_serves_but_changes_no_policy_of_a_managed_stream(scenario):

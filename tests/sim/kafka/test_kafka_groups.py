@@ -152,6 +152,7 @@ async def test_stable_group_is_described_and_its_heartbeats_append_nothing(scena
     assert [await b.sync(), await a.heartbeat(), applied] == [b"B", Code.NONE, []]
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("instance", [None, "A"])
 @scenario_test()
 async def test_members_that_start_together_share_the_first_rebalance(scenario, instance):
@@ -170,6 +171,7 @@ async def test_group_can_be_deleted_the_moment_its_last_session_ends(scenario):
     assert not (await scenario.ask(m.DeleteGroupsRequest(["g"]))).results[0].error_code
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_silent_member_is_dropped_when_its_session_ends(scenario):
     a, b = await pair(scenario)
@@ -179,6 +181,7 @@ async def test_silent_member_is_dropped_when_its_session_ends(scenario):
     assert await b.heartbeat() is Code.UNKNOWN_MEMBER_ID
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(("instance", "members"), [(None, 1), ("B", 2)])
 @scenario_test()
 async def test_member_that_does_not_join_in_time_is_dropped_unless_static(
@@ -191,6 +194,7 @@ async def test_member_that_does_not_join_in_time_is_dropped_unless_static(
     assert len((await joining).members) == members
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_leader_that_never_assigns_is_dropped(scenario):
     a, b = await pair(scenario)
@@ -201,6 +205,7 @@ async def test_leader_that_never_assigns_is_dropped(scenario):
     assert (await b.join()).leader == b.id
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("version", [5, 9])
 @scenario_test()
 async def test_static_leader_restarts_unnoticed_and_fences_its_last_process(scenario, version):
@@ -238,6 +243,7 @@ async def test_metadata_larger_than_an_entry_is_kept(scenario):
 # Changes of coordinator.
 
 
+@pytest.mark.more
 @scenario_test(gateways=2)
 async def test_new_coordinator_continues_without_a_rebalance(scenario):
     await scenario.create("t")
@@ -248,6 +254,7 @@ async def test_new_coordinator_continues_without_a_rebalance(scenario):
     assert await offsets(scenario) == {"t": [7]}
 
 
+@pytest.mark.more
 @scenario_test(gateways=2)
 async def test_new_coordinator_expires_sessions_without_a_request(scenario):
     await pair(scenario)
@@ -256,6 +263,7 @@ async def test_new_coordinator_expires_sessions_without_a_request(scenario):
     assert await listed(scenario) == [("classic", "Empty")]
 
 
+@pytest.mark.more
 @scenario_test(gateways=2)
 async def test_rebalance_continues_at_the_next_coordinator(scenario):
     a, b = await pair(scenario)
@@ -267,6 +275,7 @@ async def test_rebalance_continues_at_the_next_coordinator(scenario):
     assert a.epoch == b.epoch == 3
 
 
+@pytest.mark.more
 @scenario_test(gateways=2)
 async def test_commit_at_a_coordinator_that_was_frozen_does_not_count(scenario):
     await scenario.create("t")
@@ -281,6 +290,7 @@ async def test_commit_at_a_coordinator_that_was_frozen_does_not_count(scenario):
     assert await offsets(scenario) == {"t": [2]}
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_isolated_coordinator_redirects_members_and_drops_none(scenario):
     a, _ = await pair(scenario)
@@ -294,6 +304,7 @@ async def test_isolated_coordinator_redirects_members_and_drops_none(scenario):
     assert await a.stay(3) is Code.NONE
 
 
+@pytest.mark.more
 @scenario_test(gateways=2)
 async def test_offset_fetch_never_gets_an_error_after_which_librdkafka_hangs(scenario):
     await scenario.create("t")
@@ -327,6 +338,7 @@ async def test_failed_command_rolls_back_later_decisions(scenario):
     assert await b.sync() == b"B"
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_sessions_do_not_end_while_members_wait_for_the_log(scenario):
     await scenario.create("t")
@@ -420,6 +432,7 @@ async def test_group_has_lag_and_is_forgotten_once_its_place_is_gone(scenario):
 # group.protocol=consumer. tests/exhaustive covers all orders of events.
 
 
+@pytest.mark.more
 @scenario_test(gateways=2)
 async def test_partition_moves_once_it_is_released_also_across_coordinators(scenario):
     t = await scenario.create("t", 2)
@@ -450,6 +463,7 @@ async def test_member_that_does_not_release_in_time_is_dropped(scenario):
     assert [await a.beat(), await b.beat()] == [Code.UNKNOWN_MEMBER_ID, {t: [0, 1]}]
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_static_member_keeps_its_partitions_for_the_session_that_is_set(scenario):
     t = await scenario.create("t")
@@ -475,6 +489,7 @@ async def test_static_member_keeps_its_partitions_for_the_session_that_is_set(sc
         await configure(scenario, "consumer.session.timeout.ms", None)
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_regex_follows_the_topics_that_match_it_whole(scenario):
     first, a = await scenario.create("t1"), Program(scenario, id_="a")
@@ -559,6 +574,7 @@ async def test_commit_that_equals_only_a_stale_offset_is_not_acknowledged(scenar
     assert (await a.commit(5), await offsets(scenario)) == (Code.NONE, {"t": [5]})
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_requests_of_lost_connections_do_not_accumulate_in_an_outage(scenario):
     await scenario.create("t")

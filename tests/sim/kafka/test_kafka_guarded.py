@@ -36,6 +36,7 @@ async def rows(scenario, topic):
     return found
 
 
+@pytest.mark.more
 @scenario_test(2, settings=BrokerSettings(initial_level=2))
 async def test_gateways_agree_on_records_from_before_the_level_was_raised(scenario):
     log = await scenario.log()

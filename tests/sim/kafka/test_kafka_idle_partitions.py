@@ -157,6 +157,7 @@ async def test_waiting_fetch_ends_when_idle_partitions_get_another_leader(scenar
     assert codes == {Code.NOT_LEADER_OR_FOLLOWER}
 
 
+@pytest.mark.more
 @scenario_test(gateways=2, settings=ALWAYS_WIDE)
 async def test_isolated_gateway_redirects_the_consumers_of_idle_partitions(scenario):
     await scenario.create("t")

@@ -59,6 +59,7 @@ async def values(scenario):
     return [(each.offset, each.value) for each in await consume(scenario)]
 
 
+@pytest.mark.more
 @scenario_test(**REAL)
 async def test_default_limit_is_that_of_kafka(scenario):
     await scenario.create("t")
@@ -79,6 +80,7 @@ async def test_batch_of_16_mib_is_the_largest(scenario):
     assert fetched.value == native.data == bytes(LARGE_BYTES_MAX - 74)
 
 
+@pytest.mark.more
 @scenario_test(settings=LEVEL_1, client=CLIENT, **REAL)
 async def test_large_appends_are_refused_with_advice_until_the_upgrade(scenario):
     await scenario.create("t")
@@ -95,6 +97,7 @@ async def test_large_appends_are_refused_with_advice_until_the_upgrade(scenario)
     assert len(await main_entries(log)) == 1
 
 
+@pytest.mark.more
 @scenario_test(2, **SMALL)
 async def test_large_and_small_batches_keep_their_order_and_are_stored_once(scenario):
     await scenario.create("t")
@@ -112,6 +115,7 @@ async def test_large_and_small_batches_keep_their_order_and_are_stored_once(scen
     assert [each.data for each in await natively(scenario)] == expected
 
 
+@pytest.mark.more
 @scenario_test(**SMALL)
 async def test_large_batches_of_a_transaction_are_copied_only_if_it_commits(scenario):
     producer = await transactions.started(scenario)
@@ -124,6 +128,7 @@ async def test_large_batches_of_a_transaction_are_copied_only_if_it_commits(scen
     assert len(await main_entries(await scenario.log())) == 3
 
 
+@pytest.mark.more
 @scenario_test(**SMALL)
 async def test_native_large_append_is_fetched_with_its_keys_beside_small_entries(scenario):
     await scenario.create("t")
@@ -140,6 +145,7 @@ async def test_native_large_append_is_fetched_with_its_keys_beside_small_entries
     ]
 
 
+@pytest.mark.more
 @scenario_test(**SMALL)
 async def test_consumers_skip_a_batch_with_a_lost_part(scenario, caplog):
     await scenario.create("t")
@@ -171,6 +177,7 @@ async def test_consumers_skip_native_entries_whose_contents_are_malformed(scenar
     assert await values(scenario) == [(3, b"after")]
 
 
+@pytest.mark.more
 @scenario_test(settings=LEVEL_1, client=CLIENT)
 async def test_large_append_before_the_upgrade_is_never_counted(scenario, monkeypatch):
     monkeypatch.setattr(partitions, "PAGE_EXTENTS_MAX", 3)
@@ -207,6 +214,7 @@ async def test_refused_batch_with_acks_0_drops_no_later_batch(scenario, caplog):
     assert "dropped a batch with acks=0" in caplog.text
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_producer_continues_after_refused_first_batches_even_with_a_new_leader(scenario):
     await scenario.create("t", configs={"max.message.bytes": "200"})

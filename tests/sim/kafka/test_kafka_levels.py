@@ -58,6 +58,7 @@ def test_cluster_without_gateways_needs_no_upgrade():
     play(world, main())
 
 
+@pytest.mark.more
 @scenario_test(2, settings=LEVEL_1)
 async def test_upgrade_is_refused_while_an_old_gateway_runs(scenario):
     log, old_log = await scenario.log(), await scenario.log()
@@ -79,6 +80,7 @@ async def test_upgrade_is_refused_while_an_old_gateway_runs(scenario):
     assert (await raise_level(log, 0), await log.tail()) == (LATEST_LEVEL, tail)
 
 
+@pytest.mark.more
 @scenario_test(settings=LEVEL_1)
 async def test_upgrade_without_a_running_gateway_takes_effect_at_the_next_start(scenario):
     log, (host,) = await scenario.log(), scenario.gateways
@@ -91,6 +93,7 @@ async def test_upgrade_without_a_running_gateway_takes_effect_at_the_next_start(
     assert await levels(scenario, log) == [LATEST_LEVEL] * 3
 
 
+@pytest.mark.more
 @scenario_test(settings=BrokerSettings(initial_level=2))
 async def test_upgrade_from_level_2_is_refused_while_a_gateway_of_level_2_runs(scenario):
     log, old_log = await scenario.log(), await scenario.log()

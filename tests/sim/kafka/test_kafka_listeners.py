@@ -46,6 +46,7 @@ async def advertised(host, listener=0):
     return addresses, codes == {Code.NONE}
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_cluster_moves_from_plain_to_tls_one_gateway_at_a_time(scenario):
     (first,) = scenario.gateways
@@ -72,6 +73,7 @@ async def test_cluster_moves_from_plain_to_tls_one_gateway_at_a_time(scenario):
     assert await advertised(c) == ({("c", TLS_PORT)}, True)
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_tls_gateway_beside_a_plain_one_leads_nothing_and_stops_cleanly(scenario, caplog):
     await scenario.create("t", 16)
@@ -84,6 +86,7 @@ async def test_tls_gateway_beside_a_plain_one_leads_nothing_and_stops_cleanly(sc
     assert tls.group is None
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_gateways_with_different_listeners_that_start_together_do_not_share_slots(scenario):
     await scenario.create("t", 16)
@@ -94,6 +97,7 @@ async def test_gateways_with_different_listeners_that_start_together_do_not_shar
     assert sorted([(await advertised(host))[1] for host in hosts]) == [False, True]
 
 
+@pytest.mark.more
 @scenario_test(settings=BrokerSettings(initial_level=1))
 async def test_listeners_are_registered_when_the_level_rises(scenario):
     failures, scenario.fail = [], lambda error: failures.append(error)

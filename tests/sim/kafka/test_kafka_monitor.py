@@ -52,6 +52,7 @@ async def poller_of(scenario):
     return GatewayMonitor(await scenario.open_client(ordered=False, role=Role.READER)[0].open())
 
 
+@pytest.mark.more
 @scenario_test(2, keys="on")
 async def test_reader_sees_rates_and_lag_even_when_all_gateways_are_dead(scenario):
     poller, stream = await poller_of(scenario), (await scenario.log()).stream("clicks")
@@ -90,6 +91,7 @@ async def test_reader_sees_rates_and_lag_even_when_all_gateways_are_dead(scenari
     }
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_replay_stops_when_unwatched_and_unknown_values_are_omitted(scenario, monkeypatch):
     monkeypatch.setattr(monitor, "IDLE_TIMEOUT_S", 5)

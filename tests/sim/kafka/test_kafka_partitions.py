@@ -97,6 +97,7 @@ def lose(scenario, *offsets):
 # Produce.
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("acks", [0, 1, -1])
 @scenario_test(chains=2, settings=PAGED)
 async def test_pipelined_batches_keep_their_order_and_share_entries(scenario, acks):
@@ -137,6 +138,7 @@ async def test_repeated_and_refused_batches_never_reach_native_readers(scenario)
     assert (producer.producer_id, producer.last_sequence) == (7, 2)
 
 
+@pytest.mark.more
 @scenario_test(gateways=2)
 async def test_next_leader_detects_duplicates_and_deposed_one_fences_no_producer(scenario):
     await scenario.create("t")
@@ -228,6 +230,7 @@ async def test_fetch_gives_whole_batches_and_only_the_first_above_a_limit(scenar
     assert codes == [*[Code.OFFSET_OUT_OF_RANGE] * 2, Code.UNKNOWN_TOPIC_OR_PARTITION]
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_fetch_waits_for_enough_bytes_or_its_time(scenario):
     await scenario.create("t")
@@ -246,6 +249,7 @@ async def test_fetch_waits_for_enough_bytes_or_its_time(scenario):
     assert 2.975 <= scenario.loop.now - began <= 3.01
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("stops", [False, True])
 @scenario_test()
 async def test_waiting_fetch_ends_with_its_topic_or_leader(scenario, stops):
@@ -259,6 +263,7 @@ async def test_waiting_fetch_ends_with_its_topic_or_leader(scenario, stops):
     assert (await waiting).error_code == Code.NOT_LEADER_OR_FOLLOWER
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("cache_bytes", [cache.CACHE_BYTES, 12_000])
 @scenario_test(chains=2, settings=PAGED)
 async def test_old_records_are_found_from_any_offset(scenario, cache_bytes, monkeypatch):
@@ -273,6 +278,7 @@ async def test_old_records_are_found_from_any_offset(scenario, cache_bytes, monk
         assert await numbers(scenario, offset, room=300) == list(range(offset, 80))
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("load_bytes", [500, 1 << 20])
 @scenario_test(settings=PAGED)
 async def test_read_ahead_does_not_starve_the_next_record(scenario, monkeypatch, load_bytes):
@@ -288,6 +294,7 @@ async def test_read_ahead_does_not_starve_the_next_record(scenario, monkeypatch,
         assert await numbers(scenario) == list(range(40))
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_records_behind_a_fetch_are_read_ahead(scenario):
     await scenario.create("t")
@@ -299,6 +306,7 @@ async def test_records_behind_a_fetch_are_read_ahead(scenario):
     assert offsets_in(await fetch(scenario, 1)) == [1, 2, 3]
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("listed_bytes", [0, 1 << 20])
 @scenario_test(native_share=1.0)
 async def test_backlog_longer_than_the_cache_leaves_its_newest_entries(
@@ -314,6 +322,7 @@ async def test_backlog_longer_than_the_cache_leaves_its_newest_entries(
     assert 12 <= sum(costs) // 20_000 <= 20
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_only_writer_reads_few_entries_back_and_still_sees_other_writers(
     scenario, monkeypatch
@@ -332,6 +341,7 @@ async def test_only_writer_reads_few_entries_back_and_still_sees_other_writers(
     assert offsets_in(await fetch(line, 80, max_wait_ms=25)) == [80]
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_unreachable_units_make_a_consumer_retry(scenario):
     await scenario.create("t")
@@ -367,6 +377,7 @@ async def test_compressed_native_entry_of_several_streams_is_packed_by_partition
         assert await listed(scenario, MAX_TIMESTAMP, number) == (len(own) - 1, own[-1][3])
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_native_records_from_a_time_without_gateways_keep_offsets_through_a_trim(
     scenario, monkeypatch
@@ -385,6 +396,7 @@ async def test_native_records_from_a_time_without_gateways_keep_offsets_through_
     assert await numbers(scenario, 3) == list(range(3, 17))
 
 
+@pytest.mark.more
 @scenario_test(settings=PAGED)
 async def test_lost_entries_are_skipped_and_a_lost_index_command_is_harmless(scenario, caplog):
     await scenario.create("t")
@@ -396,6 +408,7 @@ async def test_lost_entries_are_skipped_and_a_lost_index_command_is_harmless(sce
     assert "consumers skip lost offsets 19 to 19 in partition 0 of t" in caplog.text
 
 
+@pytest.mark.more
 @scenario_test(settings=PAGED)
 async def test_abort_far_behind_its_records_is_listed_and_never_guessed(scenario):
     await scenario.create("t")
@@ -423,6 +436,7 @@ async def test_abort_far_behind_its_records_is_listed_and_never_guessed(scenario
 # Offsets.
 
 
+@pytest.mark.more
 @scenario_test(settings=PAGED)
 async def test_start_follows_trims(scenario):
     await scenario.create("t")
@@ -439,6 +453,7 @@ async def test_start_follows_trims(scenario):
     assert await produce(scenario, batch(22)) == [22]
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("count", [2, 10])
 @scenario_test(settings=PAGED)
 async def test_fetch_of_a_trimmed_entry_or_index_command_is_out_of_range(scenario, count):
@@ -451,6 +466,7 @@ async def test_fetch_of_a_trimmed_entry_or_index_command_is_out_of_range(scenari
     assert (await fetch(scenario, 0)).error_code == Code.OFFSET_OUT_OF_RANGE
 
 
+@pytest.mark.more
 @scenario_test(settings=PAGED)
 async def test_times_find_the_exact_record_among_those_not_deleted(scenario):
     await scenario.create("t")
@@ -471,6 +487,7 @@ async def test_times_find_the_exact_record_among_those_not_deleted(scenario):
     assert await listed(scenario, MAX_TIMESTAMP, version=6) == "UNSUPPORTED_VERSION"
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_deleted_records_stay_deleted(scenario):
     await scenario.create("t")
@@ -490,6 +507,7 @@ async def test_deleted_records_stay_deleted(scenario):
     assert (await scenario.ask(request)).topics[0].partitions[0].end_offset == 3
 
 
+@pytest.mark.more
 @scenario_test(native_share=1.0)
 async def test_fetches_share_a_batch_and_a_slow_read_ahead_keeps_no_answer_alive(scenario):
     await scenario.create("t")
@@ -516,6 +534,7 @@ async def test_fetches_share_a_batch_and_a_slow_read_ahead_keeps_no_answer_alive
     assert sys.getrefcount(kept) == holders
 
 
+@pytest.mark.more
 @scenario_test(gateways=2)
 async def test_isolated_gateway_redirects_its_consumers(scenario):
     await scenario.create("t")
@@ -535,6 +554,7 @@ async def test_isolated_gateway_redirects_its_consumers(scenario):
     assert len((await line.ask(about_t)).brokers) == 2
 
 
+@pytest.mark.more
 @scenario_test(2)
 async def test_series_of_list_offsets_sees_the_first_native_record(scenario, monkeypatch):
     await scenario.create("wide", 100)
@@ -558,6 +578,7 @@ async def test_series_of_list_offsets_sees_the_first_native_record(scenario, mon
     assert await end_of("t", 0) == 1
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_direct_list_offsets_answers_like_its_fallback(scenario, monkeypatch):
     await scenario.create("t")

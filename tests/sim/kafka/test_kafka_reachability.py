@@ -41,6 +41,7 @@ async def leader_and_other(scenario):
     return leader, next(host for host in scenario.gateways if host is not leader)
 
 
+@pytest.mark.more
 @scenario_test(gateways=2)
 async def test_cut_off_gateway_gives_up_its_slots_and_takes_them_again(scenario):
     cut, other = await leader_and_other(scenario)
@@ -61,6 +62,7 @@ async def test_cut_off_gateway_gives_up_its_slots_and_takes_them_again(scenario)
     assert not await problems(scenario)
 
 
+@pytest.mark.more
 @scenario_test(gateways=2)
 async def test_gateways_keep_their_slots_while_all_are_cut_off(scenario):
     changes = []

@@ -40,6 +40,7 @@ async def test_record_without_a_valid_timestamp_gets_that_of_its_entry(log, worl
     assert [record.time for record in await scanned(log)] == [5, 5, 0]
 
 
+@pytest.mark.more
 @simulated
 async def test_every_position_names_one_record_for_read_and_for_both_ends_of_a_scan(log, world):
     offset = await mixed(log)
@@ -60,6 +61,7 @@ async def test_every_position_names_one_record_for_read_and_for_both_ends_of_a_s
     assert await scanned(log, Position(offset, 3)) == records[1:]
 
 
+@pytest.mark.more
 @simulated
 async def test_group_resumes_in_the_middle_of_a_batch(log, world):
     await mixed(log)
@@ -73,6 +75,7 @@ async def test_group_resumes_in_the_middle_of_a_batch(log, world):
     assert sorted(seen + await rest(log)) == list(range(10))
 
 
+@pytest.mark.more
 @simulated
 async def test_highly_compressed_entry_is_yielded_in_parts_that_report_their_extent(log, world):
     own, large = log.directory.known["s"], [(None, bytes(3 << 20), (), 0)]
@@ -95,6 +98,7 @@ async def test_label_that_miscounts_is_an_error(log, world):
             await reading
 
 
+@pytest.mark.more
 @simulated
 async def test_missing_codec_is_named_and_stops_only_readers_of_its_records(log, world):
     await log.append_entry(entry_of((99, 0, RECORDS), codec=Codec.SNAPPY))
@@ -112,6 +116,7 @@ async def test_missing_codec_is_named_and_stops_only_readers_of_its_records(log,
         assert len([record async for record in log.scan(raw=True)]) == 3
 
 
+@pytest.mark.more
 @simulated
 async def test_console_shows_the_data_inside_a_batch(log, world):
     await mixed(log)
@@ -122,6 +127,7 @@ async def test_console_shows_the_data_inside_a_batch(log, world):
     assert [base64.b64decode(each) for each in shown[1]["first"]] == [b"1", b"2", b"3"]
 
 
+@pytest.mark.more
 @simulated
 async def test_native_writer_puts_keys_where_kafkas_producers_do(log, world):
     keys = [random.Random(length).randbytes(length) for length in range(40)]

@@ -33,6 +33,7 @@ def contents(state):
     return copy.deepcopy(fields)
 
 
+@pytest.mark.more
 @keyed_test(replicas=1)
 async def test_every_request_declares_its_rights_and_any_other_is_denied(world):
     site = await Site.start(world)
@@ -87,6 +88,7 @@ async def test_each_request_needs_exactly_the_operation_that_kafka_requires(worl
         assert found & DENIALS == expected, (sample.title, version, kind, op, found)
 
 
+@pytest.mark.more
 @keyed_test(replicas=1)
 async def test_request_with_own_and_foreign_items_serves_only_the_own(world):
     site = await Site.start(world)
@@ -125,6 +127,7 @@ async def test_request_with_own_and_foreign_items_serves_only_the_own(world):
     assert (codes(described), described.groups[0].members) == (TOPIC_DENIED, [])
 
 
+@pytest.mark.more
 @keyed_test(replicas=1)
 async def test_topic_ids_and_auto_creation_need_the_rights_to_the_name(world):
     site = await Site.start(world)
@@ -196,6 +199,7 @@ async def test_new_coordinator_adds_no_topic_to_a_member_whose_rights_it_does_no
     assert [list(each.target) for each in members] == [[site.state.topic("shop.t").id]] * 2
 
 
+@pytest.mark.more
 @keyed_test(replicas=1)
 async def test_batch_with_a_foreign_producer_id_does_not_join_that_transaction(world):
     site = await Site.start(world)

@@ -57,6 +57,7 @@ async def test_any_number_of_gateways_share_partitions_evenly(scenario):
         await scenario.settled()
 
 
+@pytest.mark.more
 @scenario_test(3)
 async def test_busy_gateway_reads_once_for_each_own_append(scenario, monkeypatch):
     await scenario.create("t", 3)
@@ -87,6 +88,7 @@ async def test_burst_of_appends_stops_prefetching(scenario, monkeypatch):
     assert 0 < len(prefetches) < 10
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_own_deferred_batch_does_not_prevent_polls(scenario):
     await scenario.create("t")
@@ -155,6 +157,7 @@ async def test_polling_gateways_find_native_records_and_pass_open_offsets(scenar
     await producing
 
 
+@pytest.mark.more
 @scenario_test(settings=BrokerSettings(checkpoint_work=50, maintenance_s=1000))
 async def test_batches_count_towards_the_next_checkpoint(scenario):
     await scenario.create("t")
@@ -166,6 +169,7 @@ async def test_batches_count_towards_the_next_checkpoint(scenario):
         assert ((await checkpoints.CheckpointStore(broker.log).refresh()).at >= end) == is_due
 
 
+@pytest.mark.more
 @scenario_test(settings=BrokerSettings(part_bytes=500))
 async def test_stopping_gateway_finishes_a_slow_checkpoint(scenario, monkeypatch):
     await scenario.create("t")
@@ -186,6 +190,7 @@ async def test_stopping_gateway_finishes_a_slow_checkpoint(scenario, monkeypatch
     assert (await store.refresh()).at >= end
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_request_for_one_topic_looks_up_no_other_table(scenario, monkeypatch):
     log, broker = await scenario.log(), broker_of(scenario)

@@ -102,6 +102,7 @@ async def test_fifty_thousand_topics_are_created_and_deleted(scenario):
     assert await sizes_after(scenario, range(2000, 5 * STREAMS_MAX), 100) == first
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_full_directory_gives_up_a_deleted_topic_for_a_new_one(scenario, monkeypatch):
     monkeypatch.setitem(directory_module._LIMITS, Kind.STREAM, ("streams", 2))
@@ -115,6 +116,7 @@ async def test_full_directory_gives_up_a_deleted_topic_for_a_new_one(scenario, m
     assert reply.topics[0].error_code.name == "POLICY_VIOLATION"
 
 
+@pytest.mark.more
 @scenario_test(settings=KEEP_NONE)
 async def test_native_reader_follows_a_removed_name_to_its_new_stream(scenario):
     log, old_id = await scenario.log(), await scenario.create("t")
@@ -129,6 +131,7 @@ async def test_native_reader_follows_a_removed_name_to_its_new_stream(scenario):
     assert await read(log, "t") == [b"new"]
 
 
+@pytest.mark.more
 @pytest.mark.rule("used-streams-stay")
 @scenario_test(settings=KEEP_NONE)
 async def test_streams_of_native_writers_and_groups_stay(scenario):
@@ -149,6 +152,7 @@ async def test_streams_of_native_writers_and_groups_stay(scenario):
     await scenario.create("grouped")
 
 
+@pytest.mark.more
 @pytest.mark.rule("used-streams-stay")
 @pytest.mark.parametrize("ordered", [False, True])
 @scenario_test(settings=KEEP_NONE)
@@ -166,6 +170,7 @@ async def test_append_never_uses_an_id_that_a_read_has_cached(scenario, ordered)
     assert await names(scenario) == ["other", "t"]
 
 
+@pytest.mark.more
 @scenario_test(settings=KEEP_NONE)
 async def test_new_group_does_not_read_with_the_cached_id_of_a_removed_stream(scenario):
     await scenario.create("t")
@@ -194,6 +199,7 @@ async def ids_for_older_client(log, *topics):
     return dict(map(structs.astuple, (await log.directory.ask(request, 1e9, "find")).streams))
 
 
+@pytest.mark.more
 @pytest.mark.rule("used-streams-stay")
 @scenario_test(settings=KEEP_NONE)
 async def test_stream_whose_id_an_older_client_has_read_stays(scenario):
@@ -238,6 +244,7 @@ async def test_removal_that_a_gateway_left_unfinished_does_not_block_the_name(sc
     assert broker.state.topic("t").stream == directory_of(scenario).stream_id("t") > stream
 
 
+@pytest.mark.more
 @scenario_test(gateways=2)
 async def test_slow_creation_does_not_use_a_stream_that_was_removed_meanwhile(scenario):
     slow, other = broker_of(scenario), broker_of(scenario, 1)

@@ -26,6 +26,7 @@ from tests.sim.kafka_transactions import client, consumed, native, started
 each_version = pytest.mark.parametrize("version", [1, 2])
 
 
+@pytest.mark.more
 @each_version
 @scenario_test(gateways=2)
 async def test_open_transaction_holds_up_consumers_but_no_native_reader(scenario, version):
@@ -47,6 +48,7 @@ async def test_open_transaction_holds_up_consumers_but_no_native_reader(scenario
     assert await stable_offset(slow.client, "slow") == 5
 
 
+@pytest.mark.more
 @each_version
 @scenario_test()
 async def test_another_process_commits_after_the_gateway_was_killed(scenario, version):
@@ -61,6 +63,7 @@ async def test_another_process_commits_after_the_gateway_was_killed(scenario, ve
     assert (await consumed(scenario), await native(scenario)) == ({0: b"x"}, [b"x"])
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_late_commit_on_an_old_connection_ends_no_later_transaction(scenario):
     old = scenario.gateways[0].connect()
@@ -75,6 +78,7 @@ async def test_late_commit_on_an_old_connection_ends_no_later_transaction(scenar
     assert old.is_closing()
 
 
+@pytest.mark.more
 @scenario_test(gateways=2)
 async def test_new_coordinator_closes_only_the_connections_that_it_would_reject(scenario):
     producer = await started(scenario, version=1)
@@ -93,6 +97,7 @@ async def test_new_coordinator_closes_only_the_connections_that_it_would_reject(
     assert reply.error_code is Code.NONE
 
 
+@pytest.mark.more
 @scenario_test(gateways=2)
 async def test_id_created_after_a_handover_may_use_an_older_connection(scenario):
     old = await scenario.coordinator("a")
@@ -105,6 +110,7 @@ async def test_id_created_after_a_handover_may_use_an_older_connection(scenario)
     assert (await line.ask(m.EndTxnRequest("a", *by, True), 3)).error_code is Code.NONE
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("sends", [False, True])
 @scenario_test()
 async def test_producer_that_announces_offsets_and_sends_none_is_disconnected(scenario, sends):
@@ -118,6 +124,7 @@ async def test_producer_that_announces_offsets_and_sends_none_is_disconnected(sc
     await producer.end(commits=True)
 
 
+@pytest.mark.more
 @scenario_test(gateways=2)
 async def test_next_coordinator_aborts_on_time_and_forgets_the_idle_id(scenario, monkeypatch):
     monkeypatch.setattr(transactions, "IDLE_MS", 4000)
@@ -136,6 +143,7 @@ async def test_next_coordinator_aborts_on_time_and_forgets_the_idle_id(scenario,
     assert not (await scenario.ask(m.ListTransactionsRequest())).transaction_states
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_transaction_commits_what_a_trim_has_left_of_it(scenario, caplog):
     producer, log = await started(scenario), await scenario.log()
@@ -149,6 +157,7 @@ async def test_transaction_commits_what_a_trim_has_left_of_it(scenario, caplog):
     assert "no copy of 1 committed" in caplog.text
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_malformed_entry_in_a_transaction_stops_no_copies(scenario):
     producer, log = await started(scenario), await scenario.log()
@@ -163,6 +172,7 @@ async def test_malformed_entry_in_a_transaction_stops_no_copies(scenario):
     assert await native(scenario) == [b"before", b"after"]
 
 
+@pytest.mark.more
 @scenario_test(gateways=2)
 async def test_next_leader_copies_the_rest_of_a_large_transaction(scenario, monkeypatch):
     producer, copy = await started(scenario), CommitCopier._copy
@@ -185,6 +195,7 @@ async def test_next_leader_copies_the_rest_of_a_large_transaction(scenario, monk
     assert await native(scenario) == records
 
 
+@pytest.mark.more
 @scenario_test(gateways=2)
 async def test_tools_list_each_id_once_and_describe_it(scenario):
     producers = {name: await started(scenario, name) for name in ("a1", "a2", "b1", "b2")}
@@ -211,6 +222,7 @@ async def test_tools_list_each_id_once_and_describe_it(scenario):
     assert none.error_code is Code.TRANSACTIONAL_ID_NOT_FOUND
 
 
+@pytest.mark.more
 @scenario_test(gateways=2)
 async def test_wrong_requests_get_the_codes_of_their_versions(scenario):
     old, by = (await started(scenario)).by, (await started(scenario)).by

@@ -105,6 +105,7 @@ async def test_state_survives_a_trim_without_gateways(scenario, by_retention):
     assert not await held_back(log)
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_trim_with_a_running_gateway_reaches_the_tail_and_survives_its_death(scenario):
     await scenario.create("t")
@@ -218,6 +219,7 @@ def test_older_gateways_hold_trims_back_only_while_none_runs(monkeypatch):
 # The retention of topics.
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_topic_cannot_keep_more_than_the_log(scenario):
     log = await scenario.log()
@@ -238,6 +240,7 @@ async def test_topic_cannot_keep_more_than_the_log(scenario):
     assert await names(scenario) == ["t"]
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_log_cannot_keep_less_than_a_topic_even_without_gateways(scenario):
     log = await scenario.log()
@@ -282,6 +285,7 @@ async def test_config_that_an_older_gateway_accepted_holds_retention_back(scenar
     assert await trim_mark(log) >= tail
 
 
+@pytest.mark.more
 @scenario_test(sequencer=OFTEN)
 async def test_size_limit_deletes_nothing_within_the_retention_time_of_a_topic(scenario):
     log = await scenario.log()

@@ -17,6 +17,7 @@ from tests.sim.kafka.turns import calls_per_turn
 from tests.sim.kafka_partitions import batch, producing, result
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("codec", [Codec.GZIP, Codec.LZ4, Codec.ZSTD])
 @scenario_test()
 async def test_produce_expands_little_per_turn_and_is_not_overtaken(scenario, monkeypatch, codec):
@@ -41,6 +42,7 @@ async def test_produce_expands_little_per_turn_and_is_not_overtaken(scenario, mo
     assert max(turn_bytes) < 3 << 20
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_request_decoded_in_several_turns_is_not_overtaken(scenario):
     await scenario.create("t")

@@ -48,6 +48,7 @@ async def test_filters_select_by_stream_key_and_text(log, world):
         await records_json(log, {"stream": "missing"})
 
 
+@pytest.mark.more
 @simulated
 async def test_pages_hold_every_record_once_in_both_directions(log, world):
     await mixed(log)

@@ -16,6 +16,7 @@ async def rows(browser, log, **query):
     return {base64.b64decode(e["key"]): base64.b64decode(e["data"]) for e in page["rows"]}
 
 
+@pytest.mark.more
 @archive_test(archivers=0)
 async def test_table_is_shown_whole_or_not_at_all(scenario):
     log, browser = await scenario.log(), TableBrowser(bytes_max=2000)
@@ -38,6 +39,7 @@ async def test_table_is_shown_whole_or_not_at_all(scenario):
         await rows(browser, log)
 
 
+@pytest.mark.more
 @pytest.mark.rule("history-is-no-snapshot")
 @pytest.mark.parametrize("is_loaded", [False, True])
 @archive_test()

@@ -35,6 +35,7 @@ async def read_group(log, count=None, before_write=None):
     return written
 
 
+@pytest.mark.more
 @simulated
 async def test_each_read_commits_exactly_what_it_has_printed(log, world):
     await append_data(log)
@@ -106,6 +107,7 @@ async def test_whole_log_has_the_labels_that_readers_of_its_streams_get(scenario
     assert len(warnings) == 1
 
 
+@pytest.mark.more
 @simulated
 async def test_follower_names_a_stream_that_is_created_later(log, world):
     batches = RecordLabeller(log, pytest.fail, waits=True).labelled(log.follow_batches(0))

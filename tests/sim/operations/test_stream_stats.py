@@ -20,6 +20,7 @@ from tests.sim.members import simulated
 from tests.unit.corfu.batching import RECORDS, entry_of
 
 
+@pytest.mark.more
 def test_figures_equal_a_scan_for_compressed_large_and_kafka_records_and_after_a_trim():
     async def steps(world, log, _):
         a, b = log.stream("a"), log.stream("b")

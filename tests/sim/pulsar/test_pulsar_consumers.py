@@ -81,6 +81,7 @@ async def test_last_message_id_names_a_message_however_far_the_log_has_moved_on(
     assert await (await gateway.reader(LATEST, "late")).last_id() == ((*position, -1), position)
 
 
+@pytest.mark.more
 @gateway_test()
 async def test_acks_with_receipts_survive_a_kill_down_to_single_messages(gateway):
     first, second, _, fourth = await gateway.send(batch(b"ab"), batch(b"cde"), b"f", b"g")
@@ -178,6 +179,7 @@ async def test_redelivery_reads_evicted_batches_again_and_carries_the_new_epoch(
     assert [(each.data, each.fields.consumer_epoch) for each in found] == [([b"a"], 1), ([b"b"], 1)]
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("is_durable", [True, False])
 @gateway_test()
 async def test_seek_closes_the_consumer_and_its_position_survives_the_reconnection(

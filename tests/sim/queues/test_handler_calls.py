@@ -17,6 +17,7 @@ cluster_test = archive_test(archivers=0)
 TENANT = ContextVar("tenant")
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("method", ["queue", "run", "run_batches", "process"])
 @cluster_test
 async def test_each_call_has_its_own_copy_of_the_context(scenario, method):
@@ -41,6 +42,7 @@ async def test_each_call_has_its_own_copy_of_the_context(scenario, method):
     assert TENANT.get() == "program"
 
 
+@pytest.mark.more
 @pytest.mark.rule("queue-call-keeps-claim")
 @pytest.mark.parametrize("ends_by", ["timeout", "retry"])
 @cluster_test
@@ -61,6 +63,7 @@ async def test_next_try_starts_only_after_the_cleanup_of_the_last(scenario, ends
     assert len(await letters_of(log)) == 1
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("retries", [False, True])
 @cluster_test
 async def test_call_that_fails_after_a_cancellation_uses_no_try(scenario, retries):
@@ -81,6 +84,7 @@ async def test_call_that_fails_after_a_cancellation_uses_no_try(scenario, retrie
             assert (await anext(other)).deliveries == 1
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("stops", [False, True])
 @cluster_test
 async def test_interrupted_subprocess_makes_no_dead_letter_if_the_member_stops(scenario, stops):
@@ -97,6 +101,7 @@ async def test_interrupted_subprocess_makes_no_dead_letter_if_the_member_stops(s
     assert (len(left), len(await letters_of(log))) == ((1, 0) if stops else (0, 1))
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("short_jobs", [0, 300])
 @cluster_test
 async def test_status_lists_running_jobs_with_their_durations(scenario, short_jobs):

@@ -70,6 +70,7 @@ limits = pytest.mark.parametrize(
 )
 
 
+@pytest.mark.more
 @limits
 @embedded_test()
 async def test_embedded_policy_keeps_a_delayed_job(folder, limit, is_live):

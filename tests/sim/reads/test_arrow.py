@@ -17,6 +17,7 @@ from tests.unit.corfu.batching import RECORDS, entry_of
 from tests.unit.corfu.scans.arrow_rows import row_of, rows
 
 
+@pytest.mark.more
 @simulated
 async def test_kafka_records_have_the_columns_of_stream_records(log, world):
     records = [*RECORDS, (None, b"", (), -1)]

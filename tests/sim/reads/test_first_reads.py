@@ -32,6 +32,7 @@ READS = {
 }
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("read", READS)
 @pytest.mark.parametrize(("replicas", "round_trips_max"), [(1, 6), (3, 7)])
 def test_first_read_with_keys_is_as_fast_as_in_release_0_5(replicas, round_trips_max, read):

@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 
+import pytest
+
 import corfu
 from corfu.messages import Read
 from corfu.tools.lab.sim.options import Options
@@ -71,6 +73,7 @@ def run(steps):
     play(world, begin_and_run())
 
 
+@pytest.mark.more
 def test_consecutive_records_do_not_need_a_request_each():
     async def steps(following):
         following.asked.clear()

@@ -51,6 +51,7 @@ async def first_call(world, call):
         return await call(log), int((world.loop.now - began) / ROUND_TRIP_S)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(("chains", "codec"), [(1, None), (2, "zstd")])
 def test_reads_by_key_equal_a_scan_before_and_after_trims(chains, codec):
     async def steps(_world, writer, reader):
@@ -68,6 +69,7 @@ def test_reads_by_key_equal_a_scan_before_and_after_trims(chains, codec):
     run(steps, chains=chains, client=ClientSettings(compression=Compression(codec)))
 
 
+@pytest.mark.more
 def test_follower_skips_another_key_of_its_hash_slot():
     other = next(key for n in count() if slot_of(key := b"%d" % n) == slot_of(b"k"))
 
@@ -84,6 +86,7 @@ def test_follower_skips_another_key_of_its_hash_slot():
     run(steps, chains=1)
 
 
+@pytest.mark.more
 def test_kafka_batches_are_read_by_key_whatever_their_partition():
     async def steps(_world, writer, reader):
         await writer.stream("s").append(b"native", key="lamp")
@@ -145,6 +148,7 @@ def test_large_appends_are_read_by_key():
     run_large(steps)
 
 
+@pytest.mark.more
 def test_last_waits_for_a_slow_writer_and_fills_a_hole():
     async def steps(_world, writer, reader):
         await writer.stream("s").append(b"old", key="k")
@@ -158,6 +162,7 @@ def test_last_waits_for_a_slow_writer_and_fills_a_hole():
     run(steps)
 
 
+@pytest.mark.more
 def test_last_fails_in_time_if_a_chain_that_may_have_the_record_is_down():
     async def steps(world, writer, reader):
         await append_keys(writer, 4)
@@ -274,6 +279,7 @@ def test_first_read_takes_two_round_trips_with_many_segments_and_chains():
     run(steps, chains=1, units_per_chain=1, spares=3)
 
 
+@pytest.mark.more
 @archive_test()
 async def test_scan_by_key_reads_the_units_while_it_reads_the_archive(scenario):
     log = await scenario.archive_on(hot_s=3600)
@@ -297,6 +303,7 @@ async def test_scan_by_key_reads_the_units_while_it_reads_the_archive(scenario):
     assert [first, *await listed(scan)] == records
 
 
+@pytest.mark.more
 def test_scan_by_key_receives_only_its_records_of_a_large_entry():
     async def steps(_world, writer, reader):
         stream, counters = writer.stream("s"), reader.endpoint.link.counters

@@ -19,6 +19,7 @@ PROMPT_S = 0.004
 FILTERS = pytest.mark.parametrize("wanted", [only(1), only(1, *range(9, 99))], ids=["one", "many"])
 
 
+@pytest.mark.more
 @pytest.mark.rule("pass-only-named")
 @FILTERS
 @pytest.mark.parametrize("chains", [1, 2])
@@ -38,6 +39,7 @@ def test_follower_and_scan_pass_tokens_of_other_streams(chains, wanted):
     run(steps, chains=chains)
 
 
+@pytest.mark.more
 @pytest.mark.rule("pass-only-named")
 @FILTERS
 @pytest.mark.parametrize("streams", [(1, 2), None], ids=["own", "unnamed"])
@@ -83,6 +85,7 @@ APPENDS = {
 }
 
 
+@pytest.mark.more
 @pytest.mark.rule("token-names-streams")
 @pytest.mark.parametrize("fast_path_share", [0.0, 1.0])
 @pytest.mark.parametrize(

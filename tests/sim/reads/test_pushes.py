@@ -75,6 +75,7 @@ def follow(steps, native_share=1.0, chains=1):
     run(started, chains=chains, native_share=native_share, client=ClientSettings(large=True))
 
 
+@pytest.mark.more
 @BOTH_PATHS
 @pytest.mark.parametrize("chains", [1, 2])
 def test_follower_sends_no_requests_and_gets_nothing_of_other_streams(native_share, chains):
@@ -100,6 +101,7 @@ async def lose_and_repeat_a_push(follower, *_):
     assert follower.reads == 1
 
 
+@pytest.mark.more
 @BOTH_PATHS
 @pytest.mark.parametrize("chains", [1, 2])
 @pytest.mark.rule("pushes-are-contiguous")
@@ -107,6 +109,7 @@ def test_lost_push_costs_one_read_and_is_ignored_if_it_arrives_later(native_shar
     follow(lose_and_repeat_a_push, native_share, chains)
 
 
+@pytest.mark.more
 @BOTH_PATHS
 def test_pushes_in_reverse_order_and_a_lost_last_push_are_delivered(native_share):
     async def steps(follower, *_):
@@ -168,6 +171,7 @@ def test_small_entry_does_not_overtake_a_large_append_whose_parts_are_being_read
     follow(follow_large_append)
 
 
+@pytest.mark.more
 @BOTH_PATHS
 def test_follower_continues_after_a_trim_of_all_that_it_has_received(native_share):
     async def steps(follower, writer, _reader):
@@ -179,6 +183,7 @@ def test_follower_continues_after_a_trim_of_all_that_it_has_received(native_shar
     follow(steps, native_share)
 
 
+@pytest.mark.more
 @BOTH_PATHS
 def test_closed_iterator_gets_no_further_pushes(native_share):
     async def steps(follower, *_):
@@ -192,6 +197,7 @@ def test_closed_iterator_gets_no_further_pushes(native_share):
     follow(steps, native_share)
 
 
+@pytest.mark.more
 def test_closing_the_log_fails_a_waiting_follower_without_cancelling_its_task():
     async def steps(follower, _writer, reader):
         async def wait():

@@ -23,6 +23,7 @@ async def data_of(records):
     return [record.data async for record in records]
 
 
+@pytest.mark.more
 @scenario_test()
 async def test_only_committed_records_are_delivered_once_with_or_without_a_leader(scenario):
     log = await scenario.log()

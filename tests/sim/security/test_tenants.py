@@ -138,6 +138,7 @@ async def test_changes_are_validated_applied_once_and_logged(world):
     assert (await gateway.login("reader", SHA256, world.within())).quotas == Quotas(5, 7, None)
 
 
+@pytest.mark.more
 @pytest.mark.rule("no-way-around")
 @keyed_test("open", replicas=1)
 async def test_tenants_need_required_keys_and_the_gateway_level(world):

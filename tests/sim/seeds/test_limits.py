@@ -110,6 +110,7 @@ def test_invalid_limit_is_a_usage_error(limit):
     assert limit.partition("=")[0].partition(".")[2] in result.output
 
 
+@pytest.mark.more
 def test_failing_seed_shows_its_limits_and_shrinks_to_those_that_matter(monkeypatch):
     runs = []
 

@@ -35,6 +35,7 @@ async def data_of(log):
     return [record.data async for record in log.scan(streams=["orders"])]
 
 
+@pytest.mark.more
 @pytest.mark.rule("log-decides")
 def test_only_a_refused_append_leaves_the_fast_path():
     async def steps(world, writer, _reader):
@@ -49,6 +50,7 @@ def test_only_a_refused_append_leaves_the_fast_path():
     run(steps, native_share=1.0, spread_share=0.0)
 
 
+@pytest.mark.more
 @pytest.mark.rule("every-token-checked")
 @pytest.mark.parametrize("has_conflict", [False, True])
 def test_lost_request_is_repeated_with_its_condition(has_conflict):
@@ -68,6 +70,7 @@ def test_lost_request_is_repeated_with_its_condition(has_conflict):
     run(steps, native_share=1.0, spread_share=0.0)
 
 
+@pytest.mark.more
 def test_append_without_a_token_by_its_deadline_is_not_appended():
     async def steps(world, writer, _reader):
         orders, seen = await open_orders(world, writer), await writer.tail()
@@ -81,6 +84,7 @@ def test_append_without_a_token_by_its_deadline_is_not_appended():
     run(steps, native_share=1.0, spread_share=0.0)
 
 
+@pytest.mark.more
 @pytest.mark.rule("long-burst-first")
 @pytest.mark.parametrize("long_bursts", [False, True])
 def test_long_entry_uses_the_fast_path_only_with_long_bursts(long_bursts):

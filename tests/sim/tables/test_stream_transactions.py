@@ -24,6 +24,7 @@ from tests.stream_transactions import (
 SMALL = {"replicas": 1, "units_per_chain": 1}
 
 
+@pytest.mark.more
 @pytest.mark.rule("one-snapshot")
 @pytest.mark.parametrize("check", CHECKS)
 @archive_test(archivers=0, **SMALL)
@@ -47,6 +48,7 @@ async def test_commands_on_one_key_take_turns(scenario, clients):
     assert await count_conflicts(logs, tasks=32, commands=100) <= 120
 
 
+@pytest.mark.more
 @pytest.mark.rule("commit-confirms-snapshot")
 @pytest.mark.parametrize("ending", ["writes", "returns", "raises", "reads a row"])
 @archive_test(archivers=0, **SMALL)

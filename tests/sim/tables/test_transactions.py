@@ -97,6 +97,7 @@ async def test_plain_writers_cannot_append_to_a_table(scenario):
         await other.transact(lambda tx: tx.append("stock", b"2"))
 
 
+@pytest.mark.more
 @pytest.mark.rule("checked-at-grant", "one-follower", "every-token-checked")
 @cluster_test
 async def test_concurrent_increments_all_count_across_a_failover(scenario):
@@ -141,6 +142,7 @@ async def test_transaction_sees_its_writes_and_is_atomic_across_tables_and_strea
         await log.transact(lambda tx: [tx.put(stock, str(n), bytes(9 << 20)) for n in range(2)])
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("rows", [1, 4500])
 @cluster_test
 async def test_row_added_or_changed_meanwhile_restarts_a_transaction(scenario, rows):
@@ -187,6 +189,7 @@ async def test_trimmed_table_raises_unless_the_loss_is_accepted(scenario):
     assert await log.table("later").get("a") == b"1"
 
 
+@pytest.mark.more
 @pytest.mark.rule("dropped-tombstone-is-loud", "history-is-no-snapshot")
 @archive_test()
 async def test_sleeping_reader_does_not_revive_a_row_whose_tombstone_was_dropped(
@@ -225,6 +228,7 @@ async def process_until_idle(log, handle, **options):
         await member.process(handle, **options)
 
 
+@pytest.mark.more
 @pytest.mark.rule("done-decides", "release-after-commit")
 @cluster_test
 async def test_each_record_has_one_output_although_a_member_outlives_its_lease(scenario):
@@ -252,6 +256,7 @@ async def test_each_record_has_one_output_although_a_member_outlives_its_lease(s
     assert sum(int(value) for _, value in await fast.table("totals").items()) == 60
 
 
+@pytest.mark.more
 @pytest.mark.rule("one-entry", "no-silent-rewind")
 @cluster_test
 async def test_failed_and_oversized_results_become_dead_letters_without_their_writes(scenario):
@@ -283,6 +288,7 @@ async def test_failed_and_oversized_results_become_dead_letters_without_their_wr
     assert "remove the group" in reply.detail
 
 
+@pytest.mark.more
 @pytest.mark.rule("done-fixes-mapping")
 @cluster_test
 async def test_first_gateway_does_not_change_the_slots_of_a_group_that_processes(scenario):

@@ -3,6 +3,8 @@
 import asyncio
 from contextlib import aclosing
 
+import pytest
+
 from corfu.archiver.files.catalog import Caches, Catalog
 from corfu.archiver.files.data_file import FileWriter
 from corfu.archiver.stores.settings import ArchiverSettings
@@ -38,6 +40,7 @@ async def _catalog(count, cache_bytes, streams_at=lambda _: [1]):
     return catalog, caches, file
 
 
+@pytest.mark.more
 async def test_interleaved_short_scans_read_each_block_once():
     catalog, caches, file = await _catalog(4000, cache_bytes=400_000)
     for page in range(0, 80, 8):

@@ -59,6 +59,7 @@ def random_edits(rng, records):
         )
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("seed", range(3))
 async def test_edited_and_reloaded_tree_equals_a_sorted_list(seed):
     rng, records, store, reads = random.Random(seed), {}, {}, []
@@ -130,6 +131,7 @@ def test_files_with_equal_content_count_once_in_the_fingerprint():
     assert files_digest(FileTree(same)) == files_digest([file])
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("bytes_max", [1, 60_000, 10**9])
 async def test_updated_inventory_has_the_sizes_of_its_files(bytes_max):
     rng, records, tree, starts = random.Random(bytes_max), {}, FileTree(), [0] * 4
@@ -212,6 +214,7 @@ async def test_streams_with_one_cutoff_share_the_reads_of_evicted_summaries():
         assert catalog.reads == reads
 
 
+@pytest.mark.more
 async def test_index_beyond_its_memory_reads_few_summaries_per_commit():
     def file_at(start):
         (contents := Contents(start, start)).add_stream(1, start, start, 10)
@@ -230,6 +233,7 @@ async def test_index_beyond_its_memory_reads_few_summaries_per_commit():
     assert catalog.reads < 40 * 100
 
 
+@pytest.mark.more
 def test_merge_is_found_whenever_a_search_of_all_files_finds_one():
     rng, records, tree, planner, merges = random.Random(0), {}, FileTree(), MergePlanner(100, 3), 0
     for edit in random_edits(rng, records):

@@ -267,6 +267,7 @@ def test_deferred_replies_are_bounded_and_dropped_ones_can_be_requested_again() 
     world.run(lambda: bool(a.answered), limit_s=1.0)
 
 
+@pytest.mark.more
 @pytest.mark.rule("held-answers-bounded")
 def test_unacknowledged_large_replies_stay_within_the_quota() -> None:
     settings = LinkSettings()

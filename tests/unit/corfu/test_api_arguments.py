@@ -52,6 +52,7 @@ async def test_numbers_of_other_libraries_are_accepted(log, world):
             await log.read(wrong)
 
 
+@pytest.mark.more
 @simulated
 async def test_every_reader_gives_keys_and_headers(log, world):
     stream = log.stream("t")

@@ -251,6 +251,7 @@ def test_full_session_table_makes_room_without_allowing_replays(ends):
         assert server.decrypt(first, CLIENT, now) == []
 
 
+@pytest.mark.more
 def test_cipher_is_not_loaded_without_a_key():
     code = "import corfu.sync, sys; sys.exit('cryptography' in sys.modules)"
     assert subprocess.run([sys.executable, "-c", code], timeout=60, check=False).returncode == 0

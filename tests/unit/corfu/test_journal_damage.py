@@ -398,6 +398,7 @@ def test_recovery_that_needs_two_files_repeats() -> None:
         assert set(folder.recover().records) == {0, 1}
 
 
+@pytest.mark.more
 def test_flip_in_the_newest_file_never_makes_a_freed_file_missing() -> None:
     folder = Folder()
     journal = folder.create()
@@ -434,6 +435,7 @@ def test_recycled_file_that_never_got_its_header_is_ignored() -> None:
     assert not back.recovered.doubt
 
 
+@pytest.mark.more
 def test_release_that_is_in_the_page_cache_only_frees_nothing_before_it_is_written_again() -> None:
     folder = Folder()
     journal = folder.create()
@@ -476,6 +478,7 @@ def test_newest_file_cut_short_is_refused_and_nothing_changed(length: int) -> No
     assert changes == []
 
 
+@pytest.mark.more
 def test_spare_that_a_kill_left_in_the_page_cache_has_its_length_before_it_has_a_name() -> None:
     folder = Folder()
     journal = folder.create()

@@ -40,6 +40,7 @@ def test_request_without_faults_takes_two_datagrams() -> None:
     assert a.link.window_usage(B, world.now)[0] == 0
 
 
+@pytest.mark.more
 @pytest.mark.rule("fragments-unmixed")
 @pytest.mark.parametrize("seed", range(6))
 def test_requests_are_answered_despite_loss_duplication_and_corruption(seed: int) -> None:
@@ -177,6 +178,7 @@ def test_transfer_restarts_after_the_receiver_evicts_its_fragments() -> None:
     assert b.link.counters.drops["evicted"] > 0
 
 
+@pytest.mark.more
 def test_reassembly_of_endless_first_fragments_stays_bounded() -> None:
     settings = LinkSettings(reassembly_bytes_max=3 * MIB)
     world = World(12)
@@ -212,6 +214,7 @@ def test_request_to_silent_peer_backs_off_and_expires() -> None:
     assert a.link.pending_count == 0
 
 
+@pytest.mark.more
 def test_retry_budget_with_silent_peer_stops_storm() -> None:
     settings = LinkSettings()
     world = World(14)
@@ -225,6 +228,7 @@ def test_retry_budget_with_silent_peer_stops_storm() -> None:
     assert a.link.counters.deferred > 0
 
 
+@pytest.mark.more
 def test_many_large_requests_stay_within_the_window() -> None:
     settings = LinkSettings(window_bytes_initial=128 << 10, window_bytes_max=256 << 10)
     world = World(15, Faults(loss=0.02))
@@ -246,6 +250,7 @@ def test_many_large_requests_stay_within_the_window() -> None:
     assert a.link.window_usage(B, world.now)[0] == 0
 
 
+@pytest.mark.more
 def test_window_without_loss_grows_and_with_timeouts_halves() -> None:
     world = World(16)
     settings = LinkSettings()

@@ -152,6 +152,7 @@ def test_queued_request_does_not_expire_while_others_are_answered() -> None:
     assert world.now > 4 * 0.15
 
 
+@pytest.mark.more
 @pytest.mark.rule("time-from-leaving")
 def test_large_replies_over_a_slow_path_are_sent_once_and_do_not_expire() -> None:
     world = World(1)

@@ -18,6 +18,7 @@ def reject_next(log):
         return job
 
 
+@pytest.mark.more
 def test_cancellations_and_replays_outlast_the_process(log, tmp_path):
     positions = log.stream("jobs").append_many([b"dead", b"cancelled", b"waiting"])
     reject_next(log)

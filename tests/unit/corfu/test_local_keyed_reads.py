@@ -56,6 +56,7 @@ async def journal_bytes_read(disk):
     return sum(lengths)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("codec", [None, "lz4"])
 async def test_reads_by_key_equal_a_scan_after_reopening_and_trimming(tmp_path, codec):
     for mark, records in ((0, 24), (5, 38), (36, 0)):

@@ -27,6 +27,7 @@ from corfu.types import Offset, Position, State
 from tests.unit.corfu.fake_local_log import fake_log
 
 
+@pytest.mark.more
 async def test_local_append_read_scan_and_reopen(tmp_path: Path) -> None:
     async with corfu.local(tmp_path / "log") as log:
         assert await log.append(b"a") == Position(Offset(0), 0)
@@ -147,6 +148,7 @@ async def test_local_trim_frees_files_and_ends_old_places(tmp_path: Path) -> Non
             await anext(log.scan(0))
 
 
+@pytest.mark.more
 async def test_local_damage_is_lost_never_unwritten(tmp_path: Path) -> None:
     folder = tmp_path / "log"
     async with corfu.local(folder) as log:
@@ -164,6 +166,7 @@ async def test_local_damage_is_lost_never_unwritten(tmp_path: Path) -> None:
         assert await log.tail() == 10
 
 
+@pytest.mark.more
 async def test_local_damage_while_open_is_lost(tmp_path: Path) -> None:
     folder = tmp_path / "log"
     async with corfu.local(folder) as log:
@@ -192,6 +195,7 @@ async def test_local_follow_sees_old_and_new_and_ends_when_closed() -> None:
         await waiting
 
 
+@pytest.mark.more
 async def test_local_opened_twice_is_refused_by_name(tmp_path: Path) -> None:
     async with corfu.local(tmp_path / "log"):
         with pytest.raises(UsageError, match="log is open"):
@@ -246,6 +250,7 @@ async def test_local_arguments_of_a_wrong_kind_are_usage_errors(tmp_path: Path) 
 # The names of streams.
 
 
+@pytest.mark.more
 async def test_power_cut_after_any_disk_operation_leaves_no_record_without_its_stream() -> None:
     disk, cuts, told = SimDisk(), [], []
     log, worker = fake_log(disk)

@@ -18,6 +18,7 @@ def log(tmp_path):
         yield opened
 
 
+@pytest.mark.more
 def test_closing_the_log_stores_the_outcomes_of_an_open_worker(log, tmp_path):
     queue = log.queue("q", streams=["jobs"]).__enter__()
     jobs = [next(queue) for _ in range(6)]
@@ -37,6 +38,7 @@ def test_closing_the_log_stores_the_outcomes_of_an_open_worker(log, tmp_path):
         assert again.streams() == ["jobs"]
 
 
+@pytest.mark.more
 def test_threads_share_the_jobs_of_one_worker(log):
     log.stream("jobs").append_many([b"%d" % number for number in range(6, 10_000)])
     seen = []

@@ -225,6 +225,7 @@ def test_store_settings_may_change_between_openings() -> None:
     assert get(disk, store, Offset(0)) == b"x"
 
 
+@pytest.mark.more
 def test_store_whose_restart_takes_the_last_spare_opens_all_the_same() -> None:
     """Recovery's rewrite may leave no room for the state record and no spare."""
     for size in range(5000, 5600, 8):
@@ -241,6 +242,7 @@ def test_store_whose_restart_takes_the_last_spare_opens_all_the_same() -> None:
         assert again.next == 2
 
 
+@pytest.mark.more
 def test_store_never_reuses_a_lost_offset_after_its_state_record_is_damaged() -> None:
     disk = CrashingDisk()
     store = open_(disk)
@@ -304,6 +306,7 @@ def kinds(disk: CrashingDisk) -> set[int]:
     return found
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("power", [False, True])
 def test_first_version_opened_with_a_crash_anywhere_is_whole_and_marked_in_time(
     power: bool,

@@ -124,6 +124,7 @@ def test_log_left_open_is_closed_with_its_loop_and_reports_why() -> None:
     run(test)
 
 
+@pytest.mark.more
 def test_local_log_left_open_frees_its_folder_with_its_loop(tmp_path: Path) -> None:
     async def left_open() -> tuple[Log, Awaitable[corfu.Position]]:
         log = await corfu.local(tmp_path / "log")

@@ -64,6 +64,7 @@ def test_reduced_path_causes_probes_of_other_servers_but_not_of_clients():
     assert a.link.paths.sizes.reduced == {B: 1200, leader: 1200}
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(("loss", "reduced_s_max"), [(0.2, 0), (0.5, 30), (1, 0)])
 def test_ordinary_loss_does_not_keep_the_size_low(loss, reduced_s_max):
     world = LimitedWorld(1, Faults(loss=loss))

@@ -23,6 +23,7 @@ def loaded_by(statement: str) -> set[str]:
     return set(result.stdout.split())
 
 
+@pytest.mark.more
 def test_blocking_client_loads_neither_the_embedded_log_nor_multiprocessing() -> None:
     assert loaded_by("import corfu.sync").isdisjoint({"corfu.embedded", "multiprocessing"})
 
@@ -34,6 +35,7 @@ def test_import_of_corfu_loads_no_client_and_nothing_of_others() -> None:
     assert "corfu.log" not in loaded
 
 
+@pytest.mark.more
 def test_import_of_a_server_loads_no_client_and_no_tools() -> None:
     for server in ("storage_units", "sequencer"):
         loaded = loaded_by(f"import corfu.{server}.server")
@@ -66,6 +68,7 @@ def test_name_that_is_not_there_is_an_attribute_error() -> None:
         _ = corfu.nothing  # type: ignore[attr-defined]
 
 
+@pytest.mark.more
 def test_sync_needs_no_import_of_its_own() -> None:
     assert "corfu.sync" in loaded_by("import corfu; corfu.sync.connect")
 
@@ -84,6 +87,7 @@ def test_log_that_is_not_awaited_says_how_it_is_opened(opening: Any, call: str) 
         pass
 
 
+@pytest.mark.more
 def test_annotations_that_name_lazy_modules_resolve_in_a_new_process() -> None:
     loaded_by(
         "import corfu.sync; from typing import get_type_hints as hints\n"
@@ -93,6 +97,7 @@ def test_annotations_that_name_lazy_modules_resolve_in_a_new_process() -> None:
     )
 
 
+@pytest.mark.more
 def test_sync_lists_and_exports_the_names_that_it_imports_lazily() -> None:
     listed = "import corfu.sync; assert {*corfu.sync.__all__} <= {*dir(corfu.sync)}"
     assert "corfu.sync.tables" not in loaded_by(listed)

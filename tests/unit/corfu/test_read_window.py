@@ -52,6 +52,7 @@ def test_parked_reads_are_paced_and_sent_once():
     assert world.now < 0.15
 
 
+@pytest.mark.more
 def test_window_grows_on_a_long_path():
     world = World(1, Faults(delay_s=(0.025, 0.026)))
     client, _ = world.host(A), world.host(B, handler=reply)
@@ -61,6 +62,7 @@ def test_window_grows_on_a_long_path():
     assert world.now < 15 * 0.05
 
 
+@pytest.mark.more
 def test_lost_reads_do_not_fill_the_window():
     world = World(1, Faults(loss=0.15))
     client, _ = world.host(A), world.host(B, handler=reply)

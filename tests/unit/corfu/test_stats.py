@@ -111,6 +111,7 @@ def test_stats_count_what_went_wrong() -> None:
     run(test, cluster)
 
 
+@pytest.mark.more
 def test_stats_of_a_local_log_and_without_an_event_loop(tmp_path: Path) -> None:
     with corfu.sync.local(tmp_path / "log") as log:
         log.append_many(RECORDS)
@@ -125,6 +126,7 @@ def test_stats_of_a_local_log_and_without_an_event_loop(tmp_path: Path) -> None:
         assert (log.stats.bytes_read, log.stats.bytes_appended) == (8, 0)
 
 
+@pytest.mark.more
 def test_stats_may_be_read_on_any_thread_and_after_a_fork(tmp_path: Path) -> None:
     with corfu.sync.local(tmp_path) as log:
         submitted = [log.submit(b"x") for _ in range(3000)]

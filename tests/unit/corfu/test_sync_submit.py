@@ -295,6 +295,7 @@ def test_every_waiting_thread_is_woken_by_any_outcome(outcome):
     assert found == {type(outcome or concurrent.futures.CancelledError())}
 
 
+@pytest.mark.more
 def test_threads_keep_their_order_and_close_resolves_every_future(tmp_path):
     futures, started = [[] for _ in range(4)], threading.Semaphore(0)
 

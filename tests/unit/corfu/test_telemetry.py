@@ -135,6 +135,7 @@ def test_failure_of_a_submitted_record_is_noted_and_still_the_programs(spans: Sp
     run(test)
 
 
+@pytest.mark.more
 def test_log_without_an_event_loop_has_the_callers_span_for_parent(
     tmp_path: Path, spans: Spans
 ) -> None:
@@ -148,6 +149,7 @@ def test_log_without_an_event_loop_has_the_callers_span_for_parent(
     assert {span.parent.span_id for span in found} == {caller.get_span_context().span_id}
 
 
+@pytest.mark.more
 async def test_tracing_goes_to_the_programs_provider_if_none_is_given(tmp_path: Path) -> None:
     async with corfu.local(tmp_path, tracing=True) as log:
         # Without a provider, nothing is recorded and all calls work.
@@ -155,6 +157,7 @@ async def test_tracing_goes_to_the_programs_provider_if_none_is_given(tmp_path: 
         assert not trace.get_current_span().is_recording()
 
 
+@pytest.mark.more
 def test_invalid_tracing_argument_is_refused(tmp_path: Path) -> None:
     with pytest.raises(UsageError, match="TracerProvider"):
         corfu.local(tmp_path, tracing="yes")
@@ -175,6 +178,7 @@ except corfu.UsageError as error:
     assert "pip install 'corfu-log[otel]'" in result.stdout
 
 
+@pytest.mark.more
 def test_nothing_of_it_is_loaded_unless_asked_for(tmp_path: Path) -> None:
     script = """
 import sys, corfu

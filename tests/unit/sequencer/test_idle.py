@@ -145,6 +145,7 @@ def test_idle_cluster_sends_little() -> None:
     in_world(steps, chains=2, units_per_chain=3)
 
 
+@pytest.mark.more
 def test_unit_that_dies_in_an_idle_cluster_is_left_out_after_a_second() -> None:
     async def steps(world: World) -> None:
         await leader(world)

@@ -58,6 +58,7 @@ def test_chain_whose_units_have_all_moved_serves_again(units: int) -> None:
     in_world(steps, units_per_chain=units)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("which", ["leader", "follower", "majority"])
 def test_replicas_that_have_moved_are_found_by_all(which: str) -> None:
     async def steps(world: World) -> None:

@@ -73,6 +73,7 @@ def test_compare_units_finds_one_that_holds_something_else() -> None:
     _in_world(steps)
 
 
+@pytest.mark.more
 def test_compare_units_finds_one_that_does_not_answer() -> None:
     async def steps(world: World, log: LogClient, driver: Driver) -> None:
         final = await read_final_log(log)

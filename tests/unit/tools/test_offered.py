@@ -18,6 +18,7 @@ OFFERED = {
 }
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("module", OFFERED)
 def test_names_are_importable_from_where_they_were(module):
     names = ", ".join(OFFERED[module])

@@ -69,6 +69,7 @@ def _wrong(world: World) -> list[str]:
     return found
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("kind", "signs"),
     [
@@ -96,6 +97,7 @@ def test_skewed_clock_stays_until_all_is_healed() -> None:
     world.loop.close()
 
 
+@pytest.mark.more
 def test_crash_in_send_kills_between_datagrams_and_the_process_comes_back() -> None:
     world, _ = _seen("crash_in_send", tries=6)
     assert [line for line in world.events if "crashes while it sends" in line]
@@ -103,6 +105,7 @@ def test_crash_in_send_kills_between_datagrams_and_the_process_comes_back() -> N
     world.loop.close()
 
 
+@pytest.mark.more
 def test_fault_left_out_takes_nothing_from_the_others() -> None:
     """The nemesis draws each fault from a generator of its own."""
 
@@ -129,6 +132,7 @@ def test_fault_left_out_takes_nothing_from_the_others() -> None:
     assert injected(frozenset({2, 4})) == [fault for fault in every if fault[0] in (2, 4)]
 
 
+@pytest.mark.more
 def test_fault_that_fails_by_a_mistake_of_its_own_fails_the_run(
     monkeypatch: pytest.MonkeyPatch,
 ) -> None:

@@ -326,6 +326,7 @@ print(loop.trace_hash(), loop.events)
 """
 
 
+@pytest.mark.more
 def test_run_other_hash_seed_same_trace() -> None:
     """The same program in two fresh processes whose sets and dicts hash differently."""
     outputs = [

@@ -36,6 +36,7 @@ def _run(seed: int, options: Options) -> SeedReport:
     )
 
 
+@pytest.mark.more
 def test_shrink_leaves_only_what_the_failure_needs() -> None:
     options = Options(chains=2, clients=3, goals=("drain",))
     shrunk = shrink(5, options, run=_run)

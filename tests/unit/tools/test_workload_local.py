@@ -49,6 +49,7 @@ async def _appended(history: list[Operation], working: asyncio.Task[None], count
             await asyncio.sleep(0.01)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     "options", [BUSY, replace(BUSY, streams=True, keyed_reads=True)], ids=["plain", "streams"]
 )
@@ -88,6 +89,7 @@ async def test_workload_whose_follower_stalls_says_so(
             await working
 
 
+@pytest.mark.more
 async def test_workload_whose_follower_fails_raises_what_it_failed_with(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

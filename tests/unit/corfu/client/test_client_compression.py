@@ -270,6 +270,7 @@ def test_connect_rejects_invalid_compression_immediately(
             connect(there, compression=codec)
 
 
+@pytest.mark.more
 async def test_local_log_compresses_and_reads_on_without(tmp_path: Path) -> None:
     file = tmp_path / "clicks.zdict"
     file.write_bytes(dictionary())
@@ -294,6 +295,7 @@ async def test_local_log_compresses_and_reads_on_without(tmp_path: Path) -> None
     assert len(set(used.values())) == 1
 
 
+@pytest.mark.more
 def test_sync_log_compresses(tmp_path: Path) -> None:
     records = clicks(50)
     given = [dictionary(), dictionary(seed=2)]

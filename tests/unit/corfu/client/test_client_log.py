@@ -52,6 +52,7 @@ def test_client_is_silent_unless_logging_is_configured() -> None:
     assert any(isinstance(each, logging.NullHandler) for each in handlers)
 
 
+@pytest.mark.more
 def test_opened_log_logs_its_client_id(tmp_path: Path, caplog: pytest.LogCaptureFixture) -> None:
     caplog.set_level(logging.INFO, "corfu.client")
     with corfu.sync.local(tmp_path) as log:

@@ -172,6 +172,7 @@ def test_bomb_is_refused_before_it_is_expanded(kind, monkeypatch):
         tracemalloc.stop()
 
 
+@pytest.mark.more
 @pytest.mark.skipif(native() is None, reason="the compiled module is not there")
 def test_fast_path_and_fallback_encode_alike_and_reject_the_same_damage():
     rng, fast_path, refused = random.Random(1), native(), 0

@@ -60,6 +60,7 @@ def _decoded(data: bytes, codec: EntryCodec = READER) -> EntryBody:
     return body
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("way", WAYS)
 @settings(max_examples=60, deadline=None)
 @given(

@@ -63,6 +63,7 @@ def test_entries_of_a_log_carry_its_client_id_whatever_becomes_of_them() -> None
     run(test)
 
 
+@pytest.mark.more
 def test_each_opened_log_has_a_client_id_of_its_own(tmp_path: object) -> None:
     with corfu.sync.local(f"{tmp_path}/one") as one, corfu.sync.local(f"{tmp_path}/two") as two:
         assert len(one.client_id) == 12

@@ -43,6 +43,7 @@ def test_sparse_row_has_the_records_labels_and_indexes_of_its_keys(seed, compres
     assert list(found) == [labels[n] for n in wanted]
 
 
+@pytest.mark.more
 def test_fast_path_and_fallback_agree_also_on_malformed_entries():
     native = pytest.importorskip("corfu.fastpath._native")
     rng, codecs = random.Random(1), [EntryCodec(Compression(), each) for each in (None, native)]

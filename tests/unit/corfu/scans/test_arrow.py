@@ -24,6 +24,7 @@ def blocking(tmp_path):
         yield log
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("compression", [None, "zstd"])
 async def test_columns_have_the_fields_of_stream_records(tmp_path, either, compression):
     async with corfu.local(tmp_path / "log", compression=compression) as log:

@@ -18,6 +18,7 @@ def data_of(item):
     return [record.data for record in records]
 
 
+@pytest.mark.more
 @simulated
 async def test_followers_continue_after_cancelled_waits_and_idle_timeouts(log, world):
     for source in (log, log.stream("s")):
@@ -35,6 +36,7 @@ async def test_followers_continue_after_cancelled_waits_and_idle_timeouts(log, w
             assert await anext(polled, None) is None
 
 
+@pytest.mark.more
 @simulated
 async def test_scans_and_members_lose_nothing_if_most_waits_are_cancelled(log, world):
     expected = [b"%d" % number for number in range(5)]

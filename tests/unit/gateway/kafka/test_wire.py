@@ -121,6 +121,7 @@ def test_codes_have_kafkas_numbers():
     assert all(ErrorCode[code.name.lower()].value == code for code in Code)
 
 
+@pytest.mark.more
 @each_kind
 def test_messages_of_each_version_agree_with_kio(kind):
     rng, met = random.Random(kind.api_key), {}

@@ -65,6 +65,7 @@ def test_after_a_mistaken_drop_the_same_stall_drops_no_other_unit():
     run(steps, spares=2)
 
 
+@pytest.mark.more
 def test_after_a_mistaken_drop_a_killed_unit_is_still_replaced_in_about_a_second():
     async def steps(world):
         unit = await drop_one_by_mistake(world)

@@ -181,6 +181,7 @@ def test_command_given_again_finds_the_goal_of_the_first() -> None:
     in_world(steps)
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("kind", ["add", "abandon"])
 def test_repeated_command_reports_that_its_goal_is_done(kind: str) -> None:
     async def steps(world: World) -> None:
@@ -200,6 +201,7 @@ def test_repeated_command_reports_that_its_goal_is_done(kind: str) -> None:
     in_world(steps)
 
 
+@pytest.mark.more
 def test_drained_unit_comes_back_as_a_spare_that_is_not_used_before_the_undo() -> None:
     async def steps(world: World) -> None:
         admin = await admin_of(world)
@@ -260,6 +262,7 @@ def test_abandon_of_a_chain_that_answers_is_refused() -> None:
     in_world(steps)
 
 
+@pytest.mark.more
 @pytest.mark.rule("abandoned-by-name")
 def test_abandon_is_called_off_when_a_unit_answers_after_all() -> None:
     async def steps(world: World) -> None:
@@ -286,6 +289,7 @@ def test_abandon_is_called_off_when_a_unit_answers_after_all() -> None:
     in_world(steps, spares=0)
 
 
+@pytest.mark.more
 @pytest.mark.rule("abandoned-by-name")
 def test_abandon_is_called_off_when_a_unit_answers_before_the_layout_is_active() -> None:
     async def steps(world: World) -> None:

@@ -67,6 +67,7 @@ def test_next_range_skips_the_offsets_of_chains_in_outage() -> None:
     assert NO_OUTAGE.next_range(Offset(3), 9) == Range(Offset(3), Offset(12))
 
 
+@pytest.mark.more
 @pytest.mark.rule("chain-passed-over")
 def test_appends_use_the_other_chain_and_a_gap_is_closed_when_units_are_back(
     monkeypatch,

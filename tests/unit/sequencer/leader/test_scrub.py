@@ -141,6 +141,7 @@ def test_journal_file_deleted_while_the_unit_is_down_comes_back_without_a_reader
     in_world(steps, 3)
 
 
+@pytest.mark.more
 @pytest.mark.rule("lost-not-junk")
 def test_entry_rotten_at_every_unit_is_lost_and_readers_step_over_it() -> None:
     async def steps(world: World) -> None:
@@ -187,6 +188,7 @@ def test_entry_rotten_in_a_chain_of_one_is_lost_unless_it_is_still_in_memory() -
     in_world(steps, 1)
 
 
+@pytest.mark.more
 def test_damage_is_found_by_the_background_pass_without_anybody_asking() -> None:
     async def steps(world: World) -> None:
         host = world.units[1]

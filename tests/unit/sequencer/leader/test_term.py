@@ -124,6 +124,7 @@ def test_offset_that_only_the_head_holds_is_read_with_no_wait_when_its_writer_is
     in_world(steps, units_per_chain=3)
 
 
+@pytest.mark.more
 def test_unit_out_of_reach_is_replaced_and_comes_back_as_a_new_incarnation() -> None:
     async def steps(world: World) -> None:
         first = await leader(world)
@@ -216,6 +217,7 @@ def _let_all_straggle(patch: pytest.MonkeyPatch) -> None:
     patch.setattr(Reconfigurator, "seal", seal_unheard)
 
 
+@pytest.mark.more
 def test_units_restarted_one_after_the_other_each_get_their_epoch_at_once() -> None:
     async def steps(world: World) -> None:
         await leader(world)
@@ -244,6 +246,7 @@ def test_unit_in_a_crash_loop_does_not_make_an_epoch_each_time() -> None:
     in_world(steps)
 
 
+@pytest.mark.more
 @pytest.mark.rule("forgetful-unit-left-out")
 def test_unit_wiped_is_never_sealed_as_it_was_and_is_rebuilt() -> None:
     async def steps(world: World) -> None:
@@ -273,6 +276,7 @@ def test_unit_wiped_is_never_sealed_as_it_was_and_is_rebuilt() -> None:
     in_world(steps)
 
 
+@pytest.mark.more
 @pytest.mark.rule("orders-name-incarnation")
 def test_reformatted_unit_is_not_sealed_in_place_of_the_old_one() -> None:
     async def steps(world: World) -> None:

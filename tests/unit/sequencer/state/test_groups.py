@@ -139,6 +139,7 @@ def test_senseless_command_changes_nothing(directory, command):
     assert directory.pack() == before
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("seed", range(3))
 def test_random_statements_agree_with_a_list_of_all_slots(directory, seed):
     rng, slots, highest = random.Random(seed), [(A, 1, 0)] * 1024, 1

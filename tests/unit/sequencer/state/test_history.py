@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import pytest
 from msgspec.structs import replace
 
 from corfu.cluster.layout import Layout, Segment
@@ -42,6 +43,7 @@ def test_history_keeps_the_newest_when_there_are_too_many() -> None:
     assert epochs == list(range(5, HISTORY_MAX + 5))
 
 
+@pytest.mark.more
 def test_history_of_a_large_cluster_fits_a_message() -> None:
     """Ten chains of four units, and as many segments as a long repair leaves."""
     state = _large(fresh(tuple(tuple(range(c, c + 4)) for c in range(1, 41, 4))))

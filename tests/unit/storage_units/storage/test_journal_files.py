@@ -78,6 +78,7 @@ def test_index_file_is_sorted_and_has_names_only_for_unclosed_entries() -> None:
         assert name == bench.unit.store.entry_name(offset)
 
 
+@pytest.mark.more
 def test_index_file_of_whole_blocks_has_the_cells_of_each_offset() -> None:
     """With one-byte entries, a single journal file covers a whole index block."""
     bench = Bench.fresh(1, UnitSettings(journal_file_bytes=1 << 20))

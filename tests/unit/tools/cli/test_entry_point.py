@@ -19,6 +19,7 @@ main()
 """
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(
     "module",
     [
@@ -36,6 +37,7 @@ def test_interrupt_while_a_module_is_imported_ends_it_in_silence(module: str) ->
     assert (result.returncode, result.stdout, result.stderr) == (130, b"", b"")
 
 
+@pytest.mark.more
 def test_ignored_interrupts_stay_ignored_while_it_loads() -> None:
     script = "import signal\nsignal.signal(signal.SIGINT, signal.SIG_IGN)\n"
     script += INTERRUPTING.format(module="click")
@@ -66,6 +68,7 @@ tools.cli.common.failure tools.__main__
 COMPLETION = {"_CORFU_COMPLETE": "zsh_complete", "COMP_WORDS": "corfu ", "COMP_CWORD": "1"}
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("variables", [{}, COMPLETION], ids=["help", "completion"])
 def test_list_of_commands_imports_no_command_and_no_client(variables) -> None:
     result = subprocess.run(

@@ -129,6 +129,7 @@ def test_append_entries_that_got_no_token_ask_again_for_the_rest() -> None:
     run(test, entry_bytes_target=3100)
 
 
+@pytest.mark.more
 def test_append_entries_that_wait_for_a_dead_unit_leave_room_for_others() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         passes_over = False

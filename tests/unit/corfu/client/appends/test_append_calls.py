@@ -455,6 +455,7 @@ def test_append_queued_when_the_leader_goes_silent_is_not_forgotten() -> None:
     run(test, entries_in_flight_max=1)
 
 
+@pytest.mark.more
 def test_closed_log_is_collected() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         await log.submit(b"1")

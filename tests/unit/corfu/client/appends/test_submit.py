@@ -86,6 +86,7 @@ def test_cancelled_wait_leaves_the_record_and_the_others_alone() -> None:
     run(test)
 
 
+@pytest.mark.more
 def test_error_after_a_cancelled_wait_is_not_reported_as_unobserved() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         async def no_chains(to: Address, message: Message) -> Message | Drop | None:
@@ -210,6 +211,7 @@ def test_submit_checks_its_argument_and_the_log() -> None:
     run(test)
 
 
+@pytest.mark.more
 async def test_embedded_log_takes_submitted_records(tmp_path: Path) -> None:
     async with corfu.local(tmp_path / "log") as log:
         submitted = [log.submit(b"%d" % number) for number in range(100)]
@@ -220,6 +222,7 @@ async def test_embedded_log_takes_submitted_records(tmp_path: Path) -> None:
         assert found == [b"%d" % number for number in range(100)]
 
 
+@pytest.mark.more
 def test_blocking_log_gives_futures(tmp_path: Path) -> None:
     with corfu.sync.local(tmp_path / "log") as log:
         futures = [log.submit(b"%d" % number) for number in range(10)]
@@ -228,6 +231,7 @@ def test_blocking_log_gives_futures(tmp_path: Path) -> None:
         assert positions == sorted(positions)
 
 
+@pytest.mark.more
 def test_unretrieved_failure_of_a_future_is_printed_once(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -96,6 +96,7 @@ async def follow_some(
     return found
 
 
+@pytest.mark.more
 def test_follow_yields_old_and_new_records_in_order_without_delay() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         task = asyncio.create_task(follow_some(log, 1000, 0))

@@ -274,6 +274,7 @@ def test_open_without_cluster_names_the_addresses_tried() -> None:
         run(test, cluster, timeout_s=2.0)
 
 
+@pytest.mark.more
 def test_scan_timeout_excludes_the_time_spent_by_the_caller() -> None:
     """Time that the caller spends processing records does not count towards the timeout."""
 
@@ -338,6 +339,7 @@ def test_scan_yields_the_records_before_a_gap_then_reports_its_offset() -> None:
     run(test, filled_cluster(300), read_bytes=700, cache_bytes=0)
 
 
+@pytest.mark.more
 def test_scan_over_very_many_holes_asks_for_a_bounded_number_at_a_time() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         cluster.tail = 10_000

@@ -33,6 +33,7 @@ async def failing(log, error):
     raise error
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(("count", "row_groups"), [(None, 3), (7, 2), (0, 1)])
 async def test_file_has_the_records_in_row_groups(log, tmp_path, count, row_groups):
     path = tmp_path / "log.parquet"
@@ -43,6 +44,7 @@ async def test_file_has_the_records_in_row_groups(log, tmp_path, count, row_grou
     assert list(tmp_path.iterdir()) == [path]
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("error", [corfu.LostError(3), asyncio.CancelledError()])
 async def test_failure_keeps_the_previous_file(log, tmp_path, error):
     path = tmp_path / "log.parquet"
@@ -52,6 +54,7 @@ async def test_failure_keeps_the_previous_file(log, tmp_path, error):
     assert {each: each.read_bytes() for each in tmp_path.iterdir()} == {path: b"previous"}
 
 
+@pytest.mark.more
 async def test_standard_output_has_no_footer_after_a_failure(log, tmp_path, monkeypatch):
     path = tmp_path / "log.parquet"
     with path.open("w") as file, monkeypatch.context() as patch:

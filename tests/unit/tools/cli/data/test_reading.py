@@ -24,6 +24,7 @@ async def test_last_records_are_found_however_much_is_trimmed(
         assert found == places[max(trimmed, 100 - count) :]
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("is_early", [False, True])
 async def test_end_at_a_time_is_exact_even_if_seek_is_early(tmp_path, monkeypatch, is_early):
     async def earliest(_time):

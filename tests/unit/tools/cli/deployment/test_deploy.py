@@ -217,6 +217,7 @@ def zoned_manifests(tmp_path_factory):
     return list(yaml.safe_load_all((folder / "kubernetes.yaml").read_text()))
 
 
+@pytest.mark.more
 def test_manifests_are_valid_for_kubernetes(manifests, zoned_manifests):
     validate = pytest.importorskip("kubernetes_validate", reason="in the extra 'all'").validate
     for version in ("1.32", "1.37"):

@@ -84,6 +84,7 @@ def test_compose_reads_credentials_from_a_file_that_is_generated_empty(tmp_path,
     assert not any("hunter2" in each.read_text() for each in folder.rglob("*") if each.is_file())
 
 
+@pytest.mark.more
 @pytest.mark.parametrize(("store", "disk"), [("", "100Gi"), (STORE, "2Gi")])
 def test_kubernetes_archivers_have_a_volume_and_wait_for_credentials(tmp_path, store, disk):
     folder, printed = generate(tmp_path, store + MACHINES, "kubernetes", "--json")

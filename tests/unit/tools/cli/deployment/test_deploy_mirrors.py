@@ -61,6 +61,7 @@ def kubernetes_mirror(tmp_path, text):
     return next(e for e in manifests if e["metadata"]["name"] == "shop-mirror-us-east"), printed
 
 
+@pytest.mark.more
 @pytest.mark.parametrize("from_keys", [True, False])
 def test_kubernetes_waits_for_the_secrets_that_the_steps_create(tmp_path, from_keys):
     manifest, printed = kubernetes_mirror(tmp_path, f"{PLAN}from_keys = {from_keys}".lower())
