@@ -9,7 +9,7 @@ takes 0.15 us. At several 100,000 records per second the library would dominate 
 from __future__ import annotations
 
 import math
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable
 
 from msgspec import Struct, field
 
@@ -105,31 +105,6 @@ class Histogram(Struct):
     def mean(self) -> float:
         """The exact mean, or 0 if the histogram is empty."""
         return self.total / self.count if self.count else 0.0
-
-    def as_json(self) -> dict[str, object]:
-        """Return a JSON-compatible form for another process. See `from_json`."""
-        return {
-            "counts": [[bucket, self.counts[bucket]] for bucket in sorted(self.counts)],
-            "total": self.total,
-            "lowest": self.lowest,
-            "highest": self.highest,
-        }
-
-    @classmethod
-    def from_json(cls, stored: Mapping[str, object]) -> Histogram:
-        """Restore a histogram from the result of `as_json`.
-
-        Raises:
-            ValueError: A field is missing or has the wrong type.
-        """
-        counts, total = stored.get("counts"), stored.get("total")
-        lowest, highest = stored.get("lowest"), stored.get("highest")
-        if not (isinstance(counts, list) and isinstance(total, int)):
-            raise ValueError("bad histogram: counts or total is missing")  # noqa: TRY004
-        if not (isinstance(lowest, int) and isinstance(highest, int)):
-            raise ValueError("bad histogram: lowest or highest is missing")  # noqa: TRY004
-        known = {int(bucket): int(times) for bucket, times in counts}
-        return cls(known, sum(known.values()), total, lowest, highest)
 
     def _add_summary(self, lowest: int, highest: int, count: int, total: int) -> None:
         self.lowest = min(self.lowest, lowest) if self.count else lowest

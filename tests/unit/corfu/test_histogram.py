@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import json
 import math
 import random
 
@@ -77,18 +76,3 @@ def test_merged_histograms_are_that_of_all_values(left: list[int], right: list[i
     whole.record_all([*left, *right])
     merged.merge(other)
     assert merged == whole
-
-
-def test_json_brings_back_the_same_histogram() -> None:
-    histogram = Histogram()
-    histogram.record_all([1, 5, 70_000, 70_001, 10**12])
-    assert Histogram.from_json(json.loads(json.dumps(histogram.as_json()))) == histogram
-    assert Histogram.from_json(Histogram().as_json()) == Histogram()
-
-
-@pytest.mark.parametrize(
-    "stored", [{}, {"counts": [], "total": "x"}, {"counts": [], "total": 1, "lowest": 0}]
-)
-def test_json_of_something_else_is_refused(stored: dict[str, object]) -> None:
-    with pytest.raises(ValueError, match="bad histogram"):
-        Histogram.from_json(stored)
