@@ -217,8 +217,6 @@ class StorageUnit:
         """Time of the last probe. Replicas probe the units of the layout and the spares."""
         self.disk_bytes = 0
         """Size of the file system, as last set by the caller."""
-        self.ignored = 0
-        """Number of messages without a handler: late replies and misdirected messages."""
 
     @property
     def journal(self) -> Journal:
@@ -336,7 +334,7 @@ class StorageUnit:
         # With twenty message types, comparing against each would take longer than handling it.
         handler = self._handlers.get(type(message))
         if handler is None:
-            self.ignored += 1
+            # A late reply, or a misdirected message.
             return self._finish_event([], now)
         try:
             effects = handler(message, sender, now)

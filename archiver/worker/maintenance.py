@@ -81,9 +81,7 @@ class Maintenance:
         self._publisher = publisher
         self._checkpoints = checkpoints
         self._readers = ReaderHolds(log, self._checkpoints)
-        self._settings = settings
         self._tasks = tasks
-        self._warn = warn
         self._is_disk_full = is_disk_full
         self._rewriter = Rewriter(indexer.catalog, codec, settings)
         self._eraser = Eraser(log, codec, follower, indexer.catalog, publisher, settings, warn=warn)

@@ -83,19 +83,17 @@ def decode_cursor(key: bytes, value: bytes) -> tuple[bytes, QueueCursor]:
     return key[len(CURSOR_PREFIX) :], QueueCursor(Position(offset, index), generation, dropped)
 
 
-def load_queues(
-    rows: Iterable[tuple[bytes, bytes]], prefix: bytes = b""
-) -> dict[bytes, QueueState]:
-    """Return the queues of a table whose names begin with `prefix`, by name. Raises WireError.
+def load_queues(rows: Iterable[tuple[bytes, bytes]]) -> dict[bytes, QueueState]:
+    """Return the queues of a table by name. Raises WireError.
 
     A removed queue is included while it has rows left to delete, with `is_removed` set.
     """
     cursors: dict[bytes, QueueCursor] = {}
     parked: dict[bytes, list[tuple[Position, int, Unfinished]]] = {}
     for key, value in rows:
-        if key.startswith(CURSOR_PREFIX + prefix):
+        if key.startswith(CURSOR_PREFIX):
             name, cursors[name] = decode_cursor(key, value)
-        elif key.startswith(PARKED_PREFIX) and key.startswith(prefix, _NAME_START):
+        elif key.startswith(PARKED_PREFIX) and len(key) >= _NAME_START:
             name, position, generation, record = decode_parked(key, value)
             parked.setdefault(name, []).append((position, generation, record))
     return {name: _load(cursors.get(name), parked.get(name, [])) for name in cursors | parked}

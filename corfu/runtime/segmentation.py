@@ -14,6 +14,7 @@ import errno
 import socket
 import struct
 from collections.abc import Iterator, Sequence
+from contextlib import suppress
 from typing import NamedTuple, Protocol
 
 from corfu.types import Address
@@ -151,10 +152,7 @@ def gso_control_message(segment: int) -> tuple[int, int, bytes]:
     return socket.IPPROTO_UDP, UDP_SEGMENT, _LENGTH.pack(segment)
 
 
-def enable_gro(sock: SocketOptions) -> bool:
-    """Enable coalescing of received datagrams. Return False if it is not supported."""
-    try:
+def enable_gro(sock: SocketOptions) -> None:
+    """Enable coalescing of received datagrams, if it is supported."""
+    with suppress(OSError):
         sock.setsockopt(socket.IPPROTO_UDP, UDP_GRO, 1)
-    except OSError:
-        return False
-    return True

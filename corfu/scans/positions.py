@@ -37,18 +37,14 @@ async def read_stored_records(
 
 
 async def read_positions(
-    scanner: Scanner,
-    wanted: dict[StreamId, str],
-    positions: Iterable[Position],
-    deadline: float,
-    mapping: SlotMapping | None = None,
+    scanner: Scanner, wanted: dict[StreamId, str], positions: Iterable[Position], deadline: float
 ) -> list[StreamRecord]:
     """Return the records of some streams at granted positions, in log order.
 
     The result omits what `read_stored_records` does, so the caller must scan for the rest.
     """
     log, asked = scanner.log, set(positions)
-    mapping = scanner.mapping_for(list(wanted.values())) if mapping is None else mapping
+    mapping = scanner.mapping_for(list(wanted.values()))
     flags = reader_flags(log.backend.codec, by_key=mapping is SlotMapping.KEY)
     values = await log.backend.read_ranges(ranges := ranges_of(asked), flags, deadline)
     selector = RecordSelector(wanted, None, 0, None, log.backend.codec, mapping)

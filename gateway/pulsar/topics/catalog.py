@@ -329,18 +329,17 @@ class PulsarCatalog:
 
     async def _change_topic(
         self, name: TopicName, change: Callable[[TopicRow | None], TopicRow]
-    ) -> TopicRow:
-        return await self._change(topic_key(name.stream), TopicRow, change)
+    ) -> None:
+        await self._change(topic_key(name.stream), TopicRow, change)
 
     async def _change(
         self, key: bytes, class_: type[_Row], change: Callable[[_Row | None], _Row]
-    ) -> _Row:
-        async def write(tx: Transaction) -> _Row:
+    ) -> None:
+        async def write(tx: Transaction) -> None:
             row = change(_decode(class_, await tx.get(self._table, key)))
             tx.put(self._table, key, encode(row))
-            return row
 
-        return await self._log.transact(write)
+        await self._log.transact(write)
 
     def _with_prefix(self, class_: type[_Row], prefix: bytes) -> dict[str, _Row]:
         return {
