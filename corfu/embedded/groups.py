@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Mapping
-from contextlib import AbstractContextManager, suppress
+from contextlib import AbstractContextManager
 from itertools import groupby
 from typing import TYPE_CHECKING
 
@@ -30,7 +30,7 @@ from corfu.messages import (
     SlotRange,
 )
 from corfu.ports import DiskWorker
-from corfu.runtime.event_loop import ThreadSafeEvent
+from corfu.runtime.event_loop import ThreadSafeEvent, wait_until_set
 from corfu.types import NO_INCARNATION, OFFSET_MAX, Offset, Position, RequestId
 
 if TYPE_CHECKING:
@@ -304,9 +304,7 @@ class LocalGroupConnection:
                 admitted()
                 if payload.leaving and not reply.ranges:
                     return
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(reply.next_heartbeat_ms / 1e3):
-                        await due.wait()
+                await wait_until_set(due, reply.next_heartbeat_ms / 1e3)
         finally:
             self._group.remove(member)
             self._group.member_ids.discard(self.member)

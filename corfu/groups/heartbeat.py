@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import itertools
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Protocol
 
 from corfu.client.cluster import Cluster
@@ -25,7 +24,7 @@ from corfu.messages import (
     Message,
 )
 from corfu.messages.overloads import first_heartbeat_number
-from corfu.runtime.event_loop import ThreadSafeEvent, background_task
+from corfu.runtime.event_loop import ThreadSafeEvent, background_task, wait_until_set
 from corfu.runtime.loggers import LOG
 from corfu.types import Address
 
@@ -117,9 +116,7 @@ class HeartbeatLoop:
                     backoff, pause_s = self._cluster.backoff(), reply.next_heartbeat_ms / 1e3
                 else:
                     pause_s = backoff.next_s()
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(pause_s):
-                        await self._due.wait()
+                await wait_until_set(self._due, pause_s)
         finally:
             await self._stop_listening()
 

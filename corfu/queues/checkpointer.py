@@ -21,6 +21,7 @@ from corfu.formats.table_checkpoint import (
 )
 from corfu.messages import GuardedInfo
 from corfu.queues.rows import Row
+from corfu.runtime.event_loop import wait_until_set
 from corfu.runtime.loggers import LOG
 from corfu.stream_records import StreamRecord
 from corfu.transactional.contention import append_with_locks
@@ -93,9 +94,7 @@ class QueueCheckpointer:
 
     async def finish(self) -> None:
         """Wait briefly for the checkpoint that `run` is writing."""
-        with suppress(TimeoutError):
-            async with asyncio.timeout(min(_FINISH_S, self._log.timeout_s / 4)):
-                await self._idle.wait()
+        await wait_until_set(self._idle, min(_FINISH_S, self._log.timeout_s / 4))
 
     async def _write_next(self) -> None:
         if pending := self._snapshot().checkpoints.pending_parts():

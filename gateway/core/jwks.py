@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Awaitable, Callable
-from contextlib import suppress
 from typing import Any, NamedTuple
 
 import jwt
 import msgspec
 
 from corfu.errors import UnavailableError
+from corfu.runtime.event_loop import wait_until_set
 
 from .tasks import LOG
 
@@ -106,17 +106,13 @@ class JwksCache:
             finished.set()
             await asyncio.sleep(RELOAD_INTERVAL_S_MIN)
             pause_s = min(RETRY_INTERVAL_S, self._refresh_s) if self.last_error else self._refresh_s
-            with suppress(TimeoutError):
-                async with asyncio.timeout(pause_s - RELOAD_INTERVAL_S_MIN):
-                    await self._is_requested.wait()
+            await wait_until_set(self._is_requested, pause_s - RELOAD_INTERVAL_S_MIN)
 
     async def reload(self) -> None:
         """Wait until `keys` is current. Raise UnavailableError if the JWKS cannot be loaded."""
         finished = self._next_load
         self._is_requested.set()
-        with suppress(TimeoutError):
-            async with asyncio.timeout(LOGIN_WAIT_S):
-                await finished.wait()
+        await wait_until_set(finished, LOGIN_WAIT_S)
         if self.last_error or not finished.is_set():
             raise UnavailableError("the token's key is unknown, and the JWKS cannot be loaded")
 

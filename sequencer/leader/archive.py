@@ -7,7 +7,6 @@ only the ports.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Callable
 
 from corfu.cluster.layout import Unit
@@ -22,6 +21,7 @@ from corfu.messages import (
     UseArchive,
 )
 from corfu.messages.overloads import SetIdleArchive
+from corfu.runtime.event_loop import wait_until_set
 from corfu.sequencer.state.archive import ConfigureArchive, config_of, eviction_target, progress_of
 from corfu.sequencer.state.guarded import retention_refusal
 from corfu.sequencer.state.idle_archive import ConfigureIdleArchive
@@ -173,9 +173,7 @@ class ArchiveManager:
             await self.members.update()
             if self.may_evict():
                 await self._evict()
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(_POLL_S):
-                    await self._wake.wait()
+            await wait_until_set(self._wake, _POLL_S)
 
     async def _evict(self) -> None:
         context = self._context

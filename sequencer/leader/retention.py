@@ -7,7 +7,6 @@ too early.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Iterator
 from typing import Protocol
 
@@ -26,6 +25,7 @@ from corfu.messages import (
     RetentionIs,
     SetRetention,
 )
+from corfu.runtime.event_loop import wait_until_set
 from corfu.sequencer.state.directory import Kind
 from corfu.sequencer.state.groups import consumer_groups
 from corfu.sequencer.state.model import RaiseTrimMark
@@ -122,9 +122,7 @@ class RetentionManager:
             sample_s = self._context.settings.sample_s
             if self._context.core.directory.entries(Kind.POLICY):
                 sample_s = min(sample_s, _POLICY_SAMPLE_S)
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(sample_s):
-                    await self._wake.wait()
+            await wait_until_set(self._wake, sample_s)
 
     async def _update_holds(self) -> None:
         """Find the groups that hold back the deletion of finished records."""

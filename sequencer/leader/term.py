@@ -7,7 +7,6 @@ election, and cancels it when the replica is deposed.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import math
 from collections import OrderedDict
 from collections.abc import Coroutine, Mapping
@@ -22,6 +21,7 @@ from corfu.messages import (
     Trim,
     TrimReached,
 )
+from corfu.runtime.event_loop import wait_until_set
 from corfu.sequencer.events import (
     ArchiveRequested,
     GoalRequested,
@@ -272,9 +272,7 @@ class EpochRunner:
             busy = context.core.tracker.has_suspects or bool(active_goals(context.state, *GoalKind))
             busy = busy or self._is_step_due or self._is_handing_over()
             pause_s = context.settings.probe_s / _WATCHES_PER_PROBE if busy else _IDLE_POLL_S
-            with contextlib.suppress(TimeoutError):
-                async with asyncio.timeout(pause_s):
-                    await self._wakeup.wait()
+            await wait_until_set(self._wakeup, pause_s)
 
     def _needs_other_chains(self) -> str | None:
         """Return why the chains should change now; None if they should not, or not yet."""

@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Iterable
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from functools import partial
 
 from corfu.client.log_client import LogClient
@@ -20,6 +20,7 @@ from corfu.gateway.core.membership import live_gateways
 from corfu.gateway.core.tasks import LOG, retry_until_available, run_until_first
 from corfu.gateway.kafka.state.model import GatewayState, ParsedEntry, StateSnapshot
 from corfu.gateway.kafka.state.skipped import ALL_STREAMS, SkippedEntries
+from corfu.runtime.event_loop import wait_until_set
 from corfu.types import Offset, Range, State, StreamId
 
 from .checkpoints import REQUEST_TIMEOUT_S, CheckpointPointer, request_deadline
@@ -208,9 +209,7 @@ class LoadingReplayer(RecoveringReplayer):
                 await load(await self._requests.get())
 
         async def load_all() -> None:
-            with suppress(TimeoutError):
-                async with asyncio.timeout(self._settings.load_delay_s):
-                    await self._needs_all.wait()
+            await wait_until_set(self._needs_all, self._settings.load_delay_s)
             await load(ALL_STREAMS)
 
         await run_until_first(load_all(), *(load_requested() for _ in range(_LOADS_MAX)))
