@@ -13,7 +13,7 @@ from corfu.groups.assignment import Assignment
 from corfu.groups.reader_state import ReaderState, ReadPlan
 from corfu.messages import SlotMapping
 from corfu.places import OnLost
-from corfu.runtime.event_loop import ThreadSafeEvent
+from corfu.runtime.event_loop import ThreadSafeEvent, cancel_and_wait
 from corfu.runtime.loggers import LOG
 from corfu.stream_records import StreamBatch
 from corfu.types import Position
@@ -55,9 +55,7 @@ class GroupReaders:
                         readers[feed] = reading, asyncio.create_task(self._feed(feed, reading))
                 await changed.wait_and_clear()
         finally:
-            for _, task in readers.values():
-                task.cancel()
-            await asyncio.gather(*(task for _, task in readers.values()), return_exceptions=True)
+            await cancel_and_wait(*(task for _, task in readers.values()))
 
     async def _feed(self, feed: ReaderState, reading: ReadPlan) -> None:
         group, woken = self._group, ThreadSafeEvent()

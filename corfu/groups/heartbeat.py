@@ -24,7 +24,12 @@ from corfu.messages import (
     Message,
 )
 from corfu.messages.overloads import first_heartbeat_number
-from corfu.runtime.event_loop import ThreadSafeEvent, background_task, wait_until_set
+from corfu.runtime.event_loop import (
+    ThreadSafeEvent,
+    background_task,
+    cancel_and_wait,
+    wait_until_set,
+)
 from corfu.runtime.loggers import LOG
 from corfu.types import Address
 
@@ -154,5 +159,4 @@ class HeartbeatLoop:
     async def _stop_listening(self) -> None:
         listening, self._listening = self._listening, None
         if listening is not None:
-            listening.cancel()
-            await asyncio.gather(listening, return_exceptions=True)
+            await cancel_and_wait(listening)

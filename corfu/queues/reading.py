@@ -15,6 +15,7 @@ from corfu.places import OnLost
 from corfu.queues.letter_rows import LetterRows
 from corfu.queues.read_planner import ReadPlanner
 from corfu.queues.table import QueueTable, until_available
+from corfu.runtime.event_loop import cancel_and_wait
 from corfu.runtime.loggers import warn_always
 from corfu.scans.positions import read_positions
 from corfu.stream_records import StreamBatch, StreamRecord
@@ -84,9 +85,7 @@ class QueueReader:
         try:
             await asyncio.gather(*scans)
         finally:
-            for task in scans:
-                task.cancel()
-            await asyncio.gather(*scans, return_exceptions=True)
+            await cancel_and_wait(*scans)
         return found
 
     async def _read(self, positions: Collection[Position]) -> list[StreamRecord]:

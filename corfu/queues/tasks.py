@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Coroutine
 
-from corfu.runtime.event_loop import background_task
+from corfu.runtime.event_loop import background_task, cancel_and_wait
 
 
 class WorkerTasks:
@@ -24,9 +24,7 @@ class WorkerTasks:
 
     async def aclose(self) -> None:
         """Cancel all tasks, and wait until they have ended."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
 
     def _on_done(self, task: asyncio.Task[None]) -> None:
         del self._tasks[task]

@@ -25,7 +25,7 @@ from corfu.formats.labels import NewRecord, new_record
 from corfu.messages import MIRROR_REGISTRY, GuardedInfo, GuardedKind, is_droppable
 from corfu.places import OnLost, checked_timeout
 from corfu.refusals import NameTakenError
-from corfu.runtime.event_loop import wait_until_done
+from corfu.runtime.event_loop import cancel_and_wait, wait_until_done
 from corfu.scans.iterators import ResumableIterator
 from corfu.stream_records import StreamRecord
 from corfu.streams import checked_bytes
@@ -332,8 +332,7 @@ async def _until_dropped(
                     return task.result()
             return None
         finally:
-            task.cancel()
-            await asyncio.gather(task, return_exceptions=True)
+            await cancel_and_wait(task)
 
     async with aclosing(reader.batches(None)) as batches:
         while True:

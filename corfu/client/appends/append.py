@@ -38,7 +38,7 @@ from corfu.client.process_info import ProcessInfo
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import AppendUnknownError, CorfuError, NotAppendedError
 from corfu.formats.entry_ids import EntryIds
-from corfu.runtime.event_loop import shielded
+from corfu.runtime.event_loop import cancel_and_wait, shielded
 from corfu.stats import AppendStats
 from corfu.types import Offset, Position
 
@@ -307,10 +307,7 @@ class Appender:
         if pending.fast_path is not None:
             pending.fast_path.close()
         self._notify_if_room()
-        tasks = list(self._sender.tasks)
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*self._sender.tasks)
 
     def fail(self, why: str) -> None:
         """Fail all appends immediately after a fatal error, whose description is `why`."""

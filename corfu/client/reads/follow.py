@@ -19,6 +19,7 @@ from corfu.cluster.layout import Layout
 from corfu.errors import UnavailableError
 from corfu.formats.large import is_part
 from corfu.formats.value import Value
+from corfu.runtime.event_loop import cancel_and_wait
 from corfu.types import Offset
 
 _AHEAD_OFFSETS = 1024
@@ -98,9 +99,7 @@ class _TailFollower:
                     self._changed.clear()
                     await self._changed.wait()
         finally:
-            for task in self._tasks:
-                task.cancel()
-            await asyncio.gather(*self._tasks, return_exceptions=True)
+            await cancel_and_wait(*self._tasks)
 
     def _take_contiguous(self) -> list[Value]:
         """Remove and return the contiguous buffered values that start at the next offset."""

@@ -22,7 +22,7 @@ from corfu.cluster.layout import Layout, Segment
 from corfu.config import PART_BYTES_MAX
 from corfu.errors import UnavailableError, UnwrittenError
 from corfu.formats.value import Decode, Value, data_value, total_size
-from corfu.runtime.event_loop import wait_until_done
+from corfu.runtime.event_loop import cancel_and_wait, wait_until_done
 from corfu.types import Offset
 
 _NO_LIMIT = 1 << 62
@@ -414,9 +414,7 @@ async def _gather_all(work: Sequence[Coroutine[object, object, Offset]]) -> list
     except Retry as retry:
         last = retry
     except BaseException:
-        for task in tasks:
-            task.cancel()
-        await asyncio.gather(*tasks, return_exceptions=True)
+        await cancel_and_wait(*tasks)
         raise
     results: list[Offset] = []
     for result in [*(await asyncio.gather(*tasks, return_exceptions=True)), last]:

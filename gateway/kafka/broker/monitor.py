@@ -23,6 +23,7 @@ from corfu.gateway.core.usage import KeyUsage
 from corfu.gateway.kafka.state.groups import KafkaMember
 from corfu.gateway.kafka.state.model import GatewayState, slot_of_name
 from corfu.gateway.kafka.state.topics import Topic
+from corfu.runtime.event_loop import cancel_and_wait
 from corfu.types import Address
 
 from .replay import StateReplayer
@@ -253,8 +254,7 @@ class GatewayMonitor:
     async def close(self) -> None:
         """Stop replaying."""
         if self._replay_task is not None:
-            self._replay_task.cancel()
-            await asyncio.gather(self._replay_task, return_exceptions=True)
+            await cancel_and_wait(self._replay_task)
 
     def _raise_if_failed(self) -> None:
         """Raise the error that ended the replay task, if any. The next poll restarts it."""

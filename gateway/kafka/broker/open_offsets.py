@@ -9,6 +9,7 @@ from contextlib import aclosing
 from corfu.client.log_client import LogClient
 from corfu.formats.value import Value
 from corfu.gateway.core.tasks import retry_until_available
+from corfu.runtime.event_loop import cancel_and_wait
 from corfu.types import Offset, StreamId
 
 
@@ -51,10 +52,7 @@ class OpenOffsetReader:
         """Cancel all reads, and drop the values that `next` has not returned."""
         reads, self._reads = self._reads, {}
         self._finished.clear()
-        for read in reads:
-            read.cancel()
-        if reads:
-            await asyncio.gather(*reads, return_exceptions=True)
+        await cancel_and_wait(*reads)
 
     def _on_done(self, read: asyncio.Task[Value]) -> None:
         if read in self._reads:
