@@ -292,3 +292,13 @@ class DeniedError(AccessError, UnansweredError):
     def __init__(self, text: str, certain: bool) -> None:
         super().__init__(text)
         self.certain = certain
+
+
+async def ask_or_none(
+    network: Network, to: Address, message: Message, budget_s: float
+) -> Message | None:
+    """Like `Network.ask`, but return None instead of raising UnansweredError."""
+    try:
+        return await network.ask(to, message, budget_s)
+    except UnansweredError:
+        return None

@@ -21,7 +21,7 @@ from corfu.messages import (
     Inspect,
     Message,
 )
-from corfu.ports import Network, UnansweredError
+from corfu.ports import Network, ask_or_none
 from corfu.types import OFFSET_MAX, Address, Epoch, Offset, RequestId, StreamId
 
 VERSION_REPLY_S = 0.25
@@ -99,7 +99,4 @@ async def _is_old(
 async def _ask(
     network: Network, address: Address, request: _Request, budget_s: float
 ) -> Message | None:
-    try:
-        return await network.ask(address, request(network.new_request()), budget_s)
-    except UnansweredError:
-        return None
+    return await ask_or_none(network, address, request(network.new_request()), budget_s)

@@ -7,7 +7,6 @@ previous program can be started again after a refusal.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import os
 import random
 from collections.abc import Coroutine, Iterable
@@ -19,7 +18,7 @@ from corfu.config import LinkSettings
 from corfu.keys import ClusterKey
 from corfu.link import KeyPolicy
 from corfu.messages import GetLayout, LayoutIs
-from corfu.ports import Disk, UnansweredError
+from corfu.ports import Disk, ask_or_none
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint
 from corfu.runtime.key_manager import OPEN, check_cluster, read_rules
@@ -128,7 +127,5 @@ class _Survey:
 
     async def _layout_at(self, replica: Address) -> Layout | None:
         request = GetLayout(self._driver.new_request(), Epoch(0))
-        with contextlib.suppress(UnansweredError):
-            reply = await self._driver.ask(replica, request, 2 * VERSION_REPLY_S)
-            return reply.layout if isinstance(reply, LayoutIs) else None
-        return None
+        reply = await ask_or_none(self._driver, replica, request, 2 * VERSION_REPLY_S)
+        return reply.layout if isinstance(reply, LayoutIs) else None

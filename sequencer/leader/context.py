@@ -16,7 +16,7 @@ from msgspec.structs import replace
 from corfu.cluster.layout import Unit
 from corfu.core.effects import Effect
 from corfu.messages import Message
-from corfu.ports import Clock, Network, UnansweredError
+from corfu.ports import Clock, Network, ask_or_none
 from corfu.sequencer.replica import ReplicaCore
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.model import ApplyResult, Command, ReplicaState
@@ -81,10 +81,7 @@ class TermContext(Struct, frozen=True):
 
     async def ask(self, to: Address, message: Message, budget_s: float) -> Message | None:
         """Send a request and return the reply; None if none arrives within `budget_s`."""
-        try:
-            return await self.driver.ask(to, message, budget_s)
-        except UnansweredError:
-            return None
+        return await ask_or_none(self.driver, to, message, budget_s)
 
     async def decide(self, command: Command) -> ApplyResult:
         """Propose a command through Paxos, and return its result once it is applied.

@@ -21,7 +21,7 @@ from corfu.messages import (
     UnitStatus,
 )
 from corfu.messages.overloads import ConfirmFilesDeleted, PurgeJournal
-from corfu.ports import UnansweredError
+from corfu.ports import UnansweredError, ask_or_none
 from corfu.types import Address, Incarnation, Offset, RequestId, StreamId
 
 _POLL_S = 0.25
@@ -157,10 +157,7 @@ class ErasureClient:
     async def _ask_unit(self, unit: UnitStatus, until: Offset) -> PurgeStage | None:
         endpoint = self._cluster.endpoint
         request = PurgeJournal(endpoint.new_request(), unit.unit, unit.incarnation, until).to_wire()
-        try:
-            reply = await endpoint.ask(unit.address, request, _UNIT_BUDGET_S)
-        except UnansweredError:
-            return None
+        reply = await ask_or_none(endpoint, unit.address, request, _UNIT_BUDGET_S)
         return reply.purge[0] if isinstance(reply, ScrubIs) and reply.purge else None
 
     async def _purge_archivers(self, number: int, wiped: Collection[str]) -> None:

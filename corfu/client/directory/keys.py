@@ -21,7 +21,7 @@ from corfu.messages import (
     RequireKeys,
     RevokeKey,
 )
-from corfu.ports import Network, UnansweredError
+from corfu.ports import Network, ask_or_none
 from corfu.types import Address
 
 if TYPE_CHECKING:
@@ -33,10 +33,7 @@ _ANSWER_S = 2.5
 
 async def key_status(network: Network, replica: Address, budget_s: float) -> KeysAre | None:
     """Return a replica's key status, or None if it does not reply."""
-    try:
-        reply = await network.ask(replica, GetKeyStatus(network.new_request()), budget_s)
-    except UnansweredError:
-        return None
+    reply = await ask_or_none(network, replica, GetKeyStatus(network.new_request()), budget_s)
     return reply if isinstance(reply, KeysAre) else None
 
 

@@ -14,7 +14,7 @@ from corfu.messages import (
     GetStatus,
     StatusIs,
 )
-from corfu.ports import UnansweredError
+from corfu.ports import ask_or_none
 from corfu.types import Address, Offset
 
 
@@ -45,8 +45,5 @@ def _reached(status: StatusIs) -> Offset:
 
 async def _ask(cluster: Cluster, to: Address, budget_s: float) -> StatusIs | None:
     endpoint = cluster.endpoint
-    try:
-        answer = await endpoint.ask(to, GetStatus(endpoint.new_request()), budget_s)
-    except UnansweredError:
-        return None
+    answer = await ask_or_none(endpoint, to, GetStatus(endpoint.new_request()), budget_s)
     return answer if isinstance(answer, StatusIs) else None
