@@ -83,6 +83,11 @@ class TermContext(Struct, frozen=True):
         """Send a request and return the reply; None if none arrives within `budget_s`."""
         return await ask_or_none(self.driver, to, message, budget_s)
 
+    def is_responsive(self, unit: Unit) -> bool:
+        """Return True if a unit has replied within `unit_silent_s`."""
+        reply = self.core.tracker.last_reply(unit)
+        return reply is not None and self.now() - reply.heard_at <= self.settings.unit_silent_s
+
     async def decide(self, command: Command) -> ApplyResult:
         """Propose a command through Paxos, and return its result once it is applied.
 

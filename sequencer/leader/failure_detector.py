@@ -189,7 +189,9 @@ class FailureDetector:
             dead,
             drop,
             self._spares(),
-            answering=frozenset(unit.id for unit in layout.units if self._is_responsive(unit)),
+            answering=frozenset(
+                unit.id for unit in layout.units if self._context.is_responsive(unit)
+            ),
             doubtful=frozenset(id_ for id_, condition in conditions.items() if condition.doubt),
             frozen=frozenset(id_ for id_, condition in conditions.items() if condition.frozen),
         )
@@ -253,7 +255,7 @@ class FailureDetector:
             return True
         # A reformatted unit may have reopened the port before it was checked.
         if any(
-            (new.id, new.address) == (unit.id, unit.address) and self._is_responsive(new)
+            (new.id, new.address) == (unit.id, unit.address) and self._context.is_responsive(new)
             for new in context.state.registered
         ):
             return True
@@ -268,13 +270,6 @@ class FailureDetector:
         if await context.driver.is_port_closed(context.locate(unit).address):
             self._port_closed_at[key] = began
         self._checking.discard(key)
-
-    def _is_responsive(self, unit: Unit) -> bool:
-        context = self._context
-        reply = context.core.tracker.last_reply(unit)
-        return (
-            reply is not None and context.now() - reply.heard_at <= context.settings.unit_silent_s
-        )
 
     def _record_link(
         self, dropped: UnitId, reporter: UnitId, conditions: Mapping[UnitId, UnitCondition]

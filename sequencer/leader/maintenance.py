@@ -125,15 +125,8 @@ class MaintenancePolicy:
 
     def responds(self, unit: Unit, survey: UnitSurvey) -> bool:
         """Return True if a unit answers probes, and is not about to stop."""
-        is_alive = self._is_heard(unit) and unit.id not in survey.dead
+        is_alive = self._context.is_responsive(unit) and unit.id not in survey.dead
         return is_alive and not self._handler.is_stopping(unit)
-
-    def _is_heard(self, unit: Unit) -> bool:
-        context = self._context
-        reply = context.core.tracker.last_reply(unit)
-        return (
-            reply is not None and context.now() - reply.heard_at <= context.settings.unit_silent_s
-        )
 
     def expiry(self, unit: Unit) -> float:
         """Return the time until which a unit's place is kept if it stays silent."""
@@ -162,7 +155,8 @@ class MaintenancePolicy:
         layout = self._context.state.active
         opened = {id_ for chain in layout.open_segment.chains for id_ in chain}
         # Followers rarely probe, so a new leader does not know at first which spares are up.
-        knows_spares = self.is_settled or all(map(self._is_heard, self._context.state.registered))
+        context = self._context
+        knows_spares = self.is_settled or all(map(context.is_responsive, context.state.registered))
         found = [
             unit
             for unit in attached_units(layout)

@@ -30,9 +30,9 @@ from corfu.health.summary import FREE_BYTES_MIN
 from corfu.messages import CountsAre, GetCounts
 from corfu.sequencer.state.machine import active_goals
 from corfu.sequencer.state.model import ProposeLayout, ReplicaState
+from corfu.sequencer.state.retirement import newest_chains
 from corfu.sequencer.units.pins import pinned_units
 from corfu.sequencer.units.planner import UnitSurvey, changes, rebuild_targets, rebuilds
-from corfu.sequencer.units.read_only import newest_chains
 from corfu.sequencer.units.tracker import known_units
 from corfu.text.display import size_text
 from corfu.types import Address, Epoch, Incarnation, UnitId

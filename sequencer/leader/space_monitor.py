@@ -19,8 +19,8 @@ from corfu.cluster.layout import Unit
 from corfu.cluster.retirement import retired_units
 from corfu.messages import INTERNAL_STREAMS
 from corfu.sequencer.handlers.capacity import FullChain
+from corfu.sequencer.state.retirement import newest_chains
 from corfu.sequencer.units.growth import GrowthEstimator
-from corfu.sequencer.units.read_only import newest_chains
 from corfu.sequencer.units.tracker import known_units
 from corfu.types import UnitId
 

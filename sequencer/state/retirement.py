@@ -42,7 +42,7 @@ class RetirementRules(GoalRules):
             if _chain_of(state, id_) is None:
                 return f"unit {id_} is changing chains: wait until the rebuilds are done"
         retired = retired_units(state.goals).union(*_chains_of(state, goal))
-        if not any(map(retired.isdisjoint, _newest_chains(state))):
+        if not any(map(retired.isdisjoint, newest_chains(state))):
             return "the last chain cannot be retired: first add another with corfu chain add"
         return None
 
@@ -93,7 +93,8 @@ def retirement_of(state: ReplicaState, id_: UnitId) -> GoalRecord | None:
     return None
 
 
-def _newest_chains(state: ReplicaState) -> tuple[Chain, ...]:
+def newest_chains(state: ReplicaState) -> tuple[Chain, ...]:
+    """Return the open chains of the active layout, and the newest chain of each other lineage."""
     layout = state.active
     outside = outside_chains(layout, state.wanted_chains, state.drained, retired_units(state.goals))
     return layout.open_segment.chains + outside
@@ -107,7 +108,7 @@ def _chain_of(state: ReplicaState, id_: UnitId) -> Chain | None:
     lineage = connected_units(state.active, (id_,))
     if state.intent is not None:
         lineage = connected_units(state.intent.layout, tuple(lineage))
-    chains = [chain for chain in _newest_chains(state) if not lineage.isdisjoint(chain)]
+    chains = [chain for chain in newest_chains(state) if not lineage.isdisjoint(chain)]
     if len(chains) != 1:
         return None
     return next((units for units in known if not lineage.isdisjoint(units)), chains[0])

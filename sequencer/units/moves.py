@@ -13,11 +13,12 @@ from corfu.cluster.retirement import moving_units, retired_units, retirements, s
 from corfu.sequencer.state.machine import is_trimmed
 from corfu.sequencer.state.model import ReplicaState
 from corfu.sequencer.state.restriping import copied_until, keeps_lost_offsets
+from corfu.sequencer.state.retirement import newest_chains
 from corfu.sequencer.state.unsealed import unsealed_units
 from corfu.types import Offset, UnitId
 
 from .detached import substitutes
-from .read_only import Spaces, newest_chains
+from .read_only import Spaces
 
 
 class Stripe(NamedTuple):

@@ -6,10 +6,10 @@ from corfu.cluster.goals import Goal, GoalKind
 from corfu.cluster.retirement import retired_units
 from corfu.sequencer.state.goal_rules import active_goals
 from corfu.sequencer.state.model import ReplicaState
+from corfu.sequencer.state.retirement import newest_chains
 
 from .assignment import best_assignment
 from .planner import UnitSurvey
-from .read_only import newest_chains
 
 
 def placement_warning(state: ReplicaState, survey: UnitSurvey, goal: Goal) -> str | None:

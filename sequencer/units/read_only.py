@@ -12,10 +12,8 @@ from collections.abc import Iterable, Mapping, Sequence, Set
 
 from corfu.cluster.capacity import SEGMENTS_MAX, DiskSpace, SpaceLevel
 from corfu.cluster.goals import GoalKind
-from corfu.cluster.lineages import outside_chains
 from corfu.cluster.maintenance import detached_units
 from corfu.cluster.placement import Chain
-from corfu.cluster.retirement import retired_units
 from corfu.sequencer.state.goal_rules import active_goals
 from corfu.sequencer.state.model import ReplicaState
 from corfu.sequencer.state.retirement import writable_chain_count
@@ -27,13 +25,6 @@ _SIMILAR_SIZE_FACTOR = 1.2
 
 Spaces = Mapping[UnitId, DiskSpace | None]
 """The space of each unit; None while the leader waits for the unit's first report."""
-
-
-def newest_chains(state: ReplicaState) -> tuple[Chain, ...]:
-    """Return the open chains of the active layout, and the newest chain of each other lineage."""
-    layout = state.active
-    outside = outside_chains(layout, state.wanted_chains, state.drained, retired_units(state.goals))
-    return layout.open_segment.chains + outside
 
 
 def joining_units(state: ReplicaState) -> frozenset[UnitId]:

@@ -8,7 +8,7 @@ from corfu.cluster.goals import GoalStatus
 from corfu.cluster.maintenance import detached_units
 from corfu.sequencer.process import ReplicaProcess
 from corfu.sequencer.state.model import ReplicaState
-from corfu.sequencer.units.read_only import newest_chains
+from corfu.sequencer.state.retirement import newest_chains
 from corfu.storage_units.process import UnitProcess
 from corfu.tools.lab.sim.fault.bit_rot import BitRot
 from corfu.tools.lab.sim.operators.placement import placement_problem

@@ -11,7 +11,7 @@ from corfu.cluster.goals import Goal, GoalKind
 from corfu.cluster.retirement import MOVE, REMOVED, is_retirement, retired_units, retirements
 from corfu.errors import UnavailableError
 from corfu.sequencer.state.model import ReplicaState
-from corfu.sequencer.units.read_only import newest_chains
+from corfu.sequencer.state.retirement import newest_chains
 from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.lab.sim.machine.randomness import generator
 from corfu.tools.lab.sim.options import RESTORE_KINDS, STORM_KINDS, Options
