@@ -11,7 +11,6 @@ from typing import NamedTuple, Protocol
 from corfu.client.appends.packing import AnyRecord, Submitted
 from corfu.client.appends.record_buffer import AnyBuffer
 from corfu.client.reads.cache import ValueCache
-from corfu.errors import UnwrittenError
 from corfu.formats.compression import EntryCodec
 from corfu.formats.conditions import Condition, RowHashes
 from corfu.formats.filters import Filter
@@ -346,6 +345,29 @@ class Backend(abc.ABC):
         """
 
     @abc.abstractmethod
+    async def read(self, offset: Offset, deadline: float) -> Value:
+        """Return the value at an offset. Raises UnwrittenError at or above the tail."""
+
+    @abc.abstractmethod
+    async def read_last(
+        self, only: Filter, start: Offset, end: Offset, deadline: float
+    ) -> Suffix | None:
+        """Search granted offsets above `archived_until` backwards; None if that needs a scan."""
+
+    @abc.abstractmethod
+    async def find_last(
+        self, only: Filter, start: Offset, end: Offset, deadline: float
+    ) -> Offset | None:
+        """Return the highest offset of an archived range that may match, or else `start`.
+
+        This is only a hint, which the caller verifies with a scan. None means that there is none.
+        """
+
+    @abc.abstractmethod
+    async def seek_archived(self, end: Offset, time_us: int, deadline: float) -> Offset:
+        """Return the first archived offset that is not older than `time_us`, or else `end`."""
+
+    @abc.abstractmethod
     async def group_cursors(self, name: str, deadline: float) -> GroupCursors | None:
         """Return the committed state of a consumer group, or None if it does not exist."""
 
@@ -454,20 +476,6 @@ class Backend(abc.ABC):
     ) -> AsyncGenerator[list[Value], None]:
         """Hide internal records and the parts of large appends. See `PartlyInternalValue`."""
 
-    async def read(self, offset: Offset, deadline: float) -> Value:
-        """Return the value at an offset. Raises UnwrittenError at or above the tail."""
-        if offset >= self.known.tail:
-            raise UnwrittenError(offset)
-        left = deadline - asyncio.get_running_loop().time()
-        (values,) = [each async for each in self.scan(offset, Offset(offset + 1), left)]
-        return values[0]
-
-    async def read_last(
-        self, only: Filter, start: Offset, end: Offset, deadline: float
-    ) -> Suffix | None:
-        """Search granted offsets above `archived_until` backwards; None if that needs a scan."""
-        return None
-
     async def read_ranges(
         self, ranges: Sequence[IndexRange], flags: int, deadline: float
     ) -> dict[Offset, Value]:
@@ -476,15 +484,6 @@ class Backend(abc.ABC):
         Any offset may be omitted, and the caller must then read it in another way.
         """
         return {}
-
-    async def find_last(
-        self, only: Filter, start: Offset, end: Offset, deadline: float
-    ) -> Offset | None:
-        """Return the highest offset of an archived range that may match, or else `start`.
-
-        This is only a hint, which the caller verifies with a scan. None means that there is none.
-        """
-        return None
 
     async def read_stored(self, offset: Offset, deadline: float) -> Value:
         """Like `read`, but an offset that only the archive has is TRIMMED."""
@@ -503,10 +502,6 @@ class Backend(abc.ABC):
     def closed_until(self) -> Offset:
         """A read below this offset is known not to wait for a writer."""
         return self.known.tail
-
-    async def seek_archived(self, end: Offset, time_us: int, deadline: float) -> Offset:
-        """Return the first archived offset that is not older than `time_us`, or else `end`."""
-        return end
 
     async def fill(self, offset: Offset, deadline: float) -> State:
         """Fill an offset below the tail if it is unwritten, and return its final state."""

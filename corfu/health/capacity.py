@@ -53,7 +53,7 @@ class Capacity:
 
 def capacity_of(health: Health, counts: Counts) -> Capacity | None:
     """Return the leader's estimate; None if no leader reports one."""
-    leader = counts.get(health.leader_address, {}) if health.leader_address else {}
+    leader = health.leader_counts(counts)
     if ROOM_COUNTER not in leader:
         return None
     return Capacity(leader[ROOM_COUNTER], leader.get(GROWTH_COUNTER))
