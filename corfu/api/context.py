@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
 from copy import copy
+from dataclasses import dataclass
 from typing import TypeVar
 
 from corfu.api.backend import Backend
@@ -21,49 +22,40 @@ OTHER_LOOP = (
 """The log's socket and timers belong to the other loop, so a call would wait forever."""
 
 
+@dataclass(eq=False, repr=False)
 class LogContext:
-    """The part of `LogInternals` on which scans and tables are built."""
+    """The part of `LogInternals` on which scans and tables are built.
 
-    def __init__(
-        self,
-        backend: Backend,
-        *,
-        now: Callable[[], float],
-        wall_us: Callable[[], int],
-        timeout_s: float,
-        close_s: float,
-        pid: Callable[[], int],
-        here: Callable[[], bool],
-    ) -> None:
-        """Create the context of an open log.
+    Attributes:
+        backend: The implementation for this kind of log.
+        now: The clock used for deadlines.
+        wall_us: Returns Unix time in microseconds.
+        timeout_s: The default timeout of calls.
+        close_s: The default timeout of `Log.close`.
+        pid: Returns the current process id. A forked copy of the log shares its socket or folder
+            with the parent, so calls on the copy are refused.
+        in_own_loop: Returns True if the caller runs in the log's event loop.
+    """
 
-        Args:
-            backend: The implementation for this kind of log.
-            now: The clock used for deadlines.
-            wall_us: Returns Unix time in microseconds.
-            timeout_s: The default timeout of calls.
-            close_s: The default timeout of `Log.close`.
-            pid: Returns the current process id. A forked copy of the log shares its socket or
-                folder with the parent, so calls on the copy are refused.
-            here: Returns True if the caller runs in the log's event loop.
-        """
-        self.backend = backend
-        self.now = now
-        self.wall_us = wall_us
-        self.timeout_s = timeout_s
-        self.close_s = close_s
-        self.in_own_loop = here
+    backend: Backend
+    now: Callable[[], float]
+    wall_us: Callable[[], int]
+    timeout_s: float
+    close_s: float
+    pid: Callable[[], int]
+    in_own_loop: Callable[[], bool]
+
+    def __post_init__(self) -> None:
         self.reads = ThroughputCounter()
         self.is_closed = False
         self.fatal_error: CorfuError | None = None
         """The error that every call raises after the log has ended other than by `Log.close`."""
-        self._pid = pid
-        self._own_pid = pid()
+        self._own_pid = self.pid()
 
     @property
     def is_forked(self) -> bool:
         """Whether this is a copy of the log in a child of the process that opened it."""
-        return self._pid() != self._own_pid
+        return self.pid() != self._own_pid
 
     def check(self) -> None:
         """Raise UsageError if the log is closed or belongs to another process."""
@@ -93,7 +85,7 @@ class LogContext:
     def deadline(self, timeout: float | None) -> float:
         """Like `enter`, and return the deadline of a call that begins now."""
         # This runs for each record, so it avoids the calls that would find nothing to raise.
-        is_usable = self._pid() == self._own_pid and not self.is_closed and self.fatal_error is None
+        is_usable = self.pid() == self._own_pid and not self.is_closed and self.fatal_error is None
         if not (is_usable and self.in_own_loop()):
             self.enter()
         return self.now() + (self.timeout_s if timeout is None else self.timeout_seconds(timeout))

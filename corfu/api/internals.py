@@ -10,7 +10,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
-from corfu.api.backend import Backend
 from corfu.api.context import LogContext
 from corfu.client.appends.large_limits import check_large, check_record_size
 from corfu.client.appends.packing import AnyRecord, chunks
@@ -63,26 +62,8 @@ class LogInternals(LogContext):
         workers: The queue workers that must leave before the log is closed.
     """
 
-    def __init__(
-        self,
-        backend: Backend,
-        *,
-        now: Callable[[], float],
-        wall_us: Callable[[], int],
-        timeout_s: float,
-        close_s: float,
-        pid: Callable[[], int],
-        here: Callable[[], bool],
-    ) -> None:
-        super().__init__(
-            backend,
-            now=now,
-            wall_us=wall_us,
-            timeout_s=timeout_s,
-            close_s=close_s,
-            pid=pid,
-            here=here,
-        )
+    def __post_init__(self) -> None:
+        super().__post_init__()
         self.scanner = Scanner(self, self._mapping_for)
         self.members: list[JoinedMember] = []
         self.workers: list[JoinedWorker] = []

@@ -146,7 +146,7 @@ class LogClient(Log):
             timeout_s=settings.timeout_s,
             close_s=settings.close_s,
             pid=pid,
-            here=here,
+            in_own_loop=here,
         )
         super().__init__(internals, client_id)
         self.has_admin_key = role >= Role.ADMIN

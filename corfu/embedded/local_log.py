@@ -70,7 +70,7 @@ class LocalLog(Log):
             timeout_s=TIMEOUT_S,
             close_s=_CLOSE_S,
             pid=pid,
-            here=here,
+            in_own_loop=here,
         )
         super().__init__(internals, client_id)
         self._opened = loop.time()
