@@ -11,7 +11,7 @@ from dataclasses import dataclass, field
 from corfu.errors import TrimmedError, UnavailableError
 from corfu.messages import DONE_PREFIX, GuardedInfo, is_droppable
 from corfu.places import OnLost
-from corfu.runtime.event_loop import background_task, retrieve_error, wait_until_done
+from corfu.runtime.event_loop import shared_task, wait_until_done
 from corfu.scans.scanner import Scanner
 from corfu.transactional.row_cache import RowCache
 from corfu.transactional.table_follower import TableFollower
@@ -243,8 +243,7 @@ class TableCache:
                 state.failed_at = log.now()
 
         if state.refresh is None or state.refresh.done():
-            state.refresh = background_task(asyncio.get_running_loop(), refresh())
-            state.refresh.add_done_callback(retrieve_error)
+            state.refresh = shared_task(refresh())
             is_outage = log.now() - state.failed_at < _STALE_S
             state.wait_until = log.now() + (0 if is_outage else _REFRESH_S)
         return state.refresh

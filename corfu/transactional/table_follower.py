@@ -7,10 +7,10 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Collection, Coroutine, Iterable
+from collections.abc import Collection, Iterable
 from contextlib import aclosing, suppress
 from copy import copy
-from typing import Any, TypeVar
+from typing import Any
 
 from corfu.api.backend import TombstoneCheck
 from corfu.errors import (
@@ -23,7 +23,7 @@ from corfu.errors import (
 )
 from corfu.messages import GuardedInfo, is_droppable
 from corfu.places import OnLost
-from corfu.runtime.event_loop import background_task, retrieve_error, wait_until_done
+from corfu.runtime.event_loop import shared_task, wait_until_done
 from corfu.scans.scanner import Scanner
 from corfu.stream_records import StreamRecord
 from corfu.transactional.table_loader import CheckpointState, TableLoad, load_table
@@ -41,17 +41,8 @@ from corfu.transactional.table_reader import (
 )
 from corfu.types import Offset
 
-_T = TypeVar("_T")
-
 _FILE_RETRY_S = 0.5
 """The pause before a table is loaded again that needs a missing archive file."""
-
-
-def _start(work: Coroutine[object, object, _T]) -> asyncio.Task[_T]:
-    task = background_task(asyncio.get_running_loop(), work)
-    # The call that started the work may have ended. The next call then repeats it.
-    task.add_done_callback(retrieve_error)
-    return task
 
 
 class ReadSet:
@@ -237,13 +228,13 @@ class TableFollower:
             return self._step, False
         table = next((each for each in tables if each.stream.name not in self.rows), None)
         if table is None or self.offset < until or not self._is_snapshot:
-            self._step = _start(self._advance())
+            self._step = shared_task(self._advance())
             return self._step, True
         if (name := table.stream.name) not in self._preloads:
-            self._preloads[name] = _start(self._first_read(table.stream, "raise"))
+            self._preloads[name] = shared_task(self._first_read(table.stream, "raise"))
         if not self._preloads[name].done():
             return self._preloads[name], False
-        self._step = _start(self._load(table))
+        self._step = shared_task(self._load(table))
         return self._step, True
 
     async def _load(self, table: TableSource) -> None:

@@ -19,7 +19,7 @@ from corfu.formats.labels import new_record
 from corfu.gateway.core.kinesis_rows import TABLE, StreamRow, decode_row, encode_row
 from corfu.messages import GuardedInfo
 from corfu.places import OnLost
-from corfu.runtime.event_loop import background_task, retrieve_error
+from corfu.runtime.event_loop import shared_task
 from corfu.stream_records import StreamRecord
 from corfu.transactional.table_reader import Rows, TableReader
 from corfu.types import Offset
@@ -116,9 +116,7 @@ class StreamCatalog:
         self._wanted = max(self._wanted, until)
         while self._skip_own_offsets() < until:
             if self._reading is None or self._reading.done():
-                self._reading = background_task(asyncio.get_running_loop(), self._read())
-                # If all callers have left, the next one repeats the read and gets its error.
-                self._reading.add_done_callback(retrieve_error)
+                self._reading = shared_task(self._read())
             reading = self._reading
             await asyncio.wait((reading,), timeout=max(0.0, deadline - self._log.internals.now()))
             if not reading.done():

@@ -22,7 +22,7 @@ from corfu.client.log_client import LogClient
 from corfu.formats.value import Value
 from corfu.gateway.core.chunks import CACHE_BYTES, CHUNK_BYTES, ChunkStore, scan_kept
 from corfu.messages import NamedStream
-from corfu.runtime.event_loop import background_task, retrieve_error, shielded
+from corfu.runtime.event_loop import shared_task, shielded
 from corfu.stream_records import RecordSelector, StreamRecord
 from corfu.types import Offset, State, StreamId
 
@@ -102,9 +102,7 @@ class ChunkCache(ChunkStore[Chunk]):
         key = stream.id, offset, waits
         if (load := self._loads.get(key)) is None:
             loading = self._load(stream, offset, self.gap_end(stream.id, offset, tail), waits)
-            load = self._loads[key] = background_task(asyncio.get_running_loop(), loading)
-            # If all readers have left, the next one repeats the load and gets its error.
-            load.add_done_callback(retrieve_error)
+            load = self._loads[key] = shared_task(loading)
         return await shielded(load)
 
     async def follow(

@@ -22,7 +22,7 @@ from corfu.formats.value import Value
 from corfu.gateway.core.chunks import CACHE_BYTES, CHUNK_BYTES, ChunkStore, scan_kept
 from corfu.gateway.core.pulsar_rows import TopicRow
 from corfu.messages import NamedStream
-from corfu.runtime.event_loop import background_task, retrieve_error, shielded
+from corfu.runtime.event_loop import shared_task, shielded
 from corfu.types import Offset, Position, State
 
 from .batches import BatchDecoder, ForeignRecord, StoredBatch
@@ -107,8 +107,7 @@ class BatchCache(ChunkStore[BatchChunk]):
             return cached
         range_ = _Range(source, offset, end)
         if (load := self._loads.get(range_)) is None:
-            task = background_task(asyncio.get_running_loop(), self._load(range_))
-            task.add_done_callback(retrieve_error)
+            task = shared_task(self._load(range_))
             load = self._loads[range_] = _Load(task)
         load.waiters += 1
         try:

@@ -15,7 +15,7 @@ from corfu.formats.labels import slot_of
 from corfu.gateway.core.membership import GatewayMembership, live_gateways
 from corfu.gateway.pulsar.protocol.errors import not_ready
 from corfu.messages import CUT_OFF_SUFFIX, MEMBER_LABEL_MAX, PULSAR_GROUP, MemberStatus
-from corfu.runtime.event_loop import background_task, retrieve_error, shielded
+from corfu.runtime.event_loop import shared_task, shielded
 
 _WAIT_S = 6.0
 """How long a request waits for its topic to have an owner. A failover takes less."""
@@ -82,8 +82,7 @@ class TopicOwnership:
         """Return the live gateways. Concurrent calls share a request. Raises UnavailableError."""
         if self._listing is None or self._listing.done():
             listing = live_gateways(self._log, self._log.internals.deadline(_WAIT_S), PULSAR_GROUP)
-            self._listing = background_task(asyncio.get_running_loop(), listing)
-            self._listing.add_done_callback(retrieve_error)
+            self._listing = shared_task(listing)
         return await shielded(self._listing)
 
     async def find(self, stream: str) -> GatewayUrls:
