@@ -32,14 +32,12 @@ from corfu.config import ENTRY_BYTES_MAX
 from corfu.core.steps import Steps, finish
 from corfu.errors import WireError
 from corfu.fastpath import native
-from corfu.formats.entry import ENTRY_HEAD_BYTES, encode_entry, packed_bytes
+from corfu.formats.entry import ENTRY_HEAD_BYTES, packed_bytes
 from corfu.formats.labels import (
     BATCH_RECORDS_MAX,
     HEADERS_BYTES_MAX,
-    BatchLabel,
     Headers,
     batch_headers_bytes,
-    encode_batch_headers,
 )
 from corfu.formats.large import LARGE_BYTES_MAX
 
@@ -401,14 +399,6 @@ def fit_entry(count: int, size: int) -> bool:
     headers = batch_headers_bytes(count)
     whole = ENTRY_HEAD_BYTES + headers + count * packed_bytes(b"") + size
     return headers <= HEADERS_BYTES_MAX and whole <= ENTRY_BYTES_MAX
-
-
-def encode_batches(
-    batches: Sequence[bytes], labels: Sequence[BatchLabel], timestamp_us: int
-) -> bytes:
-    """Encode an entry whose records are these batches, which must be valid and fit in it."""
-    assert len(batches) == len(labels)
-    return encode_entry(batches, timestamp_us, encode_batch_headers(labels))
 
 
 def _head_of(batch: bytes) -> _Head:

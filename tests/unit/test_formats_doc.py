@@ -29,7 +29,7 @@ from corfu.embedded.names import StoredNames, encode_names, read_names
 from corfu.embedded.segment import SegmentEncoder
 from corfu.formats import schema
 from corfu.formats.archived_entry import NO_DETAILS, Row
-from corfu.formats.batches import check_batch, encode_batches, open_batch
+from corfu.formats.batches import check_batch, open_batch
 from corfu.formats.compression import CodecName, Compression, EntryCodec
 from corfu.formats.labels import batch_labels
 from corfu.journal.execute import execute_all
@@ -42,6 +42,7 @@ from corfu.sequencer.paxos.acceptor import AcceptedRecord, Acceptor, AcceptorDou
 from corfu.sequencer.state import model as state
 from corfu.tools.lab.sim.machine.disk import SimDisk
 from corfu.types import Address, Incarnation, Slot
+from tests.unit.corfu.batching import encode_batches
 from tests.unit.formats_document import (
     BLOCKS,
     DATA_MESSAGES,

@@ -8,12 +8,12 @@ import pytest
 
 import corfu
 from corfu.formats import batches
-from corfu.formats.batches import Codec, encode_batches, make_batch
+from corfu.formats.batches import Codec, make_batch
 from corfu.formats.labels import BatchLabel
 from corfu.scans import columns
 from tests.sim.kafka_records import mixed, scanned
 from tests.sim.members import produce, simulated
-from tests.unit.corfu.batching import RECORDS, entry_of
+from tests.unit.corfu.batching import RECORDS, encode_batches, entry_of
 from tests.unit.corfu.scans.arrow_rows import row_of, rows
 
 

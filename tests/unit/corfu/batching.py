@@ -3,14 +3,21 @@
 import cramjam
 from crc32c import crc32c
 
-from corfu.formats.batches import BATCH_HEAD_BYTES, Codec, encode_batches, make_batch
-from corfu.formats.labels import BatchLabel
+from corfu.formats.batches import BATCH_HEAD_BYTES, Codec, make_batch
+from corfu.formats.entry import encode_entry
+from corfu.formats.labels import BatchLabel, encode_batch_headers
 
 RECORDS = [
     (b"user-9", b"lamp" * 40, (("trace", b"ab"), ("trace", None), ("é", b"")), 1_700_000_000_005),
     (None, None, (), 1_700_000_000_900),
     (b"", b"", (), 1_600_000_000_000),
 ]
+
+
+def encode_batches(batches, labels, timestamp_us):
+    """Encode an entry whose records are these batches, which must be valid and fit in it."""
+    assert len(batches) == len(labels)
+    return encode_entry(batches, timestamp_us, encode_batch_headers(labels))
 
 
 def signed(batch):

@@ -6,10 +6,10 @@ from functools import cache
 
 import zstandard
 
-from corfu.formats.batches import Codec, encode_batches, make_batch
+from corfu.formats.batches import Codec, make_batch
 from corfu.formats.compression import Compression, EntryCodec
 from corfu.formats.labels import BatchLabel, Label, slot_of
-from tests.unit.corfu.batching import xerial
+from tests.unit.corfu.batching import encode_batches, xerial
 
 KINDS = ["plain", "zstd", "lz4", "dictionary", "XERIAL", *Codec.__members__]
 """The codecs of native writers, and in upper case those of Kafka producers."""

@@ -20,7 +20,6 @@ from corfu.formats.batches import (
     Codec,
     at_offset,
     check_batch,
-    encode_batches,
     fit_entry,
     make_batch,
     make_marker,
@@ -31,7 +30,15 @@ from corfu.formats.entry import headers_of
 from corfu.formats.labels import BatchLabel, Label, batch_labels, encode_headers
 from corfu.formats.large import LARGE_BYTES_MAX
 from corfu.tools.cli.cluster.entry import batches_text, entry_info
-from tests.unit.corfu.batching import RECORDS, entry_of, signed, with_body, xerial, xerial_frame
+from tests.unit.corfu.batching import (
+    RECORDS,
+    encode_batches,
+    entry_of,
+    signed,
+    with_body,
+    xerial,
+    xerial_frame,
+)
 
 SOUND = make_batch(RECORDS)
 PLAIN = SOUND[BATCH_HEAD_BYTES:]

@@ -6,7 +6,7 @@ from xxhash import xxh3_64_intdigest
 from corfu.errors import WireError
 from corfu.fastpath import native
 from corfu.formats.archive_filter import ArchiveFilter
-from corfu.formats.batches import Codec, encode_batches, stamped
+from corfu.formats.batches import Codec, stamped
 from corfu.formats.compression import EntryCodec
 from corfu.formats.entry import decode_entry, headers_of
 from corfu.formats.labels import batch_labels
@@ -26,7 +26,7 @@ from corfu.formats.reducer import EntryReducer, PartialReader
 from corfu.messages import SlotMapping
 from corfu.stats import ThroughputCounter
 from corfu.stream_records import RecordSelector
-from tests.unit.corfu.batching import entry_of
+from tests.unit.corfu.batching import encode_batches, entry_of
 from tests.unit.corfu.partial_entries import KINDS, compression, dictionary, entry
 
 CLIENT, OFFSET = b"c" * 16, 7
