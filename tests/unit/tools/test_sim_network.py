@@ -84,7 +84,7 @@ def test_loss_and_duplicates_happen_at_their_rates() -> None:
     assert 500 < counters.lost < 700
     assert 320 < counters.duplicated < 480
     assert len(peers.got[B]) == 2000 - counters.lost + counters.duplicated
-    assert counters.as_dict()["delivered"] == len(peers.got[B])
+    assert counters.delivered == len(peers.got[B])
     peers.loop.close()
 
 

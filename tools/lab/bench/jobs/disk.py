@@ -121,7 +121,6 @@ class UnitWriteJob:
         self._stopped = False
         self._drained = asyncio.Event()
         self._failure: Exception | None = None
-        self._commits = 0
         self._indexing = False
 
     async def open(self) -> None:

@@ -10,7 +10,7 @@ import errno
 import random
 from collections import deque
 from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass, field
+from dataclasses import dataclass, field
 
 from corfu.ports import Remove, Rename
 
@@ -29,27 +29,13 @@ class Crashed(BaseException):
 
 @dataclass(slots=True)
 class DiskCounters:
-    """Counts of the operations and faults of one disk."""
+    """Counts of the operations of one disk."""
 
-    reads: int = 0
     writes: int = 0
     bytes_written: int = 0
-    allocates: int = 0
     syncs: int = 0
-    syncs_failed: int = 0
     folder_syncs: int = 0
-    renames: int = 0
-    removes: int = 0
-    full: int = 0
     kills: int = 0
-    power_cuts: int = 0
-    sectors_lost: int = 0
-    names_lost: int = 0
-    flips: int = 0
-
-    def as_dict(self) -> dict[str, int]:
-        """Return the counts by name."""
-        return asdict(self)
 
 
 @dataclass(frozen=True, slots=True)
@@ -97,16 +83,14 @@ class _File:
         self.dirty.clear()
         self.durable_length = len(self.content)
 
-    def lose_power(self, rng: random.Random, kept_share: float | None) -> int:
-        """Revert a random subset of the unsynced sectors, and return how many were lost."""
+    def lose_power(self, rng: random.Random, kept_share: float | None) -> None:
+        """Revert a random subset of the unsynced sectors."""
         # A share of 0 or 1 loses or keeps everything. Otherwise sectors survive independently.
         if kept_share is None:
             kept_share = rng.choice((0.0, 1.0, 0.5, rng.random()))
-        lost = 0
         for sector, before in sorted((self.dirty | self.stuck).items()):
             if rng.random() >= kept_share:
                 self._restore(sector, before)
-                lost += 1
         longest = len(self.content)
         if longest > self.durable_length:
             length = rng.choice(
@@ -116,7 +100,6 @@ class _File:
         self.dirty.clear()
         self.stuck.clear()
         self.durable_length = len(self.content)
-        return lost
 
     def _restore(self, sector: int, before: bytes | None) -> None:
         start = sector * SECTOR_BYTES
@@ -156,7 +139,7 @@ class SimDisk:
         before_operation: Hook called with the operation name and the file name before each
             modifying call ("write", "allocate", "sync", "sync_folder", "rename", "remove"). If it
             raises `Crashed`, the operation has no effect.
-        counters: Operations and faults so far.
+        counters: Operations so far.
     """
 
     def __init__(self, capacity_bytes: int | None = None) -> None:
@@ -185,7 +168,6 @@ class SimDisk:
 
     def read(self, name: str, position: int, length: int) -> bytes:
         """Return up to `length` bytes from `position`; fewer only at the end of the file."""
-        self.counters.reads += 1
         return bytes(self._file(name).content[position : position + length])
 
     def drop_cache(self, name: str) -> None:
@@ -213,7 +195,6 @@ class SimDisk:
     def allocate(self, name: str, length: int, *, written: bool = True) -> None:
         """Create (or overwrite) a file of `length` zero bytes; on ENOSPC nothing has changed."""
         self._begin("allocate", name)
-        self.counters.allocates += 1
         old = self._files.get(name)
         if length - (len(old.content) if old else 0) > self._unused_bytes():
             raise self._no_space(name)
@@ -232,7 +213,6 @@ class SimDisk:
         if self._sync_errors:
             file.stuck.update(file.dirty)
             file.dirty.clear()
-            self.counters.syncs_failed += 1
             raise OSError(self._sync_errors.popleft(), "simulated sync failure", name)
         file.synced()
 
@@ -248,14 +228,12 @@ class SimDisk:
         """Rename atomically, replacing `new`."""
         self._begin("rename", old)
         self._file(old)
-        self.counters.renames += 1
         self._change_name(Rename(old, new))
 
     def remove(self, name: str) -> None:
         """Remove a file."""
         self._begin("remove", name)
         self._file(name)
-        self.counters.removes += 1
         self._change_name(Remove(name))
 
     @property
@@ -284,10 +262,9 @@ class SimDisk:
 
     def power_cut(self, rng: random.Random) -> None:
         """Drop the page cache. Each unsynced sector and name change may or may not survive."""
-        self.counters.power_cuts += 1
         names = self._surviving_names(rng)
         for name in sorted(names):
-            self.counters.sectors_lost += names[name].lose_power(rng, self.unsynced_kept_share)
+            names[name].lose_power(rng, self.unsynced_kept_share)
         self._replace_folder(names)
 
     def fail_next_sync(self, error: int = errno.EIO, times: int = 1) -> None:
@@ -301,7 +278,6 @@ class SimDisk:
     def flip(self, name: str, position: int, bit: int) -> None:
         """Simulate bit rot: flip one bit (0 to 7) in the page cache and on stable storage."""
         self._file(name).flip(position, bit)
-        self.counters.flips += 1
 
     def copy(self) -> FolderCopy:
         """Return a snapshot of the folder as a process would read it now."""
@@ -364,8 +340,6 @@ class SimDisk:
                 survives = rng.random() < 0.5
             if survives:
                 _apply_name(names, operation)
-            else:
-                self.counters.names_lost += 1
         return names
 
     def _replace_folder(self, names: dict[str, _File]) -> None:
@@ -377,7 +351,6 @@ class SimDisk:
         self._used_bytes = sum(len(file.content) for file in names.values())
 
     def _no_space(self, name: str) -> OSError:
-        self.counters.full += 1
         return OSError(errno.ENOSPC, "no space left on the simulated disk", name)
 
 

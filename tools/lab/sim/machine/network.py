@@ -13,7 +13,7 @@ import errno
 import random
 from collections import deque
 from collections.abc import Callable, Collection, Hashable, Iterable, Sequence
-from dataclasses import asdict, dataclass
+from dataclasses import dataclass
 from typing import Protocol
 
 from corfu.types import Address
@@ -68,18 +68,10 @@ class NetworkCounters:
     delivered: int = 0
     lost: int = 0
     duplicated: int = 0
-    long_delayed: int = 0
-    corrupted: int = 0
-    truncated: int = 0
     blocked: int = 0
     oversize: int = 0
     overflowed: int = 0
     no_listener: int = 0
-    late: int = 0
-
-    def as_dict(self) -> dict[str, int]:
-        """Return the counts by name."""
-        return asdict(self)
 
 
 @dataclass(frozen=True, slots=True)
@@ -413,7 +405,6 @@ class SimNetwork:
             if old:
                 again.append(self._rng.choice(old))
         for each in again:
-            self.counters.late += 1
             self.inject(each.source, each.target, each.data)
         return again
 
@@ -442,10 +433,8 @@ class SimNetwork:
             counters.duplicated += 1
             self.inject(source, target, data)
         if settings.corrupt and data and random_of() < settings.corrupt:
-            counters.corrupted += 1
             self.inject(source, target, self._with_flipped_bit(data))
         if settings.truncate and data and random_of() < settings.truncate:
-            counters.truncated += 1
             self.inject(source, target, data[: self._rng.randrange(len(data))])
 
     def inject(self, source: Address, target: Address, data: bytes) -> None:
@@ -453,7 +442,6 @@ class SimNetwork:
         settings = self.settings
         low, high = settings.delay_s_min, settings.delay_s_max
         if settings.long_delay and self._rng.random() < settings.long_delay:
-            self.counters.long_delayed += 1
             low, high = settings.long_delay_s_min, settings.long_delay_s_max
         delay = low + (high - low) * self._rng.random()
         # Use the network's own context, so that the datagram survives the death of its sender.
