@@ -389,11 +389,14 @@ class World:
         host.kill()
         self.note(host.name, "is wiped and formatted")
         host.disk = SimDisk()
+        self._format_unit(host, Incarnation(self.entropy(16)))
+
+    def _format_unit(self, host: Host, incarnation: Incarnation) -> None:
         format_unit(
             host.disk,
             cluster=self.cluster,
             unit=UnitId(self.units.index(host) + 1),
-            incarnation=Incarnation(self.entropy(16)),
+            incarnation=incarnation,
             sync=self.options.sync,
             settings=self._unit_settings(),
             required=self.formats_required,
@@ -503,15 +506,7 @@ class World:
             min_replicas=min(2, width),
         )
         for unit, host in zip(units, self.units, strict=True):
-            format_unit(
-                host.disk,
-                cluster=self.cluster,
-                unit=unit.id,
-                incarnation=unit.incarnation,
-                sync=options.sync,
-                settings=self._unit_settings(),
-                required=self.formats_required,
-            )
+            self._format_unit(host, unit.incarnation)
         for replica, host in zip(replicas, self.replicas, strict=True):
             format_replica(
                 host.disk,

@@ -39,7 +39,7 @@ class ArchiveFaults(Faults):
     def __init__(
         self, world: World, files: ArchiveFiles, auditor: ArchiveAuditor, model: ArchiveModel
     ) -> None:
-        self._world = world
+        super().__init__(world)
         self._files = files
         self._auditor = auditor
         self._model = model

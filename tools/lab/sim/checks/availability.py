@@ -220,7 +220,7 @@ class _LastingFaults(Faults):
     """Tolerable faults, each with its check. They do not end by themselves."""
 
     def __init__(self, world: World, client: _TimedClient) -> None:
-        self._world = world
+        super().__init__(world)
         self._client = client
         self._resume_s = _resume_s(world.options)
         # Long enough for the leader to readmit a unit, and for that to stop appends again.

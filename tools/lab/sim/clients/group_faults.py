@@ -16,8 +16,8 @@ class GroupFaults(Faults):
     """Faults of group members, and admin actions on groups."""
 
     def __init__(self, groups: SimulatedGroups) -> None:
+        super().__init__(groups.world)
         self._groups = groups
-        self._world = groups.world
         self._dead_s = groups.world.options.member_dead_s
 
     async def member_stops(self, rng: random.Random) -> None:

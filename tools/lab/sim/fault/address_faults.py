@@ -25,9 +25,6 @@ def rotate_addresses(world: World, hosts: Sequence[Host], lag_s: float) -> None:
 class AddressFaults(Faults):
     """Faults that change which process an address reaches."""
 
-    def __init__(self, world: World) -> None:
-        self._world = world
-
     async def addresses_reused(self, rng: random.Random) -> None:
         """Restart several units, or several replicas with names, at each other's addresses."""
         world = self._world

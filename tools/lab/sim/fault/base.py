@@ -21,6 +21,9 @@ FaultFunction = Callable[[random.Random], Coroutine[object, object, None]]
 class Faults:
     """Each public coroutine method is a fault, and options and reports use its name."""
 
+    def __init__(self, world: World) -> None:
+        self._world = world
+
     def kinds(self) -> dict[str, FaultFunction]:
         """Return the fault functions by name."""
         methods = inspect.getmembers(type(self), inspect.iscoroutinefunction)

@@ -27,7 +27,7 @@ class KeyFaults(Faults):
     """Faults that test link encryption: on-path attacks, cloned machines and role violations."""
 
     def __init__(self, world: World, tap: LinkAuditor) -> None:
-        self._world = world
+        super().__init__(world)
         self._tap = tap
 
     async def redirected(self, rng: random.Random) -> None:

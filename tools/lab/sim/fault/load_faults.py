@@ -23,7 +23,7 @@ class LoadFaults(Faults):
     """Faults that only add load."""
 
     def __init__(self, world: World) -> None:
-        self._world = world
+        super().__init__(world)
         self._records: dict[Position, bytes] = {}
 
     async def reader_storm(self, rng: random.Random) -> None:

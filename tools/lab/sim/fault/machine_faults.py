@@ -18,9 +18,6 @@ from .base import Faults, any_host, may_release_copies
 class MachineFaults(Faults):
     """Faults of server machines."""
 
-    def __init__(self, world: World) -> None:
-        self._world = world
-
     async def kill(self, rng: random.Random) -> None:
         """Kill a process, then restart it."""
         host = any_host(self._world, rng)
@@ -238,16 +235,19 @@ def _schedule_disk_crash(host: Host, rng: random.Random) -> None:
     host.disk.before_operation = before
 
 
-def is_redundant(world: World, host: Host) -> bool:
-    """Return True if the layout is stable and each chain of the unit has another serving unit."""
+def agreed_layout(world: World) -> Layout | None:
+    """Return the active layout if every replica has it and no new one is pending."""
     states = world.states()
     if len(states) < len(world.replicas) or any(state.intent for state in states):
+        return None
+    return None if len({state.active.epoch for state in states}) > 1 else states[0].active
+
+
+def is_redundant(world: World, host: Host) -> bool:
+    """Return True if the layout is stable and each chain of the unit has another serving unit."""
+    layout = agreed_layout(world)
+    if layout is None or may_release_copies(world.states()):
         return False
-    if len({state.active.epoch for state in states}) > 1:
-        return False
-    if may_release_copies(states):
-        return False
-    layout = states[0].active
     number = world.units.index(host) + 1
     return all(
         any(is_serving(world, layout, id_) for id_ in chain if id_ != number)

@@ -13,7 +13,7 @@ from corfu.tools.cli.clients.maintenance_client import (
     end_maintenance,
     start_maintenance,
 )
-from corfu.tools.lab.sim.world import Host, World
+from corfu.tools.lab.sim.world import Host
 from corfu.types import UnitId
 
 from .base import Faults
@@ -26,9 +26,6 @@ _COMMAND_ERRORS = (AccessError, MaintenanceRefusedError, UnavailableError)
 
 class MaintenanceFaults(Faults):
     """Clean stops and maintenance, which other faults may interrupt at any step."""
-
-    def __init__(self, world: World) -> None:
-        self._world = world
 
     async def clean_stop(self, rng: random.Random) -> None:
         """Stop a unit, the leader, both, or all servers cleanly, then restart them."""

@@ -7,16 +7,12 @@ import dataclasses
 import random
 
 from corfu.tools.lab.sim.machine.network import NetworkSettings
-from corfu.tools.lab.sim.world import World
 
 from .base import Faults, any_host
 
 
 class NetworkFaults(Faults):
     """Faults of the network."""
-
-    def __init__(self, world: World) -> None:
-        self._world = world
 
     async def one_way(self, rng: random.Random) -> None:
         """Block traffic from one machine to another, in one direction only."""

@@ -19,9 +19,6 @@ ETHERNET_DATAGRAM_BYTES = 1472
 class PartialFaults(Faults):
     """Partial failures that overlap with other faults. `checks.availability` injects them alone."""
 
-    def __init__(self, world: World) -> None:
-        self._world = world
-
     async def broken_link(self, rng: random.Random) -> None:
         """Break the link between two machines, in one direction or both."""
         if len(numbers := self._machines(rng)) > 1:

@@ -20,10 +20,10 @@ from corfu.messages import GoalIs, Transfer, Transferring
 from corfu.sequencer.process import ReplicaProcess
 from corfu.sequencer.replica import ReplicaCore
 from corfu.sequencer.state.model import ReplicaState
-from corfu.storage_units.process import UnitProcess
 from corfu.tools.cli.clients.goal_client import set_goal, watch
 from corfu.tools.lab.history.options import LostChain
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
+from corfu.tools.lab.sim.fault.machine_faults import agreed_layout, is_serving
 from corfu.tools.lab.sim.machine.randomness import generator
 from corfu.tools.lab.sim.world import Host, World
 from corfu.types import GoalId, Offset, UnitId
@@ -182,8 +182,8 @@ class Operator:
         world = self._world
         if self._abandons >= _ABANDONS_MAX:
             return
-        layout = self._agreed_layout()
-        if layout is None or not layout.open_segment.chains:
+        layout = agreed_layout(world)
+        if layout is None or not layout.epoch or not layout.open_segment.chains:
             return
         units = self._rng.choice(layout.open_segment.chains)
         if not self._loses_only_whole_chains(layout, frozenset(units)):
@@ -324,27 +324,11 @@ class Operator:
         assert self._seen is not None
         return self._seen
 
-    def _agreed_layout(self) -> Layout | None:
-        """Return the active layout if every replica has it and no new one is pending."""
-        states = self._world.states()
-        if len(states) < len(self._world.replicas) or any(state.intent for state in states):
-            return None
-        if len({state.active.epoch for state in states}) > 1 or not states[0].active.epoch:
-            return None
-        return states[0].active
-
     def _loses_only_whole_chains(self, layout: Layout, gone: frozenset[UnitId]) -> bool:
         """Return True if every chain either loses all of its units or keeps a serving one."""
         return all(
-            {*chain} <= gone or any(self._serves(layout, id_) for id_ in chain if id_ not in gone)
+            {*chain} <= gone
+            or any(is_serving(self._world, layout, id_) for id_ in chain if id_ not in gone)
             for segment in layout.segments
             for chain in segment.chains
         )
-
-    def _serves(self, layout: Layout, id_: UnitId) -> bool:
-        host = self._world.units[id_ - 1]
-        process = host.process
-        if not isinstance(process, UnitProcess) or host.paused or not process.serves:
-            return False
-        unit_state = process.core.store.unit_state
-        return unit_state.served and unit_state.incarnation == layout.unit(id_).incarnation
