@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Coroutine
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
@@ -446,7 +446,7 @@ def _begin_client(
     ordered = world.rng.random() < world.options.ordered_share
     open_log = _log_opener(world, role, ordered=ordered)
     workload = Workload(name, open_log, recorder, work, world.seed, ordered=ordered)
-    return workload, world.loop.group(name).run(_start, workload.run(), name)
+    return workload, world.loop.group(name).create_task(workload.run(), name)
 
 
 async def _run_servers_alone(world: World, seconds: float) -> None:
@@ -587,10 +587,6 @@ def _log_opener(world: World, role: Role, *, ordered: bool) -> Callable[[], Awai
             raise
 
     return opened
-
-
-def _start(work: Coroutine[object, object, None], name: str) -> asyncio.Task[None]:
-    return asyncio.get_running_loop().create_task(work, name=name)
 
 
 async def _final_log(world: World) -> FinalLog:

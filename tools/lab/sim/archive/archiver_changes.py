@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 
 from msgspec import structs
 
@@ -13,7 +14,7 @@ from corfu.client.archive.placement import retire_archivers, set_retiring, start
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError, UsageError
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
-from corfu.tools.lab.sim.fault.client_processes import open_log
+from corfu.tools.lab.sim.fault.client_processes import open_log, repeat_on_error
 from corfu.tools.lab.sim.machine.disk import SimDisk
 from corfu.tools.lab.sim.machine.randomness import generator
 from corfu.tools.lab.sim.options import Options
@@ -79,11 +80,8 @@ class ArchiverOperator:
             await asyncio.sleep(rng.choice((0, 0, 1.5)))
             for _ in range(rng.randint(0, 3)):
                 self._add()
-            while True:
-                with suppress(UnavailableError, UsageError):
-                    await start_placement(log, _TIMEOUT_S, copies=1)
-                    break
-                await asyncio.sleep(0.2)
+            place = partial(start_placement, log, _TIMEOUT_S, copies=1)
+            await repeat_on_error(place, UnavailableError, UsageError, pause_s=0.2)
             await asyncio.gather(*(self._change(log) for _ in range(count)))
 
     async def _change(self, log: LogClient) -> None:

@@ -262,7 +262,7 @@ class MemberHost(HeartbeatRunner):
             self._check_delivery,
         )
         world.note(name, f"starts in group {group}")
-        self.task = self.tasks.run(lambda: world.loop.create_task(self._workload.run(), name=name))
+        self.task = self.tasks.create_task(self._workload.run(), name)
 
     def stop(self) -> None:
         """Stop the member as with SIGTERM: it finishes the records in progress and leaves."""

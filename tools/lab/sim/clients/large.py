@@ -7,7 +7,7 @@ readers get after joining them. Most appends here have only a few parts, to keep
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Coroutine, Sequence
+from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from dataclasses import dataclass
 from itertools import groupby
@@ -26,6 +26,7 @@ from corfu.places import EARLIEST, Edge
 from corfu.streams import StreamRecord
 from corfu.tools.lab.history.operations import FinalLog
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
+from corfu.tools.lab.sim.fault.client_processes import start_task
 from corfu.tools.lab.sim.machine.randomness import generator
 from corfu.tools.lab.sim.world import World
 from corfu.types import Offset, Record
@@ -82,9 +83,12 @@ class LargeWorkload:
         async with await self._open():
             pass
         count = self._world.options.large_writers
-        self._writers = [self._start(self._write(), "large writer") for _ in range(count)]
+        self._writers = [
+            start_task(self._world, self._write(), "large writer") for _ in range(count)
+        ]
         self._followers = [
-            self._start(self._follow(whole_log=each), "large follower") for each in (False, True)
+            start_task(self._world, self._follow(whole_log=each), "large follower")
+            for each in (False, True)
         ]
 
     async def finish(self) -> None:
@@ -113,15 +117,6 @@ class LargeWorkload:
             if offset >= first and not all(offset in scan for scan in self._scans):
                 raise RuleBroken(f"large: the append at {offset} is missing from a final scan")
             self._world.count("large appends")
-
-    def _start(self, work: Coroutine[object, object, None], name: str) -> asyncio.Task[None]:
-        def report(task: asyncio.Task[None]) -> None:
-            if not task.cancelled() and (error := task.exception()) is not None:
-                self._world.fail(error)
-
-        task = asyncio.create_task(work, name=name)
-        task.add_done_callback(report)
-        return task
 
     async def _open(self) -> LogClient:
         """Open a client that knows the streams, however long that takes."""

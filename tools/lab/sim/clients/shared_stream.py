@@ -25,6 +25,7 @@ from corfu.tools.lab.sim.fault.client_processes import (
     ClientProcesses,
     connect,
     connect_without_token_streams,
+    repeat_on_error,
     start_task,
     until_available,
 )
@@ -366,10 +367,7 @@ async def _lock_stream(log: LogClient, released: asyncio.Future[None]) -> None:
 
 
 async def _until_appended(call: _BoundCall) -> None:
-    while True:
-        with suppress(AppendError, UnavailableError):
-            return await call()
-        await asyncio.sleep(_PAUSE_S)
+    await repeat_on_error(call, AppendError, UnavailableError, pause_s=_PAUSE_S)
 
 
 async def _concurrently(*calls: Awaitable[None]) -> None:

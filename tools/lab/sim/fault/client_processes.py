@@ -21,12 +21,20 @@ T = TypeVar("T")
 Program = Callable[[], Coroutine[object, object, None]]
 
 
+async def repeat_on_error(
+    call: Callable[[], Awaitable[T]], *errors: type[Exception], pause_s: float = 0.0
+) -> T:
+    """Repeat a call until it raises none of `errors`."""
+    while True:
+        with suppress(*errors):
+            return await call()
+        if pause_s:
+            await asyncio.sleep(pause_s)
+
+
 async def until_available(call: Callable[[], Awaitable[T]]) -> T:
     """Repeat a call until it raises no UnavailableError."""
-    while True:
-        with suppress(UnavailableError):
-            return await call()
-        await asyncio.sleep(0.05)
+    return await repeat_on_error(call, UnavailableError, pause_s=0.05)
 
 
 async def connect(world: World, *, ordered: bool = False, read_bytes_min: int = 1) -> LogClient:

@@ -15,6 +15,7 @@ from corfu.formats.batches import BATCH_HEAD_BYTES, make_batch, open_batch
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.state.errors import Code
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
+from corfu.tools.lab.sim.fault.client_processes import repeat_on_error
 from corfu.tools.lab.sim.machine.randomness import generator
 from corfu.tools.lab.sim.world import World
 
@@ -381,9 +382,7 @@ class Client:
 
 async def retry(work: Callable[[], Awaitable[T]]) -> T:
     """Call `work` until it does not raise RetriableError, and return its result."""
-    while True:
-        with suppress(RetriableError):
-            return await work()
+    return await repeat_on_error(work, RetriableError)
 
 
 def batches_of(data: bytes) -> Iterator[tuple[int, int, bytes]]:

@@ -110,6 +110,10 @@ class ProcessTasks:
         """Call `function` in this process's context. Call it only from outside the process."""
         return self.context.copy().run(function, *args)
 
+    def create_task(self, work: Coroutine[object, object, T], name: str) -> asyncio.Task[T]:
+        """Start a task in this process. Call it only from outside the process."""
+        return self.run(lambda: self._loop.create_task(work, name=name))
+
     def pause(self) -> None:
         """Defer every callback that becomes due from now on."""
         self.paused = True

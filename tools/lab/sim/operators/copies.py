@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from dataclasses import replace
 
 from corfu.cluster.goals import Goal, GoalKind
@@ -13,6 +12,7 @@ from corfu.sequencer.state.model import ReplicaState
 from corfu.sequencer.state.replication_factor import copies_change
 from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
+from corfu.tools.lab.sim.fault.client_processes import repeat_on_error
 from corfu.tools.lab.sim.machine.randomness import generator
 from corfu.tools.lab.sim.options import RESTORE_KINDS, STORM_KINDS, Options
 from corfu.tools.lab.sim.world import World
@@ -43,12 +43,9 @@ class CopiesOperator:
     def __init__(self, world: World) -> None:
         self._world = world
         self._rng = generator("copies", world.seed)
-        self._cluster, self._group = world.admin()
+        self._cluster, process = world.admin()
         self._is_ending = False
-        self._task = self._group.run(self._start)
-
-    def _start(self) -> asyncio.Task[None]:
-        return asyncio.get_running_loop().create_task(self._run(), name="copies operator")
+        self._task = process.create_task(self._run(), "copies operator")
 
     async def finish(self) -> None:
         """Stop making changes, and wait until the last one is complete."""
@@ -57,10 +54,7 @@ class CopiesOperator:
 
     async def _run(self) -> None:
         options, rng = self._world.options, self._rng
-        while True:
-            with contextlib.suppress(UnavailableError):
-                await self._cluster.open(_COMMAND_S)
-                break
+        await repeat_on_error(lambda: self._cluster.open(_COMMAND_S), UnavailableError)
         left = options.copies_changes
         while not self._is_ending:
             await asyncio.sleep(rng.uniform(0, 0.1 + options.seconds / options.copies_changes / 2))

@@ -72,7 +72,7 @@ class Operator:
 
     def begin(self) -> None:
         """Start issuing commands."""
-        self._task = self._group.run(self._start, self._run())
+        self._task = self._group.create_task(self._run(), "operator")
 
     def stop_commands(self) -> None:
         """Begin no further command. After the faults, nobody would restart a unit that it wipes."""
@@ -83,7 +83,7 @@ class Operator:
         assert self._task is not None
         self.stop_commands()
         await self._task
-        await self._group.run(self._start, self._cancel_excess_drains())
+        await self._group.create_task(self._cancel_excess_drains(), "operator")
         await self._stop_unused_joiners()
         while any(record.status is GoalStatus.ACTIVE for record in self._state().goals):
             await asyncio.sleep(0.25)
@@ -137,9 +137,6 @@ class Operator:
         return found
 
     # Commands.
-
-    def _start(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
-        return asyncio.get_running_loop().create_task(work, name="operator")
 
     async def _run(self) -> None:
         world = self._world

@@ -15,6 +15,7 @@ from corfu.sequencer.state.goal_rules import active_goals
 from corfu.sequencer.state.membership import is_listed, planned_changes
 from corfu.sequencer.state.model import ReplicaState
 from corfu.tools.cli.clients.goal_client import set_goal
+from corfu.tools.lab.sim.fault.client_processes import repeat_on_error
 from corfu.tools.lab.sim.machine.randomness import generator
 from corfu.tools.lab.sim.options import ADDRESS_KINDS, RESTORE_KINDS, STORM_KINDS, Options
 from corfu.tools.lab.sim.world import World
@@ -62,7 +63,7 @@ class ReplicaChanges:
         """Start the changes, if the run has any."""
         if self._world.options.replica_counts:
             cluster, group = self._world.admin()
-            self._task = group.run(self._start, cluster)
+            self._task = group.create_task(self._run(cluster), "replica changes")
 
     async def finish(self) -> None:
         """Wait until all changes are complete."""
@@ -70,15 +71,9 @@ class ReplicaChanges:
             await self._task
             self._world.promote()
 
-    def _start(self, cluster: Cluster) -> asyncio.Task[None]:
-        return asyncio.create_task(self._run(cluster), name="replica changes")
-
     async def _run(self, cluster: Cluster) -> None:
         world = self._world
-        while True:
-            with contextlib.suppress(UnavailableError):
-                await cluster.open(_COMMAND_S)
-                break
+        await repeat_on_error(lambda: cluster.open(_COMMAND_S), UnavailableError)
         before = world.options.replicas
         for count in world.options.replica_counts:
             moved = self._rng.choice(cluster.layout.replicas) if count == before else None

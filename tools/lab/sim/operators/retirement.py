@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 from collections.abc import Iterable
 from dataclasses import replace
 
@@ -13,6 +12,7 @@ from corfu.errors import UnavailableError
 from corfu.sequencer.state.model import ReplicaState
 from corfu.sequencer.state.retirement import newest_chains
 from corfu.tools.cli.clients.goal_client import set_goal
+from corfu.tools.lab.sim.fault.client_processes import repeat_on_error
 from corfu.tools.lab.sim.machine.randomness import generator
 from corfu.tools.lab.sim.options import RESTORE_KINDS, STORM_KINDS, Options
 from corfu.tools.lab.sim.world import World
@@ -45,12 +45,9 @@ class RetirementOperator:
     def __init__(self, world: World) -> None:
         self._world = world
         self._rng = generator("retirement", world.seed)
-        self._cluster, self._group = world.admin()
+        self._cluster, process = world.admin()
         self._is_ending = False
-        self._task = self._group.run(self._start)
-
-    def _start(self) -> asyncio.Task[None]:
-        return asyncio.get_running_loop().create_task(self._run(), name="retirement operator")
+        self._task = process.create_task(self._run(), "retirement operator")
 
     async def finish(self) -> None:
         """Stop retiring chains, and wait until no segment has a retired one."""
@@ -59,10 +56,7 @@ class RetirementOperator:
 
     async def _run(self) -> None:
         world, rng = self._world, self._rng
-        while True:
-            with contextlib.suppress(UnavailableError):
-                await self._cluster.open(_COMMAND_S)
-                break
+        await repeat_on_error(lambda: self._cluster.open(_COMMAND_S), UnavailableError)
         left = world.options.retirements
         gap_s_max = max(world.options.seconds, RETIREMENT_FAULTS_S) / (left + 1)
         while not self._is_ending:
