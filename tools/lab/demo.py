@@ -40,7 +40,7 @@ from corfu.tools.cli.common.options import use_key
 from corfu.tools.cli.common.tables import new_console
 from corfu.tools.cli.local.free_ports import free_base_port
 from corfu.tools.cli.local.local_cluster import LocalCluster, Shape, open_cluster
-from corfu.tools.cli.local.processes import Process, last_line, terminate_with_parent
+from corfu.tools.cli.local.processes import last_line, terminate_with_parent
 
 from .demo_clients import follow, lines_of, produce, sources
 from .demo_records import MismatchError
@@ -152,12 +152,9 @@ class Demo:
         leader = leader_of(await ask_replicas(parse_addresses(self.cluster.cluster), 5))
         if leader is None:
             raise CommandError("the cluster had no leader to kill half-way", Status.NO)
-        await self._process_of(leader.replica).kill()
+        await self.cluster.process("sequencer", leader.replica).kill()
         self.killed = f"replica {leader.replica}, the leader of epoch {leader.layout.epoch}"
         self.console.print(f"killed {self.killed} with SIGKILL", style="bold red")
-
-    def _process_of(self, replica: int) -> Process:
-        return self.cluster.process("sequencer", replica)
 
     async def _show(self) -> None:
         if not self.console.is_terminal:

@@ -38,7 +38,7 @@ from corfu.tools.cli.reports.unit_status import Rebuilds, chain_units, rebuilds_
 from corfu.types import Offset, Range, UnitId
 
 from .copies import copies
-from .goals import GOAL_HELP, goal_options, run_goal, wanted_replicas
+from .goals import GOAL_HELP, current_status, goal_options, run_goals
 
 _ID = click.IntRange(0)
 
@@ -290,14 +290,14 @@ def add(
 
     Existing entries are not moved. The first unit becomes the head, and the last one serves reads.
     """
-    wanted = len(units) if force or undo else wanted_replicas(opts)
+    wanted = len(units) if force or undo else current_status(opts).wanted_replicas
     if len(units) < wanted:
         raise CommandError(
             f"refused: chains in this cluster have {wanted} units, not {len(units)}: "
             "name more units, or add --force",
             Status.NO,
         )
-    run_goal(new_goal(GoalKind.ADD_CHAIN, *units), opts, undo=undo, no_wait=no_wait)
+    run_goals([new_goal(GoalKind.ADD_CHAIN, *units)], opts, undo=undo, no_wait=no_wait)
 
 
 @chain.command(
@@ -327,7 +327,7 @@ def retire(
     with --move, this command waits until then.
     """
     goal = new_goal(GoalKind.RETIRE_CHAIN, *units, parameters=(MOVE,) if move else ())
-    run_goal(goal, opts, undo=undo, no_wait=no_wait)
+    run_goals([goal], opts, undo=undo, no_wait=no_wait)
     if not (opts.as_json or opts.dry_run or undo):
         for each in retired_chains(cluster_health(opts).best):
             click.echo(each)
@@ -370,4 +370,4 @@ def abandon(units: tuple[int, ...], no_wait: bool, opts: CommonOptions) -> None:
         if typed.split() != ids.split():
             raise CommandError("not confirmed: nothing was done", Status.NO)
 
-    run_goal(new_goal(GoalKind.ABANDON_CHAIN, *units), opts, no_wait=no_wait, confirm=confirm)
+    run_goals([new_goal(GoalKind.ABANDON_CHAIN, *units)], opts, no_wait=no_wait, confirm=confirm)

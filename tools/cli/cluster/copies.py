@@ -15,7 +15,7 @@ from corfu.tools.cli.common.aliases import AliasedOption
 from corfu.tools.cli.common.common_options import CommonOptions
 from corfu.tools.cli.common.failure import CommandError, Status
 
-from .goals import GOAL_HELP, current_status, goal_options, run_goal
+from .goals import GOAL_HELP, current_status, goal_options, run_goals
 
 _COUNT = click.IntRange(1, CHAIN_UNITS_MAX)
 
@@ -63,7 +63,7 @@ def copies(
         raise click.UsageError(f"--min-copies is {min_copies}, but must not exceed N ({count})")
     if undo:
         values = previous_values(current_status(opts), values)
-    run_goal(new_goal(GoalKind.SET_COPIES, parameters=values), opts, no_wait=no_wait)
+    run_goals([new_goal(GoalKind.SET_COPIES, parameters=values)], opts, no_wait=no_wait)
 
 
 def _records(status: StatusIs) -> list[GoalRecord]:

@@ -36,18 +36,6 @@ def goal_options(command: Callable[..., None]) -> Callable[..., None]:
     return dry_run_option(no_wait_option(common_options(command)))
 
 
-def run_goal(
-    goal: Goal,
-    opts: CommonOptions,
-    *,
-    no_wait: bool,
-    undo: bool = False,
-    confirm: Callable[[], None] = lambda: None,
-) -> None:
-    """Print a goal's plan, submit the goal and wait for it. Raises CommandError if rejected."""
-    run_goals((goal,), opts, no_wait=no_wait, undo=undo, confirm=confirm)
-
-
 def run_goals(
     goals: Sequence[Goal],
     opts: CommonOptions,
@@ -57,9 +45,10 @@ def run_goals(
     confirm: Callable[[], None] = lambda: None,
     json_fields: Mapping[str, object] | None = None,
 ) -> None:
-    """Like `run_goal`, but plan all goals, then submit all, and then wait for all.
+    """Print the plans of all goals, then submit all, and then wait for all.
 
-    With `json_fields`, the JSON output has them too, and lists all goals.
+    With `json_fields`, the JSON output has them too, and lists all goals. Raises CommandError if a
+    goal is rejected.
     """
 
     def submit(goal: Goal, *, dry_run: bool) -> GoalIs:
@@ -111,11 +100,6 @@ def current_status(opts: CommonOptions) -> StatusIs:
     if (status := run_at_leader(opts, newest_status)) is None:
         raise CommandError("no replica answers", Status.UNAVAILABLE)
     return status
-
-
-def wanted_replicas(opts: CommonOptions) -> int:
-    """Return the configured number of units per chain."""
-    return current_status(opts).wanted_replicas
 
 
 def _interruption_text(goal: Goal, record: GoalRecord | None) -> str:

@@ -26,7 +26,7 @@ from corfu.tools.cli.common.progress import progress_line
 from corfu.tools.cli.common.runner import run
 from corfu.types import Address, UnitId
 
-from .goals import run_at_leader, wanted_replicas
+from .goals import current_status, run_at_leader
 
 _STATUS_HELP = """\
 Exit status: 0 done, 1 refused, 2 invalid usage, 3 timed out and nothing was changed, 4 timed out
@@ -92,7 +92,8 @@ def start(
     """
     if not 0 < duration_s <= DURATION_S_MAX:
         raise click.BadParameter("expected a time from 1s to 7d", param_hint="--for")
-    ids, wanted = _selected(units, machine, opts, opts.status_timeout_s), wanted_replicas(opts)
+    ids = _selected(units, machine, opts, opts.status_timeout_s)
+    wanted = current_status(opts).wanted_replicas
     try:
         reply = run_at_leader(
             opts,
@@ -151,7 +152,7 @@ def end(
     copied = reply.copied_bytes - before.copied_bytes
     amount = f", after copying {size_text(copied)}" if copied > 0 else ""
     lines = [f"the maintenance of {_names(ids)} has ended{amount}"]
-    lines += _chain_lines(reply, wanted_replicas(opts))
+    lines += _chain_lines(reply, current_status(opts).wanted_replicas)
     opts.report(_as_json(reply) | {"selected": ids}, "\n".join(lines))
 
 

@@ -14,7 +14,7 @@ from corfu.tools.cli.common.common_options import CommonOptions, common_options
 from corfu.tools.cli.common.tables import gigabytes, place_text, plain_table, short, table_console
 from corfu.tools.cli.reports.unit_status import ChainPlace, chain_places, state_of
 
-from .goals import GOAL_HELP, goal_options, run_goal
+from .goals import GOAL_HELP, goal_options, run_goals
 
 _ID = click.IntRange(0)
 
@@ -137,7 +137,7 @@ def drain(unit_id: int, undo: bool, no_wait: bool, opts: CommonOptions) -> None:
     have been copied. It is not used again until you run --undo, even if it returns with an empty
     disk.
     """
-    run_goal(new_goal(GoalKind.DRAIN_UNIT, unit_id), opts, undo=undo, no_wait=no_wait)
+    run_goals([new_goal(GoalKind.DRAIN_UNIT, unit_id)], opts, undo=undo, no_wait=no_wait)
 
 
 @unit.command(
@@ -162,4 +162,4 @@ def replace(old: int, new: int, undo: bool, no_wait: bool, opts: CommonOptions) 
     If NEW is needed to replace a failed unit in the meantime, another spare is used. Placement
     repair does not move NEW until it fails, or until you undo the replacement.
     """
-    run_goal(new_goal(GoalKind.REPLACE_UNIT, old, new), opts, undo=undo, no_wait=no_wait)
+    run_goals([new_goal(GoalKind.REPLACE_UNIT, old, new)], opts, undo=undo, no_wait=no_wait)

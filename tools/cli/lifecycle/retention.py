@@ -11,7 +11,7 @@ from corfu.api.policy_arguments import checked_policy
 from corfu.client.directory.trim_holds import read_trim_holds
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError
-from corfu.messages import Retention, RetentionIs, StreamPolicy
+from corfu.messages import Retention, RetentionIs
 from corfu.text.display import duration_text, retention_text, size_text
 from corfu.tools.cli.common.arguments import SIZE, TIME
 from corfu.tools.cli.common.common_options import (
@@ -133,14 +133,21 @@ def set_(
             "--until-finished needs --stream NAME, and excludes --forever and --compact"
         )
     if stream is not None:
-        policy = _policy(
+        has_limit = time_s is not None or size_bytes is not None
+        if forever and has_limit:
+            raise click.UsageError("--forever cannot be combined with --time or --bytes")
+        if tombstones_s is not None and not compact:
+            raise click.UsageError("--tombstones needs --compact")
+        if not (has_limit or forever or until_finished or compact):
+            raise click.UsageError("give --time, --bytes, --until-finished, --forever or --compact")
+        policy = checked_policy(
             time_s,
             size_bytes,
             tombstones_s,
-            lag_s,
             forever=forever,
             until_finished=until_finished,
             compact=compact,
+            max_compaction_lag=lag_s,
         )
         change_stream(stream, policy, opts)
         return
@@ -152,34 +159,6 @@ def set_(
     if opts.must_confirm:
         _confirm(opts.run(lambda log: _measure(log, wanted)))
     _change(wanted, opts)
-
-
-def _policy(
-    time_s: int | None,
-    size_bytes: int | None,
-    tombstones_s: int | None,
-    lag_s: int | None,
-    *,
-    forever: bool,
-    until_finished: bool,
-    compact: bool,
-) -> StreamPolicy:
-    has_limit = time_s is not None or size_bytes is not None
-    if forever and has_limit:
-        raise click.UsageError("--forever cannot be combined with --time or --bytes")
-    if tombstones_s is not None and not compact:
-        raise click.UsageError("--tombstones needs --compact")
-    if not (has_limit or forever or until_finished or compact):
-        raise click.UsageError("give --time, --bytes, --until-finished, --forever or --compact")
-    return checked_policy(
-        time_s,
-        size_bytes,
-        tombstones_s,
-        forever=forever,
-        until_finished=until_finished,
-        compact=compact,
-        max_compaction_lag=lag_s,
-    )
 
 
 @retention.command(

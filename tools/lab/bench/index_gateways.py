@@ -55,15 +55,11 @@ async def _count_pulsar(gateway: Process, stream: str) -> int:
     return await in_thread(server, lambda client: client.count_messages(stream))
 
 
-def _add_kafka_gateway(local: LocalCluster) -> None:
-    local.add_gateways(1)
-
-
 _Add = Callable[[LocalCluster], None]
 _Count = Callable[[Process, str], Awaitable[int]]
 
 _ADD_AND_COUNT: dict[str, tuple[_Add, _Count]] = {
-    "kafka": (_add_kafka_gateway, _count_kafka),
+    "kafka": (lambda local: local.add_gateways(1), _count_kafka),
     "kinesis": (LocalCluster.add_kinesis_gateway, _count_kinesis),
     "pulsar": (LocalCluster.add_pulsar_gateway, _count_pulsar),
 }

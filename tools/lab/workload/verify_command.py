@@ -8,6 +8,7 @@ import shutil
 import sys
 import tempfile
 from pathlib import Path
+from typing import Any
 
 import click
 
@@ -144,20 +145,14 @@ transactions_option = click.option(
 @dictionary_option
 @output_option
 def verify(
-    cluster: str,
-    seconds: float,
-    clients: int,
-    processes: int,
-    rate: float,
-    record_bytes: int,
     trim: bool,
-    fill: bool,
     bank_clients: int,
     seed: int | None,
     history_path: Path | None,
     compression: str,
     dictionaries: tuple[bytes, ...],
     output: str,
+    **options: Any,
 ) -> None:
     """Run a workload against a live cluster and check the log's guarantees."""
     if trim and bank_clients:
@@ -169,18 +164,12 @@ def verify(
         # Fail now if the file is not writable, and not after the run.
         history_path.open("w").close()
     request = VerifyRequest(
-        cluster=cluster,
-        seconds=seconds,
-        clients=clients,
-        processes=processes,
-        rate=rate,
-        record_bytes=record_bytes,
         trim=trim,
-        fill=fill,
         bank_clients=bank_clients,
         seed=secrets.randbelow(1_000_000) if seed is None else seed,
         compression=compression_of_options(compression, None, dictionaries).codec,
         dictionaries=dictionaries,
+        **options,
     )
     folder = Path(tempfile.mkdtemp(prefix="corfu-verify-"))
     try:

@@ -139,13 +139,11 @@ def _usage_table(usage: Sequence[RoleUsage], stats: WorkloadStats) -> Table:
 
 def _counters_text(counters: Mapping[str, int], stats: WorkloadStats) -> str:
     parts = [
-        f"{counters[name]:,} {_counter_label(name)}" for name in SHOWN_COUNTERS if name in counters
+        f"{counters[name]:,} {name.replace('_', ' ')}"
+        for name in SHOWN_COUNTERS
+        if name in counters
     ]
     if stats.records:
         for name, noun in (("datagrams_out", "sent"), ("datagrams_in", "received")):
             parts.append(f"{counters.get(name, 0) / stats.records:.3f} datagrams {noun} per record")
     return ", ".join(parts)
-
-
-def _counter_label(name: str) -> str:
-    return name.replace("_", " ")
