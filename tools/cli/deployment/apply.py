@@ -15,7 +15,6 @@ import msgspec
 from corfu.errors import UsageError
 from corfu.keys import Role
 from corfu.runtime.serving import locked
-from corfu.tools.cli.common.aliases import AliasedOption
 from corfu.tools.cli.common.arguments import TIME
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import key_option, output_option, require_role, warn
@@ -28,7 +27,7 @@ from .apply_machines import ComposeDeployment, SystemdDeployment
 from .apply_plan import Step
 from .apply_runner import Applier, Deployment
 from .deploy_archive import read_defaults, with_defaults
-from .deploy_file import PLATFORMS, load_cluster_file
+from .deploy_file import load_cluster_file, platform_option
 from .deploy_format import write_atomically
 from .deploy_plan import ClusterPlan, archive_warnings, zone_warnings
 from .restart import ignore_option, rolling_restart, ssh_option, sudo_option
@@ -65,14 +64,7 @@ responds.
 """
 )
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE")
-@click.option(
-    "--platform",
-    "how",
-    cls=AliasedOption,
-    aliases=["--for"],
-    type=click.Choice(PLATFORMS),
-    help="Require this platform.  [default: that of the folder]",
-)
+@platform_option(default=None, help="Require this platform.  [default: that of the folder]")
 @click.option(
     "--folder",
     type=click.Path(file_okay=False, path_type=Path),

@@ -22,7 +22,7 @@ from corfu.tools.cli.local.restoring import RestoreEnd, check_restore_options, r
 
 from .apply import apply
 from .deploy_archive import write_defaults
-from .deploy_file import PLATFORMS, load_cluster_file
+from .deploy_file import load_cluster_file, platform_option
 from .deploy_format import EmptyFolder, format_server, remove_durably
 from .deploy_kubernetes import kubernetes_warnings, write_for_kubernetes
 from .deploy_machines import write_for_compose, write_for_systemd
@@ -151,16 +151,7 @@ For Kubernetes, only the numbers of servers and the zones in [machines] matter:
 """
 )
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE")
-@click.option(
-    "--platform",
-    "how",
-    cls=AliasedOption,
-    aliases=["--for"],
-    type=click.Choice(PLATFORMS),
-    default=PLATFORMS[0],
-    show_default=True,
-    help="Generate the files for this platform.",
-)
+@platform_option(help="Generate the files for this platform.")
 @click.option(
     "--folder",
     "output",

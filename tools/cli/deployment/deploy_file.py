@@ -3,9 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
+import click
+
 from corfu.errors import UsageError
+from corfu.tools.cli.common.aliases import AliasedOption
 from corfu.tools.cli.common.failure import CommandError, Status
 
 from .deploy_archive import with_new_defaults
@@ -16,6 +20,18 @@ from .deploy_plan import ClusterPlan, Placement, parse_plan, place
 from .deploy_toml import PlanError, decode_text, line_of
 
 PLATFORMS = ("systemd", "compose", "kubernetes")
+
+platform_option = partial(
+    click.option,
+    "--platform",
+    "how",
+    cls=AliasedOption,
+    aliases=["--for"],
+    type=click.Choice(PLATFORMS),
+    default=PLATFORMS[0],
+    show_default=True,
+)
+"""Decorator for `--platform`. The command receives it as `how`."""
 
 
 def load_cluster_file(

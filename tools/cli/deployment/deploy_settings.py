@@ -6,6 +6,7 @@ import json
 import re
 from collections.abc import Callable, Mapping
 from difflib import get_close_matches
+from functools import partial
 from typing import NamedTuple
 
 from corfu.archiver.stores.s3 import parse_s3_url
@@ -58,7 +59,7 @@ def _parses(value: object, parse: Callable[[str], object]) -> bool:
         return False
     try:
         parse(value)
-    except UsageError:
+    except (UsageError, StoreError):
         return False
     return True
 
@@ -69,16 +70,7 @@ def _are_names(value: object) -> bool:
     )
 
 
-def _is_store(value: object) -> bool:
-    if not isinstance(value, str):
-        return False
-    try:
-        parse_s3_url(value)
-    except StoreError:
-        return False
-    return True
-
-
+_is_store = partial(_parses, parse=parse_s3_url)
 _BOOLEAN = _Rule(lambda value: isinstance(value, bool), "true or false")
 _PORT = _integer(_PORT_MIN, PORT_MAX)
 # Other characters have a special meaning in unit files, Compose files or the shell.

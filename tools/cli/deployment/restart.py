@@ -12,13 +12,12 @@ from pathlib import Path
 import click
 
 from corfu.keys import Role
-from corfu.tools.cli.common.aliases import AliasedOption
 from corfu.tools.cli.common.arguments import TIME, ParsedType
 from corfu.tools.cli.common.options import key_option, output_option, require_role
 from corfu.tools.cli.common.runner import exit_on_sigterm
 from corfu.tools.cli.common.tables import counted
 
-from .deploy_file import PLATFORMS, load_cluster_file
+from .deploy_file import load_cluster_file, platform_option
 from .restart_kubernetes import KubernetesPlatform
 from .restart_machines import ComposePlatform, SystemdPlatform, parse_wheel
 from .rolling_restart import Platform, RollingRestart
@@ -92,16 +91,7 @@ failed. To roll back, give it the previous wheel or image. Run only one at a tim
 """
 )
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE")
-@click.option(
-    "--platform",
-    "how",
-    cls=AliasedOption,
-    aliases=["--for"],
-    type=click.Choice(PLATFORMS),
-    default=PLATFORMS[0],
-    show_default=True,
-    help="Restart the services of this platform.",
-)
+@platform_option(help="Restart the services of this platform.")
 @click.option("--wheel", metavar="FILE[EXTRAS]", help="Install this wheel first (systemd).")
 @click.option("--image", metavar="IMAGE", help="Change to this image (Compose and Kubernetes).")
 @ssh_option
