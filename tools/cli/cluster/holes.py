@@ -12,7 +12,7 @@ from rich.text import Text
 
 from corfu.cluster.addresses import parse_addresses
 from corfu.cluster.layout import Layout
-from corfu.messages import CountsAre, GetCounts, GetHoles, HolesAre, SlowClient
+from corfu.messages import GetHoles, HolesAre, SlowClient
 from corfu.tools.cli.clients.admin_client import AdminClient, connect_admin
 from corfu.tools.cli.clients.hole_search import HoleRun, HoleSearch, HoleState
 from corfu.tools.cli.common.arguments import OFFSET, range_options
@@ -118,9 +118,7 @@ async def _search(
         search = HoleSearch(client, layout, leader_view.samples, older_than_ms)
         with progress_bar("querying the units", span.end - span.start) as advance:
             runs = await search.run(span, advance)
-        reply = await client.ask(leader, GetCounts(client.new_request()), budget_s)
-        listed = reply.counts if isinstance(reply, CountsAre) else ()
-        counts = {each.name: each.value for each in listed}
+        counts = (await client.counts([leader], budget_s)).get(leader, {})
         slow = await read_slow_clients(client, leader, counts, budget_s)
     rest = Range(span.end, wanted.end)
     silent = tuple(sorted(search.silent))

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from typing import NamedTuple
 
-from corfu.cluster.layout import Layout
+from corfu.cluster.layout import Layout, Segment
 from corfu.health.summary import Health
 from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.cli.reports.layout_changes import changes
@@ -46,6 +46,11 @@ def history_json(past: tuple[Layout, ...], known: EpochDetails) -> list[dict[str
     return found
 
 
+def segment_json(segment: Segment) -> dict[str, object]:
+    """Return a segment's offsets and chains."""
+    return {"start": segment.start, "end": segment.end, "chains": list(map(list, segment.chains))}
+
+
 def layout_json(shown: Layout) -> dict[str, object]:
     """Return a layout as JSON values."""
     return {
@@ -57,9 +62,7 @@ def layout_json(shown: Layout) -> dict[str, object]:
         "min_replicas": shown.min_replicas,
         "segments": [
             {
-                "start": segment.start,
-                "end": segment.end,
-                "chains": [list(chain) for chain in segment.chains],
+                **segment_json(segment),
                 "abandoned": [n for n, chain in enumerate(segment.chains) if not chain],
             }
             for segment in shown.segments

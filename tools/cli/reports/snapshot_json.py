@@ -26,6 +26,7 @@ from corfu.tools.cli.reports.unit_status import (
 )
 from corfu.tools.cli.reports.unit_status import state_of as unit_state
 
+from .layout_history import segment_json
 from .polling import DROPPED, ClusterSnapshot, entries_rate, rate, response_latency
 
 State = dict[str, Any]
@@ -122,10 +123,7 @@ def _units_json(snapshot: ClusterSnapshot, rebuilds: Rebuilds) -> State:
             for state, is_old in [(unit_state(best, each), bool(chain_places(best, each.unit)))]
         ],
         "drained": list(best.drained),
-        "segments": [
-            {"start": each.start, "end": each.end, "chains": [list(chain) for chain in each.chains]}
-            for each in best.layout.segments
-        ],
+        "segments": list(map(segment_json, best.layout.segments)),
     }
 
 

@@ -51,15 +51,19 @@ class ArchiveTarget:
         """The deadline of a request that starts now."""
         return self.log.endpoint.now() + TIMEOUT_S
 
+    async def counts(self, server: Process) -> dict[str, int]:
+        """Return a server's counters."""
+        message = GetCounts(self.log.endpoint.new_request())
+        reply = await self.log.endpoint.ask(server.program.address, message, TIMEOUT_S)
+        assert isinstance(reply, CountsAre)
+        return {each.name: each.value for each in reply.counts}
+
     async def usage(self, archivers: Iterable[Process]) -> ArchiverUsage:
         """Return what these archivers have used together since they started."""
-        endpoint, seconds, read, written = self.log.endpoint, 0.0, 0, 0
+        seconds, read, written = 0.0, 0, 0
         for process in archivers:
             seconds += _cpu_s(process)
-            message = GetCounts(endpoint.new_request())
-            reply = await endpoint.ask(process.program.address, message, TIMEOUT_S)
-            assert isinstance(reply, CountsAre)
-            counts = {each.name: each.value for each in reply.counts}
+            counts = await self.counts(process)
             read += counts["archive_bytes_read"]
             written += counts["archive_bytes_written"]
         return ArchiverUsage(seconds, read, written)

@@ -9,11 +9,11 @@ import statistics
 import time
 from collections.abc import Sequence
 
-from corfu.messages import ArchiveConfig, CountsAre, GetCounts
+from corfu.messages import ArchiveConfig
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.local.processes import Role, stop_all
 
-from .archive_target import STALL_S_MAX, TIMEOUT_S, ArchiveTarget, open_log
+from .archive_target import STALL_S_MAX, ArchiveTarget, open_log
 from .goals import MB, Figures, Goal, require_count
 from .index_gateways import GATEWAYS, running_gateway, time_gateway_start
 from .index_workloads import READS, STARTS, IndexSizes, SharedLog
@@ -112,12 +112,10 @@ async def _restart(cluster: ArchiveTarget) -> None:
 async def _wait_for_posting_files(cluster: ArchiveTarget) -> None:
     """Wait until the first unit has written the postings that were buffered at its restart."""
     endpoint = cluster.log.endpoint
-    address = cluster.local.process("storage", 1).program.address
+    unit = cluster.local.process("storage", 1)
     deadline = endpoint.now() + STALL_S_MAX
     while endpoint.now() < deadline:
-        reply = await endpoint.ask(address, GetCounts(endpoint.new_request()), TIMEOUT_S)
-        assert isinstance(reply, CountsAre)
-        counts = {each.name: each.value for each in reply.counts}
+        counts = await cluster.counts(unit)
         # A unit counts no offset as unindexed before it learns that the offset is closed.
         if counts["index_bytes"] and not counts["unindexed_offsets"]:
             return
