@@ -18,7 +18,7 @@ import signal
 import sys
 import tempfile
 import time
-from collections.abc import Callable
+from contextlib import closing
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Any
@@ -280,7 +280,10 @@ def run_demo() -> None:
     console = new_console(highlight=False)
     folder = Path(tempfile.mkdtemp(prefix="corfu-demo-"))
     try:
-        status = _with_cluster(folder, lambda cluster: asyncio.run(_demo(console, cluster)))
+        base_port = free_base_port(Shape().sequencers + Shape().units)
+        with closing(open_cluster(folder, lambda _: Shape(base_port=base_port))) as cluster:
+            use_key(cluster.key)
+            status = asyncio.run(_demo(console, cluster))
     except CommandError as error:
         click.echo(f"demo: {error}", err=True)
         status = error.status
@@ -289,16 +292,6 @@ def run_demo() -> None:
     finally:
         shutil.rmtree(folder, ignore_errors=True)
     sys.exit(status)
-
-
-def _with_cluster(folder: Path, body: Callable[[LocalCluster], Status]) -> Status:
-    base_port = free_base_port(Shape().sequencers + len(Shape().unit_addresses()))
-    cluster = open_cluster(folder, lambda _: Shape(base_port=base_port))
-    use_key(cluster.key)
-    try:
-        return body(cluster)
-    finally:
-        cluster.close()
 
 
 def main() -> None:

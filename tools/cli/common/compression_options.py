@@ -64,13 +64,12 @@ def compression_of_options(
         raise click.UsageError(str(error)) from error
 
 
-def dictionary_option(command: Command) -> Command:
-    """Add `--dictionary`, which may be given more than once."""
-    return click.option(
-        "--dictionary",
-        "dictionaries",
-        type=DictionaryFile(),
-        multiple=True,
-        metavar="FILE",
-        help="Use this zstd dictionary (see `corfu dict train`). Can be repeated.",
-    )(command)
+dictionary_option = click.option(
+    "--dictionary",
+    "dictionaries",
+    type=DictionaryFile(),
+    multiple=True,
+    metavar="FILE",
+    help="Use this zstd dictionary (see `corfu dict train`). Can be repeated.",
+)
+"""Add `--dictionary`, which may be given more than once."""

@@ -96,32 +96,29 @@ def warn(text: str) -> None:
     click.echo(f"warning: {text}", err=True)
 
 
-def timeout_option(command: Command) -> Command:
-    """Add `--timeout`."""
-    return click.option(
-        "--timeout",
-        type=click.FloatRange(min=0, min_open=True),
-        default=TIMEOUT_S,
-        show_default=True,
-        metavar="SECONDS",
-        help="Wait at most this long for each reply from the cluster.",
-    )(command)
+timeout_option = click.option(
+    "--timeout",
+    type=click.FloatRange(min=0, min_open=True),
+    default=TIMEOUT_S,
+    show_default=True,
+    metavar="SECONDS",
+    help="Wait at most this long for each reply from the cluster.",
+)
+"""Add `--timeout`."""
 
 
-def output_option(command: Command) -> Command:
-    """Add `-o`."""
-    return click.option(
-        "-o",
-        "--output",
-        type=click.Choice(["text", "json"]),
-        default="text",
-        show_default=True,
-        help="Print the result in this format.",
-    )(command)
+output_option = click.option(
+    "-o",
+    "--output",
+    type=click.Choice(["text", "json"]),
+    default="text",
+    show_default=True,
+    help="Print the result in this format.",
+)
+"""Add `-o`."""
 
 
-def json_option(command: Command) -> Command:
-    """Add `--json`, passed as `as_json`, for commands in which `-o` is an alias for a path."""
-    return click.option(
-        "--json", "as_json", is_flag=True, help="Print the result as one line of JSON."
-    )(command)
+json_option = click.option(
+    "--json", "as_json", is_flag=True, help="Print the result as one line of JSON."
+)
+"""Add `--json`, passed as `as_json`, for commands in which `-o` is an alias for a path."""

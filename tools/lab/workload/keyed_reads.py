@@ -13,6 +13,7 @@ from corfu.streams import Stream, StreamRecord
 from corfu.tools.lab.history.operations import Place, Scan
 from corfu.types import Offset, Position
 
+from .members import place_of
 from .recorder import FollowRecorder, Recorder
 from .records import RECORD_KEYS, STREAMS, TIMEOUT_S, create_streams, name_of
 
@@ -47,7 +48,7 @@ class KeyedReader:
                 to_tail = True
         except TrimmedError as error:
             self._recorder.save_trimmed(self._name, invoked, error)
-        self._save(invoked, stream, key, _place(start), records, to_tail=to_tail)
+        self._save(invoked, stream, key, place_of(start), records, to_tail=to_tail)
 
     async def last(self) -> None:
         """Read the last record of a key."""
@@ -55,7 +56,9 @@ class KeyedReader:
         with suppress(UnavailableError):
             await create_streams(self._log)
             record = await stream.last(key=key, on_lost="skip", timeout=TIMEOUT_S)
-            start, records = ((0, 0), []) if record is None else (_place(record.position), [record])
+            start, records = (
+                ((0, 0), []) if record is None else (place_of(record.position), [record])
+            )
             self._save(invoked, stream, key, start, records, to_tail=True)
 
     async def follow(self) -> None:
@@ -101,14 +104,10 @@ class KeyedReader:
                 self._name,
                 start,
                 start if last is None else (last.offset, last.index + 1),
-                tuple((_place(each.position), name_of(each)) for each in records),
+                tuple((place_of(each.position), name_of(each)) for each in records),
                 cached=True,
                 to_tail=to_tail,
                 streams=(stream.name,),
                 slot=slot_of(key),
             )
         )
-
-
-def _place(position: Position) -> Place:
-    return position.offset, position.index
