@@ -14,6 +14,7 @@ pytestmark = [pytest.mark.more, pytest.mark.xdist_group("internals")]
 
 ROOT = Path(__file__).parent.parent
 FOLDERS = ("archiver", "corfu", "gateway", "sequencer", "storage_units", "tools")
+SIMULATOR = ROOT / "tools/lab/sim"
 PACKAGES = ("asyncio", "concurrent", "multiprocessing")
 
 PRIVATE = r"_[A-Za-z]\w*"
@@ -47,6 +48,11 @@ def matches(source, *patterns):
     return {name for pattern in patterns for name in re.findall(pattern, source)}
 
 
+def package_of(path):
+    """Return the folder whose files share private names. The simulator is one package."""
+    return SIMULATOR if path.is_relative_to(SIMULATOR) else path.parent
+
+
 def defined_names(source):
     return matches(
         source, rf"def ({PRIVATE})", rf"\n +({PRIVATE})(?::| =)", rf"self\.({PRIVATE})(?=.* = |: )"
@@ -65,11 +71,11 @@ def test_list_has_exactly_the_files_that_use_internals():
     sources = {path: path.read_text() for name in FOLDERS for path in (ROOT / name).rglob("*.py")}
     own_names = defaultdict(set, {ROOT / each: {*names} for each, names in BORROWED_NAMES.items()})
     for path, source in sources.items():
-        own_names[path.parent] |= defined_names(source)
+        own_names[package_of(path)] |= defined_names(source)
     found = {
         str(path.relative_to(ROOT)): names
         for path, source in sources.items()
-        if (names := internals_used(source, own_names[path.parent]))
+        if (names := internals_used(source, own_names[package_of(path)]))
     }
     assert {path: names for path, names in found.items() if path not in TESTS_BY_SOURCE} == {}
     assert found.keys() == TESTS_BY_SOURCE.keys()

@@ -14,7 +14,7 @@ from corfu.gateway.kafka.state.topics import Topic
 from corfu.messages import Shape, StreamState
 from corfu.messages.transactions import _INTERNAL_PREFIXES
 from corfu.sequencer.state.directory import Kind
-from corfu.tools.stream_state import CLUSTER_STATE, STATE_KINDS
+from tests.stream_state import CLUSTER_STATE, STATE_KINDS
 
 ROOT = Path(__file__).parents[2]
 PROCEDURES = ("backup", "restore", "mirror", "promotion", "deletion")
@@ -50,7 +50,7 @@ def table_row(kind):
 
 def test_every_stored_place_is_declared_once():
     declared = " ".join([CLUSTER_STATE, *(kind.stored_in for kind in STATE_KINDS)]).split()
-    assert Counter(declared) == Counter(stored_places()), "declare it in tools/stream_state.py"
+    assert Counter(declared) == Counter(stored_places()), "declare it in tests/stream_state.py"
 
 
 def test_manual_states_every_treatment_of_every_kind():

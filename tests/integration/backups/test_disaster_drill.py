@@ -7,7 +7,6 @@ import pytest
 
 pytest.importorskip("pulsar")
 
-from corfu.tools.stream_state import STATE_KINDS, StateAction
 from tests.integration.backups.drill import GROUPS, STREAMS, TABLES, Applications, named
 from tests.integration.gateways import without_the_users_aws_settings  # noqa: F401
 from tests.integration.running import (
@@ -21,6 +20,7 @@ from tests.integration.running import (
     require_no_traceback,
     succeeded,
 )
+from tests.stream_state import STATE_KINDS, StateAction
 
 pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(900)]
 

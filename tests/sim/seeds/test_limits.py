@@ -18,7 +18,6 @@ from corfu.sequencer.paxos import replication
 from corfu.tools.lab.sim import simulate_command
 from corfu.tools.lab.sim.limits import (
     LIMITS,
-    PYTHON_ONLY,
     draw_limits,
     find_constant,
     lowered_limits,
@@ -31,6 +30,24 @@ from corfu.tools.lab.sim.world import World
 ROOT = Path(__file__).parents[3]
 CONSTANTS = [name for name in LIMITS if not name.islower()]
 HASHES = "messages.transactions.CONDITION_HASHES_MAX=16"
+
+PYTHON_ONLY = frozenset(
+    (
+        "formats.reducer.MIXED_BYTES_MIN",
+        "storage_units.handlers.reads.UNREPORTED_MAX",
+        "storage_units.handlers.selection.BLOCK_OFFSETS_MIN",
+        "storage_units.handlers.selection.REDUCING_US_MAX",
+        "messages.transactions.CONDITION_HASHES_MAX",
+        "sequencer.handlers.open_tokens.WEIGHT_MAX",
+        "storage_units.handlers.selection.LISTED_MAX",
+        "storage_units.storage.confirmations.EARLY_NOTICES_MAX",
+        "storage_units.storage.recent_streams.TOKENS_MAX",
+    )
+)
+"""Limits of which the fast path has a copy that keeps its value.
+
+The two need not agree: the fast path then only accepts, keeps or sends more than its fallback.
+"""
 
 
 def test_limits_exist_and_their_choices_are_below_their_defaults():

@@ -16,13 +16,6 @@ from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.tables import counted
 from corfu.tools.mirror.catalogs import CatalogReader
 from corfu.tools.mirror.subscriptions import SubscriptionReader
-from corfu.tools.stream_state import (
-    KAFKA_GROUPS,
-    KINESIS_CONSUMERS,
-    PULSAR_SUBSCRIPTIONS,
-    SCHEMAS,
-    StateKind,
-)
 from corfu.types import Offset
 
 
@@ -75,7 +68,7 @@ def _kafka_warnings(
             yield f"{name} is a compacted Kafka topic, in which a program may keep its state"
         if hides:
             has_groups = any(topic == name for each in listing.kafka for topic, _ in each.offsets)
-            yield _remains("Kafka", f"topic {name}", {KAFKA_GROUPS: has_groups})
+            yield _remains("Kafka", f"topic {name}", {"group offsets": has_groups})
 
 
 async def _queue_warnings(log: LogClient, queues: list[str], start: Offset) -> AsyncIterator[str]:
@@ -102,14 +95,14 @@ async def _gateway_warnings(
         for subscription in sorted(behind):
             yield f"the Pulsar subscription {escape_name(subscription)} may miss messages"
         if hides:
-            kinds = {PULSAR_SUBSCRIPTIONS: bool(partitions), SCHEMAS: name in catalogs.schemas}
+            kinds = {"subscriptions": bool(partitions), "schemas": name in catalogs.schemas}
             yield _remains("Pulsar", f"topic {name}", kinds)
     if hides and (stream := catalogs.kinesis.get(name)) and not stream.row.is_deleted:
-        yield _remains("Kinesis", f"stream {name}", {KINESIS_CONSUMERS: bool(stream.row.consumers)})
+        yield _remains("Kinesis", f"stream {name}", {"consumers": bool(stream.row.consumers)})
 
 
-def _remains(protocol: str, what: str, kinds: Mapping[StateKind, bool]) -> str:
-    kept = [kind.name.removeprefix(f"{protocol} ") for kind, exists in kinds.items() if exists]
+def _remains(protocol: str, what: str, kinds: Mapping[str, bool]) -> str:
+    kept = [kind for kind, exists in kinds.items() if exists]
     rest = f", but with its {' and '.join(kept)}" if kept else ""
     return (
         f"the {protocol} {what} remains, without records{rest}: a {protocol} client can delete it"

@@ -209,24 +209,6 @@ _MOVED = {
 }
 """The modules of moved constants. A limit keeps its name, from which seeds draw its value."""
 
-PYTHON_ONLY = frozenset(
-    (
-        "formats.reducer.MIXED_BYTES_MIN",
-        "storage_units.handlers.reads.UNREPORTED_MAX",
-        "storage_units.handlers.selection.BLOCK_OFFSETS_MIN",
-        "storage_units.handlers.selection.REDUCING_US_MAX",
-        "messages.transactions.CONDITION_HASHES_MAX",
-        "sequencer.handlers.open_tokens.WEIGHT_MAX",
-        "storage_units.handlers.selection.LISTED_MAX",
-        "storage_units.storage.confirmations.EARLY_NOTICES_MAX",
-        "storage_units.storage.recent_streams.TOKENS_MAX",
-    )
-)
-"""Limits of which the fast path has a copy that keeps its value.
-
-The two need not agree: the fast path then only accepts, keeps or sends more than its fallback.
-"""
-
 LOWERED_SHARES = (0.0, 0.2, 0.5, 0.5, 0.9, 0.9)
 """Choices for the fraction of the limits that a seed lowers. One low limit can hide another."""
 
