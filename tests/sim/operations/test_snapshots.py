@@ -82,6 +82,17 @@ async def test_gateway_that_is_cut_off_from_the_units_is_a_problem_in_every_view
     assert "cannot reach the storage units" in problem
 
 
+@scenario_test(gateways=1, network=RELIABLE_NETWORK)
+async def test_death_of_the_last_gateway_is_a_remark(scenario):
+    poller, remark = Poller(scenario), "no Kafka gateway is running"
+    await poller.poll()
+    assert remark not in str(poller.snapshot.health.remarks)
+    scenario.gateways[0].kill()
+    await asyncio.sleep(20)
+    assert await poller.problems() == []
+    assert remark in str(poller.snapshot.health.remarks)
+
+
 @cluster_test(**CHAIN)
 async def test_blocked_path_is_a_problem_in_every_view_and_does_not_delay_each_poll(world):
     await asyncio.sleep(4)

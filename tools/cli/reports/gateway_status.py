@@ -32,13 +32,13 @@ _CELLS_TIMEOUT_S = 1.0
 
 async def read_gateways(
     client: AdminClient, health: Health, counts: Counts
-) -> tuple[MemberStatus, ...]:
-    """Return the live gateways, or none if no leader replies."""
+) -> tuple[MemberStatus, ...] | None:
+    """Return the live gateways, or None if no gateway has run or no leader replies."""
     if (leader := leader_with(health, counts, "has_gateways")) is None:
-        return ()
+        return None
     request = GetGroup(client.new_request(), GATEWAYS_GROUP)
     reply = await client.ask(leader, request, SERVER_TIMEOUT_S)
-    return reply.members if isinstance(reply, GroupIs) else ()
+    return reply.members if isinstance(reply, GroupIs) else None
 
 
 def with_gateways(health: Health, gateways: Sequence[MemberStatus]) -> Health:
@@ -61,6 +61,12 @@ def with_gateways(health: Health, gateways: Sequence[MemberStatus]) -> Health:
     # While a listener is being added, the clients of the common ones are served.
     remarks, found = (partial, found) if common else ([], found + partial)
     return replace(health, problems=(*health.problems, *found), remarks=(*health.remarks, *remarks))
+
+
+def with_gateway_absence(health: Health, *, is_absent: bool) -> Health:
+    """Add a remark if no gateway runs any more. It is no problem, because that may be intended."""
+    remark = "no Kafka gateway is running, so no Kafka partition has a leader"
+    return replace(health, remarks=(*health.remarks, remark)) if is_absent else health
 
 
 def gateways_json(

@@ -78,7 +78,14 @@ from corfu.types import Address, ClusterId, Offset, Range
 
 from .certificate_status import with_certificates
 from .client_path import path_problems
-from .gateway_status import read_cells, read_gateways, with_gateways, with_level, with_trim_holds
+from .gateway_status import (
+    read_cells,
+    read_gateways,
+    with_gateway_absence,
+    with_gateways,
+    with_level,
+    with_trim_holds,
+)
 from .limit_status import with_limits
 from .version_status import (
     ServerVersion,
@@ -182,6 +189,7 @@ class ClusterSnapshot:
         refused: The servers that cannot create a journal file, each with the reason.
         own_addresses: The numeric address of each unit within the cluster, if it is known.
         gateways: The live Kafka gateways.
+        lacks_gateway: True if the leader says that a Kafka gateway has run, and none runs now.
         cells: The gateways' directory cells; None if no gateway has run or no leader replied.
         idle_archivers: The live archivers of an idle archive; None unless the archive is idle.
         consumer_holds: Descriptions of the queues and groups that hold back retention.
@@ -201,6 +209,7 @@ class ClusterSnapshot:
     refused: Mapping[Address, str] = field(default_factory=dict)
     own_addresses: Mapping[Address, Address | None] = field(default_factory=dict)
     gateways: tuple[MemberStatus, ...] = ()
+    lacks_gateway: bool = False
     cells: tuple[Cell, ...] | None = None
     idle_archivers: tuple[ArchiverInfo, ...] | None = None
     consumer_holds: tuple[str, ...] = ()
@@ -284,6 +293,7 @@ _CHECKS: tuple[Callable[[Health, ClusterSnapshot], Health], ...] = (
     lambda health, of: with_refused(health, of.refused),
     lambda health, of: with_slow(health, of.probes.answer_s, of.commit_s),
     lambda health, of: with_gateways(health, of.gateways),
+    lambda health, of: with_gateway_absence(health, is_absent=of.lacks_gateway),
     lambda health, of: with_certificates(health, of.counts, time.time()),
     lambda health, of: with_level(health, of.gateway_level),
     lambda health, of: with_trim_holds(health, of.counts, of.cells),
@@ -523,7 +533,8 @@ async def _ask_leader(client: AdminClient, snapshot: ClusterSnapshot) -> Cluster
     )
     return replace(
         snapshot,
-        gateways=gateways,
+        gateways=gateways or (),
+        lacks_gateway=gateways == (),
         cells=cells,
         kinesis=kinesis,
         pulsar=pulsar,
