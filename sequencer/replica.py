@@ -21,6 +21,7 @@ from corfu.cluster.layout import Unit
 from corfu.cluster.limits import usage_counters
 from corfu.cluster.maintenance import COPIED_COUNTER
 from corfu.cluster.placement import PINNED_COUNTER, REPAIR_COUNTER, SPACE_COUNTER
+from corfu.cluster.version_skew import UPGRADED_COUNTER
 from corfu.core.effects import Effect
 from corfu.core.scheduler import REPLICA_INSPECTIONS, Scheduler, WorkKind, WorkLimits
 from corfu.core.timers import Timers
@@ -420,6 +421,7 @@ class ReplicaCore:
             **self._gateway_reports.certificates.counts(now),
             **self._gateway_reports.logins.counts(now),
             "can_upgrade": int(not self.directory.is_enabled(ClusterFeature.RELEASE_0_5)),
+            UPGRADED_COUNTER: int(not self.feature_handler.missing),
             "has_archive": int(self.directory.has_archive),
             "archive_idle": int(self.directory.has_idle_archive),
             "has_mirrors": int(has_mirrors(self.directory)),

@@ -27,6 +27,9 @@ from corfu.types import OFFSET_MAX, Address, Epoch, Offset, RequestId, StreamId
 VERSION_REPLY_S = 0.25
 """How long each step waits for a reply. A silent server costs two steps."""
 
+UPGRADED_COUNTER = "is_upgraded"
+"""1 in a replica from release 0.6 on, once its cluster leaves out servers that are too old."""
+
 _ROUNDS = 6
 """A running server that ignores this many version requests does not know that message."""
 
@@ -41,7 +44,7 @@ def skew_text(servers: Sequence[str]) -> str:
     return (
         f"{' and '.join(servers)} {'runs' if len(servers) == 1 else 'run'} a release before 0.5, "
         "and servers may be at most one release apart: upgrade the cluster to 0.5 first, or stop "
-        "all of its servers and then upgrade them"
+        "all servers of earlier releases and then upgrade them"
     )
 
 

@@ -13,11 +13,17 @@ from collections.abc import Coroutine, Iterable
 from typing import Any
 
 from corfu.cluster.layout import Layout, Unit
-from corfu.cluster.version_skew import VERSION_REPLY_S, is_old_replica, is_old_unit, skew_text
+from corfu.cluster.version_skew import (
+    UPGRADED_COUNTER,
+    VERSION_REPLY_S,
+    is_old_replica,
+    is_old_unit,
+    skew_text,
+)
 from corfu.config import LinkSettings
 from corfu.keys import ClusterKey
 from corfu.link import KeyPolicy
-from corfu.messages import GetLayout, LayoutIs
+from corfu.messages import CountsAre, GetCounts, GetLayout, LayoutIs
 from corfu.ports import Disk, ask_or_none
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint
@@ -29,6 +35,9 @@ from corfu.types import Address, ClusterId, Epoch
 _PORT_CHECK_AFTER_S = 0.02
 """A server that has not replied by now may be down, so its port is checked."""
 
+_COUNTS_REPLY_S = 3.0
+"""Generous, because a late reply of a running replica would refuse the start."""
+
 
 async def refuse_old_servers(
     disk: Disk,
@@ -39,6 +48,8 @@ async def refuse_old_servers(
     units: Iterable[Unit] = (),
 ) -> None:
     """Check these servers, and those of the replicas' layouts. Servers that are down pass.
+
+    All pass in an upgraded cluster, so that a forgotten server cannot prevent restarts.
 
     Raises:
         ExitError: A server runs a release that is too old.
@@ -83,11 +94,14 @@ class _Survey:
         self._tasks = asyncio.TaskGroup()
         self._names: dict[Address, str] = {}
         self._old: list[Address] = []
+        self._current_replicas: list[Address] = []
 
     async def run(self, replicas: Iterable[Address], units: Iterable[Unit]) -> list[str]:
         """Return the descriptions of the servers that are too old."""
         async with self._tasks:
             self._add(replicas, units)
+        if self._old and any(await asyncio.gather(*map(self._is_upgraded, self._current_replicas))):
+            return []
         return sorted(f"{self._names.get(at, 'the replica')} at {at}" for at in self._old)
 
     def _add(self, replicas: Iterable[Address], units: Iterable[Unit]) -> None:
@@ -119,11 +133,17 @@ class _Survey:
         is_old, layout = await asyncio.gather(
             is_old_replica(self._driver, address), self._layout_at(address)
         )
-        if is_old:
-            self._old.append(address)
+        if is_old is not None:
+            (self._old if is_old else self._current_replicas).append(address)
         if layout is not None:
             self._names |= {each.address: f"replica {each.id}" for each in layout.replicas}
             self._add((each.address for each in layout.replicas), layout.units)
+
+    async def _is_upgraded(self, replica: Address) -> bool:
+        request = GetCounts(self._driver.new_request())
+        reply = await ask_or_none(self._driver, replica, request, _COUNTS_REPLY_S)
+        counts = reply.counts if isinstance(reply, CountsAre) else ()
+        return any(each.name == UPGRADED_COUNTER and each.value for each in counts)
 
     async def _layout_at(self, replica: Address) -> Layout | None:
         request = GetLayout(self._driver.new_request(), Epoch(0))

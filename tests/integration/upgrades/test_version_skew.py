@@ -7,8 +7,12 @@ import os
 import pytest
 
 from corfu import connect
+from corfu.errors import OldReplicaError
 from corfu.keys import ClusterKey
 from corfu.runtime.key_files import write_key_file
+from corfu.tools.cli.clients.admin_client import connect_admin
+from corfu.tools.cli.clients.scrub_client import start_scrub
+from corfu.tools.cli.clients.sequencer_client import transfer_leadership
 from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.cli.local.processes import stop_all
 from tests.integration.releases import MixedCluster
@@ -21,7 +25,7 @@ pytestmark = [
     pytest.mark.rule("one-release-apart"),
 ]
 
-REMEDY = "upgrade the cluster to 0.5 first, or stop all of its servers"
+REMEDY = "upgrade the cluster to 0.5 first, or stop all servers of earlier releases"
 
 
 def contents(folder):
@@ -78,6 +82,35 @@ async def test_server_refuses_to_start_until_all_old_servers_are_stopped(formatt
     await start(cluster, cluster.names, old=False)
     async with connect(cluster.cluster, timeout=2 * DEADLINE_S) as log:
         await log.stream("orders").append(b"new", key="1", unchanged_since=await log.tail())
+
+
+@pytest.mark.parametrize("sources", ["8c6af613"])
+async def test_forgotten_old_servers_do_not_prevent_restarts_in_an_upgraded_cluster(formatted):
+    cluster, forgotten = formatted, ["sequencer-3", "storage-4"]
+    await start(cluster, cluster.names, old=True)
+    await wait_for_epoch(cluster)
+    await stop(cluster, cluster.names)
+    await start(cluster, [name for name in cluster.names if name not in forgotten], old=False)
+    async with connect(cluster.cluster, timeout=2 * DEADLINE_S) as log:
+        await log.append(b"upgraded")
+    await start(cluster, forgotten, old=True)
+    for name in ("storage-1", "sequencer-1", *forgotten):
+        await stop(cluster, [name])
+        await cluster.start(name, old=False)
+    async with connect(cluster.cluster, timeout=2 * DEADLINE_S) as log:
+        await log.append(b"new")
+
+
+@pytest.mark.parametrize("sources", ["8c6af613"])
+async def test_transfer_and_scrub_refuse_an_old_cluster(formatted):
+    cluster, replicas = formatted, tuple(formatted.replicas.values())
+    await start(cluster, cluster.names, old=True)
+    await wait_for_epoch(cluster)
+    with pytest.raises(OldReplicaError):
+        await transfer_leadership(cluster.cluster, 2, DEADLINE_S, dry_run=False)
+    async with connect_admin(replicas) as client:
+        with pytest.raises(OldReplicaError):
+            await start_scrub(client, replicas, (), DEADLINE_S)
 
 
 @pytest.mark.parametrize("sources", ["8c6af613"])

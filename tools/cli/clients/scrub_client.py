@@ -75,7 +75,9 @@ async def start_scrub(
     Raises:
         CommandError: A unit is not in the cluster, or no replica responds.
     """
-    known = {unit.unit: unit for unit in (await best_status(client, replicas)).units}
+    status = await best_status(client, replicas)
+    await client.require_supported(status)
+    known = {unit.unit: unit for unit in status.units}
     for number in wanted:
         if number not in known:
             raise CommandError(f"the cluster has no unit {number}", Status.USAGE)
