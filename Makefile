@@ -18,6 +18,7 @@ DOCS_TOOLS := build/docs-tools
 DEMO := build/demo
 DIST := dist
 SPREAD := -q -rfEs --dist loadgroup $(PYTEST_OPTIONS)
+UNDER_LOAD := tests/integration/upgrades/test_upgrade_under_load.py
 # Chooses the long tests of `make test-more`.
 SAMPLE_SEED ?= $(shell git rev-parse HEAD 2>/dev/null)
 
@@ -140,8 +141,11 @@ test-python: $(TESTABLE)
 	unset MAKEFLAGS MFLAGS; $(BIN)/pytest $(SPREAD) -n 2
 
 test-more: $(INSTALLED) ## Run the randomised tests at a medium size, the tests marked more, and a sample of the long ones
+	@# These tests run alone, because their clients keep a CPU busy for as long as other tests delay the upgrade.
+	CORFU_TESTS=middle $(BIN)/pytest -q -rfEs $(PYTEST_OPTIONS) -m more $(UNDER_LOAD)
 	@# Four workers on two CPUs, because tests with real processes mostly wait (tests/conftest.py).
-	CORFU_TESTS=middle $(BIN)/pytest $(SPREAD) -n 4 --sample-seed=$(SAMPLE_SEED) -m '((more or sized) and not long) or sampled'
+	CORFU_TESTS=middle $(BIN)/pytest $(SPREAD) -n 4 --ignore $(UNDER_LOAD) --sample-seed=$(SAMPLE_SEED) \
+		-m '((more or sized) and not long) or sampled'
 
 test-all: $(INSTALLED) ## Run all checks and tests; some need system packages, which are installed if run as root
 	@$(MAKE) --no-print-directory check

@@ -26,7 +26,7 @@ from .search import Finding, InvalidBugError, run_planted, search, violation_of
 pytestmark = pytest.mark.sized
 
 FOUND = saved.load()
-FAST_S = sized(0.07, 0.5, 2.0)
+FAST_S = sized(0.07, 0.2, 2.0)
 REPLAY_SEEDS = 300
 SECONDS_LONG = 300.0
 """CPU time limit of a search. A busy machine needs three times as much as an idle one."""
@@ -40,8 +40,6 @@ def replay_marks(found: Finding) -> list[pytest.MarkDecorator]:
     """
     if found.replay_s < FAST_S:
         return []
-    if found.seeds == 1 and found.replay_s < 0.8:
-        return [pytest.mark.more]
     if found.seeds == 1 and found.replay_s < 1:
         return [pytest.mark.long(cpu_s=4 * found.replay_s)]
     return [pytest.mark.long]
