@@ -66,6 +66,8 @@ $(INSTALLED): $(BUILD_INPUTS)
 	$(call install-package,release)
 	@touch $@
 
+# Integers must wrap as they do in the optimized build.
+$(TESTABLE): export CARGO_PROFILE_DEV_OVERFLOW_CHECKS := false
 $(TESTABLE): $(BUILD_INPUTS)
 	$(call install-package,dev)
 

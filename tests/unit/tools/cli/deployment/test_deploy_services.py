@@ -7,7 +7,8 @@ import pytest
 import yaml
 from click.testing import CliRunner
 
-from corfu.tools.cli.deployment.deploy import PLATFORMS, init
+from corfu.tools.cli.deployment.deploy import init
+from corfu.tools.cli.deployment.deploy_file import PLATFORMS
 from corfu.tools.cli.lifecycle.backup import create
 from tests.unit.tools.cli.deployment.generated_files import ROOT, generate, service_command
 
