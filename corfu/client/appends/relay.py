@@ -3,8 +3,8 @@
 The leader forwards it to all units of the chain, which reply directly to the client. That takes one
 and a half round trips. If a message is lost, the client sends the entry itself (`fan_out.py`).
 
-A client with a distant unit relays single entries to save time. A client that keeps stalling relays
-all small entries, because it then need not run between the grant and the write (`stalls.py`).
+A distant client relays single entries to save time. A client that keeps stalling relays all small
+entries, because it then need not run between the grant and the write (`stalls.py`).
 
 Until the leader replies, the entry may be stored at an offset that the client does not know. The
 client therefore repeats the request until it gets a reply. If the epoch ends first, the client

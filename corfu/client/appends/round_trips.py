@@ -130,7 +130,7 @@ class RoundTrips:
                 self._spawn(self._probe_unit(layout.unit(id_), layout.epoch))
 
     async def _probe_unit(self, unit: Unit, epoch: Epoch) -> None:
-        rtt_s = await self._measure_rtt(unit.address)
+        rtt_s = await self._measure_rtt(unit.address, FEATURE_FAN_OUT)
         if rtt_s is None or epoch != self._epoch:
             return
         if unit.id not in self._rtts or rtt_s <= self._threshold_s:
@@ -139,7 +139,9 @@ class RoundTrips:
             self._report_update()
 
     async def _probe_leader(self, leader: Address, epoch: Epoch) -> None:
-        if await self._supports(leader, FEATURE_RELAY) and epoch == self._epoch:
+        # A near leader's token costs no time, and a relay must be searched for if its epoch ends.
+        rtt_s = await self._measure_rtt(leader, FEATURE_RELAY)
+        if rtt_s is not None and rtt_s > self._threshold_s and epoch == self._epoch:
             self._leader_relays = True
             self._report_update()
 
@@ -149,12 +151,12 @@ class RoundTrips:
             self._cluster.keep_alive_all_units()
         self._on_update()
 
-    async def _measure_rtt(self, unit: Address) -> float | None:
-        """Return the round-trip time to a unit, or None if it is silent or accepts no offers."""
+    async def _measure_rtt(self, server: Address, feature: int) -> float | None:
+        """Return the round-trip time to a server, or None if it is silent or lacks `feature`."""
         endpoint, rtt_s = self._cluster.endpoint, math.inf
         for _ in range(_PROBES_MAX):
             began = endpoint.now()
-            if not await self._supports(unit, FEATURE_FAN_OUT):
+            if not await self._supports(server, feature):
                 return None
             rtt_s = min(rtt_s, endpoint.now() - began)
             if rtt_s <= self._threshold_s:

@@ -110,16 +110,16 @@ def test_near_units_that_were_busy_when_first_asked_get_the_chain_back(carried):
         records = [b"%d" % number for number in range(20)]
         for record in records:
             await log.append(record)
-        assert asked(cluster)[-2:] == ["GetStreamToken", "Write"]
+        assert asked(cluster)[-2:] == ["GetToken", "Write"]
         assert records_written(cluster)[3:] == [(record,) for record in records]
 
     run(test, spread_path_s=2 * TRIP_S)
 
 
-@pytest.mark.parametrize("case", ["near", "relaying off", "large", "several"])
+@pytest.mark.parametrize("case", ["near", "older leader", "large", "several"])
 def test_entry_is_not_relayed_when_that_does_not_pay(case: str) -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
-        cluster.carries = case != "relaying off"
+        cluster.carries = case != "older leader"
         await ready(cluster, log)
         record = bytes(20_000 if case == "large" else 5)
         calls = [log.append(record)]
@@ -127,7 +127,7 @@ def test_entry_is_not_relayed_when_that_does_not_pay(case: str) -> None:
             calls.append(_later(log, record))
         await asyncio.gather(*calls)
         assert asked(cluster).count("RelayAppend") == (case == "several")
-        assert "GetStreamToken" in asked(cluster)
+        assert "GetToken" in asked(cluster)
 
     path_s = 2 * TRIP_S if case == "near" else TRIP_S / 2
     run(test, carrying(), spread_path_s=path_s, gather_s=0.0)
