@@ -79,7 +79,7 @@ def test_entry_is_sent_to_the_leader_with_its_token_request() -> None:
 
 
 @pytest.mark.parametrize("has_distant_unit", [False, True])
-def test_entry_is_relayed_through_a_near_leader_only_if_a_unit_is_distant(has_distant_unit):
+def test_entry_is_not_relayed_through_a_near_leader(has_distant_unit):
     async def slow_units(to, _message):
         if has_distant_unit and to not in REPLICAS:
             await asyncio.sleep(2 * TRIP_S)
@@ -88,7 +88,8 @@ def test_entry_is_relayed_through_a_near_leader_only_if_a_unit_is_distant(has_di
         cluster.script = slow_units
         await ready(cluster, log)
         await log.append(b"a")
-        assert (asked(cluster) == ["RelayAppend"]) == has_distant_unit
+        assert "RelayAppend" not in asked(cluster)
+        assert ("FanOutWrite" in asked(cluster)) == has_distant_unit
 
     run(test, carrying(), spread_path_s=2 * TRIP_S)
 
@@ -110,16 +111,16 @@ def test_near_units_that_were_busy_when_first_asked_get_the_chain_back(carried):
         records = [b"%d" % number for number in range(20)]
         for record in records:
             await log.append(record)
-        assert asked(cluster)[-2:] == ["GetToken", "Write"]
+        assert asked(cluster)[-2:] == ["GetStreamToken", "Write"]
         assert records_written(cluster)[3:] == [(record,) for record in records]
 
     run(test, spread_path_s=2 * TRIP_S)
 
 
-@pytest.mark.parametrize("case", ["near", "older leader", "large", "several"])
+@pytest.mark.parametrize("case", ["near", "relaying off", "large", "several"])
 def test_entry_is_not_relayed_when_that_does_not_pay(case: str) -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
-        cluster.carries = case != "older leader"
+        cluster.carries = case != "relaying off"
         await ready(cluster, log)
         record = bytes(20_000 if case == "large" else 5)
         calls = [log.append(record)]
@@ -127,7 +128,7 @@ def test_entry_is_not_relayed_when_that_does_not_pay(case: str) -> None:
             calls.append(_later(log, record))
         await asyncio.gather(*calls)
         assert asked(cluster).count("RelayAppend") == (case == "several")
-        assert "GetToken" in asked(cluster)
+        assert "GetStreamToken" in asked(cluster)
 
     path_s = 2 * TRIP_S if case == "near" else TRIP_S / 2
     run(test, carrying(), spread_path_s=path_s, gather_s=0.0)
