@@ -107,6 +107,8 @@ async def test_maintenance_survives_crashes_failovers_and_the_stop_grace(world):
     assert (unit.unit, unit.may_stop, unit.responds) == (2, True, True)
     assert 590_000 < unit.left_ms < 595_000
     await end_maintenance(world.operator, [2], 20)
+    # The released unit registers as a spare only after it has restarted.
+    await world.until(lambda: newest_state(world).registered, 1)
     assert (world.chains, [u.id for u in newest_state(world).registered]) == ([(1, 3, 2)], [4])
     assert world.copied < 1000
 
