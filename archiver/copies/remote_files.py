@@ -6,7 +6,7 @@ from functools import partial
 from typing import TypeVar
 
 from corfu.archiver.stores.store import BadFileError
-from corfu.client.archive.connection import MakeQuery
+from corfu.archiver_connection import MakeQuery
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError
 from corfu.formats.archive_results import ArchiveProblem, Completed, FileChunk, FileList

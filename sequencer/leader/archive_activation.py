@@ -12,7 +12,7 @@ from collections.abc import Awaitable, Callable, Sequence
 
 from msgspec.structs import replace
 
-from corfu.client.archive.connection import ArchiverConnection, no_archiver_text
+from corfu.archiver_connection import ArchiverConnection, no_archiver_text
 from corfu.messages import ArchiveConfig, ArchiverInfo, GuardedKind, StreamPolicy, StreamState
 from corfu.sequencer.state.credentials import revision_of
 from corfu.sequencer.state.directory import Directory, Kind

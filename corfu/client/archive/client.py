@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from corfu.client.archive.connection import ArchiverConnection, MakeQuery, no_archiver_text
+from corfu.archiver_connection import ArchiverConnection, MakeQuery, no_archiver_text
 from corfu.client.cluster import Cluster
 from corfu.client.directory.client import DirectoryClient
 from corfu.errors import ArchiveFileError, UnavailableError, UsageError

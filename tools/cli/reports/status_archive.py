@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 
-from corfu.client.archive.connection import ArchiverConnection, MakeQuery
+from corfu.archiver_connection import ArchiverConnection, MakeQuery
 from corfu.client.settings import ClientSettings
 from corfu.cluster.archive_counts import COUNTS_CELL, missing_offsets_warning
 from corfu.formats.archive_results import ArchiveProblem, ArchiveResult, ArchiveUsage, EntryPage

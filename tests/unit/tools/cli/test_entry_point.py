@@ -61,7 +61,8 @@ from corfu.tools.__main__ import main
 main()
 """
 HELP_MODULES = """
-aliases errors escaping types version runtime runtime.startup runtime.standard_streams tools
+errors text text.aliases text.escaping types version
+runtime runtime.startup runtime.standard_streams tools
 tools.cli tools.cli.main tools.cli.command_list tools.cli.common tools.cli.common.aliases
 tools.cli.common.failure tools.__main__
 """
