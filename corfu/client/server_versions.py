@@ -41,6 +41,10 @@ class ServerVersions:
         """Like `check_replica`, for a unit."""
         return self._start(self._resolve(unit), is_old_unit)
 
+    def is_supported(self, server: Address) -> bool:
+        """Return True if a finished check has found a server recent enough."""
+        return self._is_old.get(self._resolve(server)) is False
+
     def raise_if_old(self, servers: Iterable[Replica | Unit]) -> None:
         """Raise OldReplicaError if a finished check has found one of these servers too old."""
         old = [each for each in servers if self._is_old.get(self._resolve(each.address))]

@@ -11,6 +11,7 @@ from corfu.errors import OldReplicaError, UnavailableError
 from corfu.link import core
 from corfu.messages import KIND_OF, FindGuarded, GetDirectory, GetFeatures, GetTotals, ReadKeyed
 from corfu.storage_units import unit
+from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
 from tests.sim.cluster import ClusterScenario, cluster_test, keyed_test, report_version
 
@@ -85,6 +86,24 @@ async def test_trim_is_never_sent_to_an_old_leader_behind_current_followers(worl
         with pytest.raises(OldReplicaError, match=REMEDY):
             await log.trim(end)
     assert [each.data async for each in writer.scan()] == [b"kept"]
+
+
+@cluster_test(replicas=1)
+async def test_changes_wait_for_the_version_of_a_leader_that_is_briefly_silent(world):
+    async def refuses(change):
+        leader.pause()
+        world.loop.call_later(0.7, leader.resume)
+        with pytest.raises(OldReplicaError, match=REMEDY):
+            await change
+
+    log, leader = await world.log(), world.leader
+    end = (await log.append(b"kept")).offset + 1
+    admin = AdminClient(log.endpoint)
+    (status,) = await admin.statuses((leader.address,), 1)
+    make_old(leader)
+    await refuses(admin.require_supported(status, 5))
+    await refuses(log.trim(end))
+    assert [each.data async for each in log.scan()] == [b"kept"]
 
 
 @cluster_test(replicas=1)

@@ -76,7 +76,7 @@ async def start_scrub(
         CommandError: A unit is not in the cluster, or no replica responds.
     """
     status = await best_status(client, replicas)
-    await client.require_supported(status)
+    await client.require_supported(status, timeout_s)
     known = {unit.unit: unit for unit in status.units}
     for number in wanted:
         if number not in known:

@@ -72,7 +72,7 @@ async def transfer_leadership(
         leader = health.leader
         if leader is None:
             raise CommandError(health.no_leader_text, Status.UNAVAILABLE)
-        await client.require_supported(leader)
+        await client.require_supported(leader, timeout_s)
         before = leader.replica
         if before == to:
             return before, leader.layout.epoch
