@@ -5,6 +5,7 @@ import runpy
 
 import pytest
 
+import corfu.streams
 from tests.integration.releases import RELEASED, RELEASES, unpacked
 
 
@@ -27,3 +28,8 @@ def test_pickled_values_load_unchanged(release, reader, tmp_path):
     types = {expected["type"] for _, expected in stored.values()}
     assert types >= {"Record", "StreamRecord", "NewRecord", "Job", "Change", "LogStats"}
     assert "Batch" in types or reader == "fast_path"
+
+
+def test_pickled_function_whose_module_became_a_package_loads():
+    pickled = b"ccorfu.client.directory\nchecked_streams\n."
+    assert pickle.loads(pickled) is corfu.streams.checked_streams
