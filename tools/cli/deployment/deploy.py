@@ -5,6 +5,7 @@ from __future__ import annotations
 import json
 import shutil
 import time
+from collections.abc import Callable
 from pathlib import Path
 
 import click
@@ -225,7 +226,7 @@ def _mirror_lines(plan: ClusterPlan, how: str) -> list[str]:
     return lines
 
 
-_WRITERS = {
+_WRITERS: dict[str, Callable[..., bytes]] = {
     "systemd": write_for_systemd,
     "compose": write_for_compose,
     "kubernetes": write_for_kubernetes,

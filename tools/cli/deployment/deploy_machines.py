@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import json
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from functools import partial
 from importlib import resources
 from importlib.resources.abc import Traversable
 from pathlib import Path, PurePosixPath
@@ -129,22 +130,6 @@ def check_for_systemd(plan: ClusterPlan) -> None:
                 )
 
 
-def write_for_systemd(
-    plan: ClusterPlan, placement: Placement, folder: Path, source: RestoreSource | None = None
-) -> ClusterId:
-    """Write a folder per machine: the bootstrap, options, systemd units and an install script.
-
-    Returns the new cluster's id. `source` is the backup that the cluster is restored from.
-
-    Raises:
-        OSError: `folder` already exists or cannot be written.
-    """
-    cluster, machines = _write_common(plan, placement, folder, source)
-    for machine, servers in machines.items():
-        write_systemd_machine(plan, placement.cluster, machine, servers, source)
-    return cluster
-
-
 def write_systemd_machine(
     plan: ClusterPlan,
     cluster: str,
@@ -193,20 +178,6 @@ def write_systemd_machine(
         + (f"LOGIN_FILES='{login_files}'\n" if login_files else "")
         + ("RESTORE_S3=true\n" if source and source.is_from_s3 else "")
     )
-
-
-def write_for_compose(
-    plan: ClusterPlan, placement: Placement, folder: Path, source: RestoreSource | None = None
-) -> ClusterId:
-    """Write a folder per machine: the bootstrap and a Compose file. See `write_for_systemd`.
-
-    Raises:
-        OSError: `folder` already exists or cannot be written.
-    """
-    cluster, machines = _write_common(plan, placement, folder, source)
-    for machine, servers in machines.items():
-        write_compose_machine(plan, placement.cluster, machine, servers, source)
-    return cluster
 
 
 def write_compose_machine(
@@ -333,13 +304,22 @@ def create_cluster(
     return key, bootstrap
 
 
-def _write_common(
-    plan: ClusterPlan, placement: Placement, folder: Path, source: RestoreSource | None
-) -> tuple[ClusterId, dict[Path, list[Process]]]:
-    """Write the keys and what formatting needs. Return the cluster id, and servers by folder."""
+def _write_machines(
+    write_machine: Callable[[ClusterPlan, str, Path, list[Process], RestoreSource | None], None],
+    plan: ClusterPlan,
+    placement: Placement,
+    folder: Path,
+    source: RestoreSource | None = None,
+) -> ClusterId:
+    """Write a folder per machine: its keys, what formatting needs, and its services.
+
+    Returns the new cluster's id. `source` is the backup that the cluster is restored from.
+
+    Raises:
+        OSError: `folder` already exists or cannot be written.
+    """
     key, bootstrap = create_cluster(plan, placement, folder)
     text = with_restore(encode_bootstrap(structs.replace(bootstrap, keys=key is not None)), source)
-    found: dict[Path, list[Process]] = {}
     token = token_urlsafe(24)
     for host in plan.machines:
         machine = folder / host
@@ -349,7 +329,6 @@ def _write_common(
         if not servers:
             continue
         machine.mkdir()
-        found[machine] = servers
         if plan.machines[host].console:
             (machine / CONSOLE_TOKEN_FILE).touch(0o600)
             (machine / CONSOLE_TOKEN_FILE).write_text(f"CORFU_CONSOLE_TOKEN={token}\n")
@@ -361,7 +340,12 @@ def _write_common(
                 (machine / FIRST_START_FOLDER / server.name).touch()
         if key is not None and (stateful or archivers):
             write_key_file(machine / CLUSTER_KEY_FILE, key)
-    return bootstrap.cluster, found
+        write_machine(plan, placement.cluster, machine, servers, source)
+    return bootstrap.cluster
+
+
+write_for_systemd = partial(_write_machines, write_systemd_machine)
+write_for_compose = partial(_write_machines, write_compose_machine)
 
 
 def _first_processes(plan: ClusterPlan, placement: Placement, host: str) -> Iterator[Process]:
