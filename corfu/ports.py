@@ -1,7 +1,7 @@
 """Ports: the interfaces to the disk, network and clock that the logic depends on.
 
-This module holds only Protocols and the values passed through them. The production implementations
-are in `corfu.runtime`, and the simulator's in `tools.lab.sim`.
+This module holds Protocols, the values passed through them, and `ask_or_none`. The production
+implementations are in `corfu.runtime`, and the simulator's in `tools.lab.sim`.
 """
 
 from __future__ import annotations

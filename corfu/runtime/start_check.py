@@ -49,7 +49,7 @@ async def refuse_old_servers(
 ) -> None:
     """Check these servers, and those of the replicas' layouts. Servers that are down pass.
 
-    All pass in an upgraded cluster, so that a forgotten server cannot prevent restarts.
+    All pass if a replica reports an upgraded cluster, so a forgotten server prevents no restart.
 
     Raises:
         ExitError: A server runs a release that is too old.

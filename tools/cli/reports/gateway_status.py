@@ -64,7 +64,7 @@ def with_gateways(health: Health, gateways: Sequence[MemberStatus]) -> Health:
 
 
 def with_gateway_absence(health: Health, *, is_absent: bool) -> Health:
-    """Add a remark if no gateway runs any more. It is no problem, because that may be intended."""
+    """Add a remark, not a problem, if no gateway runs any more, because that may be intended."""
     remark = "no Kafka gateway is running, so no Kafka partition has a leader"
     return replace(health, remarks=(*health.remarks, remark)) if is_absent else health
 
