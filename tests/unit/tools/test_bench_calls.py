@@ -7,7 +7,8 @@ import pytest
 from corfu.tools.lab.bench.commands.calls import count_calls
 from corfu.types import SyncMode
 
-APPENDS = 15
+APPENDS = 100
+"""Enough that the count does not depend on when the servers' periodic work is due."""
 CALLS_MAX = 795
 """Exceeding this means that a step was added to the path of every message."""
 
