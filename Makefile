@@ -18,16 +18,19 @@ DOCS_TOOLS := build/docs-tools
 DEMO := build/demo
 DIST := dist
 SPREAD := -q -rfEs --dist loadgroup $(PYTEST_OPTIONS)
+# The tests in these folders use virtual time, so they may wait for a CPU.
+COMPUTING := tests/sim tests/crash tests/exhaustive tests/fuzz tests/planted
 UNDER_LOAD := tests/integration/upgrades/test_upgrade_under_load.py
 # Chooses the long tests of `make test-more`.
 SAMPLE_SEED ?= $(shell git rev-parse HEAD 2>/dev/null)
+MORE = env CORFU_TESTS=middle $(BIN)/pytest $(SPREAD) --sample-seed=$(SAMPLE_SEED) -m '((more or sized) and not long) or sampled'
 
 .DEFAULT_GOAL := help
 # The tests start hundreds of processes, which should share cached bytecode instead of recompiling the sources.
 unexport PYTHONDONTWRITEBYTECODE
 # Cargo would compile PyO3 again for each path of Python, and pip and the checks use different ones.
 export PYO3_PYTHON ?= $(shell command -v "$(PYTHON)")
-.PHONY: help setup wheel image docs commands test test-more test-all check check-python check-fastpath check-lane test-python rules demo recommender kafka-example kinesis-example pulsar-example clean
+.PHONY: help setup wheel image docs commands test test-more test-more-computing test-more-waiting test-all check check-python check-fastpath check-lane test-python rules demo recommender kafka-example kinesis-example pulsar-example clean
 
 # Creates the virtual environment $(1) unless it exists. If its creation was interrupted, it still lacks pip.
 define create-venv
@@ -143,11 +146,16 @@ test-python: $(TESTABLE)
 	unset MAKEFLAGS MFLAGS; $(BIN)/pytest $(SPREAD) -n 2
 
 test-more: $(INSTALLED) ## Run the randomised tests at a medium size, the tests marked more, and a sample of the long ones
-	@# These tests run alone, because their clients keep a CPU busy for as long as other tests delay the upgrade.
-	CORFU_TESTS=middle $(BIN)/pytest -q -rfEs $(PYTEST_OPTIONS) -m more $(UNDER_LOAD)
-	@# Four workers on two CPUs, because tests with real processes mostly wait (tests/conftest.py).
-	CORFU_TESTS=middle $(BIN)/pytest $(SPREAD) -n 4 --ignore $(UNDER_LOAD) --sample-seed=$(SAMPLE_SEED) \
-		-m '((more or sized) and not long) or sampled'
+	@$(MAKE) --no-print-directory --keep-going --jobs test-more-computing test-more-waiting
+
+# Servers use CPU time for as long as they run, so their tests have priority, and simulations fill the pauses.
+test-more-computing:
+	unset MAKEFLAGS MFLAGS; nice -n 10 $(MORE) -n 2 $(COMPUTING)
+
+# The upgrades under load run by themselves, because they start 30 processes.
+test-more-waiting:
+	unset MAKEFLAGS MFLAGS; $(MORE) $(UNDER_LOAD)
+	unset MAKEFLAGS MFLAGS; $(MORE) -n 3 $(addprefix --ignore ,$(COMPUTING) $(UNDER_LOAD))
 
 test-all: $(INSTALLED) ## Run all checks and tests; some need system packages, which are installed if run as root
 	@$(MAKE) --no-print-directory check

@@ -20,6 +20,8 @@ from tests.size import some
 _COMPUTES = ("tests/sim/", "tests/crash/", "tests/exhaustive/", "tests/fuzz/", "tests/planted/")
 """Folders whose tests are CPU-bound: each takes seconds of CPU time and never waits."""
 
+_COMPUTES_TIMEOUT_S = 3600
+"""`make test-more` runs those tests at a low priority, so they may get little of a CPU."""
 
 _DEFAULT_SELECTION = "not long and not more"
 _SLOW_FILE = re.compile(r"^pytestmark = (\[[^]]*?)?pytest\.mark\.(more|long)\b", re.MULTILINE)
@@ -91,6 +93,9 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     Tests that share a file's cluster go to one worker. Otherwise each worker would start its own
     cluster, and start it again after running a test from another file.
     """
+    computes = [item for item in items if item.nodeid.startswith(_COMPUTES)]
+    for item in computes:
+        item.add_marker(pytest.mark.timeout(_COMPUTES_TIMEOUT_S))
     if not hasattr(config, "workerinput"):
         return
     for item in items:
@@ -98,7 +103,6 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
             item.add_marker(pytest.mark.xdist_group(item.path.name))
     waits = [item for item in items if item.get_closest_marker("processes")]
     waits.sort(key=_own_timeout_s, reverse=True)
-    computes = [item for item in items if item.nodeid.startswith(_COMPUTES)]
     first = _merged(waits, computes)
     early = set(first)
     items[:] = [*first, *(item for item in items if item not in early)]

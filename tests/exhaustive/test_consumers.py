@@ -73,7 +73,6 @@ BUGS = {
 }
 
 
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", models())
 def test_model_keeps_every_rule(name):
     assert assert_keeps_rules(models()[name], sized(4000, 15_000, STATES_MAX)).at_rest > 50

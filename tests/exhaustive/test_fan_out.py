@@ -24,7 +24,6 @@ SOON = 60_000
 """All bugs are found within so many states."""
 
 
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", models())
 def test_rules_hold_in_every_schedule(name: str) -> None:
     report = Explorer(models()[name]).run(STATES_MAX)
@@ -36,7 +35,6 @@ def test_rules_hold_in_every_schedule(name: str) -> None:
     assert report.at_rest or not report.exhausted
 
 
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize("model", large_models(), ids=lambda model: model.name)
 def test_rules_hold_along_random_schedules_of_larger_clusters(model: FanOutModel) -> None:
     assert_walks_keep_rules(model, WALKS, 200)

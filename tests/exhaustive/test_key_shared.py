@@ -15,7 +15,6 @@ pytestmark = pytest.mark.sized
 MODELS = key_shared.models()
 
 
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", MODELS)
 def test_no_schedule_violates_an_invariant(name):
     assert_keeps_rules(MODELS[name], sized(300, 3_000, STATES_MAX))

@@ -78,7 +78,6 @@ def explore(name: str, states_max: int) -> Report:
 
 @pytest.mark.rule("held-above-first")  # the models `parallel-*`
 @pytest.mark.more
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", EXHAUSTED if SIZE == "full" else ["parallel-three"])
 def test_fully_explored_model_keeps_every_rule(name: str) -> None:
     report = explore(name, STATES_MAX)
@@ -89,7 +88,6 @@ def test_fully_explored_model_keeps_every_rule(name: str) -> None:
 
 
 @pytest.mark.rule("held-above-first")  # the models `parallel-*`
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("name", BOUNDED | ({} if SIZE == "full" else EXHAUSTED))
 def test_model_up_to_its_bound_keeps_every_rule(name: str) -> None:
     bound = round(PART * (BOUNDED | EXHAUSTED)[name])
@@ -100,7 +98,6 @@ def test_model_up_to_its_bound_keeps_every_rule(name: str) -> None:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", BOUNDED)
 def test_model_far_beyond_its_bound_keeps_every_rule(name: str) -> None:
     assert explore(name, FURTHER * BOUNDED[name]).depth > 9
@@ -118,7 +115,6 @@ def test_models_are_all_explored_by_more_than_a_million_states() -> None:
 
 
 @pytest.mark.long
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", ["paxos-one-slot", "paxos-crash-leader", "chain-crash"])
 def test_large_model_is_fully_explored(name: str) -> None:
     assert explore(name, STATES_MAX).exhausted

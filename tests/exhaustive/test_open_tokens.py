@@ -14,7 +14,6 @@ MODELS = open_tokens.models()
 BUGS = list(open_tokens.OPEN_TOKEN_BUGS)
 
 
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", MODELS)
 def test_no_schedule_violates_an_invariant(name):
     assert assert_keeps_rules(MODELS[name], STATES_MAX).exhausted

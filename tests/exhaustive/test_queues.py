@@ -15,7 +15,6 @@ pytestmark = pytest.mark.sized
 MODELS = queues.models()
 
 
-@pytest.mark.timeout(900)
 @pytest.mark.rule(
     "queue-request-applies-once",
     "queue-fence-first",

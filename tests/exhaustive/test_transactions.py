@@ -13,14 +13,12 @@ from .transactions import TRANSACTION_BUGS, large_models, models
 pytestmark = pytest.mark.sized
 
 
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", models())
 def test_transactions_are_atomic_in_every_schedule(name):
     report = assert_keeps_rules(models()[name], sized(500, 2_000, STATES_MAX))
     assert report.at_rest or SIZE != "full"
 
 
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize("model", large_models(), ids=lambda model: model.name)
 def test_transactions_are_atomic_along_random_schedules_with_all_faults(model):
     assert_walks_keep_rules(model, sized(5, 20, 2_000), 300)

@@ -16,7 +16,6 @@ MODELS = unsealed_chains.models()
 BUGS = list(unsealed_chains.UNSEALED_CHAIN_BUGS)
 
 
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", MODELS)
 def test_no_schedule_violates_an_invariant(name):
     assert_keeps_rules(MODELS[name], sized(500, STATES_MAX, STATES_MAX))

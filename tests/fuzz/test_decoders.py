@@ -80,7 +80,6 @@ def test_decoder_keeps_its_contract_under_atheris(name: str) -> None:
         [*command, "-max_total_time=5", "-seed=1"],
         capture_output=True,
         text=True,
-        timeout=110,
         check=False,
     )
     assert done.returncode == 0, done.stderr[-4000:]

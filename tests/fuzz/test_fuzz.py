@@ -39,7 +39,6 @@ def test_parts_cover_all_datagrams_and_targets() -> None:
 
 
 @pytest.mark.rule("any-bytes", "closed-until-too-high")
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize(("target", "seed", "datagrams"), parts())
 def test_mutated_datagrams_when_received_break_no_rule(
     target: str, seed: int, datagrams: int

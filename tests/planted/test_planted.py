@@ -45,7 +45,6 @@ def replay_marks(found: Finding) -> list[pytest.MarkDecorator]:
     return [pytest.mark.long]
 
 
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize(
     "name", [pytest.param(name, marks=replay_marks(FOUND[name])) for name in BUGS if name in FOUND]
 )
@@ -63,7 +62,6 @@ def test_planted_bug_is_found_from_its_saved_seed(name: str) -> None:
 
 @pytest.mark.rule("seal-for-one-process")  # the bug `seal-for-any-process`
 @pytest.mark.long
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize("name", list(BUGS))
 def test_search_from_seed_0_finds_planted_bug(name: str) -> None:
     assert search(BUGS[name], SEEDS, SECONDS_LONG).violation is not None

@@ -140,7 +140,7 @@ def cost_per_commit(count):
             1000,
             100_000,
             file_tree.NODE_ITEMS_MAX,
-            marks=[pytest.mark.long, pytest.mark.timeout(1800)],
+            marks=pytest.mark.long,
         ),
     ],
 )

@@ -44,7 +44,6 @@ def test_simulate_same_seed_with_an_archive_gives_the_same_run():
 
 
 @pytest.mark.more
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", dict.fromkeys((*ARCHIVER_KINDS, *FOLDER_KINDS, *STORE_KINDS)))
 def test_simulate_archive_with_one_kind_of_fault_breaks_no_rule(kind):
     options = archive_options(
@@ -76,14 +75,12 @@ def test_simulate_command_with_archive_and_kafka_runs_both():
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("seed", [*range(sized(10, 10, 200)), 900_542, 900_694])
 def test_simulate_drawn_cluster_with_an_archive_breaks_no_rule(seed):
     passing_run(seed, with_archive(draw(seed), seed))
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("seed", range(sized(5, 5, 50)))
 def test_simulate_drawn_cluster_with_gateways_and_an_archive_breaks_no_rule(seed):
     passing_run(seed, with_archive(draw_with_gateways(seed), seed))

@@ -53,7 +53,6 @@ BUGS = {
 
 
 @pytest.mark.long
-@pytest.mark.timeout(900)
 @pytest.mark.parametrize("rule", BUGS)
 def test_planted_bug_is_found(monkeypatch, rule):
     monkeypatch.setattr(*BUGS[rule])

@@ -62,7 +62,6 @@ def test_distant_append_takes_one_and_a_half_round_trips_or_two_after_a_pause(na
 
 @pytest.mark.more
 @pytest.mark.rule("stored-by-all", "refusal-is-not-enough", "offered-gives-way", "offered-hidden")
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("first", range(0, SEEDS, BATCH))
 def test_simulate_fan_out_writes_break_no_rule(first: int, monkeypatch: pytest.MonkeyPatch) -> None:
     """Half of the seeds also have units and clients without fan-out support.

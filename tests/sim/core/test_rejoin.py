@@ -25,7 +25,7 @@ from corfu.tools.recovery.servers import RecoveryError
 from corfu.types import SyncMode
 from tests.sim.unit_outages import OLD_BYTES, OLD_RECORDS, scenario
 
-pytestmark = [pytest.mark.more, pytest.mark.timeout(300)]
+pytestmark = pytest.mark.more
 
 ALL_OLD = set(range(OLD_RECORDS))
 

@@ -52,7 +52,6 @@ def test_simulate_group_whose_queues_and_commands_are_always_full_breaks_no_rule
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 def test_simulate_mapping_changes_among_other_faults_breaks_no_rule():
     kinds = ("mapping_changes",) * 4 + GROUP_KINDS
     options = group_options(*kinds, members=3, seconds=4.0, fault_gap_s=0.2, trim_clients=0.0)
@@ -62,7 +61,6 @@ def test_simulate_mapping_changes_among_other_faults_breaks_no_rule():
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 def test_simulate_leaders_fail_at_every_stage_of_a_handover():
     options = group_options("failover_in_hand_over", members=3, seconds=4.0, fault_gap_s=0.7)
     faults = {kind for seed in range(20) for kind in passing_run(seed, options).faults}

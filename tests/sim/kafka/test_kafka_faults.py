@@ -25,7 +25,6 @@ def test_simulate_same_seed_with_gateways_gives_the_same_run():
 
 
 @pytest.mark.more
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("kind", GATEWAY_KINDS)
 def test_simulate_gateways_with_one_kind_of_fault_breaks_no_rule(kind):
     options = gateway_options(kind, seconds=4.0, fault_gap_s=1.0)
@@ -34,7 +33,6 @@ def test_simulate_gateways_with_one_kind_of_fault_breaks_no_rule(kind):
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize(("chains", "keys"), [(1, "on"), (2, "off")])
 def test_simulate_gateways_that_prefetch_breaks_no_rule(monkeypatch, chains, keys):
     # Otherwise the native writers would keep the gateways from polling.
@@ -57,7 +55,6 @@ def test_simulate_command_with_kafka_runs_gateways():
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("seed", [*range(sized(10, 10, 200)), 293, 337])
 def test_simulate_drawn_cluster_with_gateways_breaks_no_rule(seed):
     passing_run(seed, draw_with_gateways(seed))

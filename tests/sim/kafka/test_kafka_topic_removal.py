@@ -95,7 +95,6 @@ async def test_state_stops_growing_with_deleted_topics_and_the_newest_keep_strea
 
 
 @pytest.mark.long
-@pytest.mark.timeout(3600)
 @scenario_test()
 async def test_fifty_thousand_topics_are_created_and_deleted(scenario):
     first = await sizes_after(scenario, range(2000), 100)

@@ -32,7 +32,6 @@ SEEDS_MAX = 20
     "abandoned-by-name",  # the kind `abandon`
 )
 @pytest.mark.more
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("kind", GOALS[:: sized(4, 4, 1)])
 def test_simulate_goals_of_one_kind_are_reached_and_break_no_rule(kind: str) -> None:
     reached = seed = 0
@@ -47,7 +46,6 @@ def test_simulate_goals_of_one_kind_are_reached_and_break_no_rule(kind: str) -> 
 
 
 @pytest.mark.more
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize(
     ("seed", "kinds"),
     [
@@ -75,7 +73,6 @@ def members(options: Options) -> Options:
 
 @pytest.mark.rule("change-ends-the-term")
 @pytest.mark.more
-@pytest.mark.timeout(300)
 def test_simulate_replicas_replaced_amid_faults_break_no_rule() -> None:
     replaced = transferred = seed = 0
     while seed < SEEDS or not (replaced and transferred):
@@ -88,7 +85,6 @@ def test_simulate_replicas_replaced_amid_faults_break_no_rule() -> None:
 
 
 @pytest.mark.more
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("seed", [143])
 def test_simulate_members_that_once_failed_break_no_rule(seed: int) -> None:
     """Regression seeds.

@@ -27,7 +27,7 @@ from corfu.types import SyncMode
 from tests.sim.unit_outages import OLD_BYTES, OLD_RECORDS, scenario
 from tests.size import sized
 
-pytestmark = [pytest.mark.sized, pytest.mark.more, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.sized, pytest.mark.more]
 
 
 @pytest.mark.rule("substitute-copies-nothing")

@@ -19,7 +19,7 @@ from corfu.tools.lab.sim.world import World
 from tests.sim.harness import play
 from tests.size import sized
 
-pytestmark = [pytest.mark.sized, pytest.mark.more, pytest.mark.timeout(300)]
+pytestmark = [pytest.mark.sized, pytest.mark.more]
 
 DELAY_S = 1.0
 

@@ -385,7 +385,7 @@ def test_restore_keeps_batches_and_sequence_ids_consistent(is_archived):
 def test_simulated_pulsar_run_does_not_depend_on_the_hash_seed():
     argv = sys.executable, "-m", "corfu.tools", "simulate", "--pulsar", "--seeds", "3", "--trace"
     traces = [
-        re.findall(r"trace \w+", subprocess.check_output(argv, env=env, text=True, timeout=240))
+        re.findall(r"trace \w+", subprocess.check_output(argv, env=env, text=True))
         for env in (os.environ | {"PYTHONHASHSEED": each} for each in "12")
     ]
     assert sorted(traces[0]) == sorted(traces[1]) != []

@@ -76,7 +76,6 @@ def test_shrunk_mixed_seed_loses_needless_features_and_its_replay_has_its_option
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 def test_cluster_with_all_features_serves_the_clients_of_each():
     report = passing_run(0, replace(MIXED.options(0), seconds=1.5, object_store=False))
     assert {"transactions", "jobs delivered", "manifests"} <= report.faults.keys()
@@ -85,14 +84,12 @@ def test_cluster_with_all_features_serves_the_clients_of_each():
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("seed", range(sized(5, 5, 100)))
 def test_mixed_seed_breaks_no_rule(seed):
     passing_run(seed, MIXED.options(seed))
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("seed", FAILED_ONCE)
 def test_mixed_seed_that_once_failed_breaks_no_rule(seed):
     passing_run(seed, replace(MIXED, sets=UNSTRESSED).options(seed))

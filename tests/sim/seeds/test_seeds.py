@@ -100,7 +100,6 @@ def test_finished_cluster_is_garbage_collected(caplog) -> None:
     "fence-decides",  # resets among members
     "lease-ends-first",  # members that are frozen, asleep or cut off
 )
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("first", range(FIRST, SEEDS, BATCH))
 def test_simulate_seeds_break_no_rule(first: int) -> None:
     events = faults = 0
@@ -298,7 +297,6 @@ def test_simulate_scrub_that_reads_nothing_is_detected(
 
 
 @pytest.mark.more
-@pytest.mark.timeout(300)
 @pytest.mark.parametrize("first", range(0, SEEDS_TWICE, 3))
 def test_simulate_same_seeds_in_other_processes_give_same_traces(first: int) -> None:
     """No ordering may depend on hashing, object addresses or the machine."""
@@ -313,7 +311,6 @@ def test_simulate_same_seeds_in_other_processes_give_same_traces(first: int) -> 
             capture_output=True,
             text=True,
             check=True,
-            timeout=240,
         ).stdout.split()
         for hash_seed in ("1", "2")
     ]

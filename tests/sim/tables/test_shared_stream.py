@@ -32,7 +32,6 @@ def test_guarded_stream_has_no_kafka_writer_at_the_first_gateway_level():
 
 
 @pytest.mark.long(cpu_s=10)
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("seed", range(100, 103))
 def test_seed_with_an_archive_breaks_no_rule(seed):
     passing_run(seed, options_of(seed, "archive"))

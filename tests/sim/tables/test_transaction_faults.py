@@ -238,7 +238,6 @@ def test_simulate_command_with_archive_and_transactions_runs_both():
 
 
 @pytest.mark.long
-@pytest.mark.timeout(600)
 @pytest.mark.parametrize("archive", [False, True])
 @pytest.mark.parametrize("seed", [*range(sized(10, 10, 200)), 2_100_008, 2_100_088])
 def test_simulate_drawn_cluster_with_transactions_breaks_no_rule(seed, archive):
