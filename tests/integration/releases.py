@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import fcntl
 import io
 import json
 import re
@@ -131,13 +132,25 @@ def checked_out(commit, folder):
     return folder
 
 
-def old_environment(sources, folder):
+def extracted(sources):
+    """Return the folder with stored sources, or with one of `RELEASES`.
+
+    All tests share it, because compiling a release's modules takes longer than most tests.
+    """
+    folder = ROOT / "build" / "released" / sources
+    folder.parent.mkdir(parents=True, exist_ok=True)
+    with folder.with_suffix(".lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        if not folder.exists():
+            extract = checked_out if sources in RELEASES else unpacked
+            extract(sources, folder.with_suffix(".partial")).rename(folder)
+    return folder
+
+
+def old_environment(sources):
     """Return an environment in which Python imports stored sources, or one of `RELEASES`."""
-    extract = checked_out if sources in RELEASES else unpacked
-    found = environment(None) | {
-        "PYTHONPATH": str(extract(sources, folder)),
-        "PYTHONSAFEPATH": "1",
-    }
+    folder = extracted(sources)
+    found = environment(None) | {"PYTHONPATH": str(folder), "PYTHONSAFEPATH": "1"}
     argv = sys.executable, "-c", "import corfu; print(corfu.__file__)"
     assert program_output(None, *argv, env=found).startswith(str(folder))
     return found
@@ -148,7 +161,7 @@ class MixedCluster:
 
     def __init__(self, folder, sources):
         self.folder = folder
-        self.old = old_environment(sources, folder / "old") | {"CORFU_LANE": "off"}
+        self.old = old_environment(sources) | {"CORFU_LANE": "off"}
         port = free_base_port(7)
         self.replicas = {id_: Address("127.0.0.1", port + id_ - 1) for id_ in (1, 2, 3)}
         self.units = {id_: Address("127.0.0.1", port + id_ + 2) for id_ in (1, 2, 3, 4)}

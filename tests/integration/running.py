@@ -31,7 +31,7 @@ DEADLINE_S = 40.0
 COMMAND_S_MAX = 3 * DEADLINE_S
 """Deadline for one command or program. Some start and stop a whole cluster."""
 
-POLL_S = 0.05
+POLL_S, _POLL_S_MAX = 0.05, 1.5
 
 JOURNAL_MB = 4
 """Size of the journal files of test clusters. Small, because hundreds are written in full."""
@@ -153,25 +153,37 @@ def alive(pid: int) -> bool:
     return state != "Z"
 
 
+def _children_cpu_s() -> float:
+    times = os.times()
+    return times.children_user + times.children_system
+
+
+def _pauses_s(cpu_s: float) -> Iterator[float]:
+    """Yield the pause after each probe, which is longer if the probe has run a command."""
+    while True:
+        before, cpu_s = cpu_s, _children_cpu_s()
+        yield min(max(POLL_S, 2 * (cpu_s - before)), _POLL_S_MAX)
+
+
 def eventually(probe: Callable[[], Any], is_wanted=bool, seconds: float = DEADLINE_S) -> Any:
     """Call `probe` until its result satisfies a condition, and return that result."""
-    give_up = time.monotonic() + seconds
+    give_up, pauses = time.monotonic() + seconds, _pauses_s(_children_cpu_s())
     while not is_wanted(found := probe()):
         assert time.monotonic() < give_up, f"after {seconds:g} s, still: {found}"
-        time.sleep(POLL_S)
+        time.sleep(next(pauses))
     return found
 
 
 async def until(probe: Callable[[], Any], is_wanted=bool, seconds: float = DEADLINE_S) -> Any:
     """Like `eventually`, without blocking the event loop. `probe` may return an awaitable."""
-    give_up = time.monotonic() + seconds
+    give_up, pauses = time.monotonic() + seconds, _pauses_s(_children_cpu_s())
     while True:
         if inspect.isawaitable(found := probe()):
             found = await found
         if is_wanted(found):
             return found
         assert time.monotonic() < give_up, f"after {seconds:g} s, still: {found}"
-        await asyncio.sleep(POLL_S)
+        await asyncio.sleep(next(pauses))
 
 
 def healthy_status(cluster: Target, seconds: float = DEADLINE_S) -> Any:

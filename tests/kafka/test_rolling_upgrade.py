@@ -14,6 +14,7 @@ from tests.integration.gateways import create_topic, gateway
 from tests.integration.releases import LAST_RELEASE, old_environment
 from tests.integration.running import background, environment, eventually, small_cluster
 from tests.kafka import downloads
+from tests.size import sized
 
 pytestmark = [
     pytest.mark.more,
@@ -23,6 +24,7 @@ pytestmark = [
 ]
 
 NODES, PARTITIONS, WAIT_S_MAX = (1, 2, 3), 12, 120
+PAUSE_S = sized(0.2, 0.2, 0.02)
 
 RESTARTS = (
     (1, signal.SIGTERM, "new"),
@@ -55,7 +57,7 @@ class Pipeline:
         stack.callback(self.stopping.set)
 
     def _produce(self):
-        while not self.stopping.wait(0.02):
+        while not self.stopping.wait(PAUSE_S):
             for partition in range(PARTITIONS):
                 self.producer.produce("in", str(self.sent), partition=partition)
             self.producer.poll(0)
@@ -76,7 +78,7 @@ class Pipeline:
     def require_progress(self):
         """Wait until all gateways lead partitions, and each partition delivers later records."""
         eventually(self._leaders, lambda found: found == set(NODES), WAIT_S_MAX)
-        count = self.sent + 100
+        count = self.sent + round(2 / PAUSE_S)
         eventually(self._consume, lambda counts: min(counts) >= count, WAIT_S_MAX)
 
     def finish(self):
@@ -87,7 +89,7 @@ class Pipeline:
 
 @pytest.mark.parametrize("protocol", ["classic", "consumer"])
 def test_every_record_arrives_once_and_in_order(protocol, tmp_path):
-    old = old_environment(LAST_RELEASE, tmp_path / "old") | {"CORFU_LANE": "off"}
+    old = old_environment(LAST_RELEASE) | {"CORFU_LANE": "off"}
     releases = {"old": old, "new": environment(None)}
     processes, addresses = {}, dict.fromkeys(NODES, "127.0.0.1:0")
 

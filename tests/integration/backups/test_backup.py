@@ -277,6 +277,6 @@ def test_stored_backup_with_lists_restores_and_an_older_release_refuses_it(tmp_p
     assert outcome("backup", "verify", backup)[0] == 0
     lines = dev_shell(tmp_path / "restored", "corfu read", "--restore", backup)
     assert lines[-30:] == [str(number) for number in range(1, 31)]
-    old = old_environment("8c6af613", tmp_path / "old")
+    old = old_environment("8c6af613")
     done = subprocess.run(command("backup", "show", backup), capture_output=True, env=old)
     assert (done.returncode, b"format version 2" in done.stderr) == (2, True)

@@ -152,6 +152,8 @@ async def test_failed_client_reports_the_reason_in_one_line() -> None:
         await run_client(PeerJob(peer="corfu", target={"cluster": "nowhere"}))
 
 
+# On a busy machine, NATS 2.9 sometimes leaves a request unanswered.
+@pytest.mark.long
 def test_shared_compares_every_workload_with_nats_and_leaves_nothing(tmp_path):
     require("nats")
     sizes = "--megabytes=1", "--keys=20", "--rows=20", "--rounds=1", "--seconds=0.1"

@@ -54,7 +54,7 @@ def check_added_replica_cannot_return_with_an_empty_folder(ssh, host, name):
 def test_cluster_grows_to_six_machines_and_shrinks_to_three_others(tmp_path, monkeypatch):
     file, folder, machines = (tmp_path / each for each in ("shop.toml", "shop", "machines"))
     describe(file, "copies = 1", HOSTS[:1], HOSTS)
-    old = old_environment("8c6af613", tmp_path / "old")
+    old = old_environment("8c6af613")
     subprocess.run(command("deploy", "init", file), env=old, check=True)
     monkeypatch.setenv("CORFU_KEY", str(folder / "admin.key"))
     first = f"{HOSTS[0]}:9700"

@@ -25,6 +25,7 @@ from tests.integration.running import (
     run_json,
     until,
 )
+from tests.size import sized
 
 pytestmark = [
     pytest.mark.processes,
@@ -35,6 +36,7 @@ pytestmark = [
 
 *_, FIRST, START, FORMAT, COPIES, GROW, SHRINK = blocks("operate/resize.md", "sh")
 PAUSE_S_MAX = 2.0
+GAP_S = sized(0.05, 0.05, 0.01)
 
 
 class Machines:
@@ -108,7 +110,7 @@ class Load:
     async def write(self, log, name):
         while self.is_running:
             await self.append(log, name)
-            await asyncio.sleep(0.01)
+            await asyncio.sleep(GAP_S)
 
     async def follow(self, log):
         async for record in log.follow(0):
@@ -116,7 +118,7 @@ class Load:
 
     async def wait_for_appends(self):
         count = len(self.records)
-        await until(lambda: len(self.records) > count + 200)
+        await until(lambda: len(self.records) > count + 2 / GAP_S)
 
     def written(self, names="ab"):
         return [data for _, (name, data) in sorted(self.records.items()) if name in names]
@@ -142,7 +144,7 @@ async def resize(machines, load):
 async def test_cluster_grows_and_shrinks_under_load(tmp_path, release):
     machines, load = Machines(tmp_path), Load()
     if release is not None:
-        old = old_environment(release, tmp_path / "old")
+        old = old_environment(release)
         machines.old = {name: old[name] for name in ("PYTHONPATH", "PYTHONSAFEPATH")}
     try:
         await machines.run(FIRST)

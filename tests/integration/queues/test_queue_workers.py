@@ -125,7 +125,7 @@ async def test_blocked_event_loop_holds_back_neither_acks_nor_prefetched_jobs(tm
 
 
 async def test_workers_are_upgraded_and_rolled_back_beside_those_of_a_release(tmp_path):
-    old = {"PYTHONPATH": old_environment("3368f5f5_library", tmp_path / "old")["PYTHONPATH"]}
+    old = {"PYTHONPATH": old_environment("3368f5f5_library")["PYTHONPATH"]}
 
     async def run_jobs(*workers):
         def is_balanced(view):

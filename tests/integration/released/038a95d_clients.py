@@ -19,7 +19,7 @@ def batches(stop):
         if os.path.exists(stop):
             return
         yield [b"%d" % number for number in range(first, first + 10)]
-        time.sleep(0.2)
+        time.sleep(1)
 
 
 def report(*lines):

@@ -90,7 +90,7 @@ async def test_cluster_of_the_first_release_gets_keys_and_then_another_cluster_k
             for name in names[:-1]:
                 await cluster.replace(name, old=False)
                 await log.append(name.encode())
-            with pytest.raises(UsageError, match=r"unit 4"):
+            with pytest.raises(UsageError, match=r"restart unit 4 with cluster\.key"):
                 await order("admin.key", "require")
             await cluster.replace(names[-1], old=False)
             shop = parse_key((await order("admin.key", "create", Role.WRITER, "shop")).key)

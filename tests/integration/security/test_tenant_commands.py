@@ -37,7 +37,7 @@ def site(tmp_path):
 
 @pytest.fixture
 def old(tmp_path):
-    return {"program": OLD_GATEWAY, "env": old_environment("038a95d_gateway", tmp_path / "old")}
+    return {"program": OLD_GATEWAY, "env": old_environment("038a95d_gateway")}
 
 
 def start_gateway(site, **version):

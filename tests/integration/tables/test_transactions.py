@@ -259,7 +259,7 @@ asyncio.run(main())
 
 
 def test_programs_of_038a95d_cannot_append_to_guarded_streams(cluster, tmp_path):
-    old = old_environment("038a95d_gateway", tmp_path)
+    old = old_environment("038a95d_gateway")
     with corfu.sync.connect(cluster.cluster) as log:
         start = log.tail()
         log.stream("old.guarded", guarded=True).append(b"new")

@@ -22,6 +22,7 @@ from tests.integration.running import (
     eventually,
     remove_journals,
     run,
+    succeeded,
 )
 
 pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(400)]
@@ -82,7 +83,7 @@ asyncio.run(main())
 
 
 async def test_clients_of_the_second_release_get_an_error_for_evicted_offsets(tmp_path):
-    env = old_environment("038a95d_gateway", tmp_path / "old")
+    env = old_environment("038a95d_gateway")
     async with archived_cluster(tmp_path / "log") as cluster, corfu.connect(cluster.cluster) as log:
         await run(cluster.cluster, "archive", "on", "--hot", "1h")
         archived = await log.stream("s").append(b"archived")
@@ -133,7 +134,7 @@ def test_folder_of_the_third_release_is_read_by_key_at_once_and_gains_indexes(tm
 
 
 async def test_tasks_run_beside_an_archiver_of_the_last_release(tmp_path):
-    old = await asyncio.to_thread(old_environment, LAST_RELEASE, tmp_path / "old")
+    old = await asyncio.to_thread(old_environment, LAST_RELEASE)
     async with (
         archived_cluster(tmp_path / "log", archivers=2) as cluster,
         corfu.connect(cluster.cluster) as log,
@@ -156,21 +157,26 @@ async def test_tasks_run_beside_an_archiver_of_the_last_release(tmp_path):
             await stop_all([archiver])
 
 
-async def test_manifest_with_pages_is_backed_up_but_refused_by_an_old_backup_command(tmp_path):
-    old = await asyncio.to_thread(old_environment, "8c6af613", tmp_path / "old")
+async def test_old_backup_command_works_until_the_manifest_has_pages(tmp_path):
+    async def old_backup(path):
+        argv = command("backup", "create", path, "--cluster", cluster.cluster)
+        options = {"capture_output": True, "env": old, "timeout": 4 * DEADLINE_S}
+        return await asyncio.to_thread(subprocess.run, argv, **options)
+
+    old = await asyncio.to_thread(old_environment, "8c6af613")
     records = [random.Random(number).randbytes(70_000) for number in range(80)]
     async with (
         archived_cluster(tmp_path / "log", options=("--file-bytes", "64K")) as cluster,
         corfu.connect(cluster.cluster) as log,
     ):
-        for data in records:
+        await log.append(records[0])
+        await evict_all(log)
+        succeeded(await old_backup(tmp_path / "backup"))
+        for data in records[1:]:
             await log.append(data)
         await evict_all(log)
         assert len(list(cluster.folder.glob("archiver-1/*.data"))) > NODE_ITEMS_MAX
-        argv = command("backup", "create", tmp_path / "refused", "--cluster", cluster.cluster)
-        options = {"capture_output": True, "env": old, "timeout": 4 * DEADLINE_S}
-        refused = await asyncio.to_thread(subprocess.run, argv, **options)
-        assert b"upgrade corfu-log" in refused.stderr
+        assert b"upgrade corfu-log" in (await old_backup(tmp_path / "refused")).stderr
         await run(cluster.cluster, "backup", "create", tmp_path / "backup")
         assert any((tmp_path / "backup").glob("*.page"))
         assert [each.data async for each in log.scan()] == records

@@ -58,7 +58,7 @@ def test_stored_folder_keeps_its_large_records_and_skips_an_incomplete_one(tmp_p
 def test_stored_folder_with_compact_state_records_is_shared_again_after_a_clean_stop(tmp_path):
     """The stored log has 600 records in files of 8 KiB, and its process was killed."""
     folder = unpacked("b0279785", tmp_path) / "local"
-    old = old_environment("8c6af613", tmp_path / "old") | {"CORFU_LANE": "off"}
+    old = old_environment("8c6af613") | {"CORFU_LANE": "off"}
 
     def run(env):
         argv = sys.executable, "-c", READ_AND_APPEND, folder
@@ -87,7 +87,7 @@ def test_stored_folder_without_indexes_answers_reads_by_key(tmp_path):
 
 def test_old_release_shares_a_folder_until_the_first_deletion(tmp_path):
     folder = tmp_path / "local"
-    env = old_environment("8c6af613", tmp_path / "old") | {"CORFU_LANE": "off"}
+    env = old_environment("8c6af613") | {"CORFU_LANE": "off"}
 
     def run_old():
         argv = sys.executable, "-c", PUT, folder

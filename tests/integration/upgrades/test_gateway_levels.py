@@ -73,9 +73,9 @@ sys.stdout.buffer.write(msgpack.encode(states))
 
 
 @pytest.fixture(scope="module")
-def old(tmp_path_factory):
+def old():
     """The environment in which Python imports the gateway of 038a95d."""
-    return old_environment("038a95d_gateway", tmp_path_factory.mktemp("old"))
+    return old_environment("038a95d_gateway")
 
 
 @pytest.fixture
@@ -146,7 +146,7 @@ def test_admin_requests_and_refusals_at_level_1_are_replayed_alike_by_038a95d(ch
 
 
 def test_last_release_writes_the_same_checkpoints_for_random_logs(tmp_path):
-    last = old_environment(LAST_RELEASE, tmp_path) | {"CORFU_LANE": "off"}
+    last = old_environment(LAST_RELEASE) | {"CORFU_LANE": "off"}
     rng, steps, expected = random.Random(1), [], []
     for run in range(20):
         state = first_state()

@@ -35,18 +35,18 @@ with corfu.sync.connect(sys.argv[1]) as log:
 """
 
 
-async def old_output(sources, folder, program, *arguments):
-    env = await asyncio.to_thread(old_environment, sources, folder)
+async def old_output(sources, program, *arguments):
+    env = await asyncio.to_thread(old_environment, sources)
     argv = sys.executable, "-c", program, *arguments
     return await asyncio.to_thread(program_output, None, *argv, env=env)
 
 
-async def test_conditions_of_old_and_current_writers_see_each_other(shared_cluster, tmp_path):
+async def test_conditions_of_old_and_current_writers_see_each_other(shared_cluster):
     async with corfu.connect(shared_cluster.cluster, timeout=DEADLINE_S) as log:
         plain = log.stream("plain")
         await log.stream("guarded", guarded=True).append(b"first", unchanged_since=0)
         since = (await log.stream("guarded").submit(b"new", key="written")).offset
-        changed = await old_output("3368f5f5", tmp_path, CONDITIONS, shared_cluster.cluster, since)
+        changed = await old_output("3368f5f5", CONDITIONS, shared_cluster.cluster, since)
         assert changed.split() == ["written"]
         records = [each async for each in plain.scan()]
         assert [each.key for each in records] == [b"a", b"b"]
@@ -56,10 +56,10 @@ async def test_conditions_of_old_and_current_writers_see_each_other(shared_clust
         await plain.append(b"unrelated", key="c", unchanged_since=since)
 
 
-async def test_client_from_before_the_gateways_writes_and_reads_a_topic(shared_cluster, tmp_path):
+async def test_client_from_before_the_gateways_writes_and_reads_a_topic(shared_cluster):
     async with corfu.connect(shared_cluster.cluster) as log:
         deadline = log.endpoint.now() + DEADLINE_S
         await log.directory.open_gateways(deadline)
         await log.directory.shape_streams({"topic": Shape(3, KeyHash.CRC32, False, 0)}, deadline)
-    output = await old_output("4e09e03_servers", tmp_path, GROUP_MEMBER, shared_cluster.cluster)
+    output = await old_output("4e09e03_servers", GROUP_MEMBER, shared_cluster.cluster)
     assert output == "b'old'\n"

@@ -226,7 +226,7 @@ with corfu.sync.connect(sys.argv[1]) as log:
 
 
 def test_records_of_streams_are_read_plain_and_compressed(tmp_path):
-    old = old_environment("a2c3329_servers", tmp_path / "old")
+    old = old_environment("a2c3329_servers")
     with small_cluster(tmp_path / "data") as running:
         for offset, codec in enumerate((None, "zstd", "lz4")):
             with corfu.sync.connect(running.cluster, compression=codec) as log:

@@ -122,7 +122,7 @@ def test_restored_backup_is_intact_and_continues(release, tmp_path):
 @pytest.mark.parametrize("release", RELEASES[:-1])
 def test_client_of_the_release_continues_on_its_stored_folder(release, tmp_path):
     """The last release's client does so in test_upgrade_under_load.py."""
-    folder, old = unpacked(release, tmp_path), old_environment(release, tmp_path / "old")
+    folder, old = unpacked(release, tmp_path), old_environment(release)
     with clusters(folder):
         run_step(release, folder, "resume", *features_of(release), env=old)
 

@@ -50,6 +50,9 @@ SHAPE = "--keys --sequencers 3 --chains 1 --replicas 3 --journal-mb 4"
 PROTOCOLS = "kafka", "kinesis", "pulsar"
 ORDER = "sequencer", "storage", "archiver", "gateway", "kinesis", "pulsar"
 
+PAUSE_S, VERIFY_RATE = sized((0.5, 4), (0.5, 4), (0.05, 30))
+"""The full load saturates two CPUs, because the old servers run without the fast path."""
+
 CLIENTS = {"a2c3329_servers": "append", "038a95d_gateway": "append"}
 CLIENTS |= dict.fromkeys(RELEASES, "pipeline")
 """The sources of every release, and the program of rollout_client.py that each runs."""
@@ -79,13 +82,13 @@ def native_load(cluster, other, folder, old):
     old = old | {"CORFU_CLUSTER": cluster.cluster, "CORFU_KEY": str(cluster.key)}
     client, log = (sys.executable, ROLLOUT_CLIENT), folder / "clients.log"
     lines = (
-        "verify --seconds 3600 --processes 1 --rate 30 --transactions 1",
+        f"verify --seconds 3600 --processes 1 --rate {VERIFY_RATE} --transactions 1",
         f"backup {folder / 'backup'} --follow",
         f"mirror run west --from {cluster.cluster} --from-key {cluster.key} --streams outputs "
         f"--cluster {other.cluster} --key {other.key_file('admin')}",
     )
     with contextlib.ExitStack() as stack:
-        with appending(client, "pipeline", env=old):
+        with appending(client, "pipeline", "", PAUSE_S, env=old):
             verify, *services = (
                 stack.enter_context(background(command(*each.split()), log, env=old))
                 for each in lines
@@ -146,7 +149,7 @@ async def upgrade_under_load(cluster, programs, native_clients):
 
 
 async def test_every_feature_keeps_working_during_an_upgrade(tmp_path, monkeypatch):
-    old = old_environment(LAST_RELEASE, tmp_path / "old")
+    old = old_environment(LAST_RELEASE)
     argv = sys.executable, RELEASED / f"{LAST_RELEASE}_program.py"
     step = partial(program_output, None, *argv, cwd=tmp_path, env=old, seconds=STEP_S_MAX)
     options = shape_options(cluster_base_port(SERVERS_MAX), *SOURCE.split())
@@ -166,15 +169,15 @@ async def test_every_feature_keeps_working_during_an_upgrade(tmp_path, monkeypat
 
 async def test_clients_of_every_release_run_through_an_upgrade_and_its_rollback(tmp_path):
     """This cluster has no keys, because release 0.1 has none."""
-    argv, pause_s = (sys.executable, ROLLOUT_CLIENT), sized(0.5, 0.5, 0.05)
+    argv = sys.executable, ROLLOUT_CLIENT
     async with mixed_cluster(tmp_path, LAST_RELEASE) as cluster:
         with contextlib.ExitStack() as stack:
             for sources, program in CLIENTS.items():
-                env = old_environment(sources, tmp_path / sources)
+                env = old_environment(sources)
                 env |= {"CORFU_CLUSTER": cluster.cluster, "CORFU_LANE": "off"}
-                stack.enter_context(appending(argv, program, f"{sources}.", pause_s, env=env))
+                stack.enter_context(appending(argv, program, f"{sources}.", PAUSE_S, env=env))
             current = environment(cluster)
-            stack.enter_context(appending(argv, "pipeline", "current.", pause_s, env=current))
+            stack.enter_context(appending(argv, "pipeline", "current.", PAUSE_S, env=current))
             for name in sorted(cluster.names):
                 await cluster.replace(name, old=False)
             for name in cluster.names[:: sized(6, 6, 1)]:

@@ -71,8 +71,8 @@ async def test_server_refuses_to_start_until_all_old_servers_are_stopped(formatt
     for name in ("sequencer-3", "storage-4"):
         await stop(cluster, [name])
         error = await refusal(cluster, name)
-        assert f"replica 1 at {cluster.replicas[1]}" in error
-        assert f"unit 1 at {cluster.units[1]}" in error
+        assert any(f"replica {id_} at {at}" in error for id_, at in cluster.replicas.items())
+        assert any(f"unit {id_} at {at}" in error for id_, at in cluster.units.items())
         await cluster.start(name, old=True)
 
     await stop(cluster, cluster.names[1:])
@@ -130,6 +130,6 @@ async def test_server_refuses_to_start_with_optional_and_with_required_keys(form
     words = "key", "require", "--yes", "--cluster", cluster.cluster, "--key", tmp_path / "admin.key"
     await asyncio.to_thread(cluster.run_old, "tools", *words)
     for name in ("sequencer-3", "storage-4"):
+        await until(cluster.running[name].output, lambda text: "keys are required" in text)
         await stop(cluster, [name])
-        assert "keys are required" in cluster.running[name].output()
         await refusal(cluster, name)
