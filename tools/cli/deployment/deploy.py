@@ -20,6 +20,7 @@ from corfu.tools.cli.common.options import json_option, key_option, output_optio
 from corfu.tools.cli.common.runner import run
 from corfu.tools.cli.local.formatting import ADMIN_KEY_FILE
 from corfu.tools.cli.local.restoring import RestoreEnd, check_restore_options, restore_options
+from corfu.types import ClusterId
 
 from .apply import apply
 from .deploy_archive import write_defaults
@@ -226,7 +227,7 @@ def _mirror_lines(plan: ClusterPlan, how: str) -> list[str]:
     return lines
 
 
-_WRITERS: dict[str, Callable[..., bytes]] = {
+_WRITERS: dict[str, Callable[..., ClusterId]] = {
     "systemd": write_for_systemd,
     "compose": write_for_compose,
     "kubernetes": write_for_kubernetes,
