@@ -23,7 +23,11 @@ COMPUTING := tests/sim tests/crash tests/exhaustive tests/fuzz tests/planted
 UNDER_LOAD := tests/integration/upgrades/test_upgrade_under_load.py
 # Chooses the long tests of `make test-more`.
 SAMPLE_SEED ?= $(shell git rev-parse HEAD 2>/dev/null)
-MORE = env CORFU_TESTS=middle $(BIN)/pytest $(SPREAD) --sample-seed=$(SAMPLE_SEED) -m '((more or sized) and not long) or sampled'
+MORE_SIZE := $(or $(CORFU_TESTS),middle)
+# `make test` has run the sized tests at the small size.
+MORE_MARKERS := $(if $(filter small,$(MORE_SIZE)),more,(more or sized))
+MORE = env CORFU_TESTS=$(MORE_SIZE) $(BIN)/pytest $(SPREAD) --sample-seed=$(SAMPLE_SEED) \
+	-m '($(MORE_MARKERS) and not long) or sampled'
 
 .DEFAULT_GOAL := help
 # The tests start hundreds of processes, which should share cached bytecode instead of recompiling the sources.
