@@ -80,6 +80,18 @@ async def test_finished_jobs_cause_no_warning_and_leave_the_archive_idle(scenari
     assert not await log.archive.is_on()
 
 
+@in_places("archive", "idle archive", *WITHOUT_ARCHIVER)
+async def test_plan_of_a_trim_names_the_queues_with_unfinished_jobs(place, log):
+    await append(log, 0, 1, 2, delayed=1)
+    await finish_all(log)
+    tail = await log.tail()
+    forced, unforced = [await trim_warnings(log, tail, 10, force=each) for each in (True, False)]
+    assert "a forced trim may delete unfinished jobs of queues (q)" in forced
+    is_stopped = any("queues (q), so the trim stops" in each for each in unforced)
+    assert is_stopped != bool(place.archivers)
+    assert not any("jobs" in each for each in await trim_warnings(log, 0, 10, force=True))
+
+
 @archive_test()
 async def test_finished_jobs_need_no_archiver(scenario):
     log = await scenario.archive_on()
