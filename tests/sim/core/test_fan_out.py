@@ -18,8 +18,8 @@ from tests.size import sized
 
 pytestmark = pytest.mark.sized
 
-SEEDS = sized(4, 12, 600)
-BATCH = sized(4, 12, 25)
+SEEDS = sized(12, 12, 600)
+BATCH = sized(12, 12, 25)
 
 ROUND_TRIP_S = 0.01
 
