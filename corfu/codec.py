@@ -538,8 +538,6 @@ HEADER_BYTES = _HEAD.size + _DIGEST.size
 BODY_BYTES_MAX = ENTRY_BYTES_MAX + (64 << 10)
 """The maximum size of a message body: one entry plus the other fields."""
 
-FRAGMENTS_MAX = 0xFFFF
-
 NO_CLUSTER = ClusterId(bytes(8))
 """The cluster id that a sender uses until it has learned the real one."""
 

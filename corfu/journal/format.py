@@ -355,12 +355,6 @@ def encode_record_header(
     return fields + _DIGEST.pack(xxh3_64_intdigest(fields, seed + position & _U64))
 
 
-def encode_record(record: JournalRecord, position: int, seed: int, *, opening: bool) -> bytes:
-    """Return the bytes of a record, padded, bound to its file and position."""
-    header = encode_record_header(record, position, seed, opening=opening)
-    return b"".join((header, record.body, body_padding(len(record.body))))
-
-
 def body_padding(body_bytes: int) -> bytes:
     """Return the padding that follows a body of that length."""
     return _ZEROS[: -body_bytes % 8]

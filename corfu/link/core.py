@@ -139,16 +139,6 @@ class Link:
         return self._sender.pending_count
 
     @property
-    def reassembly_bytes(self) -> int:
-        """The bytes buffered for incomplete incoming bodies."""
-        return self._reassembly.bytes_held
-
-    @property
-    def transfer_bytes(self) -> int:
-        """The bytes buffered for large one-way messages that are not yet acknowledged."""
-        return self._sender.quota.bytes_used
-
-    @property
     def deferred_bytes(self) -> int:
         """The bytes of replies that are waiting for address validation."""
         return self._validator.deferred_bytes

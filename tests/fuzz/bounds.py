@@ -38,14 +38,14 @@ def check_link(link: Link) -> None:
     partials = reassembly._partials
     held = sum(len(partial.buffer) + PARTIAL_BYTES_MIN for partial in partials.values())
     rules = (
-        ("bytes of bodies in flight as counted", link.reassembly_bytes == held),
+        ("bytes of bodies in flight as counted", link._reassembly.bytes_held == held),
         # A single body may exceed the limit; a second one evicts it.
         ("bodies in flight", held <= LINK.reassembly_bytes_max or len(partials) == 1),
         ("completed transfers", len(reassembly._completed) <= COMPLETED_MAX),
         ("peers", len(sending._peers) <= PEERS_MAX),
         ("asks", link.pending_count <= LINK.asks_max),
         ("answers that wait for a proof", link.deferred_bytes <= DEFERRED_BYTES_MAX),
-        ("large messages in flight", link.transfer_bytes <= LINK.transfers_bytes_max),
+        ("large messages in flight", link._sender.quota.bytes_used <= LINK.transfers_bytes_max),
     )
     for what, holds in rules:
         if not holds:

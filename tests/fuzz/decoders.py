@@ -43,7 +43,6 @@ from corfu.journal.format import (
     JournalRecord,
     body_of,
     decode_record_header,
-    encode_record,
 )
 from corfu.journal.scan import scan_file
 from corfu.link import Link
@@ -64,6 +63,7 @@ from corfu.tools.lab.history.files import HistoryFormatError, decode_history, en
 from corfu.tools.lab.history.operations import Append, Mark, Operation, Outcome, Read
 from corfu.tools.lab.sim.machine.disk import SimDisk
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId, Slot, StreamId, UnitId
+from tests.journal_records import encode_record
 from tests.unit.corfu.batching import RECORDS, entry_of, signed, xerial
 from tests.unit.corfu.compressing import clicks, dictionary, every_compression
 from tests.unit.storage_units.unit_bench import Bench

@@ -42,6 +42,7 @@ from corfu.sequencer.paxos.acceptor import AcceptedRecord, Acceptor, AcceptorDou
 from corfu.sequencer.state import model as state
 from corfu.tools.lab.sim.machine.disk import SimDisk
 from corfu.types import Address, Incarnation, Slot
+from tests.journal_records import encode_record
 from tests.unit.corfu.batching import encode_batches
 from tests.unit.formats_document import (
     BLOCKS,
@@ -222,7 +223,7 @@ def test_journal_example_decoded_and_encoded_agrees() -> None:
         named = (found.kind, found.flags, found.offset, found.epoch, found.entry_id)
         assert journal.JournalRecord(*named, bytes(body)) == item
         opening = item.kind == corfu.storage_units.storage.records.RecordKind.STATE
-        encoded = journal.encode_record(item, position, seed, opening=opening)
+        encoded = encode_record(item, position, seed, opening=opening)
         assert (found.opening, data[position : position + len(encoded)]) == (opening, encoded)
         position += len(encoded)
     assert all(piece.whole for piece in scan_file(data.ljust(4096, b"\0"), seed, None))

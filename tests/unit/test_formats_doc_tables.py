@@ -217,7 +217,6 @@ LIMITS = {
     "RECORD_BYTES_MAX": corfu.formats.entry.RECORD_BYTES_MAX,
     "BODY_BYTES_MAX": codec.BODY_BYTES_MAX,
     "BURST_BYTES_MAX": config.BURST_BYTES_MAX,
-    "FRAGMENTS_MAX": codec.FRAGMENTS_MAX,
     "HELD_MAX": config.HELD_MAX,
     "RUNS_MAX": codec.RUNS_MAX,
     "DEPTH_MAX": schema.DEPTH_MAX,

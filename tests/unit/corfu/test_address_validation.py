@@ -291,10 +291,10 @@ def test_unacknowledged_large_replies_stay_within_the_quota() -> None:
 
     b.handler = answer_whole
     request_and_disappear(A)
-    assert MIB < b.link.transfer_bytes <= settings.transfers_bytes_max // 8
+    assert MIB < b.link._sender.quota.bytes_used <= settings.transfers_bytes_max // 8
     for n in range(8):
         request_and_disappear(Address("10.9.9.9", 1 + n))
-    assert b.link.transfer_bytes <= settings.transfers_bytes_max // 2
+    assert b.link._sender.quota.bytes_used <= settings.transfers_bytes_max // 2
     # The quota still has room for messages between units.
     c = world.host(C)
     forward = Forward(b.link.new_request(), Epoch(1), Offset(0), ID, A, bytes(MIB))
@@ -302,4 +302,4 @@ def test_unacknowledged_large_replies_stay_within_the_quota() -> None:
     world.run_for(1.0)
     assert c.received == [forward]
     world.run_for(settings.transfer_s_max)
-    assert b.link.transfer_bytes == 0
+    assert b.link._sender.quota.bytes_used == 0

@@ -425,7 +425,7 @@ def test_missing_role_is_named_by_the_client_and_by_the_server(net, key, message
     client.handshaker.check = lambda _message: None
     with pytest.raises(DeniedError, match=text):
         net.ask(client, *message)
-    assert (net.got, head.link.reassembly_bytes) == ([], 0)
+    assert (net.got, head.link._reassembly.bytes_held) == ([], 0)
 
 
 @pytest.mark.parametrize(("key", "taken"), [(READER, (6, True)), (WRITER, (9, False))])

@@ -93,7 +93,7 @@ def test_large_forward_under_loss_is_delivered_once(datagram_bytes_max: int) -> 
     assert a.link.counters.abandoned == 0
     assert a.link.deadline is None
     assert a.link.window_usage(B, world.now)[0] == 0
-    assert b.link.reassembly_bytes == 0
+    assert b.link._reassembly.bytes_held == 0
 
 
 def test_large_forward_to_unreachable_peer_is_abandoned() -> None:
@@ -134,7 +134,7 @@ def test_late_fragments_of_completed_transfer_deliver_nothing() -> None:
         world.transmit(datagram, A, B)
     world.run_for(1)
     assert len(b.received) == 1
-    assert b.link.reassembly_bytes == 0
+    assert b.link._reassembly.bytes_held == 0
 
 
 def test_large_request_whose_reply_is_lost_is_retransmitted_in_full() -> None:
@@ -192,12 +192,12 @@ def test_reassembly_of_endless_first_fragments_stays_bounded() -> None:
         a.link.send(B, Forward(a.link.new_request(), Epoch(1), Offset(n), ID, C, bytes(MIB)), 0.0)
         world.flush(a)
         b.link.receive(firsts[0], A, world.now)
-        assert b.link.reassembly_bytes <= settings.reassembly_bytes_max
+        assert b.link._reassembly.bytes_held <= settings.reassembly_bytes_max
     deadline = b.link.deadline
     assert deadline is not None
     assert deadline <= world.now + settings.reassembly_s_max
     b.link.tick(world.now + settings.reassembly_s_max)
-    assert b.link.reassembly_bytes == 0
+    assert b.link._reassembly.bytes_held == 0
     assert b.link.deadline is None
 
 
