@@ -71,8 +71,8 @@ async def test_server_refuses_to_start_until_all_old_servers_are_stopped(formatt
     for name in ("sequencer-3", "storage-4"):
         await stop(cluster, [name])
         error = await refusal(cluster, name)
-        assert any(f"replica {id_} at {at}" in error for id_, at in cluster.replicas.items())
-        assert any(f"unit {id_} at {at}" in error for id_, at in cluster.units.items())
+        assert f"replica 1 at {cluster.replicas[1]}" in error
+        assert f"unit 1 at {cluster.units[1]}" in error
         await cluster.start(name, old=True)
 
     await stop(cluster, cluster.names[1:])
