@@ -152,7 +152,7 @@ async def test_failed_client_reports_the_reason_in_one_line() -> None:
         await run_client(PeerJob(peer="corfu", target={"cluster": "nowhere"}))
 
 
-# On a busy machine, NATS 2.9 sometimes leaves a request unanswered.
+# On a busy machine, this has failed with "nats: timeout". The cause is unknown.
 @pytest.mark.long
 def test_shared_compares_every_workload_with_nats_and_leaves_nothing(tmp_path):
     require("nats")
