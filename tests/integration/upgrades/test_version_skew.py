@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+from functools import partial
 
 import pytest
 
@@ -13,7 +14,7 @@ from corfu.runtime.key_files import write_key_file
 from corfu.tools.cli.clients.admin_client import connect_admin
 from corfu.tools.cli.clients.scrub_client import start_scrub
 from corfu.tools.cli.clients.sequencer_client import transfer_leadership
-from corfu.tools.cli.common.failure import CommandError
+from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.local.processes import stop_all
 from tests.integration.releases import MixedCluster
 from tests.integration.running import DEADLINE_S, until
@@ -63,16 +64,31 @@ async def wait_for_epoch(cluster):
     await until(lambda: any("is active" in each.output() for each in cluster.running.values()))
 
 
+async def when_available(function, *arguments, **options):
+    """Repeat a call that finds no leader. On a busy machine, an election can begin at any time."""
+
+    async def attempt():
+        try:
+            await function(*arguments, **options)
+        except CommandError as error:
+            if error.status is not Status.UNAVAILABLE:
+                raise
+            return error
+        return None
+
+    await until(attempt, lambda error: error is None)
+
+
 @pytest.mark.parametrize("sources", ["a2c3329_servers", "8c6af613"])
 async def test_server_refuses_to_start_until_all_old_servers_are_stopped(formatted):
     cluster = formatted
     await start(cluster, cluster.names, old=True)
     await wait_for_epoch(cluster)
+    listed = f"replica 1 at {cluster.replicas[1]}", f"unit 1 at {cluster.units[1]}"
     for name in ("sequencer-3", "storage-4"):
         await stop(cluster, [name])
-        error = await refusal(cluster, name)
-        assert f"replica 1 at {cluster.replicas[1]}" in error
-        assert f"unit 1 at {cluster.units[1]}" in error
+        # Each start must be refused, but its error omits a server that has answered too late.
+        await until(partial(refusal, cluster, name), lambda error: all(s in error for s in listed))
         await cluster.start(name, old=True)
 
     await stop(cluster, cluster.names[1:])
@@ -107,10 +123,10 @@ async def test_transfer_and_scrub_refuse_an_old_cluster(formatted):
     await start(cluster, cluster.names, old=True)
     await wait_for_epoch(cluster)
     with pytest.raises(OldReplicaError):
-        await transfer_leadership(cluster.cluster, 2, DEADLINE_S, dry_run=False)
+        await when_available(transfer_leadership, cluster.cluster, 2, DEADLINE_S, dry_run=False)
     async with connect_admin(replicas) as client:
         with pytest.raises(OldReplicaError):
-            await start_scrub(client, replicas, (), DEADLINE_S)
+            await when_available(start_scrub, client, replicas, (), DEADLINE_S)
 
 
 @pytest.mark.parametrize("sources", ["8c6af613"])
