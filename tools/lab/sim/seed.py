@@ -267,10 +267,8 @@ async def _finish_backups(
     if not world.options.backup_gap_s:
         return None
     checker = BackupChecker(world, backups, None if archive is None else archive.model)
-    try:
-        await asyncio.wait_for(checker.finish(history), world.options.settle_s)
-    except TimeoutError:
-        raise RuleBroken("liveness: the last backup has not finished") from None
+    async with world.within(world.options.settle_s, "liveness: the last backup has not finished"):
+        await checker.finish(history)
     return checker
 
 
@@ -535,18 +533,14 @@ async def _check_progress_without_minority(
             case _:
                 world.network.isolate(host.address)
     began = loop.time()
-    try:
-        async with asyncio.timeout(PROGRESS_TIMEOUT_S):
-            while not all(_made_progress(history, name, began) for name in ("m1", "m2")):  # noqa: ASYNC110
-                await asyncio.sleep(0.05)
-            for workload in workloads:
-                workload.end()
-            await asyncio.gather(*tasks)
-    except TimeoutError:
-        names = ", ".join(host.name for host in stopped)
-        raise RuleBroken(
-            f"liveness: clients made no progress in {PROGRESS_TIMEOUT_S} s without {names}"
-        ) from None
+    names = ", ".join(host.name for host in stopped)
+    violation = f"liveness: clients made no progress in {PROGRESS_TIMEOUT_S} s without {names}"
+    async with world.within(PROGRESS_TIMEOUT_S, violation):
+        while not all(_made_progress(history, name, began) for name in ("m1", "m2")):  # noqa: ASYNC110
+            await asyncio.sleep(0.05)
+        for workload in workloads:
+            workload.end()
+        await asyncio.gather(*tasks)
     world.network.heal()
     for host in stopped:
         host.resume()

@@ -8,7 +8,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager
 from dataclasses import dataclass, field
 from functools import partial
 from types import ModuleType
@@ -164,6 +165,16 @@ class World:
             raise self.failure
         if self.failure is not None:
             raise RuleBroken(f"{self.failure!r}") from self.failure
+
+    @asynccontextmanager
+    async def within(self, limit_s: float, violation: str) -> AsyncIterator[None]:
+        """Raise RuleBroken if a block takes too long. A recorded failure is the likely cause."""
+        try:
+            async with asyncio.timeout(limit_s):
+                yield
+        except TimeoutError:
+            self.check()
+            raise RuleBroken(violation) from None
 
     def trimmed(self, mark: Offset) -> None:
         """Check, after a trim has returned, that all units of the newest epoch have its mark.

@@ -11,8 +11,8 @@ from __future__ import annotations
 
 import asyncio
 import random
-from collections.abc import AsyncIterator, Callable, Iterator
-from contextlib import asynccontextmanager, contextmanager
+from collections.abc import Callable, Iterator
+from contextlib import AbstractAsyncContextManager, contextmanager
 from dataclasses import replace
 from itertools import pairwise
 
@@ -150,15 +150,10 @@ class _TimedClient:
         self._records: dict[Position, bytes] = {}
         self.history: list[Operation] = []
 
-    @asynccontextmanager
-    async def within(self, limit_s: float, problem: str) -> AsyncIterator[None]:
+    def within(self, limit_s: float, problem: str) -> AbstractAsyncContextManager[None]:
         """Fail the run if a block takes too long."""
-        try:
-            async with asyncio.timeout(limit_s):
-                yield
-        except TimeoutError:
-            self._world.check()
-            raise RuleBroken(f"availability: {self._kind}: {problem} in {limit_s:.1f} s") from None
+        violation = f"availability: {self._kind}: {problem} in {limit_s:.1f} s"
+        return self._world.within(limit_s, violation)
 
     async def append(self, size: int = _SMALL_BYTES) -> None:
         """Append one record."""

@@ -217,12 +217,9 @@ class _Checks:
     async def _in_time(self, what: str, *, reads: int = 0, writes: int = 0) -> AsyncIterator[None]:
         limit_s = _SLACK_S + reads * _READ_S + writes * _WRITE_S
         began = self._world.loop.now
-        try:
-            async with asyncio.timeout(limit_s):
-                yield
-        except TimeoutError:
-            self._world.check()
-            raise RuleBroken(f"progress: {what} took over {limit_s:.2f} s without faults") from None
+        violation = f"progress: {what} took over {limit_s:.2f} s without faults"
+        async with self._world.within(limit_s, violation):
+            yield
         self._world.note("progress", f"{what} took {self._world.loop.now - began:.3f} s")
 
 

@@ -126,12 +126,9 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
         """Start the gateways, create the topic, and start the clients."""
         self._start_all()
         create = partial(self.client("admin").create, TOPIC, Code.TOPIC_ALREADY_EXISTS)
-        try:
-            async with asyncio.timeout(self._world.options.settle_s):
-                await retry(create)
-        except TimeoutError:
-            self._world.check()
-            raise RuleBroken("liveness: no gateway created the topic") from None
+        violation = "liveness: no gateway created the topic"
+        async with self._world.within(self._world.options.settle_s, violation):
+            await retry(create)
         log = await self._world.client()[0].open()
         await self._levels.begin(log)
         if not self._world.options.kafka_clients:

@@ -140,18 +140,15 @@ class Disasters:
         """Return once the cluster has recovered. No other fault may be in progress."""
         world = self._world
         operator = RecoveryOperator(world)
-        try:
-            async with asyncio.timeout(world.options.settle_s):
-                while not self._is_stable():  # noqa: ASYNC110
-                    await asyncio.sleep(_POLL_S)
-                may_lose = not (self._has_services or world.options.large_writers)
-                if world.options.sync is SyncMode.OS and may_lose:
-                    await self._cut_power_of_chain(operator)
-                else:
-                    await self._lose_majority(operator)
-        except TimeoutError:
-            world.check()
-            raise RuleBroken("liveness: the cluster has not recovered from the disaster") from None
+        violation = "liveness: the cluster has not recovered from the disaster"
+        async with world.within(world.options.settle_s, violation):
+            while not self._is_stable():  # noqa: ASYNC110
+                await asyncio.sleep(_POLL_S)
+            may_lose = not (self._has_services or world.options.large_writers)
+            if world.options.sync is SyncMode.OS and may_lose:
+                await self._cut_power_of_chain(operator)
+            else:
+                await self._lose_majority(operator)
 
     def _is_stable(self) -> bool:
         world, state = self._world, newest_state(self._world)
