@@ -19,7 +19,7 @@ from corfu.tools.cli.clients.maintenance_client import (
     get_maintenance,
     start_maintenance,
 )
-from corfu.tools.cli.common.arguments import TIME
+from corfu.tools.cli.common.arguments import TIME, wait_option
 from corfu.tools.cli.common.common_options import CommonOptions, common_options, dry_run_option
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.progress import progress_line
@@ -122,14 +122,7 @@ Examples:
 """
 )
 @_unit_options
-@click.option(
-    "--wait",
-    "wait_s",
-    type=TIME,
-    default="10m",
-    show_default=True,
-    help="Wait at most this long for the units to answer and catch up.",
-)
+@wait_option("10m", "Wait at most this long for the units to answer and catch up.")
 @click.option("--force", is_flag=True, help="Replace the units that do not answer.")
 @common_options
 def end(

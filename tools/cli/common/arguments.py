@@ -154,6 +154,13 @@ class InputFile(click.File):
         raise CommandError(f"cannot read {message}", Status.LOCAL)
 
 
+def wait_option(default: str, text: str) -> Callable[[Command], Command]:
+    """Add `--wait`, passed as `wait_s`, with this help text."""
+    return click.option(
+        "--wait", "wait_s", type=TIME, default=default, show_default=True, help=text
+    )
+
+
 def range_options(
     kind: ParsedType[Any], start: str | None, end: str
 ) -> Callable[[Command], Command]:

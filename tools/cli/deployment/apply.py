@@ -15,7 +15,7 @@ import msgspec
 from corfu.errors import UsageError
 from corfu.keys import Role
 from corfu.runtime.serving import locked
-from corfu.tools.cli.common.arguments import TIME
+from corfu.tools.cli.common.arguments import wait_option
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import key_option, output_option, require_role, warn
 from corfu.tools.cli.common.runner import exit_on_sigterm
@@ -73,13 +73,8 @@ responds.
 )
 @ssh_option
 @sudo_option
-@click.option(
-    "--wait",
-    "wait_s",
-    type=TIME,
-    default="30m",
-    show_default=True,
-    help="Stop after waiting this long without progress for a server, a leader or a rebuild.",
+@wait_option(
+    "30m", "Stop after waiting this long without progress for a server, a leader or a rebuild."
 )
 @ignore_option
 @click.option("--dry-run", is_flag=True, help="Print the plan, and change nothing.")

@@ -12,7 +12,7 @@ from pathlib import Path
 import click
 
 from corfu.keys import Role
-from corfu.tools.cli.common.arguments import TIME, ParsedType
+from corfu.tools.cli.common.arguments import ParsedType, wait_option
 from corfu.tools.cli.common.options import key_option, output_option, require_role
 from corfu.tools.cli.common.runner import exit_on_sigterm
 from corfu.tools.cli.common.tables import counted
@@ -103,14 +103,7 @@ failed. To roll back, give it the previous wheel or image. Run only one at a tim
     help="Use the Kubernetes cluster that deploy init wrote into this folder.  "
     "[default: FILE without its extension]",
 )
-@click.option(
-    "--wait",
-    "wait_s",
-    type=TIME,
-    default="30m",
-    show_default=True,
-    help="Stop if a server or the cluster takes longer than this to recover.",
-)
+@wait_option("30m", "Stop if a server or the cluster takes longer than this to recover.")
 @click.option(
     "--skip", multiple=True, metavar="NAME", help="Leave out this service; may be repeated."
 )
