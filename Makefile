@@ -5,6 +5,8 @@ VENV := .venv
 BIN := $(VENV)/bin
 # Links that show the type checker the `corfu` package in its installed layout (see pyproject.toml).
 VIEW := $(VENV)/view/corfu
+# The dependencies are installed. The linter and the type checker need no more, so they run while the fast path compiles.
+DEPENDENCIES := $(VENV)/.dependencies
 # The package is installed with the optimized fast path.
 INSTALLED := $(VENV)/.installed
 # The package is installed with any build of the fast path. An unoptimized one compiles several times faster.
@@ -17,6 +19,8 @@ DOCS_TOOLS := build/docs-tools
 # Until `make setup` has finished once, the demo has a small environment without the fast path.
 DEMO := build/demo
 DIST := dist
+# Python caches the bytecode of the modules that it imports, which are a small part of the installed ones.
+PIP_INSTALL := $(BIN)/python -m pip install --disable-pip-version-check --progress-bar off --no-compile
 SPREAD := -q -rfEs --dist loadgroup $(PYTEST_OPTIONS)
 # The tests in these folders use virtual time, so they may wait for a CPU.
 COMPUTING := tests/sim tests/crash tests/exhaustive tests/fuzz tests/planted
@@ -48,19 +52,16 @@ define create-venv
 	@test -x $(1)/bin/pip || $(1)/bin/python -m ensurepip --default-pip
 endef
 
-# Installs the package into the virtual environment, and compiles the fast path with the cargo profile $(1). Python caches
-# the bytecode of the modules that it imports, which are a small part of the installed ones.
+# Installs the package into the virtual environment, and compiles the fast path with the cargo profile $(1).
 define install-package
-	$(call create-venv,$(VENV))
-	@echo "Installing corfu-log and its development dependencies into $(VENV)."
+	@echo "Installing corfu-log into $(VENV)."
 	@if command -v cargo >/dev/null; then \
-		echo "pip's step 'Building editable' compiles the Rust fast path, which takes a few minutes."; \
+		echo "Compiling the Rust fast path, which takes a few minutes."; \
 	else \
 		echo "cargo not found: the Rust fast path is not built; everything works, but more slowly (see docs/start/install.md)" >&2; \
 	fi
 	@rm -f $(INSTALLED) $(TESTABLE)
-	unset MAKEFLAGS MFLAGS; SETUPTOOLS_RUST_CARGO_PROFILE=$(1) \
-		$(BIN)/python -m pip install --disable-pip-version-check --progress-bar off --no-compile -e '.[dev]'
+	unset MAKEFLAGS MFLAGS; SETUPTOOLS_RUST_CARGO_PROFILE=$(1) $(PIP_INSTALL) -q -e '.[dev]'
 	@touch $(TESTABLE)
 endef
 
@@ -69,13 +70,24 @@ help: ## Show this list
 
 setup: $(INSTALLED) ## Create .venv and install the package, with the optimized fast path and the development dependencies
 
-$(INSTALLED): $(BUILD_INPUTS)
+# The extra `dev` includes all others but `all` and `docs`.
+$(DEPENDENCIES): pyproject.toml
+	$(call create-venv,$(VENV))
+	@echo "Installing the development dependencies into $(VENV)."
+	@"$(PYTHON)" -c 'import sys, tomllib; project = tomllib.load(sys.stdin.buffer)["project"]; \
+		extras = [names for extra, names in project["optional-dependencies"].items() if extra not in ("all", "docs")]; \
+		print(*(name for name in sum(extras, project["dependencies"]) if not name.startswith("corfu-log")), sep="\n")' \
+		< $< > $(VENV)/requirements.txt
+	$(PIP_INSTALL) -r $(VENV)/requirements.txt
+	@touch $@
+
+$(INSTALLED): $(BUILD_INPUTS) | $(DEPENDENCIES)
 	$(call install-package,release)
 	@touch $@
 
 # Integers must wrap as they do in the optimized build.
 $(TESTABLE): export CARGO_PROFILE_DEV_OVERFLOW_CHECKS := false
-$(TESTABLE): $(BUILD_INPUTS)
+$(TESTABLE): $(BUILD_INPUTS) | $(DEPENDENCIES)
 	$(call install-package,dev)
 
 $(DEMO)/.installed: pyproject.toml
@@ -125,7 +137,7 @@ CHECKS := check-python $(if $(shell command -v cargo),check-fastpath)
 check: ## Check formatting, lint and types
 	@$(MAKE) --no-print-directory --jobs $(CHECKS)
 
-check-python: $(TESTABLE)
+check-python: $(DEPENDENCIES)
 	$(BIN)/ruff format --check .
 	$(BIN)/ruff check .
 	@mkdir -p $(VIEW)
@@ -140,7 +152,7 @@ check-fastpath: ## Check formatting and lint of the Rust fast path, and run its 
 # The older name of check-fastpath.
 check-lane: check-fastpath
 
-# The Rust checks run beside the installation, and the Python checks beside the tests.
+# The checks run beside the installation and the tests.
 test: ## Run the checks, and every kind of test at a small size
 	@$(MAKE) --no-print-directory --jobs $(CHECKS) test-python
 	@test -e $(INSTALLED) || ! command -v cargo >/dev/null || \
