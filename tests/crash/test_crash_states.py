@@ -6,7 +6,7 @@ import pytest
 
 from tests.crash.campaign import DAMAGES, Campaign, Limits
 from tests.crash.plan import SHARES, SUBJECTS, first_seed
-from tests.size import sized
+from tests.size import more_unless, sized
 
 pytestmark = pytest.mark.sized
 
@@ -39,7 +39,10 @@ def test_portions_add_up_to_the_minimum_number_of_states() -> None:
     assert {(kind, damage) for kind, damage, *_ in portions()} == set(SHARES)
 
 
-@pytest.mark.parametrize(("kind", "damage", "seed", "states"), portions())
+@pytest.mark.parametrize(
+    ("kind", "damage", "seed", "states"),
+    more_unless(lambda kind, *_: kind == "journal", portions()),
+)
 def test_recovery_from_a_damaged_disk_keeps_acknowledged_data(
     kind: str, damage: str, seed: int, states: int
 ) -> None:

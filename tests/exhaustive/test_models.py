@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.size import SIZE, sized
+from tests.size import SIZE, more_unless, sized
 
 from . import (
     consumers,
@@ -63,6 +63,8 @@ BOUNDED = {
 }
 """Explored up to so many states; `long`: up to `FURTHER` times as many."""
 
+IN_MAKE_TEST = {"paxos-third-ballot", "paxos-crash", "chain-seal", "parallel-three"}
+
 FURTHER = 16
 
 PART = sized(0.015, 0.03, 1.0)
@@ -88,7 +90,10 @@ def test_fully_explored_model_keeps_every_rule(name: str) -> None:
 
 
 @pytest.mark.rule("held-above-first")  # the models `parallel-*`
-@pytest.mark.parametrize("name", BOUNDED | ({} if SIZE == "full" else EXHAUSTED))
+@pytest.mark.parametrize(
+    "name",
+    more_unless(IN_MAKE_TEST.__contains__, BOUNDED | ({} if SIZE == "full" else EXHAUSTED)),
+)
 def test_model_up_to_its_bound_keeps_every_rule(name: str) -> None:
     bound = round(PART * (BOUNDED | EXHAUSTED)[name])
     report = explore(name, bound)

@@ -7,7 +7,7 @@ from pathlib import Path
 
 import pytest
 
-from tests.size import sized
+from tests.size import more_unless, sized
 
 from .run import SHARES, run, warm_up
 
@@ -39,7 +39,9 @@ def test_parts_cover_all_datagrams_and_targets() -> None:
 
 
 @pytest.mark.rule("any-bytes", "closed-until-too-high")
-@pytest.mark.parametrize(("target", "seed", "datagrams"), parts())
+@pytest.mark.parametrize(
+    ("target", "seed", "datagrams"), more_unless(lambda target, *_: target == "link", parts())
+)
 def test_mutated_datagrams_when_received_break_no_rule(
     target: str, seed: int, datagrams: int
 ) -> None:
