@@ -7,7 +7,6 @@ leases say (rule `done-decides`). The group's cursors follow later, as lower bou
 
 from __future__ import annotations
 
-import math
 import struct
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
 from contextlib import closing
@@ -26,7 +25,6 @@ from corfu.stream_records import StreamRecord
 from corfu.transactional.contention import TransactionLock
 from corfu.transactional.done_streams import STREAMS_KEY, DoneStreams, decode_done_streams
 from corfu.transactional.manual_transaction import ManualTransaction
-from corfu.transactional.row_cache import CachedTable
 from corfu.transactional.tables import Table
 from corfu.transactional.transaction_reads import BATCH_SCANS
 from corfu.transactional.transactions import Caller, Transaction
@@ -38,7 +36,6 @@ Handler = Callable[..., object]
 """A function of a transaction and a record. It may be `async`."""
 
 PROCESS_BATCH_SIZE = 1000
-_SCANNED_RECORDS_PER_S = 200_000
 
 _SLOT, _POSITION = struct.Struct(">H"), struct.Struct(">QI")
 """The key and the value of a row of the done table."""
@@ -110,13 +107,6 @@ def _keys_to_validate(records: Sequence[StreamRecord]) -> Collection[bytes]:
     if max(slots) - min(slots) >= SLOTS // 2:
         return ()
     return dict.fromkeys([each.key for each in records if each.key is not None])
-
-
-def _whole_read_s(table: CachedTable | None) -> float:
-    """Estimate the time to read a whole done table, whose size only a finished scan shows."""
-    if table is None or not table.rows.scanned_until:
-        return math.inf
-    return 1 + table.skipped_records / _SCANNED_RECORDS_PER_S
 
 
 class Processor:
@@ -267,24 +257,15 @@ class Processor:
         )
         if old.streams == frozenset(options.streams):
             return old
-        last, _ = decode_done_rows(await self._read_all_slots(tx))
-        for slot in last:
-            tx.delete(done, _SLOT.pack(slot))
-        new = old.switched(options.streams, last)
-        tx.put(done, STREAMS_KEY, new.encode())
-        return new
-
-    async def _read_all_slots(self, tx: Transaction) -> dict[bytes, bytes]:
-        """Look up the row of each slot, until reading the whole table would have been faster."""
-        done, keys, rows = self._options.done, list(map(_SLOT.pack, range(GROUP_SLOTS))), {}
+        keys, rows = list(map(_SLOT.pack, range(GROUP_SLOTS))), {}
         await tx._prepare(done, keys)
-        cached, began = self._log.row_cache.cached(done.name, done._on_lost), self._now()
         for key in keys:
-            if self._now() - began > _whole_read_s(cached):
-                return dict(await tx.items(done))
             if (value := await tx.get(done, key)) is not None:
                 rows[key] = value
-        return rows
+                tx.delete(done, key)
+        new = old.switched(options.streams, decode_done_rows(rows)[0])
+        tx.put(done, STREAMS_KEY, new.encode())
+        return new
 
     async def _handle(
         self, tx: Transaction, records: list[StreamRecord], processed: set[Position]

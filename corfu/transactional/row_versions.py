@@ -65,6 +65,7 @@ class RowVersions:
     Attributes:
         size_bytes: The memory of the rows.
         scanned_until: The scan has applied all records below this offset; 0 before it has begun.
+        is_partial: Whether the scan began above the table's start, and so proves no row missing.
     """
 
     def __init__(self, table: GuardedInfo, evicted: EvictedKeys, first_read: int) -> None:
@@ -78,8 +79,7 @@ class RowVersions:
         """The scan's first snapshot. Compaction may have removed all traces of earlier rows."""
         self._applied_until = 0
         """Like `scanned_until`, but it need not be a snapshot (rule `history-is-no-snapshot`)."""
-        self._is_partial = False
-        """Whether the scan began above the table's start, and so proves no row to be missing."""
+        self.is_partial = False
         self._mark = self._tail = 0
         """The table has no record from `_mark` up to `_tail`."""
 
@@ -89,7 +89,7 @@ class RowVersions:
             self._rows.move_to_end(key)
             if row.is_scanned and row.until < self.scanned_until:
                 row.until = self.scanned_until
-        elif self._is_partial:
+        elif self.is_partial:
             return None
         elif self.scanned_until and not (self._has_evicted and self.was_evicted(key)):
             row = RowVersion(None, self._scanned_since, self.scanned_until)
@@ -161,7 +161,7 @@ class RowVersions:
             if row.is_scanned:
                 row.until, row.is_scanned = max(row.until, self.scanned_until), False
         self.scanned_until = self._scanned_since = self._applied_until = 0
-        self._has_evicted, self._is_partial = False, is_partial
+        self._has_evicted, self.is_partial = False, is_partial
 
     def last_write(self) -> int:
         """Return the first snapshot that has the newest cached value, or 0."""
@@ -183,7 +183,7 @@ class RowVersions:
             if (row := self.get(key)) is None or row.until < self._stale_since:
                 return None
             return {} if row.value is None else {key: row.value}
-        if self._has_evicted or self._is_partial or self.scanned_until < max(1, self._stale_since):
+        if self._has_evicted or self.is_partial or self.scanned_until < max(1, self._stale_since):
             return None
         return {
             own: row.value

@@ -11,7 +11,7 @@ from corfu.transactional import row_cache
 from corfu.transactional.processing import done_row
 from tests.sim.archive.cluster import archive_test, read
 
-pytestmark = pytest.mark.more
+pytestmark = [pytest.mark.more, pytest.mark.rule("skipped-records-are-scanned-later")]
 
 
 async def process_all(log, streams=("s",)):
@@ -61,6 +61,7 @@ async def test_change_of_streams_scans_the_skipped_history_instead_of_looking_up
 ):
     monkeypatch.setattr(row_cache, "_RECENT_RECORDS", 100)
     log = await scenario.log()
+    early = await log.stream("u").append(b"below the row of its slot", key="k")
     first = await log.stream("s").append(b"processed", key="k")
     assert await process_all(log) == {first}
     (name,) = [each for each in log.internals.backend.guarded if each.startswith(DONE_PREFIX)]
@@ -72,16 +73,17 @@ async def test_change_of_streams_scans_the_skipped_history_instead_of_looking_up
     assert len(await process_all(log, ["s", "t"])) == 1
     added = await log.stream("u").append(b"new")
     searched = slow_down_lookups(monkeypatch)
-    assert await process_all(await scenario.log(), ["s", "t", "u"]) == {added}
+    assert await process_all(await scenario.log(), ["s", "t", "u"]) == {early, added}
     assert len(searched) < 50
 
 
 @archive_test(archivers=0, client=ClientSettings(row_cache_bytes=0))
 async def test_change_of_streams_without_a_row_cache_needs_few_lookups(scenario, monkeypatch):
     log = await scenario.log()
+    early = await log.stream("t").append(b"below the row of its slot", key="a")
     old = {await log.stream("s").append(b"old", key=key) for key in "abc"}
     assert await process_all(log) == old
     new = {await log.stream(name).append(b"new", key="a") for name in "st"}
     searched = slow_down_lookups(monkeypatch)
-    assert await process_all(await scenario.log(), ["s", "t"]) == new
+    assert await process_all(await scenario.log(), ["s", "t"]) == {early, *new}
     assert len(searched) < 50
