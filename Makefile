@@ -168,8 +168,8 @@ test-more: $(INSTALLED) ## Run the randomised tests at a medium size, the tests 
 test-more-computing:
 	unset MAKEFLAGS MFLAGS; nice -n 10 $(MORE) -n 2 $(COMPUTING)
 
-# The upgrades under load run by themselves, because they start 30 processes. With more clusters than CPUs, servers miss
-# their heartbeats.
+# The upgrades under load run beside no other cluster, because they start 30 processes. With more clusters than CPUs,
+# servers miss their heartbeats.
 test-more-waiting:
 	unset MAKEFLAGS MFLAGS; $(MORE) $(UNDER_LOAD)
 	unset MAKEFLAGS MFLAGS; $(MORE) -n 2 $(addprefix --ignore ,$(COMPUTING) $(UNDER_LOAD))

@@ -47,7 +47,7 @@ def run_part(target: str, seed: int, datagrams: int) -> Part:
 
 
 def parts(target: str, datagrams: int, seed: int) -> Iterator[tuple[str, int, int]]:
-    """Yield (target, seed, datagrams). For `all`, use the same proportions as `make test`."""
+    """Yield (target, seed, datagrams). For `all`, use the same proportions as the tests."""
     shares = SHARES if target == "all" else {target: 1.0}
     for name, share in shares.items():
         left, number = round(datagrams * share), 0

@@ -72,6 +72,7 @@ def test_first_demo_installs_little_and_leaves_the_fast_path_alone(checkout):
 
 def test_demo_after_setup_uses_its_environment(checkout):
     (checkout / ".venv").mkdir()
+    (checkout / ".venv/.dependencies").touch()
     (checkout / ".venv/.installed").touch()
     commands = make(checkout, "--dry-run", "--no-print-directory", "demo")
     assert commands == ".venv/bin/python -m corfu.tools.lab.demo\n"
