@@ -8,7 +8,9 @@ from corfu.client.settings import ClientSettings
 from corfu.messages import DONE_PREFIX
 from corfu.tools.mirror.state import internal_table
 from corfu.transactional import row_cache
+from corfu.transactional.done_streams import STREAMS_KEY
 from corfu.transactional.processing import done_row
+from corfu.transactional.row_versions import RowVersions
 from tests.sim.archive.cluster import archive_test, read
 
 pytestmark = [pytest.mark.more, pytest.mark.rule("skipped-records-are-scanned-later")]
@@ -65,15 +67,27 @@ async def test_change_of_streams_scans_the_skipped_history_instead_of_looking_up
     first = await log.stream("s").append(b"processed", key="k")
     assert await process_all(log) == {first}
     (name,) = [each for each in log.internals.backend.guarded if each.startswith(DONE_PREFIX)]
-    (record,), done = await read(log, "s"), internal_table(log, name)
-    busy = [done_row((record.slot + number) % 1024, first) for number in range(100)]
-    for _ in range(200):
-        await log.transact(lambda tx: [tx.put(done, *row) for row in busy])
     await log.stream("t").append(b"processed after the first change")
     assert len(await process_all(log, ["s", "t"])) == 1
-    added = await log.stream("u").append(b"new")
-    searched = slow_down_lookups(monkeypatch)
-    assert await process_all(await scenario.log(), ["s", "t", "u"]) == {early, added}
+    await log.stream("s").append(b"processed, but above the cursor", key="idle")
+    (record, idle), done = await read(log, "s"), internal_table(log, name)
+    busy = [done_row((record.slot + number) % 1024, first) for number in range(100)]
+    assert done_row(idle.slot, first) not in busy
+    for number in range(200):
+        await log.transact(lambda tx: [tx.put(done, *row) for row in busy])
+        if number == 100:
+            await done.put(*done_row(idle.slot, idle.position))
+    # A scan skips only to a recent row that the member has read.
+    await done.put(STREAMS_KEY, await done.get(STREAMS_KEY))
+    searched, resets, reset = slow_down_lookups(monkeypatch), [], RowVersions.reset_scan
+
+    def counted_reset(rows, *, is_partial=False):
+        resets.append(is_partial)
+        reset(rows, is_partial=is_partial)
+
+    monkeypatch.setattr(RowVersions, "reset_scan", counted_reset)
+    assert await process_all(await scenario.log(), ["s", "t", "u"]) == {early}
+    assert (resets.count(True), resets[-1]) == (1, False)
     assert len(searched) < 50
 
 
