@@ -91,12 +91,14 @@ def hand_out(site, producer, file, what):
     machines = list(enumerate(site.machines.values(), 1))
     for _, machine in machines:
         machine.output("install", "-m", "600", str(file), "/etc/corfu/")
-    servers = [(role, *each) for role in ("storage", "sequencer") for each in machines]
+    roles = "archiver", "storage", "sequencer"
+    servers = [(role, *each) for role in roles for each in machines]
     for count, (role, id_, machine) in enumerate(servers, 1):
         with producer.step(f"{what}: restart of {role}-{id_}"):
             restart(site, machine, role, id_)
-            if count < len(servers):
-                site.advised(rf"keys: .*on {count} of 6 servers \(.*replica 3")
+            # An archiver without any key counts as a client, so the total varies until then.
+            if role != "archiver" and count < len(servers):
+                site.advised(rf"keys: .*on {count} of 9 servers \(.*replica 3")
             site.healthy()
 
 
