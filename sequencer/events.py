@@ -80,6 +80,10 @@ class ArchiveRequested(Struct, frozen=True):
     sender: Address
 
 
+class UpgradeRequested(Struct, frozen=True):
+    """An operator asks for the features of this release. Only a leader emits this."""
+
+
 class GroupScanRequested(Struct, frozen=True):
     """A report waits to learn whether these groups have pending records below `tail`."""
 
@@ -134,6 +138,7 @@ TermEvent = (
     | MaintenanceChanged
     | RetentionRequested
     | ArchiveRequested
+    | UpgradeRequested
     | GroupScanRequested
 )
 """The events that the process forwards to the leader's tasks."""

@@ -43,6 +43,7 @@ from .events import (
     TermStarted,
     TrimRequested,
     UnitsChanged,
+    UpgradeRequested,
 )
 from .leader.context import TermContext
 from .leader.credentials import ORDERS, KeyHandler
@@ -110,6 +111,29 @@ def format_replica(
     state = first_state(bootstrap.layout())
     format_folder(
         disk, identity, Slot(0), state, settings.journal, AcceptorDoubt.BLANK, required=required
+    )
+
+
+def format_replacement(
+    disk: Disk,
+    replica: ReplicaId,
+    slot: Slot,
+    state: ReplicaState,
+    directory: Directory,
+    settings: SequencerSettings,
+    *,
+    required: bool = False,
+) -> None:
+    """Format an empty folder for a member whose disk is lost; see `format_joining`.
+
+    The replica keeps its incarnation, and is in doubt until the other members of `state` have
+    reported their votes (rule `ids-used-once`). Those of the bootstrap may no longer be members.
+    """
+    assert len(state.replicas) > 1
+    identity = ReplicaIdentity(state.cluster, replica, state.replica(replica).incarnation)
+    blank = AcceptorDoubt.BLANK
+    format_folder(
+        disk, identity, slot, state, settings.journal, blank, directory, required=required
     )
 
 
@@ -379,6 +403,7 @@ class ReplicaProcess:
             case (
                 StateChanged()
                 | UnitsChanged()
+                | UpgradeRequested()
                 | TrimRequested()
                 | GoalRequested()
                 | MaintenanceRequested()

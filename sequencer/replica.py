@@ -34,6 +34,7 @@ from corfu.messages import (
     FEATURE_UPGRADED,
     REPLICA_BASE_FEATURES,
     REPLICA_LAG_COUNTER,
+    REQUIRED_COPIES_COUNTER,
     SLOW_CLIENTS_COUNTER,
     VACANCY_COUNTER,
     AnyRelayAppend,
@@ -140,6 +141,7 @@ from .handlers.limits import limit_usage
 from .handlers.maintenance import MaintenanceHandler
 from .handlers.network import NetworkHandler
 from .handlers.open_tokens import OpenGrant
+from .handlers.outdated_state import OutdatedStateGuard
 from .handlers.queue_calls import QueueCallHandler
 from .handlers.relay import RelayHandler
 from .handlers.slow_clients import SlowClients
@@ -152,6 +154,7 @@ from .paxos.node import PaxosNode
 from .paxos.proposer import ProposalCallback
 from .paxos.storage import ReplicaIdentity, RestoredReplica, directory_operations
 from .settings import SequencerSettings
+from .state.closing import unclosed_chains
 from .state.directory import Directory
 from .state.dropped_tables import dropped_tables
 from .state.guarded_rows import has_mirrors
@@ -281,7 +284,12 @@ class ReplicaCore:
             self.identity.incarnation, self._out, self._paxos.new_request, self.timers
         )
         self.group_handler = ConsumerGroupHandler(self, self._out, self._settings)
-        self.archive_handler = ArchiveHandler(self, self._out, self.directory_handler)
+        self.archive_handler = ArchiveHandler(
+            self,
+            self._out,
+            self.directory_handler,
+            accepts_few_archivers=self._settings.accept_few_archivers,
+        )
         self.backup_handler = BackupHandler(self._out)
         self.maintenance_handler = MaintenanceHandler(self, self._out, self.tracker)
         self.tenant_handler = TenantHandler(self, self._out, self.directory_handler)
@@ -290,8 +298,9 @@ class ReplicaCore:
         directory_table = self._directory_table()
         for kind in MARKED_REQUESTS:
             directory_table[kind] = self.tenant_handler.checking_mark(directory_table[kind])
+        guard = OutdatedStateGuard(self, self.tracker)
         for kind, handle in directory_table.items():
-            self._handlers[kind] = self.feature_handler.after_enabling(handle)
+            self._handlers[kind] = self.feature_handler.after_enabling(guard.guarding(handle))
 
     def _table(self) -> dict[type[Message], Handler]:
         return {
@@ -420,10 +429,11 @@ class ReplicaCore:
             "pulsar_gateways": pulsar,
             **self._gateway_reports.certificates.counts(now),
             **self._gateway_reports.logins.counts(now),
-            "can_upgrade": int(not self.directory.is_enabled(ClusterFeature.RELEASE_0_5)),
+            "can_upgrade": int(not self.directory.is_enabled(ClusterFeature.RELEASE_0_6)),
             UPGRADED_COUNTER: int(not self.feature_handler.missing),
             "has_archive": int(self.directory.has_archive),
             "archive_idle": int(self.directory.has_idle_archive),
+            REQUIRED_COPIES_COUNTER: self.archive_handler.required_copies,
             "has_mirrors": int(has_mirrors(self.directory)),
             "retention_s": retention.time_s,
             "retention_bytes": retention.size_bytes,
@@ -782,7 +792,7 @@ class ReplicaCore:
         unsealed = unsealed_units(state)
         self._token_handler.outage = find_outage(
             state.active,
-            state.closed_until,
+            unclosed_chains(state, state.active),
             lambda unit: unit.id not in unsealed and self.is_dead(unit, now),
         )
         handler = self._token_handler
@@ -972,6 +982,7 @@ class ReplicaCore:
                 return status_of(
                     message.request,
                     self._paxos,
+                    self.directory,
                     self.tracker,
                     self.tail,
                     self.log_start,

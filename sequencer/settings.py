@@ -161,8 +161,7 @@ class SequencerSettings(Struct, frozen=True, kw_only=True):
     enable_all_features: bool = True
     """Whether a new cluster enables the features that the previous release lacks.
 
-    There are none so far, because every leader enables those of release 0.5. False therefore only
-    turns `idle_archive` off.
+    Otherwise it waits for `corfu sequencer upgrade`, as an existing cluster does.
     """
 
     idle_archive: bool = True
@@ -171,6 +170,9 @@ class SequencerSettings(Struct, frozen=True, kw_only=True):
     Otherwise it waits for `corfu archive on`, as an existing cluster does. This applies only at the
     cluster's first start, and needs `enable_all_features`.
     """
+
+    accept_few_archivers: bool = False
+    """Whether the archive may have fewer copies than the chains, as on a development machine."""
 
     clients_max: int = 4096
     answers_max: int = 1024

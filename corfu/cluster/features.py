@@ -34,6 +34,7 @@ class ClusterFeature(enum.Enum):
     TABLE_POLICIES = 8, 63, (_OWN, b"table-policies"), "a compaction lag for tables"
     DROPS = 9, 64, (_OWN, b"drops"), "tables that can be dropped"
     RELEASE_0_5 = 10, 66, (_OWN, b"chains"), "the features of release 0.5"
+    RELEASE_0_6 = 11, 102, (_OWN, b"release-0.6"), "the features of release 0.6"
 
     def __init__(
         self, version: int, command: int, row: tuple[int, bytes] | None, title: str

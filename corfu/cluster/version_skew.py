@@ -48,37 +48,49 @@ def skew_text(servers: Sequence[str]) -> str:
     )
 
 
-async def is_old_replica(network: Network, address: Address) -> bool | None:
-    """Return whether a replica runs release 0.4 or earlier; None if it does not answer."""
-    return await _is_old(
+async def replica_version(network: Network, address: Address) -> int | None:
+    """Return the version of a replica, or 0 if it has none; None if it does not answer."""
+    return await _version(
         network,
         address,
         (GetDirectory,),
         lambda request: GetLayout(request, Epoch(0)),
-        lambda reply: isinstance(reply, DirectoryIs) and reply.version < OLDEST_VERSION,
+        lambda reply: reply.version if isinstance(reply, DirectoryIs) else OLDEST_VERSION,
     )
+
+
+async def is_old_replica(network: Network, address: Address) -> bool | None:
+    """Return whether a replica runs release 0.4 or earlier; None if it does not answer."""
+    version = await replica_version(network, address)
+    return None if version is None else version < OLDEST_VERSION
 
 
 async def is_old_unit(network: Network, address: Address) -> bool | None:
     """Return whether a unit runs release 0.4 or earlier; None if it does not answer."""
+
+    def version_in(reply: Message) -> int:
+        is_old = isinstance(reply, FeaturesAre) and not reply.features & FEATURE_PARTIAL
+        return 0 if is_old else OLDEST_VERSION
+
     unused = Offset(OFFSET_MAX - 1), OFFSET_MAX
-    return await _is_old(
+    version = await _version(
         network,
         address,
         # A unit of 0.5 with `offers=false` ignores the first, and every earlier unit the second.
         (GetFeatures, lambda request: GetTotals(request, *unused, StreamId(0))),
         lambda request: Inspect(request, *unused),
-        lambda reply: isinstance(reply, FeaturesAre) and not reply.features & FEATURE_PARTIAL,
+        version_in,
     )
+    return None if version is None else version < OLDEST_VERSION
 
 
-async def _is_old(
+async def _version(
     network: Network,
     address: Address,
     version_requests: Sequence[_Request],
     liveness_request: _Request,
-    is_old_reply: Callable[[Message], bool],
-) -> bool | None:
+    version_in: Callable[[Message], int],
+) -> int | None:
     """The first releases ignore `version_requests`, but every release answers the other one."""
     asks: list[asyncio.Task[Message | None]] = []
     try:
@@ -90,10 +102,10 @@ async def _is_old(
             is_running = done or await _ask(network, address, liveness_request, VERSION_REPLY_S)
             if (finished := next(filter(asyncio.Task.done, asks), None)) is not None:
                 reply = finished.result()
-                return None if reply is None else is_old_reply(reply)
+                return None if reply is None else version_in(reply)
             if not is_running:
                 return None
-        return True
+        return 0
     finally:
         for each in asks:
             each.cancel()

@@ -140,6 +140,8 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.SetGatewayPolicy: "changing what a Kinesis stream or Pulsar topic keeps",
     messages.RunArchive: "running the archive's policies",
     messages.AbandonArchiveFile: "abandoning an archive file",
+    messages.ChooseArchiveCopies: "configuring the archive",
+    messages.DeclareWiped: "declaring a server wiped",
     messages.CheckArchiveStore: "configuring the archive",
     messages.ListArchiveFiles: "rebuilding the archive",
     messages.WriteArchiveFile: "rebuilding the archive",

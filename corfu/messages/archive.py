@@ -37,6 +37,12 @@ UNKNOWN_STREAM = StreamId(2**32 - 1)
 EVERY_START = 2**63
 """In `ReadArchive.accepted`: the reader accepts the present start of every stream."""
 
+REQUIRED_COPIES_COUNTER = "archive_copies_required"
+"""A replica's counter: the archivers that the folders need before `--hot` evicts anything.
+
+It is 0 until `ClusterFeature.RELEASE_0_6` is enabled.
+"""
+
 ARCHIVE_IS_OFF = (
     "the archive is off, and streams have no policies without it: see `corfu archive on`"
 )
@@ -579,6 +585,27 @@ class AbandonArchiveFile(SequencerMessage, frozen=True):
     """Tool to leader: declare a file's records lost. The reply is an `ArchiveIs`."""
 
     name: str
+
+
+@numbered(366, Role.ADMIN)
+class ChooseArchiveCopies(SequencerMessage, frozen=True):
+    """Tool to leader: accept `copies` for the archive, even if the chains have more.
+
+    The reply is an `ArchiveIs`. It needs `ClusterFeature.RELEASE_0_6`.
+    """
+
+    copies: int
+
+
+@numbered(367, Role.ADMIN)
+class DeclareWiped(SequencerMessage, frozen=True):
+    """Tool to leader: record that the folders of absent servers no longer exist.
+
+    The reply is an `ArchiveIs`. It needs `ClusterFeature.RELEASE_0_6`.
+    """
+
+    units: tuple[UnitId, ...]
+    archivers: tuple[Address, ...]
 
 
 # Requests to storage units.

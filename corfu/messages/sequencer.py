@@ -354,7 +354,8 @@ class StatusIs(SequencerMessage, frozen=True):
         leader: The presumed leader, possibly itself, last heard from `leader_heard_ms` ago.
         chosen_until: All Paxos slots up to this one are known to be chosen.
         snapshot: The last slot that its snapshot on disk covers.
-        gone: Units that left the layout and have not returned, at most `GONE_SHOWN_MAX`.
+        gone: Units that left the layout, and have neither returned nor been declared wiped. There
+            are at most `GONE_SHOWN_MAX`.
         wanted_chains: The number of chains at full redundancy.
         wanted_replicas: The number of units per chain at full redundancy.
         goals: The goals as they are sent. Read `goal_records` instead.

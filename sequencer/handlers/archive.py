@@ -6,10 +6,13 @@ No I/O. The handler is part of `ReplicaCore` and puts its effects into the core'
 from __future__ import annotations
 
 from collections.abc import Sequence
+from functools import partial
 from typing import Protocol, assert_never
 
 from msgspec.structs import replace
 
+from corfu.cluster.features import ClusterFeature
+from corfu.cluster.layout import Unit
 from corfu.messages import (
     ARCHIVE_IS_OFF,
     ARCHIVE_TEXT_MAX,
@@ -27,8 +30,10 @@ from corfu.messages import (
     ArchiverInfo,
     ArchiverReport,
     ArchiveStatus,
+    ChooseArchiveCopies,
     CommitManifest,
     CreateGatewayStream,
+    DeclareWiped,
     FindDeletedStream,
     GetAges,
     GetArchive,
@@ -68,7 +73,13 @@ from corfu.sequencer.state.archive import (
     eviction_target,
     progress_of,
 )
-from corfu.sequencer.state.archive_placement import ReplacePlacement, copies_min, placement_of
+from corfu.sequencer.state.archive_placement import (
+    AcceptCopies,
+    ReplacePlacement,
+    copies_min,
+    placement_of,
+    required_copies,
+)
 from corfu.sequencer.state.credentials import revision_of
 from corfu.sequencer.state.deleted_streams import PurgeStreams, RenameDeleted, deleted_state
 from corfu.sequencer.state.directory import STREAMS_REVISION, DirectoryCommand, Kind
@@ -89,18 +100,23 @@ from corfu.sequencer.state.policies import (
 )
 from corfu.sequencer.state.retention import OffsetAges, retention_of, samples_of
 from corfu.sequencer.state.trim_holds import trim_holds_of
+from corfu.sequencer.state.wiped_servers import ForgetServers
 from corfu.types import Address, Incarnation, Offset, RequestId, StreamId
 
 from .context import Handler, HandlerContext
 from .directory import DirectoryHandler
 from .groups import ConsumerGroupHandler
+from .wiped_servers import forget_command
 
 ARCHIVER_DEAD_S = 5.0
 """An archiver counts as dead after this long without a heartbeat."""
 
 _Query = GetArchive | GetIdleArchive | GetErasures | GetArchiveMembers
 
-_WITHOUT_ARCHIVE = (AddGatewayStream, ChangeGatewayStream, PurgeStreams, RenameDeleted)
+_WITHOUT_ARCHIVE = (
+    *(AddGatewayStream, ChangeGatewayStream, PurgeStreams, RenameDeleted),
+    *(AcceptCopies, ForgetServers),
+)
 """The commands that are also accepted while the archive is off."""
 
 
@@ -113,14 +129,24 @@ class ArchiveContext(HandlerContext, Protocol):
         """Return the ages of the log's offsets."""
         ...
 
+    def is_dead(self, unit: Unit, now: float) -> bool:
+        """Return True if a majority of the replicas consider a unit dead."""
+        ...
+
 
 class ArchiveHandler:
     """Handles the requests of archivers, and those of clients about the archive."""
 
     def __init__(
-        self, core: ArchiveContext, outbox: PendingEffects, directory: DirectoryHandler
+        self,
+        core: ArchiveContext,
+        outbox: PendingEffects,
+        directory: DirectoryHandler,
+        *,
+        accepts_few_archivers: bool,
     ) -> None:
         self._core = core
+        self._accepts_few_archivers = accepts_few_archivers
         self._out = outbox
         self._directory = directory
         self._heard: dict[Incarnation, tuple[ArchiverInfo, float]] = {}
@@ -157,7 +183,15 @@ class ArchiveHandler:
             EraseKeys: self._on_erasures,
             ReportErasures: self._on_erasures,
             AbandonArchiveFile: self._on_abandon,
+            ChooseArchiveCopies: self._on_choose_copies,
+            DeclareWiped: self._on_declare_wiped,
         }
+
+    @property
+    def required_copies(self) -> int:
+        """See `REQUIRED_COPIES_COUNTER`."""
+        copies = 1 if self._accepts_few_archivers else self._core.state.wanted_replicas
+        return required_copies(self._core.directory, copies)
 
     def archivers(self, now: float) -> tuple[ArchiverInfo, ...]:
         """Return the live archivers. The first is the worker.
@@ -434,6 +468,28 @@ class ArchiveHandler:
 
     def _on_abandon(self, message: AbandonArchiveFile, sender: Address, now: float) -> None:
         self._change(AbandonFile(message.name), message, sender, now)
+
+    def _on_choose_copies(self, message: ChooseArchiveCopies, sender: Address, now: float) -> None:
+        if self._is_upgraded(message, sender):
+            # Accepting the copies of the chains must not also accept them once the chains grow.
+            is_fewer = message.copies < self._core.state.wanted_replicas
+            self._change(AcceptCopies(message.copies if is_fewer else 0), message, sender, now)
+
+    def _on_declare_wiped(self, message: DeclareWiped, sender: Address, now: float) -> None:
+        core, live = self._core, {each.id for each in self.archivers(now)}
+        if self._fits(message, sender, message.units) and self._is_upgraded(message, sender):
+            is_dead = partial(core.is_dead, now=now)
+            command = forget_command(message, core.state, core.directory, is_dead, live)
+            self._change(command, message, sender, now)
+
+    def _is_upgraded(self, message: Message, sender: Address) -> bool:
+        """Return True at a leader that has the features of release 0.6. Otherwise reply."""
+        if not self._directory.admits(message, sender):
+            return False
+        is_enabled = self._core.directory.is_enabled(ClusterFeature.RELEASE_0_6)
+        if not is_enabled:
+            self._directory.refuse(message, sender, "first run `corfu sequencer upgrade`")
+        return is_enabled
 
     def _fits(self, message: Message, sender: Address, streams: Sequence[object]) -> bool:
         if len(streams) > STATES_PER_MESSAGE_MAX:

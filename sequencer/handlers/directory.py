@@ -229,9 +229,8 @@ class DirectoryHandler:
     # Streams.
 
     def _on_enable_features(self, message: EnableFeatures, sender: Address, now: float) -> None:
-        # A leader enables them by itself, and holds this request back until then.
         if self.admits(message, sender):
-            self.features.send_version(message, sender, now)
+            self.features.upgrade(message, sender, now)
 
     def _on_find_streams(self, message: FindStreams, sender: Address, now: float) -> None:
         names, directory = message.names, self._core.directory

@@ -1,6 +1,6 @@
 """A replica's version: reporting it, and holding back what needs it. No I/O.
 
-`leader/features.py` enables the features at the start of a term.
+`leader/features.py` enables the features.
 """
 
 from __future__ import annotations
@@ -12,7 +12,7 @@ from typing import NamedTuple
 from corfu.cluster.features import NEWEST_VERSION, OLDEST_VERSION, ClusterFeature
 from corfu.cluster.version_skew import skew_text
 from corfu.messages import Catchup, DirectoryIs, GetDirectory, Message, Rejection
-from corfu.sequencer.events import Alarm, PendingEffects
+from corfu.sequencer.events import Alarm, PendingEffects, UpgradeRequested
 from corfu.sequencer.state.directory import required_version
 from corfu.sequencer.state.membership import joining_replicas
 from corfu.sequencer.state.model import ApplyResult, enabling_command
@@ -55,6 +55,8 @@ class FeatureHandler:
         self._reported_old: set[Incarnation] = set()
         self.old_replicas: list[str] = []
         """The replicas that this leader waits for, before it enables `INITIAL_FEATURES`."""
+        self.upgrade_obstacle = ""
+        """Why the last attempt has not enabled the features of this release."""
         self.handlers: dict[type[Message], Handler] = {
             GetDirectory: self.send_version,
             DirectoryIs: self._on_directory_is,
@@ -70,12 +72,13 @@ class FeatureHandler:
         """Return a handler that a leader calls only once `INITIAL_FEATURES` are enabled."""
 
         def check_and_handle(message: Message, sender: Address, now: float) -> None:
-            if self._core.leads and self.missing:
-                old = self.old_replicas
-                why = skew_text(old) if old else "it is enabling the features of its release"
-                self._core.reject(message.request, sender, Rejection.BUSY, why)
-            else:
+            if not (self._core.leads and self.missing):
                 handle(message, sender, now)
+            elif old := self.old_replicas:
+                self._core.reject(message.request, sender, Rejection.BUSY, skew_text(old))
+            else:
+                # The sender must also try the other replicas: see `OutdatedStateGuard`.
+                self._core.not_leader(message.request, sender)
 
         return check_and_handle
 
@@ -94,6 +97,15 @@ class FeatureHandler:
     def _on_result(self, feature: ClusterFeature, _result: ApplyResult | None) -> None:
         # Callers retry, whatever the result is.
         self._proposed.remove(feature)
+
+    def upgrade(self, message: Message, sender: Address, now: float) -> None:
+        """Answer an EnableFeatures at the leader. Until they are enabled, the sender retries."""
+        if self._core.directory.is_enabled(ClusterFeature.RELEASE_0_6):
+            self.send_version(message, sender, now)
+            return
+        self._out.notify(UpgradeRequested())
+        why = self.upgrade_obstacle or "it is asking the replicas for their versions"
+        self._core.reject(message.request, sender, Rejection.BUSY, why)
 
     def send_version(self, message: Message, sender: Address, _now: float) -> None:
         """Answer a request with this replica's version."""
@@ -128,9 +140,12 @@ class FeatureHandler:
         if held is None or held.version_request != message.request:
             return
         del self._held[message.incarnation]
-        if message.version >= OLDEST_VERSION:
+        if message.version >= required_version(self._core.directory):
             self._answer_catchup(held.catchup, held.sender, now)
         elif message.incarnation not in self._reported_old:
             self._reported_old.add(message.incarnation)
-            why = skew_text([f"replica {held.catchup.replica} at {held.sender}"])
+            name = f"replica {held.catchup.replica} at {held.sender}"
+            why = f"{name} lacks features that this cluster has enabled: upgrade it"
+            if message.version < OLDEST_VERSION:
+                why = skew_text([name])
             self._out.notify(Alarm(f"a server is left out: {why}"))

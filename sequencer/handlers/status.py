@@ -19,6 +19,8 @@ from corfu.messages import (
 from corfu.sequencer.paxos.context import PaxosPhase
 from corfu.sequencer.paxos.node import PaxosNode
 from corfu.sequencer.paxos.storage import EpochHistory
+from corfu.sequencer.state.departures import wiped_units
+from corfu.sequencer.state.directory import Directory
 from corfu.sequencer.state.model import (
     HISTORY_MAX,
     ReplicaState,
@@ -50,6 +52,7 @@ _ROLES = {
 def status_of(
     request: RequestId,
     paxos: PaxosNode,
+    directory: Directory,
     tracker: UnitTracker,
     tail: Offset | None,
     log_start: Offset,
@@ -79,7 +82,7 @@ def status_of(
         trim_mark=log_start,
         lost=state.lost[:LOST_SHOWN_MAX],
         units=tuple(tracker.status(unit, now) for unit in (*state.active.units, *state.registered)),
-        gone=_gone(state),
+        gone=_gone(state, directory),
         replicas=tuple(
             ReplicaStatus(
                 member.id, member.incarnation, member.address, _heard_ms(paxos, member.id, now)
@@ -100,10 +103,12 @@ def history_of(request: RequestId, state: ReplicaState) -> HistoryIs:
     return HistoryIs(request, (*state.history, *active))
 
 
-def _gone(state: ReplicaState) -> tuple[UnitId, ...]:
-    """Return the units that have left, and are neither in the layout nor spares."""
+def _gone(state: ReplicaState, directory: Directory) -> tuple[UnitId, ...]:
+    """Return the units that have left, and are not in the layout, spares, or declared wiped."""
     known = {unit.id for unit in (*state.active.units, *state.registered)}
-    return tuple(sorted({gone.unit for gone in state.left} - known)[:GONE_SHOWN_MAX])
+    last = {gone.unit: gone.incarnation for gone in state.left}
+    existing = {id_ for id_, _ in last.items() - wiped_units(directory)}
+    return tuple(sorted(existing - known)[:GONE_SHOWN_MAX])
 
 
 def _leader_heard_ms(paxos: PaxosNode, now: float) -> int:

@@ -38,6 +38,9 @@ from .retention import SizeMeasurement
 from .trim_limit import current_holds, request_limit
 
 _POLL_S = 1.0
+_FIRST_POLL_S = 0.05
+"""An eviction that awaits the archivers' reports is retried after this time, which then doubles."""
+
 _CHECK_TRIES = 3
 _REQUESTS_MAX = 16
 
@@ -168,30 +171,38 @@ class ArchiveManager:
     # Eviction.
 
     async def _run(self) -> None:
+        retry_s = _FIRST_POLL_S
         while True:
             self._wake.clear()
             await self.members.update()
-            if self.may_evict():
-                await self._evict()
-            await wait_until_set(self._wake, _POLL_S)
+            awaits_reports = self.may_evict() and await self._evict()
+            await wait_until_set(self._wake, retry_s if awaits_reports else _POLL_S)
+            is_same_wait = awaits_reports and not self._wake.is_set()
+            retry_s = min(2 * retry_s, _POLL_S) if is_same_wait else _FIRST_POLL_S
 
-    async def _evict(self) -> None:
+    async def _evict(self) -> bool:
+        """Evict what is due. Return True if some of that lacks an intact copy in the archive."""
         context = self._context
         archived = mark_of(context.core.directory, ARCHIVED)
         config = config_of(context.core.directory)
         if config is None or archived <= context.state.trim_mark:
-            return
+            return False
         wanted = min(archived, await self._wanted_mark(config, archived))
-        allowed = current_holds(context).allowed(wanted)
-        if allowed > context.state.trim_mark:
+        if (allowed := self._allowed_mark(wanted)) > context.state.trim_mark:
             self.members.on_eviction()
             await prepare_trim(context, allowed)
-            await context.decide(RaiseTrimMark(current_holds(context).allowed(allowed)))
+            await context.decide(RaiseTrimMark(self._allowed_mark(allowed)))
         # The worker requests the other checkpoints. Requesting all would never end, because each
         # checkpoint is a new entry.
         requested = context.core.archive_handler.requested_eviction
         awaited = max(requested, mark_of(context.core.directory, EVICT_UNTIL))
         await request_limit(context, min(wanted, awaited))
+        return wanted > max(context.state.trim_mark, self.members.intact_until())
+
+    def _allowed_mark(self, wanted: Offset) -> Offset:
+        """Rule `evict-only-intact`. The offsets below the log start need no copy."""
+        limit = max(self.members.intact_until(), mark_of(self._context.core.directory, LOG_START))
+        return current_holds(self._context).allowed(min(wanted, limit))
 
     async def _wanted_mark(self, config: ArchiveConfig, archived: Offset) -> Offset:
         context, directory = self._context, self._context.core.directory

@@ -11,11 +11,13 @@ from msgspec.structs import replace
 from corfu.cluster.placement import UnitLocation
 from corfu.messages import ARCHIVERS_MAX, ArchiveMember, ArchivePlacement
 from corfu.sequencer.handlers.archive import ARCHIVER_DEAD_S
-from corfu.sequencer.state.archive import config_of
+from corfu.sequencer.state.archive import config_of, progress_of
 from corfu.sequencer.state.archive_placement import ReplacePlacement, placement_of
+from corfu.sequencer.state.departures import departed_archivers
 from corfu.types import OFFSET_MAX, Incarnation, Offset
 
 from .context import TermContext
+from .eviction_limits import intact_until, replicated_until
 
 
 def next_members(
@@ -24,7 +26,7 @@ def next_members(
     """Return the members with the `live` archivers, whose seeds are ignored, and without `expired`.
 
     An expired member stays while too few others run, so that an outage never lowers the number of
-    copies that a commit needs.
+    copies that a commit needs. A new one that `is_retiring` takes nobody's place.
     """
     members, running = {each.id: each for each in placement.members}, {each.id for each in live}
     for new in live:
@@ -34,9 +36,10 @@ def next_members(
         down = [each for each in members.values() if each.id not in running]
         replaced = [each for each in down if each.address == new.address]
         replaced += [each for each in down if each.id in expired or len(members) >= ARCHIVERS_MAX]
-        if replaced:
+        is_free = all(each.address != new.address for each in members.values())
+        if replaced and not new.is_retiring:
             members[new.id] = replace(new, seed=members.pop(replaced[0].id).seed)
-        elif all(each.address != new.address for each in members.values()):
+        elif is_free and len(members) < ARCHIVERS_MAX:
             used = {each.seed for each in members.values()}
             members[new.id] = replace(new, seed=next(n for n in itertools.count() if n not in used))
     serving = sum(each.id in running and not each.is_retiring for each in members.values())
@@ -67,11 +70,16 @@ class ArchiveMembers:
         # An archiver that names no zone is in that of the units on its machine, as in Kubernetes.
         zones = {each.machine: each.zone for each in old.members}
         zones |= {each.machine: each.zone for each in self.unit_locations() if each.zone}
+        # Rule `gone-stays-gone`: a retired archiver returns only to hand over its files.
+        retired = {e.id for e in departed_archivers(context.core.directory) if e.is_retiring}
         live = [
-            ArchiveMember(e.id, 0, e.address, at.zone or zones.get(at.machine, ""), at.machine)
+            ArchiveMember(
+                e.id, 0, e.address, at.zone or zones.get(at.machine, ""), at.machine,
+                e.id in retired,
+            )
             for e in handler.archivers(now)
             if (at := handler.reports.get(e.id)) is not None
-        ]
+        ]  # fmt: skip
         self._seen_at = {each.id: self._seen_at.get(each.id, now) for each in old.members}
         self._seen_at |= {each.id: now for each in live}
         grace_s = max(ARCHIVER_DEAD_S, context.settings.archiver_grace_s)
@@ -95,14 +103,24 @@ class ArchiveMembers:
         self._shrinks_until = self._context.now() + self._context.settings.archiver_grace_s
 
     def replicated_until(self) -> Offset:
-        """Return the offset up to which all owners are known to have the units' entries."""
-        core = self._context.core
-        if (placement := placement_of(core.directory)) is None:
+        """Return the limit of an eviction that nothing waits for."""
+        context, handler = self._context, self._context.core.archive_handler
+        config, now = config_of(context.core.directory), context.now()
+        assert config is not None
+        if config.store:
             return OFFSET_MAX
-        membership = core.archive_handler.membership(self._context.now())
-        reports = [membership.report_of(each.id) for each in placement.active]
-        marks = (e.complete_until if e and e.revision == placement.revision else 0 for e in reports)
-        return Offset(min(marks, default=OFFSET_MAX))
+        archivers = handler.archivers(now)
+        return replicated_until(handler.membership(now), archivers, handler.required_copies)
+
+    def intact_until(self) -> Offset:
+        """Return the limit of every eviction."""
+        context, handler = self._context, self._context.core.archive_handler
+        config, now = config_of(context.core.directory), context.now()
+        assert config is not None
+        number = progress_of(context.core.directory).number
+        return intact_until(
+            handler.membership(now), handler.archivers(now), number, is_shared=bool(config.store)
+        )
 
     def on_eviction(self) -> None:
         """Log a warning, once, if the evicted entries may have fewer copies than the chains had."""

@@ -35,7 +35,9 @@ from corfu.messages import (
     AbandonArchiveFile,
     ArchivePlacement,
     ChangeRights,
+    ChooseArchiveCopies,
     CreateKey,
+    DeclareWiped,
     FindLogins,
     GetKeyStatus,
     GetKeyUses,
@@ -118,6 +120,7 @@ ORDERS = (
     *(CreateKey, RequireKeys, RevokeKey),
     *(SetArchive, SetIdleArchive, SetArchivePlacement, ActivateArchiveAsAdmin),
     *(SetStreamPolicy, RunArchive, EraseKeys, AbandonArchiveFile),
+    *(ChooseArchiveCopies, DeclareWiped),
 )
 """The administrative requests that the leader logs together with the sender's key."""
 
@@ -382,6 +385,10 @@ def _archive_order_text(order: Message) -> str | None:
             return "purge the archive" if run.purges else "apply the archive's policies"
         case AbandonArchiveFile():
             return f"abandon the archive file {order.name[:249]!r}"
+        case ChooseArchiveCopies(copies=copies):
+            return f"accept {copies} as the number of the archive's copies"
+        case DeclareWiped(units=units, archivers=archivers):
+            return f"declare {len(units)} units and {len(archivers)} archivers wiped"
         case _:
             return None
 

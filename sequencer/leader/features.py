@@ -1,4 +1,4 @@
-"""The first step of a leader's term: enabling the features (rule `features-come-first`).
+"""Enabling features: at the start of a term (rule `features-come-first`), and on request.
 
 Asynchronous, using only the ports.
 """
@@ -6,9 +6,12 @@ Asynchronous, using only the ports.
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Mapping
 
-from corfu.cluster.version_skew import is_old_replica, skew_text
-from corfu.sequencer.state.idle_archive import OpenIdleArchive
+from corfu.cluster.features import NEWEST_VERSION, OLDEST_VERSION, ClusterFeature
+from corfu.cluster.version_skew import replica_version, skew_text
+from corfu.sequencer.state.directory import OpenDirectory
+from corfu.sequencer.state.idle_archive import OpenIdleArchive, OpenNewCluster
 from corfu.sequencer.state.membership import joining_replicas
 from corfu.sequencer.state.model import enabling_command
 
@@ -17,47 +20,70 @@ from .context import TermContext
 _POLL_S = 0.25
 """Interval between the polls of a leader that waits for an old replica."""
 
+_Versions = Mapping[str, int | None]
+"""The version of each other replica, by its description. A silent one has None."""
+
 
 async def enable_features(context: TermContext) -> None:
     """Enable the missing initial features, as soon as no running replica is too old for them."""
-    handler, settings, state = context.core.feature_handler, context.settings, context.state
+    handler = context.core.feature_handler
     if not handler.missing:
         return
-    await _wait_for_old_replicas(context)
-    # No leader creates an epoch before this function returns, so a new cluster is still recognized
-    # after any restart. A restored cluster has offsets, and keeps the mode of its backup.
-    is_new = not (state.active.epoch or state.reserved_until)
-    has_idle_archive = is_new and settings.idle_archive and settings.enable_all_features
-    commands = [
-        OpenIdleArchive(feature.version)
-        if has_idle_archive and feature is OpenIdleArchive.feature
-        else enabling_command(feature)
-        for feature in handler.missing
-    ]
+    versions = await _wait_for_old_replicas(context)
+    commands = [_initial_command(context, feature, versions) for feature in handler.missing]
     await asyncio.gather(*map(context.decide, commands))
     assert not handler.missing
 
 
-async def _wait_for_old_replicas(context: TermContext) -> None:
+def _initial_command(
+    context: TermContext, feature: ClusterFeature, versions: _Versions
+) -> OpenDirectory:
+    settings, state = context.settings, context.state
+    # No leader creates an epoch before the features are enabled, so a new cluster is recognized
+    # after any restart. A restored cluster has offsets, and keeps the mode of its backup.
+    is_new = not (state.active.epoch or state.reserved_until) and settings.enable_all_features
+    if feature is not ClusterFeature.RELEASE_0_5 or not is_new:
+        return enabling_command(feature)
+    if not _below(versions, NEWEST_VERSION):
+        return OpenNewCluster(NEWEST_VERSION, settings.idle_archive)
+    return OpenIdleArchive(feature.version) if settings.idle_archive else enabling_command(feature)
+
+
+async def enable_newest_features(context: TermContext) -> None:
+    """Enable the features of this release if every replica supports them, or record why not."""
+    versions = await _versions(context)
+    handler = context.core.feature_handler
+    if old := _below(versions, NEWEST_VERSION):
+        handler.upgrade_obstacle = f"first upgrade {' and '.join(old)}"
+    elif silent := [name for name, version in versions.items() if version is None]:
+        handler.upgrade_obstacle = f"every replica must run: start {' and '.join(silent)}"
+    else:
+        await context.decide(enabling_command(ClusterFeature.RELEASE_0_6))
+        context.log(f"an operator has enabled {ClusterFeature.RELEASE_0_6.title}")
+
+
+async def _wait_for_old_replicas(context: TermContext) -> _Versions:
     handler = context.core.feature_handler
     try:
-        while old := await _old_replicas(context):
+        while old := _below(versions := await _versions(context), OLDEST_VERSION):
             if old != handler.old_replicas:
                 context.log(f"ALARM: this leader serves nothing: {skew_text(old)}")
             handler.old_replicas = old
             await context.driver.sleep(_POLL_S)
     finally:
         handler.old_replicas = []
+    return versions
 
 
-async def _old_replicas(context: TermContext) -> list[str]:
-    """Describe the other replicas, including those about to join, that run and are too old."""
+def _below(versions: _Versions, least: int) -> list[str]:
+    return [name for name, version in versions.items() if version is not None and version < least]
+
+
+async def _versions(context: TermContext) -> _Versions:
+    """Ask the other replicas, including those that are about to join."""
     paxos, state = context.core.paxos, context.state
     addresses = {each.id: each.address for each in joining_replicas(state)}
     addresses |= {each.id: paxos.address_of(each) for each in state.replicas if each.id != paxos.id}
-    found = await asyncio.gather(*(is_old_replica(context.driver, at) for at in addresses.values()))
-    return [
-        f"replica {id_} at {address}"
-        for (id_, address), is_old in zip(addresses.items(), found, strict=True)
-        if is_old
-    ]
+    asks = (replica_version(context.driver, address) for address in addresses.values())
+    names = (f"replica {id_} at {address}" for id_, address in addresses.items())
+    return dict(zip(names, await asyncio.gather(*asks), strict=True))

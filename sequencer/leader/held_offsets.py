@@ -32,7 +32,7 @@ async def sample_held_offsets(context: TermContext, layout: Layout, chain: int) 
     try:
         while True:
             await context.driver.sleep_coalesced(pause_s)
-            start = max(start, context.state.closed_until)
+            start = max(start, context.state.closed_until_of(*chains[chain]))
             start = Offset(start + (chain - start) % len(chains))
             if (tail := context.core.tail) is None or tail <= start:
                 slow_clients.record_empty(chain, (), context.now())

@@ -189,7 +189,7 @@ def _leave_refusal(
     goals = active_goals(state, *GoalKind)
     if goal := next((goal for goal in goals if unit.id in goal.units), None):
         return f"{name} is part of the {goal}: wait until that is done"
-    if unit.id in after.dead and unit in state.active.chain_units(state.closed_until):
+    if unit.id in after.dead and unit in state.active.chain_units(state.closed_until_of(unit.id)):
         return f"{name} does not answer, so it cannot hand over: start it"
     if unsure := sorted(
         {id_ for chain in chains for id_ in chain} & (after.doubtful | after.frozen)

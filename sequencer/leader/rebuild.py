@@ -2,8 +2,8 @@
 
 The leader lists the chain's entries and sends the list, in batches, to the new unit, which copies
 what it lacks, verifies all of it and acknowledges. Progress is recorded in the replicated state, so
-a rebuild resumes after an election or a restart. Only offsets below closed_until are copied: above
-it the chain can still change, and the copy could miss a value.
+a rebuild resumes after an election or a restart. Only closed offsets are copied: at others the
+chain can still change, and the copy could miss a value.
 """
 
 from __future__ import annotations
@@ -129,7 +129,7 @@ class Rebuilder:
         backoff = RetryBackoff(context)
         # The set of rebuilds changes only with the layout or its targets, which restart this.
         while todo := [each for each in self._tasks() if each.reached < each.end]:
-            moved, closed = False, context.state.closed_until
+            moved, before = False, context.state
             for task in todo:
                 while not self._is_paused(task) and (at := self._reached(task)) < task.end:
                     copied = await self._copy(task, at)
@@ -143,14 +143,16 @@ class Rebuilder:
                 backoff.reset()
             else:
                 paused = list(filter(self._is_paused, todo))
-                await backoff.wait(until=partial(self._may_continue, closed, paused))
+                await backoff.wait(until=partial(self._may_continue, before, paused))
 
     def _tasks(self) -> tuple[RebuildTask, ...]:
         state = self._context.state
         return rebuilds(state, self._context.core.capacity.targets(state))
 
-    def _may_continue(self, closed: Offset, paused: list[RebuildTask]) -> bool:
-        return self._context.state.closed_until > closed or not all(map(self._is_paused, paused))
+    def _may_continue(self, before: ReplicaState, paused: list[RebuildTask]) -> bool:
+        now = self._context.state
+        has_closed = (now.closed_until, now.closed_for) != (before.closed_until, before.closed_for)
+        return has_closed or not all(map(self._is_paused, paused))
 
     def _reached(self, task: RebuildTask) -> Offset:
         place = (task.unit, task.start, task.chains, task.chain)
@@ -169,7 +171,9 @@ class Rebuilder:
         # Rule `trimmed-costs-nothing`: all trimmed offsets are one empty batch.
         end = min(task.end, mark if start < mark else Offset(start + _RECORD_OFFSETS))
         end = _missing_until(context.state, task, start, end)
-        if context.state.closed_until < end:
+        # A move reads all chains of its segment, and without units the result applies to all.
+        read_from = () if task.moved_from else task.sources
+        if context.state.closed_until_of(*read_from) < end:
             return False
         if (task.unit.id, task.start) not in self._logged:
             self._logged.add((task.unit.id, task.start))
@@ -220,7 +224,7 @@ class Rebuilder:
         while True:
             message = Rebuild(
                 context.driver.new_request(), self._layout.epoch, unit.id, unit.incarnation,
-                context.state.trim_mark, context.state.closed_until, batch.items,
+                context.state.trim_mark, context.state.closed_until_of(unit.id), batch.items,
             )  # fmt: skip
             reply = await context.ask(unit.address, message, 5 * context.settings.seal_s)
             is_busy = isinstance(reply, Refused) and reply.reason is Reason.BUSY

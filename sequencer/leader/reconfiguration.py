@@ -216,7 +216,7 @@ class Reconfigurator:
         if unsealed := sorted(unsealed_units(context.state)):
             context.log(
                 f"ALARM: the chains of units {unsealed} are down: reads of their offsets wait, and "
-                f"nothing from offset {context.state.closed_until} on is trimmed or rebuilt"
+                f"nothing from offset {context.state.closed_until} on is trimmed or archived"
             )
 
     async def may_seal(self, unit: Unit) -> bool:
@@ -285,7 +285,7 @@ class Reconfigurator:
 
     def _units_to_seal(self, survey: UnitSurvey, proposal: ProposeLayout) -> tuple[Unit, ...]:
         state = self._context.state
-        return units_to_seal(successor(state, proposal), state.closed_until, survey.down)
+        return units_to_seal(state, successor(state, proposal), survey.down)
 
     async def seal(self, unit: Unit, epoch: Epoch) -> Sealed | Refused | None:
         """Seal a unit; return None if it did not reply, or another incarnation did.
@@ -333,7 +333,7 @@ class Reconfigurator:
                 return True
             return isinstance(reply, Sealed)
 
-        units = units_to_seal(layout, self._context.state.closed_until, down)
+        units = units_to_seal(self._context.state, layout, down)
         if not await self._retry_for_all(units, attempt, "sealed"):
             return None
         if stale:
@@ -363,7 +363,9 @@ class Reconfigurator:
         window = min(2 * context.settings.window_offsets_min, WINDOW_OFFSETS_MAX)
         until = Offset(first + window) if layout.open_segment.chains else first
         units = tuple(SealedUnit(a.unit, a.incarnation) for a in sealed.values())
-        is_whole = all(unit.id in sealed for unit in layout.chain_units(context.state.closed_until))
+        is_whole = all(
+            unit.id in sealed for unit in units_to_seal(context.state, layout, frozenset())
+        )
         command = ActivateLayout if is_whole else ActivateLiveChains
         outcome = await context.decide(command(layout.epoch, units, until))
         if not outcome.accepted:
@@ -387,7 +389,7 @@ async def _seal_process(
     message = Seal(
         context.driver.new_request(), epoch, unit.id, unit.incarnation, session,
         state.sealed_epoch(unit.id, unit.incarnation),
-        state.trim_mark, state.closed_until, state.lost,
+        state.trim_mark, state.closed_until_of(unit.id), state.lost,
     )  # fmt: skip
     reply = await context.ask(unit.address, message, context.settings.seal_s)
     if isinstance(reply, Refused):
@@ -422,7 +424,7 @@ async def install(context: TermContext, unit: Unit, layout: Layout) -> bool:
     assert layout == state.active
     message = Install(
         context.driver.new_request(), unit.id, unit.incarnation, layout,
-        state.trim_mark, state.closed_until, context.core.window_end, state.lost,
+        state.trim_mark, state.closed_until_of(unit.id), context.core.window_end, state.lost,
     )  # fmt: skip
     reply = await context.ask(unit.address, message, context.settings.seal_s)
     if isinstance(reply, Refused) and reply.reason in (Reason.OTHER_LAYOUT, Reason.SYNC_MODE):

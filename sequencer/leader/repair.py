@@ -79,7 +79,7 @@ def resolution(offset: Offset, reports: list[OffsetReport], *, closed: bool) -> 
     """Return how the head must resolve an offset; None if it needs no repair.
 
     `reports` are in chain order, starting with the head. `closed` indicates that the offset is
-    below closed_until.
+    closed on this chain.
     """
     head, others = reports[0], reports[1:]
     if head.intact or (head.certainly_empty and not closed):
@@ -93,7 +93,7 @@ def resolution(offset: Offset, reports: list[OffsetReport], *, closed: bool) -> 
         if report.intact and held is not None:
             source = report.unit.address if held.state is State.DATA else None
             return Resolution(offset, held.state, held.entry_id, held.digest, source)
-    # Below closed_until every unit has held a value, so EMPTY cannot be true there.
+    # At a closed offset every unit has held a value, so EMPTY cannot be true there.
     if closed:
         return _without_value(offset, State.LOST)
     # An acknowledged value is on every unit. A unit that certainly never held it proves that it was
@@ -144,7 +144,7 @@ class DoubtResolver:
         """Resolve every offset in doubt; return True if none is left. Waits for silent units."""
         state = self._context.state
         first = self._layout.first_offset
-        closed = state.closed_until
+        closed = state.closed_until_of(self._head.id)
         return not await self._settle(Range(closed, first)) or await self._settle_old(closed)
 
     async def _settle(self, offsets: Range) -> bool:
@@ -243,7 +243,7 @@ class DoubtResolver:
         end = min(answer.end for answer in answers)
         known = [{held.offset: held for held in answer.offsets} for answer in answers]
         step = len(segment.chains)
-        closed_until = self._context.state.closed_until
+        closed_until = self._context.state.closed_until_of(*segment.chains[index])
         mark = max(self._context.state.trim_mark, *(answer.trim_mark for answer in answers))
         found: list[tuple[Resolution, int]] = []
         start = max(part.start, mark)

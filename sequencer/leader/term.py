@@ -33,7 +33,9 @@ from corfu.sequencer.events import (
     TermEvent,
     TrimRequested,
     UnitsChanged,
+    UpgradeRequested,
 )
+from corfu.sequencer.state.closing import unclosed_chains
 from corfu.sequencer.state.machine import (
     active_goals,
 )
@@ -54,6 +56,7 @@ from .archive import ArchiveManager
 from .context import RetryBackoff, TermContext
 from .credentials import KeyDistributor
 from .failure_detector import FailureDetector
+from .features import enable_newest_features
 from .goals import GoalHandler
 from .group_scanner import GroupScanner
 from .held_offsets import sample_held_offsets
@@ -211,7 +214,9 @@ class EpochRunner:
         return task
 
     async def _wait_for_installs(self, installs: list[asyncio.Task[None]]) -> None:
-        needed = {u.id for u in self.layout.chain_units(self._context.state.closed_until)}
+        needed = {
+            id_ for chain in unclosed_chains(self._context.state, self.layout) for id_ in chain
+        }
         chosen = [
             task for unit, task in zip(self._units, installs, strict=True)
             if unit.id in needed
@@ -370,6 +375,7 @@ class LeaderTerm:
             context, self._reconfigurator.maintenance, self._reconfigurator.survey
         )
         self._group_scanner = GroupScanner(context)
+        self._upgrade: asyncio.Task[None] | None = None
         self._outage_chains: frozenset[int] = frozenset()
         """The chains that were last logged as accepting no appends."""
 
@@ -425,6 +431,8 @@ class LeaderTerm:
         self._maintenance.close()
         self._retained.close()
         self._group_scanner.close()
+        if self._upgrade is not None:
+            self._upgrade.cancel()
         self._context.core.placement_bytes_needed = {}
 
     def handle_event(self, event: TermEvent) -> None:
@@ -459,8 +467,14 @@ class LeaderTerm:
                 self._retention_manager.handle(request, sender)
             case ArchiveRequested(request, sender):
                 self._archive.handle(request, sender)
+            case UpgradeRequested():
+                self._begin_upgrade()
             case GroupScanRequested(groups, tail):
                 self._group_scanner.scan_for_report(groups, tail)
+
+    def _begin_upgrade(self) -> None:
+        if self._upgrade is None or self._upgrade.done():
+            self._upgrade = self._context.spawn(enable_newest_features(self._context), "upgrade")
 
     def _wake_retention(self) -> None:
         self._retention_manager.wake()

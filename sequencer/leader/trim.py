@@ -10,8 +10,9 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
+from corfu.cluster.features import ClusterFeature
 from corfu.cluster.generations import generation_of
-from corfu.cluster.layout import Layout, Segment, Unit, overlap
+from corfu.cluster.layout import Layout, Unit
 from corfu.cluster.maintenance import attached_units
 from corfu.messages import (
     Fill,
@@ -25,8 +26,9 @@ from corfu.messages import (
     TrimTo,
 )
 from corfu.sequencer.state.archive import RaiseLogStart
-from corfu.sequencer.state.model import CloseUntil, RaiseTrimMark
-from corfu.types import Offset, Range, UnitId
+from corfu.sequencer.state.closing import OpenRange, open_ranges
+from corfu.sequencer.state.model import CloseLiveChains, CloseUntil, RaiseTrimMark
+from corfu.types import OFFSET_MAX, Offset, UnitId
 
 from .archive_activation import ArchiveActivator
 from .context import RetryBackoff, TermContext
@@ -51,7 +53,7 @@ _STEP_OFFSETS = 1 << 18
 """Maximum offsets closed per command, so that closed_until advances during long ranges too."""
 
 _REFILL_OFFSETS = 1 << 16
-"""While a chain is unsealed, each epoch fills the holes of this many offsets below its T."""
+"""If live chains cannot be closed, each epoch fills the holes of this many offsets below its T."""
 
 _HOLE_AGE_S_MAX = 8.0
 """Limit on the extra time that slow writers get, so that no report can stop the closing."""
@@ -61,14 +63,12 @@ class OffsetCloser:
     """Advances closed_until in one epoch: first up to T, then over offsets granted a while ago."""
 
     def __init__(self, context: TermContext, layout: Layout, unsealed: frozenset[UnitId]) -> None:
-        """With `unsealed` units, it only fills the holes of the other chains, for their readers."""
+        """With `unsealed` units, it closes only the other chains (rule `live-chains-close`)."""
         self._context = context
         self._layout = layout
         self._unsealed = unsealed
         # Earlier epochs have filled the older holes, and a reader fills any that they have left.
-        self._filled_until = Offset(
-            max(0, layout.first_offset - _REFILL_OFFSETS) if unsealed else 0
-        )
+        self._filled_until = Offset(max(0, layout.first_offset - _REFILL_OFFSETS))
         self._tails: deque[tuple[float, Offset]] = deque()
         """Samples of the tail, each with the time from which the offsets below it are closed."""
         self._old_tail = layout.first_offset
@@ -76,8 +76,22 @@ class OffsetCloser:
         self._wake = asyncio.Event()
 
     @property
+    def _only_fills(self) -> bool:
+        """Whether holes are filled for readers, but nothing can be recorded as closed."""
+        is_upgraded = self._context.core.directory.is_enabled(ClusterFeature.RELEASE_0_6)
+        return bool(self._unsealed) and not is_upgraded
+
+    @property
     def _reached(self) -> Offset:
-        return max(self._context.state.closed_until, self._filled_until)
+        if self._only_fills:
+            return max(self._context.state.closed_until, self._filled_until)
+        if self._unsealed:
+            return min((each.start for each in self._live_ranges()), default=OFFSET_MAX)
+        return self._context.state.closed_until
+
+    def _live_ranges(self) -> list[OpenRange]:
+        ranges = open_ranges(self._context.state)
+        return [each for each in ranges if self._unsealed.isdisjoint(each.chain)]
 
     def close_now(self, until: Offset) -> None:
         """Close the offsets below `until` (at most the tail) without waiting for them to age."""
@@ -125,33 +139,30 @@ class OffsetCloser:
 
     async def _close(self, target: Offset) -> None:
         context = self._context
-        closed = self._reached
+        closed, only_fills = self._reached, self._only_fills
         until = min(target, Offset(closed + _STEP_OFFSETS))
-        fills = [
-            self._fill(segment, index, part)
-            for segment in self._layout.segments
-            for index, chain in enumerate(segment.chains)
-            # The offsets of an abandoned chain are LOST, and so already decided.
-            if chain
-            and self._unsealed.isdisjoint(chain)
-            and (part := overlap(segment, Range(closed, until))).start < part.end
-        ]
-        await asyncio.gather(*fills)
-        if self._unsealed:
-            # Rule `unsealed-stays-open`.
+        parts = (
+            each._replace(start=max(each.start, closed), end=min(each.end, until))
+            for each in self._live_ranges()
+        )
+        await asyncio.gather(*(self._fill(part) for part in parts if part.start < part.end))
+        if only_fills:
             self._filled_until = until
             return
-        outcome = await context.decide(CloseUntil(self._layout.epoch, until))
+        # Rule `unsealed-stays-open`.
+        command = CloseLiveChains if self._unsealed else CloseUntil
+        outcome = await context.decide(command(self._layout.epoch, until))
         if not outcome.accepted:
             context.log(f"closed_until stays at {context.state.closed_until}: {outcome.reason}")
             await RetryBackoff(context).wait()
 
-    async def _fill(self, segment: Segment, index: int, part: Range) -> None:
-        """Settle the chain's offsets in `part`; return once its tail unit has confirmed all."""
+    async def _fill(self, part: OpenRange) -> None:
+        """Settle a chain's offsets; return once its tail unit has confirmed all."""
         context, layout = self._context, self._layout
-        head = layout.unit(segment.chains[index][0])
+        head = layout.unit(part.chain[0])
         backoff = RetryBackoff(context)
-        offset = _first_of_chain(part.start, index, len(segment.chains))
+        index, chains = part.stripe, part.stripes
+        offset = _first_of_chain(part.start, index, chains)
         while offset < part.end:
             fill = Fill(
                 context.driver.new_request(), layout.epoch, offset, part.end, only_if_written=False
@@ -162,7 +173,6 @@ class OffsetCloser:
                 and (reply.epoch, reply.offset) == (layout.epoch, offset)
                 and offset < reply.end <= part.end
             ):
-                chains = len(segment.chains)
                 context.core.slow_clients.record_junk(reply.junk, index, chains, context.now())
                 offset = _first_of_chain(reply.end, index, chains)
                 backoff.reset()
@@ -344,7 +354,7 @@ class TrimOperation:
         context = self._context
         fields = (
             context.driver.new_request(), unit.id, unit.incarnation,
-            mark, context.state.closed_until,
+            mark, context.state.closed_until_of(unit.id),
         )  # fmt: skip
         generation = generation_of(context.state.last_epoch)
         message = GenerationTrimTo(*fields, generation) if generation else TrimTo(*fields)

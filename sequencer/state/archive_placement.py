@@ -9,14 +9,15 @@ from functools import lru_cache
 
 from msgspec.structs import replace
 
+from corfu.cluster.features import ClusterFeature
 from corfu.formats import schema
 from corfu.messages import ARCHIVE_IS_OFF, ARCHIVERS_MAX, ArchivePlacement
 
 from .archive import config_of
+from .departures import record_departures
 from .directory import ARCHIVE_CONFIG, Directory, DirectoryCommand, Kind
-from .erasures import record_departures
 
-_PLACEMENT = b"placement"
+_PLACEMENT, _ACCEPTED_COPIES = b"placement", b"accepted-copies"
 
 
 def placement_of(directory: Directory) -> ArchivePlacement | None:
@@ -53,6 +54,27 @@ def copies_min(directory: Directory, min_replicas: int) -> int:
     config, placement = config_of(directory), placement_of(directory)
     assert config is not None
     return min(min_replicas, max(config.copies, 0 if placement is None else placement.owner_count))
+
+
+def required_copies(directory: Directory, chain_copies: int) -> int:
+    """Return the archivers that rule `one-number-of-copies` asks for; 0 if it does not apply."""
+    if not directory.is_enabled(ClusterFeature.RELEASE_0_6):
+        return 0
+    return min(chain_copies, directory.number(Kind.ARCHIVE, _ACCEPTED_COPIES) or chain_copies)
+
+
+class AcceptCopies(DirectoryCommand, frozen=True):
+    """Command for `ChooseArchiveCopies`. With 0, the archive needs the copies of a chain again.
+
+    It needs `ClusterFeature.RELEASE_0_6`.
+    """
+
+    copies: int
+
+    def apply(self, directory: Directory) -> str | None:
+        """Store the operator's choice."""
+        directory.put_number(Kind.ARCHIVE, _ACCEPTED_COPIES, self.copies)
+        return None
 
 
 class ReplacePlacement(DirectoryCommand, frozen=True):

@@ -23,6 +23,7 @@ from .model import (
     rejected,
 )
 from .policies import exempt_earlier_deletions, reveal
+from .wiped_servers import ForgetServers
 
 
 def apply_command(
@@ -45,6 +46,9 @@ def apply_command(
             command = replace(command, start=state.closed_until)
         case CreateStreams(names):
             reveal(directory, names)
+        case ForgetServers(units):
+            spares = (unit for unit in state.registered if (unit.id, unit.incarnation) not in units)
+            state = replace(state, registered=tuple(spares))
         case _:
             pass
     if not isinstance(command, DirectoryCommand):

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from corfu.cluster.layout import Segment, overlap
 from corfu.types import Range
 
+from .closing import is_closed
 from .model import ProposeLayout, ProposeWithCopies, Rebuilt, ReplicaState
 
 
@@ -26,7 +27,10 @@ def copy_problems(state: ReplicaState, command: ProposeLayout) -> list[str]:
         segment = state.active.segment_of(copy.start)
         if (copy.unit, copy.incarnation) not in listed:
             found.append(f"{name} belongs to an incarnation that is not listed")
-        elif not copy.start < copy.end <= min(state.closed_until, segment.end or copy.end):
+        elif not (
+            copy.start < copy.end <= (segment.end or copy.end)
+            and is_closed(state, Range(copy.start, copy.end), copy.chains, copy.chain)
+        ):
             found.append(f"{name} is not a closed range of one segment")
         elif not (copy.chain < copy.chains == len(segment.chains) and segment.chains[copy.chain]):
             # Rule `lost-stays-lost`.

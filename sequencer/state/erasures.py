@@ -5,61 +5,30 @@ The commands tolerate being applied late or twice, since a repeated erasure remo
 
 from __future__ import annotations
 
-from msgspec import Struct
 from msgspec.structs import replace
 
 from corfu.formats import schema
-from corfu.messages import (
-    ARCHIVE_IS_OFF,
-    ERASURES_MAX,
-    ArchiveMember,
-    ArchivePlacement,
-    ErasedKey,
-    Erasure,
-    ErasureStatus,
-)
+from corfu.messages import ARCHIVE_IS_OFF, ERASURES_MAX, ErasedKey, Erasure, ErasureStatus
 from corfu.types import Offset
 
+from .departures import departed_archivers, forget_departures
 from .directory import STREAMS_REVISION, Directory, DirectoryCommand, Kind
 from .marks import ERASED_UNTIL, EVICT_UNTIL, mark_of, raise_mark
 
-_FINISHED, _DEPARTED = b"erasures", b"departed"
-
-_DEPARTED_KEPT = 100
-
-
-class _Departed(Struct, frozen=True):
-    members: tuple[ArchiveMember, ...] = ()
-
-
-def _departed(directory: Directory) -> tuple[ArchiveMember, ...]:
-    row = directory.get(Kind.ARCHIVE, _DEPARTED)
-    return () if row is None else schema.unpack(_Departed, row).members
-
-
-def record_departures(directory: Directory, old: ArchivePlacement, new: ArchivePlacement) -> None:
-    """Record the archivers that leave without being retired, until they return or are replaced."""
-    before = _departed(directory)
-    departed = tuple(
-        gone
-        for gone in (*before, *old.active)
-        if not any(gone.id == each.id or gone.address == each.address for each in new.members)
-    )
-    if departed != before:
-        directory.put(Kind.ARCHIVE, _DEPARTED, schema.pack(_Departed(departed[-_DEPARTED_KEPT:])))
+_FINISHED = b"erasures"
 
 
 def erasures_of(directory: Directory) -> ErasureStatus:
     """Return the unfinished erasures, and a summary of the others."""
     pending = tuple(schema.unpack(Erasure, row) for row in directory.entries(Kind.ERASURE).values())
     finished = directory.number(Kind.ARCHIVE, _FINISHED)
-    departed = tuple(each.address for each in _departed(directory))
+    departed = tuple(e.address for e in departed_archivers(directory) if not e.is_retiring)
     return ErasureStatus(pending, finished, mark_of(directory, ERASED_UNTIL), departed)
 
 
 def restore_erasures(directory: Directory, end: Offset) -> None:
     """Adapt the erasures to a new cluster, whose own records begin at `end`."""
-    directory.remove(Kind.ARCHIVE, _DEPARTED)
+    forget_departures(directory)
     for each in erasures_of(directory).pending:
         _store(directory, Erasure(each.key, min(each.until, end), min(each.tail, end)))
 

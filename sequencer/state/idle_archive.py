@@ -32,7 +32,10 @@ def idle_config_of(directory: Directory) -> ArchiveConfig | None:
 
 
 class OpenIdleArchive(OpenFeature, frozen=True):
-    """Command that replaces `OpenChains` in a new cluster, and also creates the idle archive."""
+    """Command that replaces `OpenChains` in a new cluster, and also creates the idle archive.
+
+    A leader of release 0.6 uses it only if another replica of the new cluster runs release 0.5.
+    """
 
     feature = ClusterFeature.RELEASE_0_5
 
@@ -42,6 +45,21 @@ class OpenIdleArchive(OpenFeature, frozen=True):
             directory.enable(ClusterFeature.ARCHIVE)
             directory.put(Kind.ARCHIVE, IDLE_CONFIG, schema.pack(DEFAULT_ARCHIVE))
             enable_placement(directory)
+        return super().apply(directory)
+
+
+class OpenNewCluster(OpenFeature, frozen=True):
+    """Command that enables the features of releases 0.5 and 0.6 in a new cluster, atomically."""
+
+    feature = ClusterFeature.RELEASE_0_6
+
+    has_idle_archive: bool
+
+    def apply(self, directory: Directory) -> str | None:
+        """Enable both features, and create the idle archive if that is wanted."""
+        if self.has_idle_archive:
+            OpenIdleArchive(OpenIdleArchive.feature.version).apply(directory)
+        directory.enable(ClusterFeature.RELEASE_0_5)
         return super().apply(directory)
 
 

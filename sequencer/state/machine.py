@@ -19,6 +19,7 @@ from corfu.cluster.retirement import retired_units, retirements
 from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.types import OFFSET_MAX, Epoch, Incarnation, Offset, Range, UnitId
 
+from .closing import is_closed, unclosed_chains, with_closed
 from .copies import copy_problems, with_copies
 from .goal_rules import GoalRules
 from .goal_rules import active_goals as active_goals
@@ -31,6 +32,7 @@ from .model import (
     AddGoal,
     AddReplica,
     ApplyResult,
+    CloseLiveChains,
     CloseUntil,
     DeclareLost,
     EndGoal,
@@ -56,7 +58,7 @@ from .model import (
 from .replication_factor import CopiesRules, lower_copies, next_min_replicas
 from .restriping import may_restripe
 from .retirement import RetirementRules, with_updated_retirements, writable_chain_count
-from .unsealed import units_to_seal
+from .unsealed import units_to_seal, unsealed_units
 
 # Layout succession: the rules for ProposeLayout and ActivateLayout.
 #
@@ -255,11 +257,11 @@ def activate(state: ReplicaState, command: ActivateLayout) -> tuple[ReplicaState
     sealed = {(unit.unit, unit.incarnation) for unit in command.sealed}
     # Every write passes through all units of its chain, so one sealed unit prevents writes of older
     # epochs from completing there. All units are sealed, so that each can serve the new epoch.
-    # Below closed_until nothing can change, and no seal is needed.
+    # At closed offsets nothing can change, and no seal is needed.
     down: frozenset[UnitId] = frozenset()
     if isinstance(command, ActivateLiveChains):
         down = frozenset(u.id for u in layout.units if (u.id, u.incarnation) not in sealed)
-    for unit in units_to_seal(layout, state.closed_until, down):
+    for unit in units_to_seal(state, layout, down):
         if (unit.id, unit.incarnation) not in sealed:
             return rejected(state, f"unit {unit.id} is not sealed")
     if not _first_window_allowed(layout, command.window_until):
@@ -290,9 +292,9 @@ def _activated(
             sealed_for.append(SealedFor(unit.id, unit.incarnation, epoch))
     no_bound = {*intent.abandoned, *intent.conflicted}
     left = tuple(
-        # Below closed_until, this unit holds the same values as the rest of its chain. Above, it
+        # At closed offsets, this unit holds the same values as the rest of its chain. Above, it
         # may hold values that lose. After a Conflict or an abandonment, none of its data counts.
-        LeftUnit(u.id, u.incarnation, None if u.id in no_bound else state.closed_until)
+        LeftUnit(u.id, u.incarnation, None if u.id in no_bound else state.closed_until_of(u.id))
         for u in state.active.units
         if (u.id, u.incarnation) not in listed
     )
@@ -669,8 +671,12 @@ def _close(state: ReplicaState, command: CloseUntil) -> tuple[ReplicaState, Appl
         return rejected(state, f"epoch {command.epoch} is not active")
     if command.until > state.reserved_until:
         return rejected(state, "offsets that were never granted cannot be closed")
-    until = max(state.closed_until, command.until)
-    return replace(state, closed_until=until), ACCEPTED
+    if not isinstance(command, CloseLiveChains):
+        return with_closed(state, command.until), ACCEPTED
+    unsealed, layout = unsealed_units(state), state.active
+    down = (chain for chain in unclosed_chains(state, layout) if unsealed & {*chain})
+    live = {unit.id for unit in layout.units}.difference(*down)
+    return with_closed(state, state.closed_until, dict.fromkeys(live, command.until)), ACCEPTED
 
 
 def _trim(state: ReplicaState, command: RaiseTrimMark) -> tuple[ReplicaState, ApplyResult]:
@@ -738,8 +744,9 @@ def _record_rebuilt(
     key = (command.unit, command.incarnation)
     if key not in {(u.id, u.incarnation) for u in state.active.units}:
         return rejected(state, "this incarnation is not in the active layout")
-    # Above closed_until the source chain can still change, so the copy may miss a value.
-    if not command.start < command.end <= state.closed_until:
+    # At open offsets the source chain can still change, so the copy may miss a value.
+    offsets = Range(command.start, command.end)
+    if offsets.start >= offsets.end or not is_closed(state, offsets, command.chains, command.chain):
         return rejected(state, "closed_until has not reached the segment's end")
     if not 0 <= command.chain < command.chains:
         return rejected(state, "there is no such chain")

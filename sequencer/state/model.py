@@ -9,7 +9,7 @@ import json
 import struct
 from collections.abc import Iterable
 from hashlib import blake2b
-from typing import Any, cast
+from typing import Any, ClassVar, cast
 
 import xxhash
 from msgspec import Struct
@@ -47,7 +47,7 @@ from .archive import (
     ReplaceManifest,
     RequestRun,
 )
-from .archive_placement import ReplacePlacement
+from .archive_placement import AcceptCopies, ReplacePlacement
 from .credentials import ChangeKeys
 from .deleted_streams import PurgeStreams, RenameDeleted
 from .directory import (
@@ -72,7 +72,7 @@ from .groups import (
 )
 from .guarded import AddGuarded, OpenGuarded
 from .history_bounds import RecordHistoryGap
-from .idle_archive import ActivateArchive, ConfigureIdleArchive, OpenIdleArchive
+from .idle_archive import ActivateArchive, ConfigureIdleArchive, OpenIdleArchive, OpenNewCluster
 from .mixed_writers import RecordPlainWriters
 from .policies import (
     AddGatewayStream,
@@ -86,6 +86,7 @@ from .removal import DeleteStreams, KeepStreams, OpenRemoval, StartRemoval
 from .retention import ChangeRetention, RecordTailSample
 from .table_trim import TrimStreams
 from .tenants import ChangeKeyRights, ChangeMark, OpenTenants
+from .wiped_servers import ForgetServers
 
 HISTORY_MAX = 64
 """Maximum number of past layouts that are kept."""
@@ -129,6 +130,13 @@ class Rebuilt(Struct, frozen=True):
     chain: int
 
 
+class ClosedFor(Struct, frozen=True):
+    """Every offset below `until` is decided in each chain that has a unit with this id."""
+
+    unit: UnitId
+    until: Offset
+
+
 class ReplicaState(Struct, frozen=True):
     """The state that all replicas agree on, apart from the directory.
 
@@ -156,7 +164,10 @@ class ReplicaState(Struct, frozen=True):
         goals: The operators' active goals, and those that ended most recently.
         drained: Units that must not be used, in any incarnation. A unit that has left returns
             automatically as a new incarnation, and must not be picked again.
+        closed_for: The units whose chains are closed beyond closed_until, while another is down.
     """
+
+    omits_empty_last_field: ClassVar[bool] = True
 
     cluster: ClusterId
     formatted: int
@@ -178,6 +189,15 @@ class ReplicaState(Struct, frozen=True):
     history: tuple[Layout, ...]
     goals: tuple[GoalRecord, ...]
     drained: tuple[UnitId, ...]
+    closed_for: tuple[ClosedFor, ...] = ()
+
+    def closed_until_of(self, *units: UnitId) -> Offset:
+        """Return the offset below which all chains of a unit, or the chain of `units`, are closed.
+
+        A unit joins a chain only for closed offsets or from T on, so the result stays true.
+        """
+        own = (each.until for each in self.closed_for if each.unit in units)
+        return max(own, default=self.closed_until)
 
     def digest(self) -> int:
         """Return the xxh3_64 hash of the canonical encoding. Equal states have equal digests."""
@@ -384,6 +404,13 @@ class CloseUntil(Struct, frozen=True):
     until: Offset
 
 
+class CloseLiveChains(CloseUntil, frozen=True):
+    """A `CloseUntil` for only those chains that `epoch` has sealed.
+
+    It needs `ClusterFeature.RELEASE_0_6`.
+    """
+
+
 class RaiseTrimMark(Struct, frozen=True):
     """Command that raises the trim mark to `mark`, but at most to closed_until."""
 
@@ -480,6 +507,12 @@ class OpenChains(OpenFeature, frozen=True):
     feature = ClusterFeature.RELEASE_0_5
 
 
+class OpenRelease06(OpenFeature, frozen=True):
+    """Command that enables `ClusterFeature.RELEASE_0_6` in an upgraded cluster."""
+
+    feature = ClusterFeature.RELEASE_0_6
+
+
 StateCommand = (
     Noop
     | ReserveOffsets
@@ -571,6 +604,11 @@ KINDS: dict[int, type[Command]] = {
     95: ExtendLetterHold,
     100: RecordPlainWriters,
     101: RecordHistoryGap,
+    102: OpenRelease06,
+    103: OpenNewCluster,
+    104: CloseLiveChains,
+    105: AcceptCopies,
+    106: ForgetServers,
     120: RenameDeleted,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}

@@ -7,8 +7,9 @@ still complete the writes of its old epoch. That is safe, because no other unit 
 from __future__ import annotations
 
 from corfu.cluster.layout import Layout, Unit
-from corfu.types import Offset, UnitId
+from corfu.types import UnitId
 
+from .closing import unclosed_chains
 from .model import ReplicaState
 
 
@@ -20,18 +21,16 @@ def units_of_down_chains(
     Without `includes_open`, the units of such a chain in the open segment are left out.
     """
     layout = state.active
-    chains = filter(unavailable.issuperset, layout.chains_from(state.closed_until))
+    chains = filter(unavailable.issuperset, unclosed_chains(state, layout))
     down = frozenset(id_ for chain in chains for id_ in chain)
     if includes_open:
         return down
     return down.difference(*filter(unavailable.issuperset, layout.open_segment.chains))
 
 
-def units_to_seal(
-    layout: Layout, closed_until: Offset, down: frozenset[UnitId]
-) -> tuple[Unit, ...]:
+def units_to_seal(state: ReplicaState, layout: Layout, down: frozenset[UnitId]) -> tuple[Unit, ...]:
     """Return the units whose seals the activation of a layout waits for."""
-    live = [chain for chain in layout.chains_from(closed_until) if not down.issuperset(chain)]
+    live = [chain for chain in unclosed_chains(state, layout) if not down.issuperset(chain)]
     ids = {id_ for chain in (*live, *layout.open_segment.chains) for id_ in chain}
     return tuple(unit for unit in layout.units if unit.id in ids)
 
@@ -42,5 +41,5 @@ def unsealed_units(state: ReplicaState) -> frozenset[UnitId]:
     # The epoch of a `LoseOffsets` seals nothing, so the newest seal counts.
     newest = max((each.epoch for each in state.sealed_for), default=0)
     sealed = {each.unit for each in state.sealed_for if each.epoch == newest}
-    needed = frozenset(id_ for chain in layout.chains_from(state.closed_until) for id_ in chain)
+    needed = frozenset(id_ for chain in unclosed_chains(state, layout) for id_ in chain)
     return needed.difference(sealed, *layout.open_segment.chains)

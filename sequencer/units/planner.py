@@ -562,8 +562,12 @@ def _plan_chains(state: ReplicaState, survey: UnitSurvey, leader: Leader) -> Pro
     abandoned = abandoned_units(state, survey.answering)
     below = _surviving_chains(state, survey)
     newest, opened, joined = planned_chains(state, survey)
-    # Rule `detached-once-closed`: above closed_until, the unit could keep a value that loses.
-    detaching = survey.leaving - {unit.id for unit in active.chain_units(state.closed_until)}
+    # Rule `detached-once-closed`: at an open offset, the unit could keep a value that loses.
+    detaching = frozenset(
+        id_
+        for id_ in survey.leaving
+        if not any(id_ in chain for chain in active.chains_from(state.closed_until_of(id_)))
+    )
     below = _excluding(below, detaching)
     spares = {unit.id: unit for unit in survey.spares if unit.id in joined}
     listed = {unit.id: unit for unit in active.units}
@@ -1082,13 +1086,11 @@ class Outage(Struct, frozen=True):
 NO_OUTAGE = Outage()
 
 
-def find_outage(layout: Layout, closed_until: Offset, is_dead: Callable[[Unit], bool]) -> Outage:
+def find_outage(layout: Layout, unclosed: list[Chain], is_dead: Callable[[Unit], bool]) -> Outage:
     """Return the current outage; `NO_OUTAGE` if every chain that can change has a live unit."""
-    units = layout.chain_units(closed_until)
-    dead = frozenset(unit.id for unit in units if is_dead(unit))
-    if not dead or not any(
-        chain and dead.issuperset(chain) for chain in layout.chains_from(closed_until)
-    ):
+    ids = {id_ for chain in unclosed for id_ in chain}
+    dead = frozenset(unit.id for unit in layout.units if unit.id in ids and is_dead(unit))
+    if not dead or not any(chain and dead.issuperset(chain) for chain in unclosed):
         return NO_OUTAGE
     chains = layout.open_segment.chains
     out = frozenset(number for number, chain in enumerate(chains) if not dead.isdisjoint(chain))

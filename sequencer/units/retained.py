@@ -18,7 +18,7 @@ from corfu.cluster.layout import Layout, Segment, Unit, overlap
 from corfu.cluster.maintenance import detached_units
 from corfu.sequencer.state.machine import join_ranges
 from corfu.sequencer.state.model import Rebuilt, ReplicaState
-from corfu.types import OFFSET_MAX, Epoch, Incarnation, Offset, Range, SyncMode
+from corfu.types import OFFSET_MAX, Epoch, Incarnation, Offset, Range, SyncMode, UnitId
 
 
 def served_ranges(layout: Layout, unit: Unit) -> list[Rebuilt]:
@@ -41,7 +41,7 @@ def final_ranges(
     is the most that any folder of this unit can have.
     """
     found: list[Rebuilt] = []
-    for before, after, closed_until in _ended_epochs(state):
+    for before, after, closed in _ended_epochs(state):
         then = next((each for each in before.units if each.id == unit.id), None)
         # Rule `retained-by-this-folder`.
         if then is None or (sealed is not None and sealed.get(then.incarnation, 0) < before.epoch):
@@ -50,34 +50,37 @@ def final_ranges(
         if before.sync is SyncMode.OS and served_ranges(after, then):
             continue
         # Rule `retained-below-closed`.
-        found += [
-            replace(held, incarnation=unit.incarnation, end=min(held.end, closed_until))
-            for held in served_ranges(before, then)
-            if held.start < closed_until
-        ]
+        for held in served_ranges(before, then):
+            chain = before.segment_of(held.start).chains[held.chain]
+            end = min(held.end, max(closed.get(id_, Offset(0)) for id_ in chain))
+            if held.start < end:
+                found.append(replace(held, incarnation=unit.incarnation, end=end))
     return joined(found)
 
 
-def _ended_epochs(state: ReplicaState) -> Iterator[tuple[Layout, Layout, Offset]]:
-    """Yield each past layout, its successor, and a lower bound of closed_until between them.
+def _ended_epochs(state: ReplicaState) -> Iterator[tuple[Layout, Layout, Mapping[UnitId, Offset]]]:
+    """Yield each past layout, its successor, and lower bounds of `closed_until_of` between them.
 
-    Layouts from before a forced recovery prove nothing.
+    A unit's bound proves nothing about other chains, because those may have been unsealed. Layouts
+    from before a forced recovery prove nothing at all.
     """
     bounds = {(gone.unit, gone.incarnation): gone.bound for gone in state.left}
-    closed_until = Offset(0)
+    closed: dict[UnitId, Offset] = {}
     for before, after in pairwise((*state.history, state.active)):
         if generation_of(before.epoch) != generation_of(state.active.epoch):
             continue
         left = {(unit.id, unit.incarnation) for unit in before.units}
         left -= {(unit.id, unit.incarnation) for unit in after.units}
-        known = [bounds.get(key) or closed_until for key in left]
-        known += [held.end for held in _detached_between(before, after)]
-        closed_until = max([closed_until, *(end for end in known if end <= state.closed_until)])
-        yield before, after, closed_until
+        known = [(key[0], bounds.get(key) or Offset(0)) for key in left]
+        known += [(held.unit, held.end) for held in _detached_between(before, after)]
+        for id_, end in known:
+            if closed.get(id_, 0) < end <= state.closed_until_of(id_):
+                closed[id_] = end
+        yield before, after, closed
 
 
 def _detached_between(before: Layout, after: Layout) -> list[Rebuilt]:
-    """Rule `detached-once-closed`: these ranges were all below closed_until."""
+    """Rule `detached-once-closed`: these ranges were all closed."""
     return [held for unit in detached_units(after) for held in served_ranges(before, unit)]
 
 
@@ -87,7 +90,7 @@ def ranges_at_detachment(state: ReplicaState, unit: Unit) -> list[Rebuilt]:
         held
         for held in _all_detachments(state.history, state.active)
         if (held.unit, held.incarnation) == (unit.id, unit.incarnation)
-        and held.end <= state.closed_until
+        and held.end <= state.closed_until_of(unit.id)
     ]
 
 

@@ -87,4 +87,4 @@ def may_release(state: ReplicaState, segment: Segment, kept: Chain, healthy: Set
     assert segment.end is not None
     if copies_change(state) is None:
         return True
-    return segment.end <= state.closed_until and all(id_ in healthy for id_ in kept)
+    return segment.end <= state.closed_until_of(*kept) and all(id_ in healthy for id_ in kept)

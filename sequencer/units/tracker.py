@@ -666,7 +666,8 @@ def probe_of(unit: Unit, state: ReplicaState, request: RequestId) -> Probe:
     # Rule `unsealed-keeps-window`: with an older layout, the unit would accept fills of new offsets
     # that belong to another chain.
     is_sealed = state.sealed_epoch(unit.id, unit.incarnation) == state.active.epoch
-    marks = state.trim_mark, state.closed_until, state.reserved_until if is_sealed else Offset(0)
+    window_end = state.reserved_until if is_sealed else Offset(0)
+    marks = state.trim_mark, state.closed_until_of(unit.id), window_end
     if generation := generation_of(state.last_epoch):
         return GenerationProbe(request, unit.id, unit.incarnation, *marks, generation)
     return Probe(request, unit.id, unit.incarnation, *marks)

@@ -175,8 +175,8 @@ BUGS = (
                 Reconfigurator,
                 "_seal_chains",
                 (
-                    "units_to_seal(layout, self._context.state.closed_until, down)",
-                    "planted(units_to_seal(layout, self._context.state.closed_until, down)[:1])",
+                    "units_to_seal(self._context.state, layout, down)",
+                    "planted(units_to_seal(self._context.state, layout, down)[:1])",
                 ),
             ),
         ),

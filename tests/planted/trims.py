@@ -41,8 +41,8 @@ BUGS = (
                 OffsetCloser,
                 "_close",
                 (
-                    "await asyncio.gather(*fills)",
-                    "planted()\n    for fill in fills:\n        fill.close()",
+                    "(self._fill(part) for part in parts if part.start < part.end)",
+                    "planted(())",
                 ),
             ),
         ),

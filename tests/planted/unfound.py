@@ -60,7 +60,7 @@ UNFOUND = (
                 Reconfigurator,
                 "_seal_chains",
                 (
-                    "units = units_to_seal(layout, self._context.state.closed_until, down)",
+                    "units = units_to_seal(self._context.state, layout, down)",
                     "units = planted(())",
                 ),
             ),
@@ -85,8 +85,8 @@ UNFOUND = (
                 Rebuilder,
                 "_copy",
                 (
-                    "if context.state.closed_until < end:",
-                    "if planted.when(context.state.closed_until < end) and False:",
+                    "if context.state.closed_until_of(*read_from) < end:",
+                    "if planted.when(context.state.closed_until_of(*read_from) < end) and False:",
                 ),
             ),
             edit(

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from corfu.cluster.generations import generation_of
 from corfu.cluster.goals import GoalStatus
 from corfu.cluster.layout import Leader, Replica, Segment, merged
+from corfu.sequencer.state.closing import open_ranges, with_closed
 from corfu.sequencer.state.machine import join_ranges
 from corfu.sequencer.state.membership import REMOVED_MAX
 from corfu.sequencer.state.model import LeftUnit, ReplicaState, SealedFor, past_layouts
@@ -30,6 +31,7 @@ class ClusterView:
         members: The units of that layout that have answered, and have lost nothing.
         spares: The other units that take part.
         missing: The units of the layout that take no part.
+        closed_until: The highest offset below which any chain is known to be closed.
     """
 
     def __init__(self, state: ReplicaState, reached: Sequence[ReachedUnit]) -> None:
@@ -98,7 +100,6 @@ class ClusterView:
             intent=None,
             last_epoch=epoch,
             reserved_until=tail,
-            closed_until=self.closed_until,
             trim_mark=mark,
             lost=join_ranges([Range(max(start, mark), end) for start, end in lost if end > mark]),
             sealed_for=tuple(SealedFor(unit.id, unit.incarnation, epoch) for unit in units),
@@ -113,6 +114,10 @@ class ClusterView:
             history=past_layouts(state) if layout.epoch == state.active.epoch else (),
             goals=tuple(each for each in state.goals if each.status is not GoalStatus.ACTIVE),
         )
+        # A unit knows only how far its own chains are closed (rule `live-chains-close`).
+        new = with_closed(new, mark, {each.unit: each.closed_until for each in self._reports})
+        # All chains are closed up to the first offset at which any of them is open.
+        new = with_closed(new, min([self.closed_until, *(each.start for each in open_ranges(new))]))
         # Replicas with different values here neither follow nor catch up from each other.
         return replace(new, formatted=new.digest())
 
@@ -146,6 +151,6 @@ class ClusterView:
             was_listed = report.layout is not None and any(map(spare.is_unit, report.layout.units))
             if was_listed and state.left_unit(report.unit, report.incarnation) is None:
                 is_known = any(map(spare.is_unit, state.active.units))
-                bound = state.closed_until if is_known else Offset(0)
+                bound = state.closed_until_of(report.unit) if is_known else Offset(0)
                 left.append(LeftUnit(report.unit, report.incarnation, bound))
         return tuple(left)

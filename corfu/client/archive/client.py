@@ -3,8 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
-from contextlib import suppress
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import TypeVar
 
 from msgspec.structs import replace
@@ -16,6 +16,7 @@ from corfu.errors import ArchiveFileError, UnavailableError, UsageError
 from corfu.formats.archive_results import ArchiveProblem, ArchiveResult, ArchiveUsage
 from corfu.messages import (
     ARCHIVE_IS_OFF,
+    REQUIRED_COPIES_COUNTER,
     STATES_PER_MESSAGE_MAX,
     AbandonArchiveFile,
     AgesAre,
@@ -24,12 +25,16 @@ from corfu.messages import (
     ArchiverInfo,
     ArchiveRun,
     ArchiveStatus,
+    ChooseArchiveCopies,
+    CountsAre,
     CreateGatewayStream,
+    DeclareWiped,
     Erasure,
     ErasureStatus,
     GetAges,
     GetArchive,
     GetArchiveUsage,
+    GetCounts,
     GetStreamStates,
     Message,
     Retention,
@@ -54,7 +59,7 @@ from corfu.messages.overloads import (
 )
 from corfu.ports import DeniedError, UnansweredError
 from corfu.refusals import ArchiveOffError
-from corfu.types import Address, Offset, RequestId, StreamId
+from corfu.types import Address, Offset, RequestId, StreamId, UnitId
 
 _SURVEY_S = 0.3
 """Time for a replica to say whether the archive is on."""
@@ -260,6 +265,28 @@ class ArchiveClient:
         await self._directory.expect(ArchiveIs, message, deadline, "configure the archive", 5.0)
         return await self.report(deadline)
 
+    async def required_copies(self, deadline: float) -> int:
+        """Return the leader's `REQUIRED_COPIES_COUNTER`; 0 in a cluster that lacks it."""
+        # Every replica reports its counters, so first find the leader.
+        await self.report(deadline)
+        message = GetCounts(self._endpoint.new_request())
+        reply = await self._directory.expect(CountsAre, message, deadline, "get the counters")
+        return sum(each.value for each in reply.counts if each.name == REQUIRED_COPIES_COUNTER)
+
+    async def choose_copies(self, copies: int, deadline: float) -> None:
+        """Accept this number of copies. A cluster that requires none has nothing to store."""
+        if await self.required_copies(deadline) not in (0, copies):
+            message = ChooseArchiveCopies(self._endpoint.new_request(), copies)
+            await self.expect_report(message, deadline, "choose the archive's copies")
+
+    async def declare_wiped(
+        self, units: Sequence[UnitId], archivers: Sequence[Address], deadline: float
+    ) -> None:
+        """Have the cluster remember wiped servers, if it has the features of release 0.6."""
+        if await self.required_copies(deadline):
+            message = DeclareWiped(self._endpoint.new_request(), tuple(units), tuple(archivers))
+            await self.expect_report(message, deadline, "declare servers wiped")
+
     async def request_run(
         self, deadline: float, *, purges: bool = False, stream: StreamId | None = None
     ) -> ArchiveRun:
@@ -447,6 +474,15 @@ class ArchiveClient:
     def prefer_archive_below(self, offset: Offset) -> None:
         """Stop reading the archived offsets below `offset` from the units."""
         self._cluster.archived_until = max(self._cluster.archived_until, offset)
+
+    @contextmanager
+    def restoring_preference(self) -> Iterator[None]:
+        """Undo the calls of `prefer_archive_below` when a block ends."""
+        before = self._cluster.archived_until
+        try:
+            yield
+        finally:
+            self._cluster.archived_until = before
 
     def is_topic(self, stream: StreamId) -> bool:
         """Return True if a stream, whose id was looked up, is that of a Kafka topic."""

@@ -22,7 +22,7 @@ from corfu.messages import (
 )
 from corfu.messages.overloads import ConfirmFilesDeleted, PurgeJournal
 from corfu.ports import UnansweredError, ask_or_none
-from corfu.types import Address, Incarnation, Offset, RequestId, StreamId
+from corfu.types import Address, Incarnation, Offset, RequestId, StreamId, UnitId
 
 _POLL_S = 0.25
 _UNIT_BUDGET_S, _ARCHIVER_BUDGET_S = 1.0, 10.0
@@ -87,16 +87,32 @@ class ErasureClient:
         if keys or before.finished:
             await self._wait_until_erased(lambda each: each.key in keys)
             await self.purge(wiped)
+        else:
+            await self._declare_wiped(wiped)
 
     async def purge(self, wiped: Collection[str] = ()) -> None:
         """Return once no folder has what finished erasures removed (`purge-asks-every-folder`).
 
-        `wiped` has the ids of units and the addresses of archivers that need not answer.
+        `wiped` has the ids of units and the addresses of archivers that need not answer. A
+        cluster with the features of release 0.6 remembers them for later purges.
         """
         with _unfinished("readers no longer get the records, but files may still hold them"):
             number = (await self._archive.status(self._deadline())).number
             await self._purge_units(wiped)
             await self._purge_archivers(number, wiped)
+        await self._declare_wiped(wiped)
+
+    async def _declare_wiped(self, wiped: Collection[str]) -> None:
+        if not wiped:
+            return
+        placement = (await self._archive.report_members(self._deadline())).members.placement
+        members = (each.address for each in placement.members) if placement else ()
+        departed = (await self._archive.erasures(self._deadline())).departed_archivers
+        archivers = [address for address in (*members, *departed) if str(address) in wiped]
+        status = await self._leader_status()
+        known = (*status.gone, *(each.unit for each in status.units))
+        units = [UnitId(id_) for id_ in known if str(id_) in wiped]
+        await self._archive.declare_wiped(units, archivers, self._deadline())
 
     async def _tail(self) -> Offset:
         return (await self._cluster.confirmed_tail(self._deadline())).tail

@@ -150,6 +150,10 @@ async def set_retiring(
         return new, min(least, len(new.active)) if force else least
 
     await _update(log, timeout_s, change)
+    if force and not undo:
+        placement = (await _report(log, timeout_s)).members.placement
+        if placement is not None and placement.owner_count < placement.copies:
+            await log.archive.choose_copies(placement.owner_count, log.endpoint.now() + timeout_s)
 
 
 async def stores_files(log: LogClient, timeout_s: float) -> bool:

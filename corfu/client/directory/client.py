@@ -242,10 +242,11 @@ class DirectoryClient:
             doing = f"shape stream {part[0].name!r}"
             self._apply_shapes(await self.expect(ShapesAre, message, deadline, doing))
 
-    async def enable_features(self, deadline: float) -> None:
-        """Have the leader enable all features of its release, and wait until it has."""
+    async def enable_features(self, deadline: float) -> int:
+        """Have the leader enable all features of its release, and return their version."""
         message = EnableFeatures(self._cluster.endpoint.new_request())
-        await self.expect(DirectoryIs, message, deadline, "enable the new features")
+        reply = await self.expect(DirectoryIs, message, deadline, "enable the new features")
+        return reply.version
 
     async def open_removal(self, deadline: float) -> None:
         """Enable `remove_streams`. Streams that were created before that are never removed."""

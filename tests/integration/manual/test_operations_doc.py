@@ -49,7 +49,7 @@ def test_commands_to_start_by_hand_give_a_cluster(tmp_path: Path) -> None:
     try:
         _run(start, tmp_path, host)
         pids = [int(path.read_text()) for path in tmp_path.glob("*.pid")]
-        assert len(pids) == 7
+        assert len(pids) == 10
         healthy_status(cluster)
         assert corfu("append", cluster=cluster, stdin=b"one\n").returncode == 0
         assert corfu("read", cluster=cluster).stdout == b"one\n"

@@ -58,6 +58,14 @@ CLIENTS |= dict.fromkeys(RELEASES, "pipeline")
 """The sources of every release, and the program of rollout_client.py that each runs."""
 
 
+def old_argv(program):
+    """Return a server's command without the setting that release 0.5 lacks."""
+    if program.role != "sequencer":
+        return program.argv
+    at = program.argv.index("accept_few_archivers=true")
+    return program.argv[: at - 1] + program.argv[at + 1 :]
+
+
 @contextlib.asynccontextmanager
 async def old_cluster(folder, old):
     """Run all kinds of server with the old version. Yield the cluster and its new programs."""
@@ -67,7 +75,7 @@ async def old_cluster(folder, old):
         add_servers(cluster, PROTOCOLS, archive=True)
         new = sorted(cluster.programs(), key=lambda each: ORDER.index(each.role))
         prefix = "env", f"PYTHONPATH={old['PYTHONPATH']}", "PYTHONSAFEPATH=1"
-        programs = [replace(each, argv=(*prefix, *each.argv)) for each in cluster.programs()]
+        programs = [replace(each, argv=(*prefix, *old_argv(each))) for each in cluster.programs()]
         cluster.programs = lambda: programs
         try:
             await cluster.start()

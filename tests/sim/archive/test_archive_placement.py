@@ -320,3 +320,38 @@ async def test_archiver_without_a_zone_is_in_that_of_the_units_on_its_machine(sc
     await start_placement(log := await scenario.archive_on(), 10)
     await asyncio.sleep(3)
     assert [each.zone for each in (await wait_until_placed(log, 10)).members] == ["z0"]
+
+
+@pytest.mark.more
+@pytest.mark.rule("one-number-of-copies")
+@placed_test(units_per_chain=3, accept_few_archivers=False)
+async def test_one_archiver_gets_no_last_copy_until_an_operator_accepts_that(scenario):
+    log = await scenario.archive_on()
+    last = (await write(scenario, log, 2))[-1].position.offset
+    await asyncio.sleep(10)
+    status = await log.archive.status(scenario.deadline())
+    assert status.trim_mark == 0 < last < status.archived
+    (problem,) = (await health_of(scenario, log)).problems
+    assert "corfu archive rebalance --copies 1" in problem
+    await log.archive.choose_copies(1, scenario.deadline())
+    assert await log.archive.wait_for(lambda s: s.trim_mark > last, scenario.deadline(10))
+    assert not (await health_of(scenario, log)).problems
+
+
+@pytest.mark.more
+@pytest.mark.rule("gone-stays-gone")
+@placed_test(archivers=3, units_per_chain=2)
+async def test_retired_archiver_that_starts_again_much_later_gets_no_file(scenario):
+    log, _ = await placed_archive(scenario, 6)
+    retired = scenario.archivers[2]
+    await retire_archivers(log, [retired.address], 10)
+    retired.kill()
+    await asyncio.sleep(GRACE_S + 12)
+    placement = (await log.archive.report_members(scenario.deadline())).members.placement
+    assert len(placement.members) == 2
+    retired.start()
+    await asyncio.sleep(5)
+    await write(scenario, log, 6)
+    await scenario.run_archive(log)
+    first, second, third = shares(scenario)
+    assert (first, third) == (second, set())

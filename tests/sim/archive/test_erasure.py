@@ -182,7 +182,11 @@ async def test_purge_fails_while_a_server_with_the_value_is_down(scenario, absen
         await log.stream("a").erase_key("ann", purge=True, timeout=25)
     assert (await data_of(log, "a"), holders(scenario)) == ([b"kept"], {host.name})
     await purge(log, "1" if absent == "unit" else str(host.address))
+    if absent != "archiver":
+        await purge(log)
+    # If the folder does exist, its server is asked again once it has returned.
     host.start()
+    await asyncio.sleep(2)
     await purge(log)
     assert not holders(scenario)
 
@@ -289,3 +293,17 @@ def test_simulator_finds_a_faulty_erasure(monkeypatch, owner, name, bug, rule):
     monkeypatch.setattr(owner, name, bug)
     with pytest.raises(AssertionError, match=f"{rule}: "):
         passing_run(0, options)
+
+
+@more
+@pytest.mark.rule("gone-stays-gone")
+@archive_test(units_per_chain=2, spares=1)
+async def test_unit_that_was_declared_wiped_is_not_awaited_by_later_purges(scenario):
+    log = await scenario.archive_on()
+    await write_both(log)
+    scenario.units[0].kill()
+    await asyncio.sleep(30)
+    with pytest.raises(UnavailableError, match="--wiped"):
+        await log.stream("a").erase_key("ann", purge=True, timeout=25)
+    await purge(log, "1")
+    await log.stream("a").erase_key("bob", purge=True, timeout=25)

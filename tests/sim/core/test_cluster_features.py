@@ -10,6 +10,7 @@ from corfu.cluster.features import NEWEST_VERSION, OLDEST_VERSION, ClusterFeatur
 from corfu.cluster.goals import Goal, GoalKind
 from corfu.cluster.version_skew import VERSION_REPLY_S, is_old_replica, is_old_unit, skew_text
 from corfu.core.effects import Send
+from corfu.errors import UnavailableError
 from corfu.messages import (
     FEATURE_FAN_OUT,
     Accept,
@@ -27,6 +28,7 @@ from corfu.messages import (
 )
 from corfu.sequencer.handlers.features import INITIAL_FEATURES
 from corfu.sequencer.paxos.storage import FORMAT_VERSION_MAX, IDENTITY_NAME
+from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units.unit import StorageUnit
 from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.cli.clients.goal_client import set_goal
@@ -149,9 +151,25 @@ async def test_upgraded_cluster_gets_every_feature_but_no_archive_without_a_sile
     for host in world.replicas[:2]:
         host.start()
     await log.table("users").put("ada", "1")
-    await log.directory.enable_features(world.within())
     assert has_all_features(world.leader)
     assert not world.leader.process.core.directory.has_policies
+
+
+@pytest.mark.rule("old-versions-stay-out")
+@cluster_test(sequencer=SequencerSettings(enable_all_features=False))
+async def test_features_of_this_release_are_enabled_only_once_every_replica_has_them(world):
+    directory, follower = await world.directory(), world.follower
+    report_version(follower, OLDEST_VERSION)
+    with pytest.raises(UnavailableError, match=f"first upgrade replica . at {follower.address}"):
+        await directory.enable_features(world.within(3))
+    follower.kill()
+    with pytest.raises(UnavailableError, match="every replica must run"):
+        await directory.enable_features(world.within(5))
+    assert world.leader.disk.read(IDENTITY_NAME, 8, 1)[0] == FORMAT_VERSION_MAX - 1
+    follower.start()
+    await directory.enable_features(world.within())
+    await asyncio.sleep(2)
+    assert world.agreed().is_enabled(ClusterFeature.RELEASE_0_6)
 
 
 @pytest.mark.more
@@ -208,9 +226,9 @@ async def test_old_replica_that_missed_the_enabling_cannot_catch_up(world, monke
 @cluster_test()
 async def test_replica_is_admitted_only_with_every_enabled_feature(world):
     cluster = (await world.directory())._cluster
-    goal = replacement(world, OLDEST_VERSION - 1)
+    goal = replacement(world, NEWEST_VERSION - 1)
     assert "upgrade it first" in (await set_goal(cluster, goal, 8.0)).reason
-    report_version(world.joining[-1], OLDEST_VERSION)
+    report_version(world.joining[-1], NEWEST_VERSION)
     assert (await set_goal(cluster, goal, 8.0)).accepted
 
 

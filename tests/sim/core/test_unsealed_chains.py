@@ -8,6 +8,7 @@ from corfu.cluster.goals import Goal, GoalKind
 from corfu.errors import AppendError, UnavailableError
 from corfu.health.summary import down_chains
 from corfu.messages import Fill, Refused
+from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.unsealed import unsealed_units
 from corfu.storage_units.handlers import control
 from corfu.tools.cli.clients.admin_client import AdminClient
@@ -202,8 +203,7 @@ async def test_abandonment_loses_no_offset_of_later_epochs(world):
     log = await without_second_chain(world)
     first = await log.append(b"x")
     last = await log.append(b"y")
-    goal = Goal(GoalId(world.entropy(16)), GoalKind.ABANDON_CHAIN, (3, 4), None, 0)
-    assert (await set_goal(log.directory._cluster, goal, 8.0)).accepted
+    await abandon(world, log, 3, 4)
     await until(lambda: state(world).closed_until > last.offset, 5)
     assert await records(log, first) == [b"x", b"y"]
 
@@ -263,3 +263,75 @@ async def test_unit_at_the_address_of_a_dead_one_does_not_answer_for_its_chain(w
     dead.start()
     await until(lambda: not unsealed_units(state(world)), 10)
     assert await records(stream) == [*BEFORE, b"x"]
+
+
+async def with_entries_of_the_outage(world):
+    """Return a log, and the position of the first of five entries that only chain 1 has."""
+    log = await without_second_chain(world)
+    first, *_ = [await log.append(b"x") for _ in range(5)]
+    await asyncio.sleep(3)
+    return log, first
+
+
+async def abandon(world, log, *units):
+    goal = Goal(GoalId(world.entropy(16)), GoalKind.ABANDON_CHAIN, units, None, 0)
+    assert (await set_goal(log.directory._cluster, goal, 8.0)).accepted
+
+
+@pytest.mark.rule("live-chains-close")
+@pytest.mark.parametrize("is_announced", [False, True])
+@cluster_test(**TWO_CHAINS)
+async def test_unit_that_restarts_during_the_outage_keeps_its_copies(world, is_announced):
+    log, first = await with_entries_of_the_outage(world)
+    restarted, other = world.units[:2]
+    if is_announced:
+        await restarted.stop()
+    restarted.kill()
+    await asyncio.sleep(4)
+    restarted.start()
+    await log.append(b"y", timeout=10)
+    await until(lambda: {*map(len, state(world).active.chains_from(first.offset))} == {2}, 40)
+    other.kill()
+    await asyncio.sleep(3)
+    assert await records(log, first) == [b"x"] * 5 + [b"y"]
+
+
+@pytest.mark.more
+@pytest.mark.rule("live-chains-close")
+@cluster_test(**TWO_CHAINS, spares=1)
+async def test_live_chain_is_rebuilt_during_the_outage_and_survives_the_abandonment(world):
+    log, first = await with_entries_of_the_outage(world)
+    world.units[0].kill()
+    await until(lambda: state(world).active.segment_of(first.offset).chains == ((2, 5),), 60)
+    at_unit = world.units[1].process.core.store.unit_state
+    assert at_unit.closed_until > first.offset > state(world).closed_until
+    world.units[1].kill()
+    await abandon(world, log, 3, 4)
+    await until(lambda: state(world).closed_until > first.offset + 4, 20)
+    assert not state(world).closed_for
+    assert await records(log, first) == [b"x"] * 5
+
+
+@pytest.mark.more
+@pytest.mark.rule("live-chains-close", "last-copy-serves")
+@cluster_test(**TWO_CHAINS)
+async def test_last_copy_of_the_closed_offsets_serves_them_and_blocks_no_epoch(world):
+    log, first = await with_entries_of_the_outage(world)
+    for host in world.units[:2]:
+        host.kill()
+        await asyncio.sleep(4)
+    for host in [world.units[0], *world.units[2:]]:
+        host.start()
+    await log.append(b"y", timeout=20)
+    await asyncio.sleep(3)
+    assert (await anext(aiter(log.scan(first, timeout=2)))).data == b"x"
+
+
+@pytest.mark.more
+@cluster_test(**TWO_CHAINS, sequencer=SequencerSettings(enable_all_features=False))
+async def test_live_chain_is_closed_only_after_the_upgrade(world):
+    log, first = await with_entries_of_the_outage(world)
+    assert not state(world).closed_for
+    await log.directory.enable_features(world.within())
+    await until(lambda: state(world).closed_until_of(1) > first.offset + 4, 10)
+    await assert_recovers(world, log, [b"x"] * 5)

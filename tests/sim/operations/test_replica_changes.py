@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from corfu.archiver.stores.settings import ArchiverSettings
 from corfu.cluster.features import OLDEST_VERSION
 from corfu.cluster.goals import Goal, GoalKind, GoalStatus
-from corfu.messages import Accepted, Chosen, Heartbeat
+from corfu.messages import Accepted, Chosen, FindStreams, Heartbeat, NotLeader
 from corfu.runtime.known_replicas import REPLICAS_NAME, read_replicas
 from corfu.sequencer.paxos import storage
 from corfu.sequencer.paxos.storage import read_snapshot
@@ -271,6 +271,35 @@ async def test_folder_from_before_the_additions_never_votes_in_the_grown_cluster
     await asyncio.sleep(2)
     assert len(first.process.core.state.replicas) == 1
     assert any("this folder predates" in line for line in first.log)
+
+
+@pytest.mark.rule("no-second-cluster")
+@pytest.mark.parametrize("folder", ["old", "blank"])
+def test_first_replica_with_an_outdated_folder_assigns_no_stream_id(folder):
+    async def test_body(world):
+        first = world.replica(1)
+        await world.prepare()
+        first.kill()
+        folders["old"] = copy.deepcopy(first.disk)
+        first.start()
+        await world.reach(world.addition(), world.addition())
+        log = await world.log()
+        await log.stream("orders").append(b"order")
+        for id_ in world.members:
+            world.replica(id_).kill()
+        first.disk = folders[folder]
+        first.start()
+        # The simulator's checks would take its own decisions for those of the cluster.
+        first.process.core._learner.watch = None
+        for _ in range(50):
+            await asyncio.sleep(0.1)
+            request = FindStreams(log.endpoint.new_request(), ("payments",), create=True)
+            assert isinstance(await log.endpoint.ask(first.address, request, 1), NotLeader)
+        assert first.process.core.leads
+
+    world = Scenario(replicas=1)
+    folders = {"blank": copy.deepcopy(world.replicas[0].disk)}
+    world.play(test_body)
 
 
 @scenario_test()

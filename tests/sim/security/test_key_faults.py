@@ -24,6 +24,7 @@ def test_draw_covers_every_initial_state_and_step_and_leaves_other_seeds_unchang
     for seed, options in enumerate(drawn):
         has_extras = options.large_writers or options.machines or options.unit.parallel_bytes_min
         has_extras = has_extras or options.idle_archive or not options.sequencer.enable_all_features
+        has_extras = has_extras or not options.accept_few_archivers
         if not has_extras and set(MAINTENANCE_KINDS).isdisjoint(options.kinds):
             assert (options == draw_without_keys(seed)) == (options.keys == "off")
 

@@ -15,6 +15,7 @@ from corfu.text.display import retention_text, size_text
 from corfu.tools.cli.common.common_options import request_deadline
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import warn
+from corfu.tools.cli.common.tables import counted
 from corfu.types import StreamId
 
 PAUSED = "retention and compaction are paused: resume them with corfu archive on"
@@ -71,6 +72,31 @@ async def read_state(log: LogClient, name: str) -> StreamState:
     await log.archive.planned_status(request_deadline(log))
     (id_,) = await log.directory.stream_ids([name], request_deadline(log), create=False)
     return await log.archive.state_of(id_, request_deadline(log))
+
+
+async def warn_of_few_copies(log: LogClient) -> None:
+    """Warn before a command that makes the units evict records to too few archivers."""
+    required = await log.archive.required_copies(request_deadline(log))
+    if required < 2 or not log.archive.archivers:
+        return
+    config = (await log.archive.planned_status(request_deadline(log))).config
+    placement = (await log.archive.report_members(request_deadline(log))).members.placement
+    # An archiver that is only restarting still counts.
+    running = max(config.copies, len(log.archive.archivers))
+    if not config.store and (count := len(placement.active) if placement else running) < required:
+        warn(
+            "deletions move the earlier records of all streams to the archive, where "
+            f"{few_copies_text(count, required)}"
+        )
+
+
+def few_copies_text(copies: int, required: int) -> str:
+    """Describe an archive with too few archivers, and the remedies."""
+    return (
+        f"archived records have only {copies} of the {required} copies that the chains keep: start "
+        f"{counted(required - copies, 'more archiver')} with corfu archive start, or accept that "
+        f"with corfu archive rebalance --copies {copies}"
+    )
 
 
 async def measure(

@@ -23,6 +23,7 @@ from corfu.tools.cli.common.common_options import (
     dry_run_option,
     request_deadline,
 )
+from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import require_role
 from corfu.tools.cli.common.runner import run
 from corfu.tools.cli.common.tables import plain_table, short, table_console
@@ -196,8 +197,7 @@ Examples:
   corfu sequencer upgrade
 
 Run this command after you have upgraded all replicas, and while all of them run. It enables the
-features that would prevent a downgrade, and cannot be undone. This release adds no such feature,
-and its leader enables all others by itself, so the command only confirms that.
+features that would prevent a downgrade, and cannot be undone. A new cluster already has them.
 
 See docs/operate/upgrades.md.
 """,
@@ -206,6 +206,7 @@ See docs/operate/upgrades.md.
 def upgrade(opts: CommonOptions) -> None:
     """Enable the features of this release after upgrading all replicas."""
     require_role(Role.ADMIN, "enabling features")
-    opts.run(lambda log: log.directory.enable_features(request_deadline(log)))
+    if opts.run(lambda log: log.directory.enable_features(request_deadline(log))) < NEWEST_VERSION:
+        raise CommandError("the leader runs an earlier release: first upgrade it", Status.NO)
     text = f"the features of version {NEWEST_VERSION} are enabled"
     opts.report({"feature_version": NEWEST_VERSION}, text)

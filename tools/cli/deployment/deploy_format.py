@@ -16,6 +16,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from pathlib import Path
 
+from corfu.cluster.layout import Replica
 from corfu.messages import StatusIs
 from corfu.ports import DeniedError
 from corfu.runtime.disk import FileDisk
@@ -24,10 +25,11 @@ from corfu.runtime.portability import sync_file, sync_folder
 from corfu.runtime.server_command import ExitError
 from corfu.runtime.serving import LOCK_NAME, formatting, locked
 from corfu.sequencer.paxos import storage as replica_storage
-from corfu.sequencer.process import format_joining, format_replica
+from corfu.sequencer.process import format_joining, format_replacement, format_replica
 from corfu.sequencer.server import fetch_state
 from corfu.sequencer.settings import SequencerSettings
-from corfu.sequencer.state.model import Bootstrap
+from corfu.sequencer.state.directory import Directory
+from corfu.sequencer.state.model import Bootstrap, ReplicaState
 from corfu.storage_units.process import format_unit
 from corfu.storage_units.settings import JOURNAL_MB_DEFAULT, UnitSettings
 from corfu.storage_units.storage import identity as unit_identity
@@ -36,7 +38,7 @@ from corfu.tools.cli.clients.admin_client import with_any_key
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import STATUS_TIMEOUT_S, own_key, warn
 from corfu.tools.cli.common.runner import run
-from corfu.types import Address, Incarnation, ReplicaId, UnitId
+from corfu.types import Address, Incarnation, ReplicaId, Slot, UnitId
 
 from .deploy_restore import RestoreSource, restore_with
 
@@ -182,13 +184,18 @@ def _format_replica(
     required: bool,
 ) -> FormatResult:
     statuses = _ask_all_replicas(bootstrap, replicas)
-    role = "a founding member"
+    role, current = "a founding member", None
     if empty is EmptyFolder.LOST_DISK or _has_started(statuses):
-        _require_majority(bootstrap, id_, statuses)
+        members = _require_majority(bootstrap, id_, statuses)
         role = "which votes only after it has caught up, because the cluster is already running"
         source = None
+        if {each.id for each in members} != {each.id for each in bootstrap.replicas}:
+            # With the bootstrap's members, it could form a majority that excludes the current ones.
+            current = _current_state(bootstrap, id_, members)
     with _empty_disk(folder) as disk:
-        if source is not None:
+        if current is not None:
+            format_replacement(disk, id_, *current, SequencerSettings(), required=required)
+        elif source is not None:
             archive = source.store, source.archivers
             restore_with(
                 source,
@@ -209,6 +216,22 @@ def _format_replica(
             )
     text = f"formatted {folder}: replica {id_} of cluster {bootstrap.cluster.hex()}, {role}"
     return FormatResult(done=True, spare=None, text=text)
+
+
+def _current_state(
+    bootstrap: Bootstrap, id_: ReplicaId, members: Sequence[Replica]
+) -> tuple[Slot, ReplicaState, Directory]:
+    """Fetch the state of the other members, which must still include the replica `id_`."""
+    others = tuple(each.address for each in members if each.id != id_)
+    try:
+        slot, state, directory = fetch_state(others, find_cluster_keys(warn=warn))
+    except ExitError as error:
+        text = f"replica {id_} cannot get the state of the other replicas: {error}"
+        raise CommandError(text, Status.UNAVAILABLE) from error
+    ids = {each.id for each in state.replicas}
+    if state.cluster != bootstrap.cluster or ids != {each.id for each in members}:
+        raise CommandError("the replicas are changing: try again", Status.UNAVAILABLE)
+    return slot, state, directory
 
 
 def _format_joining(
@@ -284,8 +307,10 @@ def _format_unit(
     return FormatResult(done=True, spare=first is None, text=text)
 
 
-def _require_majority(bootstrap: Bootstrap, id_: ReplicaId, statuses: Sequence[StatusIs]) -> None:
-    """Raise CommandError unless a majority of the other current replicas respond and vote.
+def _require_majority(
+    bootstrap: Bootstrap, id_: ReplicaId, statuses: Sequence[StatusIs]
+) -> tuple[Replica, ...]:
+    """Return the current replicas. Raise CommandError unless most others respond and vote.
 
     Without this check, two empty replicas of three could elect a leader and start the log again.
     """
@@ -315,6 +340,7 @@ def _require_majority(bootstrap: Bootstrap, id_: ReplicaId, statuses: Sequence[S
             "If this cluster has never run, generate it again with corfu deploy init",
             Status.UNAVAILABLE,
         )
+    return members
 
 
 def _check_identity(bootstrap: Bootstrap, id_: int, folder: Path, *, is_replica: bool) -> None:

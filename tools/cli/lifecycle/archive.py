@@ -10,7 +10,7 @@ from corfu.client.directory.client import checked_name
 from corfu.client.log_client import LogClient
 from corfu.keys import Role
 from corfu.messages import ARCHIVERS_MAX, ArchiveStatus
-from corfu.tools.cli.clients.stream_policy import PAUSED, read_state
+from corfu.tools.cli.clients.stream_policy import PAUSED, read_state, warn_of_few_copies
 from corfu.tools.cli.common.aliases import AliasedGroup
 from corfu.tools.cli.common.common_options import (
     CommonOptions,
@@ -101,7 +101,8 @@ option keeps its value, and retention and compaction resume if a restore has pau
     "--copies",
     type=click.IntRange(1, ARCHIVERS_MAX),
     metavar="N",
-    help="Expect N archivers to be running, and keep at least N copies of each file.  "
+    help="Expect N archivers to be running, and keep at least N copies of each file. A number "
+    "below the copies of a chain accepts that archived records have fewer.  "
     "[default: the number that is running now; up to 3 in the folders of a new cluster]",
 )
 @click.option(
@@ -130,6 +131,8 @@ def on(
         confirm_or_fail(question, "the archive is unchanged")
     if not opts.dry_run:
         opts.run(lambda log: apply_plan(log, plan, opts.timeout))
+    if copies and not opts.dry_run:
+        opts.run(lambda log: log.archive.choose_copies(copies, request_deadline(log)))
     if opts.as_json:
         was_on = plan.old is not None and plan.old.revision > 0
         report = {"dry_run": opts.dry_run, "was_on": was_on, **config_json(plan.new)}
@@ -202,6 +205,8 @@ async def _run(log: LogClient, purge: str | None, wiped: tuple[str, ...]) -> Arc
     stream = None
     if purge is not None and purge != _EVERY_STREAM:
         stream = (await read_state(log, checked_name(purge))).stream
+    if purge is not None:
+        await warn_of_few_copies(log)
     request = await log.archive.request_run(
         request_deadline(log), purges=purge is not None, stream=stream
     )

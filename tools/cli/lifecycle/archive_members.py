@@ -56,7 +56,8 @@ after Ctrl-C, the files still move.
     "--copies",
     type=click.IntRange(1, ARCHIVERS_MAX),
     metavar="N",
-    help="Keep N copies of each file, or as many as the chains have if that is more.  "
+    help="Keep N copies of each file, or as many as the chains have if that is more and the "
+    "archivers suffice. The status then accepts N copies.  "
     "[default: unchanged; at the first rebalance, as many as the chains have]",
 )
 @yes_option
@@ -68,11 +69,13 @@ def rebalance(copies: int | None, opts: CommonOptions) -> None:
         raise CommandError(_NO_FILES, Status.NO)
     old, wanted = reply.members.placement, max(copies or 1, reply.members.chain_copies)
     if copies and copies < wanted:
-        warn(f"the chains have {wanted} copies, so the archive keeps as many")
+        warn(f"the chains have {wanted} copies, so the archive keeps as many if it can")
     if opts.must_confirm and (old is None or (copies and wanted < old.copies)):
         question = f"Keep each file on only {counted(wanted, 'archiver')}?"
         confirm_or_fail(question, "the archive is unchanged")
     opts.run(lambda log: start_placement(log, opts.timeout, copies))
+    if copies:
+        opts.run(lambda log: log.archive.choose_copies(copies, request_deadline(log)))
     with _progress() as show:
         new = opts.run(lambda log: wait_until_placed(log, opts.timeout, show))
     if new.owner_count < new.copies:

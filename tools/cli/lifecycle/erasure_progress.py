@@ -22,7 +22,7 @@ wiped_option = click.option(
     multiple=True,
     metavar="SERVER",
     help="With --purge, skip an absent server whose folder you have wiped: a unit's id, or an "
-    "archiver's address. Repeatable.",
+    "archiver's address. Later purges skip it too. Repeatable.",
 )
 
 

@@ -18,6 +18,7 @@ from corfu.client.log_client import LogClient
 from corfu.gateway.core.catalog_entries import Interface
 from corfu.gateway.core.stream_registry import StreamRegistry
 from corfu.messages import (
+    KEEP_FOREVER,
     AgesAre,
     ArchiveStatus,
     GetAges,
@@ -38,6 +39,7 @@ from corfu.tools.cli.clients.stream_policy import (
     read_state,
     read_states,
     topic_policies,
+    warn_of_few_copies,
 )
 from corfu.tools.cli.common.common_options import CommonOptions, request_deadline
 from corfu.tools.cli.common.failure import CommandError, Status
@@ -173,6 +175,8 @@ def change_stream(name: str, policy: StreamPolicy | None, opts: CommonOptions) -
         old = await read_state(log, checked_name(name))
         if policy is None:
             return await plan_stream(log, name, old, *await _without_own_policy(log, name, old))
+        if policy != KEEP_FOREVER:
+            await warn_of_few_copies(log)
         return await plan_stream(log, name, old, PolicyOwner.ADMIN, policy)
 
     plan = opts.run(make_plan)
@@ -279,6 +283,8 @@ class LogPlan:
 async def plan_log(log: LogClient, trial: Retention | None) -> LogPlan:
     """Measure what the log's retention, or else `trial`, deletes from the archive."""
     report = await log.directory.retention(request_deadline(log), trial)
+    if trial is not None and trial.trims:
+        await warn_of_few_copies(log)
     holds = await read_trim_holds(log, request_deadline(log))
     states, usage = await read_states(log), await measure(log, retention=trial)
     own = {

@@ -514,7 +514,8 @@ def open_cluster(
     except BaseException:
         lock.close()
         raise
-    return LocalCluster(folder, shape, lock, settings)
+    # All its servers share one disk, so further archivers would protect nothing.
+    return LocalCluster(folder, shape, lock, ("accept_few_archivers=true", *settings))
 
 
 def _require_new(folder: Path, known: Shape | None) -> None:

@@ -13,6 +13,7 @@ from corfu.formats.archived_entry import Row, decode_rows
 from corfu.health.summary import Health, lost_texts
 from corfu.messages import (
     EVERY_START,
+    REQUIRED_COPIES_COUNTER,
     UNKNOWN_STREAM,
     ArchiveIs,
     ArchiveMember,
@@ -32,7 +33,7 @@ from corfu.ports import UnansweredError
 from corfu.text.display import duration_text, size_text
 from corfu.text.escaping import escape_name
 from corfu.tools.cli.clients.admin_client import SERVER_TIMEOUT_S, AdminClient, Counts, leader_with
-from corfu.tools.cli.clients.stream_policy import PAUSED
+from corfu.tools.cli.clients.stream_policy import PAUSED, few_copies_text
 from corfu.tools.cli.common.tables import counted, offset_range_text
 from corfu.types import OFFSET_MAX, Address, Offset, Range, RequestId, StreamId
 
@@ -66,6 +67,7 @@ class ArchiveReport:
         loss: What the archive has recorded as lost. None if no archiver was asked, or has replied.
         members: The placement of files, and the archivers' reports.
         kafka_warning: Names the archived records that Kafka's consumers may miss, if there are any.
+        required_copies: See `REQUIRED_COPIES_COUNTER`.
     """
 
     status: ArchiveStatus
@@ -73,6 +75,7 @@ class ArchiveReport:
     loss: ArchiveLoss | None = None
     members: ArchiveMembership = field(default_factory=ArchiveMembership)
     kafka_warning: str | None = None
+    required_copies: int = 0
 
     @property
     def copies(self) -> int | None:
@@ -89,6 +92,15 @@ class ArchiveReport:
         """The copies that each file should have with the present archivers."""
         placement = self.members.placement
         return max(self.status.config.copies, 0 if placement is None else placement.owner_count)
+
+    @property
+    def folder_copies(self) -> int | None:
+        """The copies that the archivers' folders can keep; None for an object store."""
+        if self.status.config.store:
+            return None
+        if self.members.placement is None:
+            return max(self.copies_wanted, len(self.archivers or ()))
+        return self.copies_wanted
 
     @property
     def down(self) -> list[ArchiveMember]:
@@ -180,7 +192,13 @@ async def read_archive(client: AdminClient, health: Health, counts: Counts) -> A
         return None
     archivers = reply.archivers if asked == leader else None
     warning = await _kafka_warning(client, asked, reply.status)
-    return ArchiveReport(reply.status, archivers, members=reply.members, kafka_warning=warning)
+    return ArchiveReport(
+        reply.status,
+        archivers,
+        members=reply.members,
+        kafka_warning=warning,
+        required_copies=counts[asked].get(REQUIRED_COPIES_COUNTER, 0),
+    )
 
 
 async def _kafka_warning(client: AdminClient, leader: Address, status: ArchiveStatus) -> str | None:
@@ -375,11 +393,9 @@ def _lost_texts(health: Health, archive: ArchiveReport) -> tuple[str, ...]:
 
 
 def placement_remarks(archive: ArchiveReport) -> Iterator[str]:
-    """Yield a remark if the archive has too few archivers for the chains' number of copies."""
-    promised, count = archive.members.chain_copies, archive.copies_wanted
-    if archive.members.placement is None:
-        count = max(count, len(archive.archivers or ()))
-    if not archive.status.config.store and count < promised:
+    """Yield a remark if the archive has fewer copies than the chains, and that is accepted."""
+    promised, count = archive.members.chain_copies, archive.folder_copies
+    if count is not None and archive.required_copies <= count < promised:
         yield (
             f"archived records have only {count} of the {promised} copies that the chains keep: "
             f"start {counted(promised - count, 'more archiver')} with corfu archive start"
@@ -387,7 +403,10 @@ def placement_remarks(archive: ArchiveReport) -> Iterator[str]:
 
 
 def placement_problems(archive: ArchiveReport) -> Iterator[str]:
-    """Yield a problem for each member that is down."""
+    """Yield a problem if there are too few archivers, and one for each member that is down."""
+    count, required = archive.folder_copies, archive.required_copies
+    if count is not None and count < required:
+        yield f"the units evict only what they must, because {few_copies_text(count, required)}"
     for each in archive.down:
         yield (
             f"archiver {each.address} is down, so its files lack a copy, and the units evict only "
@@ -422,6 +441,11 @@ def _problems(archive: ArchiveReport) -> Iterator[str]:
         )
 
 
+_EVICTION_WAITS = (
+    ". Eviction waits until they are back, cut again, or given up with corfu archive abandon"
+)
+
+
 def _incomplete_text(archive: ArchiveReport, archiver: ArchiverInfo) -> str:
     if not archiver.missing_files:
         return f"archiver {archiver.address} has not loaded the current manifest: wait"
@@ -429,10 +453,12 @@ def _incomplete_text(archive: ArchiveReport, archiver: ArchiverInfo) -> str:
     if archive.status.config.store:
         return (
             f"archiver {archiver.address} finds {files} missing or damaged in the store: its log "
-            "names them"
+            f"names them{_EVICTION_WAITS}"
         )
     has_source = archive.copies if archive.members.placement is None else not archiver.problem
-    remedy = "wait while it copies them" if has_source else "start an archiver that has them"
+    remedy = f"start an archiver that has them{_EVICTION_WAITS}"
+    if has_source:
+        remedy = "wait while it copies them"
     return f"archiver {archiver.address} lacks {files} of the archive: {remedy}"
 
 

@@ -19,7 +19,7 @@ from corfu.types import Address
 from corfu.version import UNKNOWN_VERSION, VERSION_COUNTER_PREFIX, is_too_old
 
 _UPGRADE_NOTE = (
-    "features such as failover while a chain is down are off: once all replicas run this version, "
+    "features such as repairs while a chain is down are off: once all replicas run this version, "
     "run `corfu sequencer upgrade`"
 )
 

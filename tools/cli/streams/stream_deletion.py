@@ -16,7 +16,12 @@ from corfu.keys import Role
 from corfu.messages import KEEP_FOREVER, PolicyOwner, StreamState
 from corfu.places import trim_end
 from corfu.text.display import size_text
-from corfu.tools.cli.clients.stream_policy import StreamBytes, measure, read_state
+from corfu.tools.cli.clients.stream_policy import (
+    StreamBytes,
+    measure,
+    read_state,
+    warn_of_few_copies,
+)
 from corfu.tools.cli.common.arguments import OFFSET, OffsetCommand
 from corfu.tools.cli.common.common_options import CommonOptions, change_options, request_deadline
 from corfu.tools.cli.common.options import require_role, warn
@@ -138,6 +143,7 @@ async def _plan(log: LogClient, name: str, offset: Offset | None) -> _Deletion:
     start = max(before, tail if offset is None else trim_end(offset, status.log_start, tail))
     for warning in await deletion_warnings(log, name, start, hides=offset is None):
         warn(warning)
+    await warn_of_few_copies(log)
     # Without a policy, the measurement counts only what this deletion removes.
     trial = replace(state, owner=PolicyOwner.ADMIN, policy=KEEP_FOREVER, start=start)
     size = StreamBytes.of(await measure(log, trial), state.stream)

@@ -13,7 +13,7 @@ from corfu.errors import ConflictError, LostError, MissingCodecError
 from corfu.keys import Role
 from corfu.messages import ERASURES_MAX, GuardedKind
 from corfu.text.display import counted
-from corfu.tools.cli.clients.stream_policy import read_state
+from corfu.tools.cli.clients.stream_policy import read_state, warn_of_few_copies
 from corfu.tools.cli.common.common_options import CommonOptions, change_options, request_deadline
 from corfu.tools.cli.common.options import require_role
 from corfu.tools.cli.common.prompts import confirm_or_fail
@@ -82,6 +82,7 @@ def erase(
 async def _count_present(log: LogClient, name: str, keys: list[bytes]) -> int:
     """Return how many keys have a readable record, which reveals a mistyped key."""
     await read_state(log, name)
+    await warn_of_few_copies(log)
     found = 0
     for key in keys:
         # The archivers may be able to decode what this client cannot.

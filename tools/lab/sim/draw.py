@@ -119,6 +119,9 @@ UPGRADED_SHARE = 0.3
 IDLE_ARCHIVE_SHARE = 0.8
 """Fraction of the other seeds that start with an idle archive, as a default cluster does."""
 
+REQUIRED_COPIES_SHARE = 0.5
+"""Fraction of the seeds in which the archive needs as many copies as a chain has."""
+
 KEYS_SHARES = (0.55, 0.1, 0.1, 0.25)
 """Fraction of the seeds for each value of `KEYS`."""
 
@@ -129,9 +132,12 @@ def draw(seed: int) -> Options:
     options = _with_mixed_forwarding(seed, _with_machines(seed, draw_without_keys(seed)))
     if generator("first use", seed).random() < UPGRADED_SHARE:
         sequencer = structs.replace(options.sequencer, enable_all_features=False)
-        options = replace(options, sequencer=sequencer)
+        upgrades = generator("upgrade", seed).random() < 0.5
+        options = replace(options, sequencer=sequencer, upgrades=upgrades)
     elif generator("idle archive", seed).random() < IDLE_ARCHIVE_SHARE:
         options = replace(options, idle_archive=True)
+    if generator("few archivers", seed).random() < REQUIRED_COPIES_SHARE:
+        options = replace(options, accept_few_archivers=False)
     if generator("planned", seed).random() < MAINTENANCE_SHARE:
         options = with_maintenance(options, seed)
     return _with_large(seed, options if keys == "off" else with_keys(options, seed, keys))

@@ -443,6 +443,12 @@ class Options:
     idle_archive: bool = False
     """Replaces that setting of `sequencer`. The archive is then activated during the faults."""
 
+    upgrades: bool = False
+    """Whether the features of this release are enabled during the faults."""
+
+    accept_few_archivers: bool = True
+    """Replaces that setting of `sequencer`."""
+
     archive_late: bool = False
     """Whether the archive is turned on during the faults, instead of before them."""
 

@@ -52,6 +52,7 @@ from corfu.tools.lab.sim.operators.key_operator import KeyOperator
 from corfu.tools.lab.sim.operators.operator import Operator
 from corfu.tools.lab.sim.operators.replica_changes import FAULTS_S_PER_COUNT, ReplicaChanges
 from corfu.tools.lab.sim.operators.retirement import RETIREMENT_FAULTS_S, RetirementOperator
+from corfu.tools.lab.sim.operators.upgrade import begin_upgrade
 from corfu.tools.lab.workload.final_log import FinalLogError, compare_units, read_final_log
 from corfu.tools.lab.workload.recorder import Recorder
 from corfu.tools.lab.workload.records import create_streams
@@ -213,6 +214,7 @@ async def _run(
         operator.begin()
     replica_changes = ReplicaChanges(world)
     replica_changes.begin()
+    begin_upgrade(world)
     copies = CopiesOperator(world) if options.copies_changes else None
     if keys is not None:
         keys.begin()

@@ -14,7 +14,6 @@ from dataclasses import dataclass, field
 from functools import partial
 from types import ModuleType
 
-from msgspec import structs
 from msgspec.structs import replace
 
 from corfu.archiver.process import ArchiverProcess
@@ -466,7 +465,9 @@ class World:
     def _sequencer_settings(self) -> SequencerSettings:
         options = self.options
         return replace(
-            structs.replace(options.sequencer, idle_archive=options.idle_archive),
+            options.sequencer,
+            idle_archive=options.idle_archive,
+            accept_few_archivers=options.accept_few_archivers,
             journal=JournalSettings(file_bytes=options.replica_journal_bytes),
             link=self.link_settings(),
             window_offsets_min=options.window_offsets_min,

@@ -33,7 +33,7 @@ THIRD = tuple(map(UnitId, (5, 6)))
 
 def outage(dead: set[int], closed_until: int, *segments: Segment) -> Outage:
     layout = make_layout(segments=segments)
-    return find_outage(layout, Offset(closed_until), lambda unit: unit.id in dead)
+    return find_outage(layout, layout.chains_from(closed_until), lambda unit: unit.id in dead)
 
 
 def test_chain_without_any_unit_takes_no_appends() -> None:

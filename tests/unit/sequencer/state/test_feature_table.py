@@ -5,7 +5,7 @@ import pytest
 from corfu.cluster.features import NEWEST_VERSION, ClusterFeature
 from corfu.sequencer.paxos.storage import identity_version
 from corfu.sequencer.state.directory import Directory, OpenDirectory, required_version
-from corfu.sequencer.state.idle_archive import OpenIdleArchive
+from corfu.sequencer.state.idle_archive import OpenIdleArchive, OpenNewCluster
 from corfu.sequencer.state.model import KINDS, enabling_command
 
 RELEASED_VERSION = 10
@@ -32,8 +32,8 @@ def test_commands_added_after_the_last_release_have_a_feature():
 
 def test_every_enabling_command_is_in_the_table_once():
     kinds = [kind for kind, command in KINDS.items() if issubclass(command, OpenDirectory)]
-    # A new cluster applies this variant instead of the last feature's command.
-    kinds = [kind for kind in kinds if KINDS[kind] is not OpenIdleArchive]
+    # A new cluster applies one of these variants instead of the last features' commands.
+    kinds = [kind for kind in kinds if KINDS[kind] not in (OpenIdleArchive, OpenNewCluster)]
     assert sorted(each.command for each in ClusterFeature) == sorted(kinds)
 
 

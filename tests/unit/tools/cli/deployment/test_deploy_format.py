@@ -11,12 +11,15 @@ from click.testing import CliRunner
 from msgspec import structs
 
 from corfu.ports import DeniedError
-from corfu.sequencer.state.model import encode_bootstrap
+from corfu.sequencer.paxos.storage import read_snapshot
+from corfu.sequencer.state.directory import Directory
+from corfu.sequencer.state.model import encode_bootstrap, first_state
 from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.cli.deployment import deploy_format
 from corfu.tools.cli.deployment.deploy import format_
 from corfu.tools.cli.local.formatting import new_bootstrap, write_first_keys
 from corfu.types import Address, SyncMode
+from tests.integration.releases import disk_of
 
 
 class Cluster:
@@ -103,6 +106,19 @@ def test_lost_replica_is_formatted_only_while_a_majority_of_the_others_vote(clus
     assert not (tmp_path / "sequencer-1").exists()
     cluster.run_replicas(3)
     assert cluster.format("sequencer-1", "--replace")["formatted"]
+
+
+@pytest.mark.rule("no-second-cluster")
+def test_only_founder_of_a_grown_cluster_starts_from_the_current_members(cluster, monkeypatch):
+    founded = Cluster(cluster.folder, replicas=1)
+    members = (*founded.bootstrap.replicas, *cluster.bootstrap.replicas[1:])
+    founded.run_replicas(2, 3, replicas=members)
+    state = structs.replace(first_state(founded.bootstrap.layout()), replicas=members)
+    monkeypatch.setattr(deploy_format, "_ask_replicas", lambda *_: founded.statuses)
+    monkeypatch.setattr(deploy_format, "fetch_state", lambda *_: (9, state, Directory()))
+    assert founded.format("sequencer-1", "--replace")["formatted"]
+    slot, stored = read_snapshot(disk_of(cluster.folder / "sequencer-1"))
+    assert (slot, stored.replicas) == (9, members)
 
 
 def test_replaced_or_only_replica_is_never_formatted_again(cluster):

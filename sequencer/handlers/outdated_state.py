@@ -1,0 +1,47 @@
+"""Keeps a blank or restored replica from acting as a second cluster (rule `no-second-cluster`).
+
+No I/O. Paxos cannot detect a lost folder if no other replica has to vote: the only member of an old
+state elects itself, and so do two replicas of three that were both formatted again. The units can,
+because they know a later epoch, and refuse to be sealed by such a leader.
+"""
+
+from __future__ import annotations
+
+from corfu.messages import DeclareLoss, Message, SetGoal
+from corfu.sequencer.units.tracker import UnitTracker, known_units
+from corfu.types import Address
+
+from .context import Handler, HandlerContext
+
+_REMEDIES = (SetGoal, DeclareLoss)
+"""The requests that a leader may need before it can create an epoch."""
+
+
+class OutdatedStateGuard:
+    """Redirects the requests to a leader whose state may be an old copy."""
+
+    def __init__(self, core: HandlerContext, tracker: UnitTracker) -> None:
+        self._core = core
+        self._tracker = tracker
+
+    def guarding(self, handle: Handler) -> Handler:
+        """Return a handler that a leader calls only if its state is known to be current."""
+
+        def check_and_handle(message: Message, sender: Address, now: float) -> None:
+            if self._core.leads and not self._may_serve(message):
+                self._core.not_leader(message.request, sender)
+            else:
+                handle(message, sender, now)
+
+        return check_and_handle
+
+    def _may_serve(self, message: Message) -> bool:
+        state = self._core.state
+        if state.active.leader.ballot == self._core.ballot:
+            # The units have accepted this term's seals.
+            return True
+        replies = filter(None, map(self._tracker.last_reply, known_units(state)))
+        if any(reply.probed.epoch > state.last_epoch for reply in replies):
+            return False
+        has_other_voters = len(state.replicas) > 1 and state.active.epoch > 0
+        return has_other_voters or isinstance(message, _REMEDIES)

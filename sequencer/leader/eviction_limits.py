@@ -1,0 +1,66 @@
+"""How far the archivers' reports allow the units to evict. No I/O."""
+
+from __future__ import annotations
+
+from collections import Counter
+from collections.abc import Sequence
+
+from corfu.messages import ArchiveMembership, ArchiverInfo
+from corfu.types import OFFSET_MAX, Incarnation, Offset
+
+_NOTHING = Offset(0)
+
+
+def replicated_until(
+    membership: ArchiveMembership, archivers: Sequence[ArchiverInfo], required_copies: int
+) -> Offset:
+    """Return the offset up to which the folders have all their copies of the units' entries.
+
+    Rules `evict-when-replicated` and `one-number-of-copies`.
+    """
+    placement = membership.placement
+    if len(archivers if placement is None else placement.active) < required_copies:
+        return _NOTHING
+    return OFFSET_MAX if placement is None else min(_of_members(membership), default=OFFSET_MAX)
+
+
+def intact_until(
+    membership: ArchiveMembership,
+    archivers: Sequence[ArchiverInfo],
+    manifest_number: int,
+    *,
+    is_shared: bool,
+) -> Offset:
+    """Return the offset up to which a running archiver has each file (rule `evict-only-intact`)."""
+    # After a folder is replaced, the last report of its predecessor is still listed for a while.
+    addresses = Counter(each.address for each in archivers)
+    current = [each for each in archivers if addresses[each.address] == 1]
+    if (placement := membership.placement) is not None:
+        marks = sorted(_of_members(membership, {each.id for each in current}))
+        # A file lacks a copy only if all its owners are incomplete.
+        return marks[placement.owner_count - 1] if marks else _NOTHING
+
+    def mark_of(archiver: ArchiverInfo) -> Offset:
+        # An archiver of release 0.5 reports an offset only if the files are placed.
+        if not archiver.missing_files and archiver.manifest == manifest_number:
+            return OFFSET_MAX
+        report = membership.report_of(archiver.id)
+        return _NOTHING if report is None else report.complete_until
+
+    # In a shared store, a file that one archiver finds missing is missing for all.
+    lacking = [mark_of(each) for each in current if is_shared and each.missing_files]
+    return min([max(map(mark_of, current), default=_NOTHING), *lacking])
+
+
+def _of_members(
+    membership: ArchiveMembership, trusted: set[Incarnation] | None = None
+) -> list[Offset]:
+    """Return the offset up to which each active member has its files under this placement."""
+    placement, marks = membership.placement, []
+    assert placement is not None
+    for member in placement.active:
+        is_trusted = trusted is None or member.id in trusted
+        report = membership.report_of(member.id) if is_trusted else None
+        is_current = report is not None and report.revision == placement.revision
+        marks.append(report.complete_until if report and is_current else _NOTHING)
+    return marks
