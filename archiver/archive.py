@@ -21,7 +21,7 @@ from corfu.archiver.files.file_readers import BackgroundReader, QueryReader
 from corfu.archiver.files.file_tree import FileTree
 from corfu.archiver.files.follower import StateFollower, request_deadline
 from corfu.archiver.files.key_indexes import KeyIndexCache, KeyIndexReader
-from corfu.archiver.files.manifest import digest_in, number_in
+from corfu.archiver.files.manifest import digest_in, is_placeholder, number_in
 from corfu.archiver.files.placement import FilePlacement
 from corfu.archiver.files.stream_index import Indexer
 from corfu.archiver.files.view import ArchiveView
@@ -39,6 +39,7 @@ from corfu.archiver.worker.maintenance_tasks import MaintenanceTasks
 from corfu.archiver.worker.native_offsets import partition_ends
 from corfu.archiver.worker.publisher import OutdatedError, Publisher
 from corfu.archiver.worker.reader_holds import ReaderHolds
+from corfu.archiver.worker.recut import Recutter
 from corfu.archiver.worker.scheduler import TaskScheduler
 from corfu.archiver.worker.task_runner import TaskRunner
 from corfu.client.directory.deleted_streams import REMOVAL_DELAY_S, remove_deleted_streams
@@ -73,8 +74,11 @@ from .rebuild_handler import ManifestRebuildHandler
 _PLANNING_S = 20e-6
 """The pause between maintenance passes for each stream of each file. It bounds their CPU time."""
 
-_LISTING_S = 600.0
-"""How often the store is listed, to find garbage that was written late."""
+_LISTING_S_MIN, _LISTING_S_MAX = 45.0, 600.0
+"""How often the store is listed, to find files that have vanished and garbage written late."""
+
+_LISTING_SHARE = 0.05
+"""Within those bounds, listings take at most this fraction of the time."""
 
 _FAILURES = StoreError, UnavailableError, ConflictError
 
@@ -120,13 +124,15 @@ class Archive:
         self._scheduler = TaskScheduler(
             log, self.tasks, self.publisher, self._task_peers, problems.warn
         )
+        self._recutter = Recutter(
+            log, codec, follower, background, self.publisher, self.tasks.checkpoints, settings
+        )
         self._own = own
         self._rebuilds = ManifestRebuildHandler(log, follower, copies)
         self.is_worker = False
         self.handover = FileHandover(copies, log.endpoint.now, problems.warn)
-        self.complete_until: Offset | None = None
-        """See `ArchiverReport`. It is None until the files are compared with a new placement."""
-        self._listed_at = log.endpoint.now()
+        self._is_compared = False
+        self._list_at: float | None = None
         follower.load_manifest = copies.load_manifest
         follower.on_change = self._on_change
         self._on_change()
@@ -135,9 +141,19 @@ class Archive:
         follower, local = self._follower, self.copies.local
         if follower.placement != local.placement.state:
             local.set_placement(FilePlacement(follower.placement))
-            self.complete_until = None
+            self._is_compared = False
         if follower.latest is not None:
             local.follow(follower.latest)
+
+    @property
+    def complete_until(self) -> Offset | None:
+        """See `ArchiverReport`. It is None until the files are compared with a new placement."""
+        view, missing = self._follower.latest, self.copies.local.missing
+        if view is None or not self._is_compared:
+            return None
+        start, end = view.status.trim_mark, view.manifest.end
+        files = view.manifest.files.overlapping(start, end) if missing else ()
+        return min((file.start for file in files if file.name in missing), default=end)
 
     # Queries.
 
@@ -253,22 +269,38 @@ class Archive:
         await self._repeat("files", step)
 
     async def _keep_files(self, view: ArchiveView, is_current: Callable[[], bool]) -> None:
-        if self.is_worker or not self.copies.is_shared:
-            if (now := self._log.endpoint.now()) - self._listed_at >= _LISTING_S:
-                await self.copies.list_files()
-                self._listed_at = now
-                await self.copies.restore_pages(view)
-            await self.copies.delete_garbage(view)
-        self._measure_completeness()
+        copies, now = self.copies, self._log.endpoint.now()
+        maintains_store = self.is_worker or not copies.is_shared
+        if self._list_at is None or (maintains_store and now >= self._list_at):
+            await copies.list_files()
+            pause_s = (self._log.endpoint.now() - now) / _LISTING_SHARE
+            self._list_at = now + min(max(pause_s, _LISTING_S_MIN), _LISTING_S_MAX)
+            await copies.restore_pages(view)
+        if maintains_store:
+            await copies.delete_garbage(view)
+        self._is_compared = True
         await self.handover.step()
-        await self.copies.repair(is_current)
+        try:
+            await copies.repair(is_current)
+        except StoreError:
+            if not await self._recut():
+                raise
 
-    def _measure_completeness(self) -> None:
-        view, missing = self._follower.latest, self.copies.local.missing
-        assert view is not None
-        start, end = view.status.trim_mark, view.manifest.end
-        files = view.manifest.files.overlapping(start, end) if missing else ()
-        self.complete_until = min((f.start for f in files if f.name in missing), default=end)
+    async def _recut(self) -> bool:
+        """Write a lost file again from the units. Return False if there is none that can be."""
+        copies = self.copies
+        lost = {
+            name
+            for name, file in copies.local.missing.items()
+            # All archivers lack a placeholder, and one is enough to replace it.
+            if name in copies.without_source and (self.is_worker or not is_placeholder(file))
+        }
+        if not lost or (offsets := await self._recutter.step(lost)) is None:
+            return False
+        if offsets.start < offsets.end:
+            last = offsets.end - 1
+            self._problems.warn(f"offsets {offsets.start} to {last} had no file: cut again")
+        return True
 
     async def read_outlines(self) -> None:
         """Read the outlines that the manifest lacks before queries need them, until cancelled."""

@@ -203,6 +203,9 @@ class ArchiverProcess:
         if self.archive is not None:
             local = self.archive.copies.local
             number, missing, stored = local.number, len(local.missing), local.stored_bytes
+            if self.archive.copies.is_shared and self.archive.complete_until is None:
+                # Files in a shared store count as present until a listing has missed them.
+                number = 0
         return ArchiverInfo(
             self.identity.id, self.address, self._version, number, missing, stored,
             self._disk.free_bytes(), self._problems.current,
@@ -212,10 +215,10 @@ class ArchiverProcess:
         settings = self._settings
         location = self.identity.id, settings.zone, settings.machine or self.address.host
         archive, placement = self.archive, self._follower.placement
-        if archive is None or placement is None or archive.complete_until is None:
+        if archive is None or (complete_until := archive.complete_until) is None:
             return ArchiverReport(*location)
-        surplus = archive.handover.files_left
-        return ArchiverReport(*location, placement.revision, surplus, archive.complete_until)
+        revision = 0 if placement is None else placement.revision
+        return ArchiverReport(*location, revision, archive.handover.files_left, complete_until)
 
     def _counts(self) -> dict[str, int]:
         archive = self.archive

@@ -33,16 +33,19 @@ from corfu.archiver.files.manifest import (
     digest_in,
     files_digest,
     number_in,
+    placeholder,
 )
 from corfu.archiver.files.manifest_loader import read_manifest
 from corfu.archiver.files.starts_file import decode_starts, starts_name
 from corfu.archiver.files.view import ArchiveView
 from corfu.archiver.stores.store import BadFileError
+from corfu.archiver.worker.recut import is_on_units
 from corfu.archiver.worker.rewriter import loss_file
 from corfu.client.archive.client import NO_ARCHIVER
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError, UsageError
-from corfu.messages import ArchiveStatus, PolicyOwner, StoredFile
+from corfu.formats.labels import NO_STREAM
+from corfu.messages import UNKNOWN_STREAM, ArchiveStatus, PolicyOwner, StoredFile
 from corfu.types import ClusterId, Offset, Range, StreamId
 
 
@@ -65,10 +68,11 @@ class RebuildPlan(Struct, frozen=True, kw_only=True):
         manifest: The manifest. It is new if its number is above that of the status.
         original: The content of the lost manifest, if a backup or an archiver's memory has it.
         copied: The pages and data files that are copied from the backup.
-        missing: The data files of the original manifest that no source has.
+        missing: The data files of the original manifest that no source has, nor the units.
         unlisted: The archivers' data files that a new manifest omits, and that are then deleted.
         is_verified: Whether the manifest is known to list exactly the files of the lost one.
-        lost: The offsets that are marked as lost, because files may be missing there.
+        lost: The evicted offsets that are marked as lost, because files may be missing there.
+        recut: The other such offsets, which the archivers copy from the units again.
         has_lost_cutoffs: Whether the lost manifest had cutoffs of partitions.
         may_lack_starts: Whether it may have had starts of partitions that no starts file has.
         revived: The streams in which deleted records may be readable again.
@@ -82,6 +86,7 @@ class RebuildPlan(Struct, frozen=True, kw_only=True):
     unlisted: Sequence[str] = ()
     is_verified: bool = True
     lost: Range | None = None
+    recut: Range | None = None
     has_lost_cutoffs: bool = False
     may_lack_starts: bool = False
     revived: Sequence[StreamId] = ()
@@ -142,12 +147,13 @@ class ManifestRebuild:
         except BadFileError:
             return None
         absent = self._absent(manifest.files)
+        needed = self._absent(file for file in manifest.files if not is_on_units(status, file))
         return RebuildPlan(
             status=status,
             manifest=manifest,
             original=b"" if intact and not pages else data,
             copied=pages + [file for file in absent if _has(self._backups, file)],
-            missing=[file.name for file in absent if not _has(self._backups, file)],
+            missing=[file.name for file in needed if not _has(self._backups, file)],
         )
 
     async def _read_manifest(
@@ -185,7 +191,9 @@ class ManifestRebuild:
                 "manifest listed"
             )
         is_whole = all(_has(self._backups, file) for file in self._absent(base.files))
-        lost = Range(max(status.log_start, base.end if is_whole else Offset(0)), status.archived)
+        in_doubt = max(status.log_start, base.end if is_whole else Offset(0))
+        if is_verified or assumes_complete:
+            in_doubt = status.archived
         names = {
             name for each in self._archivers for name in self._names(each, DATA, status.number)
         }
@@ -199,17 +207,30 @@ class ManifestRebuild:
             )
         has_cutoffs = fingerprint is not None and fingerprint.has_cutoffs
         guarded = await self._log.guarded.list_all(request_deadline(self._log))
+        revived = _revived(view, files, is_verified=is_verified, has_cutoffs=has_cutoffs)
+        erased = [] if is_verified else await self._maybe_erased(files)
         return RebuildPlan(
             status=status,
             manifest=_next_manifest(view, files, {each.id for each in guarded}),
             copied=self._absent(files),
             unlisted=unlisted,
             is_verified=is_verified,
-            lost=None if is_verified or assumes_complete or lost.start >= lost.end else lost,
+            lost=_nonempty(in_doubt, status.trim_mark),
+            recut=_nonempty(max(in_doubt, status.trim_mark), status.archived),
             has_lost_cutoffs=has_cutoffs,
             may_lack_starts=status.has_gateways and has_deleted and not starts,
-            revived=_revived(view, files, is_verified=is_verified, has_cutoffs=has_cutoffs),
+            revived=sorted({*revived, *erased}),
         )
+
+    async def _maybe_erased(self, files: Sequence[DataFile]) -> list[StreamId]:
+        """Return the streams in files that an erasure may have replaced.
+
+        The cluster keeps only the end of its finished erasures, and not their streams.
+        """
+        until = (await self._log.archive.erasures(request_deadline(self._log))).finished_until
+        outlines = (file.outline for file in files if file.start < until)
+        streams = (stream for each in outlines if each is not None for stream in each.stream_ids())
+        return [stream for stream in streams if stream not in (NO_STREAM, UNKNOWN_STREAM)]
 
     async def _partition_starts(self, manifest: StoredFile) -> dict[PartitionKey, int]:
         """Return the content of a manifest's starts file; nothing if there is no intact one."""
@@ -306,10 +327,17 @@ class ManifestRebuild:
             marker = new.named(self._cluster, manifest.number)
             await target.put(marker.stored, new.data)
             manifest = replace(manifest, files=FileTree([*manifest.files, marker]))
+        if plan.recut is not None:
+            unwritten = placeholder(self._cluster, manifest.number, plan.recut)
+            manifest = replace(manifest, files=FileTree([*manifest.files, unwritten]))
         if current is not None and plan.is_new:
             await target.put(*manifest.stored(self._cluster), replaces=current.name)
         elif current is not None and plan.original:
             await target.put(current, plan.original)
+
+
+def _nonempty(start: Offset, end: Offset) -> Range | None:
+    return Range(start, end) if start < end else None
 
 
 def _has(sources: Iterable[Source], file: StoredFile) -> bool:

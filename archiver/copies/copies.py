@@ -20,8 +20,10 @@ from corfu.archiver.files.manifest import (
     Manifest,
     ManifestRoot,
     check_digest,
+    is_placeholder,
     key_index_name,
     number_in,
+    placeholder_error,
 )
 from corfu.archiver.files.manifest_loader import PAGES_IN_FLIGHT_MAX, ManifestLoader
 from corfu.archiver.files.placement import FilePlacement
@@ -61,6 +63,7 @@ class Copies:
         remote: The other archivers.
         reader: Reads any file, wherever it is stored.
         suspects: The files of other owners that have failed a read here.
+        without_source: The files of which the last `repair` has found no intact copy.
         repaired: Counts the files that were copied here after their commit.
     """
 
@@ -86,6 +89,7 @@ class Copies:
         self.remote = Peers(log, self.local, own_id, own)
         self.reader = PlacedFileReader(log, store, self.local, self.remote)
         self.suspects: dict[str, StoredFile] = {}
+        self.without_source: set[str] = set()
         self.repaired = 0
         self._has_listed = False
         self._manifests = ManifestLoader()
@@ -113,10 +117,15 @@ class Copies:
     async def list_files(self) -> dict[str, int]:
         """List the store again, which finds files that have vanished or were written late."""
         before = set(self.local.sizes)
+        # Other archivers write to a shared store, so only files committed by now must be listed.
+        expected = self.local.listed_files if self.is_shared else []
         listed = await self.store.sizes(self.cluster.hex())
         # Keep the files that were written during the listing.
         added = {name: size for name, size in self.local.sizes.items() if name not in before}
         self.local.on_listing(listed | added)
+        for file in expected:
+            if listed.get(file.name) != file.size and self.local.listed(file.name):
+                self.local.on_damage(file.name)
         self._has_listed = True
         return self.local.sizes
 
@@ -250,6 +259,7 @@ class Copies:
         local, until = self.local, self._log.endpoint.now() + PASS_S
         failure: StoreError | None = None
         failed: dict[str, StoredFile] = {}
+        self.without_source = set()
         for file in reversed(list(local.missing.values())):
             if self._log.endpoint.now() > until:
                 break
@@ -258,6 +268,8 @@ class Copies:
                     await self._repair(file)
             except StoreError as error:
                 failure, failed[file.name] = failure or error, file
+                if isinstance(error, BadFileError):
+                    self.without_source.add(file.name)
         if failure is not None:
             # The next pass tries them last.
             local.missing = {k: v for k, v in failed.items() if k in local.missing} | local.missing
@@ -265,6 +277,8 @@ class Copies:
                 raise failure
 
     async def _repair(self, file: StoredFile) -> None:
+        if is_placeholder(file):
+            raise placeholder_error(file)
         if await self._restore_page(file):
             return
         if self.is_shared:

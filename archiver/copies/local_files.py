@@ -1,12 +1,12 @@
 """Compares an archiver's store with the manifest and the placement. No I/O.
 
-A commit costs only its changed files. All files are visited after a listing or a new placement.
+A commit costs only its changed files. All files are visited after a new placement.
 """
 
 from __future__ import annotations
 
 from corfu.archiver.files.listed_files import ListedFiles
-from corfu.archiver.files.manifest import DATA, MANIFEST, key_index_name
+from corfu.archiver.files.manifest import DATA, MANIFEST, is_placeholder, key_index_name
 from corfu.archiver.files.placement import FilePlacement
 from corfu.archiver.files.starts_file import starts_name
 from corfu.archiver.files.view import ArchiveView
@@ -22,7 +22,8 @@ class LocalFiles:
         number: The number of the manifest that they refer to.
         sizes: The files that the store is known to have.
         damaged: Those that have failed a read.
-        missing: The listed files that this archiver owns and has no intact copy of.
+        missing: The listed files that this archiver owns and has no intact copy of. Every archiver
+            lacks a placeholder.
         surplus: The listed files that it has and does not own.
         unlisted: The files that the manifest does not need: garbage, and uncommitted files.
         stored_bytes: The size of the listed files that it has or owns.
@@ -47,6 +48,11 @@ class LocalFiles:
     def listed(self, name: str) -> StoredFile | None:
         """Return the manifest's description of a file, if it lists the file."""
         return self._listed.files.get(name)
+
+    @property
+    def listed_files(self) -> list[StoredFile]:
+        """The files that the manifest lists."""
+        return list(self._listed.files.values())
 
     def has(self, file: StoredFile) -> bool:
         """Return True if the store has a file, and no read of it has failed."""
@@ -77,13 +83,16 @@ class LocalFiles:
     def set_placement(self, placement: FilePlacement) -> None:
         """Apply a new placement."""
         self.placement = placement
-        self.on_listing(self.sizes)
+        for name in {**self._listed.files, **self.sizes}:
+            self._classify(name)
 
     def on_listing(self, sizes: dict[str, int]) -> None:
         """Replace what is known of the store."""
-        self.sizes, self.unlisted = sizes, {}
-        for name in {**self._listed.files, **sizes}:
-            self._classify(name)
+        old, self.sizes = self.sizes, sizes
+        for name in {**old, **sizes, **self.unlisted}:
+            # Another archiver may have deleted a file that no listing has shown.
+            if name not in sizes or old.get(name) != sizes[name]:
+                self._classify(name)
 
     def on_stored(self, name: str, size: int) -> None:
         """Record that the store has an intact file."""
@@ -110,7 +119,9 @@ class LocalFiles:
             if name in self.sizes and name not in self._derived:
                 self.unlisted[name] = None
             return
-        if self.owns(name):
+        if is_placeholder(file):
+            self.missing[name] = file
+        elif self.owns(name):
             if name in self.damaged or not (self._is_shared or self.has(file)):
                 self.missing[name] = file
         elif name in self.sizes:

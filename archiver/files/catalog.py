@@ -39,7 +39,7 @@ from .data_file import (
     decode_summary,
 )
 from .file_tree import FileTree, overlapping
-from .manifest import DataFile, Manifest, PartitionKey
+from .manifest import DataFile, Manifest, PartitionKey, is_placeholder, placeholder_error
 from .outline import Outline
 
 K = TypeVar("K")
@@ -294,6 +294,8 @@ class Catalog:
         return data[: first.length]
 
     async def _get(self, file: DataFile, position: int, length: int) -> bytes:
+        if is_placeholder(file.stored):
+            raise placeholder_error(file.stored)
         self._caches.bytes_read += length
         began = (loop := asyncio.get_running_loop()).time()
         data = await self._store.get(file.name, position, length)

@@ -21,7 +21,7 @@ from xxhash import xxh3_64_intdigest
 from corfu.archiver.stores.store import BadFileError
 from corfu.errors import UsageError
 from corfu.messages import EVERY_START, StoredFile
-from corfu.types import ClusterId, Offset, StreamId
+from corfu.types import ClusterId, Offset, Range, StreamId
 
 from .file_tree import DataFile as DataFile
 from .file_tree import FileTree, Node
@@ -243,6 +243,27 @@ def stored_file(cluster: ClusterId, number: int, kind: str, data: bytes) -> Stor
     """
     digest = xxh3_64_intdigest(data)
     return StoredFile(_name(cluster, number, digest, kind), len(data), digest)
+
+
+def placeholder(cluster: ClusterId, number: int, offsets: Range) -> DataFile:
+    """Describe a file that is never stored, for offsets that must be cut again.
+
+    Like any missing file, it stops their eviction (rule `archive-is-derived`).
+    """
+    assert offsets.start < offsets.end
+    digest = xxh3_64_intdigest(struct.pack("<QQ", *offsets))
+    stored = StoredFile(_name(cluster, number, digest, DATA), 0, digest)
+    return DataFile(stored, *offsets, footer_at=0, footer_digest=0)
+
+
+def is_placeholder(file: StoredFile) -> bool:
+    """Return True for the file of a `placeholder`. Every other file has a footer or a header."""
+    return not file.size
+
+
+def placeholder_error(file: StoredFile) -> BadFileError:
+    """Return the error of an attempt to read a placeholder."""
+    return BadFileError(file.name, "has yet to be written again from the storage units")
 
 
 def _name(cluster: ClusterId, number: int, digest: int, kind: str) -> str:

@@ -14,6 +14,7 @@ from corfu.ports import Allocate, Disk, DiskOperation, DiskWorker, Remove
 RESERVE_NAME = "reserve"
 
 _TEMPORARY = ".tmp"
+_SIZES_PER_TURN = 1000
 _CHECK_TEXT = b"corfu-log has checked that it can use this store. This file can be deleted.\n"
 
 
@@ -145,7 +146,9 @@ class FolderStore:
     async def sizes(self, prefix: str = "", *, where: FileFilter = any_file) -> dict[str, int]:
         """See `ArchiveStore`."""
         sizes = {}
-        for name in self._disk.names():
+        for count, name in enumerate(self._disk.names(), 1):
+            if not count % _SIZES_PER_TURN:
+                await asyncio.sleep(0)
             if name.startswith(prefix) and not name.endswith(_TEMPORARY):
                 try:
                     sizes[name] = self._disk.size(name)

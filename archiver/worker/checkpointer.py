@@ -80,7 +80,9 @@ class Checkpointer:
         delay_s = self._rank() * _TAKEOVER_S + (0 if POINTER_CELL in cells else _FIRST_GATEWAY_S)
         if now >= max(self._pending_since + delay_s, self._repeat_at):
             broker = HeadlessBroker(log, self._rng)
-            await broker.advance_to(wanted)
+            # The broker avoids units that still have offsets, which a repeated cut must read.
+            with log.archive.restoring_preference():
+                await broker.advance_to(wanted)
             for name in broker.aborted:
                 self._problems.warn(f"aborted the Kafka transaction of {name!r}: no gateway runs")
             self._repeat_at = log.endpoint.now() + _REPEAT_S

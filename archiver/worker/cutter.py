@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from bisect import bisect_left
+from collections.abc import Callable
 from contextlib import aclosing, suppress
 from functools import partial
 from operator import attrgetter
@@ -74,6 +75,10 @@ class Cutter:
         """Buffer the first entries of a range, up to about the size of a file."""
         if not view.status.archived <= step.start < step.end <= view.status.closed_until:
             raise OutdatedError(f"offsets {step.start} to {step.end - 1} are archived or open")
+        return await self.read_range(view, step)
+
+    async def read_range(self, view: ArchiveView, step: ReadRange) -> RangeRead:
+        """Like `read`, for any closed range that the units have."""
         self._start, self._end, self._losses = step.start, step.start, view.status.losses
         if self._losses:
             # An old layout may return entries that readers have skipped (rule `lost-stays-lost`).
@@ -81,6 +86,15 @@ class Cutter:
         await self._read(step.end)
         self._counts = await count_rows(self._rows, self._codec) if step.counts else None
         return RangeRead(self._end, {} if self._counts is None else self._counts.totals)
+
+    @property
+    def counts(self) -> RangeCounts | None:
+        """The buffered records by partition, if they were counted."""
+        return self._counts
+
+    def omit(self, is_omitted: Callable[[Row], bool]) -> None:
+        """Leave buffered rows out of the files. They still count towards the Kafka offsets."""
+        self._rows = [row for row in self._rows if not is_omitted(row)]
 
     async def _read(self, end: Offset) -> None:
         room = _OVERSIZE * self._settings.file_bytes

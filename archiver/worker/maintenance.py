@@ -99,7 +99,8 @@ class Maintenance:
         view = await self._follower.current()
         self._failures = {}
         if view.status.abandoned:
-            view = await self._publisher.publish(await self._rewriter.abandon(view))
+            edit, on_units = await self._rewriter.abandon(view, view.status.abandoned)
+            view = await self._publisher.publish(edit, placeholders=on_units)
         run, is_paused = pending_run(view.status), view.status.config.is_paused
         ages = await self._ages()
         if not is_paused:

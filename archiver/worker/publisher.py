@@ -19,6 +19,7 @@ from corfu.archiver.files.manifest import (
     Manifest,
     PartitionCutoff,
     PartitionKey,
+    placeholder,
 )
 from corfu.archiver.files.outline import Outline
 from corfu.archiver.files.view import ArchiveView
@@ -38,7 +39,7 @@ from corfu.messages import (
     UpdateStreams,
 )
 from corfu.messages.overloads import ReportErasures
-from corfu.types import Offset, StreamId
+from corfu.types import Offset, Range, StreamId
 
 from .counts_cell import record_counted
 from .native_offsets import forget_deleted, is_complete
@@ -200,8 +201,17 @@ class Publisher:
         self._lock = asyncio.Lock()
         self.bytes_written = 0
 
-    async def publish(self, edit: ManifestEdit, source: FileSource | None = None) -> ArchiveView:
-        """Commit a step, and return a view that includes it. `source` has the files of tasks."""
+    async def publish(
+        self,
+        edit: ManifestEdit,
+        source: FileSource | None = None,
+        *,
+        placeholders: Sequence[Range] = (),
+    ) -> ArchiveView:
+        """Commit a step, and return a view that includes it.
+
+        `source` has the files of tasks. `placeholders` are the offsets that must be cut again.
+        """
         async with self._lock:
             view = await self._follower.current()
             edit.check(view)
@@ -212,7 +222,9 @@ class Publisher:
                 self._copies.on_shared_write(None)
                 raise
             self._copies.on_shared_write([file.stored for file in added])
-            return await self._commit(view, edit, added)
+            cluster, number = self._copies.cluster, view.manifest.number + 1
+            unwritten = [placeholder(cluster, number, each) for each in placeholders]
+            return await self._commit(view, edit, [*added, *unwritten])
 
     async def store_files(self, edit: ManifestEdit, number: int, copies_min: int) -> list[DataFile]:
         """Store an edit's files for the manifest `number`, with their copies and key indexes."""

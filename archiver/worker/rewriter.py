@@ -18,7 +18,7 @@ from corfu.archiver.stores.store import FileError
 from corfu.formats.archived_entry import ROW_HEAD, EntryDetails, Row
 from corfu.formats.compression import EntryCodec
 from corfu.messages import UNKNOWN_STREAM
-from corfu.types import Offset, StreamId
+from corfu.types import Offset, Range, StreamId
 
 from .inventory import Inventory
 from .publisher import ManifestEdit
@@ -48,17 +48,25 @@ class Rewriter:
                 starts[key] = max(starts.get(key, 0), found.end)
         return ManifestEdit(removed=dead, partition_starts=starts) if dead else None
 
-    async def abandon(self, view: ArchiveView) -> ManifestEdit:
-        """Return the step that replaces each abandoned file with a record of its loss."""
-        names, added = view.status.abandoned, []
+    async def abandon(
+        self, view: ArchiveView, names: tuple[str, ...]
+    ) -> tuple[ManifestEdit, list[Range]]:
+        """Return the step that gives up files, and their offsets that the units still have.
+
+        Only the evicted offsets are recorded as lost (rule `archive-is-derived`).
+        """
+        added, on_units, mark = [], [], view.status.trim_mark
         files = [file for file in view.manifest.files if file.name in names]
         for file in files:
             outline = self._catalog.known_outline(file)
             streams = (
                 None if outline is None or outline.affects_all else tuple(outline.stream_ids())
             )
-            added.append(await loss_file(file.start, file.end, streams))
-        return ManifestEdit(added=added, removed=files, abandoned=names)
+            if file.start < mark:
+                added.append(await loss_file(file.start, min(file.end, mark), streams))
+            if mark < file.end:
+                on_units.append(Range(max(file.start, mark), file.end))
+        return ManifestEdit(added=added, removed=files, abandoned=names), on_units
 
     async def rewrite(
         self, view: ArchiveView, files: Sequence[DataFile], transform: Transform | None = None

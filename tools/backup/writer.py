@@ -18,7 +18,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from corfu.archiver.copies.copies import read_file
-from corfu.archiver.files.manifest import Manifest
+from corfu.archiver.files.manifest import Manifest, is_placeholder
 from corfu.archiver.files.manifest_loader import ManifestLoader
 from corfu.archiver.stores.store import ArchiveStore, StoreError
 from corfu.client.archive.client import NO_ARCHIVER
@@ -510,6 +510,8 @@ class BackupWriter:
 
     async def _read_archive_file(self, file: StoredFile, manifest: StoredFile) -> bytes:
         """Return a file of `manifest`, or the manifest itself, from any archiver."""
+        if is_placeholder(file):
+            raise UnavailableError("copy the archive: wait until it has cut its lost offsets again")
         archive, timeout_s = self._log.archive, self._settings.timeout_s
         deadline = self._log.endpoint.now() + timeout_s
         problem: Exception = UnavailableError(f"copy the archive: {NO_ARCHIVER}")

@@ -37,6 +37,9 @@ it into an archiver's folder or into the store, and restart an archiver; `corfu 
 --from` copies missing files from a backup. Otherwise abandon the file. Readers of its streams then
 get LostError, which `corfu read --skip-lost` skips. A file of which a running archiver has an
 intact copy cannot be abandoned. Abandoning a lost manifest runs `corfu archive rebuild`.
+
+Only evicted records are given up. The archivers copy the others from the storage units again, and
+need no command for a file that has only such records.
 """
 )
 @click.argument("name", metavar="FILE")
@@ -54,7 +57,8 @@ def abandon(name: str, opts: CommonOptions) -> None:
     if (file := opts.run(lambda log: _find_lost_file(log, name))) is None:
         rebuild_archive(opts, None, assumes_complete=False)
         return
-    records = f"the records that {name} had, within {offset_range_text(file.start, file.end)}"
+    offsets = offset_range_text(file.start, file.end)
+    records = f"the records that {name} had, within {offsets}, unless the units still have them"
     if not (opts.dry_run or opts.yes):
         if not on_terminal():
             raise CommandError(f"this would lose {records}: confirm with --yes", Status.USAGE)

@@ -33,7 +33,8 @@ Examples:
 
 Start every archiver first. If the files are exactly those that the lost manifest listed, the
 command needs no confirmation. Otherwise it names the offsets that may lack records, for which
-readers then get LostError, and the streams in which deleted records may return.
+readers then get LostError, and the streams in which deleted or erased records may return. Offsets
+that the storage units still have are not lost, because the archivers copy them again.
 
 With --from, missing data files are copied from the backup, also if the manifest is intact. The exit
 status is 1 if a file is still missing. An interrupted rebuild can be repeated.
@@ -116,7 +117,6 @@ async def _names(log: LogClient, plan: RebuildPlan) -> list[str]:
 def _risks(
     plan: RebuildPlan, revived: list[str], *, lacks_folders: bool, has_backup: bool
 ) -> Iterator[str]:
-    status = plan.status
     if not plan.is_verified:
         yield (
             "the files are not known to be those of the lost manifest: some may be missing, and "
@@ -137,10 +137,10 @@ def _risks(
             f"readers get LostError for {offset_range_text(*plan.lost)}, and can read the "
             "remaining records there with --skip-lost"
         )
-        if has_backup or status.trim_mark < status.archived:
+        if has_backup:
             yield (
-                "a rebuild uses only archive files: a backup's other entries and the storage units "
-                "may have more of those records, so consider restoring a backup instead"
+                "a rebuild uses only a backup's archive files: its other entries may have more of "
+                "those records, so consider restoring it instead"
             )
 
 
@@ -150,6 +150,8 @@ def _report(opts: CommonOptions, plan: RebuildPlan, revived: list[str]) -> None:
     text = f"the manifest {is_} {outcome}, with {counted(len(plan.manifest.files), 'data file')}"
     if plan.copied:
         text += f"; {len(plan.copied):,} {'to copy' if opts.dry_run else 'copied'} from the backup"
+    if plan.recut is not None:
+        text += f"; the archivers copy {offset_range_text(*plan.recut)} from the units again"
     report = {
         "dry_run": opts.dry_run,
         "manifest": outcome,

@@ -14,7 +14,7 @@ from collections.abc import Callable, Hashable
 from operator import itemgetter
 from typing import NamedTuple
 
-from corfu.archiver.files.manifest import DataFile, Manifest, PartitionKey
+from corfu.archiver.files.manifest import DataFile, Manifest, PartitionKey, is_placeholder
 from corfu.formats.generations import stream_of
 from corfu.formats.labels import NO_STREAM
 from corfu.messages import UNKNOWN_STREAM, PolicyOwner, Retention, StoredFile, StreamState
@@ -89,8 +89,9 @@ class ArchiveAuditor:
         permits: The deletions that users have asked for.
         audited: The streams whose starts are checked.
         states: The current state of each stream that has one.
-        files: The current manifest's own file, and those that it lists.
-        records: The records in those files, including those below their stream's start.
+        files: The current manifest's own file, and those that it lists, except placeholders.
+        placeholders: The files that stand for offsets which must be cut again.
+        records: The records in all those files, including those below their stream's start.
         ever_stored: The records of all manifests so far.
         compacted_at: When compaction or an erasure removed each record.
         maybe_compacted_at: Removal times of records that both deletion and compaction explain.
@@ -108,6 +109,7 @@ class ArchiveAuditor:
         self.audited: set[StreamId] = {NO_STREAM}
         self.states: dict[StreamId, StreamState] = {}
         self.files: list[StoredFile] = []
+        self.placeholders: list[DataFile] = []
         self.records: dict[Position, StoredRecord] = {}
         self.ever_stored: dict[StoredRecord, None] = {}
         self.compacted_at: dict[StoredRecord, float] = {}
@@ -284,19 +286,19 @@ class ArchiveAuditor:
             raise RuleBroken(f"manifest: number {number} replaces number {self.number}")
         self.number, self.files = number, [own]
         manifest = Manifest.decode(own, self._read(own), self._read)
-        self.files += [*manifest.files.pages(), *(file.stored for file in manifest.files)]
+        written = [file for file in manifest.files if not is_placeholder(file.stored)]
+        self.files += [*manifest.files.pages(), *(file.stored for file in written)]
         self.check_copies()
         if pages := manifest.files.pages():
             self._check_whole(own, pages)
-        abandoned = [
-            f for f in self._data_files if f.name in self._abandoned and f.stored not in self.files
-        ]
-        before, self._data_files = self._contents, tuple(manifest.files)
+        abandoned = [f for f in self._data_files if f.name in self._abandoned] + self.placeholders
+        before, self._data_files = self._contents, tuple(written)
         self._contents = {
             file.name: self._contents.get(file.name)
             or self._files.decode(file, self._read(file.stored))
-            for file in manifest.files
+            for file in written
         }
+        self._on_placeholders([file for file in manifest.files if is_placeholder(file.stored)])
         listed = [record for each in self._contents.values() for record in each.records]
         old, self.records = self.records, {record.position: record for record in listed}
         if len(self.records) < len(listed):
@@ -308,27 +310,47 @@ class ArchiveAuditor:
         for key, cutoff in manifest.partition_cutoffs.items():
             if cutoff.offset > self._cutoffs[key].last:
                 self._on_cutoff(key, cutoff.offset)
-        for position, record in self.records.items():
-            if position.offset < self._manifest_end and old.get(position) != record:
-                raise RuleBroken(f"manifest: {old.get(position)} has become {record}")
+        self._check_unchanged(old)
         if manifest.partition_ends:
             check_counts(manifest, listed, self._manifest_end)
         self._manifest_end = manifest.end
         self.ever_stored |= dict.fromkeys(listed)
         for file in abandoned:
-            self._on_abandoned(file, before[file.name])
+            if file.name not in self._contents:
+                self._on_abandoned(file, before[file.name])
         gone = old.keys() - self.records.keys() - self.lost.keys()
         self._check_removed([record for at, record in old.items() if at in gone])
 
+    def _check_unchanged(self, old: dict[Position, StoredRecord]) -> None:
+        """Check that a commit has neither changed nor added a record below the archive's end."""
+        for position, record in self.records.items():
+            if position.offset < self._manifest_end and old.get(position) != record:
+                raise RuleBroken(f"manifest: {old.get(position)} has become {record}")
+
+    def _on_placeholders(self, placeholders: list[DataFile]) -> None:
+        """Give each placeholder the records that a new cut must restore unchanged."""
+        stored = {record.position for each in self._contents.values() for record in each.records}
+        awaited = {at: record for at, record in self.records.items() if at not in stored}
+        for file in placeholders:
+            own = [at for at in awaited if file.start <= at.offset < file.end]
+            records = [awaited.pop(at) for at in own]
+            sizes = {(record.stream, int(record.position.offset)): 0 for record in records}
+            self._contents[file.name] = FileContents(records, sizes, set(), Counter())
+            self._world.count("placeholders")
+        self.placeholders = placeholders
+
     def _on_abandoned(self, file: DataFile, contents: FileContents) -> None:
-        if not any((file.start, file.end - 1) in each.losses for each in self._contents.values()):
-            # A step that was in progress has replaced the file, and is checked like any other.
+        losses = (loss for each in self._contents.values() for loss in each.losses)
+        lasts = [last for first, last in losses if first == file.start and last < file.end]
+        if not lasts:
+            # Another step has replaced the file, and is checked like any other.
             return
+        if (last := max(lasts)) >= self.trim_mark.last:
+            raise RuleBroken(f"derived: the units have offset {last}, which is recorded as lost")
         streams = {stream for stream, _ in contents.sizes}
-        loss = Loss(file.start, file.end - 1, frozenset(streams), self._world.loop.now)
-        self.lost |= {
-            each.position: loss for each in contents.records if each.position not in self.records
-        }
+        loss = Loss(file.start, last, frozenset(streams), self._world.loop.now)
+        gone = (each.position for each in contents.records if each.position not in self.records)
+        self.lost |= {position: loss for position in gone if position.offset <= last}
         self.losses.append(loss)
         self._world.count("files abandoned")
 

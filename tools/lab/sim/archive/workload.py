@@ -242,6 +242,8 @@ class SimulatedArchive:
         files, listed = self._files, {file.name for file in self.auditor.files}
         if files.store is not None and files.store.writes_pending:
             return "garbage: the store has not yet applied all writes"
+        if unwritten := self.auditor.placeholders:
+            return f"derived: the offsets from {unwritten[0].start} on were not cut again"
         listed |= {key_index_name(name) for name in listed if name.endswith(DATA)}
         listed |= {starts_name(name) for name in listed if name.endswith(MANIFEST)}
         for place, names in files.names_by_place().items():
