@@ -613,7 +613,7 @@ def _unreachable_chains(best: StatusIs, reached: frozenset[UnitId], *, granting:
             append_outcome = (
                 "go to the other chains only" if granting and others else "are not taken"
             )
-            consequence += f", trims and rebuilds wait, and appends {append_outcome}"
+            consequence += f", trims wait, and appends {append_outcome}"
         abandon = f"corfu chain abandon {' '.join(map(str, chain))}"
         if best.layout.sync is SyncMode.OS:
             remedy = f"After a power loss, run corfu recover chains. {remedy}"

@@ -92,7 +92,7 @@ UNFOUND = (
             edit(
                 machine,
                 "_record_rebuilt",
-                ("<= state.closed_until:", "<= state.reserved_until:"),
+                ("not is_closed(state, offsets, command.chains, command.chain)", "False"),
             ),
         ),
         options=REBUILDS,

@@ -76,6 +76,13 @@ def test_folder_with_an_unsealed_chain_opens_with_the_entries_of_both_chains(tmp
     assert run_dev(folder, "--", "corfu", "read").split() == list("01234567")
 
 
+def test_folder_with_a_placeholder_and_a_separately_closed_chain_is_archived_again(tmp_path):
+    """As above, with two copies. The only archiver then lost its files, and was rebuilt."""
+    folder = on_free_ports(unpacked("bffb1561", tmp_path) / "cluster")
+    script = "corfu archive run >/dev/null && corfu read"
+    assert run_dev(folder, "--archive", "--", "sh", "-c", script).split() == list("01234567")
+
+
 def test_folder_of_a_returned_unit_opens_with_its_earlier_incarnation(tmp_path):
     """Unit 3 was killed after four appends, and returned after four more."""
     folder = on_free_ports(unpacked("8c530860", tmp_path) / "cluster")
