@@ -272,7 +272,12 @@ class Archive:
         copies, now = self.copies, self._log.endpoint.now()
         maintains_store = self.is_worker or not copies.is_shared
         if self._list_at is None or (maintains_store and now >= self._list_at):
-            await copies.list_files()
+            try:
+                await copies.list_files()
+            except StoreError:
+                # The store may be gone, so nothing may be evicted (rule `evict-only-intact`).
+                self._is_compared, self._list_at = False, None
+                raise
             pause_s = (self._log.endpoint.now() - now) / _LISTING_SHARE
             self._list_at = now + min(max(pause_s, _LISTING_S_MIN), _LISTING_S_MAX)
             await copies.restore_pages(view)

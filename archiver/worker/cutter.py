@@ -92,6 +92,11 @@ class Cutter:
         """The buffered records by partition, if they were counted."""
         return self._counts
 
+    @property
+    def has_losses(self) -> bool:
+        """Whether the buffer has an offset that the units have lost."""
+        return not all(row.entry for row in self._rows)
+
     def omit(self, is_omitted: Callable[[Row], bool]) -> None:
         """Leave buffered rows out of the files. They still count towards the Kafka offsets."""
         self._rows = [row for row in self._rows if not is_omitted(row)]

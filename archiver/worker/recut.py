@@ -6,7 +6,7 @@ placeholder for the offsets that did not fit into them.
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable
+from collections.abc import Collection
 from contextlib import aclosing
 
 from msgspec.structs import replace
@@ -29,7 +29,7 @@ from .cutter import Cutter
 from .kafka_offsets import CheckpointReader
 from .native_offsets import PartitionEnds, RangeCounts
 from .publisher import ManifestEdit, Publisher
-from .recut_offsets import exact_ends, ordered_ends
+from .recut_offsets import exact_ends, ordered_ends, require_counted
 from .rewriter import Rewriter
 from .tasks import BuildCut, ReadRange
 
@@ -85,18 +85,30 @@ class Recutter:
         status, start = view.status, max(file.start, view.status.log_start)
         cells = await self._log.directory.cells(request_deadline(self._log))
         counted = Range(*ArchiveCounts.from_cell(cells.get(COUNTS_CELL)))
-        # A cut is either wholly counted, or not at all.
+        # Below `counted`, it is unknown which records had Kafka offsets, so none gets one.
         end = min([file.end, *(bound for bound in counted if bound > start)])
         cutter = self._new_cutter()
         step = ReadRange(start, end, counted.start <= start < counted.end)
         offsets = Range(start, (await cutter.read_range(view, step)).end)
         replaced, archived = await self._neighbours(view, offsets, lost)
-        await self._require_all_entries(view, replaced)
+        if max(replaced[0].start, status.log_start) < start:
+            # Its first offsets must not become a placeholder, because they may be evicted already.
+            return await self._recut(view, replaced[0], {*lost, replaced[0].name})
+        require_counted(cutter)
         # Another file may have the entry of an offset that the units have lost, or the reverse.
         cutter.omit(lambda row: _is_covered(row, archived.get(row.offset)))
-        ends: dict[PartitionKey, int] = {}
+        for each in replaced:
+            if not is_placeholder(each.stored) and (
+                cutter.has_losses or await self._has_losses(view, each)
+            ):
+                raise _last_copy_error(each)
+        ends, is_exact = dict[PartitionKey, int](), True
         if (counts := cutter.counts) is not None:
-            ends |= await self._partition_ends(view, offsets, counted, counts, archived.values())
+            found = await self._original_ends(view, offsets, counted.end, counts)
+            if found is None:
+                found = await ordered_ends(self._catalog, view, start, counts, archived.values())
+                is_exact = False
+            ends |= found
             as_counted = replace(status, has_gateways=False)
             view = ArchiveView(as_counted, view.manifest, view.states, view.revision)
         build = BuildCut(follows_trim=start > file.start, defers_index=False, partition_ends=ends)
@@ -110,12 +122,10 @@ class Recutter:
             losses=cut.losses,
             frees_space=False,
             is_uncounted=cut.is_uncounted and view.status.has_gateways,
-            # The counted offsets of deleted records need not be the original ones.
-            partition_starts=cut.partition_starts if counts is None else {},
+            partition_starts=cut.partition_starts if is_exact else {},
         )
-        first = max(min(each.start for each in replaced), status.log_start)
-        rest = Range(first, start), Range(cut.cut[1], max(each.end for each in replaced))
-        await self._publisher.publish(edit, placeholders=[r for r in rest if r.start < r.end])
+        rest = Range(cut.cut[1], max(each.end for each in replaced))
+        await self._publisher.publish(edit, placeholders=[rest] if rest.start < rest.end else [])
         return Range(*cut.cut)
 
     def _new_cutter(self) -> Cutter:
@@ -142,43 +152,41 @@ class Recutter:
                 replaced.append(file)
             else:
                 archived |= {r.offset: r for r in rows if r.entry or r.offset not in archived}
-        return replaced, archived
+        return sorted(replaced, key=lambda each: each.start), archived
 
     async def _rows_of(self, file: DataFile, offsets: Range) -> list[Row]:
         async with aclosing(self._catalog.runs([file], lambda _: True, *offsets)) as runs:
             return [row async for run in runs for row in run.rows()]
 
-    async def _require_all_entries(self, view: ArchiveView, replaced: list[DataFile]) -> None:
-        """Raise StoreError if a file may have the last copy of an entry, should it be found."""
-        for file in (each for each in replaced if not is_placeholder(each.stored)):
-            start = max(file.start, view.status.log_start)
-            entries = self._log.stored_entries(start, file.end, timeout=REQUEST_TIMEOUT_S)
-            async with aclosing(entries):
-                values = (value async for each in entries for value in each)
-                lost = [value.offset async for value in values if value.state is State.LOST]
-            if lost:
-                raise StoreError(
-                    f"the archive file {file.name} is unreadable, and the units have lost its "
-                    f"offset {lost[0]}: put a copy back, or run corfu archive abandon"
-                )
+    async def _has_losses(self, view: ArchiveView, file: DataFile) -> bool:
+        """Return True if the units have lost an offset of a file, which may have its last copy."""
+        start = max(file.start, view.status.log_start)
+        entries = self._log.stored_entries(start, file.end, timeout=REQUEST_TIMEOUT_S)
+        async with aclosing(entries):
+            async for values in entries:
+                if any(value.state is State.LOST for value in values):
+                    return True
+        return False
 
-    async def _partition_ends(
-        self,
-        view: ArchiveView,
-        offsets: Range,
-        counted: Range,
-        counts: RangeCounts,
-        archived: Iterable[Row],
-    ) -> PartitionEnds:
-        """Return the next Kafka offset of each partition at the start of a counted range."""
+    async def _original_ends(
+        self, view: ArchiveView, offsets: Range, counted_until: Offset, counts: RangeCounts
+    ) -> PartitionEnds | None:
+        """Return `exact_ends` at the start of a counted range; None before the first gateway."""
         state = await self._checkpoints.refresh() if view.status.has_gateways else None
-        if state is None:
-            return await ordered_ends(self._catalog, view, offsets.start, counts, archived)
-        if (ends := self._exact_ends.get(offsets.start)) is None:
-            rest = Range(offsets.start, counted.end)
+        ends, rest = self._exact_ends.get(offsets.start), Range(offsets.start, counted_until)
+        if ends is None and state is not None:
             ends = await exact_ends(self._checkpoints, state, self._new_cutter, view, rest)
-        self._exact_ends = {offsets.start: ends, offsets.end: {**ends, **counts.ends_after(ends)}}
+        if ends is not None:
+            after = {**ends, **counts.ends_after(ends)}
+            self._exact_ends = {offsets.start: ends, offsets.end: after}
         return ends
+
+
+def _last_copy_error(file: DataFile) -> StoreError:
+    return StoreError(
+        f"the archive file {file.name} is unreadable, and the units have lost some of its offsets: "
+        "put a copy back, or run corfu archive abandon"
+    )
 
 
 def _is_covered(row: Row, archived: Row | None) -> bool:

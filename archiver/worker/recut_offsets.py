@@ -13,7 +13,8 @@ from contextlib import aclosing
 from corfu.archiver.files.catalog import Catalog
 from corfu.archiver.files.manifest import PartitionKey
 from corfu.archiver.files.view import ArchiveView
-from corfu.archiver.stores.store import FileError
+from corfu.archiver.stores.store import FileError, StoreError
+from corfu.errors import UnavailableError
 from corfu.formats.archived_entry import Row
 from corfu.formats.generations import stream_of
 from corfu.gateway.kafka.state.model import GatewayState
@@ -25,18 +26,33 @@ from .native_offsets import PartitionEnds, RangeCounts
 from .tasks import ReadRange
 
 
+def require_counted(cutter: Cutter) -> None:
+    """Raise StoreError if this archiver cannot count an entry that the first cut has counted."""
+    if cutter.counts is not None and (until := cutter.counts.missing_until):
+        raise StoreError(f"offset {until - 1} must be cut again, and needs a dictionary or a codec")
+
+
 async def exact_ends(
     checkpoints: CheckpointReader,
     state: GatewayState,
     new_cutter: Callable[[], Cutter],
     view: ArchiveView,
     counted: Range,
-) -> PartitionEnds:
-    """Return the partitions' ends at the start of `counted`, after which the gateways continued."""
+) -> PartitionEnds | None:
+    """Return the partitions' ends at the start of `counted`, after which the gateways continued.
+
+    Returns None if the units have lost records that were counted.
+    """
+    if state.at < counted.end:
+        await checkpoints.request_checkpoint(counted.end)
+        raise UnavailableError(f"offset {counted.start} waits for a Kafka checkpoint")
     at_end = await checkpoints.offsets_in(state, counted.end, counted.end)
     ends, at = dict(at_end.first_offsets), counted.start
     while at < counted.end:
-        read = await new_cutter().read_range(view, ReadRange(at, counted.end, True))
+        read = await (cutter := new_cutter()).read_range(view, ReadRange(at, counted.end, True))
+        require_counted(cutter)
+        if cutter.has_losses:
+            return None
         for key in ends.keys() & read.totals.keys():
             # A partition that the first gateway did not continue has no records left.
             ends[key] = max(0, ends[key] - read.totals[key])

@@ -40,16 +40,18 @@ def intact_until(
         # A file lacks a copy only if all its owners are incomplete.
         return marks[placement.owner_count - 1] if marks else _NOTHING
 
-    def mark_of(archiver: ArchiverInfo) -> Offset:
+    def complete_until(archiver: ArchiverInfo) -> Offset:
         # An archiver of release 0.5 reports an offset only if the files are placed.
         if not archiver.missing_files and archiver.manifest == manifest_number:
             return OFFSET_MAX
         report = membership.report_of(archiver.id)
         return _NOTHING if report is None else report.complete_until
 
-    # In a shared store, a file that one archiver finds missing is missing for all.
-    lacking = [mark_of(each) for each in current if is_shared and each.missing_files]
-    return min([max(map(mark_of, current), default=_NOTHING), *lacking])
+    if not is_shared:
+        return max(map(complete_until, current), default=_NOTHING)
+    # The worker lists a shared store, and a file that any archiver misses there is missing for all.
+    checking = (each for each in archivers if each is archivers[0] or each.missing_files)
+    return min(map(complete_until, checking), default=_NOTHING)
 
 
 def _of_members(

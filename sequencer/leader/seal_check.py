@@ -36,7 +36,7 @@ def seal_problems(
     Args:
         state: The applied state, whose active layout is still the previous one.
         layout: The layout of the pending intent.
-        sealed: The seal replies by unit. They cover the live chains above closed_until.
+        sealed: The seal replies by unit. They cover the live chains that can still change.
     """
     return (
         _epochs_lost(state, sealed)

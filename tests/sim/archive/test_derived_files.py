@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from corfu.archiver.rebuild import ManifestRebuild
+from corfu.archiver.stores.store import StoreError
 from corfu.errors import LostError, UnavailableError
 from corfu.tools.lab.sim.machine.disk import SimDisk
 from tests.sim.archive.cluster import fill, whole
@@ -226,3 +227,20 @@ async def test_counted_offsets_that_consumers_have_seen_are_restored_exactly(sce
     await log.archive.abandon(name, scenario.deadline())
     await scenario.run_archive(log)
     assert await kafka_offsets(scenario, log) == dict(list(before.items())[2:])
+
+
+@pytest.mark.rule("evict-only-intact")
+@bucket_test(archivers=2)
+async def test_nothing_is_evicted_while_the_bucket_cannot_be_listed(scenario):
+    async def fail(_prefix=""):
+        raise StoreError("the bucket does not exist")
+
+    log = await scenario.archive_on(hot_s=90, store=URL)
+    await log.stream("s").append(b"kept")
+    end = await cut(scenario, log)
+    await asyncio.sleep(3)
+    scenario.bucket.sizes = fail
+    await asyncio.sleep(120)
+    assert (await status_of(scenario, log)).trim_mark == 0
+    del scenario.bucket.sizes
+    assert await log.archive.wait_for(lambda s: s.trim_mark >= end, scenario.deadline())

@@ -84,18 +84,19 @@ async def warn_of_few_copies(log: LogClient) -> None:
     # An archiver that is only restarting still counts.
     running = max(config.copies, len(log.archive.archivers))
     if not config.store and (count := len(placement.active) if placement else running) < required:
+        command = "rebalance" if config.revision else "on --when-needed"
         warn(
             "deletions move the earlier records of all streams to the archive, where "
-            f"{few_copies_text(count, required)}"
+            f"{few_copies_text(count, required, command)}"
         )
 
 
-def few_copies_text(copies: int, required: int) -> str:
+def few_copies_text(copies: int, required: int, command: str = "rebalance") -> str:
     """Describe an archive with too few archivers, and the remedies."""
     return (
         f"archived records have only {copies} of the {required} copies that the chains keep: start "
         f"{counted(required - copies, 'more archiver')} with corfu archive start, or accept that "
-        f"with corfu archive rebalance --copies {copies}"
+        f"with corfu archive {command} --copies {copies}"
     )
 
 

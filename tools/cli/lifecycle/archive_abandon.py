@@ -39,7 +39,7 @@ get LostError, which `corfu read --skip-lost` skips. A file of which a running a
 intact copy cannot be abandoned. Abandoning a lost manifest runs `corfu archive rebuild`.
 
 Only evicted records are given up. The archivers copy the others from the storage units again, and
-need no command for a file that has only such records.
+need no command if the units have all offsets of the file.
 """
 )
 @click.argument("name", metavar="FILE")

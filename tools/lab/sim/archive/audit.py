@@ -119,6 +119,7 @@ class ArchiveAuditor:
         self.lost: dict[Position, Loss] = {}
         self.number = 0
         self.is_on = False
+        self._has_gateways = False
         self._idle_states: tuple[StreamState, ...] = ()
         self._data_files: tuple[DataFile, ...] = ()
         self._abandoned: tuple[str, ...] = ()
@@ -197,7 +198,7 @@ class ArchiveAuditor:
             for new in states_after(directory, self._revision, revision):
                 self._on_state(new, retention_of(directory))
             self._revision = revision
-        progress = progress_of(directory)
+        progress, self._has_gateways = progress_of(directory), directory.has_gateways
         if progress.manifest is not None and [progress.manifest] != self.files[:1]:
             self._on_commit(progress.number, progress.manifest)
         self._abandoned = progress.abandoned
@@ -324,8 +325,12 @@ class ArchiveAuditor:
     def _check_unchanged(self, old: dict[Position, StoredRecord]) -> None:
         """Check that a commit has neither changed nor added a record below the archive's end."""
         for position, record in self.records.items():
-            if position.offset < self._manifest_end and old.get(position) != record:
-                raise RuleBroken(f"manifest: {old.get(position)} has become {record}")
+            before = old.get(position)
+            if before is not None and not self._has_gateways:
+                # No consumer has seen it, and `check_counts` checks the order.
+                before = before._replace(kafka_offset=record.kafka_offset)
+            if position.offset < self._manifest_end and before != record:
+                raise RuleBroken(f"manifest: {before} has become {record}")
 
     def _on_placeholders(self, placeholders: list[DataFile]) -> None:
         """Give each placeholder the records that a new cut must restore unchanged."""
