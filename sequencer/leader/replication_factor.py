@@ -11,6 +11,9 @@ from corfu.cluster.maintenance import detached_units
 from corfu.cluster.retirement import retired_units
 from corfu.health.summary import percent
 from corfu.messages import Scrub, ScrubIs
+from corfu.sequencer.state.archive import config_of
+from corfu.sequencer.state.archive_placement import placement_of
+from corfu.sequencer.state.directory import Directory
 from corfu.sequencer.state.machine import active_goals, apply, goal_record
 from corfu.sequencer.state.model import AddGoal, LowerCopies, ReplicaState
 from corfu.sequencer.state.replication_factor import copies_change, units_of_longer_chains
@@ -54,7 +57,8 @@ class CopiesDriver(LayoutGoalDriver):
             refusal = refusal or _space_refusal(state, survey, end.active)
         if refusal is not None:
             return GoalPreview(refusal, ())
-        return GoalPreview(None, (*steps, *_consequences(state, end, change)))
+        archive_steps = _archive_steps(self._context.core.directory, change)
+        return GoalPreview(None, (*steps, *_consequences(state, end, change), *archive_steps))
 
     async def _complete_survey(self) -> UnitSurvey:
         """Return a survey, after a short wait for units that have not reported to this leader."""
@@ -188,6 +192,16 @@ def _why_stuck(
         if 0 < len(chain) < change.copies:
             return f"no spare is available for the chain of the units {_ids(chain)}"
     return "the chains cannot change yet: check corfu status, and try again"
+
+
+def _archive_steps(directory: Directory, change: CopiesChange) -> tuple[str, ...]:
+    """Describe the effect on the archive's files, whose copies follow those of the chains."""
+    placement, config = placement_of(directory), config_of(directory)
+    if placement is None or config is None:
+        return ()
+    if (copies := max(config.copies, change.copies)) == placement.copies:
+        return ()
+    return (f"each archive file is kept on {counted(copies, 'archiver')}, not {placement.copies}",)
 
 
 def _consequences(state: ReplicaState, end: ReplicaState, change: CopiesChange) -> list[str]:
