@@ -57,5 +57,7 @@ async def test_only_conditions_on_plain_streams_wait_for_the_upgrade_command(clu
             await stream.append(b"refused", unchanged_since=await log.tail())
         done = await asyncio.to_thread(command, "sequencer", "upgrade", cluster=cluster)
         assert done.returncode == 0, done.stderr
+        assert b"version 10 are enabled" in done.stdout
+        assert b"run this command again" in done.stderr
         await stream.append(b"conditional", unchanged_since=await log.tail())
         assert [each.data async for each in stream.scan()] == [*records, b"conditional"]

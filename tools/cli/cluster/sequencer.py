@@ -23,8 +23,7 @@ from corfu.tools.cli.common.common_options import (
     dry_run_option,
     request_deadline,
 )
-from corfu.tools.cli.common.failure import CommandError, Status
-from corfu.tools.cli.common.options import require_role
+from corfu.tools.cli.common.options import require_role, warn
 from corfu.tools.cli.common.runner import run
 from corfu.tools.cli.common.tables import plain_table, short, table_console
 from corfu.types import ReplicaId
@@ -206,7 +205,7 @@ See docs/operate/upgrades.md.
 def upgrade(opts: CommonOptions) -> None:
     """Enable the features of this release after upgrading all replicas."""
     require_role(Role.ADMIN, "enabling features")
-    if opts.run(lambda log: log.directory.enable_features(request_deadline(log))) < NEWEST_VERSION:
-        raise CommandError("the leader runs an earlier release: first upgrade it", Status.NO)
-    text = f"the features of version {NEWEST_VERSION} are enabled"
-    opts.report({"feature_version": NEWEST_VERSION}, text)
+    version = opts.run(lambda log: log.directory.enable_features(request_deadline(log)))
+    if version < NEWEST_VERSION:
+        warn("the leader runs an earlier release: run this command again after upgrading it")
+    opts.report({"feature_version": version}, f"the features of version {version} are enabled")
