@@ -35,6 +35,7 @@ from tests.integration.bad_cases.clients import ClientProcess, Clients, judge
 from tests.integration.bad_cases.network import Cut, OwnNetwork
 from tests.integration.redundancy import leader_process, units_by_place
 from tests.integration.running import DEADLINE_S, local_cluster
+from tests.size import sized
 
 pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(400)]
 
@@ -138,6 +139,12 @@ async def _victim(cluster: LocalCluster, units: dict[str, int], role: str) -> Pr
     return cluster.process("storage", units[role])
 
 
+def _roles_of(phase: str) -> tuple[str, ...]:
+    """A small run kills two roles in each phase, and each role in at least three phases."""
+    first = 2 * list(PHASES).index(phase)
+    return tuple(ROLES[(first + n) % len(ROLES)] for n in range(sized(2, 5, 5)))
+
+
 # The simulator kills every process between any two datagrams.
 @pytest.mark.parametrize("name", PHASES)
 async def test_every_role_killed_in_a_phase_of_a_new_epoch(
@@ -146,7 +153,7 @@ async def test_every_role_killed_in_a_phase_of_a_new_epoch(
     async with local_cluster(tmp_path / "log", chains=1, replicas=3) as cluster:
         client = ClientProcess(cluster, "killed", tmp_path)
         async with Clients(cluster) as clients:
-            for role in ROLES:
+            for role in _roles_of(name):
                 units = await units_by_place(cluster)
                 if role == "client":
                     await client.start()

@@ -7,11 +7,13 @@ import sys
 import time
 from collections import Counter
 from contextlib import contextmanager
+from unittest import mock
 
 import pytest
 from msgspec.structs import replace
 
 from corfu import archiver
+from corfu.archiver import archive
 from corfu.archiver.files import file_tree
 from corfu.archiver.files.data_file import BlockRows, FileWriter, decode_footer
 from corfu.archiver.files.entries import describe
@@ -129,7 +131,9 @@ def cost_per_commit(count):
         return written, lines
 
     settings = {"file_bytes": 600, "cut_s": 0}
-    return ArchiveScenario(archivers=2, archiver=settings).play(measure)
+    # A listing visits every file, but depends on time and not on commits.
+    with mock.patch.object(archive, "_LISTING_S_MIN", archive._LISTING_S_MAX):
+        return ArchiveScenario(archivers=2, archiver=settings).play(measure)
 
 
 @pytest.mark.parametrize(

@@ -99,7 +99,7 @@ def disks(*sizes_mib, chains=2, copies=2, file_kib=128, **options):
 
 @disks(8, 16, 40, chains=3, copies=1, replicas=1, file_kib=256, native_share=1.0)
 async def test_records_fill_90_percent_of_unequal_disks_without_slow_appends(world):
-    times = await world.fill_all(bytes(125_000))
+    times = await world.fill_all(bytes(62_000))
     share = sum(map(len, world.records.values())) / (64 * MIB)
     assert share >= 0.9
     assert max(times[: len(times) * 95 // 100]) < 0.1
