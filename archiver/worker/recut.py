@@ -91,9 +91,11 @@ class Recutter:
         step = ReadRange(start, end, counted.start <= start < counted.end)
         offsets = Range(start, (await cutter.read_range(view, step)).end)
         replaced, archived = await self._neighbours(view, offsets, lost)
-        if max(replaced[0].start, status.log_start) < start:
-            # Its first offsets must not become a placeholder, because they may be evicted already.
-            return await self._recut(view, replaced[0], {*lost, replaced[0].name})
+        if max((first := replaced[0]).start, status.log_start) < start:
+            # Until an archiver reports that file as missing, the leader may evict its offsets.
+            if not (first.name in lost or is_placeholder(first.stored)):
+                raise StoreError(f"{file.name} is cut again once {first.name} can be read")
+            return await self._recut(view, first, lost)
         require_counted(cutter)
         # Another file may have the entry of an offset that the units have lost, or the reverse.
         cutter.omit(lambda row: _is_covered(row, archived.get(row.offset)))

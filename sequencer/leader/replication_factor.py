@@ -201,7 +201,7 @@ def _archive_steps(directory: Directory, change: CopiesChange) -> tuple[str, ...
         return ()
     if (copies := max(config.copies, change.copies)) == placement.copies:
         return ()
-    return (f"each archive file is kept on {counted(copies, 'archiver')}, not {placement.copies}",)
+    return (f"the wanted copies of each archive file change from {placement.copies} to {copies}",)
 
 
 def _consequences(state: ReplicaState, end: ReplicaState, change: CopiesChange) -> list[str]:

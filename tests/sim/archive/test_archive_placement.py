@@ -151,7 +151,7 @@ async def test_copies_follow_the_chains_and_a_shortfall_is_reported(scenario):
     assert copy_counts(shares(scenario)) == {1}
     goal = new_goal(GoalKind.SET_COPIES, parameters=(3, 2))
     plan = await set_goal(log.archive._cluster, goal, 10, dry_run=True)
-    assert "each archive file is kept on 3 archivers, not 1" in plan.steps
+    assert "the wanted copies of each archive file change from 1 to 3" in plan.steps
     assert (await set_goal(log.archive._cluster, goal, 10)).accepted
     await asyncio.sleep(8)
     assert copy_counts(shares(scenario)) == {2}
