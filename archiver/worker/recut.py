@@ -173,7 +173,7 @@ class Recutter:
     async def _original_ends(
         self, view: ArchiveView, offsets: Range, counted_until: Offset, counts: RangeCounts
     ) -> PartitionEnds | None:
-        """Return `exact_ends` at the start of a counted range; None before the first gateway."""
+        """Return `exact_ends` at the start of a counted range; None if they are unknown."""
         state = await self._checkpoints.refresh() if view.status.has_gateways else None
         ends, rest = self._exact_ends.get(offsets.start), Range(offsets.start, counted_until)
         if ends is None and state is not None:

@@ -35,12 +35,11 @@ from corfu.sequencer.events import (
     UnitsChanged,
     UpgradeRequested,
 )
-from corfu.sequencer.state.closing import unclosed_chains
 from corfu.sequencer.state.machine import (
     active_goals,
 )
 from corfu.sequencer.state.model import ProposeLayout
-from corfu.sequencer.state.unsealed import unsealed_units
+from corfu.sequencer.state.unsealed import units_to_seal, unsealed_units
 from corfu.sequencer.units.planner import (
     RebuildTask,
     UnitSurvey,
@@ -214,9 +213,7 @@ class EpochRunner:
         return task
 
     async def _wait_for_installs(self, installs: list[asyncio.Task[None]]) -> None:
-        needed = {
-            id_ for chain in unclosed_chains(self._context.state, self.layout) for id_ in chain
-        }
+        needed = {u.id for u in units_to_seal(self._context.state, self.layout, frozenset())}
         chosen = [
             task for unit, task in zip(self._units, installs, strict=True)
             if unit.id in needed

@@ -566,7 +566,7 @@ def _plan_chains(state: ReplicaState, survey: UnitSurvey, leader: Leader) -> Pro
     detaching = frozenset(
         id_
         for id_ in survey.leaving
-        if not any(id_ in chain for chain in active.chains_from(state.closed_until_of(id_)))
+        if id_ not in {unit.id for unit in active.chain_units(state.closed_until_of(id_))}
     )
     below = _excluding(below, detaching)
     spares = {unit.id: unit for unit in survey.spares if unit.id in joined}
