@@ -22,6 +22,7 @@ from corfu.journal.planner import replace_file
 from corfu.sequencer.paxos import storage
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.model import decode
+from corfu.tools.cli.clients.admin_client import ask_replicas
 from corfu.tools.cli.local.free_ports import free_base_port
 from corfu.tools.cli.local.local_cluster import server_program
 from corfu.tools.cli.local.processes import Process, stop_all
@@ -220,6 +221,18 @@ class MixedCluster:
         await asyncio.gather(*(self.start(name, old=False) for name in self.names))
         await self.healthy()
 
+    async def formed(self):
+        """Wait until every replica votes and knows an active epoch, so that any one may stop.
+
+        Unlike `corfu status`, this accepts servers that are more than one release older.
+        """
+        replicas = tuple(self.replicas.values())
+
+        def is_formed(found):
+            return sum(each.votes and each.layout.epoch > 0 for each in found) == len(replicas)
+
+        await until(lambda: ask_replicas(replicas, 1.0), is_formed)
+
     async def healthy(self):
         await asyncio.to_thread(healthy_status, self.cluster, 2 * DEADLINE_S)
 
@@ -231,8 +244,7 @@ async def mixed_cluster(folder, sources):
     await asyncio.to_thread(cluster.format)
     try:
         await asyncio.gather(*(cluster.start(name, old=True) for name in cluster.names))
-        # `corfu status` refuses servers that are more than one release older.
-        await until(lambda: any("is active" in each.output() for each in cluster.running.values()))
+        await cluster.formed()
         yield cluster
     finally:
         await stop_all(list(cluster.running.values()))

@@ -7,7 +7,7 @@ import pytest
 import corfu
 from corfu.tools.cli.local.processes import stop_all
 from tests.integration.releases import LAST_RELEASE, MixedCluster
-from tests.integration.running import DEADLINE_S, until
+from tests.integration.running import DEADLINE_S
 from tests.integration.running import corfu as command
 
 pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(600)]
@@ -27,7 +27,7 @@ async def cluster(tmp_path, sources):
             servers.options = ("--set", "enable_all_features=false")
         replicas = [name for name in servers.names if name not in units]
         await asyncio.gather(*(servers.start(name, old=True) for name in replicas))
-        await until(lambda: any("is active" in each.output() for each in servers.running.values()))
+        await servers.formed()
         yield servers.cluster
     finally:
         await stop_all(list(servers.running.values()))

@@ -60,10 +60,6 @@ async def formatted(tmp_path, sources):
     await stop_all(list(cluster.running.values()))
 
 
-async def wait_for_epoch(cluster):
-    await until(lambda: any("is active" in each.output() for each in cluster.running.values()))
-
-
 async def when_available(function, *arguments, **options):
     """Repeat a call that finds no leader. On a busy machine, an election can begin at any time."""
 
@@ -83,7 +79,7 @@ async def when_available(function, *arguments, **options):
 async def test_server_refuses_to_start_until_all_old_servers_are_stopped(formatted):
     cluster = formatted
     await start(cluster, cluster.names, old=True)
-    await wait_for_epoch(cluster)
+    await cluster.formed()
     listed = f"replica 1 at {cluster.replicas[1]}", f"unit 1 at {cluster.units[1]}"
     for name in ("sequencer-3", "storage-4"):
         await stop(cluster, [name])
@@ -104,7 +100,7 @@ async def test_server_refuses_to_start_until_all_old_servers_are_stopped(formatt
 async def test_forgotten_old_servers_do_not_prevent_restarts_in_an_upgraded_cluster(formatted):
     cluster, forgotten = formatted, ["sequencer-3", "storage-4"]
     await start(cluster, cluster.names, old=True)
-    await wait_for_epoch(cluster)
+    await cluster.formed()
     await stop(cluster, cluster.names)
     await start(cluster, [name for name in cluster.names if name not in forgotten], old=False)
     async with connect(cluster.cluster, timeout=2 * DEADLINE_S) as log:
@@ -121,7 +117,7 @@ async def test_forgotten_old_servers_do_not_prevent_restarts_in_an_upgraded_clus
 async def test_transfer_and_scrub_refuse_an_old_cluster(formatted):
     cluster, replicas = formatted, tuple(formatted.replicas.values())
     await start(cluster, cluster.names, old=True)
-    await wait_for_epoch(cluster)
+    await cluster.formed()
     with pytest.raises(OldReplicaError):
         await when_available(transfer_leadership, cluster.cluster, 2, DEADLINE_S, dry_run=False)
     async with connect_admin(replicas) as client:
@@ -138,7 +134,7 @@ async def test_server_refuses_to_start_with_optional_and_with_required_keys(form
     write_key_file(tmp_path / "admin.key", key.first_admin())
     cluster.options = ("--key", str(tmp_path / "cluster.key"))
     await start(cluster, cluster.names, old=True)
-    await wait_for_epoch(cluster)
+    await cluster.formed()
     await stop(cluster, ["sequencer-3"])
     await refusal(cluster, "sequencer-3")
     await cluster.start("sequencer-3", old=True)
