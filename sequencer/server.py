@@ -542,7 +542,7 @@ async def _serve(options: argparse.Namespace, keys: tuple[ClusterKey, ...], log:
         wall=time.time,
         keys=keys,
     )
-    run.start(process)
+    await run.start(process)
     identity = process.core.identity
     announce_ready(log, f"replica {identity.replica}", identity.cluster, datagrams.address)
     await run.serve(process)

@@ -345,7 +345,7 @@ async def _serve(
         source_towards=source_towards,
         keys=keys,
     )
-    run.start(process)
+    await run.start(process)
     # The recovered objects are long-lived, so scanning them repeatedly would only cause pauses.
     gc.freeze()
     identity = process.identity

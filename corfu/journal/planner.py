@@ -494,6 +494,22 @@ class Journal:
         self._put_state(is_copy=False)
         self._recovering = False
 
+    def continue_file(self, serial: int, seed: int, position: int) -> None:
+        """Complete the recovery in an existing file, whose next batch is a mark at `position`.
+
+        That file already has the opening records, so this needs no disk space.
+        """
+        assert self._recovering
+        assert not self.tail.serial
+        opening = sum(record_bytes(len(record.body)) for record in self._opening())
+        self._head_bytes = opening + 2 * self._state_bytes_max()
+        self.tail.begin(serial, seed, b"")
+        self.tail.position = position
+        self._set_limit()
+        self._recovering = False
+        self._unmarked = True
+        assert self._mark_fits()
+
     def recovered_from(self, serial: int, *, empty: bool) -> None:
         """Mark the last file read by recovery as finished, or release it if it is empty.
 
@@ -628,7 +644,7 @@ class Journal:
         """
         self._is_compact = False
         needed = self._head_bytes + 2 * self._margin()
-        # The next start needs the last spare.
+        # The next start may need the last spare.
         has_room = self._state_fits_here() or len(self._spares) > 1
         if not has_room or needed > 7 * self._settings.file_bytes // 8:
             self._is_compact = True

@@ -7,7 +7,8 @@ and anything it leaves behind before that is ignored.
 Data that is read may exist only in the page cache. Everything before a mark was synced when the
 mark was written. The rest, which is the last batch, is rewritten to a new file and synced there.
 Syncing the old file would not do, because after a failed sync the kernel may treat lost pages as
-clean.
+clean. If spares are short and the old file is intact, the batch is rewritten in place instead, and
+that file is continued. A start on a full disk thus uses up no file.
 """
 
 from __future__ import annotations
@@ -232,7 +233,6 @@ class _Recovery:
             self._replay_finished(serial, state.ends[serial], may_skip=may_skip)
         for scanned in batches[:-1]:
             self._replay_marked(base, scanned)
-        self._live[base.serial] = LiveFile(batches[-1].start, base.seed, len(base.data))
 
         # No recovery uses the files above `base`, so they can be freed at once. The highest stays
         # until a higher name is durable, or its serial could be reused. Files below must wait,
@@ -244,13 +244,19 @@ class _Recovery:
         # is known to be truncated.
         for spare in self._folder.spares:
             self._disk.sync(spare)
-        journal = self._rewrite_last_batch(base, batches[-1], highest)
-        dead = [serial for serial in self._folder.files if serial not in self._live]
+        is_short = len(self._folder.spares) < self._settings.spares_wanted
+        if is_short and highest == base.serial and self._may_continue(base, batches):
+            journal = self._continue_file(base, batches[-1])
+        else:
+            journal = self._rewrite_last_batch(base, batches[-1], highest)
+        used = {*self._live, base.serial}
+        dead = [serial for serial in self._folder.files if serial not in used]
         spares = self._folder.free(dead)
         self._disk.sync_folder()
         for spare in spares:
             journal.add_spare(spare)
-        journal.recovered_from(base.serial, empty=batches[-1].start == SECTOR_BYTES)
+        if journal.serial != base.serial:
+            journal.recovered_from(base.serial, empty=batches[-1].start == SECTOR_BYTES)
         clean = batches[-1].framed and batches[-1].clean
         return Recovered(
             journal,
@@ -343,6 +349,52 @@ class _Recovery:
         else:
             self._doubt_unknown = True
 
+    def _may_continue(self, base: FileOnDisk, batches: list[ScannedBatch]) -> bool:
+        """Return True if a file is intact, is like a new one would be, and has room for a mark."""
+        is_intact = not base.unreadable and all(each.whole for each in batches)
+        is_own = base.incarnation == self._identity.incarnation
+        has_room = _mark_position(batches[-1]) + SECTOR_BYTES <= len(base.data)
+        return is_intact and is_own and has_room and len(base.data) == self._settings.file_bytes
+
+    def _continue_file(self, base: FileOnDisk, last: ScannedBatch) -> Journal:
+        """Make the last batch durable where it is, and write a mark after it.
+
+        An interrupted write cannot damage the batch, because no byte of it changes. If that batch
+        is itself a mark, it is replaced: one sector is written atomically.
+        """
+        if last.records:
+            name = journal_name(base.serial)
+            # The file's header is written together with the first batch.
+            start = 0 if last.start == SECTOR_BYTES else last.start
+            self._disk.write(name, start, base.data[start : last.end])
+            self._disk.sync(name)
+            self._replay_marked(base, last)
+        journal = self._new_journal(base.serial + 1)
+        journal.continue_file(base.serial, base.seed, _mark_position(last))
+        execute_all(self._disk, journal.mark())
+        journal.committed()
+        return journal
+
+    def _new_journal(self, next_serial: int) -> Journal:
+        start = JournalStart(
+            next_serial,
+            self._live,
+            self._folder.spares,
+            self._folder.next_spare,
+            InDoubtTail(tuple(self._in_doubt), self._doubt_unknown),
+            self._doubt_serials,
+            self._folder.has_version_file,
+        )
+        return Journal(self._identity, self._settings, self._opening, start, self._native)
+
+    def _reuse_unfinished(self, serial: int) -> None:
+        """Make the highest file, in which nothing is valid, the first that is taken as a spare.
+
+        It keeps its name until it gets a higher one. An interrupted start thus uses up no file.
+        """
+        if self._disk.size(self._folder.files[serial]) == self._settings.file_bytes:
+            self._folder.spares.insert(0, self._folder.files.pop(serial))
+
     def _rewrite_last_batch(self, base: FileOnDisk, last: ScannedBatch, highest: int) -> Journal:
         """Write the last batch and the doubt records to a new file, and sync it.
 
@@ -350,17 +402,10 @@ class _Recovery:
         """
         kept = len(self._in_doubt)
         self._find_doubt(base, last)
-        doubt = InDoubtTail(tuple(self._in_doubt), self._doubt_unknown)
-        start = JournalStart(
-            max(highest, *self._live) + 1,
-            self._live,
-            self._folder.spares,
-            self._folder.next_spare,
-            doubt,
-            self._doubt_serials,
-            self._folder.has_version_file,
-        )
-        journal = Journal(self._identity, self._settings, self._opening, start, self._native)
+        self._live[base.serial] = LiveFile(last.start, base.seed, len(base.data))
+        if highest > base.serial:
+            self._reuse_unfinished(highest)
+        journal = self._new_journal(max(highest, *self._live) + 1)
         self._write_version(journal)
         for record in last.records:
             header = record.header
@@ -440,6 +485,11 @@ class _Recovery:
         if bound is None or header.kind not in self._settings.offset_kinds:
             return True
         return header.offset < bound
+
+
+def _mark_position(last: ScannedBatch) -> int:
+    """Return the position of the mark with which a file is continued."""
+    return last.end if last.records else last.start
 
 
 def _last_state(file: FileOnDisk, batches: list[ScannedBatch]) -> JournalState | None:

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import errno
 import fcntl
+import itertools
 import os
 import random
 import signal
@@ -19,6 +20,7 @@ from corfu.config import LOOPBACK_DATAGRAM_BYTES_MAX, LinkSettings
 from corfu.fastpath import native
 from corfu.runtime.disk import FileDisk
 from corfu.runtime.disk_worker import ThreadDiskWorker
+from corfu.runtime.event_loop import wait_until_set
 from corfu.runtime.server_command import STATUS_DISK_FAILED, STATUS_REFUSED, ExitError
 from corfu.runtime.server_log import ServerLog
 from corfu.runtime.sockets import overflows
@@ -28,6 +30,9 @@ from corfu.types import Address, ClusterId
 LOCK_NAME = "lock"
 
 DROP_REPORT_INTERVAL_S = 10.0
+
+_START_RETRY_S = 5.0
+_RETRIES_PER_ALARM = 12
 
 
 @contextlib.contextmanager
@@ -184,6 +189,7 @@ class ServerRun:
 
     def __init__(self, folder: Path, datagrams: BoundDatagrams, log: ServerLog) -> None:
         self._folder = folder
+        self._log = log.write_line
         self._ended = asyncio.Event()
         self._failure: BaseException | None = None
         self.is_stopping = False
@@ -196,16 +202,37 @@ class ServerRun:
         self.is_stopping |= failure is None
         self._ended.set()
 
-    def start(self, process: ServerProcess) -> None:
-        """Start the process, which SIGTERM and SIGINT stop from now on."""
+    async def start(self, process: ServerProcess) -> None:
+        """Start the process, which SIGTERM and SIGINT stop from now on.
+
+        If that needs disk space, wait for it. A signal meanwhile raises the OSError.
+        """
         for number in (signal.SIGTERM, signal.SIGINT):
             self.ports["loop"].add_signal_handler(number, self.end)
         try:
-            process.start()
+            await self._start_when_possible(process)
         except BaseException:
             self.ports["datagrams"].close()
             self.ports["worker"].close()
             raise
+
+    async def _start_when_possible(self, process: ServerProcess) -> None:
+        for attempt in itertools.count():
+            try:
+                process.start()
+            except OSError as error:
+                if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                    raise
+                if not attempt % _RETRIES_PER_ALARM:
+                    self._log(
+                        f"ALARM: cannot start, because the disk of {self._folder} is full: make "
+                        f"space there; the start is repeated every {_START_RETRY_S:g} s"
+                    )
+                await wait_until_set(self._ended, _START_RETRY_S)
+                if self._ended.is_set():
+                    raise
+            else:
+                return
 
     async def serve(self, process: ServerProcess) -> None:
         """Wait for a signal and drain the process, or kill it and raise its failure."""

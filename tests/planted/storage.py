@@ -47,8 +47,8 @@ BUGS = (
         edits=(
             edit(
                 _Recovery,
-                "run",
-                ("LiveFile(batches[-1].start, base.seed", "LiveFile(None, base.seed"),
+                "_rewrite_last_batch",
+                ("LiveFile(last.start, base.seed", "LiveFile(None, base.seed"),
             ),
             edit(_Recovery, "_keep", ("if not header.opening:", "if planted(False):")),
         ),

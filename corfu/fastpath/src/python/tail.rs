@@ -38,6 +38,11 @@ impl JournalTail {
         self.0.with(|tail| tail.position)
     }
 
+    #[setter]
+    fn set_position(&self, position: u64) {
+        self.0.with(|tail| tail.position = position);
+    }
+
     #[getter]
     fn limit(&self) -> u64 {
         self.0.with(|tail| tail.limit)

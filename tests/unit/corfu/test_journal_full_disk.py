@@ -1,0 +1,87 @@
+"""A journal is recovered on a disk without a free byte, any number of times."""
+
+import contextlib
+import random
+
+import pytest
+
+from corfu.journal.format import JournalSettings, spare_number
+from corfu.tools.lab.sim.machine.disk import Crashed
+from tests.unit.corfu.journal_folder import Folder, data_record
+
+pytestmark = pytest.mark.rule("start-needs-no-space")
+
+SETTINGS = JournalSettings(file_bytes=32 << 10, offset_kinds=frozenset({1}))
+
+
+@pytest.fixture
+def folder(tails):
+    return Folder(settings=SETTINGS)
+
+
+def fill(folder, spares):
+    """Let another program take all free space, and that of all but some spares."""
+    disk = folder.disk
+    for name in [name for name in disk.names() if spare_number(name) is not None][spares:]:
+        disk.remove(name)
+    disk.sync_folder()
+    disk.capacity_bytes = disk.used_bytes
+
+
+@pytest.mark.parametrize("spares", [0, 1, 2])
+def test_starts_with_a_commit_each_keep_all_records_and_the_last_spare(folder, spares):
+    folder.create()
+    fill(folder, spares)
+    for offset in range(12):
+        found = folder.recover()
+        assert found.records == {each: data_record(each) for each in range(offset)}
+        assert (bool(found.recovered.doubt), found.recovered.damage) == (False, ())
+        folder.commit(found.journal, data_record(offset))
+        if offset % 3:
+            folder.mark(found.journal, clean=offset % 3 == 1)
+    assert found.journal.spares >= min(spares, 1)
+
+
+def test_starts_without_a_commit_use_no_room(folder):
+    folder.commit(folder.create(), data_record(0))
+    fill(folder, 0)
+    rooms = {folder.recover().journal.room(reserve=True) for _ in range(100)}
+    assert len(rooms) == 1
+
+
+def test_start_after_a_clean_shutdown_is_not_mistaken_for_one(folder):
+    folder.mark(folder.create(), clean=True)
+    fill(folder, 0)
+    assert [folder.recover().recovered.clean for _ in range(2)] == [True, False]
+
+
+@pytest.mark.parametrize("seed", range(8))
+def test_batch_whose_sync_has_failed_is_durable_after_a_start(folder, seed):
+    journal = folder.create()
+    fill(folder, 0)
+    folder.disk.fail_next_sync()
+    with pytest.raises(OSError, match="sync failure"):
+        folder.commit(journal, data_record(0, size=3000))
+    assert list(folder.recover().records) == [0]
+    folder.disk.power_cut(random.Random(seed))
+    found = folder.recover()
+    assert (list(found.records), found.recovered.damage) == ([0], ())
+
+
+@pytest.mark.parametrize("is_torn", [False, True])
+def test_power_cuts_during_starts_lose_no_record_and_use_up_no_file(folder, is_torn):
+    journal, disk, rng = folder.create(), folder.disk, random.Random(1)
+    folder.commit(journal, data_record(0))
+    (place,) = folder.commit(journal, data_record(1, size=3000))
+    if is_torn:
+        disk.flip(journal.locate(place)[0], place.position + 1000, 0)
+    fill(folder, int(is_torn))
+    for crash_in in [0, 1, 2] * 5:
+        disk.crash_in = crash_in
+        with contextlib.suppress(Crashed):
+            folder.recover()
+        disk.crash_in = None
+        disk.power_cut(rng)
+    found = folder.recover()
+    in_doubt = [header.offset for header in found.recovered.doubt.named]
+    assert (list(found.records), in_doubt) == (([0], [1]) if is_torn else ([0, 1], []))

@@ -1,0 +1,53 @@
+"""A server that needs disk space to start waits for it."""
+
+import errno
+from types import SimpleNamespace
+
+import pytest
+
+from corfu.runtime import serving
+from corfu.runtime.udp import bind_udp
+
+
+class Process:
+    def __init__(self, *errors):
+        self.errors = list(errors)
+
+    def start(self):
+        if self.errors:
+            raise OSError(self.errors.pop(0), "planned")
+
+
+@pytest.fixture
+def lines():
+    return []
+
+
+@pytest.fixture
+async def run(tmp_path, monkeypatch, lines):
+    monkeypatch.setattr(serving, "_START_RETRY_S", 0)
+    datagrams = await bind_udp("127.0.0.1", 0)
+    run = serving.ServerRun(tmp_path, datagrams, SimpleNamespace(write_line=lines.append))
+    monkeypatch.setattr(run.ports["loop"], "add_signal_handler", lambda *_: None)
+    yield run
+    datagrams.close()
+    run.close()
+
+
+async def test_start_is_repeated_until_the_disk_has_room(run, lines):
+    await run.start(process := Process(errno.ENOSPC, errno.EDQUOT, errno.ENOSPC))
+    assert process.errors == []
+    (line,) = lines
+    assert line.startswith("ALARM: cannot start, because the disk of")
+
+
+async def test_other_disk_error_ends_the_start(run):
+    with pytest.raises(OSError, match="planned") as raised:
+        await run.start(Process(errno.ENOSPC, errno.EIO))
+    assert raised.value.errno == errno.EIO
+
+
+async def test_signal_ends_the_wait(run):
+    run.end()
+    with pytest.raises(OSError, match="planned"):
+        await run.start(Process(errno.ENOSPC))
