@@ -106,6 +106,12 @@ def format_unit(
 _ADDRESS_TRIAL_S = 3.0
 """A unit that receives no probes advertises each candidate address for this long, in turn."""
 
+KEPT_FREE_BYTES = 256 << 20
+"""Space that appends leave on a disk of at least eight times this size.
+
+An archiver on the same disk needs it for its reserve and one file, or no stream can be deleted.
+"""
+
 _HEADROOM_FILES = 32
 """A unit cannot fill this many journal files between two checks of the free space."""
 
@@ -218,6 +224,7 @@ class UnitProcess:
         self._started_at = loop.time()
         self._moved: Address | None = None
         self._indexing = False
+        self._free_bytes: int | None = None
         self._registrar: asyncio.Task[None] | None = None
         self._housekeeping: asyncio.Task[None] | None = None
         self._index_writing: asyncio.Task[None] | None = None
@@ -293,7 +300,8 @@ class UnitProcess:
             log=self._log,
             native=self._native,
         )
-        core.free_bytes = self._disk.free_bytes()
+        self._check_space(core)
+        store.journal.spare_pool.check_space = partial(self._check_space, core)
         core.stream_index.open(self._disk, identity.earlier)
         core.wait_for_rules(waits=not self.key_manager.is_current)
         if isinstance(self._disk, DirectDisk):
@@ -458,14 +466,24 @@ class UnitProcess:
             if task is not None:
                 task.cancel()
 
+    def _check_space(self, core: StorageUnit) -> None:
+        """Update the core's free space, and its spares: rule `appends-leave-space`."""
+        free_bytes = self._disk.free_bytes()
+        if free_bytes != self._free_bytes:
+            self._free_bytes, core.disk_bytes = free_bytes, self._disk.total_bytes()
+        kept_free = KEPT_FREE_BYTES if core.disk_bytes >= 8 * KEPT_FREE_BYTES else 0
+        core.free_bytes = max(0, free_bytes - kept_free)
+        is_short = bool(kept_free) and core.free_bytes < self._settings.journal_file_bytes
+        spares = core.store.journal.spare_pool
+        # A purge is a deletion, and needs new files.
+        spares.is_paused = is_short and not spares.replaces_recycled
+
     async def _run_housekeeping(self) -> None:
         core, settings = self.core, self._settings
         index_writer = IndexWriter(core.stream_index, core, self._worker, self.driver)
         pager = IndexPager(core.store.pages, self._worker, self._log)
         while core.store.pages.damage is None:
-            free_bytes = self._disk.free_bytes()
-            if free_bytes != core.free_bytes or not core.disk_bytes:
-                core.free_bytes, core.disk_bytes = free_bytes, self._disk.total_bytes()
+            self._check_space(core)
             effects = core.maintain(self._loop.time())
             self.driver.run(effects)
             work = None

@@ -95,6 +95,8 @@ class Spares:
         """Whether the pool grows while commits are large."""
         self.is_paused = False
         """Whether the pool gets no file beyond its first, because the owner needs the space."""
+        self.check_space: Callable[[], None] = lambda: None
+        """Called before each allocation, so that the owner can still pause the pool."""
         self.replaces_recycled = False
         """Whether new spares are allocated as if the recycled ones did not exist."""
         self.recycles_from = 0
@@ -111,6 +113,11 @@ class Spares:
         """Add a file of the right size to the pool."""
         self.names.append(name)
         self.refused = None
+
+    @property
+    def can_grow(self) -> bool:
+        """Whether a missing spare is only waiting for its allocation, and not for disk space."""
+        return self.refused is None and not self.is_paused
 
     @property
     def unused(self) -> list[str]:
@@ -148,6 +155,9 @@ class Spares:
         """
         ready = self.unused if self.replaces_recycled else self.names
         if self._allocating or len(ready) >= self._count_wanted:
+            return None
+        self.check_space()
+        if self.is_paused:
             return None
         self._allocating = True
         name = spare_name(self._next_number)

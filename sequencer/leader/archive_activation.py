@@ -39,6 +39,9 @@ _CHECK_STORE_S = 30.0
 _HEARTBEAT_WAIT_S = 3.0
 """After a failover, the new leader has heard from the live archivers within this time."""
 
+_SAME_DISK_BYTES = 512 << 20
+"""A unit's free space includes its spare files, and excludes what it leaves for deletions."""
+
 _UNITS_WAIT_S = 5.0
 """Time for a dead unit to leave the layout."""
 
@@ -165,6 +168,9 @@ class ArchiveActivator:
                 if why := await connection.check_store(each.address, config.store, _CHECK_STORE_S):
                     return f"the archiver at {each.address} cannot use {config.store}: {why}"
             return None
+        if all(map(self._shares_disk, archivers)):
+            # The eviction after each cut frees about as much there as the cut has written.
+            return None
         copies = min(len(archivers), max(config.copies, self._context.state.wanted_replicas))
         room = min(each.free_bytes for each in archivers) * len(archivers) // copies
         if not await self._exceeds(max(1, room)):
@@ -172,6 +178,17 @@ class ArchiveActivator:
         return (
             f"the archivers have room for {size_text(room)}, and the log is larger: give them more "
             "space, or turn the archive on regardless with `corfu archive on`"
+        )
+
+    def _shares_disk(self, archiver: ArchiverInfo) -> bool:
+        """Return True if a unit on the archiver's host reports about the same free space."""
+        context = self._context
+        at = context.driver.resolve(archiver.address) or archiver.address
+        return any(
+            context.locate(unit).address.host == at.host
+            and (reply := context.core.tracker.last_reply(unit)) is not None
+            and abs(reply.probed.free_bytes - archiver.free_bytes) <= _SAME_DISK_BYTES
+            for unit in context.state.active.units
         )
 
     async def _exceeds(self, size_bytes: int) -> bool:

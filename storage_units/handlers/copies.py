@@ -236,7 +236,7 @@ class EntryCopier:
         if store.has_room(size, reserve=copy.reserve):
             return True
         # While the next journal file is being allocated, a rebuild leaves the rest to appends.
-        must_wait = copy.replace and store.journal.spare_refused is None
+        must_wait = copy.replace and store.journal.spare_pool.can_grow
         return not must_wait and store.has_completion_room(size)
 
     def _send_copy(self, request: RequestId, copy: _PendingCopy, now: float) -> list[Effect]:
