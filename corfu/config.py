@@ -153,3 +153,7 @@ def _value(text: str, value: str, default: Scalar) -> Scalar:
         assert isinstance(found, Scalar)
         return found
     raise ValueError(f"{text}: expected a JSON value of type {type(default).__name__}")
+
+
+HUNG_S = 3.0
+"""A disk counts as hung once a write has taken this long."""

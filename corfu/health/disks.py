@@ -7,7 +7,7 @@ from collections.abc import Mapping
 from dataclasses import replace
 
 from corfu.cluster.goals import GoalStatus
-from corfu.config import COMMIT_WAIT_COUNTER
+from corfu.config import COMMIT_WAIT_COUNTER, HUNG_S
 from corfu.health.summary import Health
 from corfu.types import Address
 
@@ -23,9 +23,6 @@ SLOW_COUNTER, PEERS_COUNTER = "slow_commit_us_", "peer_commit_us_"
 
 SLOW_GOAL_PREFIX = b"slowdisk"
 """Start of the id of a drain that a leader has submitted for a degraded unit."""
-
-HUNG_S = 3.0
-"""A disk counts as hung once a write has taken this long."""
 
 Counts = Mapping[Address, Mapping[str, int]]
 

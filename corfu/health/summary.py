@@ -317,6 +317,9 @@ def with_refused(health: Health, refused: Mapping[Address, str]) -> Health:
 SLOW_S, SLOW_TIMES = 0.05, 5
 """A unit is slow if it takes over `SLOW_S`, and over `SLOW_TIMES` the median of the others."""
 
+SLOW_DISK_S = 0.25
+"""A disk is slow, whatever the others do, if its commits take longer on average."""
+
 
 def with_slow(
     health: Health, answer_s: Mapping[Address, float], commit_s: Mapping[Address, float]
@@ -324,8 +327,18 @@ def with_slow(
     """Add a remark for each unit that responds or commits much more slowly than the others.
 
     Replicas detect only silent units. Only units in the open segment delay appends, so only those
-    are reported.
+    are reported. If several disks are slow, one remark names them, and advises no drain.
     """
+    servers = [(f"replica {each.id}", each.address) for each in health.replicas]
+    servers += [(f"unit {each.unit}", each.address) for each in health.best.units]
+    slow_disks = {name: commit_s[at] for name, at in servers if commit_s.get(at, 0) > SLOW_DISK_S}
+    if len(slow_disks) > 1:
+        times = ", ".join(f"{name} ({took_s:.1f} s)" for name, took_s in slow_disks.items())
+        remark = (
+            f"the disks of {times} are slow, so appends and failovers are too: look for a cause "
+            "that they share, such as throttled volumes or another program"
+        )
+        return replace(health, remarks=(*health.remarks, remark))
     waited_for = {id_ for chain in health.best.layout.open_segment.chains for id_ in chain}
     found = [
         f"storage unit {unit.unit} at {unit.address} {operation} in {took_s * 1000:.0f} ms, "

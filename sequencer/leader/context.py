@@ -80,13 +80,19 @@ class TermContext(Struct, frozen=True):
         return unit if at is None else replace(unit, address=at)
 
     async def ask(self, to: Address, message: Message, budget_s: float) -> Message | None:
-        """Send a request and return the reply; None if none arrives within `budget_s`."""
-        return await ask_or_none(self.driver, to, message, budget_s)
+        """Send a request and return the reply; None if none arrives within `budget_s`.
+
+        The budget grows with the failure timeout, because most replies wait for a disk.
+        """
+        slowness = self.core.tracker.slowness(self.now())
+        return await ask_or_none(self.driver, to, message, slowness * budget_s)
 
     def is_responsive(self, unit: Unit) -> bool:
-        """Return True if a unit has replied within `unit_silent_s`."""
-        reply = self.core.tracker.last_reply(unit)
-        return reply is not None and self.now() - reply.heard_at <= self.settings.unit_silent_s
+        """Return True if a unit has replied within `unit_silent_s`, which grows likewise."""
+        tracker, now = self.core.tracker, self.now()
+        silent_s_max = tracker.slowness(now) * self.settings.unit_silent_s
+        reply = tracker.last_reply(unit)
+        return reply is not None and now - reply.heard_at <= silent_s_max
 
     async def decide(self, command: Command) -> ApplyResult:
         """Propose a command through Paxos, and return its result once it is applied.

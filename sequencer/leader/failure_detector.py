@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from corfu.cluster.generations import generation_of, is_other_generation
 from corfu.cluster.layout import Layout, Unit
+from corfu.cluster.maintenance import detached_units
 from corfu.sequencer.units.planner import UnitSurvey, plan
 from corfu.sequencer.units.tracker import UnitKey
 from corfu.types import Incarnation, SyncMode, UnitId
@@ -24,6 +25,9 @@ from .network_monitor import NetworkMonitor
 
 _PATIENCE_TIMES = 2.0
 """After a mistaken drop, units must be silent for this many times that unit's delay."""
+
+_AFTER_MAINTENANCE_S = 10.0
+"""How long after the return of a unit from maintenance the others may still be overloaded."""
 
 
 class UnitCondition(Struct, frozen=True):
@@ -142,6 +146,7 @@ class FailureDetector:
         self._port_closed_at: dict[UnitKey, float] = {}
         self._checking: set[UnitKey] = set()
         self._logged_patience_s = 0.0
+        self._maintenance_seen_at = -math.inf
 
     def mark_state_lost(self, unit: UnitId) -> None:
         """Mark a unit as dead because its seal reply shows that it has lost its data."""
@@ -172,6 +177,8 @@ class FailureDetector:
     def survey(self) -> UnitSurvey:
         """Return the current assessment of all units."""
         layout, settings = self._context.state.active, self._context.settings
+        if detached_units(layout):
+            self._maintenance_seen_at = self._context.now()
         conditions = {unit.id: self._condition(unit) for unit in layout.units}
         links = broken_links(layout, conditions, self._accused)
         for id_, reporter in links.items():
@@ -200,11 +207,20 @@ class FailureDetector:
     def _without_hasty_drops(self, survey: UnitSurvey, links: dict[UnitId, UnitId]) -> UnitSurvey:
         """Postpone the drops that overload could have caused: rule `eviction-cannot-cascade`."""
         state, settings = self._context.state, self._context.settings
-        survey = self._dropping_after(self._patience_s(), survey, links)
+        patience_s = self._patience_s()
+        if self._has_other_trouble(survey.drop):
+            patience_s = max(patience_s, settings.second_dead_s)
+        survey = self._dropping_after(patience_s, survey, links)
         was_writable = survey.drop and state.active.open_segment.chains
         if was_writable and not plan(state, survey, state.active.leader).open_chains:
             return self._dropping_after(settings.last_chain_dead_s, survey, links)
         return survey
+
+    def _has_other_trouble(self, drop: frozenset[UnitId]) -> bool:
+        """Return True if other units reply late, or load the cluster by leaving or returning."""
+        now = self._context.now()
+        has_late_peer = not drop.issuperset(self._context.core.tracker.slow_units(now))
+        return has_late_peer or now - self._maintenance_seen_at < _AFTER_MAINTENANCE_S
 
     def _patience_s(self) -> float:
         """Return the failure timeout that recent mistaken drops call for; 0 if there were none."""
@@ -298,11 +314,11 @@ class FailureDetector:
     def _spares(self) -> tuple[Unit, ...]:
         """Return the registered units that reply and may hold the cluster's data, best first."""
         context = self._context
-        now, tracker, state = context.now(), context.core.tracker, context.state
+        tracker, state = context.core.tracker, context.state
         usable: list[Unit] = []
         for unit in state.registered:
             reply = tracker.last_reply(unit)
-            if reply is None or tracker.silent_s(unit, now) > context.settings.unit_silent_s:
+            if reply is None or not context.is_responsive(unit):
                 continue
             # Rule `unfenced-stay-out`.
             if is_other_generation(reply.probed.epoch, generation_of(state.last_epoch)):

@@ -84,7 +84,7 @@ class RetainedTracker:
             self._forget(key)
         for key, unit in units.items():
             reply = context.core.tracker.last_reply(unit)
-            if reply is None or context.now() - reply.heard_at > context.settings.unit_silent_s:
+            if reply is None or not context.is_responsive(unit):
                 continue
             query = _Query(reply.probed.session, context.state.active.epoch, [])
             if (last := self._queries.get(key)) is not None and last.session == query.session:

@@ -147,6 +147,9 @@ class PaxosContext:
         """Whether the idle leader's heartbeat is late, so that this replica may soon take over."""
         self.timeout_at = now + settings.election_s_max
         self.round_seen = self.acceptor.promised.round
+        self._promise_durable_at = 0
+        """The journal's `commits_done` at which the promised ballot is durable."""
+        self._journalled_ballot = self.acceptor.promised
         self.installed = self.acceptor.snapshot
         self.admitted_at: Slot | None = None
         self._moved_to: dict[Incarnation, Address] = {}
@@ -247,7 +250,16 @@ class PaxosContext:
         # the local votes for the slots that it covers would be mistaken for the chosen values.
         hint = self.applied if self.installed <= self.acceptor.snapshot else Slot(0)
         self.votes.append(record, hint)
+        if self._journalled_ballot != self.acceptor.promised:
+            self._journalled_ballot = self.acceptor.promised
+            self._promise_durable_at = self.votes.journal.commits_needed
         self._out.persist()
+
+    @property
+    def is_promise_durable(self) -> bool:
+        """Whether a restart would find the ballot that is promised now."""
+        is_journalled = self._journalled_ballot == self.acceptor.promised
+        return is_journalled and self.votes.journal.commits_done >= self._promise_durable_at
 
     def persisted(self) -> None:
         """Request a commit for records that were appended to the journal directly."""

@@ -82,13 +82,18 @@ class Election:
                 PaxosPhase.PRE_VOTING,
             ):
                 self._repeat(now)
+                if context.phase is PaxosPhase.PREPARING:
+                    # Rule `elections-wait-for-disks`. The replies wait for no disk.
+                    self._send_pre_votes()
             if now >= self._missed_at:
                 context.leader_overdue = True
             return
         context.waits_longer = False
         context.timeout_at = now + context.random_timeout()
         if context.acceptor.votes:
-            self._start_pre_vote(now)
+            # Otherwise the attempt that it has promised is still waiting for this disk.
+            if context.is_promise_durable:
+                self._start_pre_vote(now)
         elif context.acceptor.doubt is AcceptorDoubt.JOINING:
             # A joining replica has no votes to recover. It only waits to be admitted.
             self._try_join(now)
@@ -145,6 +150,7 @@ class Election:
             return
         granted = (
             context.may_vote
+            and context.is_promise_durable
             and context.phase not in TERM_PHASES
             and now - context.leader_heard_at >= context.silent_s_min
             and message.ballot > context.acceptor.promised
@@ -163,14 +169,24 @@ class Election:
         """Count a pre-vote."""
         context, attempt = self._context, self.attempt
         context.round_seen = max(context.round_seen, message.promised.round)
-        if context.phase is not PaxosPhase.PRE_VOTING or attempt is None:
+        if attempt is None or message.request != attempt.request:
             return
+        if context.phase is PaxosPhase.PREPARING and message.promised <= attempt.ballot:
+            self._extend_attempt(attempt, message.replica, now)
         # A removed replica asks for pre-votes only to be expelled.
-        if message.request != attempt.request or not message.granted or not context.may_vote:
+        if context.phase is not PaxosPhase.PRE_VOTING or not (message.granted and context.may_vote):
             return
         attempt.granted.add(message.replica)
         if len(attempt.granted) >= context.quorum:
             self._prepare(now)
+
+    def _extend_attempt(self, attempt: ElectionAttempt, replica: ReplicaId, now: float) -> None:
+        """Restart the timeout of phase 1 whenever a majority has shown that it may yet promise."""
+        context = self._context
+        attempt.granted.add(replica)
+        if len(attempt.granted | {context.id}) >= context.quorum:
+            attempt.granted.clear()
+            context.timeout_at = now + context.random_timeout()
 
     def _prepare(self, now: float) -> None:
         """Start phase 1 with a ballot that was never used."""
@@ -193,16 +209,7 @@ class Election:
         assert attempt is not None
         self.repeat_at = now + context.settings.heartbeat_s
         if context.phase is PaxosPhase.PRE_VOTING:
-            ask = PreVote(
-                attempt.request,
-                context.id,
-                context.incarnation,
-                context.state.formatted,
-                attempt.ballot,
-            )
-            for other in context.others:
-                if other.id not in attempt.granted:
-                    context.send(other.id, ask, ordered=False)
+            self._send_pre_votes()
             return
         prepare = Prepare(
             attempt.request,
@@ -219,6 +226,20 @@ class Election:
         # The local promise counts like any other: when it arrives, after it is durable.
         if context.acceptor.votes and context.id not in attempt.promises:
             self._vote_handler.on_prepare(prepare, now)
+
+    def _send_pre_votes(self) -> None:
+        context, attempt = self._context, self.attempt
+        assert attempt is not None
+        ask = PreVote(
+            attempt.request,
+            context.id,
+            context.incarnation,
+            context.state.formatted,
+            attempt.ballot,
+        )
+        for other in context.others:
+            if other.id not in attempt.granted:
+                context.send(other.id, ask, ordered=False)
 
     def on_promise(self, message: Promise, now: float) -> None:
         """Count a promise."""

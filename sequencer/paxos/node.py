@@ -11,6 +11,7 @@ from collections.abc import Callable
 from typing import Any
 
 from corfu.cluster.layout import Replica
+from corfu.config import HUNG_S
 from corfu.errors import WireError
 from corfu.messages import (
     Accept,
@@ -144,6 +145,8 @@ class PaxosNode:
         self._hosts: dict[ReplicaId, str] = {}
         """The host from which each replica, including this one, last sent a message."""
         self._last_heartbeat: tuple[Ballot, int, float] | None = None
+        self._journal_progress = 0, now
+        """The journal's `commits_done`, and when a heartbeat last found it idle or advanced."""
         self._handlers: dict[type[PaxosMessage], Callable[[Any, float], None]] = {
             PreVote: self._election.on_pre_vote,
             PreVoted: self._election.on_pre_voted,
@@ -546,7 +549,18 @@ class PaxosNode:
                 # unit, and any other leader sends its next heartbeat soon.
                 () if context.waits_longer else self.host.unit_views(now),
             )
-            context.send(message.replica, ack)
+            # Rule `acks-pass-slow-disks`.
+            is_hung = self._is_journal_hung(now)
+            context.send(message.replica, ack, ordered=is_hung or not context.is_promise_durable)
+
+    def _is_journal_hung(self, now: float) -> bool:
+        """Return True if one commit has been in flight during the heartbeats of `HUNG_S`."""
+        journal = self._context.votes.journal
+        commits_done, since = self._journal_progress
+        if not journal.committing or journal.commits_done != commits_done:
+            self._journal_progress = journal.commits_done, now
+            return False
+        return now - since >= HUNG_S
 
     def _leader_is_idle(self, heartbeat: Heartbeat, now: float) -> bool:
         """Return True if the gap since the previous heartbeat shows that the leader is idle."""
@@ -563,10 +577,15 @@ class PaxosNode:
 
     def observe_ballot(self, ballot: Ballot, now: float) -> None:
         """Step down if `ballot` is higher than that of this replica's attempt or term."""
-        self._context.round_seen = max(self._context.round_seen, ballot.round)
+        context = self._context
+        context.round_seen = max(context.round_seen, ballot.round)
         own = self._used_ballot()
-        if own is not None and ballot > own and self._context.phase is not PaxosPhase.IN_DOUBT:
+        if own is not None and ballot > own and context.phase is not PaxosPhase.IN_DOUBT:
             self.step_down(now)
+        elif context.phase is PaxosPhase.PRE_VOTING and ballot > context.acceptor.promised:
+            # Another candidate is further. A late pre-vote must not make this replica overtake it.
+            context.phase = PaxosPhase.FOLLOWING
+            self._election.attempt = None
 
     def _used_ballot(self) -> Ballot | None:
         """Return the ballot that other replicas may have promised to this one, if any."""

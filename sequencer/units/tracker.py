@@ -115,6 +115,8 @@ class UnitTracker:
         self._registrations: dict[UnitKey, tuple[float, float]] = {}
         """The times of each unit's first and last registration since its last probe reply."""
         self._restarted_at: dict[UnitId, float] = {}
+        self._resumed_at: dict[UnitId, float] = {}
+        """When each unit last replied after a missed probe, without a restart."""
         self._remote_views: dict[ReplicaId, tuple[float, tuple[UnitView, ...]]] = {}
 
     def record_reply(self, probed: Probed, asked_at: float, now: float) -> None:
@@ -134,6 +136,8 @@ class UnitTracker:
                 self.change_count += 1
         if self._missed.pop(key, None) is not None:
             self.change_count += 1
+            if last is not None and last.probed.session == probed.session:
+                self._resumed_at[probed.unit] = now
 
     def record_registration(self, unit: Unit, now: float) -> None:
         """Record that a unit has registered, which shows that its process is running."""
@@ -195,12 +199,24 @@ class UnitTracker:
             if key in self._known_since and now - at < _STALL_SHOWN_S
         }
 
+    def slow_units(self, now: float) -> set[UnitId]:
+        """Return the stalled units, and those that have just ended a silence.
+
+        Replies that have waited for one commit leave together, and the newest may arrive first.
+        """
+        resumed = (id_ for id_, at in self._resumed_at.items() if now - at < self._dead_s)
+        return {*self.stalled_units(now), *resumed}
+
     def _was_late_recently(self, unit: UnitId, now: float) -> bool:
         return unit in self._late and now - self._late[unit][1] < _LATE_KEPT_S
 
     def dead_timeout_s(self, now: float) -> float:
         """Return how long a unit must be silent before this replica considers it dead."""
         return max(self._dead_s, min(_LATE_TIMES * self._late_s(now), self._dead_s_max))
+
+    def slowness(self, now: float) -> float:
+        """Return the factor by which late replies have extended the failure timeout; at least 1."""
+        return self.dead_timeout_s(now) / self._dead_s if self._late else 1.0
 
     def host_down_timeout_s(self, now: float, unit: UnitId) -> float:
         """Return the failure timeout for a unit whose whole host is silent."""

@@ -58,6 +58,8 @@ _BUDGET_FACTOR = 8.0
 
 _USUAL_S_MAX = 0.25
 
+_FILL_BUDGETS_MAX = 16
+"""Most multiples of `unit_budget_s` that a Fill waits. It may need an fsync at every unit."""
 
 _REFRESH_INTERVAL_S = 0.1
 """Minimum interval between layout refreshes while a Write is overdue."""
@@ -444,9 +446,9 @@ class Writer:
         if self._cluster.layout.epoch == token.epoch:
             # A timeout usually means that there is a new layout.
             await self._cluster.refresh()
+        budget_s = self._settings.unit_budget_s
         while (left := entry.deadline - self._endpoint.now()) > 0:
-            budget = min(left, self._settings.unit_budget_s)
-            fill = ask_fill(self._cluster, token.offset, budget)
+            fill = ask_fill(self._cluster, token.offset, min(left, budget_s))
             held = await self._unless_epoch_changes(
                 fill, self._cluster.layout.epoch, _REFRESH_INTERVAL_S
             )
@@ -459,6 +461,7 @@ class Writer:
             )
             if isinstance(held, Inconclusive) and held.silent:
                 self._on_stalled(entry)
+                budget_s = min(2 * budget_s, _FILL_BUDGETS_MAX * self._settings.unit_budget_s)
             if not await self._cluster.refresh():
                 await self._endpoint.sleep(backoff.next_s())
         return None

@@ -248,3 +248,18 @@ async def test_unit_that_stopped_without_a_hand_over_starts_none_when_a_spare_re
     world.start()
     await world.recovered()
     assert sum("hand over for maintenance" in line for line in world.leader.log) == 1
+
+
+@pytest.mark.rule("eviction-cannot-cascade")
+@scenario()
+async def test_unit_that_stalls_during_the_restart_of_another_is_not_dropped(world):
+    returning, stalling = world.units[:2]
+    await returning.stop()
+    returning.start()
+    await world.until(lambda: not world.detached)
+    epoch = world.layout.epoch
+    stalling.pause()
+    await asyncio.sleep(3)
+    assert world.layout.epoch == epoch
+    stalling.kill()
+    await world.until(lambda: all(2 not in chain for chain in world.chains[-1:]), 3)

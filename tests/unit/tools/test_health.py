@@ -251,6 +251,15 @@ def test_unit_that_answers_much_later_than_others_is_told() -> None:
         assert with_slow(health, usual, usual).remarks == ()
 
 
+def test_several_slow_disks_are_named_without_the_advice_to_drain() -> None:
+    one, two = (unit.address for unit in UNITS)
+    (remark,) = with_slow(
+        assess(ASKED, HEALTHY), {one: 2.0, two: 0.01}, {one: 2.0, two: 0.3}
+    ).remarks
+    assert remark.startswith("the disks of unit 1 (2.0 s), unit 2 (0.3 s) are slow")
+    assert "drain" not in remark
+
+
 def test_rebuild_that_has_copied_all_waits_to_join() -> None:
     copied = RebuildStatus(UnitId(2), Offset(0), Offset(100), Offset(100))
     begun = replace(copied, reached=Offset(20))
