@@ -300,6 +300,9 @@ class Options:
     With bit rot, or when a chain can shrink to one unit, nothing proves that the offset was empty.
     """
 
+    audits_copies: bool = False
+    """Whether to follow every copy of an entry. The seeds of `corfu simulate` do."""
+
     copies_changes: int = 0
     """Most changes of the number of copies and of `min_replicas` during the run."""
     goals: tuple[str, ...] = ()

@@ -17,6 +17,7 @@ from corfu.tools.lab.sim.archive.backup_checks import BackupChecker
 from corfu.tools.lab.sim.archive.backups import SimulatedBackups
 from corfu.tools.lab.sim.archive.workload import SimulatedArchive
 from corfu.tools.lab.sim.checks.availability import check_availability
+from corfu.tools.lab.sim.checks.copy_auditor import CopyAuditor
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
 from corfu.tools.lab.sim.checks.link_auditor import LinkAuditor
 from corfu.tools.lab.sim.checks.load_auditor import audited_loads
@@ -194,6 +195,8 @@ async def _run(
     history: list[Operation],
 ) -> BackupChecker | None:
     options, recorder = world.options, groups.recorder
+    auditor = CopyAuditor(world)
+    auditor.begin()
     earlier = await _prepare(world, nemesis, gateways, archive)
     groups.begin()
     large, stalled = LargeWorkload(world), StalledWriters(world)
@@ -218,7 +221,7 @@ async def _run(
     copies = CopiesOperator(world) if options.copies_changes else None
     if keys is not None:
         keys.begin()
-    lost = await _work_under_faults(world, nemesis, archive, history)
+    lost = await _work_under_faults(world, nemesis, archive, replica_changes, history)
     if archive is not None:
         archive.stop_writing()
     try:
@@ -248,6 +251,7 @@ async def _run(
         missing = missing_redundancy(world) or "redundancy is full"
         pending = ", ".join([*world.loop.pending(), missing, *nemesis.bit_rot.unrepaired()])
         raise RuleBroken(f"liveness: not recovered in {options.settle_s} s: {pending}") from None
+    auditor.finish()
     compare_replicas(world)
     history[:0] = earlier
     if options.clients:
@@ -468,13 +472,20 @@ async def _create_streams(world: World) -> None:
 
 
 async def _work_under_faults(
-    world: World, nemesis: Nemesis, archive: SimulatedArchive | None, history: list[Operation]
+    world: World,
+    nemesis: Nemesis,
+    archive: SimulatedArchive | None,
+    replica_changes: ReplicaChanges,
+    history: list[Operation],
 ) -> tuple[LostChain, ...]:
     """Run the faults, and again after the run's disaster. Return what the disaster has cost."""
     await _work(world, history)
     await nemesis.heal()
     if not world.options.disasters:
         return ()
+    # The recovery replaces the replicas, so the two operators would undo each other's work.
+    async with world.within(world.options.settle_s, "liveness: the replicas have not changed"):
+        await replica_changes.finish()
     disasters = Disasters(world, None if archive is None else archive.object_store)
     await disasters.run()
     nemesis.begin()

@@ -28,10 +28,6 @@ from corfu.tools.cli.gateways.gateway_pulsar import require_pulsar_extra
 from corfu.tools.cli.local.processes import interrupts_deferred, pool_initializer
 from corfu.tools.lab.sim.archive.archiver_changes import with_some_archiver_changes
 from corfu.tools.lab.sim.clients.indexes import with_some_keyed_reads
-from corfu.tools.lab.sim.fault.full_chains import with_some_full_chains
-from corfu.tools.lab.sim.operators.copies import with_some_copies_changes
-from corfu.tools.lab.sim.operators.replica_changes import with_some_replica_changes
-from corfu.tools.lab.sim.operators.retirement import with_some_retirements
 
 from .draw import (
     with_some_address_faults,
@@ -49,6 +45,7 @@ from .features import (
     with_some_shared_streams,
 )
 from .limits import check_limits, draw_limits
+from .mixing import with_mixed_cluster, with_some_resizing
 from .options import Options
 from .overrides import OverrideError, apply_overrides, override_texts, parse_overrides
 from .seed import SeedReport
@@ -127,12 +124,11 @@ class SeedChoices:
     def drawn(self, seed: int) -> Options:
         """Return a seed's options before the mode and the overrides are applied."""
         options = with_some_keyed_reads(self._drawn_workloads(seed), seed)
-        options = with_some_retirements(with_cancellations_and_bursts(options, seed), seed)
+        options = with_cancellations_and_bursts(options, seed)
         options = with_some_high_offsets(with_some_partial_failures(options, seed), seed)
-        options = with_some_replica_changes(options, seed)
         options = with_some_archiver_changes(options, seed)
-        options = with_some_full_chains(options, seed)
-        options = with_some_copies_changes(options, seed)
+        if self.mixed or not self.features:
+            options = with_some_resizing(options, seed)
         if self.features_of(seed) - {"archive"} == {"conditions"}:
             # These checks take most of a short run's time, and use no shared stream.
             options = replace(options, burst_calls=0, cancelled_writes=False, lasting_kinds=())
@@ -140,19 +136,19 @@ class SeedChoices:
         if options.object_store and any("STATES_PER_MESSAGE_MAX" in each for each in limits):
             # A pass of compaction then covers few streams, so a purge rewrites each file often.
             options = replace(options, settle_s=2 * options.settle_s)
-        return replace(options, limits=limits)
+        return replace(options, limits=limits, audits_copies=True)
 
     def _drawn_workloads(self, seed: int) -> Options:
         options = draw_with_features(seed, self.features_of(seed))
         if not self.features_of(seed):
             return with_some_stalled_writers(with_some_address_faults(options, seed), seed)
-        is_drawn = self.mixed and draws_backup(seed) and not options.disasters
-        if is_drawn or "backup" in self.features:
+        if (self.mixed and draws_backup(seed)) or "backup" in self.features:
             options = with_backup(options, seed)
         options = with_some_stalled_writers(options, seed)
         if not self.mixed:
             return options
-        return with_some_shared_streams(with_low_cost(options, seed), seed)
+        options = with_some_shared_streams(with_low_cost(options, seed), seed)
+        return with_mixed_cluster(options, seed)
 
     def options(self, seed: int) -> Options:
         """Return a seed's final options."""

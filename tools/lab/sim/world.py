@@ -112,6 +112,8 @@ class World:
         self.fastest_replica_clock = 1.0
         self.on_chosen: Callable[[Slot, bytes, Directory], None] | None = None
         """Hook called for each Paxos slot when the first replica has applied it."""
+        self.on_process_change: Callable[[Host], None] = lambda _: None
+        """Hook called after a server's process has started, and before it ends."""
         self._directories: dict[Slot, tuple[str, tuple[int, int]]] = {}
         self._format()
 
@@ -616,6 +618,7 @@ class Host:
             self._check_timers()
             if isinstance(self.process, ReplicaProcess):
                 self.process.core._learner.watch = partial(world.applied, self)
+            world.on_process_change(self)
         except Crashed:
             world.note(self.name, "crashed while it started")
             self.kill()
@@ -630,6 +633,7 @@ class Host:
         if self.group is None:
             return
         self.world.note(self.name, "killed")
+        self.world.on_process_change(self)
         self.disk.before_operation = None
         if self.worker is not None:
             self.worker.stop()

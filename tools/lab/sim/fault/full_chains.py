@@ -7,7 +7,7 @@ from dataclasses import replace
 
 from corfu.tools.lab.sim.checks.recovery import wait_for_redundancy
 from corfu.tools.lab.sim.machine.randomness import generator
-from corfu.tools.lab.sim.options import RESTORE_KINDS, STORM_KINDS, Options
+from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
 
 FULL_CHAIN_SHARE = 0.4
@@ -15,9 +15,8 @@ FULL_CHAIN_SHARE = 0.4
 
 
 def with_some_full_chains(options: Options, seed: int) -> Options:
-    """Let disks fill up in some of the seeds without other features."""
-    is_special = options.has_features or options.disasters
-    if is_special or options.chains < 2 or options.kinds in (RESTORE_KINDS, STORM_KINDS):
+    """Let disks fill up in some of the seeds with several chains."""
+    if options.chains < 2:
         return options
     return replace(options, full_chains=generator("full chains", seed).random() < FULL_CHAIN_SHARE)
 

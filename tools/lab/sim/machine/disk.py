@@ -36,6 +36,8 @@ class DiskCounters:
     syncs: int = 0
     folder_syncs: int = 0
     kills: int = 0
+    damages: int = 0
+    """The faults that may have destroyed data: power cuts, flipped bits and replaced contents."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -277,6 +279,7 @@ class SimDisk:
 
     def flip(self, name: str, position: int, bit: int) -> None:
         """Simulate bit rot: flip one bit (0 to 7) in the page cache and on stable storage."""
+        self.counters.damages += 1
         self._file(name).flip(position, bit)
 
     def copy(self) -> FolderCopy:
@@ -344,6 +347,7 @@ class SimDisk:
 
     def _replace_folder(self, names: dict[str, _File]) -> None:
         """Make `names` the folder's content, in the page cache and on stable storage."""
+        self.counters.damages += 1
         self._files = names
         self._durable_names = dict(names)
         self._unsynced_names.clear()

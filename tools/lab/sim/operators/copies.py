@@ -14,7 +14,7 @@ from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
 from corfu.tools.lab.sim.fault.client_processes import repeat_on_error
 from corfu.tools.lab.sim.machine.randomness import generator
-from corfu.tools.lab.sim.options import RESTORE_KINDS, STORM_KINDS, Options
+from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
 from corfu.types import GoalId
 
@@ -28,11 +28,9 @@ _MOST_COPIES = 4
 
 
 def with_some_copies_changes(options: Options, seed: int) -> Options:
-    """Let an operator change the copies in some of the seeds without features."""
+    """Let an operator change the copies in some seeds."""
     rng = generator("copies options", seed)
-    # A restored folder needs another copy, and disasters need a stable layout.
-    is_special = options.kinds in (RESTORE_KINDS, STORM_KINDS) or options.disasters
-    if rng.random() >= COPIES_SHARE or is_special or options.has_features:
+    if rng.random() >= COPIES_SHARE:
         return options
     return replace(options, copies_changes=rng.randint(1, 4))
 

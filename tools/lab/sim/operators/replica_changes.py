@@ -17,7 +17,7 @@ from corfu.sequencer.state.model import ReplicaState
 from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.lab.sim.fault.client_processes import repeat_on_error
 from corfu.tools.lab.sim.machine.randomness import generator
-from corfu.tools.lab.sim.options import ADDRESS_KINDS, RESTORE_KINDS, STORM_KINDS, Options
+from corfu.tools.lab.sim.options import ADDRESS_KINDS, Options
 from corfu.tools.lab.sim.world import World
 from corfu.types import GoalId
 
@@ -37,15 +37,16 @@ _UNDO_SHARE = 0.15
 
 
 def with_some_replica_changes(options: Options, seed: int) -> Options:
-    """Let some seeds without other features change their number of replicas."""
+    """Let some seeds change their number of replicas."""
     rng = generator("replica counts", seed)
     # The operator identifies a replica by its address.
     moves_addresses = not {*ADDRESS_KINDS}.isdisjoint(options.kinds)
-    is_special = options.has_features or options.kinds in (RESTORE_KINDS, STORM_KINDS)
-    if is_special or options.disasters or moves_addresses or rng.random() >= CHANGE_SHARE:
+    if moves_addresses or rng.random() >= CHANGE_SHARE:
         return options
     first = rng.choice(_NEXT_COUNTS[options.replicas])
-    counts = (first, options.replicas) if rng.random() < _RETURN_SHARE else (first,)
+    # A disaster needs a majority that it can lose.
+    returns = rng.random() < _RETURN_SHARE or (options.disasters and first == 1)
+    counts = (first, options.replicas) if returns else (first,)
     return replace(options, replica_counts=counts)
 
 

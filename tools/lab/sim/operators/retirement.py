@@ -14,7 +14,7 @@ from corfu.sequencer.state.retirement import newest_chains
 from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.lab.sim.fault.client_processes import repeat_on_error
 from corfu.tools.lab.sim.machine.randomness import generator
-from corfu.tools.lab.sim.options import RESTORE_KINDS, STORM_KINDS, Options
+from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
 from corfu.types import GoalId, UnitId
 
@@ -30,11 +30,9 @@ _COMMAND_S = 4.0
 
 
 def with_some_retirements(options: Options, seed: int) -> Options:
-    """Let an operator retire chains in some of the seeds without features."""
+    """Let an operator retire chains in some of the seeds with several chains."""
     rng = generator("retirement options", seed)
-    # A restored folder needs another copy, and disasters need a stable layout.
-    is_special = options.kinds in (RESTORE_KINDS, STORM_KINDS) or options.disasters
-    if rng.random() >= RETIREMENT_SHARE or is_special or options.has_features or options.chains < 2:
+    if rng.random() >= RETIREMENT_SHARE or options.chains < 2:
         return options
     return replace(options, retirements=rng.randint(1, 3))
 

@@ -1,0 +1,45 @@
+"""The audit of copies finds planted bugs, and does not change a run."""
+
+from dataclasses import replace
+
+import pytest
+
+from corfu.health import summary
+from corfu.storage_units.storage.journal_files import JournalFiles
+from corfu.tools.lab.sim.options import Options
+from corfu.tools.lab.sim.seed import simulate
+from tests.sim.harness import passing_run
+
+pytestmark = pytest.mark.more
+
+QUIET = Options(
+    replicas=1, chains=1, units_per_chain=1, spares=0, clients=1, soon=True, seconds=1.5,
+    trim_clients=0.0, only_faults=frozenset(), audits_copies=True, large_share=0.0,
+    record_bytes_max=3000, unit_journal_bytes=32 << 10,
+)  # fmt: skip
+ABSENCE = replace(
+    QUIET, units_per_chain=2, spares=1, kinds=("wipe",), only_faults=frozenset({1}),
+    fault_gap_s=0.5, record_bytes_max=100, append_gap_s=0.1, change_gap_s=0.5,
+)  # fmt: skip
+
+
+def test_audit_only_observes():
+    audited = passing_run(1, ABSENCE)
+    assert audited.event_list == passing_run(1, replace(ABSENCE, audits_copies=False)).event_list
+
+
+def test_audit_finds_the_deletion_of_a_file_with_live_entries(monkeypatch):
+    def release_all(files):
+        for serial in sorted(files._finished):
+            files.release(serial)
+        return 0
+
+    monkeypatch.setattr(JournalFiles, "release_dead", release_all)
+    assert "last-copy" in simulate(1, QUIET).problem
+
+
+def test_audit_finds_a_status_that_overlooks_a_pending_rebuild(monkeypatch):
+    options = replace(ABSENCE, change_gap_s=12.0)
+    monkeypatch.setattr(summary, "_short_chains", lambda _: [])
+    monkeypatch.setattr(summary, "rebuild_problems", lambda _: [])
+    assert "false-health" in simulate(1, options).problem

@@ -1,0 +1,62 @@
+"""The mixed seeds combine every pair of features, in clusters of realistic shapes."""
+
+import itertools
+
+import pytest
+
+from corfu.tools.lab.sim.options import OUTAGE_KINDS
+from corfu.tools.lab.sim.simulate_command import SeedChoices
+
+FEATURES = {
+    "Kafka": lambda of: of.gateways,
+    "Pulsar": lambda of: of.pulsar_gateways,
+    "archive in folders": lambda of: of.archivers and not of.object_store,
+    "archive in a store": lambda of: of.object_store,
+    "erasure": lambda of: of.archivers and "erase_key" in of.archive_steps,
+    "tables": lambda of: of.transactors,
+    "queues": lambda of: of.queue_workers,
+    "mirrors": lambda of: of.mirror != "off" or of.queue_mirror,
+    "backups": lambda of: of.backup_gap_s,
+    "access keys": lambda of: of.keys != "off",
+    "disasters": lambda of: of.disasters,
+    "restored folders": lambda of: "restore" in of.kinds,
+    "chain outages": lambda of: of.kinds == OUTAGE_KINDS,
+    "maintenance": lambda of: "maintenance" in of.kinds,
+    "unit goals": lambda of: of.goals,
+    "retired chains": lambda of: of.retirements,
+    "full chains": lambda of: of.full_chains,
+    "changed copies": lambda of: of.copies_changes,
+    "changed replicas": lambda of: of.replica_counts,
+    "changed archivers": lambda of: of.archiver_changes,
+}
+
+NEVER_MEET = {
+    ("archive in folders", "archive in a store"): "an archive has one store",
+    ("archive in a store", "changed archivers"): "only the files in folders are placed",
+    ("disasters", "changed archivers"): "a disaster ends the client of that operator",
+    ("disasters", "unit goals"): "that operator's abandonments need the layouts that were lost",
+    ("restored folders", "chain outages"): "the restored unit may then be the only one left",
+    ("restored folders", "maintenance"): "likewise",
+    ("restored folders", "unit goals"): "likewise",
+    ("chain outages", "maintenance"): "a run has one list of fault kinds",
+    ("chain outages", "unit goals"): "that operator wipes units only while all others serve",
+}
+
+
+@pytest.fixture(scope="module")
+def drawn():
+    return list(map(SeedChoices("both", (), mixed=True).options, range(1000)))
+
+
+@pytest.mark.more
+def test_every_pair_of_features_meets_unless_a_reason_is_stated(drawn):
+    met = set()
+    for options in drawn:
+        met.update(itertools.combinations([n for n, has in FEATURES.items() if has(options)], 2))
+    assert set(itertools.combinations(FEATURES, 2)) - met == NEVER_MEET.keys()
+
+
+@pytest.mark.more
+def test_half_of_the_seeds_have_three_replicas_and_half_several_chains(drawn):
+    assert sum(each.replicas == 3 for each in drawn) >= len(drawn) / 2
+    assert sum(each.chains > 1 for each in drawn) >= len(drawn) / 2
