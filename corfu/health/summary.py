@@ -329,11 +329,12 @@ def with_slow(
     Replicas detect only silent units. Only units in the open segment delay appends, so only those
     are reported. If several disks are slow, one remark names them, and advises no drain.
     """
-    servers = [(f"replica {each.id}", each.address) for each in health.replicas]
-    servers += [(f"unit {each.unit}", each.address) for each in health.best.units]
-    slow_disks = {name: commit_s[at] for name, at in servers if commit_s.get(at, 0) > SLOW_DISK_S}
-    if len(slow_disks) > 1:
-        times = ", ".join(f"{name} ({took_s:.1f} s)" for name, took_s in slow_disks.items())
+    slow = {at: f"({took_s:.1f} s)" for at, took_s in commit_s.items() if took_s > SLOW_DISK_S}
+    replicas = [f"replica {r.id} {slow[r.address]}" for r in health.replicas if r.address in slow]
+    units = [f"unit {u.unit} {slow[u.address]}" for u in health.best.units if u.address in slow]
+    # One replica and one unit may share a disk.
+    if max(len(replicas), len(units)) > 1:
+        times = ", ".join(replicas + units)
         remark = (
             f"the disks of {times} are slow, so appends and failovers are too: look for a cause "
             "that they share, such as throttled volumes or another program"

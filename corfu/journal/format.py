@@ -2,7 +2,7 @@
 
 A journal file is one header sector followed by batches. A batch starts on a sector boundary and
 consists of a batch header and records. A record is a header and a body padded to 8 bytes. No sector
-touched by an earlier batch is ever rewritten, so a torn write can damage only the batch being
+with records of an earlier batch is ever changed, so a torn write can damage only the batch being
 written.
 
 All integers are little-endian. Every header digest is an xxh3_64 seeded with the file's seed (from

@@ -159,6 +159,7 @@ def recover(
     skip: Callable[[int], bool] = lambda serial: False,
     clip: Callable[[RecordHeader, int], RecordHeader] = lambda header, bound: header,
     native: ModuleType | None = None,
+    has_lost_writes: bool = False,
 ) -> Recovered:
     """Recover every valid record, durably and exactly once.
 
@@ -179,6 +180,9 @@ def recover(
         clip: Cuts a record of an earlier incarnation, which starts below that incarnation's bound,
             down to the part below the bound.
         native: The fast-path module, or None.
+        has_lost_writes: Whether a power cut has hit a journal whose syncs were skipped. A spare may
+            then hold batches of the next serial, which a rotation would make valid again. The next
+            file is therefore begun by recovery, which gives it another seed.
 
     Raises:
         JournalLostError: There is no valid journal file.
@@ -186,7 +190,8 @@ def recover(
         ForeignFileError: A file belongs to another cluster, owner or unknown incarnation.
         OSError: A disk operation failed. Recover again in a new process.
     """
-    return _Recovery(disk, identity, settings, replay, opening, skip, clip, native).run()
+    recovery = _Recovery(disk, identity, settings, replay, opening, skip, clip, native)
+    return recovery.run(needs_new_file=has_lost_writes)
 
 
 class _Recovery:
@@ -219,7 +224,7 @@ class _Recovery:
         self._doubt_unknown = False
         self._doubt_serials: tuple[int, int] | None = None
 
-    def run(self) -> Recovered:
+    def run(self, *, needs_new_file: bool) -> Recovered:
         newest = self._folder.find_newest()
         if newest is None:
             raise JournalLostError("no journal file counts although the folder was formatted")
@@ -245,7 +250,8 @@ class _Recovery:
         for spare in self._folder.spares:
             self._disk.sync(spare)
         is_short = len(self._folder.spares) < self._settings.spares_wanted
-        if is_short and highest == base.serial and self._may_continue(base, batches):
+        needs_new_file |= highest > base.serial
+        if is_short and not needs_new_file and self._may_continue(base, batches):
             journal = self._continue_file(base, batches[-1])
         else:
             journal = self._rewrite_last_batch(base, batches[-1], highest)

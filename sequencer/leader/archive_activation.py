@@ -8,6 +8,7 @@ operator can still choose the store. Asynchronous, using only the ports.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Awaitable, Callable, Sequence
 
 from msgspec.structs import replace
@@ -23,6 +24,7 @@ from corfu.text.display import size_text
 from corfu.types import Offset, Range, StreamId
 
 from .context import TermContext
+from .placement import server_counters
 from .retention import SizeMeasurement
 
 SETUP_S = 15.0
@@ -39,8 +41,13 @@ _CHECK_STORE_S = 30.0
 _HEARTBEAT_WAIT_S = 3.0
 """After a failover, the new leader has heard from the live archivers within this time."""
 
+_POLICIES_REASON = "tables or the policies of topics"
+
 _SAME_DISK_BYTES = 512 << 20
-"""A unit's free space includes its spare files, and excludes what it leaves for deletions."""
+"""Largest difference in the free space of one disk. A unit omits what it leaves for deletions."""
+
+_CUT_BYTES = 200 << 20
+"""Room for an archiver's reserve and one file. With less, only cuts of deleted records may fit."""
 
 _UNITS_WAIT_S = 5.0
 """Time for a dead unit to leave the layout."""
@@ -115,11 +122,13 @@ class ArchiveActivator:
     def _archivers(self) -> tuple[ArchiverInfo, ...]:
         return self._context.core.archive_handler.archivers(self._context.now())
 
-    async def activate(self, reason: str, *, dry_run: bool = False) -> str | None:
+    async def activate(
+        self, reason: str, *, dry_run: bool = False, is_requested: bool = True
+    ) -> str | None:
         """Turn the archive on if it is idle. Return why that is impossible, or None.
 
         `reason` completes the sentence "activated the archive for ...". With `dry_run`, this only
-        checks that an archiver runs.
+        checks that an archiver runs. `is_requested` is False if nobody is waiting for the result.
         """
         context = self._context
         assert context.core.directory.has_policies
@@ -135,7 +144,7 @@ class ArchiveActivator:
             command = ActivateArchive(replace(config, revision=1))
             problem = (
                 command.problem(context.core.directory)
-                or await self._store_problem(config, archivers)
+                or await self._store_problem(config, archivers, is_requested=is_requested)
                 or await self._wait_for_units()
                 or (await context.decide(command)).reason
             )
@@ -157,7 +166,7 @@ class ArchiveActivator:
         return problem
 
     async def _store_problem(
-        self, config: ArchiveConfig, archivers: Sequence[ArchiverInfo]
+        self, config: ArchiveConfig, archivers: Sequence[ArchiverInfo], *, is_requested: bool
     ) -> str | None:
         """Return why the store cannot take the log, whose retention would then stop."""
         if len(archivers) < min(config.copies, self._context.state.active.min_replicas):
@@ -168,27 +177,40 @@ class ArchiveActivator:
                 if why := await connection.check_store(each.address, config.store, _CHECK_STORE_S):
                     return f"the archiver at {each.address} cannot use {config.store}: {why}"
             return None
-        if all(map(self._shares_disk, archivers)):
-            # The eviction after each cut frees about as much there as the cut has written.
-            return None
         copies = min(len(archivers), max(config.copies, self._context.state.wanted_replicas))
-        room = min(each.free_bytes for each in archivers) * len(archivers) // copies
-        if not await self._exceeds(max(1, room)):
+        share = copies / len(archivers)
+        rooms = [await self._room_of(each, share, is_requested=is_requested) for each in archivers]
+        if min(rooms) == math.inf or not await self._exceeds(max(1, room := int(min(rooms)))):
             return None
         return (
             f"the archivers have room for {size_text(room)}, and the log is larger: give them more "
             "space, or turn the archive on regardless with `corfu archive on`"
         )
 
-    def _shares_disk(self, archiver: ArchiverInfo) -> bool:
-        """Return True if a unit on the archiver's host reports about the same free space."""
+    async def _room_of(self, archiver: ArchiverInfo, share: float, *, is_requested: bool) -> float:
+        """Return the size of the largest log of which an archiver can store its `share`.
+
+        Each eviction frees the part of a file that the units on the archiver's disk have stored.
+        """
+        if is_requested or archiver.free_bytes >= _CUT_BYTES:
+            chains = self._context.state.wanted_chains
+            share -= await self._count_units_on_disk(archiver) / chains
+        return archiver.free_bytes / share if share > 0 else math.inf
+
+    async def _count_units_on_disk(self, archiver: ArchiverInfo) -> int:
+        """Count the units on an archiver's host whose disks have its size and its free space."""
         context = self._context
-        at = context.driver.resolve(archiver.address) or archiver.address
-        return any(
-            context.locate(unit).address.host == at.host
-            and (reply := context.core.tracker.last_reply(unit)) is not None
-            and abs(reply.probed.free_bytes - archiver.free_bytes) <= _SAME_DISK_BYTES
-            for unit in context.state.active.units
+        host = (context.driver.resolve(archiver.address) or archiver.address).host
+        units = (context.locate(unit).address for unit in context.state.active.units)
+        if not (near := [at for at in units if at.host == host]):
+            return 0
+        asks = (server_counters(context, at) for at in (archiver.address, *near))
+        own, *others = await asyncio.gather(*asks)
+        return sum(
+            own.get("disk_bytes") == other.get("disk_bytes")
+            and abs(archiver.free_bytes - other.get("disk_free_bytes", 0)) <= _SAME_DISK_BYTES
+            for other in others
+            if own and other
         )
 
     async def _exceeds(self, size_bytes: int) -> bool:
@@ -213,7 +235,7 @@ class ArchiveActivator:
             elif (
                 context.now() - no_archiver_at >= SETUP_S
                 and await self._is_due(config)
-                and (problem := await self.activate("tables or the policies of topics"))
+                and (problem := await self.activate(_POLICIES_REASON, is_requested=False))
             ):
                 # The free space in a text changes all the time.
                 if logged != (words := "".join(filter(str.isalpha, problem))):

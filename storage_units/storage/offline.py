@@ -57,7 +57,9 @@ class OfflineStore:
         if has_lost_power:
             _repair_names(self._overlay)
         settings = replace(settings, cache_bytes_max=0)
-        self.store = recover_store(self._overlay, identity, settings, native)
+        self.store = recover_store(
+            self._overlay, identity, settings, native, has_lost_power=has_lost_power
+        )
 
     @property
     def requires_keys(self) -> bool:

@@ -94,11 +94,13 @@ def recover_store(
     native: ModuleType | None = None,
     *,
     paged: bool = False,
+    has_lost_power: bool = False,
 ) -> Store:
     """Recover the unit's store from disk. Everything in the returned store is durable.
 
     `native` is the fast-path module, or None to use the Python fallback. With `paged`, the
     offset index stays within its limit, and the caller must handle `PagedOutError`.
+    `has_lost_power` is for a folder with `--sync os`.
 
     Raises:
         CorruptionError: The journal cannot be used in its current state.
@@ -115,6 +117,7 @@ def recover_store(
             skip=replay.skip,
             clip=clip_range,
             native=native,
+            has_lost_writes=has_lost_power,
         )
     except JournalLostError as error:
         raise CorruptionError(

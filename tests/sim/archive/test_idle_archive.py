@@ -139,8 +139,17 @@ async def test_table_activates_the_archive_once_the_log_exceeds_the_hot_limits(s
     assert await log.archive.is_on()
 
 
+def move_to_host_of_unit(scenario):
+    archiver = scenario.archivers[0]
+    archiver.kill()
+    archiver.address = Address(scenario.units[0].address.host, archiver.address.port)
+    archiver.start()
+
+
 @archive_test(**IDLE)
-async def test_log_that_does_not_fit_is_not_archived(scenario):
+async def test_log_that_does_not_fit_on_a_disk_of_its_own_is_not_archived(scenario):
+    scenario.units[0].disk.capacity_bytes = 400 << 20
+    move_to_host_of_unit(scenario)
     log = await started(scenario)
     await log.append(bytes(range(250)) * 40)
     scenario.archivers[0].disk.free_bytes = lambda: 1000
@@ -156,12 +165,12 @@ async def test_log_that_does_not_fit_is_not_archived(scenario):
 async def test_drop_frees_a_full_disk_that_a_unit_shares_with_the_archiver(scenario, monkeypatch):
     monkeypatch.setattr(unit_process, "KEPT_FREE_BYTES", 600_000)
     unit, archiver = scenario.units[0], scenario.archivers[0]
-    archiver.kill()
-    archiver.address = Address(unit.address.host, archiver.address.port)
     for disk in (unit.disk, archiver.disk):
         disk._unused_bytes = lambda: 5_000_000 - unit.disk.used_bytes - archiver.disk.used_bytes
         disk.total_bytes = lambda: 5_000_000
-    archiver.start()
+    unit.kill()
+    unit.start()
+    move_to_host_of_unit(scenario)
     log = await started(scenario)
 
     async def append(stream, count):

@@ -93,5 +93,6 @@ def test_mixed_seed_breaks_no_rule(seed):
 @pytest.mark.parametrize("seed", FAILED_ONCE)
 def test_mixed_seed_that_once_failed_breaks_no_rule(seed, monkeypatch):
     # These seeds failed in the clusters that their features drew.
-    monkeypatch.setattr(simulate_command, "with_mixed_cluster", lambda options, _: options)
+    for step in ("with_mixed_cluster", "with_some_resizing"):
+        monkeypatch.setattr(simulate_command, step, lambda options, _: options)
     passing_run(seed, replace(MIXED, sets=UNSTRESSED).options(seed))

@@ -79,7 +79,9 @@ class Folder:
             execute_all(self.disk, operations)
             journal.spare_ready()
 
-    def recover(self, skip: Callable[[int], bool] = lambda serial: False) -> RecoveryResult:
+    def recover(
+        self, skip: Callable[[int], bool] = lambda serial: False, *, has_lost_writes: bool = False
+    ) -> RecoveryResult:
         records: dict[int, JournalRecord] = {}
         places: dict[int, Location] = {}
         openings = 0
@@ -108,6 +110,7 @@ class Folder:
             opening=self.opening,
             skip=asked_skip,
             native=self.native,
+            has_lost_writes=has_lost_writes,
         )
         return RecoveryResult(recovered, records, places, openings, asked)
 

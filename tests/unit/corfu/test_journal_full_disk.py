@@ -5,7 +5,7 @@ import random
 
 import pytest
 
-from corfu.journal.format import JournalSettings, spare_number
+from corfu.journal.format import JournalSettings, journal_name, spare_name, spare_number
 from corfu.tools.lab.sim.machine.disk import Crashed
 from tests.unit.corfu.journal_folder import Folder, data_record
 
@@ -76,7 +76,7 @@ def test_power_cuts_during_starts_lose_no_record_and_use_up_no_file(folder, is_t
     if is_torn:
         disk.flip(journal.locate(place)[0], place.position + 1000, 0)
     fill(folder, int(is_torn))
-    for crash_in in [0, 1, 2] * 5:
+    for crash_in in [*range(8)] * 2:
         disk.crash_in = crash_in
         with contextlib.suppress(Crashed):
             folder.recover()
@@ -85,3 +85,19 @@ def test_power_cuts_during_starts_lose_no_record_and_use_up_no_file(folder, is_t
     found = folder.recover()
     in_doubt = [header.offset for header in found.recovered.doubt.named]
     assert (list(found.records), in_doubt) == (([0], [1]) if is_torn else ([0, 1], []))
+
+
+def test_batches_that_a_power_cut_has_left_in_a_spare_never_become_valid(folder):
+    journal, disk = folder.create(), folder.disk
+    folder.commit(journal, data_record(0, size=27_000))
+    folder.mark(journal)
+    for offset in range(1, 6):
+        folder.commit(journal, data_record(offset, size=4000))
+    # Without syncs, the rotation is lost, but the later pages of the new file are on the disk.
+    disk.write(journal_name(journal.serial), 0, bytes(4096))
+    disk.rename(journal_name(journal.serial), spare_name(1))
+    fill(folder, 1)
+    journal = folder.recover(has_lost_writes=True).journal
+    folder.commit(journal, data_record(6, size=3000))
+    found = folder.recover()
+    assert (list(found.records), found.recovered.damage) == ([0, 6], ())

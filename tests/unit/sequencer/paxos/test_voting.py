@@ -390,3 +390,21 @@ def test_pre_vote_is_refused_while_a_leader_is_heard() -> None:
     assert isinstance(send.message, PreVoted)
     assert send.message.granted
     assert single.member.acceptor.promised == ballot
+
+
+@pytest.mark.rule("acks-pass-slow-disks")
+def test_heartbeat_ack_waits_only_for_its_promise_or_a_hung_disk() -> None:
+    single, ballot = SingleReplica(), Ballot(1 << 20, ReplicaId(2))
+
+    def ack_waits(after_s: float) -> list[bool]:
+        effects = single.core.handle(
+            single.beat(ballot, 0), replica_address(2), single.now + after_s
+        )
+        return ordered(effects, HeartbeatAck)
+
+    assert ack_waits(0) + ack_waits(0.1) == [True, True]
+    single.commit()
+    assert ack_waits(0.2) == [False]
+    single.core.handle(single.accept(ballot, 1, value(40)), replica_address(2), single.now + 0.2)
+    assert single.core.journal.cut()
+    assert ack_waits(2.5) + ack_waits(3.5) == [False, True]

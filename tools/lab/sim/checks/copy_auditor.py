@@ -95,7 +95,8 @@ class CopyAuditor:
         """Raise RuleBroken unless each entry has all its copies. The cluster has recovered."""
         if self._task is None:
             return
-        self._task.cancel()
+        if not self._task.cancel():
+            self._task.result()
         self._review_all()
         self._world.check()
         if (missing := self._missing_copies()) is not None:
