@@ -19,9 +19,6 @@ from corfu.tools.lab.sim.machine.object_store import SimObjectStore
 from corfu.tools.lab.sim.machine.randomness import generator
 from corfu.tools.lab.sim.world import World
 
-_FAILING_S_MAX = 5.0
-"""The store stops failing an awaited point after this long, because the log keeps growing."""
-
 _POINTS_MAX = 10
 _DAY_S = 86400
 _WRONG_CLOCKS_S = (365 * _DAY_S, _DAY_S, -_DAY_S)
@@ -72,7 +69,9 @@ class SimulatedBackups:
         if not self._world.options.backup_gap_s:
             return
         if self._rng.random() < 0.7:
-            await self._add_point()
+            # One attempt, because the workloads already run, and the faults wait for this.
+            async with await connect(self._world) as log:
+                await self._try_point(self._new_writer(log))
         self._processes.start(self._run)
         self._processes.begin_faults(gap_s=4.0, pause_s_max=1.0)
 
@@ -113,13 +112,6 @@ class SimulatedBackups:
         """Kill the backup process, end the faults of the store, and add a last restore point."""
         self._processes.kill()
         self.store.error_share = 0.0
-        await self._add_point()
-
-    async def _add_point(self) -> None:
-        error_share, until = self.store.error_share, self._world.loop.now + _FAILING_S_MAX
         async with await connect(self._world) as log:
-            while not await self._try_point(self._new_writer(log)):
-                if self._world.loop.now > until:
-                    self.store.error_share = 0.0
+            while not await self._try_point(self._new_writer(log)):  # noqa: ASYNC110
                 await asyncio.sleep(0.5)
-        self.store.error_share = error_share
