@@ -94,8 +94,8 @@ def file_freed_before_that_is_durable(patch: Patch) -> None:
 def damage_taken_for_a_torn_end(patch: Patch) -> None:
     run = _Recovery.run
 
-    def forgiving(self: _Recovery) -> Recovered:
-        recovered = run(self)
+    def forgiving(self: _Recovery, **options) -> Recovered:
+        recovered = run(self, **options)
         return structs.replace(recovered, damage=())
 
     patch.setattr(_Recovery, "run", forgiving)
