@@ -69,7 +69,9 @@ class CopiesOperator:
             state = newest_state(self._world)
             if state is not None:
                 if (change := copies_change(state)) is None:
-                    _check_values(state)
+                    # A recovery discards the goal that was in progress, and says so.
+                    if "lost majority" not in self._world.faults:
+                        _check_values(state)
                     return
                 if change.copies > (possible := self._possible_copies(state)):
                     await self._change(possible)
