@@ -18,7 +18,8 @@ from tests.sim.harness import passing_run
 from tests.sim.pinned_seeds import UNSTRESSED
 from tests.size import sized
 
-pytestmark = pytest.mark.sized
+# A seed with all features and a disaster takes minutes.
+pytestmark = [pytest.mark.sized, pytest.mark.timeout(1200)]
 
 MIXED = SeedChoices("both", (), mixed=True)
 FAILED_ONCE = (
