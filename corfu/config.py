@@ -38,6 +38,9 @@ RECEIVE_BUFFER_BYTES_MIN = 2 << 20
 COMMIT_WAIT_COUNTER = "commit_wait_us"
 """Counter of a server: the age of the journal commit that its disk worker is executing, or 0."""
 
+HUNG_S = 3.0
+"""A disk counts as hung once a write has taken this long."""
+
 RECEIVE_BUFFER_COUNTER = "receive_buffer_bytes"
 """The name of the server counter with the receive buffer size that the kernel granted."""
 
@@ -153,7 +156,3 @@ def _value(text: str, value: str, default: Scalar) -> Scalar:
         assert isinstance(found, Scalar)
         return found
     raise ValueError(f"{text}: expected a JSON value of type {type(default).__name__}")
-
-
-HUNG_S = 3.0
-"""A disk counts as hung once a write has taken this long."""

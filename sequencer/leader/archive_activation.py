@@ -180,7 +180,10 @@ class ArchiveActivator:
         copies = min(len(archivers), max(config.copies, self._context.state.wanted_replicas))
         share = copies / len(archivers)
         rooms = [await self._room_of(each, share, is_requested=is_requested) for each in archivers]
-        if min(rooms) == math.inf or not await self._exceeds(max(1, room := int(min(rooms)))):
+        if min(rooms) == math.inf:
+            return None
+        room = int(min(rooms))
+        if not await self._exceeds(max(1, room)):
             return None
         return (
             f"the archivers have room for {size_text(room)}, and the log is larger: give them more "

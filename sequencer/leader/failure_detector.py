@@ -208,7 +208,7 @@ class FailureDetector:
         """Postpone the drops that overload could have caused: rule `eviction-cannot-cascade`."""
         state, settings = self._context.state, self._context.settings
         patience_s = self._patience_s()
-        if self._has_other_trouble(survey.drop):
+        if self._may_be_overloaded(survey.drop):
             patience_s = max(patience_s, settings.second_dead_s)
         survey = self._dropping_after(patience_s, survey, links)
         was_writable = survey.drop and state.active.open_segment.chains
@@ -216,7 +216,7 @@ class FailureDetector:
             return self._dropping_after(settings.last_chain_dead_s, survey, links)
         return survey
 
-    def _has_other_trouble(self, drop: frozenset[UnitId]) -> bool:
+    def _may_be_overloaded(self, drop: frozenset[UnitId]) -> bool:
         """Return True if other units reply late, or load the cluster by leaving or returning."""
         now = self._context.now()
         has_late_peer = not drop.issuperset(self._context.core.tracker.slow_units(now))

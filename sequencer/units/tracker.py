@@ -216,7 +216,7 @@ class UnitTracker:
 
     def slowness(self, now: float) -> float:
         """Return the factor by which late replies have extended the failure timeout; at least 1."""
-        return self.dead_timeout_s(now) / self._dead_s if self._late else 1.0
+        return self.dead_timeout_s(now) / self._dead_s
 
     def host_down_timeout_s(self, now: float, unit: UnitId) -> float:
         """Return the failure timeout for a unit whose whole host is silent."""

@@ -146,10 +146,12 @@ def move_to_host_of_unit(scenario):
     archiver.start()
 
 
+@pytest.mark.parametrize("shares_host", [False, True])
 @archive_test(**IDLE)
-async def test_log_that_does_not_fit_on_a_disk_of_its_own_is_not_archived(scenario):
-    scenario.units[0].disk.capacity_bytes = 400 << 20
-    move_to_host_of_unit(scenario)
+async def test_log_that_does_not_fit_on_a_disk_of_its_own_is_not_archived(scenario, shares_host):
+    if shares_host:
+        scenario.units[0].disk.capacity_bytes = 400 << 20
+        move_to_host_of_unit(scenario)
     log = await started(scenario)
     await log.append(bytes(range(250)) * 40)
     scenario.archivers[0].disk.free_bytes = lambda: 1000

@@ -13,12 +13,13 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from corfu.health.summary import assess
-from corfu.journal.format import DamagedRecordError, journal_name
+from corfu.journal.format import journal_name
 from corfu.sequencer.handlers.status import status_of
 from corfu.sequencer.process import ReplicaProcess
 from corfu.storage_units.process import UnitProcess
 from corfu.storage_units.storage.index import STATE_MASK, cell_location
 from corfu.storage_units.storage.store import Store
+from corfu.tools.lab.sim.fault.bit_rot import is_intact
 from corfu.tools.lab.sim.machine.disk import SimDisk
 from corfu.tools.lab.sim.world import Host, World
 from corfu.types import Incarnation, Offset, RequestId, State
@@ -155,7 +156,7 @@ class CopyAuditor:
                     cells[offset] = known.get(offset, _UNREAD)
             elif (cell := index.get(offset)) & STATE_MASK == State.DATA:
                 has_file = journal_name(cell_location(cell).serial) in names
-                if has_file and (known.get(offset) == cell or _is_intact(host, store, cell)):
+                if has_file and (known.get(offset) == cell or is_intact(host, store, cell)):
                     cells[offset] = cell
         return cells
 
@@ -224,13 +225,3 @@ def _store_of(host: Host) -> Store | None:
 
 def _may_hold(store: Store, offset: Offset) -> bool:
     return store.index.is_paged_out(offset) or store.state(offset) is State.DATA
-
-
-def _is_intact(host: Host, store: Store, cell: int) -> bool:
-    place = cell_location(cell)
-    data = host.disk.read(journal_name(place.serial), place.position, place.length)
-    try:
-        store.parse(cell, memoryview(data))
-    except DamagedRecordError:
-        return False
-    return True

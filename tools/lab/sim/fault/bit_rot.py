@@ -158,8 +158,13 @@ def _is_repaired(flipped: _CorruptRecord) -> bool:
         return store.state(offset) is not State.DAMAGED
     if current != cell:
         return False
+    return is_intact(flipped.host, store, cell)
+
+
+def is_intact(host: Host, store: Store, cell: int) -> bool:
+    """Return True if the record of an index cell passes its digest on a unit's disk."""
     place = cell_location(cell)
-    data = flipped.host.disk.read(journal_name(place.serial), place.position, place.length)
+    data = host.disk.read(journal_name(place.serial), place.position, place.length)
     try:
         store.parse(cell, memoryview(data))
     except DamagedRecordError:
