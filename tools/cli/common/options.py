@@ -1,4 +1,4 @@
-"""Command-line options and access key handling shared by commands that contact a cluster."""
+"""Command-line options and access key handling that many commands share."""
 
 from __future__ import annotations
 
@@ -14,6 +14,7 @@ from corfu.errors import UsageError
 from corfu.keys import AccessKey, Role
 from corfu.runtime.key_files import KEY_VARIABLE, KeyFile, find_key
 
+from .aliases import AliasedOption
 from .failure import CommandError, Status
 from .single_option import SingleOption
 
@@ -22,6 +23,23 @@ Command = TypeVar("Command", bound=Callable[..., object])
 TIMEOUT_S = 10.0
 STATUS_TIMEOUT_S = 2.0
 """Longest wait for a replica's status, even if `--timeout` is longer."""
+
+POSITIVE = click.FloatRange(min=0, min_open=True)
+
+option = functools.partial(click.option, show_default=True, metavar="N", type=click.IntRange(1))
+"""Decorator for an option that shows its default, and is a positive integer unless typed."""
+
+copies_option = functools.partial(
+    option, "--copies", "replicas", cls=AliasedOption, aliases=["--replicas"]
+)
+"""Decorator for `--copies`. The command receives it as `replicas`, its key in JSON results."""
+
+
+def number_option(
+    name: str, maximum: int | None, default: int, text: str, minimum: int = 1
+) -> Callable[[Command], Command]:
+    """Return a decorator that adds an integer option."""
+    return option(name, type=click.IntRange(minimum, maximum), default=default, help=text)
 
 
 def replicas_option(*, required: bool) -> Callable[[Command], Command]:
@@ -96,11 +114,10 @@ def warn(text: str) -> None:
     click.echo(f"warning: {text}", err=True)
 
 
-timeout_option = click.option(
+timeout_option = option(
     "--timeout",
-    type=click.FloatRange(min=0, min_open=True),
+    type=POSITIVE,
     default=TIMEOUT_S,
-    show_default=True,
     metavar="SECONDS",
     help="Wait at most this long for each reply from the cluster.",
 )

@@ -26,7 +26,7 @@ from corfu.text.display import timestamp_text
 from corfu.tools.cli.clients.admin_client import ask_replicas
 from corfu.tools.cli.common.aliases import AliasedOption
 from corfu.tools.cli.common.failure import CommandError, Status
-from corfu.tools.cli.common.options import output_option, use_key
+from corfu.tools.cli.common.options import copies_option, option, output_option, use_key
 from corfu.tools.cli.common.tables import counted
 from corfu.tools.cli.gateways.gateway import KAFKA_PORT, require_extra
 from corfu.tools.cli.gateways.gateway_kinesis import KINESIS_PORT, require_kinesis_extra
@@ -97,31 +97,15 @@ it. Later runs start the folder's archivers, if it has any.
     metavar="DIR",
     help="Keep the cluster in this folder, which is created if necessary.",
 )
-@click.option(
+@option(
     "--base-port",
     type=click.IntRange(1, 65535),
-    metavar="N",
     help="Use UDP ports from N upwards, for replicas and then units.  [default: 9700]",
 )
-@click.option(
-    "--sequencers", type=int, metavar="N", help="Run N sequencer replicas: 1, 3 or 5.  [default: 3]"
-)
-@click.option("--chains", type=int, metavar="N", help="Create N chains.  [default: 2]")
-@click.option(
-    "--copies",
-    "replicas",
-    cls=AliasedOption,
-    aliases=["--replicas"],
-    type=int,
-    metavar="N",
-    help="Put N storage units in each chain.  [default: 3]",
-)
-@click.option(
-    "--spares",
-    type=int,
-    metavar="N",
-    help="Run N spare units to replace failed ones.  [default: 0]",
-)
+@option("--sequencers", type=int, help="Run N sequencer replicas: 1, 3 or 5.  [default: 3]")
+@option("--chains", type=int, help="Create N chains.  [default: 2]")
+@copies_option(type=int, help="Put N storage units in each chain.  [default: 3]")
+@option("--spares", type=int, help="Run N spare units to replace failed ones.  [default: 0]")
 @click.option(
     "--sync",
     type=click.Choice(SyncMode, case_sensitive=False),
@@ -143,25 +127,22 @@ it. Later runs start the folder's archivers, if it has any.
     help="Create a cluster that requires keys (see corfu key).",
 )
 @click.option("--kafka", is_flag=True, help=f"Run a Kafka gateway too; sets {KAFKA_VARIABLE}.")
-@click.option(
+@option(
     "--gateways",
     type=click.IntRange(1, 16),
-    metavar="N",
     help="Run N Kafka gateways; implies --kafka.  [default: 1]",
 )
-@click.option(
+@option(
     "--kafka-port",
     type=click.IntRange(0, 65520),
-    metavar="N",
     help=f"Use gateway ports from N upwards, 0 for any; implies --kafka.  [default: {KAFKA_PORT}]",
 )
 @click.option(
     "--kinesis", is_flag=True, help=f"Run a Kinesis gateway too; sets {KINESIS_VARIABLE}."
 )
-@click.option(
+@option(
     "--kinesis-port",
     type=click.IntRange(0, 65535),
-    metavar="N",
     help=f"Use this Kinesis port, 0 for any; implies --kinesis.  [default: {KINESIS_PORT}]",
 )
 @click.option(
@@ -169,16 +150,14 @@ it. Later runs start the folder's archivers, if it has any.
     is_flag=True,
     help=f"Run a Pulsar gateway too; sets {PULSAR_VARIABLE} and {PULSAR_ADMIN_VARIABLE}.",
 )
-@click.option(
+@option(
     "--pulsar-port",
     type=click.IntRange(0, 65535),
-    metavar="N",
     help=f"Use this Pulsar port, 0 for any; implies --pulsar.  [default: {PULSAR_PORT}]",
 )
-@click.option(
+@option(
     "--pulsar-http-port",
     type=click.IntRange(0, 65535),
-    metavar="N",
     help="Use this port for Pulsar's admin API, 0 for any; implies --pulsar.  "
     f"[default: {PULSAR_HTTP_PORT}, or any with --pulsar-port 0]",
 )
@@ -187,10 +166,9 @@ it. Later runs start the folder's archivers, if it has any.
     default=None,
     help="Activate the archive now, or run without one.  [default: activate it when needed]",
 )
-@click.option(
+@option(
     "--archivers",
     type=click.IntRange(1, ARCHIVERS_MAX),
-    metavar="N",
     help="Run N archivers; implies --archive.  [default: 1]",
 )
 @archive_options("; implies --archive")
@@ -302,11 +280,11 @@ def _shape(folder: Path, known: Shape | None, options: dict[str, Any]) -> Shape:
     for name, value in given.items():
         existing = getattr(known, name)
         if existing != value:
-            option = "--copies" if name == "replicas" else "--" + name.replace("_", "-")
+            flag = "--copies" if name == "replicas" else "--" + name.replace("_", "-")
             hint = "; corfu chain copies changes a running cluster" if name == "replicas" else ""
             raise CommandError(
-                f"{folder} holds a cluster made with {option} {existing}: "
-                f"{option} {value} needs another --data{hint}",
+                f"{folder} holds a cluster made with {flag} {existing}: "
+                f"{flag} {value} needs another --data{hint}",
                 Status.USAGE,
             )
     return known

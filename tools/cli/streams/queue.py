@@ -30,7 +30,7 @@ from corfu.tools.cli.clients.record_lag import count_text
 from corfu.tools.cli.common.common_options import CommonOptions, change_options, common_options
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import CommandError, Status
-from corfu.tools.cli.common.options import own_key
+from corfu.tools.cli.common.options import option, own_key
 from corfu.tools.cli.common.position_json import position_fields
 from corfu.tools.cli.common.progress import spinner
 from corfu.tools.cli.common.tables import (
@@ -118,12 +118,10 @@ def ls(count_s: int, opts: CommonOptions) -> None:
     epilog="\b\nExamples:\n  corfu queue show mailer\n  corfu queue show mailer --jobs 1000 -o json"
 )
 @click.argument("name", shell_complete=complete_queue)
-@click.option(
+@option(
     "--jobs",
     type=click.IntRange(0),
     default=20,
-    show_default=True,
-    metavar="N",
     help="List up to N of the jobs that workers have started or found delayed.",
 )
 @count_option

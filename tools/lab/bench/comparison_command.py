@@ -8,12 +8,13 @@ from functools import partial
 import click
 
 from corfu.tools.cli.common.failure import CommandError, SilentExit, Status
+from corfu.tools.cli.common.options import option
 from corfu.tools.cli.common.runner import run
 from corfu.tools.cli.common.tables import table_console
 
 from .comparison import Comparison, ComparisonPlan, ComparisonResults
 from .comparison_report import note_lines, summary_table
-from .options import FOLDER, option
+from .options import FOLDER
 from .peers.registry import CONTENDERS
 
 libs_option = option(

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
-from functools import partial, wraps
+from functools import wraps
 from pathlib import Path
 from typing import Any
 
@@ -14,7 +14,13 @@ from corfu.client.settings import ClientSettings
 from corfu.config import Scalar, parse_settings
 from corfu.tools.cli.common.aliases import AliasedOption
 from corfu.tools.cli.common.failure import CommandError, Status
-from corfu.tools.cli.common.options import key_option, output_option
+from corfu.tools.cli.common.options import (
+    copies_option,
+    key_option,
+    number_option,
+    option,
+    output_option,
+)
 from corfu.types import SyncMode
 
 from .target import ClusterSpec
@@ -26,13 +32,6 @@ SIZE_MAX = 1_000_000
 """Maximum record size in bytes. An entry is limited to 1 MiB, including its header."""
 
 FOLDER = click.Path(path_type=Path, exists=True, file_okay=False, resolve_path=True)
-POSITIVE = click.FloatRange(min=0, min_open=True)
-
-option = partial(click.option, show_default=True, metavar="N", type=click.IntRange(1))
-"""Decorator for an option that shows its default, and is a positive integer unless typed."""
-
-copies_option = partial(option, "--copies", "replicas", cls=AliasedOption, aliases=["--replicas"])
-"""Decorator for `--copies`. The command receives it as `replicas`, its key in JSON results."""
 
 
 def combine(*decorators: Decorator) -> Decorator:
@@ -44,13 +43,6 @@ def combine(*decorators: Decorator) -> Decorator:
         return command
 
     return add
-
-
-def number_option(
-    name: str, maximum: int | None, default: int, text: str, minimum: int = 1
-) -> Decorator:
-    """Return a decorator that adds an integer option."""
-    return option(name, type=click.IntRange(minimum, maximum), default=default, help=text)
 
 
 def seconds_option(name: str, default: float, text: str, minimum: float = 0.1) -> Decorator:
@@ -118,10 +110,9 @@ set_option = click.option(
 )
 stream_options = combine(
     click.option("--stream", metavar="NAME", help="Use this stream."),
-    click.option(
+    option(
         "--keys",
         type=click.IntRange(1, 10_000_000),
-        metavar="N",
         help="Give each record one of N 8-byte keys. Requires --stream.",
     ),
 )

@@ -13,7 +13,7 @@ from pathlib import Path
 import click
 
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
-from corfu.tools.cli.common.options import output_option
+from corfu.tools.cli.common.options import option, output_option
 from corfu.tools.cli.common.tables import new_console
 
 from .checker import check
@@ -55,18 +55,9 @@ Exit status 1 means that a rule was violated.
 @click.option("--others-append", is_flag=True, help="Allow records from unrecorded clients.")
 @click.option("--others-trim", is_flag=True, help="Allow trims by unrecorded clients.")
 @click.option("--allow-lost", is_flag=True, help="Allow the losses that the final log reports.")
-@click.option(
-    "--each-max",
-    type=click.IntRange(1),
-    default=5,
-    show_default=True,
-    metavar="N",
-    help="Report at most N violations of each rule.",
-)
-@click.option(
+@option("--each-max", default=5, help="Report at most N violations of each rule.")
+@option(
     "--speed",
-    type=click.IntRange(1),
-    metavar="N",
     help="Time the check of a generated history of N operations, instead of reading files.",
 )
 @output_option

@@ -18,7 +18,7 @@ import click
 
 from corfu.tools.cli.common.aliases import AliasedOption
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, SilentExit, Status
-from corfu.tools.cli.common.options import output_option, use_key
+from corfu.tools.cli.common.options import POSITIVE, copies_option, option, output_option, use_key
 from corfu.tools.cli.common.runner import run
 from corfu.tools.cli.common.tables import new_console
 from corfu.tools.cli.local.free_ports import free_base_port
@@ -85,24 +85,14 @@ history are then kept.
 
 
 @click.command(epilog=EPILOG)
-@click.option(
+@option(
     "--cycles",
-    type=click.IntRange(1),
-    metavar="N",
     help=f"Inject this many faults, one after another.  [default: {CYCLES} without --minutes]",
 )
-@click.option(
-    "--minutes",
-    type=click.FloatRange(min=0, min_open=True),
-    metavar="N",
-    help="Inject faults for N minutes, or until --cycles is reached.",
+@option(
+    "--minutes", type=POSITIVE, help="Inject faults for N minutes, or until --cycles is reached."
 )
-@click.option(
-    "--seed",
-    type=click.IntRange(0),
-    metavar="N",
-    help="Draw the faults from this seed.  [default: random]",
-)
+@option("--seed", type=click.IntRange(0), help="Draw the faults from this seed.  [default: random]")
 @click.option(
     "--kind",
     "kinds",
@@ -111,29 +101,10 @@ history are then kept.
     metavar="KIND",
     help="Inject only faults of this kind; can be repeated.  [default: all]",
 )
-@click.option(
-    "--sequencers",
-    type=int,
-    default=3,
-    show_default=True,
-    metavar="N",
-    help="Run N sequencer replicas.",
-)
-@click.option("--chains", type=int, default=2, show_default=True, metavar="N", help="Run N chains.")
-@click.option(
-    "--copies",
-    "replicas",
-    cls=AliasedOption,
-    aliases=["--replicas"],
-    type=int,
-    default=3,
-    show_default=True,
-    metavar="N",
-    help="Put N units in each chain.",
-)
-@click.option(
-    "--spares", type=int, default=2, show_default=True, metavar="N", help="Run N spare units."
-)
+@option("--sequencers", type=int, default=3, help="Run N sequencer replicas.")
+@option("--chains", type=int, default=2, help="Run N chains.")
+@copies_option(type=int, default=3, help="Put N units in each chain.")
+@option("--spares", type=int, default=2, help="Run N spare units.")
 @click.option(
     "--sync",
     type=click.Choice([mode.value for mode in SyncMode]),
@@ -141,21 +112,17 @@ history are then kept.
     show_default=True,
     help="Acknowledge appends after fsync (always) or once they are in the page cache (os).",
 )
-@click.option(
+@option(
     "--clients",
     type=click.IntRange(1, 64),
     default=4,
-    show_default=True,
-    metavar="N",
     help="Run N client processes that append, read, follow, fill and trim. Half of them use "
     "ordered appends, and half use the append paths for distant hosts.",
 )
-@click.option(
+@option(
     "--members",
     type=click.IntRange(0, 64),
     default=3,
-    show_default=True,
-    metavar="N",
     help="Run N consumer group members that share the records of two streams.",
 )
 @transactions_option
@@ -166,10 +133,9 @@ history are then kept.
     help="Run every second native client and member with this Python, in which another release "
     "of corfu-log is installed.",
 )
-@click.option(
+@option(
     "--base-port",
     type=click.IntRange(1, 65535),
-    metavar="N",
     help="Use UDP ports from N upwards.  [default: free ports]",
 )
 @click.option(
@@ -215,13 +181,13 @@ history are then kept.
 )
 @click.option(
     "--resume-leader-s",
-    type=click.FloatRange(min=0, min_open=True),
+    type=POSITIVE,
     metavar="SECONDS",
     help="Fail if appends take longer (p99) to resume when a leader is lost.",
 )
 @click.option(
     "--resume-unit-s",
-    type=click.FloatRange(min=0, min_open=True),
+    type=POSITIVE,
     metavar="SECONDS",
     help="Fail if appends take longer (p99) to resume when a storage unit is lost.",
 )

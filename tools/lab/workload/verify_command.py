@@ -16,7 +16,14 @@ from corfu.formats.compression import LEVELS_MAX
 from corfu.keys import Role
 from corfu.tools.cli.common.compression_options import compression_of_options, dictionary_option
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
-from corfu.tools.cli.common.options import cluster_option, output_option, require_role
+from corfu.tools.cli.common.options import (
+    POSITIVE,
+    cluster_option,
+    number_option,
+    option,
+    output_option,
+    require_role,
+)
 from corfu.tools.cli.common.runner import run
 from corfu.tools.cli.common.tables import new_console
 from corfu.tools.lab.history.recording import write_recording
@@ -70,44 +77,19 @@ transactions_option = click.option(
 
 @click.command(epilog=EPILOG)
 @cluster_option
-@click.option(
-    "--seconds",
-    type=click.FloatRange(min=0, min_open=True),
-    default=10.0,
-    show_default=True,
-    metavar="N",
-    help="Run the clients for N seconds.",
-)
-@click.option(
-    "--clients",
-    type=click.IntRange(1, 256),
-    default=4,
-    show_default=True,
-    metavar="N",
-    help="Run N clients; half of them use ordered appends.",
-)
-@click.option(
-    "--processes",
-    type=click.IntRange(1, 64),
-    default=2,
-    show_default=True,
-    metavar="N",
-    help="Distribute the clients over N processes.",
-)
-@click.option(
+@option("--seconds", type=POSITIVE, default=10.0, help="Run the clients for N seconds.")
+@number_option("--clients", 256, 4, "Run N clients; half of them use ordered appends.")
+@number_option("--processes", 64, 2, "Distribute the clients over N processes.")
+@option(
     "--rate",
-    type=click.FloatRange(min=0, min_open=True),
+    type=POSITIVE,
     default=100.0,
-    show_default=True,
-    metavar="N",
     help="Make at most N appends per second in total, plus about as many other calls.",
 )
-@click.option(
+@option(
     "--record-bytes",
     type=click.IntRange(1, 1_000_000),
     default=300,
-    show_default=True,
-    metavar="N",
     help="Limit records to N bytes, except for one large record in a thousand.",
 )
 @click.option(
@@ -122,12 +104,7 @@ transactions_option = click.option(
     help="Also fill other users' offsets, which may force their in-flight appends to retry.",
 )
 @transactions_option
-@click.option(
-    "--seed",
-    type=click.IntRange(0),
-    metavar="N",
-    help="Draw the calls from this seed.  [default: random]",
-)
+@option("--seed", type=click.IntRange(0), help="Draw the calls from this seed.  [default: random]")
 @click.option(
     "--history",
     "history_path",

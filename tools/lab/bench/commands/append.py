@@ -8,13 +8,13 @@ from typing import Any
 import click
 
 from corfu.tools.cli.common.failure import STATUS_HELP
+from corfu.tools.cli.common.options import number_option
 from corfu.tools.lab.bench.benchmark import make_plan, measure
 from corfu.tools.lab.bench.jobs.base import JobKind, JobSpec
 from corfu.tools.lab.bench.options import (
     clients_option,
     duration_options,
     inflight_option,
-    number_option,
     parse_stream_options,
     rate_option,
     set_option,

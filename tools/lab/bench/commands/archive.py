@@ -10,7 +10,7 @@ import click
 
 from corfu.messages import ARCHIVERS_MAX
 from corfu.tools.cli.common.failure import STATUS_HELP
-from corfu.tools.cli.common.options import output_option
+from corfu.tools.cli.common.options import number_option, option, output_option
 from corfu.tools.lab.bench.archive_backup import measure_backup
 from corfu.tools.lab.bench.archive_goals import GOALS
 from corfu.tools.lab.bench.archive_target import archive_target
@@ -24,13 +24,7 @@ from corfu.tools.lab.bench.archive_workloads import (
     measure_worker,
 )
 from corfu.tools.lab.bench.goals import Figures
-from corfu.tools.lab.bench.options import (
-    number_option,
-    option,
-    seconds_option,
-    temporary_cluster_options,
-    work_option,
-)
+from corfu.tools.lab.bench.options import seconds_option, temporary_cluster_options, work_option
 from corfu.tools.lab.bench.report import print_goals, run_workloads
 from corfu.tools.lab.bench.target import ClusterSpec, StatusCallback
 

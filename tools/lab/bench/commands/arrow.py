@@ -12,10 +12,10 @@ import click
 import corfu
 from corfu.scans.arrow import load_pyarrow
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
-from corfu.tools.cli.common.options import output_option
+from corfu.tools.cli.common.options import number_option, output_option
 from corfu.tools.cli.common.tables import plain_table
 from corfu.tools.lab.bench.goals import Figures, median_figures
-from corfu.tools.lab.bench.options import number_option, target_options
+from corfu.tools.lab.bench.options import target_options
 from corfu.tools.lab.bench.report import on_cluster, print_report, run_with_status
 from corfu.tools.lab.bench.target import ClusterSpec, Target
 

@@ -12,9 +12,9 @@ import click
 
 from corfu.client.log_client import LogClient
 from corfu.tools.cli.common.failure import STATUS_HELP
-from corfu.tools.cli.common.options import output_option
+from corfu.tools.cli.common.options import number_option, option, output_option
 from corfu.tools.cli.common.tables import plain_table, table_console
-from corfu.tools.lab.bench.options import number_option, option, sync_option
+from corfu.tools.lab.bench.options import sync_option
 from corfu.tools.lab.sim.machine.loop import GROUP
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World

@@ -11,7 +11,7 @@ import msgspec
 from msgspec import structs
 
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
-from corfu.tools.cli.common.options import output_option
+from corfu.tools.cli.common.options import POSITIVE, number_option, option, output_option
 from corfu.tools.lab.bench.comparison import ComparisonPlan, ComparisonResults, Side, cases_for
 from corfu.tools.lab.bench.comparison_command import (
     libs_option,
@@ -23,11 +23,8 @@ from corfu.tools.lab.bench.comparison_command import (
 from corfu.tools.lab.bench.comparison_plot import comparison_svg
 from corfu.tools.lab.bench.comparison_report import summarize
 from corfu.tools.lab.bench.options import (
-    POSITIVE,
     compared_sync_option,
     data_option,
-    number_option,
-    option,
     parse_names,
     parse_record_sizes,
 )

@@ -8,19 +8,13 @@ from typing import Any
 
 import click
 
-from corfu.messages import (
-    GROUP_SLOTS,
-)
+from corfu.messages import GROUP_SLOTS
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
+from corfu.tools.cli.common.options import number_option
 from corfu.tools.lab.bench.benchmark import make_plan, measure
 from corfu.tools.lab.bench.jobs.base import JobKind, JobSpec
 from corfu.tools.lab.bench.jobs.cursors import CURSORS_STREAM
-from corfu.tools.lab.bench.options import (
-    clients_option,
-    duration_options,
-    number_option,
-    target_options,
-)
+from corfu.tools.lab.bench.options import clients_option, duration_options, target_options
 from corfu.tools.lab.bench.report import on_cluster, run_and_exit
 from corfu.tools.lab.bench.stats.result import BenchResult
 from corfu.tools.lab.bench.target import ClusterSpec, Target

@@ -11,6 +11,7 @@ import click
 
 from corfu.storage_units.settings import UnitSettings
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
+from corfu.tools.cli.common.options import number_option
 from corfu.tools.lab.bench.benchmark import make_plan, measure_workers
 from corfu.tools.lab.bench.jobs.base import JobKind, JobSpec
 from corfu.tools.lab.bench.jobs.disk import FILES
@@ -18,7 +19,6 @@ from corfu.tools.lab.bench.options import (
     clients_option,
     data_option,
     duration_options,
-    number_option,
     size_option,
     sync_option,
 )

@@ -22,7 +22,7 @@ import click
 from corfu.runtime.event_loop import shielded
 from corfu.runtime.serving import new_loop
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
-from corfu.tools.cli.common.options import own_key, use_key
+from corfu.tools.cli.common.options import copies_option, number_option, option, own_key, use_key
 from corfu.tools.lab.bench.benchmark import first_interrupt
 from corfu.tools.lab.bench.jobs.append import AppendJob
 from corfu.tools.lab.bench.jobs.base import JobKind, JobSpec
@@ -31,9 +31,6 @@ from corfu.tools.lab.bench.options import (
     Decorator,
     combine,
     compared_sync_option,
-    copies_option,
-    number_option,
-    option,
     parse_names,
     result_options,
     size_option,

@@ -15,12 +15,12 @@ from typing import Any
 import click
 
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
-from corfu.tools.cli.common.options import output_option
+from corfu.tools.cli.common.options import copies_option, option, output_option
 from corfu.tools.cli.common.tables import plain_table
 from corfu.tools.cli.local.free_ports import free_base_port
 from corfu.tools.cli.local.local_cluster import Shape
 from corfu.tools.cli.local.processes import last_line, terminate_with_parent
-from corfu.tools.lab.bench.options import copies_option, option, seconds_option
+from corfu.tools.lab.bench.options import seconds_option
 from corfu.tools.lab.bench.report import print_report
 from corfu.tools.lab.bench.stats.usage import PROC, cpu_s
 from corfu.tools.lab.bench.target import temporary_folder

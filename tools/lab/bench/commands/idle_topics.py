@@ -13,7 +13,7 @@ import click
 
 from corfu.client.reads.followers import IDLE_S
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
-from corfu.tools.cli.common.options import output_option
+from corfu.tools.cli.common.options import number_option, option, output_option
 from corfu.tools.cli.common.tables import plain_table
 from corfu.tools.lab.bench.children import Child, run_module
 from corfu.tools.lab.bench.goals import Figures, median_figures
@@ -25,12 +25,7 @@ from corfu.tools.lab.bench.neighbours.probe_processes import (
     read_line,
     run_probes,
 )
-from corfu.tools.lab.bench.options import (
-    number_option,
-    option,
-    parse_names,
-    temporary_cluster_options,
-)
+from corfu.tools.lab.bench.options import parse_names, temporary_cluster_options
 from corfu.tools.lab.bench.report import on_cluster, print_report, run_with_status
 from corfu.tools.lab.bench.stats.usage import cpu_s
 from corfu.tools.lab.bench.target import ClusterSpec, Target

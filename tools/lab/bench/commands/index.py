@@ -9,19 +9,14 @@ from typing import Any
 import click
 
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
-from corfu.tools.cli.common.options import output_option
+from corfu.tools.cli.common.options import number_option, option, output_option
 from corfu.tools.cli.gateways.gateway_options import require_packages
 from corfu.tools.cli.local.dev import require_gateway_extras
 from corfu.tools.lab.bench.goals import MB
 from corfu.tools.lab.bench.index_gateways import GATEWAYS
 from corfu.tools.lab.bench.index_runner import GOALS, WORKLOADS, measure_index
 from corfu.tools.lab.bench.index_workloads import RECORDS, IndexSizes
-from corfu.tools.lab.bench.options import (
-    number_option,
-    option,
-    temporary_cluster_options,
-    work_option,
-)
+from corfu.tools.lab.bench.options import temporary_cluster_options, work_option
 from corfu.tools.lab.bench.report import print_goals, run_with_status
 from corfu.tools.lab.bench.target import ClusterSpec, temporary_folder
 

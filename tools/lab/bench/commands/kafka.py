@@ -8,7 +8,7 @@ from typing import Any
 import click
 
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
-from corfu.tools.cli.common.options import output_option
+from corfu.tools.cli.common.options import number_option, option, output_option
 from corfu.tools.lab.bench.comparison import ComparisonPlan, ComparisonResults, Side
 from corfu.tools.lab.bench.comparison_command import (
     libs_option,
@@ -20,8 +20,6 @@ from corfu.tools.lab.bench.comparison_command import (
 from corfu.tools.lab.bench.options import (
     compared_sync_option,
     data_option,
-    number_option,
-    option,
     parse_names,
     parse_record_sizes,
     seconds_option,

@@ -11,22 +11,11 @@ from typing import Any
 import click
 
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
-from corfu.tools.cli.common.options import output_option
+from corfu.tools.cli.common.options import number_option, option, output_option
 from corfu.tools.cli.gateways.gateway_kinesis import require_kinesis_extra
 from corfu.tools.lab.bench.goals import Figures, side_by_side
-from corfu.tools.lab.bench.kinesis_workloads import (
-    GOALS,
-    WORKLOADS,
-    KinesisSizes,
-    kinesis_servers,
-)
-from corfu.tools.lab.bench.options import (
-    FOLDER,
-    number_option,
-    option,
-    temporary_cluster_options,
-    work_option,
-)
+from corfu.tools.lab.bench.kinesis_workloads import GOALS, WORKLOADS, KinesisSizes, kinesis_servers
+from corfu.tools.lab.bench.options import FOLDER, temporary_cluster_options, work_option
 from corfu.tools.lab.bench.peers.base import PeerError
 from corfu.tools.lab.bench.report import print_goals, run_with_status
 from corfu.tools.lab.bench.target import ClusterSpec, StatusCallback

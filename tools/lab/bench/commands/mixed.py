@@ -10,13 +10,13 @@ from typing import Any
 import click
 
 from corfu.tools.cli.common.failure import STATUS_HELP
+from corfu.tools.cli.common.options import number_option
 from corfu.tools.lab.bench.benchmark import Clients, make_plan, measure, prepare
 from corfu.tools.lab.bench.jobs.base import STAMPED_BYTES_MIN, TAG_BYTES, JobKind, JobSpec
 from corfu.tools.lab.bench.options import (
     clients_option,
     duration_options,
     inflight_option,
-    number_option,
     set_option,
     size_option,
     target_options,

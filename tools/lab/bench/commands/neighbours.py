@@ -9,17 +9,12 @@ from typing import Any
 import click
 
 from corfu.tools.cli.common.failure import STATUS_HELP
-from corfu.tools.cli.common.options import output_option
+from corfu.tools.cli.common.options import number_option, option, output_option
 from corfu.tools.cli.common.tables import print_sections
 from corfu.tools.lab.bench.neighbours.kinds import DEFAULT_WRITERS, READERS, WriterKind
 from corfu.tools.lab.bench.neighbours.results import latency_table, writer_table
 from corfu.tools.lab.bench.neighbours.runner import Plan, measure_neighbours
-from corfu.tools.lab.bench.options import (
-    number_option,
-    option,
-    parse_names,
-    temporary_cluster_options,
-)
+from corfu.tools.lab.bench.options import parse_names, temporary_cluster_options
 from corfu.tools.lab.bench.report import on_cluster, print_report, run_with_status
 from corfu.tools.lab.bench.target import ClusterSpec
 from corfu.tools.lab.nemesis.services import require_extras

@@ -10,23 +10,13 @@ from typing import Any
 import click
 
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
-from corfu.tools.cli.common.options import output_option
+from corfu.tools.cli.common.options import POSITIVE, option, output_option
 from corfu.tools.cli.common.tables import plain_table
 from corfu.tools.lab.bench.comparison import ComparisonPlan, ComparisonResults, Side
-from corfu.tools.lab.bench.comparison_command import (
-    parse_numbers,
-    run_comparison,
-    unavailable,
-)
+from corfu.tools.lab.bench.comparison_command import parse_numbers, run_comparison, unavailable
 from corfu.tools.lab.bench.emulated_hosts import Network, unavailable_reason
 from corfu.tools.lab.bench.network_emulator import LinkProperties
-from corfu.tools.lab.bench.options import (
-    POSITIVE,
-    compared_sync_option,
-    option,
-    parse_names,
-    parse_record_sizes,
-)
+from corfu.tools.lab.bench.options import compared_sync_option, parse_names, parse_record_sizes
 from corfu.tools.lab.bench.peers.base import PeerJob, Setup
 from corfu.tools.lab.bench.report import print_report
 from corfu.tools.lab.bench.stats.formatting import count_text, duration_text

@@ -21,10 +21,10 @@ from corfu.formats.compression import CodecName, Compression, EntryCodec
 from corfu.formats.labels import Label, slot_of
 from corfu.tools.cli.clients.admin_client import ask_health
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
-from corfu.tools.cli.common.options import output_option, own_key
+from corfu.tools.cli.common.options import number_option, output_option, own_key
 from corfu.tools.cli.common.tables import plain_table
 from corfu.tools.cli.local.local_cluster import LocalCluster
-from corfu.tools.lab.bench.options import number_option, target_options
+from corfu.tools.lab.bench.options import target_options
 from corfu.tools.lab.bench.peers.meters import EVENT_HEADERS, RecordPool
 from corfu.tools.lab.bench.report import on_cluster, print_report, run_with_status
 from corfu.tools.lab.bench.target import ANSWER_S, ClusterSpec, Target

@@ -12,17 +12,11 @@ import click
 
 from corfu.tools.cli.common.aliases import AliasedOption
 from corfu.tools.cli.common.failure import STATUS_HELP
-from corfu.tools.cli.common.options import output_option
+from corfu.tools.cli.common.options import number_option, option, output_option
 from corfu.tools.cli.gateways.gateway_options import require_packages
 from corfu.tools.cli.gateways.gateway_pulsar import require_pulsar_extra
 from corfu.tools.lab.bench.goals import Figures, median_figures, side_by_side
-from corfu.tools.lab.bench.options import (
-    FOLDER,
-    number_option,
-    option,
-    temporary_cluster_options,
-    work_option,
-)
+from corfu.tools.lab.bench.options import FOLDER, temporary_cluster_options, work_option
 from corfu.tools.lab.bench.peers.pulsar import pulsar_command
 from corfu.tools.lab.bench.pulsar_workloads import (
     COMPARED,

@@ -12,14 +12,9 @@ import click
 import corfu
 import corfu.sync
 from corfu.tools.cli.common.failure import STATUS_HELP
-from corfu.tools.cli.common.options import output_option, own_key
+from corfu.tools.cli.common.options import number_option, option, output_option, own_key
 from corfu.tools.lab.bench.goals import Figures, Goal, require_count
-from corfu.tools.lab.bench.options import (
-    number_option,
-    option,
-    temporary_cluster_options,
-    work_option,
-)
+from corfu.tools.lab.bench.options import temporary_cluster_options, work_option
 from corfu.tools.lab.bench.queue_mixed import JOBS, WORKERS, measure_mixed
 from corfu.tools.lab.bench.report import on_cluster, print_goals, run_with_status
 from corfu.tools.lab.bench.target import ClusterSpec, Target

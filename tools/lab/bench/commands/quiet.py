@@ -10,15 +10,10 @@ from typing import Any
 import click
 
 from corfu.tools.cli.common.failure import STATUS_HELP
+from corfu.tools.cli.common.options import number_option
 from corfu.tools.lab.bench.benchmark import make_plan, measure
 from corfu.tools.lab.bench.jobs.base import STAMPED_BYTES_MIN, TAG_BYTES, JobKind, JobSpec
-from corfu.tools.lab.bench.options import (
-    duration_options,
-    number_option,
-    set_option,
-    size_option,
-    target_options,
-)
+from corfu.tools.lab.bench.options import duration_options, set_option, size_option, target_options
 from corfu.tools.lab.bench.report import on_cluster, run_and_exit
 from corfu.tools.lab.bench.stats.result import BenchResult
 from corfu.tools.lab.bench.target import ClusterSpec, Target

@@ -11,6 +11,7 @@ from typing import Any
 import click
 
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
+from corfu.tools.cli.common.options import option
 from corfu.tools.cli.local.local_cluster import LocalCluster
 from corfu.tools.lab.bench.benchmark import make_plan, measure, prepare
 from corfu.tools.lab.bench.jobs.base import JobKind, JobSpec
@@ -58,10 +59,9 @@ page cache, and it is restarted. Each client then reads the log once.
 @clients_option("Run N reader processes.")
 @click.option("--random", is_flag=True, help="Read entries at random offsets; do not scan.")
 @inflight_option("Keep N reads in flight per client, with --random.", 1)
-@click.option(
+@option(
     "--megabytes",
     type=click.IntRange(1, 1_000_000),
-    metavar="N",
     help=f"Append N megabytes first.  [default: {MEGABYTES}, --cold: {COLD_MEGABYTES}, "
     "--cluster: none]",
 )

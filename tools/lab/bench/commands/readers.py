@@ -19,9 +19,9 @@ from corfu.client.settings import ClientSettings
 from corfu.storage_units.settings import UnitSettings
 from corfu.tools.cli.clients.admin_client import ask_health
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
-from corfu.tools.cli.common.options import output_option
+from corfu.tools.cli.common.options import number_option, option, output_option
 from corfu.tools.cli.common.tables import plain_table
-from corfu.tools.lab.bench.options import number_option, option, parse_names, target_options
+from corfu.tools.lab.bench.options import parse_names, target_options
 from corfu.tools.lab.bench.report import on_cluster, print_report, run_with_status
 from corfu.tools.lab.bench.target import ClusterSpec, StatusCallback, Target
 from corfu.tools.lab.workload.storm import KINDS, STREAM, storm
@@ -82,10 +82,8 @@ class Trial:
     metavar="LIST",
     help="Run one trial with each of these numbers of readers.",
 )
-@click.option(
+@option(
     "--megabytes",
-    type=click.IntRange(1),
-    metavar="N",
     help="Append N MB first.  [default: ten times the cache of a unit, for each chain]",
 )
 @number_option(

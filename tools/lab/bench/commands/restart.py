@@ -18,11 +18,11 @@ import click
 
 from corfu.cluster.addresses import parse_addresses
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
-from corfu.tools.cli.common.options import output_option, use_key
+from corfu.tools.cli.common.options import number_option, option, output_option, use_key
 from corfu.tools.cli.common.progress import progress_line
 from corfu.tools.cli.common.tables import plain_table
 from corfu.tools.lab.bench.jobs.standalone_unit import StandaloneUnit
-from corfu.tools.lab.bench.options import data_option, number_option, option
+from corfu.tools.lab.bench.options import data_option
 from corfu.tools.lab.bench.report import print_report
 from corfu.tools.lab.bench.stats.usage import cpu_s, memory_bytes
 from corfu.tools.lab.bench.target import temporary_folder

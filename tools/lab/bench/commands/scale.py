@@ -10,7 +10,7 @@ from typing import Any
 import click
 
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
-from corfu.tools.cli.common.options import output_option
+from corfu.tools.cli.common.options import POSITIVE, option, output_option
 from corfu.tools.cli.common.runner import run
 from corfu.tools.cli.common.tables import counted, plain_table
 from corfu.tools.lab.bench.comparison import ComparisonPlan, ComparisonResults, Side
@@ -19,10 +19,8 @@ from corfu.tools.lab.bench.comparison_report import summarize
 from corfu.tools.lab.bench.emulated_hosts import Network, can_shape_traffic, unavailable_reason
 from corfu.tools.lab.bench.network_emulator import LinkProperties
 from corfu.tools.lab.bench.options import (
-    POSITIVE,
     compared_sync_option,
     data_option,
-    option,
     parse_names,
     seconds_option,
     size_option,

@@ -10,14 +10,13 @@ from typing import Any
 import click
 
 from corfu.tools.cli.common.failure import STATUS_HELP
-from corfu.tools.cli.common.options import output_option
+from corfu.tools.cli.common.options import option, output_option
 from corfu.tools.lab.bench.comparison_command import unavailable
 from corfu.tools.lab.bench.goals import MB, Figures
 from corfu.tools.lab.bench.index_workloads import RECORDS
 from corfu.tools.lab.bench.options import (
     compared_sync_option,
     data_option,
-    option,
     seconds_option,
     work_option,
 )

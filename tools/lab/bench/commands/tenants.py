@@ -8,15 +8,10 @@ from typing import Any
 import click
 
 from corfu.tools.cli.common.failure import STATUS_HELP
-from corfu.tools.cli.common.options import output_option
+from corfu.tools.cli.common.options import option, output_option
 from corfu.tools.lab.bench.comparison_command import unavailable
 from corfu.tools.lab.bench.goals import Figures
-from corfu.tools.lab.bench.options import (
-    option,
-    seconds_option,
-    temporary_cluster_options,
-    work_option,
-)
+from corfu.tools.lab.bench.options import seconds_option, temporary_cluster_options, work_option
 from corfu.tools.lab.bench.report import print_goals, run_workloads
 from corfu.tools.lab.bench.target import ClusterSpec, StatusCallback
 from corfu.tools.lab.bench.tenant_workloads import GOALS, WORKLOADS, Sizes, tenant_site

@@ -9,13 +9,13 @@ from typing import Any
 import click
 
 from corfu.tools.cli.common.failure import STATUS_HELP
+from corfu.tools.cli.common.options import number_option
 from corfu.tools.lab.bench.benchmark import make_plan, measure
 from corfu.tools.lab.bench.jobs.base import JobKind, JobSpec
 from corfu.tools.lab.bench.options import (
     clients_option,
     duration_options,
     inflight_option,
-    number_option,
     target_options,
 )
 from corfu.tools.lab.bench.report import on_cluster, run_and_exit

@@ -9,19 +9,13 @@ from typing import Any
 import click
 
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
-from corfu.tools.cli.common.options import output_option
+from corfu.tools.cli.common.options import number_option, option, output_option
 from corfu.tools.lab.bench import transaction_workloads as workloads
 from corfu.tools.lab.bench.contention_workload import measure_contention
 from corfu.tools.lab.bench.emulated_hosts import unavailable_reason
 from corfu.tools.lab.bench.goals import Figures
 from corfu.tools.lab.bench.mirror_workload import measure_mirror
-from corfu.tools.lab.bench.options import (
-    number_option,
-    option,
-    seconds_option,
-    temporary_cluster_options,
-    work_option,
-)
+from corfu.tools.lab.bench.options import seconds_option, temporary_cluster_options, work_option
 from corfu.tools.lab.bench.report import print_goals, run_workloads
 from corfu.tools.lab.bench.target import ClusterSpec, StatusCallback, target
 
