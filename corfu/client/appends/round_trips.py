@@ -13,7 +13,6 @@ from corfu.client.appends.packing import GrantedToken, OutgoingEntry
 from corfu.client.cluster import Cluster, Spawn
 from corfu.cluster.layout import Layout, Unit
 from corfu.messages import FEATURE_FAN_OUT, FEATURE_RELAY
-from corfu.ports import UnansweredError
 from corfu.types import Address, Epoch, Offset, UnitId
 
 SMALL_ENTRY_BYTES_MAX = 8 << 10
@@ -154,19 +153,12 @@ class RoundTrips:
     async def _measure_rtt(self, server: Address, feature: int) -> float | None:
         """Return the round-trip time to a server, or None if it is silent or lacks `feature`."""
         endpoint, rtt_s = self._cluster.endpoint, math.inf
+        budget_s = self._cluster.settings.unit_budget_s
         for _ in range(_PROBES_MAX):
             began = endpoint.now()
-            if not await self._supports(server, feature):
+            if not await self._cluster.options_of(server, budget_s) & feature:
                 return None
             rtt_s = min(rtt_s, endpoint.now() - began)
             if rtt_s <= self._threshold_s:
                 break
         return rtt_s
-
-    async def _supports(self, server: Address, feature: int) -> bool:
-        """Return True if a server replies, and its settings have not disabled `feature`."""
-        try:
-            features = await self._cluster.options_of(server, self._cluster.settings.unit_budget_s)
-        except UnansweredError:
-            return False
-        return bool(features & feature)
