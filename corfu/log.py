@@ -754,7 +754,7 @@ class Log(abc.ABC):
             raise UsageError(f"a member's name must be one line of printable text, not {name!r}")
         names = checked_name(group, "group"), checked_streams(streams)
         idle_s = checked_timeout(idle_timeout, name="idle_timeout")
-        return members.GroupOptions(*names, start, None, on_lost, "raise", name, idle_s)
+        return members.GroupOptions(*names, start, None, on_lost, "raise", idle_s)
 
     @abc.abstractmethod
     def _group_connection(self, label: str | None) -> GroupConnection:

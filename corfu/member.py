@@ -73,7 +73,6 @@ class GroupOptions(NamedTuple):
     on_slots: OnSlots | None
     on_lost: OnLost
     on_trimmed: OnLost
-    label: str | None
     idle_timeout: float | None
 
 

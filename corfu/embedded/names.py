@@ -28,7 +28,6 @@ from corfu.messages import (
     STREAMS_MAX,
     GuardedInfo,
     GuardedKind,
-    Shape,
     guarded_refusal,
     is_removable,
     not_guarded_refusal,
@@ -129,7 +128,6 @@ class LocalNames:
         self.permanent = {name: id_ for name, id_ in known.items() if stored.is_appendable(name)}
         """The streams that accept plain appends."""
         self._guarded = dict(stored.guarded)
-        self.shapes: dict[str, Shape] = {}
         self._ids = dict(known)
         """All ids, including those that are not durable yet."""
         self._taken = set(known.values())

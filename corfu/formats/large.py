@@ -24,7 +24,6 @@ from corfu.errors import WireError
 from corfu.formats.entry import ENTRY_HEAD_BYTES, RECORD_LENGTH_BYTES, encode_entry
 from corfu.formats.labels import (
     CODEC_LARGE,
-    RUNS_MAX,
     Label,
     counted_headers,
     encode_headers,
@@ -106,11 +105,6 @@ class LargeAppend:
         column += struct.pack(f">{len(offsets)}Q", *offsets)
         headers = encode_main_headers(self._counted_headers, column)
         return encode_entry([b""] * self._record_count, self.timestamp_us, headers)
-
-
-def fits_large(count: int, size: int) -> bool:
-    """Return True if `count` Kafka batches of `size` bytes in total fit in one large append."""
-    return count <= RUNS_MAX and size <= LARGE_BYTES_MAX
 
 
 def is_part(headers: bytes) -> bool:

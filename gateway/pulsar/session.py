@@ -72,8 +72,8 @@ class Session:
         is_closed: Whether the connection has closed. Sending then does nothing.
     """
 
-    def __init__(self, link: SessionLink, address: str = "") -> None:
-        self.address = address
+    def __init__(self, link: SessionLink) -> None:
+        self.address = ""
         self.caller = PulsarCaller()
         self.certificate: PeerCertificate | None = None
         self.login_expiry: asyncio.Task[None] | None = None

@@ -9,7 +9,6 @@ from typing import Protocol
 from corfu.client.appends.packing import Call
 from corfu.errors import CorfuError, NotAppendedError, UnavailableError
 from corfu.formats.labels import NewRecord
-from corfu.messages import Shape
 from corfu.types import StreamId
 
 
@@ -18,9 +17,6 @@ class StreamNames(Protocol):
 
     permanent: dict[str, StreamId]
     """The ids that appends may use."""
-
-    shapes: dict[str, Shape]
-    """Shapes of the known streams to which a gateway has given one."""
 
     async def stream_ids(
         self, names: Sequence[str], deadline: float, *, create: bool
