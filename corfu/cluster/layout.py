@@ -146,8 +146,7 @@ class Layout(Struct, frozen=True):
         """Return the units whose chains contain an offset in `[start, end)`."""
         found: set[UnitId] = set()
         for segment in self.segments:
-            first = max(start, segment.start)
-            last = end if segment.end is None else min(end, segment.end)
+            first, last = overlap(segment, Range(start, end))
             for offset in range(first, min(last, first + len(segment.chains))):
                 found.update(segment.chain_of(Offset(offset)))
         return found

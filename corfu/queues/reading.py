@@ -13,6 +13,7 @@ from corfu.errors import TrimmedError, UnknownStreamError
 from corfu.messages import QUEUE_GROUP_SUFFIX
 from corfu.places import OnLost
 from corfu.queues.letter_rows import LetterRows
+from corfu.queues.position_ranges import position_after
 from corfu.queues.read_planner import ReadPlanner
 from corfu.queues.table import QueueTable, until_available
 from corfu.runtime.event_loop import cancel_and_wait
@@ -98,7 +99,7 @@ class QueueReader:
 
     async def _scan(self, positions: list[Position], found: dict[Position, StreamRecord]) -> None:
         log, wanted, start = self._log, set(positions), positions[0]
-        end = Position(positions[-1].offset, positions[-1].index + 1)
+        end = position_after(positions[-1])
         streams = await self._streams_by_id()
         sizes: list[int] = []
         while start < end:

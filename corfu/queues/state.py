@@ -23,6 +23,7 @@ from types import MappingProxyType
 from typing import NamedTuple
 
 from corfu.queues.heaps import ascending
+from corfu.queues.position_ranges import position_after
 from corfu.types import Position
 
 PARKED_MAX = 1_000_000
@@ -187,7 +188,7 @@ class QueueState:
         """
         if position < self.read_position or position in self._parked:
             return False
-        self.read_position = _after(position)
+        self.read_position = position_after(position)
         self._unparked[position] = Unfinished(due, 0, mask)
         if due:
             heapq.heappush(self._waiting, (due, position))
@@ -346,7 +347,7 @@ class QueueState:
 
     def _mark_changed(self, position: Position) -> None:
         """Record a change of an unparked record, which is stored once the cursor passes it."""
-        self._wanted_cursor = max(self._wanted_cursor, _after(position))
+        self._wanted_cursor = max(self._wanted_cursor, position_after(position))
         self.version += 1
 
     # Storing.
@@ -404,7 +405,3 @@ class QueueState:
         if len(self._parked_heap) > 2 * len(self._parked) + 1000:
             self._parked_heap = sorted(self._parked)
         self._cursor = cursor
-
-
-def _after(position: Position) -> Position:
-    return Position(position.offset, position.index + 1)

@@ -7,6 +7,7 @@ from collections import deque
 from collections.abc import Sequence
 from operator import attrgetter
 
+from corfu.queues.position_ranges import position_after
 from corfu.queues.ranges import UNSET
 from corfu.stream_records import StreamRecord
 from corfu.types import Position
@@ -55,8 +56,7 @@ class RecordWindow:
             self._read_at.append((now, records[0].position))
             self._expire(now)
             self._drop_passed()
-            offset, index = records[-1].position
-            reached = max(reached, Position(offset, index + 1))
+            reached = max(reached, position_after(records[-1].position))
         self.reached = max(self.reached, reached)
 
     def move_to(self, wanted: Position) -> bool:

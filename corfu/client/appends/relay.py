@@ -22,7 +22,7 @@ from corfu.client.appends.stalls import TAIL_AGE_S, StallMonitor
 from corfu.client.appends.tokens import TokenFetcher
 from corfu.client.appends.write import Inconclusive, describe_reply, offset_state_in
 from corfu.client.cluster import Cluster
-from corfu.cluster.layout import Layout, Unit
+from corfu.cluster.layout import Layout, Unit, overlap
 from corfu.errors import AppendUnknownError, UnavailableError
 from corfu.messages import (
     RELAY_BYTES_MAX,
@@ -41,7 +41,7 @@ from corfu.messages import (
     relay_end,
 )
 from corfu.ports import UnansweredError
-from corfu.types import Epoch, Offset, State, Token, UnitId
+from corfu.types import Epoch, Offset, Range, State, Token, UnitId
 
 _SILENT_RELAYS_MAX = 2
 """Consecutive relays without any unit's reply after which relaying stops for the epoch.
@@ -414,8 +414,7 @@ def _chain_ranges(
 ) -> Iterator[tuple[Offset, Offset, Unit | None]]:
     """Split a range by segment and chain. Yield the start, end and head of each part."""
     for segment in layout.segments:
-        first = max(start, segment.start)
-        stop = end if segment.end is None else min(end, segment.end)
+        first, stop = overlap(segment, Range(start, end))
         for place in range(max(1, len(segment.chains))):
             at = Offset(first + place)
             if at < stop:
