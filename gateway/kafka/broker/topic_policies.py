@@ -92,7 +92,8 @@ def defaults_in_force(
     return replace(retention, time_s=time_s, size_bytes=-(-size_bytes // partitions))
 
 
-def _limit_configs(limits: Retention) -> dict[str, str]:
+def limit_configs(limits: Retention) -> dict[str, str]:
+    """Return the topic configs that state these limits of time and size."""
     return {
         "retention.ms": str(limits.time_s * 1000 or -1),
         "retention.bytes": str(limits.size_bytes or -1),
@@ -105,7 +106,7 @@ def configs_in_force(
     """Return a topic's configs, with the values of its stream's policy where that differs."""
     if state is None:
         return configs
-    in_force = _limit_configs(defaults_in_force(partitions, state, retention))
+    in_force = limit_configs(defaults_in_force(partitions, state, retention))
     if not state.overrides_topic:
         if _limits_of(policy_of(configs, partitions)) == limits_in_force(state, retention):
             return configs
@@ -123,6 +124,11 @@ def configs_in_force(
 
 def _limits_of(policy: StreamPolicy) -> Limits:
     return Limits(policy.time_s, policy.size_bytes)
+
+
+async def get_retention(log: LogClient) -> Retention:
+    """Fetch the log's retention policy. May raise UnavailableError."""
+    return (await log.directory.retention(request_deadline(log))).retention
 
 
 async def stream_states(log: LogClient, streams: list[StreamId]) -> dict[StreamId, StreamState]:
@@ -147,9 +153,9 @@ async def accepted_configs(
     changed = {n: v for n, v in after.items() if n in POLICY_CONFIGS and v != before.get(n)}
     if not changed or right is RetentionRight.ENFORCED:
         return after
-    retention = (await log.directory.retention(request_deadline(log))).retention
+    retention = await get_retention(log)
     if right is RetentionRight.NONE:
-        described = _limit_configs(retention)
+        described = limit_configs(retention)
         described |= configs_in_force(before, partitions, state, retention)
         if policy_of(described | changed, partitions) == policy_of(described, partitions):
             if stream.owner in (Interface.NATIVE, Interface.KAFKA):

@@ -30,7 +30,7 @@ from corfu.messages.overloads import with_policies_stored
 from corfu.text.display import retention_text
 
 from .checkpoints import request_deadline
-from .topic_policies import protect_topics
+from .topic_policies import get_retention, protect_topics
 
 _POLICY, _TIME, _SIZE = "cleanup.policy", "retention.ms", "retention.bytes"
 
@@ -72,7 +72,7 @@ async def check_retention(
     )
     if not (increased.time_ms or increased.size_bytes) or await log.archive.is_on():
         return
-    retention = (await log.directory.retention(request_deadline(log))).retention
+    retention = await get_retention(log)
     if not increased.exceeds(retention):
         return
     if await log.archive.has_policies():

@@ -12,12 +12,10 @@ from corfu.gateway.core.failures import is_temporary
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.topics import Topic
-from corfu.messages import Retention
 
 REPLICAS_MAX = 3
 """The maximum number of gateways that are listed as a partition's replicas."""
 
-_REQUEST_TIMEOUT_S = 10.0
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,249}")
 
 
@@ -73,8 +71,3 @@ def require_topic(broker: Broker, name: str) -> Topic:
     if (topic := broker.state.topic(name)) is None:
         raise RefusedError(Code.UNKNOWN_TOPIC_OR_PARTITION, f"there is no topic {name}")
     return topic
-
-
-async def get_retention(broker: Broker) -> Retention:
-    """Fetch the log's retention policy. May raise UnavailableError."""
-    return (await broker.log.directory.retention(broker.now() + _REQUEST_TIMEOUT_S)).retention

@@ -19,7 +19,7 @@ from corfu.gateway.kafka.broker.scheduler import WorkBudget
 from corfu.gateway.kafka.state.commands import ConfigureGroup
 from corfu.gateway.kafka.state.errors import RefusedError
 from corfu.gateway.kafka.state.groups import UNUSED_DIGEST, UNUSED_SINCE, KafkaGroup
-from corfu.gateway.kafka.state.model import slot_of_name
+from corfu.gateway.kafka.state.model import empty_group, slot_of_name
 
 from .groups import KafkaGroupHandler
 
@@ -57,7 +57,7 @@ class CommitExpiry:
 
     async def _check(self, name: str) -> None:
         broker = self._broker
-        if (stored := self._empty_group(name)) is None:
+        if (stored := empty_group(broker.state, name)) is None:
             self._idle.discard(name)
             await self._coordinator.clear_unused_time(name)
             return
@@ -70,13 +70,6 @@ class CommitExpiry:
         elif broker.wall_ms() - configs[UNUSED_SINCE] >= self._retention_s * 1000:
             await self._delete(name)
         await self._budget.spend(sum(map(len, stored.commits.values())))
-
-    def _empty_group(self, name: str) -> KafkaGroup | None:
-        """Return a group if it exists, and has no members and no offsets in open transactions."""
-        state = self._broker.state
-        group = state.groups.named.get(name)
-        is_used = group is None or group.roster.members or state.transactions.unstable_offsets(name)
-        return None if is_used else group
 
     async def _delete(self, name: str) -> None:
         async with self._coordinator.use_group(name, None) as group:

@@ -14,6 +14,7 @@ from collections.abc import Mapping, Sequence
 from msgspec import Struct
 
 from corfu.formats.large import LARGE_BYTES_MAX
+from corfu.gateway.kafka.broker.topic_policies import limit_configs
 from corfu.gateway.kafka.messages import (
     DescribeConfigsResponse,
     IncrementalAlterConfigsRequest,
@@ -263,16 +264,9 @@ def _inherited(
     given = {name: value for name, value in values.items() if value is not None}
     if 2 * len(given) <= len(TOPIC_DEFS):
         return set()
-    defaults = _defaults(retention) | timestamp_defaults({**configs, **given})
+    defaults = TOPIC_CONFIGS | limit_configs(retention) | timestamp_defaults({**configs, **given})
     return {
         name for name, value in given.items() if name not in configs and value == defaults.get(name)
-    }
-
-
-def _defaults(retention: Retention) -> dict[str, str]:
-    return TOPIC_CONFIGS | {
-        "retention.ms": str(retention.time_s * 1000 or -1),
-        "retention.bytes": str(retention.size_bytes or -1),
     }
 
 
@@ -280,7 +274,7 @@ def describe_topic_configs(
     configs: Mapping[str, str], hash_: KeyHash, retention: Retention
 ) -> list[Config]:
     """Return all configs of a topic: those that were set, and the defaults of the others."""
-    defaults = _defaults(retention) | timestamp_defaults(configs)
+    defaults = TOPIC_CONFIGS | limit_configs(retention) | timestamp_defaults(configs)
     # Earlier versions stored any size. Describe the one that applies, which is accepted back.
     if int(configs.get("max.message.bytes", 0)) > LARGE_BYTES_MAX:
         configs = {**configs, "max.message.bytes": str(LARGE_BYTES_MAX)}

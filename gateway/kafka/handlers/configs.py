@@ -11,6 +11,7 @@ from corfu.gateway.kafka.broker.scheduler import WorkBudget
 from corfu.gateway.kafka.broker.topic_policies import (
     configs_in_force,
     defaults_in_force,
+    get_retention,
     stream_states,
 )
 from corfu.gateway.kafka.broker.topics import check_configs, configure_topic, discover_topics
@@ -35,7 +36,6 @@ from corfu.types import StreamId
 from .admin_common import (
     REPLICAS_MAX,
     check_topic_name,
-    get_retention,
     report_errors,
     require_topic,
 )
@@ -77,7 +77,7 @@ class ConfigHandler:
         """Handle DescribeConfigs: return the effective configs."""
         with report_errors():
             await discover_topics(self._broker, (each.resource_name for each in request.resources))
-            retention = await get_retention(self._broker)
+            retention = await get_retention(self._broker.log)
         results = []
         distinct = {
             (each.resource_type, each.resource_name): each
@@ -274,7 +274,7 @@ class ConfigHandler:
     ) -> list[AlterConfigsResponse.Result]:
         with report_errors():
             await discover_topics(self._broker, (each.resource_name for each in resources))
-            retention = await get_retention(self._broker)
+            retention = await get_retention(self._broker.log)
         named = await budget.count((e.resource_type, e.resource_name) for e in resources)
         results = []
         for each in resources:

@@ -34,7 +34,7 @@ from corfu.gateway.kafka.state.groups import (
     PartitionAssignment,
     Roster,
 )
-from corfu.gateway.kafka.state.model import slot_of_name
+from corfu.gateway.kafka.state.model import empty_group, slot_of_name
 from corfu.keys import Role
 
 from .active_group import ActiveKafkaGroup
@@ -73,9 +73,7 @@ class GroupAdminHandler:
                                 group.delete()
 
     def _is_obsolete(self, name: str) -> bool:
-        state = self._broker.state
-        group = state.groups.named.get(name)
-        if group is None or group.roster.members or state.transactions.unstable_offsets(name):
+        if (group := empty_group(self._broker.state, name)) is None:
             return False
         return all(
             self._is_before_start(each)

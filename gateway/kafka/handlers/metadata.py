@@ -26,6 +26,7 @@ from corfu.gateway.kafka.broker.auto_create_blocks import (
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.partition_quota import take_partitions, topic_allowance
 from corfu.gateway.kafka.broker.partition_sizes import PartitionSizes
+from corfu.gateway.kafka.broker.topic_policies import get_retention
 from corfu.gateway.kafka.broker.topics import (
     RESERVED_TOPICS,
     add_partitions,
@@ -70,7 +71,6 @@ from corfu.types import StreamId
 from .admin_common import (
     REPLICAS_MAX,
     check_topic_name,
-    get_retention,
     is_topic_name,
     report_controller_errors,
     report_errors,
@@ -394,7 +394,7 @@ class MetadataHandler:
             text = f"one request can create at most {NEW_PARTITIONS_MAX} partitions"
             raise RefusedError(Code.POLICY_VIOLATION, text)
         with report_controller_errors():
-            retention = await get_retention(self._broker)
+            retention = await get_retention(self._broker.log)
         named = Counter(each.name for each in request.topics)
 
         async def create(requested: CreateTopicsRequest.Topic) -> CreateTopicsResponse.Topic:

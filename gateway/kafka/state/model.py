@@ -45,7 +45,7 @@ from corfu.types import Offset, Position, StreamId
 
 from .deleted_streams import DeletedStreams
 from .errors import Code
-from .groups import KafkaGroups
+from .groups import KafkaGroup, KafkaGroups
 from .levels import FIRST_LEVEL
 from .listeners import Listener
 from .packing import array_header, map_header
@@ -591,3 +591,10 @@ def find_partition(state: GatewayState, generation: int, number: int) -> Partiti
     if topic is None or not 0 <= number < len(topic.partitions):
         return None
     return topic.partitions[number]
+
+
+def empty_group(state: GatewayState, name: str) -> KafkaGroup | None:
+    """Return a group if it exists, and has no members and no offsets in open transactions."""
+    group = state.groups.named.get(name)
+    is_used = group is None or group.roster.members or state.transactions.unstable_offsets(name)
+    return None if is_used else group
