@@ -20,6 +20,7 @@ from corfu.cluster.addresses import parse_addresses
 from corfu.cluster.goals import Goal, GoalKind, GoalStatus
 from corfu.errors import CorfuError
 from corfu.messages import StatusIs
+from corfu.runtime.event_loop import cancel_and_wait
 from corfu.text.display import timestamp_text
 from corfu.tools.cli.clients.admin_client import connect_admin
 from corfu.tools.cli.clients.goal_client import (
@@ -202,9 +203,7 @@ class ActionRunner:
 
     async def close(self) -> None:
         """Stop tracking the actions. The cluster continues with those already submitted."""
-        for task in self._tasks:
-            task.cancel()
-        await asyncio.gather(*self._tasks, return_exceptions=True)
+        await cancel_and_wait(*self._tasks)
 
     def _log(self, text: str) -> None:
         self._write_log(f"{timestamp_text(time.time())} {text}")

@@ -7,7 +7,6 @@ nothing from other hosts.
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import hashlib
 import json
 from collections.abc import AsyncIterator, Awaitable, Callable
@@ -25,6 +24,7 @@ from starlette.routing import Route
 from corfu.errors import AccessError, CorfuError, UnavailableError, UsageError
 from corfu.gateway.tls import TlsContext
 from corfu.messages import QUEUE_GROUP_SUFFIX
+from corfu.runtime.event_loop import wait_until_set
 from corfu.tools.cli.clients.group_listing import NATIVE
 from corfu.tools.cli.clients.table_client import table_names
 from corfu.tools.cli.common.failure import CommandError
@@ -267,5 +267,4 @@ async def _events(
         if actions is not None:
             state["deeds"] = actions.as_json()
         yield b"data: " + json.dumps(state).encode() + b"\n\n"
-        with contextlib.suppress(TimeoutError):
-            await asyncio.wait_for(monitor.closing.wait(), EVENT_INTERVAL_S)
+        await wait_until_set(monitor.closing, EVENT_INTERVAL_S)

@@ -49,10 +49,9 @@ from .formatting import (
     write_first_keys,
 )
 from .free_ports import HOST, check_port, free_base_port
-from .processes import READY_S_MAX, Process, Program, Role, stop_all
+from .processes import GATEWAY_ROLES, READY_S_MAX, Process, Program, Role, stop_all
 
-_GATEWAY_ROLES: tuple[Role, ...] = ("gateway", "kinesis", "pulsar")
-_CLIENT_ROLES: tuple[Role, ...] = ("archiver", *_GATEWAY_ROLES)
+_CLIENT_ROLES: tuple[Role, ...] = ("archiver", *GATEWAY_ROLES)
 """The processes that are started once the cluster serves."""
 
 FORMAT = 1
@@ -398,9 +397,7 @@ class LocalCluster:
         killed = []
         try:
             # Stop the gateways first: they need a running cluster to deregister.
-            killed += await stop_all(
-                [p for p in self.processes if p.program.role in _GATEWAY_ROLES]
-            )
+            killed += await stop_all([p for p in self.processes if p.program.role in GATEWAY_ROLES])
             # Without a leader, the units do not hand over to each other.
             killed += await stop_all([p for p in self.processes if p.program.role == "sequencer"])
         finally:
@@ -436,7 +433,7 @@ class LocalCluster:
                     "pid": pids.get(program.name),
                     "argv": list(program.argv),
                     "address": str(program.address),
-                    **({} if program.role in _GATEWAY_ROLES else {"data": str(program.data)}),
+                    **({} if program.role in GATEWAY_ROLES else {"data": str(program.data)}),
                 }
                 for program in self.programs()
             ],
@@ -447,7 +444,7 @@ class LocalCluster:
 
 
 async def _ready(process: Process) -> None:
-    is_gateway = process.program.role in _GATEWAY_ROLES
+    is_gateway = process.program.role in GATEWAY_ROLES
     await process.ready(GATEWAY_READY_S_MAX if is_gateway else READY_S_MAX)
 
 

@@ -24,6 +24,7 @@ from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.types import Address
 
 Role = Literal["sequencer", "storage", "gateway", "kinesis", "pulsar", "archiver"]
+GATEWAY_ROLES: tuple[Role, ...] = ("gateway", "kinesis", "pulsar")
 
 READY_S_MAX = 30.0
 """Longest wait for a process to become ready. A storage unit reads its journal first."""
@@ -89,6 +90,11 @@ class Process:
             log.seek(self._log_start)
             return log.read().decode(errors="replace")
 
+    def describe_exit(self) -> str:
+        """Return the name, the exit status and the last output line of an exited process."""
+        assert self.status is not None
+        return f"{self.program.name} {exit_text(self.status)}: {last_line(self.output())}"
+
     def signal(self, number: signal.Signals) -> None:
         """Send a signal. Does nothing if the process has exited."""
         self._popen.send_signal(number)
@@ -104,10 +110,7 @@ class Process:
         while not any(line.startswith("ready") for line in self.output().splitlines()):
             if self.status is not None:
                 self.death_reported = True
-                raise CommandError(
-                    f"{self.program.name} {exit_text(self.status)}: {last_line(self.output())}",
-                    Status.LOCAL,
-                )
+                raise CommandError(self.describe_exit(), Status.LOCAL)
             if loop.time() > deadline:
                 raise CommandError(
                     f"{self.program.name} is not ready after {budget_s:.0f} s, see {self.log_path}",

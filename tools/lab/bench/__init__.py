@@ -3,5 +3,5 @@
 Each module in `commands/` is one command. Most commands start a cluster (`target`), run jobs
 (`jobs/`) in worker processes (`worker_pool`, `worker`), and print their statistics (`stats/`).
 The `*_workloads` modules measure one feature each, against `goals`. `peers/` has the other systems
-that this log is compared with. All commands share `options`, `children` and `report`.
+that this log is compared with. All commands share `options` and `report`.
 """

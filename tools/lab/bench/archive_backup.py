@@ -6,13 +6,14 @@ import asyncio
 import json
 import time
 
+from corfu.runtime.event_loop import cancel_and_wait
 from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.lab.children import Child, run_module
 
 from .archive_goals import longest_lag_s
 from .archive_target import STALL_S_MAX, ArchiveTarget
 from .archive_workloads import Sizes, load_job
 from .benchmark import run_jobs
-from .children import Child, run_module
 from .goals import MB, Figures
 
 _SAMPLE_S = 0.25
@@ -56,8 +57,7 @@ async def _append(found: ArchiveTarget, seconds: float, tails: list[tuple[float,
             tails.append((time.monotonic(), await found.log.tail()))
         loading.result()
     finally:
-        loading.cancel()
-        await asyncio.gather(loading, return_exceptions=True)
+        await cancel_and_wait(loading)
     found.show_status("waiting for the last restore point")
     return tails[-1][1]
 
@@ -75,9 +75,7 @@ async def measure_backup(found: ArchiveTarget, sizes: Sizes) -> Figures:
         try:
             await asyncio.gather(appending, reading)
         finally:
-            appending.cancel()
-            reading.cancel()
-            await asyncio.gather(appending, reading, return_exceptions=True)
+            await cancel_and_wait(appending, reading)
     return {
         "lag_s_max": longest_lag_s(tails, backup.points),
         "restore_points": len(backup.points),

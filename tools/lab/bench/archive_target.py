@@ -14,9 +14,10 @@ from corfu.client.log_client import LogClient
 from corfu.client.settings import ClientSettings
 from corfu.formats.labels import NewRecord
 from corfu.messages import ArchiveConfig, CountsAre, GetCounts
+from corfu.runtime.event_loop import cancel_and_wait
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import own_key
-from corfu.tools.cli.local.processes import Process, exit_text, last_line
+from corfu.tools.cli.local.processes import Process
 
 from .archive_goals import ArchiverUsage
 from .stats.usage import cpu_s, memory_bytes
@@ -92,9 +93,7 @@ class ArchiveTarget:
         try:
             await asyncio.gather(*tasks)
         finally:
-            for task in tasks:
-                task.cancel()
-            await asyncio.gather(*tasks, return_exceptions=True)
+            await cancel_and_wait(*tasks)
 
     async def evict_all(self) -> None:
         """Wait until the log is archived and evicted. This forces no rewrite or compaction."""
@@ -138,9 +137,8 @@ class ArchiveTarget:
 
 def _cpu_s(process: Process) -> float:
     """Return a process's CPU time. Raises CommandError if it has exited."""
-    if (status := process.status) is not None:
-        text = f"{process.program.name} {exit_text(status)}: {last_line(process.output())}"
-        raise CommandError(text, Status.LOCAL)
+    if process.status is not None:
+        raise CommandError(process.describe_exit(), Status.LOCAL)
     if (seconds := cpu_s(process.pid)) is None:
         raise CommandError("this system does not report a process's CPU time", Status.LOCAL)
     return seconds

@@ -3,15 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import signal
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass
 from functools import partial
 
 import corfu
 from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.runner import first_interrupt
 
 from .jobs.base import JobSpec
 from .stats.machine import machine
@@ -53,22 +52,6 @@ def make_plan(command: str, settings: Mapping[str, object]) -> BenchmarkPlan:
     assert isinstance(warmup_s, float)
     assert isinstance(seconds, float)
     return BenchmarkPlan(command=command, settings=settings, warmup_s=warmup_s, seconds=seconds)
-
-
-@contextlib.contextmanager
-def first_interrupt() -> Iterator[asyncio.Event]:
-    """Yield an event that the first Ctrl-C sets. A second one aborts the program."""
-    loop, stop = asyncio.get_running_loop(), asyncio.Event()
-
-    def interrupt() -> None:
-        stop.set()
-        loop.remove_signal_handler(signal.SIGINT)
-
-    loop.add_signal_handler(signal.SIGINT, interrupt)
-    try:
-        yield stop
-    finally:
-        loop.remove_signal_handler(signal.SIGINT)
 
 
 async def measure(plan: BenchmarkPlan, target: Target, clients: Clients) -> BenchResult:

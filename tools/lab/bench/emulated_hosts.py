@@ -12,7 +12,7 @@ from contextlib import AsyncExitStack
 from dataclasses import asdict, dataclass
 
 from corfu.tools.cli.common.failure import CommandError, Status
-from corfu.tools.cli.local.processes import terminate_with_parent
+from corfu.tools.lab.children import Child, run_module
 
 from .network_emulator import TUN, LinkProperties
 from .peers.base import Host
@@ -48,7 +48,7 @@ class EmulatedHosts:
 
     hosts: tuple[Host, ...]
     own: Host
-    emulator: asyncio.subprocess.Process | None
+    emulator: Child | None
 
     async def packets(self) -> int:
         """Return the number of packets that the hosts have sent so far."""
@@ -60,10 +60,8 @@ class EmulatedHosts:
 
     async def _command(self, text: str) -> int:
         assert self.emulator is not None
-        assert self.emulator.stdin is not None
-        assert self.emulator.stdout is not None
-        self.emulator.stdin.write(f"{text}\n".encode())
-        counted = json.loads(await self.emulator.stdout.readline())
+        self.emulator.send_line(text)
+        counted = json.loads(await self.emulator.read_line())
         return int(counted["packets"])
 
 
@@ -157,21 +155,12 @@ async def _limit_sending(namespace: str, device: str, link: LinkProperties) -> N
 
 async def _start_emulator(
     devices: dict[str, str], link: LinkProperties, stack: AsyncExitStack
-) -> asyncio.subprocess.Process:
+) -> Child:
     config = json.dumps({"devices": devices, "link": asdict(link)})
-    emulator = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "corfu.tools.lab.bench.network_emulator", config),
-        stdin=asyncio.subprocess.PIPE,
-        stdout=asyncio.subprocess.PIPE,
-        start_new_session=True,
-        preexec_fn=terminate_with_parent(),
-    )
-    assert emulator.stdin is not None
-    assert emulator.stdout is not None
-    stack.push_async_callback(emulator.wait)
-    # The emulator exits when its stdin closes, which removes its devices.
-    stack.callback(emulator.stdin.close)
-    if not await emulator.stdout.readline():
+    # The emulator's exit removes its devices.
+    running = run_module(f"{__package__}.network_emulator", config, shows_errors=True)
+    emulator = await stack.enter_async_context(running)
+    if not await emulator.read_line():
         raise CommandError("could not create a TUN device: see the error above", Status.LOCAL)
     return emulator
 

@@ -5,10 +5,9 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import time
-from collections.abc import AsyncIterator, Awaitable, Callable
+from collections.abc import AsyncIterator
 from typing import Any
 
-from corfu.tools.cli.local.local_cluster import LocalCluster
 from corfu.tools.cli.local.processes import Process
 
 from .archive_target import TIMEOUT_S
@@ -55,21 +54,14 @@ async def _count_pulsar(gateway: Process, stream: str) -> int:
     return await in_thread(server, lambda client: client.count_messages(stream))
 
 
-_Add = Callable[[LocalCluster], None]
-_Count = Callable[[Process, str], Awaitable[int]]
-
-_ADD_AND_COUNT: dict[str, tuple[_Add, _Count]] = {
-    "kafka": (lambda local: local.add_gateways(1), _count_kafka),
-    "kinesis": (LocalCluster.add_kinesis_gateway, _count_kinesis),
-    "pulsar": (LocalCluster.add_pulsar_gateway, _count_pulsar),
-}
-GATEWAYS = tuple(_ADD_AND_COUNT)
+_COUNT = {"kafka": _count_kafka, "kinesis": _count_kinesis, "pulsar": _count_pulsar}
+GATEWAYS = tuple(_COUNT)
 
 
 @contextlib.asynccontextmanager
 async def running_gateway(running: Target, protocol: str) -> AsyncIterator[Process]:
     """Run a new gateway on a temporary cluster."""
-    gateway = await running.start_gateway(_ADD_AND_COUNT[protocol][0])
+    gateway = await running.start_gateway(protocol)
     try:
         yield gateway
     finally:
@@ -81,7 +73,7 @@ async def time_gateway_start(running: Target, protocol: str) -> float:
     began = time.perf_counter()
     async with running_gateway(running, protocol) as gateway:
         try:
-            count = await _ADD_AND_COUNT[protocol][1](gateway, quiet_stream(0))
+            count = await _COUNT[protocol](gateway, quiet_stream(0))
         except (ConnectionError, asyncio.IncompleteReadError) as error:
             raise PeerError(f"{gateway.program.name}: {error}") from error
         require_count(count, RECORDS, f"records through the {protocol} gateway")

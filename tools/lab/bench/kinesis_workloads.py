@@ -18,8 +18,6 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from corfu.tools.cli.local.local_cluster import LocalCluster
-
 from .goals import Figures, Goal, percentile_figures
 from .peers.base import PeerError
 from .peers.processes import HOST, PeerProcess, free_ports, wait_until
@@ -119,7 +117,7 @@ async def kinesis_servers(
     """Run a cluster with a gateway, and kinesalite if the folder of its package is given."""
     async with contextlib.AsyncExitStack() as stack:
         found = await stack.enter_async_context(target(spec, show_status))
-        gateway = await found.start_gateway(LocalCluster.add_kinesis_gateway)
+        gateway = await found.start_gateway("kinesis")
         servers = [KinesisServer("gateway", gateway.program.address.port, gateway.pid)]
         if kinesalite is not None:
             (port,) = free_ports(1)

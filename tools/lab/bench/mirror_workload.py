@@ -12,10 +12,10 @@ from pathlib import Path
 
 import corfu
 from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.lab.children import run_module
 from corfu.types import SyncMode
 
 from .benchmark import count_records, prepare, run_jobs
-from .children import run_module
 from .emulated_hosts import Network
 from .goals import MB, Figures, require_count
 from .jobs.base import TAG_BYTES, JobKind, JobSpec

@@ -18,7 +18,6 @@ from functools import partial
 from typing import Any, NamedTuple, TypeVar
 
 from corfu.formats.labels import SLOTS, slot_of
-from corfu.tools.cli.local.local_cluster import LocalCluster
 
 from .goals import Figures, Goal, percentile_figures
 from .peers.base import PeerError
@@ -203,7 +202,7 @@ async def in_thread(server: PulsarServer, work: Callable[[PulsarClient], T]) -> 
 
 async def measure_failover(running: Target, first: PulsarServer) -> Figures:
     """Kill one of two gateways, and return the longest pause of a send with its receive."""
-    second = await running.start_gateway(LocalCluster.add_pulsar_gateway)
+    second = await running.start_gateway("pulsar")
     both = first._replace(url=f"{first.url},{second.program.address}")
     # The first and the last hash slot have different owners.
     topics = [_topic_in_slot(slot) for slot in (0, SLOTS - 1)]
@@ -256,7 +255,7 @@ async def pulsar_servers(
 ) -> AsyncIterator[list[PulsarServer]]:
     """Run a gateway, and Apache Pulsar if its command is given."""
     async with contextlib.AsyncExitStack() as stack:
-        await running.start_gateway(LocalCluster.add_pulsar_gateway)
+        await running.start_gateway("pulsar")
         local = running.temporary
         roles = {"server": "pulsar", "sequencers": "sequencer", "units": "storage"}
         pids = {

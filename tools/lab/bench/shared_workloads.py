@@ -12,8 +12,9 @@ from dataclasses import dataclass
 from functools import partial
 from typing import NamedTuple
 
+from corfu.tools.lab.children import run_module
+
 from . import shared_slow_writer
-from .children import run_module
 from .goals import MB, Figures, Goal, median_figures, percentile_figures, require_count
 from .index_workloads import RECORDS
 from .peers.base import TIMEOUT_S, PeerError

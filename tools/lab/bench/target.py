@@ -28,6 +28,13 @@ ANSWER_S = 2.0
 StatusCallback = Callable[[str], None]
 """Replaces the text of the status line."""
 
+_ADD_GATEWAY: dict[str, Callable[[LocalCluster], None]] = {
+    "kafka": lambda local: local.add_gateways(1),
+    "kinesis": LocalCluster.add_kinesis_gateway,
+    "pulsar": LocalCluster.add_pulsar_gateway,
+}
+PROTOCOLS = tuple(_ADD_GATEWAY)
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterSpec:
@@ -70,11 +77,11 @@ class Target:
         assert self.local is not None
         return self.local
 
-    async def start_gateway(self, add: Callable[[LocalCluster], None]) -> Process:
-        """Add a gateway to the temporary cluster with `add`, and wait until it is ready."""
+    async def start_gateway(self, protocol: str) -> Process:
+        """Add a gateway of a protocol to the temporary cluster, and wait until it is ready."""
         local = self.temporary
         before = local.programs()
-        add(local)
+        _ADD_GATEWAY[protocol](local)
         (program,) = (each for each in local.programs() if each not in before)
         local.processes.append(process := Process(program, local.folder / f"{program.name}.log"))
         await process.ready()

@@ -28,9 +28,9 @@ from corfu.cluster.rights import (
 from corfu.keys import Role, parse_key
 from corfu.messages import RIGHTS_PER_MESSAGE_MAX
 from corfu.runtime.key_files import write_key_file
+from corfu.tools.lab.children import run_module
 
 from . import tenant_client
-from .children import run_module
 from .goals import MB, Figures, Goal, median_figures
 from .peers.base import PeerError
 from .peers.processes import HOST, PeerProcess, free_ports, wait_until

@@ -11,9 +11,10 @@ from dataclasses import dataclass, replace
 
 import msgspec
 
+from corfu.runtime.event_loop import cancel_and_wait
 from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.lab.children import Child, run_module
 
-from .children import Child, run_module
 from .jobs.base import JobReport, JobSpec, Schedule
 from .stats.usage import ServerProcess, Usage, sample_usage
 from .stats.workload import WorkloadStats
@@ -66,11 +67,6 @@ class WorkerProcess:
         self.ready = asyncio.Event()
         self.reading = asyncio.create_task(self._read_messages())
 
-    async def stop_reading(self) -> None:
-        """End the task that reads the worker's messages."""
-        self.reading.cancel()
-        await asyncio.gather(self.reading, return_exceptions=True)
-
     async def _read_messages(self) -> None:
         """Read the worker's messages until it exits.
 
@@ -115,7 +111,7 @@ class WorkerPool:
                 running = run_module(f"{__package__}.worker", spec.encode(), enter=spec.enter)
                 child = await stack.enter_async_context(running)
                 self._workers.append(worker := WorkerProcess(str(number), role, spec, child))
-                stack.push_async_callback(worker.stop_reading)
+                stack.push_async_callback(cancel_and_wait, worker.reading)
             await self._wait_until_ready()
             self._stack = stack.pop_all()
         return self

@@ -7,23 +7,16 @@ by itself.
 from __future__ import annotations
 
 import asyncio
-import os
 import random
 import signal
-import sys
 import time
 from collections.abc import Iterable
 
 from corfu.tools.cli.clients.admin_client import ask_health
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.local.local_cluster import LocalCluster
-from corfu.tools.cli.local.processes import (
-    Process,
-    Role,
-    exit_text,
-    last_line,
-    terminate_with_parent,
-)
+from corfu.tools.cli.local.processes import GATEWAY_ROLES, Process, exit_text, last_line
+from corfu.tools.lab.children import run_module
 from corfu.tools.lab.workload.clients import GROUP
 from corfu.tools.lab.workload.load import Load
 from corfu.tools.lab.workload.members import GroupAdminClient
@@ -42,7 +35,6 @@ CLUSTER_DOWN_S_MAX = 1.0
 STORM_READERS = 100
 
 _STATUS_S = 5.0
-_GATEWAY_ROLES: tuple[Role, ...] = ("gateway", "kinesis", "pulsar")
 
 
 class FaultInjector:
@@ -114,7 +106,7 @@ class FaultInjector:
         if cycle.kind is FaultKind.KILL_CLUSTER:
             return list(processes)
         if cycle.kind in GATEWAY_KINDS | ARCHIVER_KINDS:
-            roles = _GATEWAY_ROLES if cycle.kind in GATEWAY_KINDS else ("archiver",)
+            roles = GATEWAY_ROLES if cycle.kind in GATEWAY_KINDS else ("archiver",)
             groups = ([each for each in processes if each.program.role == role] for role in roles)
             return [group[int(cycle.draw * len(group))] for group in groups if group]
         found: list[Process] = []
@@ -132,7 +124,7 @@ class FaultInjector:
     async def _restart(self, processes: list[Process], down_s: float) -> None:
         await asyncio.sleep(down_s)
         # A gateway exits if it finds no cluster at startup, so gateways start last.
-        gateways = [each for each in processes if each.program.role in _GATEWAY_ROLES]
+        gateways = [each for each in processes if each.program.role in GATEWAY_ROLES]
         for group in ([each for each in processes if each not in gateways], gateways):
             await asyncio.gather(*map(self._cluster.restart, group))
 
@@ -237,22 +229,11 @@ async def replace_unit(cluster: str, old: UnitId, new: UnitId) -> None:
 
 
 async def _command(cluster: str, *arguments: str) -> None:
-    process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "corfu.tools.cli.main", *arguments),
-        stdin=asyncio.subprocess.DEVNULL,
-        stdout=asyncio.subprocess.DEVNULL,
-        stderr=asyncio.subprocess.PIPE,
-        env={**os.environ, "CORFU_CLUSTER": cluster},
-        preexec_fn=terminate_with_parent(),
-    )
-    try:
-        _, stderr = await process.communicate()
-    finally:
-        if process.returncode is None:
-            process.kill()
-            await process.wait()
-    if process.returncode != 0:
-        raise CommandError(f"corfu {' '.join(arguments)}: {last_line(stderr.decode())}", Status.NO)
+    environment = {"CORFU_CLUSTER": cluster}
+    async with run_module("corfu.tools.cli.main", *arguments, environment=environment) as child:
+        await child.process.communicate()
+        if child.process.returncode != 0:
+            raise CommandError(f"corfu {' '.join(arguments)}: {child.last_error()}", Status.NO)
 
 
 _TEXTS = {

@@ -18,7 +18,6 @@ from corfu.health.summary import Health, assess
 from corfu.tools.cli.clients.admin_client import ask_replicas, connect_admin
 from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.cli.local.local_cluster import LocalCluster
-from corfu.tools.cli.local.processes import exit_text, last_line
 from corfu.tools.lab.history.operations import FinalLog, Operation
 from corfu.tools.lab.history.own_entries import with_own_entries
 from corfu.tools.lab.workload.bank import audit_bank
@@ -287,10 +286,7 @@ class NemesisRun:
         """
         health = await self._health()
         for process in self._cluster.deaths():
-            assert process.status is not None
-            raise ViolationError(
-                f"{process.program.name} {exit_text(process.status)}: {last_line(process.output())}"
-            )
+            raise ViolationError(process.describe_exit())
         if health is None:
             return None
         for conflict in conflicts(health):

@@ -18,7 +18,7 @@ from dataclasses import dataclass
 import corfu
 from corfu.runtime.portability import raise_open_files_limit
 from corfu.tools.cli.common.failure import CommandError, Status
-from corfu.tools.cli.local.processes import terminate_with_parent
+from corfu.tools.lab.children import Child, run_module
 
 KINDS = ("scan", "stream", "group", "follow", "kafka")
 """What each reader does: scan the log, scan `STREAM`, consume it as a member of a group,
@@ -36,7 +36,7 @@ _REPLY_S = 120.0
 class Storm:
     """Reader processes whose clients are connected."""
 
-    processes: list[asyncio.subprocess.Process]
+    processes: list[Child]
 
     def start(self) -> None:
         """Make all clients begin to read."""
@@ -53,8 +53,7 @@ class Storm:
 
     def _signal(self) -> None:
         for process in self.processes:
-            assert process.stdin is not None
-            process.stdin.write(b"\n")
+            process.send_line()
 
 
 @contextlib.asynccontextmanager
@@ -69,34 +68,22 @@ async def storm(kind: str, readers: int, environment: Mapping[str, str]) -> Asyn
     Raises:
         CommandError: A reader process failed.
     """
-    processes: list[asyncio.subprocess.Process] = []
-    try:
+    async with contextlib.AsyncExitStack() as stack:
+        processes = []
         for number in range(min(readers, _PROCESSES)):
             clients = len(range(number, readers, _PROCESSES))
-            process = await asyncio.create_subprocess_exec(
-                *(sys.executable, "-m", __name__, kind, str(clients)),
-                stdin=asyncio.subprocess.PIPE,
-                stdout=asyncio.subprocess.PIPE,
-                env={**os.environ, **environment},
-                preexec_fn=terminate_with_parent(),
-                start_new_session=True,
+            running = run_module(
+                __name__, kind, clients, shows_errors=True, environment=environment
             )
-            processes.append(process)
+            processes.append(await stack.enter_async_context(running))
         for process in processes:
             await _read_line(process)
         yield Storm(processes)
-    finally:
-        for process in processes:
-            with contextlib.suppress(ProcessLookupError):
-                process.kill()
-        for process in processes:
-            await process.communicate()
 
 
-async def _read_line(process: asyncio.subprocess.Process) -> bytes:
-    assert process.stdout is not None
+async def _read_line(process: Child) -> bytes:
     try:
-        line = await asyncio.wait_for(process.stdout.readline(), _REPLY_S)
+        line = await asyncio.wait_for(process.read_line(), _REPLY_S)
     except TimeoutError:
         raise CommandError(f"a reader process hung for {_REPLY_S:.0f} s", Status.LOCAL) from None
     if not line:

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 import secrets
-import signal
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -13,7 +12,9 @@ from pathlib import Path
 import corfu
 from corfu.errors import CorfuError, UnavailableError
 from corfu.formats.compression import CodecName
+from corfu.runtime.event_loop import wait_until_set
 from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.runner import first_interrupt
 from corfu.tools.lab.history.checker import check
 from corfu.tools.lab.history.operations import FinalLog, Operation
 from corfu.tools.lab.history.options import CheckOptions
@@ -95,7 +96,6 @@ class VerifyRun:
         self._request = request
         self._folder = folder
         self._show_progress = show_progress
-        self._stop = asyncio.Event()
 
     @property
     def status(self) -> Status:
@@ -129,13 +129,10 @@ class VerifyRun:
             if self._request.bank_clients:
                 # Fail now if the cluster refuses tables, and not in every client.
                 await self._bank(log).create()
-            loop = asyncio.get_running_loop()
-            loop.add_signal_handler(signal.SIGINT, self._interrupt)
-            try:
-                await self._work()
+            with first_interrupt() as stop:
+                await self._work(stop)
                 await self._read(log)
-            finally:
-                loop.remove_signal_handler(signal.SIGINT)
+            self.interrupted = stop.is_set()
         self._show_progress(f"checking {len(self.history):,} operations")
         with without_gc():
             self.violations = check(self.history, self.final, options=self.options)
@@ -146,12 +143,7 @@ class VerifyRun:
     def _recorder(self) -> Recorder:
         return Recorder(time.monotonic, self.history.append)
 
-    def _interrupt(self) -> None:
-        self.interrupted = True
-        self._stop.set()
-        asyncio.get_running_loop().remove_signal_handler(signal.SIGINT)
-
-    async def _work(self) -> None:
+    async def _work(self, stop: asyncio.Event) -> None:
         """Run the clients for the requested time, and collect their history."""
         request = self._request
         clients = Clients(
@@ -167,7 +159,7 @@ class VerifyRun:
         load = Load(self._folder, request.cluster, request.seed, clients, sampling=False)
         try:
             await load.start()
-            await self._watch(load)
+            await self._watch(load, stop)
             self._show_progress("waiting for operations in progress")
             self.problems += await load.end(END_S_MAX)
         finally:
@@ -204,7 +196,7 @@ class VerifyRun:
             catch_up_s=CATCH_UP_S,
         )
 
-    async def _watch(self, load: Load) -> None:
+    async def _watch(self, load: Load, stop: asyncio.Event) -> None:
         began = time.monotonic()
         while (elapsed := time.monotonic() - began) < self._request.seconds:
             try:
@@ -215,12 +207,9 @@ class VerifyRun:
             self._show_progress(
                 f"{elapsed:.0f} of {self._request.seconds:.0f} s: {load.operations:,} operations"
             )
-            try:
-                async with asyncio.timeout(min(POLL_S, self._request.seconds - elapsed)):
-                    await self._stop.wait()
-                    return
-            except TimeoutError:
-                continue
+            await wait_until_set(stop, min(POLL_S, self._request.seconds - elapsed))
+            if stop.is_set():
+                return
 
     async def _read(self, log: corfu.Log) -> None:
         """Read all entries appended since the start of the run, including those of others."""

@@ -15,11 +15,11 @@ import corfu
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.common.options import number_option, output_option
 from corfu.tools.cli.common.tables import plain_table
-from corfu.tools.lab.bench.children import run_module
 from corfu.tools.lab.bench.goals import Figures, median_figures, require_count
 from corfu.tools.lab.bench.options import target_options
 from corfu.tools.lab.bench.report import on_cluster, print_report, run_with_status
 from corfu.tools.lab.bench.target import ClusterSpec, Target, temporary_folder
+from corfu.tools.lab.children import run_module
 
 EPILOG = f"""\
 \b

@@ -23,7 +23,7 @@ from corfu.runtime.event_loop import shielded
 from corfu.runtime.serving import new_loop
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.common.options import copies_option, number_option, option, own_key, use_key
-from corfu.tools.lab.bench.benchmark import first_interrupt
+from corfu.tools.cli.common.runner import first_interrupt
 from corfu.tools.lab.bench.jobs.append import AppendJob
 from corfu.tools.lab.bench.jobs.base import JobKind, JobSpec
 from corfu.tools.lab.bench.junk import HOST, JunkSender

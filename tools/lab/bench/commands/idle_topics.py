@@ -15,11 +15,9 @@ from corfu.client.reads.followers import IDLE_S
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.common.options import number_option, option, output_option
 from corfu.tools.cli.common.tables import plain_table
-from corfu.tools.lab.bench.children import Child, run_module
 from corfu.tools.lab.bench.goals import Figures, median_figures
 from corfu.tools.lab.bench.neighbours.kinds import GATEWAYS
 from corfu.tools.lab.bench.neighbours.probe_processes import (
-    ADD_GATEWAY,
     address_of,
     measure_probes,
     read_line,
@@ -29,6 +27,7 @@ from corfu.tools.lab.bench.options import parse_names, temporary_cluster_options
 from corfu.tools.lab.bench.report import on_cluster, print_report, run_with_status
 from corfu.tools.lab.bench.stats.usage import cpu_s
 from corfu.tools.lab.bench.target import ClusterSpec, Target
+from corfu.tools.lab.children import Child, run_module
 from corfu.tools.lab.nemesis.services import require_extras
 
 EPILOG = f"""\
@@ -65,7 +64,7 @@ class _Plan:
 
     async def measure(self, gateway: str, target: Target) -> Figures:
         target.show_status(f"starting the {gateway} gateway")
-        pid, rounds = (await target.start_gateway(ADD_GATEWAY[gateway])).pid, []
+        pid, rounds = (await target.start_gateway(gateway)).pid, []
         idle = gateway, address_of(target, gateway), self.topics, self.clients
         async with run_probes(target, {gateway: "busy"}) as probes:
             for number in range(1, self.rounds + 1):

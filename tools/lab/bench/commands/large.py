@@ -17,11 +17,11 @@ import corfu
 from corfu.formats.large import LARGE_BYTES_MAX
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.common.options import number_option, option, output_option
-from corfu.tools.lab.bench.children import Child, run_module
 from corfu.tools.lab.bench.goals import Figures
 from corfu.tools.lab.bench.options import target_options
 from corfu.tools.lab.bench.report import figure_table, on_cluster, print_report, run_with_status
 from corfu.tools.lab.bench.target import ClusterSpec, Target
+from corfu.tools.lab.children import Child, run_module
 
 EPILOG = f"""\
 \b

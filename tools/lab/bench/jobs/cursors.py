@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
 import secrets
 import time
 from itertools import count, pairwise
@@ -19,6 +18,7 @@ from corfu.messages import (
     RangeCursor,
     RemoveGroup,
 )
+from corfu.runtime.event_loop import wait_until_set
 from corfu.tools.cli.clients.group_client import GroupClient, expected
 from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.lab.bench.stats.meter import Meter
@@ -100,8 +100,7 @@ class CursorJob(LogJob):
 
         async def send_heartbeats(member: _Member, due: float) -> None:
             while True:
-                with contextlib.suppress(TimeoutError):
-                    await asyncio.wait_for(stop.wait(), due - time.monotonic())
+                await wait_until_set(stop, due - time.monotonic())
                 if stop.is_set():
                     return
                 due, started = due + 1, time.monotonic_ns()

@@ -3,22 +3,16 @@
 from __future__ import annotations
 
 import json
-from collections.abc import AsyncIterator, Callable
+from collections.abc import AsyncIterator
 from contextlib import AsyncExitStack, asynccontextmanager
 
-from corfu.tools.cli.local.local_cluster import LocalCluster
-from corfu.tools.lab.bench.children import Child, run_module
 from corfu.tools.lab.bench.peers.base import PeerError
 from corfu.tools.lab.bench.target import Target
+from corfu.tools.lab.children import Child, run_module
 
 from .kinds import GATEWAYS
 from .samples import Latencies
 
-ADD_GATEWAY: dict[str, Callable[[LocalCluster], None]] = {
-    "kafka": lambda local: local.add_gateways(1),
-    "kinesis": LocalCluster.add_kinesis_gateway,
-    "pulsar": LocalCluster.add_pulsar_gateway,
-}
 _WARM_UP_RECORDS, _WARM_UP_S = 20, 0.5
 
 

@@ -14,13 +14,13 @@ import msgspec
 
 import corfu
 from corfu.client.log_client import LogClient
-from corfu.tools.lab.bench.children import Child, run_module
-from corfu.tools.lab.bench.target import Target
+from corfu.tools.lab.bench.target import PROTOCOLS, Target
+from corfu.tools.lab.children import Child, run_module
 from corfu.types import Offset, State
 
 from .delay_proxy import DelayProxy
 from .kinds import ADAPTATION_S, GATEWAYS, OWN_READERS, ROUND_TRIP_S, WriterKind
-from .probe_processes import ADD_GATEWAY, measure_probes, read_line, run_probes
+from .probe_processes import measure_probes, read_line, run_probes
 from .results import TurnResult, WriterResult, combine
 from .samples import Latencies
 from .writer import WriterTurn
@@ -45,14 +45,14 @@ class Plan:
     def gateways(self) -> list[str]:
         """The gateways that the readers and writers need."""
         used = {*self.other_readers, *(each.target for each in self.writers)}
-        return [name for name in ADD_GATEWAY if name in used]
+        return [name for name in PROTOCOLS if name in used]
 
 
 async def measure_neighbours(target: Target, plan: Plan) -> list[WriterResult]:
     """Measure each writer of a plan on a temporary cluster."""
     for name in plan.gateways:
         target.show_status(f"starting the {name} gateway")
-        await target.start_gateway(ADD_GATEWAY[name])
+        await target.start_gateway(name)
     target.show_status("starting the readers")
     # A gateway may ignore a topic without consumers, so each topic of a writer gets one.
     topics = {each.target: each.stream for each in plan.writers if each.target in GATEWAYS}

@@ -18,8 +18,8 @@ from contextlib import AsyncExitStack, aclosing
 from msgspec import json
 
 from corfu.histogram import Histogram
-from corfu.tools.lab.bench.children import Child, run_module
 from corfu.tools.lab.bench.stats.usage import machine_ticks
+from corfu.tools.lab.children import Child, run_module
 
 from .base import (
     PARALLEL_CLIENTS,

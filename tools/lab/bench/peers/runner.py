@@ -19,7 +19,7 @@ from typing import TypeVar
 from msgspec import json, structs
 
 from corfu.runtime.serving import new_loop
-from corfu.tools.lab.bench.children import run_module
+from corfu.tools.lab.children import run_module
 
 from .base import TIMEOUT_S, ClientReport, PeerClient, PeerError, PeerJob
 from .meters import (

@@ -1,12 +1,13 @@
-"""Runs Python modules as child processes of a benchmark."""
+"""Runs Python modules as child processes of a benchmark or of the nemesis."""
 
 from __future__ import annotations
 
 import asyncio
 import contextlib
+import os
 import sys
 import tempfile
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from dataclasses import dataclass
 from typing import IO
 
@@ -51,6 +52,7 @@ async def run_module(
     enter: Sequence[str] = (),
     stdout: int | IO[bytes] = asyncio.subprocess.PIPE,
     shows_errors: bool = False,
+    environment: Mapping[str, str] | None = None,
 ) -> AsyncIterator[Child]:
     """Run `python -m module`, and kill it when the context ends.
 
@@ -60,6 +62,7 @@ async def run_module(
         enter: Command prefix that runs it on an emulated host.
         stdout: The file for its output. By default, `Child.read_line` returns the output.
         shows_errors: Whether it writes to this process's stderr, and not to `Child.errors`.
+        environment: Variables that it gets in addition to those of this process.
     """
     with tempfile.TemporaryFile() as errors:
         process = await asyncio.create_subprocess_exec(
@@ -67,6 +70,7 @@ async def run_module(
             stdin=asyncio.subprocess.PIPE,
             stdout=stdout,
             stderr=None if shows_errors else errors,
+            env=None if environment is None else {**os.environ, **environment},
             limit=_LINE_BYTES_MAX,
             # Use a new session, so that Ctrl-C in the terminal reaches only the parent.
             start_new_session=True,
