@@ -9,13 +9,13 @@ from contextlib import aclosing, suppress
 from corfu.errors import TrimmedError, UnavailableError
 from corfu.formats.labels import slot_of
 from corfu.log import Log
-from corfu.streams import Stream, StreamRecord
-from corfu.tools.lab.history.operations import Place, Scan
+from corfu.streams import Stream
+from corfu.tools.lab.history.operations import Place
 from corfu.types import Offset, Position
 
 from .members import place_of
-from .recorder import FollowRecorder, Recorder
-from .records import RECORD_KEYS, STREAMS, TIMEOUT_S, create_streams, name_of
+from .recorder import FollowRecorder, Recorder, ScanRecorder
+from .records import RECORD_KEYS, STREAMS, TIMEOUT_S, create_streams
 
 _RECENT_RECORDS = 1000
 """A scan starts at one of the client's last records, so that the history grows linearly."""
@@ -38,17 +38,17 @@ class KeyedReader:
         """Scan a key from a random position to the tail."""
         stream, key = self._random_key()
         start = self._rng.choice(self._known[-_RECENT_RECORDS:] or [Position(Offset(0), 0)])
-        records: list[StreamRecord] = []
         invoked, to_tail = self._recorder.now(), False
+        scanned = self._scan_recorder(invoked, stream, key, place_of(start))
         try:
             with suppress(UnavailableError):
                 await create_streams(self._log)
                 async for record in stream.scan(start, key=key, on_lost="skip", timeout=TIMEOUT_S):
-                    records.append(record)  # noqa: PERF401 - an error must not discard them.
+                    scanned.add(record)
                 to_tail = True
         except TrimmedError as error:
-            self._recorder.save_trimmed(self._name, invoked, error)
-        self._save(invoked, stream, key, place_of(start), records, to_tail=to_tail)
+            scanned.trimmed(error)
+        scanned.end(to_tail=to_tail)
 
     async def last(self) -> None:
         """Read the last record of a key."""
@@ -56,10 +56,11 @@ class KeyedReader:
         with suppress(UnavailableError):
             await create_streams(self._log)
             record = await stream.last(key=key, on_lost="skip", timeout=TIMEOUT_S)
-            start, records = (
-                ((0, 0), []) if record is None else (place_of(record.position), [record])
-            )
-            self._save(invoked, stream, key, start, records, to_tail=True)
+            start = (0, 0) if record is None else place_of(record.position)
+            scanned = self._scan_recorder(invoked, stream, key, start)
+            if record is not None:
+                scanned.add(record)
+            scanned.end(to_tail=True)
 
     async def follow(self) -> None:
         """Follow a key until cancelled, and continue after each trim and outage."""
@@ -86,28 +87,9 @@ class KeyedReader:
         name = self._rng.choice((STREAMS[0], STREAMS[0], *STREAMS))
         return self._log.stream(name), self._rng.choice(RECORD_KEYS)
 
-    def _save(
-        self,
-        invoked: float,
-        stream: Stream,
-        key: bytes,
-        start: Place,
-        records: list[StreamRecord],
-        *,
-        to_tail: bool,
-    ) -> None:
-        last = records[-1].position if records else None
-        self._recorder.save(
-            Scan(
-                invoked,
-                self._recorder.now(),
-                self._name,
-                start,
-                start if last is None else (last.offset, last.index + 1),
-                tuple((place_of(each.position), name_of(each)) for each in records),
-                cached=True,
-                to_tail=to_tail,
-                streams=(stream.name,),
-                slot=slot_of(key),
-            )
+    def _scan_recorder(
+        self, invoked: float, stream: Stream, key: bytes, start: Place
+    ) -> ScanRecorder:
+        return ScanRecorder(
+            self._recorder, self._name, start, invoked, (stream.name,), slot_of(key)
         )

@@ -33,7 +33,6 @@ from corfu.tools.lab.history.operations import (
     Outcome,
     Place,
     Read,
-    Scan,
     Seen,
     Tail,
     Trim,
@@ -41,17 +40,8 @@ from corfu.tools.lab.history.operations import (
 from corfu.types import Offset, Position, Record, State
 
 from .options import WorkloadOptions
-from .recorder import FollowRecorder, Recorder
-from .records import (
-    STREAMS,
-    TIMEOUT_S,
-    Labels,
-    create_streams,
-    key_of,
-    labels_of,
-    make_record,
-    name_of,
-)
+from .recorder import FollowRecorder, Recorder, ScanRecorder
+from .records import STREAMS, TIMEOUT_S, Labels, create_streams, key_of, labels_of, make_record
 
 MARKS = {
     State.DATA: Mark.DATA,
@@ -274,49 +264,44 @@ class RecordedLog:
         elif stop - first > 1 and rng.random() < 0.3:
             start, end = Position(Offset(first), 1), Position(Offset(stop - 1), 1)
             begin, claimed = (first, 1), (stop - 1, 1)
-        items: list[tuple[Place, str]] = []
-        reached = begin
+        scanned = ScanRecorder(self._recorder, self._name, begin, invoked, streams)
         on_lost: OnLost = "skip" if rng.random() < 0.7 else "raise"
         ended = False
         try:
             async for record in self._scan_records(
                 start, None if to_tail else end, on_lost, streams
             ):
-                place = (record.position.offset, record.position.index)
-                items.append((place, name_of(record)))
-                reached = (place[0], place[1] + 1)
+                scanned.add(record)
             ended = True
-            reached = reached if to_tail else claimed
-            if to_tail and streams:
+            if not to_tail:
+                scanned.reached = claimed
+            elif streams:
                 # With a filter, the last record does not show how far the scan has read.
-                reached, to_tail = max(reached, (tail, 0)), False
+                scanned.reached, to_tail = max(scanned.reached, (tail, 0)), False
         except TrimmedError as error:
-            if not items:
-                begin = reached = (error.trim_mark, 0)
-            self._recorder.save_trimmed(self._name, invoked, error)
+            if not scanned.items:
+                scanned.begin = scanned.reached = (error.trim_mark, 0)
+            scanned.trimmed(error)
         except (UnavailableError, LostError):
             pass  # the records returned so far are still recorded
-        self._record_scan(
-            invoked, begin, reached, items, to_tail=to_tail and ended, streams=streams
-        )
+        scanned.end(to_tail=to_tail and ended)
 
     async def scan_all(self) -> None:
         """Scan from the earliest offset to the tail."""
-        invoked = self._recorder.now()
-        items: list[tuple[Place, str]] = []
+        scanned = ScanRecorder(self._recorder, self._name, (0, 0), self._recorder.now())
         ended = False
         try:
             async for record in self._scan_records(EARLIEST, None, "skip"):
-                place = (record.position.offset, record.position.index)
-                items.append((place, name_of(record)))
+                scanned.add(record)
             ended = True
         except TrimmedError as error:
-            self._recorder.save_trimmed(self._name, invoked, error)
+            scanned.trimmed(error)
         except UnavailableError:
             pass  # the records returned so far are still recorded
-        if items:
-            (offset, index), _key = items[-1]
-            self._record_scan(invoked, items[0][0], (offset, index + 1), items, to_tail=ended)
+        if scanned.items:
+            # The earliest offset is known only from the first record.
+            scanned.begin, _ = scanned.items[0]
+            scanned.end(to_tail=ended)
 
     async def fill(self) -> None:
         """Fill an offset that is, or should be, already written."""
@@ -410,30 +395,6 @@ class RecordedLog:
         first = self._options.first
         top = self.known[-1].offset if self.known else first
         return Position(Offset(max(first, top + self._rng.randint(-50, 20))), 0)
-
-    def _record_scan(
-        self,
-        invoked: float,
-        begin: Place,
-        reached: Place,
-        items: list[tuple[Place, str]],
-        *,
-        to_tail: bool,
-        streams: tuple[str, ...] = (),
-    ) -> None:
-        self._recorder.save(
-            Scan(
-                invoked,
-                self._recorder.now(),
-                self._name,
-                begin,
-                reached,
-                tuple(items),
-                cached=True,
-                to_tail=to_tail,
-                streams=streams,
-            )
-        )
 
     def _scan_records(
         self,

@@ -34,13 +34,73 @@ class Recorder:
         """Return a timestamp for the current moment."""
         return self._stamps.stamp(self._clock())
 
-    def save_trimmed(self, client: str, invoked: float, error: TrimmedError) -> None:
-        """Record that a scan or follow ended because the offsets below a mark were trimmed."""
-        self.save(Read(invoked, self.now(), client, error.trim_mark - 1, Mark.TRIMMED, cached=True))
+
+class ScanRecorder:
+    """Collects the records that one scan returns, and records the scan.
+
+    Attributes:
+        begin: The first position that the scan covers.
+        reached: The position before which the scan has returned every record.
+        items: The position and name of each record so far.
+    """
+
+    _is_follow = False
+
+    def __init__(
+        self,
+        recorder: Recorder,
+        client: str,
+        begin: Place,
+        invoked: float,
+        streams: tuple[str, ...] = (),
+        slot: int | None = None,
+    ) -> None:
+        """See `Scan` for the arguments."""
+        self._recorder = recorder
+        self._client = client
+        self._streams = streams
+        self._slot = slot
+        self._invoked = invoked
+        self.begin = self.reached = begin
+        self.items: list[tuple[Place, str]] = []
+
+    def add(self, record: Record | StreamRecord) -> None:
+        """Add one record to the current scan."""
+        place = record.position
+        self.items.append(((place.offset, place.index), name_of(record)))
+        self.reached = (place.offset, place.index + 1)
+
+    def trimmed(self, error: TrimmedError) -> None:
+        """Record that the scan ended because offsets below the trim mark were trimmed."""
+        now, offset = self._recorder.now(), error.trim_mark - 1
+        self._recorder.save(
+            Read(self._invoked, now, self._client, offset, Mark.TRIMMED, cached=True)
+        )
+
+    def end(self, *, to_tail: bool = False) -> None:
+        """Record the current scan, and start a new one."""
+        self._recorder.save(
+            Scan(
+                self._invoked,
+                self._recorder.now(),
+                self._client,
+                self.begin,
+                self.reached,
+                tuple(self.items),
+                cached=True,
+                followed=self._is_follow,
+                to_tail=to_tail,
+                streams=self._streams,
+                slot=self._slot,
+            )
+        )
+        self.begin, self.items = self.reached, []
 
 
-class FollowRecorder:
+class FollowRecorder(ScanRecorder):
     """Records the output of one follow as a sequence of adjacent scans."""
+
+    _is_follow = True
 
     def __init__(
         self,
@@ -52,42 +112,12 @@ class FollowRecorder:
         slot: int | None = None,
     ) -> None:
         """Start at offset `start`. `invoked` is when the follow began, by default now."""
-        self._recorder = recorder
-        self._client = client
-        self._streams = streams
-        self._slot = slot
         # All parts share this time: a later part may contain records fetched much earlier.
-        self._invoked = recorder.now() if invoked is None else invoked
-        self._begin: Place = (start, 0)
-        self._items: list[tuple[Place, str]] = []
-        self.reached = self._begin
+        invoked = recorder.now() if invoked is None else invoked
+        super().__init__(recorder, client, (start, 0), invoked, streams, slot)
 
     def add(self, record: Record | StreamRecord) -> None:
-        """Add one record to the current scan."""
-        place = record.position
-        self._items.append(((place.offset, place.index), name_of(record)))
-        self.reached = (place.offset, place.index + 1)
-        if len(self._items) >= FOLLOWED_MAX:
+        """Add one record, and record the current scan if it is full."""
+        super().add(record)
+        if len(self.items) >= FOLLOWED_MAX:
             self.end()
-
-    def trimmed(self, error: TrimmedError) -> None:
-        """Record that the follow ended because offsets below the trim mark were trimmed."""
-        self._recorder.save_trimmed(self._client, self._invoked, error)
-
-    def end(self) -> None:
-        """Record the current scan, and start a new one."""
-        self._recorder.save(
-            Scan(
-                self._invoked,
-                self._recorder.now(),
-                self._client,
-                self._begin,
-                self.reached,
-                tuple(self._items),
-                cached=True,
-                followed=True,
-                streams=self._streams,
-                slot=self._slot,
-            )
-        )
-        self._begin, self._items = self.reached, []
