@@ -19,7 +19,12 @@ from corfu.messages import QUEUE_GROUP_SUFFIX
 from corfu.stream_records import StreamRecord
 from corfu.tools.lab.history.operations import Commit, Put
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
-from corfu.tools.lab.sim.fault.client_processes import ClientProcesses, connect, until_available
+from corfu.tools.lab.sim.fault.client_processes import (
+    ClientProcesses,
+    connect,
+    repeat_on_error,
+    until_available,
+)
 from corfu.tools.lab.sim.fault.nemesis import Nemesis
 from corfu.tools.lab.sim.machine.randomness import generator
 from corfu.tools.lab.sim.world import World
@@ -112,6 +117,21 @@ def _new_mirror(world: World, name: str, source: LogClient, target: LogClient) -
     return Mirror(
         name, source, target, wall=lambda: 1 + world.loop.now, warn=warn, groups_s=_GROUPS_S
     )
+
+
+async def _run_promotion(
+    peer: World, name: str, at: float, *, waits_for_group: bool = True
+) -> tuple[MirrorState, PromotedGroup]:
+    """Promote a mirror of one group, not before the time `at`, and retry through outages."""
+    await asyncio.sleep(max(0.0, at - peer.loop.now))
+    async with await connect(peer) as log:
+        table = state_table(log, name)
+        while waits_for_group and not decode_groups(await until_available(table.items)):  # noqa: ASYNC110
+            await asyncio.sleep(_POLL_S)
+        state, (group,) = await repeat_on_error(
+            lambda: Promotion(log, name).run(), AppendError, UnavailableError
+        )
+    return state, group
 
 
 class MirrorWorkload:
@@ -224,15 +244,9 @@ class MirrorWorkload:
         self._promotions.begin_faults(0.3, 0.5)
 
     async def _promote(self) -> None:
-        await asyncio.sleep(max(0.0, self._promote_at - self._world.loop.now))
-        async with await connect(self._peer) as log:
-            table = state_table(log, self._route.name)
-            while self._waits_for_group and not decode_groups(await until_available(table.items)):  # noqa: ASYNC110
-                await asyncio.sleep(_POLL_S)
-            while True:
-                with suppress(AppendError, UnavailableError):
-                    state, (group,) = await Promotion(log, self._route.name).run()
-                    break
+        state, group = await _run_promotion(
+            self._peer, self._route.name, self._promote_at, waits_for_group=self._waits_for_group
+        )
         self._world.note("promotion", f"has ended at {state.promoted_at}: {group}")
         self._promoted = self._promoted or (state, group)
 
@@ -371,15 +385,7 @@ class QueueMirrorWorkload:
         await asyncio.Event().wait()
 
     async def _promote(self) -> None:
-        await asyncio.sleep(max(0.0, self._promote_at - self._world.loop.now))
-        async with await connect(self._peer) as log:
-            table = state_table(log, QUEUE)
-            while not decode_groups(await until_available(table.items)):  # noqa: ASYNC110
-                await asyncio.sleep(_POLL_S)
-            while True:
-                with suppress(AppendError, UnavailableError):
-                    _, (result,) = await Promotion(log, QUEUE).run()
-                    break
+        _, result = await _run_promotion(self._peer, QUEUE, self._promote_at)
         self._promoted = self._promoted or (result, self._queue.acknowledged())
 
     async def end_work(self) -> None:

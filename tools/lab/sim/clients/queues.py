@@ -28,7 +28,7 @@ from corfu.types import Position
 from .cancellation import Canceller
 from .groups import LEASE_SHARE
 from .queue_checkpoints import check_checkpoints
-from .transactions import TIMEOUT_S, records_of
+from .transactions import TIMEOUT_S, records_of, wait_until_finished
 
 RULES = {
     "job-lost": "each job is acknowledged or becomes a dead letter, and then has no row",
@@ -148,7 +148,7 @@ class QueueWorkload:
         self._workers.heal()
         await self._producers.join()
         async with await connect(world) as log:
-            await self._wait_for_jobs(log, "job-lost")
+            await wait_until_finished(world, "job-lost", partial(self._unfinished, log))
             await until_available(
                 log.internals, QUEUE, partial(check_checkpoints, world, log, QUEUE)
             )
@@ -158,16 +158,7 @@ class QueueWorkload:
                 jobs[len(jobs) // 8 : len(jobs) // 8] = self._new_jobs([BLOCK])
                 with suppress(AppendError):
                     await log.stream(JOBS).append_many(jobs, timeout=TIMEOUT_S)
-                await self._wait_for_jobs(log, "job-waits")
-
-    async def _wait_for_jobs(self, log: LogClient, rule: str) -> None:
-        world = self._world
-        until, pause_s = world.loop.now + world.options.settle_s / 2, _POLL_S
-        while problem := await self._unfinished(log):
-            world.check()
-            if world.loop.now > until:
-                raise RuleBroken(f"{rule}: {problem}")
-            await asyncio.sleep(pause_s := 1.5 * pause_s)
+                await wait_until_finished(world, "job-waits", partial(self._unfinished, log))
 
     async def finish(self) -> None:
         """After `end_work`, stop the workers."""

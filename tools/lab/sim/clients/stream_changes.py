@@ -25,7 +25,7 @@ from corfu.transactional.transactions import Transaction
 from corfu.types import Position
 
 from .groups import LEASE_SHARE
-from .transactions import TIMEOUT_S, records_of
+from .transactions import TIMEOUT_S, records_of, wait_until_finished
 
 RULES = {
     "own-streams": "a worker or member gets only records of the streams that it has named",
@@ -70,23 +70,20 @@ class StreamChangeWorkload:
 
     async def end_work(self) -> None:
         """After healing, stop the producer, and wait until everything is finished."""
-        world, self._is_ending = self._world, True
+        self._is_ending = True
         self._consumers.heal()
         await self._producers.join()
-        until, pause_s = world.loop.now + world.options.settle_s / 2, 0.2
-        async with await connect(world) as log:
-            while problem := self._unfinished(await records_of(log, *_STREAMS, _OUTPUT)):
-                world.check()
-                if world.loop.now > until:
-                    raise RuleBroken(f"streams-keep-progress: {problem}")
-                await asyncio.sleep(pause_s := 1.5 * pause_s)
+        async with await connect(self._world) as log:
+            unfinished = partial(self._unfinished, log)
+            await wait_until_finished(self._world, "streams-keep-progress", unfinished)
 
     async def finish(self) -> None:
         """After `end_work`, stop the consumers."""
         self._consumers.kill()
         LOG.removeHandler(_SILENT)
 
-    def _unfinished(self, records: list[StreamRecord]) -> str:
+    async def _unfinished(self, log: LogClient) -> str:
+        records = await records_of(log, *_STREAMS, _OUTPUT)
         outputs = Counter(each.data for each in records if each.stream == _OUTPUT)
         for each in (each for each in records if each.stream != _OUTPUT):
             if outputs[each.data] != 1:

@@ -10,7 +10,7 @@ import itertools
 import math
 import random
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 
@@ -81,24 +81,33 @@ async def records_of(log: LogClient, *streams: str) -> list[StreamRecord]:
     return await until_available(scan)
 
 
+async def wait_until_finished(
+    world: World, rule: str, unfinished: Callable[[], Awaitable[str]]
+) -> None:
+    """Poll until `unfinished` describes no more work. `rule` is broken if that takes too long."""
+    until, pause_s = world.loop.now + world.options.settle_s / 2, _POLL_S
+    while problem := await unfinished():
+        world.check()
+        if world.loop.now > until:
+            raise RuleBroken(f"{rule}: {problem}")
+        await asyncio.sleep(pause_s := 1.5 * pause_s)
+
+
 async def wait_for_outputs(
     world: World, log: LogClient, inputs: str, *outputs: str, may_repeat: bool = False
 ) -> None:
     """Wait until each input has an output with the same data, and check that it has only one."""
-    until, pause_s = world.loop.now + world.options.settle_s / 2, _POLL_S
-    while True:
+
+    async def unfinished() -> str:
         records = await records_of(log, inputs, *outputs)
         counts = Counter(each.data for each in records if each.stream != inputs)
         for data, count in counts.items():
             if count > 1 and not may_repeat:
                 raise RuleBroken(f"once: {data!r} of {inputs} has {count} outputs")
         missing = [each.data for each in records if each.data not in counts]
-        if not missing:
-            return
-        world.check()
-        if world.loop.now > until:
-            raise RuleBroken(f"once: {missing[0]!r} of {inputs} has no output")
-        await asyncio.sleep(pause_s := 1.5 * pause_s)
+        return f"{missing[0]!r} of {inputs} has no output" if missing else ""
+
+    await wait_until_finished(world, "once", unfinished)
 
 
 class TransactionHistory:
