@@ -38,14 +38,9 @@ async def stored_entry_refusal(context: TermContext, lost: Sequence[OffsetRun]) 
     """
     for unit in known_units(context.state):
         for run in lost:
-            if _answers_probes(context, unit) and (refusal := await _inspect(context, unit, run)):
+            if context.is_responsive(unit) and (refusal := await _inspect(context, unit, run)):
                 return refusal
     return None
-
-
-def _answers_probes(context: TermContext, unit: Unit) -> bool:
-    reply = context.core.tracker.last_reply(unit)
-    return reply is not None and context.now() - reply.heard_at < context.settings.unit_silent_s
 
 
 async def _inspect(context: TermContext, unit: Unit, run: OffsetRun) -> str | None:
@@ -56,7 +51,7 @@ async def _inspect(context: TermContext, unit: Unit, run: OffsetRun) -> str | No
         message = Inspect(context.driver.new_request(), at, end)
         reply = await context.ask(context.locate(unit).address, message, context.settings.seal_s)
         if not isinstance(reply, Inspected):
-            if not _answers_probes(context, unit):
+            if not context.is_responsive(unit):
                 break
             return f"unit {unit.id} has not reported whether it has these entries: try again"
         known = [each for each in reply.offsets if each.offset in run.offsets]
