@@ -7,13 +7,14 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 
 from msgspec.structs import replace
 
 from corfu.archiver.copies.copies import Copies
 from corfu.archiver.copies.handover import FileHandover
 from corfu.archiver.copies.key_indexer import KeyIndexer
+from corfu.archiver.copies.old_folder import OldFolder
 from corfu.archiver.copies.peers import CHUNK_BYTES
 from corfu.archiver.copies.purge import confirm_deleted
 from corfu.archiver.files.catalog import Caches, Catalog
@@ -21,7 +22,7 @@ from corfu.archiver.files.file_readers import BackgroundReader, QueryReader
 from corfu.archiver.files.file_tree import FileTree
 from corfu.archiver.files.follower import StateFollower, request_deadline
 from corfu.archiver.files.key_indexes import KeyIndexCache, KeyIndexReader
-from corfu.archiver.files.manifest import digest_in, is_placeholder, number_in
+from corfu.archiver.files.manifest import DataFile, digest_in, is_placeholder, number_in
 from corfu.archiver.files.placement import FilePlacement
 from corfu.archiver.files.stream_index import Indexer
 from corfu.archiver.files.view import ArchiveView
@@ -36,6 +37,7 @@ from corfu.archiver.worker.cut_pipeline import CutPipeline
 from corfu.archiver.worker.inventory import Inventory
 from corfu.archiver.worker.maintenance import Maintenance, pending_run
 from corfu.archiver.worker.maintenance_tasks import MaintenanceTasks
+from corfu.archiver.worker.mover import ArchiveMover
 from corfu.archiver.worker.native_offsets import partition_ends
 from corfu.archiver.worker.publisher import OutdatedError, Publisher
 from corfu.archiver.worker.reader_holds import ReaderHolds
@@ -95,7 +97,14 @@ class Archive:
         problems: Problems,
         settings: ArchiverSettings,
         own: Callable[[], Address],
+        open_copies: Callable[[str], Copies],
+        task_ids: Iterator[int],
     ) -> None:
+        """`open_copies` opens the object store to which the archive moves, by its URL."""
+        self._open_copies = open_copies
+        self._targets: dict[str, Copies] = {}
+        self.mover: ArchiveMover | None = None
+        self.old_folder: OldFolder | None = None
         self._log = log
         self._codec = codec
         self._reducer = RowReducer(codec)
@@ -122,7 +131,7 @@ class Archive:
             log, codec, follower, background, self.publisher, settings, problems.warn
         )
         self._scheduler = TaskScheduler(
-            log, self.tasks, self.publisher, self._task_peers, problems.warn
+            log, self.tasks, self.publisher, self._task_peers, problems.warn, task_ids
         )
         self._recutter = Recutter(
             log, codec, follower, background, self.publisher, self.tasks.checkpoints, settings
@@ -148,12 +157,15 @@ class Archive:
     @property
     def complete_until(self) -> Offset | None:
         """See `ArchiverReport`. It is None until the files are compared with a new placement."""
-        view, missing = self._follower.latest, self.copies.local.missing
-        if view is None or not self._is_compared:
+        if (view := self._follower.latest) is None or not self._is_compared:
             return None
-        start, end = view.status.trim_mark, view.manifest.end
+        starts = (file.start for file in self._missing_above_trim_mark(view))
+        return min(starts, default=view.manifest.end)
+
+    def _missing_above_trim_mark(self, view: ArchiveView) -> list[DataFile]:
+        start, end, missing = view.status.trim_mark, view.manifest.end, self.copies.local.missing
         files = view.manifest.files.overlapping(start, end) if missing else ()
-        return min((file.start for file in files if file.name in missing), default=end)
+        return [file for file in files if file.name in missing]
 
     # Queries.
 
@@ -163,7 +175,7 @@ class Archive:
         if isinstance(query, ListArchiveFiles):
             return await self._rebuilds.list_files()
         if isinstance(query, ConfirmFilesDeleted):
-            await confirm_deleted(copies, await self._follower.current(), query.number)
+            await self._confirm_deleted(query.number)
             return Completed()
         if isinstance(query, WriteArchiveFile):
             return await self._rebuilds.write(query)
@@ -189,6 +201,18 @@ class Archive:
                 view = await self._follower.current()
                 if copies.local.listed(error.name) is not None:
                     raise
+
+    async def _confirm_deleted(self, number: int) -> None:
+        view = await self._follower.current()
+        elsewhere = await self.old_folder.names() if self.old_folder else []
+        await confirm_deleted(self.copies, view, number, elsewhere)
+        if url := self._follower.members.moves_to:
+            await confirm_deleted(self._target(url), view, number)
+
+    def _target(self, url: str) -> Copies:
+        if url not in self._targets:
+            self._targets = {url: self._open_copies(url)}
+        return self._targets[url]
 
     async def _copy(self, query: CopyArchiveFiles) -> Completed:
         copies = self.copies
@@ -286,7 +310,7 @@ class Archive:
         self._is_compared = True
         await self.handover.step()
         try:
-            await copies.repair(is_current)
+            await copies.repair(is_current, {e.name for e in self._missing_above_trim_mark(view)})
         except StoreError:
             if not await self._recut():
                 raise
@@ -352,6 +376,16 @@ class Archive:
 
         await self._repeat("scrub", step)
 
+    async def empty_folder(self, old_folder: OldFolder) -> None:
+        """Delete the files that a move has left in the folder, until cancelled."""
+
+        async def step() -> float:
+            await old_folder.empty()
+            # A copy that began before the move may still add a file.
+            return _LISTING_S_MIN
+
+        await self._repeat("folder", step)
+
     # The worker's tasks. Cuts go on while a long rewrite or compaction is in progress.
 
     def _task_peers(self) -> list[Address]:
@@ -416,6 +450,22 @@ class Archive:
             return max(settings.heartbeat_s / 2, size * _PLANNING_S)
 
         await self._repeat("maintenance", step)
+
+    async def move(self, url: str) -> None:
+        """Copy the archive to an object store and commit the move, until cancelled."""
+
+        async def step() -> float:
+            self.mover = self.mover or ArchiveMover(
+                self._target(url), self.copies, self._follower, self.publisher, self._codec,
+                self._log.endpoint.now,
+            )  # fmt: skip
+            # After the commit, the process replaces this object.
+            return _LISTING_S_MIN if await self.mover.run_pass(url) else 0.0
+
+        try:
+            await self._repeat("move", step)
+        finally:
+            self.mover = None
 
     async def remove_deleted_streams(self) -> None:
         """Remove the names of the oldest deleted streams, until cancelled."""

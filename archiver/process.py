@@ -6,12 +6,14 @@ Asynchronous, using only the ports, so the simulator runs the same code.
 from __future__ import annotations
 
 import asyncio
+import itertools
 import random
 from collections.abc import Callable, Coroutine
 from types import ModuleType
 
 from corfu.archiver.copies.copies import Copies
 from corfu.archiver.copies.leases import FileLeases
+from corfu.archiver.copies.old_folder import OldFolder
 from corfu.archiver.files.follower import StateFollower, request_deadline
 from corfu.archiver.files.view import ArchiveView
 from corfu.archiver.stores.identity import ArchiverIdentity
@@ -26,6 +28,7 @@ from corfu.formats.archive_results import ArchiveResult, Completed
 from corfu.formats.compression import EntryCodec
 from corfu.keys import ClusterKey
 from corfu.messages import (
+    MOVE_BYTES_COUNTER,
     ArchiveIs,
     ArchiveQuery,
     ArchiverInfo,
@@ -113,7 +116,12 @@ class ArchiverProcess:
         self._version = installed_version()
         self._problems = Problems(loop.time, log)
         self._tasks: dict[asyncio.Task[None], None] = {}
+        self._archive_tasks: dict[asyncio.Task[None], None] = {}
+        """Those of `_tasks` that use `archive`."""
         self._worker_tasks: list[asyncio.Task[None]] = []
+        self._move: tuple[str, asyncio.Task[None]] | None = None
+        self._reserving: asyncio.Task[None] | None = None
+        self._task_ids = itertools.count(1)
         self._status: ArchiveStatus | None = None
         self._serves = False
         self._driver: Driver | None = None
@@ -153,7 +161,7 @@ class ArchiverProcess:
             wall_us=self._wall_us,
         )
         self._follower = StateFollower(self.log, self._describe, self._report)
-        self._queries = QueryServer(driver, self._answer, self._spawn, settings.cache_bytes)
+        self._queries = QueryServer(driver, self._answer, self._spawn_work, settings.cache_bytes)
         self._spawn(self._send_heartbeats())
         checkpointer = Checkpointer(self.log, id_, self._problems, self._rng)
         self._spawn(checkpointer.run(self.ready, settings.heartbeat_s))
@@ -185,8 +193,14 @@ class ArchiverProcess:
         task.add_done_callback(self._on_task_done)
         return task
 
+    def _spawn_work(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
+        """Start a task that is cancelled when the archive changes its store."""
+        self._archive_tasks[task := self._spawn(work)] = None
+        return task
+
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         del self._tasks[task]
+        self._archive_tasks.pop(task, None)
         if not task.cancelled() and (error := task.exception()) is not None:
             if not isinstance(error, Exception):
                 raise error
@@ -208,7 +222,7 @@ class ArchiverProcess:
                 number = 0
         return ArchiverInfo(
             self.identity.id, self.address, self._version, number, missing, stored,
-            self._disk.free_bytes(), self._problems.current,
+            self._folder.free_bytes, self._problems.current,
         )  # fmt: skip
 
     def _report(self) -> ArchiverReport:
@@ -218,7 +232,8 @@ class ArchiverProcess:
         if archive is None or (complete_until := archive.complete_until) is None:
             return ArchiverReport(*location)
         revision = 0 if placement is None else placement.revision
-        return ArchiverReport(*location, revision, archive.handover.files_left, complete_until)
+        surplus_files = (archive.old_folder or archive.handover).files_left
+        return ArchiverReport(*location, revision, surplus_files, complete_until)
 
     def _counts(self) -> dict[str, int]:
         archive = self.archive
@@ -229,6 +244,7 @@ class ArchiverProcess:
             "archive_bytes_written": 0 if archive is None else archive.publisher.bytes_written,
             "archive_peer_bytes_read": 0 if archive is None else archive.copies.reader.peer_bytes,
             "archive_tasks": 0 if archive is None else archive.tasks.started,
+            MOVE_BYTES_COUNTER: archive.mover.bytes_left if archive and archive.mover else 0,
             "archive_unindexed_reads": 0 if archive is None else archive.key_cache.scanned_files,
         }
 
@@ -256,15 +272,18 @@ class ArchiverProcess:
         revision = self._key_manager.rules.revision
         if not self._serves or status is None or status.keys_revision > revision:
             await self._fetch_key_rules()
+        if status is None or not status.config.store:
+            self._reserve_early()
         if status is None:
             return
+        if self.archive is not None and status.config.store != self._follower.store:
+            # The reply may be from a former leader.
+            reply = await self._follower.heartbeat(confirmed=True)
+            if (status := reply.status) is None or status.config.store == self._follower.store:
+                return
+            self._close_archive()
         if self.archive is None:
             self.archive = self._open_archive(status.config.store)
-            self._spawn(self.archive.keep_files(self._has_changed))
-            self._spawn(self.archive.read_outlines())
-            self._spawn(self.archive.index_keys())
-            self._spawn(self.archive.scrub())
-            self._spawn(self.archive.tasks.expire_tasks())
         is_worker = bool(reply.archivers) and reply.archivers[0].id == self.identity.id
         if is_worker != self.archive.is_worker:
             self.archive.is_worker = is_worker
@@ -272,10 +291,27 @@ class ArchiverProcess:
             while self._worker_tasks:
                 self._worker_tasks.pop().cancel()
             if is_worker:
-                self._worker_tasks.append(self._spawn(self.archive.renew_tasks()))
+                self._worker_tasks.append(self._spawn_work(self.archive.renew_tasks()))
                 work = self.archive.cut(), self.archive.maintain(self._is_disk_full)
-                self._worker_tasks += map(self._spawn, work)
-                self._worker_tasks.append(self._spawn(self.archive.remove_deleted_streams()))
+                self._worker_tasks += map(self._spawn_work, work)
+                self._worker_tasks.append(self._spawn_work(self.archive.remove_deleted_streams()))
+        self._follow_move(self.archive, self._follower.members.moves_to)
+
+    def _reserve_early(self) -> None:
+        """Allocate the folder's reserve in the background, so that heartbeats never wait for it."""
+        if self._folder.needs_early_reserve and (self._reserving is None or self._reserving.done()):
+            self._reserving = self._spawn(self._folder.reserve())
+
+    def _follow_move(self, archive: Archive, url: str) -> None:
+        """Copy the archive to `url` while there is one, and this archiver is the worker."""
+        if self._move is not None and (self._move[0] != url or not archive.is_worker):
+            self._move[1].cancel()
+            self._move = None
+        elif self._move is None and url and archive.is_worker:
+            self._log_line(f"copying the archive to {url}")
+            self._move = url, self._spawn_work(archive.move(url))
+        if not url:
+            self._problems.forget("move")
 
     async def _fetch_key_rules(self) -> None:
         """Apply the leader's key rules. Queries wait for the first (rule `rules-come-first`)."""
@@ -292,21 +328,46 @@ class ArchiverProcess:
         self._serves = True
 
     def _open_archive(self, url: str) -> Archive:
-        log, settings, problems = self.log, self._settings, self._problems
-        store = self._open_store(url) if url else self._folder
-        leases = FileLeases(self._loop.time, self._is_disk_full)
-        copies = Copies(
-            log,
-            store,
-            self.identity.id,
-            problems.warn,
-            leases,
-            own=lambda: self.address,
-            is_shared=bool(url),
-        )
+        """Open the archive in a store, and start the tasks of every archiver."""
+        settings, copies = self._settings, self._open_copies(url)
         codec = EntryCodec(settings.client.compression, self._native)
         self._log_line(f"the archive is on, in {url or 'the folders of the archivers'}")
-        return Archive(log, codec, self._follower, copies, problems, settings, lambda: self.address)
+        self._follower.store = url
+        archive = Archive(
+            self.log, codec, self._follower, copies, self._problems, settings,
+            lambda: self.address, self._open_copies, self._task_ids,
+        )  # fmt: skip
+        self._spawn_work(archive.keep_files(self._has_changed))
+        self._spawn_work(archive.read_outlines())
+        self._spawn_work(archive.index_keys())
+        self._spawn_work(archive.scrub())
+        self._spawn_work(archive.tasks.expire_tasks())
+        prefix = self.identity.cluster.hex()
+        if url and (count := sum(name.startswith(prefix) for name in self._disk.names())):
+            archive.old_folder = OldFolder(self._folder, count, copies, self._follower)
+            self._spawn_work(archive.empty_folder(archive.old_folder))
+        return archive
+
+    def _open_copies(self, url: str) -> Copies:
+        return Copies(
+            self.log,
+            self._open_store(url) if url else self._folder,
+            self.identity.id,
+            self._problems.warn,
+            FileLeases(self._loop.time, self._is_disk_full),
+            own=lambda: self.address,
+            require_room=self._folder.require_room_for_copy,
+            is_shared=bool(url),
+        )
+
+    def _close_archive(self) -> None:
+        """End all work on the archive's former store. Clients repeat their queries."""
+        for task in self._archive_tasks:
+            task.cancel()
+        self._follower.close()
+        self._follower = StateFollower(self.log, self._describe, self._report)
+        self._problems.clear()
+        self.archive = self._move = None
 
     def _has_changed(self, view: ArchiveView) -> bool:
         status = self._status

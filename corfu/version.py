@@ -23,6 +23,11 @@ def is_too_old(version: str | None) -> bool:
     return version == "0.1.0" or (build is not None and 0 < int(build[1]) < _PREVIOUS_RELEASE_BUILD)
 
 
+def precedes_0_6(version: str) -> bool:
+    """Return True for the package versions of the releases 0.1 to 0.5."""
+    return version.startswith("0.1.")
+
+
 @cache
 def installed_version() -> str:
     """Return the package's version, or `UNKNOWN_VERSION` if the sources are run uninstalled.

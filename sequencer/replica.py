@@ -32,6 +32,7 @@ from corfu.messages import (
     FEATURE_RELAY,
     FEATURE_RELAY_IF,
     FEATURE_UPGRADED,
+    MOVING_COUNTER,
     REPLICA_BASE_FEATURES,
     REPLICA_LAG_COUNTER,
     REQUIRED_COPIES_COUNTER,
@@ -97,6 +98,7 @@ from corfu.messages import (
 )
 from corfu.messages.overloads import OVERLOADED, named_request
 from corfu.ports import DiskOperation
+from corfu.sequencer.state.archive_move import is_moving
 from corfu.types import (
     Address,
     Ballot,
@@ -433,6 +435,7 @@ class ReplicaCore:
             UPGRADED_COUNTER: int(not self.feature_handler.missing),
             "has_archive": int(self.directory.has_archive),
             "archive_idle": int(self.directory.has_idle_archive),
+            MOVING_COUNTER: int(is_moving(self.directory)),
             REQUIRED_COPIES_COUNTER: self.archive_handler.required_copies,
             "has_mirrors": int(has_mirrors(self.directory)),
             "retention_s": retention.time_s,

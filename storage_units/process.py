@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING
 from msgspec.structs import replace
 
 from corfu.cluster.addresses import is_unspecified
+from corfu.cluster.capacity import kept_from_appends
 from corfu.cluster.layout import Layout, Unit
 from corfu.errors import CorruptionError
 from corfu.journal.execute import execute_all
@@ -105,12 +106,6 @@ def format_unit(
 
 _ADDRESS_TRIAL_S = 3.0
 """A unit that receives no probes advertises each candidate address for this long, in turn."""
-
-KEPT_FREE_BYTES = 256 << 20
-"""Space that appends leave on a disk of at least eight times this size.
-
-An archiver on the same disk needs it for its reserve and one file, or no stream can be deleted.
-"""
 
 _HEADROOM_FILES = 32
 """A unit cannot fill this many journal files between two checks of the free space."""
@@ -467,13 +462,12 @@ class UnitProcess:
                 task.cancel()
 
     def _check_space(self, core: StorageUnit) -> None:
-        """Update the core's free space, and its spares: rule `appends-leave-space`."""
+        """Update the core's free space, and its spares: rule `space-in-order`."""
         free_bytes = self._disk.free_bytes()
         if free_bytes != self._free_bytes:
             self._free_bytes, core.disk_bytes = free_bytes, self._disk.total_bytes()
-        kept_free = KEPT_FREE_BYTES if core.disk_bytes >= 8 * KEPT_FREE_BYTES else 0
-        core.free_bytes = max(0, free_bytes - kept_free)
-        is_short = bool(kept_free) and core.free_bytes < self._settings.journal_file_bytes
+        core.free_bytes = max(0, free_bytes - kept_from_appends(core.disk_bytes))
+        is_short = core.free_bytes < self._settings.journal_file_bytes
         spares = core.store.journal.spare_pool
         # A purge is a deletion, and needs new files.
         spares.is_paused = is_short and not spares.replaces_recycled

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import io
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Container, Mapping, Sequence
 from contextlib import asynccontextmanager
 from functools import partial
 
@@ -76,8 +76,11 @@ class Copies:
         leases: FileLeases,
         *,
         own: Callable[[], Address],
+        require_room: Callable[[str, int], None],
         is_shared: bool,
     ) -> None:
+        """`require_room` raises StoreError if the folder has no room to repair a file of a size."""
+        self._require_room = require_room
         self.store = store
         self.is_shared = is_shared
         self.leases = leases
@@ -254,8 +257,11 @@ class Copies:
         except (UnansweredError, StoreError):
             return None
 
-    async def repair(self, is_current: Callable[[], bool]) -> None:
-        """Copy missing files, for a limited time. A failure counts only if the view is current."""
+    async def repair(self, is_current: Callable[[], bool], urgent: Container[str] = ()) -> None:
+        """Copy missing files, for a limited time. A failure counts only if the view is current.
+
+        Evictions wait for the `urgent` files, so those may use as much of the disk as a cut.
+        """
         local, until = self.local, self._log.endpoint.now() + PASS_S
         failure: StoreError | None = None
         failed: dict[str, StoredFile] = {}
@@ -265,7 +271,7 @@ class Copies:
                 break
             try:
                 if file.name in local.missing:
-                    await self._repair(file)
+                    await self._repair(file, is_urgent=file.name in urgent)
             except StoreError as error:
                 failure, failed[file.name] = failure or error, file
                 if isinstance(error, BadFileError):
@@ -276,7 +282,7 @@ class Copies:
             if is_current() and not local.missing.keys().isdisjoint(failed):
                 raise failure
 
-    async def _repair(self, file: StoredFile) -> None:
+    async def _repair(self, file: StoredFile, *, is_urgent: bool = False) -> None:
         if is_placeholder(file):
             raise placeholder_error(file)
         if await self._restore_page(file):
@@ -287,6 +293,8 @@ class Copies:
             self.local.on_stored(file.name, file.size)
             return
         async with self._repairing:
+            if not is_urgent and file.name.endswith(DATA):
+                self._require_room(file.name, file.size)
             was_damaged = file.name in self.local.damaged
             await self.fetch(file, self.remote.sources(file.name), frees_space=False)
         self.repaired += 1

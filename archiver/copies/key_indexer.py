@@ -45,7 +45,8 @@ _LOAD_S = 10.0
 """Loading is interrupted after this long, so that builds and newer files do not wait for it."""
 
 
-def _stored(file: DataFile, index: bytes) -> StoredFile:
+def stored_index(file: DataFile, index: bytes) -> StoredFile:
+    """Describe the file that holds a data file's key index."""
     return StoredFile(key_index_name(file.name), len(index), xxh3_64_intdigest(index))
 
 
@@ -88,13 +89,13 @@ class KeyIndexer:
         """Store the index of a new file on its owners. A failure does not fail the commit."""
         try:
             index = await build_key_index(file, data, self._codec)
-            await self._copies.store_new(_stored(file, index), index, 1, frees_space=False)
+            await self._copies.store_new(stored_index(file, index), index, 1, frees_space=False)
             self._cache.on_built(file, len(index))
         except StoreError as error:
             self._warn(f"a key index is postponed: {error}")
 
     async def _put(self, file: DataFile, index: bytes) -> StoredFile:
-        stored = _stored(file, index)
+        stored = stored_index(file, index)
         await self._copies.put(stored, index, frees_space=False)
         self._cache.on_built(file, len(index))
         return stored

@@ -13,6 +13,7 @@ from corfu.errors import UnavailableError
 from corfu.messages import (
     ARCHIVE_IS_OFF,
     ArchiveIs,
+    ArchiveMembership,
     ArchivePlacement,
     ArchiverHeartbeat,
     ArchiverInfo,
@@ -42,7 +43,8 @@ class StateFollower:
     Attributes:
         latest: The newest view that was loaded, if any.
         load_manifest: Returns a manifest. It must be set before a view is requested.
-        placement: The placement in the last confirmed reply, so it never goes back.
+        store: The `ArchiveConfig.store` of all views. It must be set with `load_manifest`.
+        members: The placement and the move in the last confirmed reply. Its reports are outdated.
         on_change: Called when `latest` or `placement` has changed.
     """
 
@@ -56,12 +58,18 @@ class StateFollower:
         self._describe = describe
         self._report = report
         self._sends_reports = False
-        self.placement: ArchivePlacement | None = None
+        self.store = ""
+        self.members = ArchiveMembership()
         self.on_change: Callable[[], None] = lambda: None
         self._confirmations = SharedRound(self._confirm)
         self._loading = asyncio.Lock()
         self.latest: ArchiveView | None = None
         self.load_manifest: Callable[[StoredFile], Awaitable[Manifest]] | None = None
+
+    @property
+    def placement(self) -> ArchivePlacement | None:
+        """The placement in the last confirmed reply, so it never goes back."""
+        return self.members.placement
 
     def close(self) -> None:
         """Cancel the requests in progress."""
@@ -75,14 +83,21 @@ class StateFollower:
         self._sends_reports |= accepts_reports(reply)
         if self._sends_reports and not report:
             return await self.heartbeat(confirmed=confirmed)
-        if reply.members.placement != self.placement:
+        if (reply.members.placement, reply.members.move) != (self.placement, self.members.move):
+            if confirmed and self._has_left_store(reply):
+                # Without a placement, an archiver with a folder would own every file.
+                return reply
             if confirmed:
-                self.placement = reply.members.placement
+                self.members = reply.members
                 self.on_change()
             else:
                 # This reply may be from a former leader. A failure is retried with the next one.
                 await self._confirmations.join()
         return reply
+
+    def _has_left_store(self, reply: ArchiveIs) -> bool:
+        is_open = self.load_manifest is not None
+        return is_open and reply.status is not None and reply.status.config.store != self.store
 
     async def _confirm(self) -> ArchiveIs | UnavailableError:
         try:
@@ -104,6 +119,9 @@ class StateFollower:
                 raise UnavailableError(str(reply))
             if reply.status is None or self.load_manifest is None:
                 raise UnavailableError(ARCHIVE_IS_OFF if reply.status is None else "it is starting")
+            if self._has_left_store(reply):
+                # Rule `move-is-a-commit`.
+                raise UnavailableError("it is changing to the archive's new store")
             try:
                 return await self._view_of(reply.status)
             except BadFileError as error:

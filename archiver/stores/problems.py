@@ -54,6 +54,14 @@ class Problems:
         if failure is not None and failure.count >= _REPORTED_FAILURES:
             self._log(f"{task}: works again")
 
+    def forget(self, task: str) -> None:
+        """Forget the failures of a task that is no longer needed."""
+        self._failures.pop(task, None)
+
+    def clear(self) -> None:
+        """Forget all failures, because their tasks have ended."""
+        self._failures.clear()
+
     def warn(self, text: str, *, is_new: bool = True) -> None:
         """Log a line, unless it repeats the previous one or a problem that goes on."""
         if is_new and text != self._warned:

@@ -7,11 +7,16 @@ import errno
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
+from corfu.cluster.capacity import missing_for_copy
 from corfu.errors import CorfuError
 from corfu.journal.planner import replace_file
 from corfu.ports import Allocate, Disk, DiskOperation, DiskWorker, Remove
+from corfu.text.display import size_text
 
 RESERVE_NAME = "reserve"
+
+_EARLY_RESERVE_BYTES = 16 << 30
+"""With less free space, the reserve is allocated before the first file."""
 
 _TEMPORARY = ".tmp"
 _SIZES_PER_TURN = 1000
@@ -55,7 +60,7 @@ class ArchiveStore(Protocol):
     """Files by name. Every call may raise StoreError."""
 
     async def put(self, name: str, data: bytes, *, frees_space: bool = False) -> None:
-        """Store a file atomically and durably. With `frees_space`, it may use a disk's reserve."""
+        """Store a file atomically and durably. With `frees_space`, it may fill a disk."""
         ...
 
     async def get(self, name: str, position: int, length: int, *, fresh: bool = False) -> bytes:
@@ -82,7 +87,7 @@ async def check_store(store: ArchiveStore, name: str) -> None:
     """Write, list, read and delete a file. Raises StoreError if the store cannot be used."""
     # Some S3 servers answer a write to a missing bucket by creating it, or by denying access.
     await store.sizes(name)
-    await store.put(name, _CHECK_TEXT)
+    await store.put(name, _CHECK_TEXT, frees_space=True)
     try:
         is_listed = name in await store.sizes(name)
         if not is_listed or await store.get(name, 0, len(_CHECK_TEXT)) != _CHECK_TEXT:
@@ -91,10 +96,18 @@ async def check_store(store: ArchiveStore, name: str) -> None:
         await store.delete(name)
 
 
+def require_room_for_copy(name: str, size: int, free_bytes: int, disk_bytes: int) -> None:
+    """Raise StoreError unless a disk has room for a background copy (rule `space-in-order`)."""
+    if missing := missing_for_copy(size, free_bytes, disk_bytes):
+        raise StoreError(f"cannot copy {name}: the disk needs {size_text(missing)} more free space")
+
+
 class FolderStore:
     """An `ArchiveStore` in a folder that only this process uses.
 
     An unused file keeps `reserve_bytes` of the disk, because deleting records means writing files.
+    Records are deleted only once they are archived, so cuts may use two thirds of it. The rest is
+    for the files that free space here.
     """
 
     def __init__(self, disk: Disk, worker: DiskWorker, reserve_bytes: int = 0) -> None:
@@ -102,24 +115,54 @@ class FolderStore:
         self._worker = worker
         self._reserve_bytes = min(reserve_bytes, disk.total_bytes() // 10)
         names = disk.names()
-        self._has_reserve = RESERVE_NAME in names
+        self._reserved_bytes = disk.size(RESERVE_NAME) if RESERVE_NAME in names else 0
+        self._reserving = asyncio.Lock()
         for name in names:
             if name.endswith(_TEMPORARY):
                 disk.remove(name)
         # A killed process may have renamed a file without making that durable.
         disk.sync_folder()
 
+    @property
+    def free_bytes(self) -> int:
+        """The disk's free space, including the reserve."""
+        return self._disk.free_bytes() + self._reserved_bytes
+
+    def require_room_for_copy(self, name: str, size: int) -> None:
+        """Raise StoreError unless a file may be copied here in the background."""
+        require_room_for_copy(name, size, self._disk.free_bytes(), self._disk.total_bytes())
+
+    @property
+    def needs_early_reserve(self) -> bool:
+        """Whether the reserve is missing and fits, on a disk that may fill before the next file."""
+        is_missing = self._reserve_bytes > 0 and not self._reserved_bytes
+        return is_missing and self._reserve_bytes <= self._disk.free_bytes() < _EARLY_RESERVE_BYTES
+
+    async def reserve(self, size: int = 0) -> None:
+        """Allocate the reserve, if that and `size` more bytes fit. Otherwise it is tried later."""
+        wanted = self._reserve_bytes
+        if wanted and not self._reserved_bytes and self._disk.free_bytes() >= wanted + size:
+            async with self._reserving:
+                allocate = Allocate(RESERVE_NAME, wanted, written=False)
+                if not self._reserved_bytes and await self._run([allocate]) is None:
+                    self._reserved_bytes = wanted
+
+    async def release_reserve(self) -> None:
+        """Delete the reserve, if there is one."""
+        await self.delete(RESERVE_NAME)
+        self._reserved_bytes = 0
+
     async def put(self, name: str, data: bytes, *, frees_space: bool = False) -> None:
         """See `ArchiveStore`."""
-        if not frees_space and not self._has_reserve and self._reserve_bytes:
-            reserve = Allocate(RESERVE_NAME, self._reserve_bytes, written=False)
-            self._raise(await self._run([reserve]), "keep a reserve for deletions")
-            self._has_reserve = True
+        if not frees_space:
+            await self.reserve(len(data))
+            if self.free_bytes < len(data) + self._reserve_bytes // 3:
+                raise StoreError(f"cannot write {name}: the disk is full")
         error = await self._write(name, data)
-        if error is not None and error.errno == errno.ENOSPC and frees_space and self._has_reserve:
-            self._has_reserve = False
-            await self.delete(RESERVE_NAME)
-            error = await self._write(name, data)
+        if error is not None and error.errno == errno.ENOSPC and self._reserve_bytes:
+            async with self._reserving:
+                await self.release_reserve()
+                error = await self._write(name, data)
         self._raise(error, f"write {name}")
 
     async def _write(self, name: str, data: bytes) -> OSError | None:

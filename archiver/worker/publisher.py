@@ -28,11 +28,13 @@ from corfu.client.log_client import LogClient
 from corfu.errors import AccessError, CorfuError, UsageError
 from corfu.formats.generations import stream_of
 from corfu.messages import (
+    CommitArchiveMove,
     CommitManifest,
     Erasure,
     ManifestCommit,
     Message,
     PolicyVersions,
+    StoredFile,
     StreamChange,
     StreamState,
     StreamUpdates,
@@ -246,11 +248,8 @@ class Publisher:
     ) -> ArchiveView:
         """Store and commit the manifest after that of `view`. The `added` files are stored."""
         copies, frees_space = self._copies, edit.frees_space
-        manifest, pages = edit.apply(view, added).with_pages(copies.cluster)
-        await copies.put_pages(pages, frees_space=frees_space)
-        own, data = manifest.stored(copies.cluster)
-        await copies.put(own, data, frees_space=frees_space)
-        await copies.load_manifest(own)
+        manifest = edit.apply(view, added)
+        own = await _store_manifest(copies, manifest, frees_space=frees_space)
         await copies.replicate([own], view.status.copies_min, frees_space=frees_space)
         if edit.partition_ends is not None:
             await record_counted(self._log, view.status, manifest.end, edit.missing_until)
@@ -263,6 +262,18 @@ class Publisher:
         view = await self._follower.current()
         await copies.delete_garbage(view)
         return view
+
+    async def publish_move(
+        self, store: str, target: Copies, copy_files: Callable[[ArchiveView], Awaitable[None]]
+    ) -> None:
+        """Commit the current manifest again, in another store, once `copy_files` has filled it."""
+        async with self._lock:
+            view = await self._follower.current()
+            await copy_files(view)
+            manifest = ManifestEdit().apply(view, ())
+            own = await _store_manifest(target, manifest, frees_space=False)
+            commit = ManifestCommit(manifest.number, own, manifest.end)
+            await self._ask(CommitArchiveMove(self._log.endpoint.new_request(), commit, store))
 
     async def update_streams(self, updates: StreamUpdates) -> None:
         """Raise the starts of streams, or change their states otherwise."""
@@ -283,6 +294,16 @@ class Publisher:
     async def _ask(self, message: Message) -> None:
         with _outdated_if_refused():
             await self._log.archive.expect_report(message, request_deadline(self._log), "commit")
+
+
+async def _store_manifest(copies: Copies, manifest: Manifest, *, frees_space: bool) -> StoredFile:
+    """Store a manifest's new pages and its root, and load it from there. Return the root."""
+    manifest, pages = manifest.with_pages(copies.cluster)
+    await copies.put_pages(pages, frees_space=frees_space)
+    own, data = manifest.stored(copies.cluster)
+    await copies.put(own, data, frees_space=frees_space)
+    await copies.load_manifest(own)
+    return own
 
 
 @contextmanager

@@ -11,7 +11,7 @@ import asyncio
 import enum
 import math
 from collections import defaultdict, deque
-from collections.abc import Callable, Container, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from statistics import median
 from typing import TypeVar
 
@@ -111,8 +111,13 @@ class TaskScheduler:
         publisher: Publisher,
         peers: Callable[[], Sequence[Address]],
         warn: Callable[[str], None],
+        task_ids: Iterator[int],
     ) -> None:
-        """`peers` returns the other archivers that are alive and may get work."""
+        """`peers` returns the other archivers that are alive and may get work.
+
+        `task_ids` must rise for as long as the process runs.
+        """
+        self._task_ids = task_ids
         self._log = log
         self._now = log.endpoint.now
         self._runner = runner
@@ -157,7 +162,7 @@ class TaskScheduler:
         ]
         assert free
         chosen, failure = min(free, key=cost), asyncio.get_running_loop().create_future()
-        self._last_task += 1
+        self._last_task = next(self._task_ids)
         task = chosen.tasks[self._last_task] = AssignedTask(self._last_task, kind, chosen, failure)
         return task
 

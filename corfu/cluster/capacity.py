@@ -1,9 +1,9 @@
-"""Disk space of units and chains: the definitions that servers and tools share. No I/O."""
+"""Disk space: the definitions that servers and tools share. No I/O."""
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 FILE_BYTES_COUNTER = "journal_file_bytes"
@@ -24,6 +24,9 @@ ROOM_COUNTER = "room_bytes"
 GROWTH_COUNTER = "growth_bytes_per_hour"
 """Counter of the leader: the recent growth net of trims, or 0. It is absent until it is known."""
 
+REBUILD_SPACE_COUNTER = "rebuild_bytes_missing_"
+"""Prefix of the leader's counters for the space that a unit lacks to finish its rebuild."""
+
 SEGMENTS_MAX = 128
 """With this many segments in the layout, full chains stay in the open segment.
 
@@ -37,6 +40,18 @@ _LOW_SHARE = 0.02
 _LOW_HYSTERESIS = 0.05
 _FULL_HYSTERESIS = 0.01
 """The further shares that a read-only chain needs until it is no longer low, or full."""
+
+_KEPT_FREE_BYTES_MAX = 256 << 20
+
+
+def kept_from_appends(disk_bytes: int) -> int:
+    """Return the space of a disk that only deletions and replicas may use (`space-in-order`)."""
+    return min(_KEPT_FREE_BYTES_MAX, disk_bytes // 8)
+
+
+def missing_for_copy(size: int, free_bytes: int, disk_bytes: int) -> int:
+    """Return how much a disk lacks for a background copy, which leaves as much again to appends."""
+    return max(0, size + 2 * kept_from_appends(disk_bytes) - free_bytes)
 
 
 class SpaceLevel(enum.IntEnum):
@@ -73,6 +88,18 @@ class DiskSpace(NamedTuple):
     def after_copying(self, chain_bytes: int) -> DiskSpace:
         """Return the space that is left once the unit has all entries of a chain of this size."""
         return self._replace(free=max(0, min(self.free, self.capacity - chain_bytes)))
+
+    def missing_for_rebuild(self, sources: Sequence[DiskSpace]) -> int:
+        """Return how much the unit lacks to store the entries of `sources` and go on appending.
+
+        It needs no more room than they have. The sizes are accurate to about two files.
+        """
+        if not sources:
+            return 0
+        # A unit may also store entries of a chain that it has left, so the smallest is the closest.
+        left = min(self.free, self.capacity - min(each.used for each in sources))
+        room = min(each.room for each in sources) - 2 * self.file_bytes
+        return max(0, min(kept_from_appends(self.capacity), room) - left)
 
     def level(self, *, is_open: bool) -> SpaceLevel:
         """Return the level, with higher thresholds if the unit's chain is read-only."""

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
+from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, replace
 
 from corfu.cluster.capacity import (
     GROWTH_COUNTER,
+    REBUILD_SPACE_COUNTER,
     ROOM_COUNTER,
     SEGMENTS_MAX,
     SpaceLevel,
@@ -60,7 +61,7 @@ def capacity_of(health: Health, counts: Counts) -> Capacity | None:
 
 
 def with_chain_space(health: Health, counts: Counts) -> Health:
-    """Add remarks for full chains, for unequal disks within a chain, and for many segments."""
+    """Add rebuilds that lack space, and remarks for full chains, unequal disks and segments."""
     best = health.best
     spaces = {
         unit.unit: disk_space(counts[unit.address], unit.free_bytes)
@@ -82,7 +83,17 @@ def with_chain_space(health: Health, counts: Counts) -> Health:
             f"the layout has {count} segments, and from {SEGMENTS_MAX} a full chain stops appends: "
             "trim the log, so that the trimmed segments are merged"
         )
-    return replace(health, remarks=tuple(remarks))
+    problems = (*health.problems, *_rebuilds_without_space(health.leader_counts(counts)))
+    return replace(health, problems=problems, remarks=tuple(remarks))
+
+
+def _rebuilds_without_space(leader: Mapping[str, int]) -> Iterator[str]:
+    for name, size in leader.items():
+        if (id_ := name.removeprefix(REBUILD_SPACE_COUNTER)) != name:
+            yield (
+                f"storage unit {id_} needs {size_text(size)} more free disk to be rebuilt: make "
+                f"space there, delete records, or run corfu unit replace {id_} NEW"
+            )
 
 
 def _unequal_disks(chain: Chain, sizes: Mapping[UnitId, int]) -> list[str]:

@@ -141,6 +141,7 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.RunArchive: "running the archive's policies",
     messages.AbandonArchiveFile: "abandoning an archive file",
     messages.ChooseArchiveCopies: "configuring the archive",
+    messages.MoveArchive: "configuring the archive",
     messages.DeclareWiped: "declaring a server wiped",
     messages.CheckArchiveStore: "configuring the archive",
     messages.ListArchiveFiles: "rebuilding the archive",

@@ -43,6 +43,12 @@ REQUIRED_COPIES_COUNTER = "archive_copies_required"
 It is 0 until `ClusterFeature.RELEASE_0_6` is enabled.
 """
 
+MOVING_COUNTER = "archive_moving"
+"""A replica's counter: 1 while the archive's files are being copied to an object store."""
+
+MOVE_BYTES_COUNTER = "archive_move_bytes_left"
+"""The worker's counter: the size of the files that it has yet to copy there."""
+
 ARCHIVE_IS_OFF = (
     "the archive is off, and streams have no policies without it: see `corfu archive on`"
 )
@@ -54,7 +60,7 @@ class ArchiveConfig(Struct, frozen=True):
 
     Attributes:
         revision: Counts how often the settings were set. It is 0 while the archive is idle.
-        store: The URL of the object store, or "" for the archivers' folders. It never changes.
+        store: The URL of the object store, or "" for the archivers' folders.
         hot_s: Units drop archived entries that are this old.
         hot_bytes: Units also drop archived entries beyond the newest this many bytes; 0 for none.
         copies: The number of archivers that should be running, and the least copies of a file.
@@ -606,6 +612,33 @@ class DeclareWiped(SequencerMessage, frozen=True):
 
     units: tuple[UnitId, ...]
     archivers: tuple[Address, ...]
+
+
+@numbered(368, Role.ADMIN)
+class MoveArchive(SequencerMessage, frozen=True):
+    """Tool to leader: start to move the archive from the folders to `store`. With "", cancel that.
+
+    It needs the next `ArchiveConfig.revision`, and `ClusterFeature.RELEASE_0_6`. The reply is an
+    `ArchiveIs`.
+    """
+
+    revision: int
+    store: str
+
+
+@numbered(369, Role.READER)
+class GetArchiveMove(SequencerMessage, frozen=True):
+    """Like `GetArchiveMembers`, but the membership includes the move."""
+
+    confirmed: bool
+
+
+@numbered(370, Role.SERVER)
+class CommitArchiveMove(SequencerMessage, frozen=True):
+    """Worker to leader: like `CommitManifest`, for a manifest whose files are all in `store`."""
+
+    commit: ManifestCommit
+    store: str
 
 
 # Requests to storage units.

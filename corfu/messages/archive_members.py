@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from typing import ClassVar
+
 from msgspec import Struct
 
 from corfu.types import Address, Incarnation, Offset
@@ -63,7 +65,8 @@ class ArchiverReport(Struct, frozen=True):
         zone: Its availability zone or rack, or "".
         machine: The name of its machine.
         revision: The `ArchivePlacement.revision` to which its counts of files refer.
-        surplus_files: How many data files it has yet to hand over to their owners.
+        surplus_files: How many data files it has yet to hand over to their owners. After a move
+            to an object store, how many files its folder still has.
         complete_until: It has all its files for the offsets from the trim mark up to this one.
     """
 
@@ -75,6 +78,18 @@ class ArchiverReport(Struct, frozen=True):
     complete_until: Offset = Offset(0)
 
 
+class ArchiveMove(Struct, frozen=True):
+    """A move of the archive from the archivers' folders to an object store.
+
+    Attributes:
+        store: The URL of that store.
+        number: The number of the first manifest there; 0 while the files are being copied.
+    """
+
+    store: str
+    number: int = 0
+
+
 class ArchiveMembership(Struct, frozen=True):
     """The placement, and the reports of the live archivers.
 
@@ -82,11 +97,21 @@ class ArchiveMembership(Struct, frozen=True):
         placement: None if every archiver keeps every file, or the archive is in an object store.
         reports: An archiver that has just started has none.
         chain_copies: The wanted number of units per chain.
+        move: The move, if there is or was one. Only archivers and `GetArchiveMove` get it, because
+            older programs cannot decode it.
     """
+
+    omits_empty_last_field: ClassVar[bool] = True
 
     placement: ArchivePlacement | None = None
     reports: tuple[ArchiverReport, ...] = ()
     chain_copies: int = 0
+    move: tuple[ArchiveMove, ...] = ()
+
+    @property
+    def moves_to(self) -> str:
+        """The URL of the store to which the files are being copied, or ""."""
+        return next((each.store for each in self.move if not each.number), "")
 
     def report_of(self, id_: Incarnation) -> ArchiverReport | None:
         """Return the report of a live archiver, if it has sent one."""

@@ -24,6 +24,7 @@ from corfu.messages import (
     AgesAre,
     ArchiveConfig,
     ArchiveIs,
+    ArchiveMember,
     ArchiveMembership,
     ArchivePlacement,
     ArchiverHeartbeat,
@@ -31,14 +32,17 @@ from corfu.messages import (
     ArchiverReport,
     ArchiveStatus,
     ChooseArchiveCopies,
+    CommitArchiveMove,
     CommitManifest,
     CreateGatewayStream,
     DeclareWiped,
     FindDeletedStream,
     GetAges,
     GetArchive,
+    GetArchiveMove,
     GetStreamStates,
     Message,
+    MoveArchive,
     ReleaseName,
     RemoveDeletedStreams,
     RunArchive,
@@ -73,6 +77,7 @@ from corfu.sequencer.state.archive import (
     eviction_target,
     progress_of,
 )
+from corfu.sequencer.state.archive_move import FinishArchiveMove, StartArchiveMove, move_of
 from corfu.sequencer.state.archive_placement import (
     AcceptCopies,
     ReplacePlacement,
@@ -102,6 +107,7 @@ from corfu.sequencer.state.retention import OffsetAges, retention_of, samples_of
 from corfu.sequencer.state.trim_holds import trim_holds_of
 from corfu.sequencer.state.wiped_servers import ForgetServers
 from corfu.types import Address, Incarnation, Offset, RequestId, StreamId
+from corfu.version import precedes_0_6
 
 from .context import Handler, HandlerContext
 from .directory import DirectoryHandler
@@ -111,7 +117,7 @@ from .wiped_servers import forget_command
 ARCHIVER_DEAD_S = 5.0
 """An archiver counts as dead after this long without a heartbeat."""
 
-_Query = GetArchive | GetIdleArchive | GetErasures | GetArchiveMembers
+_Query = GetArchive | GetIdleArchive | GetErasures | GetArchiveMembers | GetArchiveMove
 
 _WITHOUT_ARCHIVE = (
     *(AddGatewayStream, ChangeGatewayStream, PurgeStreams, RenameDeleted),
@@ -161,6 +167,7 @@ class ArchiveHandler:
             GetIdleArchive: self._on_get_archive,
             GetErasures: self._on_get_archive,
             GetArchiveMembers: self._on_get_archive,
+            GetArchiveMove: self._on_get_archive,
             ArchiverHeartbeat: self._on_heartbeat,
             SetArchive: self._on_set_archive,
             SetIdleArchive: self._on_set_archive,
@@ -185,6 +192,8 @@ class ArchiveHandler:
             AbandonArchiveFile: self._on_abandon,
             ChooseArchiveCopies: self._on_choose_copies,
             DeclareWiped: self._on_declare_wiped,
+            MoveArchive: self._on_move,
+            CommitArchiveMove: self._on_commit_move,
         }
 
     @property
@@ -211,6 +220,11 @@ class ArchiveHandler:
         core = self._core
         reports = tuple(self.reports[e.id] for e in self.archivers(now) if e.id in self.reports)
         return ArchiveMembership(placement_of(core.directory), reports, core.state.wanted_replicas)
+
+    def _with_move(self, reply: ArchiveIs, now: float) -> ArchiveIs:
+        move = move_of(self._core.directory)
+        membership = replace(self.membership(now), move=() if move is None else (move,))
+        return replace(reply, membership=(membership,))
 
     def report(self, request: RequestId, now: float) -> ArchiveIs:
         """Return the archive's state as this replica knows it."""
@@ -266,6 +280,8 @@ class ArchiveHandler:
                     return replace(reply, status=status)
                 case GetArchiveMembers():
                     return replace(reply, membership=(self.membership(now),))
+                case GetArchiveMove():
+                    return self._with_move(reply, now)
                 case _:
                     assert_never(message)
 
@@ -280,12 +296,15 @@ class ArchiveHandler:
 
         def answer() -> Message:
             reply = with_reports_accepted(self.report(message.request, now))
-            return replace(reply, membership=(self.membership(now),)) if message.report else reply
+            return self._with_move(reply, now) if message.report else reply
 
         if not self._core.leads:
             self._core.not_leader(message.request, sender)
         elif sum(map(len, texts)) > 2 * ARCHIVE_TEXT_MAX:
             self._directory.refuse(message, sender, "the heartbeat is too long")
+        elif precedes_0_6(info.version) and move_of(self._core.directory) is not None:
+            # It would not notice the change of the store.
+            self._directory.refuse(message, sender, "the archive has moved: upgrade this archiver")
         elif not self._make_room(info, now):
             self._directory.refuse(
                 message, sender, f"a cluster has at most {ARCHIVERS_MAX} archivers"
@@ -480,6 +499,30 @@ class ArchiveHandler:
         if self._fits(message, sender, message.units) and self._is_upgraded(message, sender):
             is_dead = partial(core.is_dead, now=now)
             command = forget_command(message, core.state, core.directory, is_dead, live)
+            self._change(command, message, sender, now)
+
+    def _on_move(self, message: MoveArchive, sender: Address, now: float) -> None:
+        if not self._is_upgraded(message, sender):
+            return
+        if old := [str(each.address) for each in self.archivers(now) if precedes_0_6(each.version)]:
+            text = f"first upgrade these archivers: {', '.join(old)}"
+            self._directory.refuse(message, sender, text)
+        else:
+            self._change(StartArchiveMove(message.revision, message.store), message, sender, now)
+
+    def _on_commit_move(self, message: CommitArchiveMove, sender: Address, now: float) -> None:
+        live = tuple(ArchiveMember(e.id, 0, e.address, "", "") for e in self.archivers(now))
+        if not self._is_upgraded(message, sender):
+            return
+        config = config_of(directory := self._core.directory)
+        # Without a placement, nothing records the folder of an archiver that is down.
+        if config and not (config.store or placement_of(directory)) and len(live) < config.copies:
+            text = (
+                f"only {len(live)} of {config.copies} archivers run: start them, or lower --copies"
+            )
+            self._directory.refuse(message, sender, text)
+        else:
+            command = FinishArchiveMove(message.commit, message.store, live)
             self._change(command, message, sender, now)
 
     def _is_upgraded(self, message: Message, sender: Address) -> bool:

@@ -46,8 +46,8 @@ _POLICIES_REASON = "tables or the policies of topics"
 _SAME_DISK_BYTES = 512 << 20
 """Largest difference in the free space of one disk. A unit omits what it leaves for deletions."""
 
-_CUT_BYTES = 200 << 20
-"""Room for an archiver's reserve and one file. With less, only cuts of deleted records may fit."""
+_CUT_BYTES = 128 << 20
+"""Room for a cut and a rewrite. With less, only cuts of deleted records may fit."""
 
 _UNITS_WAIT_S = 5.0
 """Time for a dead unit to leave the layout."""

@@ -12,8 +12,10 @@ from corfu.cluster.placement import UnitLocation
 from corfu.messages import ARCHIVERS_MAX, ArchiveMember, ArchivePlacement
 from corfu.sequencer.handlers.archive import ARCHIVER_DEAD_S
 from corfu.sequencer.state.archive import config_of, progress_of
+from corfu.sequencer.state.archive_move import move_of
 from corfu.sequencer.state.archive_placement import ReplacePlacement, placement_of
 from corfu.sequencer.state.departures import departed_archivers
+from corfu.sequencer.state.wiped_servers import ForgetServers
 from corfu.types import OFFSET_MAX, Incarnation, Offset
 
 from .context import TermContext
@@ -63,6 +65,7 @@ class ArchiveMembers:
     async def update(self) -> None:
         """Update the placement. Call this about once a second."""
         if (old := placement_of(self._context.core.directory)) is None:
+            await self._forget_empty_folders()
             return
         context, now = self._context, self._context.now()
         handler, config = context.core.archive_handler, config_of(context.core.directory)
@@ -94,6 +97,21 @@ class ArchiveMembers:
             if (await context.decide(command)).accepted:
                 addresses = ", ".join(str(each.address) for each in new.active)
                 context.log(f"each archive file is placed on {new.owner_count} of: {addresses}")
+
+    async def _forget_empty_folders(self) -> None:
+        """After a move to an object store, record the archivers that have deleted their files."""
+        context, handler = self._context, self._context.core.archive_handler
+        if (move := move_of(context.core.directory)) is None or not move.number:
+            return
+        awaited = {e.id for e in departed_archivers(context.core.directory) if not e.is_retiring}
+        empty = tuple(
+            each.id
+            for each in handler.archivers(context.now())
+            if each.id in awaited and each.manifest >= move.number
+            if (report := handler.reports.get(each.id)) is not None and not report.surplus_files
+        )
+        if empty:
+            await context.decide(ForgetServers((), empty))
 
     def on_fewer_expected(self) -> None:
         """Record that an operator has lowered `ArchiveConfig.copies`, in order to stop archivers.

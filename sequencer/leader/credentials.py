@@ -58,6 +58,7 @@ from corfu.messages import (
     LoginsFound,
     MarkGateway,
     Message,
+    MoveArchive,
     Presence,
     Rejected,
     Rejection,
@@ -120,7 +121,7 @@ ORDERS = (
     *(CreateKey, RequireKeys, RevokeKey),
     *(SetArchive, SetIdleArchive, SetArchivePlacement, ActivateArchiveAsAdmin),
     *(SetStreamPolicy, RunArchive, EraseKeys, AbandonArchiveFile),
-    *(ChooseArchiveCopies, DeclareWiped),
+    *(ChooseArchiveCopies, DeclareWiped, MoveArchive),
 )
 """The administrative requests that the leader logs together with the sender's key."""
 
@@ -387,6 +388,8 @@ def _archive_order_text(order: Message) -> str | None:
             return f"abandon the archive file {order.name[:249]!r}"
         case ChooseArchiveCopies(copies=copies):
             return f"accept {copies} as the number of the archive's copies"
+        case MoveArchive(store=store):
+            return f"move the archive to {store[:249]!r}" if store else "cancel the archive's move"
         case DeclareWiped(units=units, archivers=archivers):
             return f"declare {len(units)} units and {len(archivers)} archivers wiped"
         case _:

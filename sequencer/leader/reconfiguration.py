@@ -12,7 +12,6 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from corfu.cluster.capacity import DiskSpace
 from corfu.cluster.layout import Layout, Leader, Unit
 from corfu.cluster.placement import Chain, Move
 from corfu.cluster.version_skew import is_old_unit, skew_text
@@ -64,7 +63,7 @@ class Reconfigurator:
         retained: RetainedTracker,
         space: SpaceMonitor,
     ) -> None:
-        self._space = space
+        self.space = space
         self._placement = placement
         self._context = context
         self._detector = detector
@@ -104,13 +103,9 @@ class Reconfigurator:
     def survey(self) -> UnitSurvey:
         """Return the current assessment of the units."""
         survey = replace(self._detector.survey(), locations=self._placement.tracker.locations)
-        survey = replace(survey, spaces=self._space.spaces(survey.dead))
+        survey = replace(survey, spaces=self.space.spaces(survey.dead))
         survey = self.maintenance.apply(self.retained.apply(survey))
         return with_down_chains(self._context, survey, self._detector.is_unusable)
-
-    def space_of(self, id_: UnitId) -> DiskSpace | None:
-        """Return a unit's disk space; None if it is not known."""
-        return self._space.spaces().get(id_)
 
     @property
     def due_move(self) -> Move | None:

@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Iterable
 
 from corfu.cluster.goals import CopiesChange, Goal, GoalKind, GoalStatus
-from corfu.cluster.layout import Layout, Unit
+from corfu.cluster.layout import Unit
 from corfu.cluster.maintenance import detached_units
 from corfu.cluster.retirement import retired_units
 from corfu.health.summary import percent
@@ -18,8 +18,8 @@ from corfu.sequencer.state.machine import active_goals, apply, goal_record
 from corfu.sequencer.state.model import AddGoal, LowerCopies, ReplicaState
 from corfu.sequencer.state.replication_factor import copies_change, units_of_longer_chains
 from corfu.sequencer.units.planner import GoalPreview, UnitSurvey, rebuilds, run_ahead
-from corfu.sequencer.units.read_only import joining_units
-from corfu.text.display import counted, size_text
+from corfu.sequencer.units.read_only import joining_units, space_refusal
+from corfu.text.display import counted
 from corfu.types import GoalId, Offset, UnitId
 
 from .context import TermContext
@@ -54,7 +54,7 @@ class CopiesDriver(LayoutGoalDriver):
             refusal = _why_stuck(state, survey, end, change)
         elif adds_copies:
             refusal = _spares_refusal(state, survey, change)
-            refusal = refusal or _space_refusal(state, survey, end.active)
+            refusal = refusal or space_refusal(state, survey.spaces, end.active)
         if refusal is not None:
             return GoalPreview(refusal, ())
         archive_steps = _archive_steps(self._context.core.directory, change)
@@ -156,25 +156,6 @@ def _spares_refusal(state: ReplicaState, survey: UnitSurvey, change: CopiesChang
         f"formed from {counted(usable, 'usable unit')}: start "
         f"{counted(needed - usable, 'more spare')}"
     )
-
-
-def _space_refusal(state: ReplicaState, survey: UnitSurvey, end: Layout) -> str | None:
-    """Return which new unit has no room for the entries of its chain; None if all have."""
-    members = {unit.id for unit in end.units if state.listed(unit)}
-    for chain in end.chains_from(state.trim_mark):
-        spaces = {id_: space for id_ in chain if (space := survey.spaces.get(id_)) is not None}
-        # A unit may also store entries of a chain that it has left, so the smallest is the closest.
-        size = min((spaces[id_].used for id_ in spaces.keys() & members), default=0)
-        for id_ in sorted(spaces.keys() - members):
-            space = spaces[id_]
-            # `size` includes a reserve of one file, and retained entries are not copied again.
-            room = space.capacity if id_ in survey.returned else space.free + space.file_bytes
-            if room < size:
-                return (
-                    f"unit {id_} has room for {size_text(room)}, but its chain stores "
-                    f"{size_text(size)}: add space, or exclude it with corfu unit drain {id_}"
-                )
-    return None
 
 
 def _why_stuck(

@@ -10,6 +10,7 @@ from corfu.cluster.capacity import (
     GROWTH_COUNTER,
     JOURNAL_ROOM_COUNTER,
     JOURNAL_USED_COUNTER,
+    REBUILD_SPACE_COUNTER,
     ROOM_COUNTER,
     DiskSpace,
     SpaceLevel,
@@ -21,11 +22,15 @@ from corfu.messages import INTERNAL_STREAMS
 from corfu.sequencer.handlers.capacity import FullChain
 from corfu.sequencer.state.retirement import newest_chains
 from corfu.sequencer.units.growth import GrowthEstimator
+from corfu.sequencer.units.planner import RebuildTask, rebuilds
+from corfu.sequencer.units.read_only import missing_space
 from corfu.sequencer.units.tracker import known_units
+from corfu.text.display import size_text
 from corfu.types import UnitId
 
 from .context import TermContext
 from .placement import LocationTracker, server_counters
+from .retirement import lacks_room
 
 _IDLE_S = 2.0
 _REFRESH_SHARE = 0.02
@@ -52,6 +57,8 @@ class SpaceMonitor:
         """The units that are low on space or full."""
         self._free_at_sample: dict[UnitId, int] = {}
         self._growth = GrowthEstimator()
+        self._missing: dict[UnitId, int] = {}
+        """The space that units lack to finish their rebuilds."""
 
     def spaces(self, dead: frozenset[UnitId] = frozenset()) -> dict[UnitId, DiskSpace | None]:
         """Return the space of each unit, omitting the dead ones that have not reported any."""
@@ -65,6 +72,27 @@ class SpaceMonitor:
             return None
         return disk_space(counters, reply.probed.free_bytes)
 
+    def delays(self, task: RebuildTask) -> bool:
+        """Return True if a rebuild would take space that appends need (rule `rebuild-must-fit`)."""
+        spaces = self.spaces()
+        if task.moved_from:
+            return lacks_room(spaces.get(task.unit.id))
+        is_open = any(task.unit.id in c for c in self._context.state.active.open_segment.chains)
+        return is_open and missing_space(spaces, task.unit.id, task.sources) > 0
+
+    def _check_rebuilds(self, spaces: dict[UnitId, DiskSpace]) -> None:
+        context, state = self._context, self._context.state
+        missing = {
+            task.unit.id: size
+            for task in rebuilds(state, context.core.capacity.targets(state))
+            if task.reached < task.end and not task.moved_from
+            if (size := missing_space(spaces, task.unit.id, task.sources))
+        }
+        for id_ in sorted(missing.keys() - self._missing.keys()):
+            text = size_text(missing[id_])
+            context.log(f"WARNING: unit {id_} needs {text} more free disk to be rebuilt")
+        self._missing = missing
+
     async def run(self) -> None:
         """Take samples until cancelled, more often once a disk is half full."""
         context = self._context
@@ -72,6 +100,7 @@ class SpaceMonitor:
             while True:
                 known = {id_: space for id_, space in self.spaces().items() if space is not None}
                 self._check_levels(known)
+                self._check_rebuilds(known)
                 await self._estimate(known)
                 outdated = filter(self._is_outdated, known_units(context.state))
                 await asyncio.gather(*map(self._refresh, outdated))
@@ -105,6 +134,7 @@ class SpaceMonitor:
         counts = {ROOM_COUNTER: sum(min(spaces[id_].room for id_ in chain) for chain in chains)}
         if (growth := self._growth.bytes_per_hour) is not None:
             counts[GROWTH_COUNTER] = growth
+        counts |= {f"{REBUILD_SPACE_COUNTER}{id_}": size for id_, size in self._missing.items()}
         context.core.capacity.counts = counts
 
     async def _sample_growth(self, free_bytes: dict[UnitId, int]) -> None:

@@ -68,7 +68,7 @@ from .reconfiguration import Reconfigurator, install
 from .repair import DoubtResolver
 from .retained import RetainedTracker
 from .retention import RetentionManager
-from .retirement import lacks_room, retirement_step
+from .retirement import retirement_step
 from .slow_disks import SlowDiskMonitor
 from .space_monitor import SpaceMonitor
 from .transfer import LeadershipTransfer
@@ -204,7 +204,7 @@ class EpochRunner:
             self._is_handing_over()
             or self._reconfigurator.retained.refresh()
             or self._reconfigurator.return_grace.delays(task)
-            or (bool(task.moved_from) and lacks_room(self._reconfigurator.space_of(task.unit.id)))
+            or self._reconfigurator.space.delays(task)
         )
 
     def _start(self, coroutine: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:

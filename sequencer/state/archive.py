@@ -128,7 +128,7 @@ class ConfigureArchive(DirectoryCommand, frozen=True):
             return "somebody else has just changed the archive's settings: see corfu archive show"
         if old is not None and old.store != new.store:
             where = old.store or "the archivers' folders"
-            return f"the archive is in {where}, and its store cannot be changed"
+            return f"the archive is in {where}, and this request cannot change its store"
         pointer = cell_of(directory, POINTER_CELL)
         return OLD_GATEWAYS if pointer is not None and is_old_pointer(pointer) else None
 

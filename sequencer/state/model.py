@@ -47,6 +47,7 @@ from .archive import (
     ReplaceManifest,
     RequestRun,
 )
+from .archive_move import FinishArchiveMove, StartArchiveMove
 from .archive_placement import AcceptCopies, ReplacePlacement
 from .credentials import ChangeKeys
 from .deleted_streams import PurgeStreams, RenameDeleted
@@ -609,6 +610,8 @@ KINDS: dict[int, type[Command]] = {
     104: CloseLiveChains,
     105: AcceptCopies,
     106: ForgetServers,
+    107: StartArchiveMove,
+    108: FinishArchiveMove,
     120: RenameDeleted,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}

@@ -60,7 +60,7 @@ from .detached import held_chains, returning_spares, substitutes, with_returned
 from .last_copies import lost_runs, with_last_copies
 from .lineages import open_chain_indexes
 from .moves import moved_stripes, restriped_chains
-from .read_only import Spaces, chains_to_open, joining_units, size_rank, space_levels
+from .read_only import Spaces, chains_to_open, joining_units, size_rank, space_levels, space_refusal
 from .retained import final_ranges
 from .retained import joined as joined_ranges
 from .retired import removed_units, retired_positions, with_retired_units
@@ -819,6 +819,9 @@ def preview_goal(
     record = goal_record(end, goal.id)
     if record is None or record.status is not GoalStatus.DONE:
         return GoalPreview(_why_stuck(state, survey, end, goal), steps)
+    is_replacement = goal.kind in (GoalKind.DRAIN_UNIT, GoalKind.REPLACE_UNIT)
+    if is_replacement and (refusal := space_refusal(state, survey.spaces, end.active)):
+        return GoalPreview(refusal, ())
     lost = tuple(lost_runs(state, end.active)) if goal.kind is GoalKind.ABANDON_CHAIN else ()
     absent = _absent_copies(state, survey, goal, lost)
     return GoalPreview(None, (*steps, *absent, *_final_steps(state, goal)), lost)

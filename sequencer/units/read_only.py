@@ -12,12 +12,14 @@ from collections.abc import Iterable, Mapping, Sequence, Set
 
 from corfu.cluster.capacity import SEGMENTS_MAX, DiskSpace, SpaceLevel
 from corfu.cluster.goals import GoalKind
+from corfu.cluster.layout import Layout
 from corfu.cluster.maintenance import detached_units
 from corfu.cluster.placement import Chain
 from corfu.sequencer.state.goal_rules import active_goals
 from corfu.sequencer.state.model import ReplicaState
 from corfu.sequencer.state.retirement import writable_chain_count
-from corfu.types import UnitId
+from corfu.text.display import size_text
+from corfu.types import Offset, UnitId
 
 from .lineages import open_chain_indexes
 
@@ -99,6 +101,29 @@ def chains_to_open(
         # The open chains stay: they tell clients that the disks are full, and serve the gateways.
         return tuple(filter(outside.isdisjoint, chosen)) or chosen
     return chosen
+
+
+def missing_space(spaces: Spaces, unit: UnitId, sources: Iterable[UnitId]) -> int:
+    """Return how much space a unit lacks for a rebuild from `sources`; 0 if that is not known."""
+    own = spaces.get(unit)
+    others = _known(spaces, (id_ for id_ in sources if id_ != unit))
+    return 0 if own is None else own.missing_for_rebuild(others)
+
+
+def space_refusal(state: ReplicaState, spaces: Spaces, end: Layout) -> str | None:
+    """Return which unit has no room for a chain that it joins in `end` (`rebuild-must-fit`)."""
+    for segment in state.active.segments:
+        if not segment.holds(start := max(segment.start, state.trim_mark)):
+            continue
+        for offset in map(Offset, range(start, start + len(segment.chains))):
+            sources = segment.chain_of(offset)
+            for id_ in sorted({*end.segment_of(start).chain_of(offset)} - {*sources}):
+                if missing := missing_space(spaces, id_, sources):
+                    return (
+                        f"unit {id_} needs {size_text(missing)} more free disk for the entries of "
+                        f"its chain: add space, or exclude it with corfu unit drain {id_}"
+                    )
+    return None
 
 
 def size_rank(spaces: Spaces, chain: Iterable[UnitId], spare: UnitId) -> tuple[bool, int]:

@@ -15,6 +15,7 @@ UNSTRESSED = (
     "first_offset=default",
     "copies_changes=default",
     "archiver_changes=default",
+    "archive_moves=default",
     "stream_changes=default",
     "conditional_writers=default",
     "full_chains=default",

@@ -31,6 +31,7 @@ from corfu.sequencer.state.archive import (
     config_of,
     store_progress,
 )
+from corfu.sequencer.state.archive_move import forget_move
 from corfu.sequencer.state.archive_placement import store_placement
 from corfu.sequencer.state.deleted_streams import purge_stream, released_name, rename_stream
 from corfu.sequencer.state.directory import (
@@ -305,6 +306,7 @@ def adapt_to_new_cluster(directory: Directory, end: Offset) -> None:
     limit_bounds(directory, end)
     restore_erasures(directory, end)
     pause_idle_archive(directory)
+    forget_move(directory)
     # Those ranges may reach above the end, where offsets are used again.
     directory.remove(Kind.CELL, EMPTY_RANGES_CELL.encode())
     for stream in list(all_guarded(directory)):

@@ -4,11 +4,19 @@ from __future__ import annotations
 
 import asyncio
 import os
+import shutil
 from contextlib import suppress
 from pathlib import Path
 
 from corfu.archiver.stores.s3 import open_s3
-from corfu.archiver.stores.store import ArchiveStore, BadFileError, FileFilter, StoreError, any_file
+from corfu.archiver.stores.store import (
+    ArchiveStore,
+    BadFileError,
+    FileFilter,
+    StoreError,
+    any_file,
+    require_room_for_copy,
+)
 from corfu.errors import UsageError
 from corfu.runtime.portability import sync_file, sync_folder
 
@@ -51,6 +59,8 @@ class SharedFolder:
             raise StoreError(f"cannot write {self._folder / name}: {error.strerror}") from error
 
     def _write(self, path: Path, data: bytes) -> None:
+        disk = shutil.disk_usage(self._folder)
+        require_room_for_copy(str(path), len(data), disk.free, disk.total)
         temporary = path.with_name(path.name + _TEMPORARY)
         try:
             with temporary.open("wb") as file:

@@ -45,6 +45,7 @@ from corfu.sequencer.state.archive import (
     progress_of,
     store_progress,
 )
+from corfu.sequencer.state.archive_move import finish_move
 from corfu.sequencer.state.archive_placement import ReplacePlacement, has_placement
 from corfu.sequencer.state.directory import (
     ARCHIVE_CONFIG,
@@ -172,6 +173,16 @@ class DirectoryUpdate:
                 "set it again with corfu retention set"
             )
 
+    def _adopt_store(self, archive: FoundArchive) -> None:
+        """Finish a move that the survivor has missed, if a newer manifest is in an object store."""
+        directory, store = self._directory, self._hints.store
+        config = config_of(directory)
+        assert config is not None
+        is_moved = store and not config.store and len(archive.stores) == 1
+        if is_moved and directory.is_enabled(ClusterFeature.RELEASE_0_6):
+            finish_move(directory, store, ())
+            self.notes.append(f"the archive has moved from the archivers' folders to {store}")
+
     def _add_archive(self, archive: FoundArchive, skipped: int) -> None:
         directory, manifest, trim_mark = self._directory, archive.manifest, self._log.start
         if not directory.has_archive:
@@ -206,6 +217,7 @@ class DirectoryUpdate:
             store_progress(
                 directory, ArchiveProgress(manifest.number, archive.file, run, run.number)
             )
+            self._adopt_store(archive)
         revision = directory.number(Kind.ARCHIVE, STREAMS_REVISION)
         directory.put_number(Kind.ARCHIVE, STREAMS_REVISION, revision + skipped)
         config = config_of(directory)

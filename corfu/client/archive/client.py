@@ -83,6 +83,15 @@ NO_ARCHIVER = "no archiver is running: start one with `corfu archive start`"
 _Result = TypeVar("_Result", bound=ArchiveResult)
 
 
+def archivers_problem(archivers: Sequence[ArchiverInfo]) -> str:
+    """Return why none of these archivers can work; "" if one can.
+
+    The leader replaces a worker that has a problem, so one healthy archiver is enough.
+    """
+    problems = [f"the archiver at {e.address} reports: {e.problem}" for e in archivers]
+    return next(iter(problems), NO_ARCHIVER) if all(e.problem for e in archivers) else ""
+
+
 class ArchiveClient:
     """Sends requests about the archive. Every call may raise UnavailableError and UsageError.
 

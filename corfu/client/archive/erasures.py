@@ -6,7 +6,7 @@ import asyncio
 from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 
-from corfu.client.archive.client import NO_ARCHIVER, ArchiveClient
+from corfu.client.archive.client import NO_ARCHIVER, ArchiveClient, archivers_problem
 from corfu.errors import ConflictError, UnavailableError, UsageError
 from corfu.formats.archive_results import ArchiveProblem, Completed
 from corfu.messages import (
@@ -75,7 +75,9 @@ class ErasureClient:
         run = await archive.request_run(self._deadline(), purges=True, stream=stream)
         with _unfinished("the purge is stored, but files may still hold deleted records"):
             while (await archive.status(self._deadline())).finished_run < run.number:
-                await self._pause("rewriting the archive's files", self._archive_problem())
+                await self._pause(
+                    "rewriting the archive's files", archivers_problem(self._archive.archivers)
+                )
         keys = {each.key for each in (await archive.erasures(self._deadline())).pending}
         await self._wait_until_erased(lambda e: e.key in keys and stream in (None, e.key.stream))
         await self.purge()
@@ -121,12 +123,6 @@ class ErasureClient:
         self._waiter.on_wait(activity, problem)
         await self._cluster.endpoint.sleep(_POLL_S)
 
-    def _archive_problem(self) -> str:
-        """Return why no archiver can work; "" if one can."""
-        archivers = self._archive.archivers
-        problems = [f"the archiver at {e.address} reports: {e.problem}" for e in archivers]
-        return next(iter(problems), NO_ARCHIVER) if all(e.problem for e in archivers) else ""
-
     async def _wait_until_erased(self, is_own: Callable[[Erasure], bool]) -> None:
         with _unfinished("the erasure is stored, and the archivers will finish it"):
             while own := [
@@ -139,7 +135,10 @@ class ErasureClient:
                         "reason. Restart them with the missing --dictionary or library, or trim "
                         "the entry's streams beyond it, and then erase the key again"
                     )
-                await self._pause("removing the records from the archive", self._archive_problem())
+                await self._pause(
+                    "removing the records from the archive",
+                    archivers_problem(self._archive.archivers),
+                )
 
     async def _purge_units(self, wiped: Collection[str]) -> None:
         # The parts of large appends and the copies of transactions follow the erased offsets.
@@ -157,7 +156,7 @@ class ErasureClient:
             if is_waiting and trim_mark >= evicted:
                 # A file is removed once its later entries are evicted too.
                 evicted = await self._tail()
-            problem = "; ".join(problems) or self._archive_problem()
+            problem = "; ".join(problems) or archivers_problem(self._archive.archivers)
             await self._pause("replacing the units' journal files", problem)
 
     async def _leader_status(self) -> StatusIs:
@@ -226,12 +225,14 @@ def _absent_archivers(
     config, live = reply.status.config, {each.id for each in reply.archivers}
     if not live:
         yield NO_ARCHIVER
-    elif (placement := reply.members.placement) is not None:
-        down = [each.address for each in placement.members if each.id not in live]
+    elif (placement := reply.members.placement) is not None or config.store:
+        # With a store, the departed archivers have not emptied their folders since a move.
+        down = [e.address for e in placement.members if e.id not in live] if placement else []
+        running = {each.address for each in reply.archivers} if config.store else set()
         for address in (*down, *departed):
-            if str(address) not in wiped:
+            if str(address) not in wiped and address not in running:
                 yield f"the archiver at {address} is down: {_WIPE}"
-    elif not config.store:
+    else:
         named = {each for each in wiped if not each.isdigit()}
         if len(named | {str(each.address) for each in reply.archivers}) < config.copies:
             yield f"one of the {config.copies} archivers is down: {_WIPE}"

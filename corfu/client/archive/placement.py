@@ -13,10 +13,12 @@ from msgspec.structs import replace
 
 from corfu.client.archive.client import NO_ARCHIVER
 from corfu.client.log_client import LogClient
+from corfu.cluster.capacity import missing_for_copy
 from corfu.errors import UnavailableError, UsageError
 from corfu.messages import ARCHIVE_IS_OFF, ArchiveIs, ArchivePlacement
 from corfu.messages.overloads import SetArchivePlacement
 from corfu.refusals import ArchiveOffError
+from corfu.text.display import size_text
 from corfu.types import Address
 
 _POLL_S = 0.25
@@ -66,6 +68,23 @@ def move_progress(reply: ArchiveIs, manifest_min: int = 0) -> MoveProgress:
     return MoveProgress(left, is_known, next(iter(problems), "" if live else NO_ARCHIVER))
 
 
+def require_room(reply: ArchiveIs, new: ArchivePlacement) -> None:
+    """Raise UsageError if an archiver's share under a new placement does not fit on its disk."""
+    old, live = reply.members.placement, {each.id: each for each in reply.archivers}
+    if old is None or not old.active or not new.active:
+        return
+    stored = [live[each.id].stored_bytes for each in old.active if each.id in live]
+    growth = new.owner_count / len(new.active) / (old.owner_count / len(old.active))
+    share = round(growth * sum(stored) / max(1, len(stored)))
+    for info in (live[each.id] for each in new.active if each.id in live):
+        size, free = share - info.stored_bytes, info.free_bytes
+        if growth > 1 and size > 0 and (missing := missing_for_copy(size, free, free + share)):
+            raise UsageError(
+                f"the archiver at {info.address} needs about {size_text(missing)} more free disk "
+                "for its share of the files: make space there, or first start another archiver"
+            )
+
+
 async def wait_until_placed(
     log: LogClient, timeout_s: float, on_progress: OnProgress | None = None
 ) -> ArchivePlacement:
@@ -99,6 +118,8 @@ async def start_placement(log: LogClient, timeout_s: float, copies: int | None =
 
     def change(reply: ArchiveIs, least: int) -> tuple[ArchivePlacement, int]:
         old = reply.members.placement
+        if old is not None and copies:
+            require_room(reply, replace(old, copies=max(copies, reply.members.chain_copies)))
         return old or ArchivePlacement(), copies or (1 if old is None else least)
 
     await log.archive.status(log.endpoint.now() + timeout_s)
@@ -132,6 +153,8 @@ def with_retired(
             f"each file would have only {new.owner_count} of its {old.copies} copies: start "
             "another archiver first, or accept that with --force"
         )
+    if not force:
+        require_room(reply, new)
     return new
 
 

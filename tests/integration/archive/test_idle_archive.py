@@ -36,7 +36,8 @@ def check_deletion(cluster, folder):
             run("stream drop a --dry-run")
             run("retention set --stream a --compact --dry-run")
             assert json.loads(run("archive show -o json"))["idle"]
-            assert sum(each.stat().st_size for each in folder.glob("corfu-archive/*")) < 1 << 20
+            files = (each for each in folder.glob("corfu-archive/*") if each.name != "reserve")
+            assert sum(each.stat().st_size for each in files) < 1 << 20
             run("stream drop a --yes")
             assert not run("read")
             assert json.loads(run("archive show -o json"))["hot_s"] == 300

@@ -32,7 +32,7 @@ async def test_wrong_store_or_too_few_archivers_leave_the_archive_off(scenario):
         await change(store="s3://wrong")
     assert not await log.archive.is_on()
     assert await change(hot=HotLimits(60, 0)) == ArchiveConfig(1, "", 60, 0, 2)
-    with pytest.raises(CommandError, match="cannot be changed"):
+    with pytest.raises(CommandError, match="stays in the archivers' folders"):
         await change(store="s3://other")
 
     await log.archive.configure(ArchiveConfig(2, "", 60, 0, 2, True), scenario.deadline())

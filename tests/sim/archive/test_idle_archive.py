@@ -8,13 +8,12 @@ from msgspec.structs import replace
 from corfu.client.archive.stream_policies import set_gateway_policy
 from corfu.client.directory.keys import KeyAdmin
 from corfu.cluster.trim_holds import TOPICS_CELL
-from corfu.errors import AccessError, AppendError, UnknownStreamError, UsageError
+from corfu.errors import AccessError, UnknownStreamError, UsageError
 from corfu.keys import Role, parse_key
 from corfu.messages import DEFAULT_ARCHIVE, Cell, PolicyOwner, StreamPolicy
 from corfu.refusals import RetentionSetError
 from corfu.sequencer.leader.archive_activation import SETUP_S
 from corfu.sequencer.settings import SequencerSettings
-from corfu.storage_units import process as unit_process
 from corfu.tools.backup.restore import Restorer
 from corfu.tools.lab.sim.machine.object_store import STORE_URL, SimObjectStore
 from corfu.types import Address
@@ -159,33 +158,6 @@ async def test_log_that_does_not_fit_on_a_disk_of_its_own_is_not_archived(scenar
     with pytest.raises(UsageError, match="the log is larger"):
         await log.stream("s").retain(time=1)
     assert await log.archive.is_idle()
-
-
-@pytest.mark.more
-@pytest.mark.rule("appends-leave-space")
-@archive_test(unit_journal_bytes=128 << 10, **IDLE)
-async def test_drop_frees_a_full_disk_that_a_unit_shares_with_the_archiver(scenario, monkeypatch):
-    monkeypatch.setattr(unit_process, "KEPT_FREE_BYTES", 600_000)
-    unit, archiver = scenario.units[0], scenario.archivers[0]
-    for disk in (unit.disk, archiver.disk):
-        disk._unused_bytes = lambda: 5_000_000 - unit.disk.used_bytes - archiver.disk.used_bytes
-        disk.total_bytes = lambda: 5_000_000
-    unit.kill()
-    unit.start()
-    move_to_host_of_unit(scenario)
-    log = await started(scenario)
-
-    async def append(stream, count):
-        for _ in range(count):
-            await log.stream(stream).append(scenario.entropy(20_000), timeout=10)
-
-    await append("orders", 60)
-    with pytest.raises(AppendError, match="full"):
-        await append("clicks", 250)
-    await log.stream("clicks").delete()
-    await asyncio.sleep(20)
-    await append("orders", 60)
-    assert len([each async for each in log.scan(streams=["orders"])]) == 120
 
 
 @pytest.mark.more

@@ -6,7 +6,7 @@ import pytest
 
 from corfu.cluster.goals import GoalKind, GoalStatus
 from corfu.cluster.retirement import MOVE
-from corfu.sequencer.leader import term
+from corfu.sequencer.leader import space_monitor
 from corfu.sequencer.settings import SequencerSettings
 from corfu.tools.cli.clients.goal_client import new_goal, newest_status, set_goal, watch
 from corfu.tools.cli.clients.retirement_text import retired_chains
@@ -189,7 +189,7 @@ async def test_move_is_refused_or_waits_while_space_is_missing(world):
 
 @scenario(chains=2, units_per_chain=2, spares=0)
 async def test_change_of_the_copies_does_not_wait_for_a_move(world, monkeypatch):
-    monkeypatch.setattr(term, "lacks_room", lambda _: True)
+    monkeypatch.setattr(space_monitor, "lacks_room", lambda _: True)
     assert (await request(world, 1, move=True)).accepted
     fewer = new_goal(GoalKind.SET_COPIES, parameters=(1, 1))
     await complete(world, await set_goal(world.operator, fewer, 10))

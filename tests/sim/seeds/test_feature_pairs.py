@@ -28,11 +28,13 @@ FEATURES = {
     "changed copies": lambda of: of.copies_changes,
     "changed replicas": lambda of: of.replica_counts,
     "changed archivers": lambda of: of.archiver_changes,
+    "moved archive": lambda of: of.archive_moves,
 }
 
 NEVER_MEET = {
     ("archive in folders", "archive in a store"): "an archive has one store",
     ("archive in a store", "changed archivers"): "only the files in folders are placed",
+    ("archive in a store", "moved archive"): "an archive moves only from folders",
     ("disasters", "changed archivers"): "a disaster ends the client of that operator",
     ("disasters", "unit goals"): "that operator's abandonments need the layouts that were lost",
     ("restored folders", "chain outages"): "the restored unit may then be the only one left",

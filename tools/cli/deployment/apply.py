@@ -184,6 +184,11 @@ def _notes(plan: ClusterPlan, applier: Applier) -> Iterator[str]:
     if plan.hosts_with("archiver") and applier.status.archive is None and needs_command:
         store = f" --store {plan.archive_store}" if plan.archive_store else ""
         yield f"to turn on the archive, which cannot be undone, run corfu archive on{store}"
+    if plan.archive_store and applier.status.archive and not applier.status.archive.store:
+        yield (
+            "the archive is still in the archivers' folders: give the archivers credentials for "
+            f"S3, and run corfu archive on --store {plan.archive_store}"
+        )
     if not plan.hosts_with("gateway") and any(each.role == "gateway" for each in servers):
         yield "without a Kafka gateway or an archiver, trims wait for corfu gateway release"
 

@@ -94,9 +94,9 @@ def check_archive(plan: ClusterPlan, servers: Sequence[Server], status: ClusterS
         return
     if not (count := sum(not each.is_leaving for each in archivers)):
         raise UsageError("the archive cannot be turned off: keep archiver = true on a machine")
-    if (plan.archive_store or "").rstrip("/") != (store := status.archive.store or "").rstrip("/"):
-        where = store or "the archivers' folders"
-        raise UsageError(f"archive_store cannot be changed: the archive is in {where}")
+    store = status.archive.store
+    if store and store.rstrip("/") != (plan.archive_store or "").rstrip("/"):
+        raise UsageError(f'the archive is in {store}: set archive_store = "{store}"')
     if status.archive.paused and count != status.archive.copies_wanted:
         raise UsageError(
             "the number of archivers cannot be changed while a restore has paused retention: "

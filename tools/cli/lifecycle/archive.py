@@ -5,7 +5,9 @@ from __future__ import annotations
 import json
 
 import click
+from msgspec.structs import replace
 
+from corfu.client.archive.move import wait_until_moved
 from corfu.client.directory.client import checked_name
 from corfu.client.log_client import LogClient
 from corfu.keys import Role
@@ -19,6 +21,7 @@ from corfu.tools.cli.common.common_options import (
     yes_option,
 )
 from corfu.tools.cli.common.options import require_role, warn
+from corfu.tools.cli.common.progress import progress_line
 from corfu.tools.cli.common.prompts import confirm_or_fail
 from corfu.tools.cli.common.tables import counted
 from corfu.tools.cli.completion import complete_stream
@@ -81,7 +84,8 @@ for _command in (start, show, adopt, abandon, rebuild, rebalance, retire):
 Examples:
   corfu archive on --dry-run                  check the archivers, and change nothing
   corfu archive on --hot 1h,4G
-  corfu archive on --store s3://bucket/shop
+  corfu archive on --store s3://bucket/shop   also moves an archive that is on
+  corfu archive on --store folders            cancel an unfinished move
   corfu archive on --hot 10m --copies 2       change an archive that is on
   corfu archive on --when-needed --store s3://bucket/shop
 
@@ -92,8 +96,12 @@ those topics keep their records until you run `corfu archive adopt`.
 Start the archivers before you turn the archive on. All servers and gateways must support it. Each
 archiver first writes, reads and deletes a file in the store. Nothing changes if that fails.
 
-The archive cannot be turned off, and its store cannot be changed. If it is already on, an omitted
-option keeps its value, and retention and compaction resume if a restore has paused them.
+The archive cannot be turned off. If it is already on, an omitted option keeps its value, and
+retention and compaction resume if a restore has paused them.
+
+An archive can move from the folders to S3, once, while the cluster serves. The command waits for
+that. If no archiver can work for --timeout seconds, it exits with status 4. After that, or after
+Ctrl-C, the archivers continue the move: repeat the command to wait again.
 """
 )
 @archive_options()
@@ -129,10 +137,16 @@ def on(
     if opts.must_confirm and (plan.old is None or plan.old.is_paused):
         question = "Turn the archive on?" if plan.old is None else "Resume them?"
         confirm_or_fail(question, "the archive is unchanged")
+    if opts.must_confirm and plan.new_move not in ("", plan.old_move):
+        confirm_or_fail(f"Move the archive to {plan.new_move}?", "the archive is unchanged")
     if not opts.dry_run:
         opts.run(lambda log: apply_plan(log, plan, opts.timeout))
     if copies and not opts.dry_run:
         opts.run(lambda log: log.archive.choose_copies(copies, request_deadline(log)))
+    if plan.new_move:
+        if not opts.dry_run:
+            _wait_for_move(plan.new_move, opts)
+        plan = plan._replace(new=replace(plan.new, store=plan.new_move))
     if opts.as_json:
         was_on = plan.old is not None and plan.old.revision > 0
         report = {"dry_run": opts.dry_run, "was_on": was_on, **config_json(plan.new)}
@@ -147,13 +161,28 @@ def on(
     click.echo(f"the storage units {keep} {hot_text(plan.new)}")
 
 
+def _wait_for_move(store: str, opts: CommonOptions) -> None:
+    try:
+        with progress_line() as show:
+            down = opts.run(lambda log: wait_until_moved(log, store, opts.timeout, show))
+    except KeyboardInterrupt:
+        click.echo("the move continues: repeat this command to wait for it", err=True)
+        raise
+    for address in down:
+        warn(f"the archiver at {address} is down: it deletes its files when it starts again")
+
+
 def _warnings(plan: ArchivePlan) -> list[str]:
     warnings, running = [], len(plan.archivers)
     if plan.old is None:
         warnings.append(_WARNING)
     elif plan.old.is_paused:
         warnings.append("retention and compaction are paused, and delete records once they resume")
-    if plan.new.copies == 1 and running <= 1 and not plan.new.store:
+    if plan.old_move not in ("", plan.new_move):
+        warnings.append(f"the files that were copied to {plan.old_move} stay there: delete them")
+    if plan.new_move not in ("", plan.old_move):
+        warnings.append("once the archive has moved, it cannot leave that store")
+    if plan.new.copies == 1 and running <= 1 and not (plan.new.store or plan.new_move):
         warnings.append("with one archiver, its folder has the only copy of the older entries")
     if running < plan.new.copies:
         warnings.append(f"only {running} of {plan.new.copies} archivers are running")

@@ -101,7 +101,11 @@ after Ctrl-C, the files still move: run the command again before you stop the ar
 """
 )
 @click.argument("archivers", metavar="HOST:PORT...", nargs=-1, required=True)
-@click.option("--force", is_flag=True, help="Accept that fewer archivers than copies remain.")
+@click.option(
+    "--force",
+    is_flag=True,
+    help="Accept that fewer archivers than copies remain, or that they lack space.",
+)
 @click.option("--undo", is_flag=True, help="Cancel the retirement.")
 @click.option("--no-wait", is_flag=True, help="Return once the request is stored.")
 @click.option("--dry-run", is_flag=True, help="Run the checks, and change nothing.")

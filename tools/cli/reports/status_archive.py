@@ -13,6 +13,7 @@ from corfu.formats.archived_entry import Row, decode_rows
 from corfu.health.summary import Health, lost_texts
 from corfu.messages import (
     EVERY_START,
+    MOVING_COUNTER,
     REQUIRED_COPIES_COUNTER,
     UNKNOWN_STREAM,
     ArchiveIs,
@@ -23,9 +24,11 @@ from corfu.messages import (
     CellsAre,
     FindGuarded,
     GetArchive,
+    GetArchiveMove,
     GetArchiveUsage,
     GetCells,
     GuardedAre,
+    Message,
     ReadArchive,
 )
 from corfu.messages.overloads import GetArchiveMembers
@@ -186,7 +189,9 @@ async def read_archive(client: AdminClient, health: Health, counts: Counts) -> A
     if not replicas:
         return None
     asked = leader if leader is not None and leader in replicas else replicas[0]
-    request = GetArchiveMembers(client.new_request(), confirmed=False).to_wire()
+    request: Message = GetArchiveMembers(client.new_request(), confirmed=False).to_wire()
+    if counts[asked].get(MOVING_COUNTER):
+        request = GetArchiveMove(request.request, confirmed=False)
     reply = await client.ask(asked, request, SERVER_TIMEOUT_S)
     if not isinstance(reply, ArchiveIs) or reply.status is None:
         return None
@@ -393,7 +398,9 @@ def _lost_texts(health: Health, archive: ArchiveReport) -> tuple[str, ...]:
 
 
 def placement_remarks(archive: ArchiveReport) -> Iterator[str]:
-    """Yield a remark if the archive has fewer copies than the chains, and that is accepted."""
+    """Yield a remark for a move, and one if fewer copies than the chains have are accepted."""
+    if store := escape_name(archive.members.moves_to):
+        yield f"the archive is moving to {store}: follow that with corfu archive on --store {store}"
     promised, count = archive.members.chain_copies, archive.folder_copies
     if count is not None and archive.required_copies <= count < promised:
         yield (
@@ -516,6 +523,7 @@ def archive_json(
     status = archive.status
     return {
         "store": status.config.store or None,
+        "moves_to": archive.members.moves_to or None,
         "paused": status.config.is_paused,
         "archived_until": status.archived,
         "evicted_until": status.trim_mark,

@@ -442,6 +442,9 @@ class Options:
     object_store: bool = False
     """Whether the archive is in an object store, instead of the archivers' folders."""
 
+    archive_moves: bool = False
+    """Whether an archive in folders moves to an object store during the faults."""
+
     hot_s: int = 0
     idle_archive: bool = False
     """Replaces that setting of `sequencer`. The archive is then activated during the faults."""

@@ -27,6 +27,7 @@ from corfu.tools.cli.gateways.gateway import require_extra
 from corfu.tools.cli.gateways.gateway_pulsar import require_pulsar_extra
 from corfu.tools.cli.local.processes import interrupts_deferred, pool_initializer
 from corfu.tools.lab.sim.archive.archiver_changes import with_some_archiver_changes
+from corfu.tools.lab.sim.archive.move import with_some_archive_moves
 from corfu.tools.lab.sim.clients.indexes import with_some_keyed_reads
 
 from .draw import (
@@ -126,14 +127,15 @@ class SeedChoices:
         options = with_some_keyed_reads(self._drawn_workloads(seed), seed)
         options = with_cancellations_and_bursts(options, seed)
         options = with_some_high_offsets(with_some_partial_failures(options, seed), seed)
-        options = with_some_archiver_changes(options, seed)
+        options = with_some_archive_moves(with_some_archiver_changes(options, seed), seed)
         if self.mixed or not self.features:
             options = with_some_resizing(options, seed)
         if self.features_of(seed) - {"archive"} == {"conditions"}:
             # These checks take most of a short run's time, and use no shared stream.
             options = replace(options, burst_calls=0, cancelled_writes=False, lasting_kinds=())
         limits = draw_limits(options, seed)
-        if options.object_store and any("STATES_PER_MESSAGE_MAX" in each for each in limits):
+        has_store = options.object_store or options.archive_moves
+        if has_store and any("STATES_PER_MESSAGE_MAX" in each for each in limits):
             # A pass of compaction then covers few streams, so a purge rewrites each file often.
             options = replace(options, settle_s=2 * options.settle_s)
         return replace(options, limits=limits, audits_copies=True)

@@ -16,6 +16,7 @@ from corfu.errors import UnavailableError, UsageError
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
 from corfu.tools.lab.sim.fault.client_processes import open_log, repeat_on_error
 from corfu.tools.lab.sim.machine.disk import SimDisk
+from corfu.tools.lab.sim.machine.object_store import STORE_URL
 from corfu.tools.lab.sim.machine.randomness import generator
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import Host, World
@@ -102,7 +103,10 @@ class ArchiverOperator:
         if len(world.archiver_hosts) < _HOSTS_MAX:
             self._number += 1
             settings = structs.replace(world.options.archiver, zone=self._rng.choice("abc"))
-            world.archiver_hosts.append(host := archiver_host(world, self._number, settings, {}))
+            stores = {} if (store := self._files.object_store) is None else {STORE_URL: store}
+            world.archiver_hosts.append(
+                host := archiver_host(world, self._number, settings, stores)
+            )
             world.count("archivers added")
             host.start()
 

@@ -192,6 +192,7 @@ class ArchiveAuditor:
             self._audit_activation(directory)
         if (config := config_of(directory)) is None or not states:
             return
+        self._files.store = self._files.object_store if config.store else None
         self._files.on_placement(placement_of(directory))
         self._copies_min = min(config.copies, states[0].active.min_replicas)
         if (revision := directory.number(Kind.ARCHIVE, STREAMS_REVISION)) != self._revision:

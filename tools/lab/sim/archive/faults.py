@@ -222,7 +222,7 @@ class ArchiveFaults(Faults):
 
     async def store_errors(self, rng: random.Random) -> None:
         """Fail some requests to the object store. Failed writes may take effect later."""
-        if (store := self._files.store) is not None:
+        if (store := self._files.object_store) is not None:
             store.error_share = rng.choice((0.05, 0.2, 0.5))
             try:
                 await asyncio.sleep(rng.uniform(0.5, 4))
@@ -231,7 +231,7 @@ class ArchiveFaults(Faults):
 
     async def store_outage(self, rng: random.Random) -> None:
         """Fail all requests to the object store."""
-        if (store := self._files.store) is not None:
+        if (store := self._files.object_store) is not None:
             await self._busy_host(rng)
             store.outages += 1
             try:

@@ -66,7 +66,8 @@ class ArchiveFiles:
     """Finds and decodes files, without a request to any server.
 
     Attributes:
-        store: The object store, or None if the archive is in folders.
+        object_store: The run's object store, if it has one.
+        store: That store while the archive is in it, and otherwise None.
         hidden: The content of the files that a fault has removed everywhere for a while.
         ever_hidden: The names of all files that were ever hidden.
         placement: The current placement.
@@ -77,7 +78,8 @@ class ArchiveFiles:
     def __init__(self, world: World, store: SimObjectStore | None) -> None:
         self._world = world
         self._codec = EntryCodec(Compression())
-        self.store = store
+        self.object_store = store
+        self.store = None if world.options.archive_moves else store
         self.hidden: dict[str, bytes] = {}
         self.ever_hidden: set[str] = set()
         self.placement = FilePlacement()
@@ -130,11 +132,11 @@ class ArchiveFiles:
         return holders[0].disk.read(file.name, 0, file.size) if holders else None
 
     def names_by_place(self) -> dict[str, set[str]]:
-        """Return the names of the archive's files in the store, or on each archiver's disk."""
+        """Return the names of the archive's files in the store, and on each archiver's disk."""
         world = self._world
         places = {host.name: host.disk.names() for host in world.archiver_hosts}
         if self.store is not None:
-            places = {"the store": list(self.store.objects)}
+            places["the store"] = list(self.store.objects)
         return {
             place: {
                 name

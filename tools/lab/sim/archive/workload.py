@@ -31,6 +31,7 @@ from .clients import STREAMS, GroupReader, Reader, Writer, resume_position
 from .faults import ArchiveFaults
 from .files import ArchiveFiles
 from .model import ArchiveModel, Written
+from .move import move_archive
 
 if TYPE_CHECKING:
     from corfu.tools.lab.sim.fault.base import FaultFunction
@@ -70,7 +71,7 @@ class SimulatedArchive:
     def __init__(self, world: World) -> None:
         self._world = world
         options = world.options
-        store = self.object_store = SimObjectStore(world) if options.object_store else None
+        store = SimObjectStore(world) if options.object_store or options.archive_moves else None
         stores = {} if store is None else {STORE_URL: store}
         world.archiver_hosts += [
             archiver_host(world, number + 1, options.archiver, stores)
@@ -87,6 +88,11 @@ class SimulatedArchive:
         self._topic: ArchivedTopic | None = None
         self._writing: list[asyncio.Task[None]] = []
         self._reading: list[asyncio.Task[None]] = []
+
+    @property
+    def object_store(self) -> SimObjectStore | None:
+        """The object store, while the archive is in it."""
+        return self._files.store
 
     def kinds(self) -> dict[str, FaultFunction]:
         """Return the fault functions by name."""
@@ -117,8 +123,13 @@ class SimulatedArchive:
             self._topic = ArchivedTopic(world, gateways, self.auditor)
             await self._topic.begin()
         writing = [self._admin.run(), *(writer.run() for writer in self._writers)]
+        changes = None
         if world.options.archiver_changes and self.object_store is None:
-            writing.append(ArchiverOperator(world, self._files, self.auditor).run())
+            changes = ArchiverOperator(world, self._files, self.auditor).run()
+        if world.options.archive_moves:
+            writing.append(move_archive(world, self._files, changes))
+        elif changes is not None:
+            writing.append(changes)
         self._writing = [start_task(world, each, "archive writer") for each in writing]
         reading: list[Coroutine[object, object, None]] = [
             self._watch_copies(),
@@ -247,7 +258,8 @@ class SimulatedArchive:
         listed |= {key_index_name(name) for name in listed if name.endswith(DATA)}
         listed |= {starts_name(name) for name in listed if name.endswith(MANIFEST)}
         for place, names in files.names_by_place().items():
-            if extra := sorted(names - listed):
+            is_used = files.store is None or place == "the store"
+            if extra := sorted(names - listed if is_used else names):
                 return f"garbage: {place} still has {extra[:3]} at manifest {self.auditor.number}"
         for file in self.auditor.files if files.store is None else ():
             owners = [e.name for e in self._world.archiver_hosts if files.owns(e, file.name)]

@@ -8,7 +8,7 @@ from dataclasses import replace
 from corfu.tools.lab.sim.checks.recovery import wait_for_redundancy
 from corfu.tools.lab.sim.machine.randomness import generator
 from corfu.tools.lab.sim.options import Options
-from corfu.tools.lab.sim.world import World
+from corfu.tools.lab.sim.world import Host, World
 
 FULL_CHAIN_SHARE = 0.4
 """Fraction of the eligible seeds, which have several chains, in which disks fill up."""
@@ -48,6 +48,13 @@ class FullChains:
         """Wait until all chains are repaired, also a read-only one, and then give that room."""
         if self._task is not None:
             await self._task
+            for host in self._world.units:
+                # The rebuild of a full unit that takes appends waits for space.
+                host.disk.reports_full &= not self._takes_appends(host)
             await wait_for_redundancy(self._world)
             for host in self._world.units:
                 host.disk.reports_full = False
+
+    def _takes_appends(self, host: Host) -> bool:
+        id_, states = self._world.units.index(host) + 1, self._world.states()
+        return any(id_ in chain for each in states for chain in each.active.open_segment.chains)

@@ -25,6 +25,7 @@ from corfu.tools.lab.sim.checks.recovery import newest_state
 from corfu.tools.lab.sim.fault.base import restart_if_running
 from corfu.tools.lab.sim.fault.machine_faults import is_redundant, is_serving
 from corfu.tools.lab.sim.machine.disk_worker import SimDiskWorker
+from corfu.tools.lab.sim.machine.object_store import STORE_URL
 from corfu.tools.lab.sim.machine.randomness import generator
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import Host, World
@@ -125,7 +126,8 @@ class Disasters:
         lost_chains: The offsets whose loss a recovery has announced.
     """
 
-    def __init__(self, world: World, object_store: ArchiveStore | None) -> None:
+    def __init__(self, world: World, object_store: Callable[[], ArchiveStore | None]) -> None:
+        """`object_store` returns the store that the archive is in, if any."""
         self.lost_chains: list[LostChain] = []
         self._world = world
         self._object_store = object_store
@@ -183,15 +185,14 @@ class Disasters:
         for host in world.archiver_hosts:
             host.kill()
         archives = list(map(operator.folder_of, world.archiver_hosts))
-        if self._object_store is not None:
-            archives = [self._object_store]
+        hints = DirectoryHints(is_trimmed=True)
+        if (store := self._object_store()) is not None:
+            archives, hints = [store], DirectoryHints(is_trimmed=True, store=STORE_URL)
         # A lease must have ended before its slots get a new owner, as after any real disaster.
         await asyncio.sleep(world.options.member_dead_s if self._has_services else 0)
 
         async def recover() -> ReplicaPlan:
-            recovery = operator.replica_recovery(
-                survivor, archives, DirectoryHints(is_trimmed=True)
-            )
+            recovery = operator.replica_recovery(survivor, archives, hints)
             plan = await recovery.plan()
             return await recovery.carry_out(plan, survivor.disk, plan.view.missing)
 

@@ -161,9 +161,11 @@ def test_archiver_stops_only_when_its_successor_has_every_file(start):
     site = start(three(d="archiver = true"))
     site.cluster.archive = {"store": None, "paused": False, "copies_wanted": 1}
     assert "cannot be turned off" in refusal(site, three())
-    assert "archive_store" in refusal(
+    site.cluster.archive["store"] = "s3://old/a"
+    assert 'archive_store = "s3://old/a"' in refusal(
         site, three("archive_store = 's3://new/a'", d="archiver = true")
     )
+    site.cluster.archive["store"] = None
     site.apply(three(e="archiver = true", f="archiver = true"))
     assert site.cluster.commands == ["archive on --copies 2 --yes"]
     assert "archiver-1" not in site.cluster.running

@@ -1,0 +1,135 @@
+"""Copies the archive from the archivers' folders to an object store, and commits the move.
+
+The archive works as usual meanwhile, so the files are copied in passes. Only the last pass keeps
+this worker from committing. A file's key index is stored after the file has been read back, which
+tells the next worker that the copy is verified.
+"""
+
+from __future__ import annotations
+
+import io
+import math
+from collections.abc import Callable
+
+from corfu.archiver.copies.copies import Copies
+from corfu.archiver.copies.key_indexer import stored_index
+from corfu.archiver.copies.peers import CHUNK_BYTES
+from corfu.archiver.files.follower import StateFollower
+from corfu.archiver.files.key_index_file import build_key_index
+from corfu.archiver.files.manifest import DataFile, check_digest, is_placeholder, key_index_name
+from corfu.archiver.files.view import ArchiveView
+from corfu.archiver.stores.store import BadFileError, FileError
+from corfu.errors import ConflictError
+from corfu.formats.compression import EntryCodec
+
+from .publisher import OutdatedError, Publisher
+
+_LAST_PASS_FILES = 4
+"""A pass with at most this many files is the last. So is one that has not halved the work."""
+
+_CLEANUP_S = 10.0
+"""Replaced files are deleted from the store this often, because a purge waits for that."""
+
+
+class ArchiveMover:
+    """One move, for as long as this archiver is the worker.
+
+    Attributes:
+        bytes_left: The size of the files that the current pass has yet to copy.
+    """
+
+    def __init__(
+        self,
+        target: Copies,
+        source: Copies,
+        follower: StateFollower,
+        publisher: Publisher,
+        codec: EntryCodec,
+        now: Callable[[], float],
+    ) -> None:
+        assert target.is_shared
+        assert not source.is_shared
+        self._target, self._source = target, source
+        self._follower = follower
+        self._publisher = publisher
+        self._codec = codec
+        self._now = now
+        self._previous_bytes = math.inf
+        self.bytes_left = 0
+
+    async def run_pass(self, url: str) -> bool:
+        """Copy the files that the store at `url` lacks. Return True if the move is committed.
+
+        May raise ConflictError, StoreError and UnavailableError.
+        """
+        await self._target.list_files()
+        view = await self._follower.current()
+        await self._target.delete_garbage(view)
+        lacking = self._lacking(view)
+        size = sum(file.stored.size for file in lacking)
+        previous_bytes, self._previous_bytes = self._previous_bytes, math.inf
+        if len(lacking) <= _LAST_PASS_FILES or 2 * size > previous_bytes:
+            try:
+                await self._publisher.publish_move(url, self._target, self._copy_rest)
+            except OutdatedError as error:
+                # Unlike an outdated step, a refusal can last, so the operator must see it.
+                raise ConflictError(str(error)) from error
+            return True
+        await self._copy_all(lacking)
+        self._previous_bytes = size
+        return False
+
+    def _lacking(self, view: ArchiveView) -> list[DataFile]:
+        stored = self._target.local
+        return [
+            file
+            for file in view.manifest.files
+            if not is_placeholder(file.stored)
+            and not (stored.has(file.stored) and key_index_name(file.name) in stored.sizes)
+        ]
+
+    async def _copy_rest(self, view: ArchiveView) -> None:
+        await self._copy_all(self._lacking(view))
+        if self._lacking(view):
+            raise OutdatedError("another worker has replaced a file")
+        pages = {page: await self._source.read_whole(page) for page in view.manifest.files.pages()}
+        await self._target.put_pages(pages, frees_space=False)
+
+    async def _copy_all(self, files: list[DataFile]) -> None:
+        """Copy the files that are still listed. One that cannot be read does not stop the rest."""
+        failures: list[FileError] = []
+        cleaned_at = self._now()
+        self.bytes_left = sum(file.stored.size for file in files)
+        for file in files:
+            try:
+                if self._source.local.listed(file.name):
+                    await self._copy(file)
+                self.bytes_left -= file.stored.size
+            except FileError as error:
+                failures.append(error)
+            if self._now() - cleaned_at >= _CLEANUP_S:
+                await self._target.delete_garbage(await self._follower.current())
+                cleaned_at = self._now()
+        if failures:
+            await self._follower.current()
+        for failure in failures:
+            if self._source.local.listed(failure.name):
+                raise failure
+
+    async def _copy(self, file: DataFile) -> None:
+        data = await self._read(file)
+        await self._target.store_new(file.stored, data, 1, frees_space=False)
+        index = await build_key_index(file, data, self._codec)
+        await self._target.put(stored_index(file, index), index, frees_space=False)
+
+    async def _read(self, file: DataFile) -> bytes:
+        buffer, size = io.BytesIO(), file.stored.size
+        try:
+            for at in range(0, size, CHUNK_BYTES):
+                length = min(CHUNK_BYTES, size - at)
+                buffer.write(await self._source.reader.get(file.name, at, length))
+            check_digest(file.stored, data := buffer.getvalue())
+        except BadFileError as error:
+            self._source.on_damage(error)
+            raise
+        return data

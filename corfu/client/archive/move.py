@@ -1,0 +1,92 @@
+"""An admin's move of the archive to an object store, and the wait for it.
+
+Every call may raise UnavailableError and UsageError. A stored move is carried out even if the
+caller stops waiting, and repeating a call is harmless.
+"""
+
+from __future__ import annotations
+
+from collections.abc import Callable
+
+from corfu.client.archive.client import archivers_problem
+from corfu.client.log_client import LogClient
+from corfu.errors import UnavailableError, UsageError
+from corfu.messages import (
+    MOVE_BYTES_COUNTER,
+    ArchiveIs,
+    ArchiverInfo,
+    CountsAre,
+    GetArchiveMove,
+    GetCounts,
+    MoveArchive,
+)
+from corfu.ports import ask_or_none
+from corfu.text.display import size_text
+from corfu.types import Address
+
+_POLL_S = 0.25
+_COUNTS_S = 1.0
+_PATIENCE_S_MIN = 10.0
+"""A new leader has heard from every archiver well within this time."""
+
+
+async def report_move(log: LogClient, deadline: float) -> ArchiveIs:
+    """Like `ArchiveClient.report_members`, with the move if the cluster can have one."""
+    if not await log.archive.required_copies(deadline):
+        return await log.archive.report_members(deadline)
+    return await _report(log, deadline)
+
+
+async def _report(log: LogClient, deadline: float) -> ArchiveIs:
+    message = GetArchiveMove(log.endpoint.new_request(), confirmed=True)
+    return await log.archive.expect_report(message, deadline, "get the archive's state")
+
+
+async def set_move(log: LogClient, store: str, deadline: float) -> None:
+    """Start the move to `store`, in place of any other. With "", cancel the move."""
+    if not await log.archive.required_copies(deadline):
+        raise UsageError("the archive can move only after `corfu sequencer upgrade`")
+    revision = (await log.archive.status(deadline)).config.revision + 1
+    message = MoveArchive(log.endpoint.new_request(), revision, store)
+    await log.archive.expect_report(message, deadline, "move the archive")
+
+
+async def wait_until_moved(
+    log: LogClient, store: str, timeout_s: float, on_progress: Callable[[str], None]
+) -> list[Address]:
+    """Wait until the archive is in `store`, and the running archivers have emptied their folders.
+
+    Return the other archivers that still have files. There is no time limit while the move makes
+    progress, or no archiver reports a problem.
+    """
+    now = log.endpoint.now
+    progress, moved_at = "", now()
+    while True:
+        reply = await _report(log, now() + timeout_s)
+        if [each.store for each in reply.members.move] != [store]:
+            raise UsageError(f"somebody has cancelled the move to {store}: see corfu archive show")
+        if reply.members.moves_to:
+            busy = reply.archivers
+            text = await _copy_progress(log, busy[0]) if busy else progress
+        else:
+            departed = (await log.archive.erasures(now() + timeout_s)).departed_archivers
+            busy = tuple(each for each in reply.archivers if each.address in departed)
+            if reply.archivers and not busy:
+                return list(departed)
+            files = sum(each.surplus_files for each in reply.members.reports)
+            text = f"deleting the files in the archivers' folders: {files:,} left"
+        problem = archivers_problem(busy)
+        if text != progress or not problem:
+            progress, moved_at = text, now()
+        elif now() - moved_at > max(timeout_s, _PATIENCE_S_MIN):
+            raise UnavailableError(f"the move is stored, but is not finished: {problem}", "unknown")
+        on_progress(progress)
+        await log.endpoint.sleep(_POLL_S)
+
+
+async def _copy_progress(log: LogClient, worker: ArchiverInfo) -> str:
+    request = GetCounts(log.endpoint.new_request())
+    reply = await ask_or_none(log.endpoint, worker.address, request, _COUNTS_S)
+    counts = reply.counts if isinstance(reply, CountsAre) else ()
+    left = sum(each.value for each in counts if each.name == MOVE_BYTES_COUNTER)
+    return f"copying the archive: {size_text(left)} left" if left else "copying the archive"

@@ -1,0 +1,228 @@
+"""An active archive moves from the archivers' folders to an object store."""
+
+import asyncio
+
+import pytest
+from msgspec.structs import replace
+
+from corfu.archiver.stores.store import StoreError
+from corfu.client.archive.move import report_move, set_move, wait_until_moved
+from corfu.client.archive.placement import start_placement
+from corfu.errors import UnavailableError, UsageError
+from corfu.messages import ArchiverHeartbeat, CommitArchiveMove, CommitManifest, ManifestCommit
+from corfu.tools.cli.common.failure import CommandError
+from corfu.tools.cli.lifecycle.archive_settings import ArchiveChange, apply_plan, plan_change
+from tests.sim.archive.cluster import fill, whole
+from tests.sim.archive_store import URL, bucket_test, data_of
+
+SECRET = b"a value that is erased during the move"
+
+
+async def in_folders(scenario, files=7):
+    log = await scenario.archive_on()
+    await start_placement(log, 30, copies=len(scenario.archivers))
+    for number in range(files):
+        await scenario.archived(log, "s", b"%d" % number)
+    return log
+
+
+async def change_store(log, store):
+    await apply_plan(log, await plan_change(log, ArchiveChange(store=store), 30), 30)
+
+
+async def moved(log):
+    return await wait_until_moved(log, URL, 30, lambda _: None)
+
+
+def folder_files(scenario):
+    prefix = scenario.cluster.hex()
+    return [n for host in scenario.archivers for n in host.disk.names() if n.startswith(prefix)]
+
+
+def slow_puts(bucket, seconds):
+    """Delay each upload. Return the list of the uploaded data files."""
+    put, uploads = bucket.put, []
+
+    async def slow_put(name, data, **options):
+        await asyncio.sleep(seconds)
+        uploads.extend([name] * name.endswith(".data"))
+        await put(name, data, **options)
+
+    bucket.put = slow_put
+    return uploads
+
+
+@bucket_test(archivers=3, archiver={"file_bytes": 3000})
+async def test_archive_moves_while_clients_append_and_read(scenario):
+    log = await scenario.archive_on()
+    await fill(log)
+    await scenario.run_archive(log)
+    before, texts = await whole(log), set()
+    slow_puts(scenario.bucket, 0.2)
+    await change_store(log, URL)
+    waiting = asyncio.create_task(wait_until_moved(log, URL, 30, texts.add))
+    while not waiting.done():
+        await log.append(b"." * 1000)
+        assert (await whole(log))[: len(before)] == before
+        await asyncio.sleep(2)
+    assert await waiting == []
+    assert any(text.endswith("B left") for text in texts)
+    assert folder_files(scenario) == []
+    everything = await whole(log)
+    await scenario.run_archive(log)
+    await scenario.restart_archivers()
+    assert await whole(log) == everything
+    with pytest.raises(CommandError, match="cannot be changed"):
+        await change_store(log, "")
+
+
+@pytest.mark.more
+@bucket_test(archivers=2)
+async def test_empty_archive_without_a_placement_moves_once_all_archivers_run(scenario):
+    log = await scenario.archive_on()
+    scenario.archivers[1].kill()
+    await asyncio.sleep(6)
+    await change_store(log, URL)
+    with pytest.raises(UnavailableError, match="only 1 of 2 archivers run"):
+        await moved(log)
+    scenario.archivers[1].start()
+    await moved(log)
+    await scenario.archived(log, "s", b"first")
+    assert await data_of(log, "s") == [b"first"]
+    assert scenario.bucket.with_bytes(b"first")
+
+
+@pytest.mark.more
+@bucket_test(archivers=2, replicas=3, archiver={"merge_files": 100})
+async def test_move_resumes_after_a_failover_without_uploading_again(scenario):
+    log = await in_folders(scenario)
+    uploads = slow_puts(scenario.bucket, 1)
+    await change_store(log, URL)
+    await asyncio.sleep(9.5)
+    assert 0 < len(uploads) < 7
+    worker = next(host for host in scenario.archivers if host.process.archive.is_worker)
+    for host in (worker, *scenario.leaders()):
+        host.kill()
+    await change_store(log, URL)
+    assert await moved(log) == [worker.address]
+    assert len(set(uploads)) == 7
+    assert len(uploads) <= 8
+    assert len(await data_of(log, "s")) == 7
+    worker.start()
+    await asyncio.sleep(5)
+    assert await moved(log) == []
+    assert folder_files(scenario) == []
+
+
+@pytest.mark.more
+@pytest.mark.rule("move-keeps-a-copy")
+@bucket_test()
+async def test_store_that_damages_files_never_gets_the_archive(scenario):
+    log, bucket = await in_folders(scenario, 2), scenario.bucket
+    files, put = scenario.data_files(), bucket.put
+    bucket.put = lambda name, data, **_: put(name, data[::-1] if name in files else data)
+    await change_store(log, URL)
+    with pytest.raises(UnavailableError, match=r"not finished.*fails its digest"):
+        await moved(log)
+    assert scenario.data_files() == files
+    await change_store(log, "")
+    await asyncio.sleep(3)
+    reply = await report_move(log, scenario.deadline())
+    assert (reply.status.config.store, reply.members.move) == ("", ())
+    assert not reply.archivers[0].problem
+    assert await data_of(log, "s") == [b"0", b"1"]
+
+
+@pytest.mark.more
+@pytest.mark.rule("move-keeps-a-copy")
+@bucket_test(archivers=2)
+async def test_folder_restores_a_file_that_the_store_has_lost_since(scenario):
+    log = await in_folders(scenario, 2)
+    scenario.archivers[1].kill()
+    await set_move(log, URL, scenario.deadline())
+    await moved(log)
+    scenario.bucket.remove(".data")
+    scenario.archivers[1].start()
+    await asyncio.sleep(5)
+    assert folder_files(scenario) == []
+    await scenario.restart_archivers()
+    assert await data_of(log, "s") == [b"0", b"1"]
+
+
+@pytest.mark.more
+@bucket_test()
+async def test_unusable_store_changes_nothing(scenario):
+    log = await in_folders(scenario, 1)
+    before = await report_move(log, scenario.deadline())
+
+    async def refuse(*_, **__):
+        raise StoreError("access denied")
+
+    scenario.bucket.put = refuse
+    with pytest.raises(CommandError, match=r"stays in the archivers' folders.*access denied"):
+        await change_store(log, URL)
+    after = await report_move(log, scenario.deadline())
+    assert (after.status.config, after.members.move) == (before.status.config, ())
+
+
+@pytest.mark.more
+@pytest.mark.rule("move-is-a-commit")
+@bucket_test()
+async def test_commits_of_a_former_worker_and_a_cancelled_move_are_refused(scenario):
+    log = await in_folders(scenario, 1)
+    scenario.archivers[0].kill()
+    await set_move(log, URL, scenario.deadline())
+    status = await log.archive.status(scenario.deadline())
+
+    async def commit(kind, number, file, *store):
+        message = kind(log.endpoint.new_request(), ManifestCommit(number, file, 0), *store)
+        await log.archive.expect_report(message, scenario.deadline(), "commit")
+
+    with pytest.raises(UsageError, match="current manifest is number"):
+        await commit(CommitArchiveMove, status.number, status.manifest, URL)
+    with pytest.raises(UsageError, match="no longer moving"):
+        await commit(CommitArchiveMove, status.number + 1, status.manifest, "s3://earlier")
+    scenario.archivers[0].start()
+    await moved(log)
+    with pytest.raises(UsageError, match="current manifest is number"):
+        await commit(CommitManifest, status.number + 1, status.manifest)
+
+
+@pytest.mark.more
+@bucket_test()
+async def test_archiver_of_the_previous_release_takes_no_part_in_a_move(scenario):
+    log = await in_folders(scenario, 1)
+    old = replace(log.archive.archivers[0], id=bytes(16), version="0.1.1.dev20261231142953")
+
+    async def heartbeat():
+        message = ArchiverHeartbeat(log.endpoint.new_request(), old, False)
+        await log.archive.expect_report(message, scenario.deadline(), "heartbeat")
+
+    await heartbeat()
+    with pytest.raises(UsageError, match="first upgrade these archivers"):
+        await set_move(log, URL, scenario.deadline())
+    await asyncio.sleep(6)
+    await set_move(log, URL, scenario.deadline())
+    with pytest.raises(UsageError, match="upgrade this archiver"):
+        await heartbeat()
+
+
+@pytest.mark.more
+@bucket_test(archivers=2, archiver={"merge_files": 100})
+async def test_purge_covers_the_store_during_a_move_and_the_folders_after_it(scenario):
+    log, bucket = await in_folders(scenario, 0), scenario.bucket
+    await log.stream("s").append(SECRET, key="k")
+    for number in range(12):
+        await scenario.archived(log, "s", b"%d" % number)
+    slow_puts(bucket, 3)
+    await set_move(log, URL, scenario.deadline())
+    await asyncio.sleep(8)
+    assert bucket.with_bytes(SECRET)
+    await log.stream("s").erase_key("k", purge=True, timeout=60)
+    assert (await report_move(log, scenario.deadline())).members.moves_to == URL
+    assert not bucket.with_bytes(SECRET)
+
+    next(host for host in scenario.archivers if not host.process.archive.is_worker).kill()
+    await moved(log)
+    with pytest.raises(UnavailableError, match="is down"):
+        await log.stream("s").erase_key("other", purge=True, timeout=30)

@@ -1,0 +1,109 @@
+"""Seeds in which the disks of a default cluster fill, and its operator follows the runbook."""
+
+import asyncio
+import random
+from contextlib import suppress
+
+import pytest
+
+from corfu.errors import AppendError, UnavailableError
+from corfu.types import Position
+from tests.sim.shared_disks import DISK_BYTES, SharedDisks
+from tests.size import sized
+
+pytestmark = [pytest.mark.more, pytest.mark.rule("space-in-order")]
+
+RECORD_BYTES = 40_000
+FAST_S = 0.001
+
+
+class Incident:
+    def __init__(self, world, log):
+        self.world, self.log = world, log
+        self.rng = random.Random(world.seed)
+        self.orders = {}
+        self.order_share = self.rng.choice((0.05, 0.15, 0.3))
+
+    async def append(self, stream, wait_s):
+        data = self.rng.randbytes(RECORD_BYTES)
+        position = await self.log.stream(stream).append(data, timeout=wait_s)
+        if stream == "orders":
+            self.orders[position] = data
+
+    async def append_mixed(self, size):
+        for _ in range(size // RECORD_BYTES):
+            await self.append("orders" if self.rng.random() < self.order_share else "clicks", 5)
+
+    async def fill(self):
+        """Fill the disks with the log, with other files, or with both."""
+        rng, machines = self.rng, self.world.shared
+        for _ in range(rng.choice((0, 12))):
+            await self.append("orders", 5)
+        if rng.random() < 0.3:
+            await self.log.archive.activate(self.world.deadline())
+        with suppress(AppendError):
+            await self.append_mixed(DISK_BYTES * rng.choice((55, 100)) // 100)
+        await asyncio.sleep(rng.uniform(0, 2))
+        for machine in rng.sample(machines, rng.choice((0, 1, 3))):
+            machine.fill()
+        with pytest.raises(AppendError, match="full"):
+            await self.append_mixed(DISK_BYTES)
+
+    async def restart_some(self):
+        rng, machines = self.rng, self.world.shared
+        if rng.random() < 0.5:
+            await asyncio.gather(*(machine.restart(rng) for machine in machines))
+        else:
+            machine = rng.choice(machines)
+            await machine.restart(rng, rng.sample(machine.hosts, rng.randint(1, 3)))
+        await asyncio.sleep(rng.uniform(0, 3))
+
+    async def check_orders(self):
+        # An append that has failed may stay partly written until there is space.
+        end = max(self.orders, default=Position(0, 0)).offset + 1
+        scan = self.log.stream("orders").scan(end=end, timeout=120)
+        found = {record.position: record.data async for record in scan}
+        assert found.items() >= self.orders.items()
+
+    async def free_space(self):
+        """Run the runbook's command, and repeat it while the cluster does not answer."""
+        clicks, drops = self.log.stream("clicks"), self.rng.random() < 0.5
+        while True:
+            with suppress(UnavailableError):
+                await (clicks.delete(timeout=30) if drops else clicks.retain(size=1, timeout=30))
+                return
+
+    async def appends_resume(self):
+        appended = 0
+        while appended < 10:
+            try:
+                await self.append("orders", 20)
+                appended += 1
+            except AppendError:
+                await asyncio.sleep(2)
+
+
+async def run_incident(world):
+    incident = Incident(world, await world.log())
+    rng = incident.rng
+    await asyncio.sleep(2)
+    await incident.fill()
+    for _ in range(rng.randint(0, 4)):
+        await incident.restart_some()
+    async with asyncio.timeout(1200):
+        if rng.random() < 0.3:
+            world.set_sync_time(rng.choice((0.4, 2.0)))
+            world.loop.call_later(rng.uniform(20, 70), world.set_sync_time, FAST_S)
+            await incident.restart_some()
+        await incident.check_orders()
+        await incident.free_space()
+        for _ in range(rng.randint(0, 2)):
+            await incident.restart_some()
+        await incident.appends_resume()
+        await incident.check_orders()
+    world.check()
+
+
+@pytest.mark.parametrize("seed", range(sized(2, 10, 300)))
+def test_operator_gets_appends_back_and_keeps_the_other_stream(seed):
+    SharedDisks(seed).play(run_incident)
