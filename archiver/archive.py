@@ -142,7 +142,7 @@ class Archive:
         self.handover = FileHandover(copies, log.endpoint.now, problems.warn)
         self._is_compared = False
         self._list_at: float | None = None
-        follower.load_manifest = copies.load_manifest
+        follower.load_manifest = copies.follow_manifest
         follower.on_change = self._on_change
         self._on_change()
 
@@ -457,7 +457,7 @@ class Archive:
         async def step() -> float:
             self.mover = self.mover or ArchiveMover(
                 self._target(url), self.copies, self._follower, self.publisher, self._codec,
-                self._log.endpoint.now,
+                self._log.endpoint.now, self._settings.file_bytes,
             )  # fmt: skip
             # After the commit, the process replaces this object.
             return _LISTING_S_MIN if await self.mover.run_pass(url) else 0.0

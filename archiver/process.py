@@ -19,7 +19,13 @@ from corfu.archiver.files.view import ArchiveView
 from corfu.archiver.stores.identity import ArchiverIdentity
 from corfu.archiver.stores.problems import Problems
 from corfu.archiver.stores.settings import REQUEST_TIMEOUT_S, ArchiverSettings
-from corfu.archiver.stores.store import ArchiveStore, FolderStore, StoreError, check_store
+from corfu.archiver.stores.store import (
+    RESERVE_NAME,
+    ArchiveStore,
+    FolderStore,
+    StoreError,
+    check_store,
+)
 from corfu.archiver.worker.checkpointer import Checkpointer
 from corfu.client.log_client import LogClient
 from corfu.core.effects import Effect, Notify
@@ -342,11 +348,19 @@ class ArchiverProcess:
         self._spawn_work(archive.index_keys())
         self._spawn_work(archive.scrub())
         self._spawn_work(archive.tasks.expire_tasks())
+        if url and self._folder.reserved_bytes:
+            self._spawn(self._delete_reserve())
         prefix = self.identity.cluster.hex()
         if url and (count := sum(name.startswith(prefix) for name in self._disk.names())):
             archive.old_folder = OldFolder(self._folder, count, copies, self._follower)
             self._spawn_work(archive.empty_folder(archive.old_folder))
         return archive
+
+    async def _delete_reserve(self) -> None:
+        try:
+            await self._folder.delete(RESERVE_NAME)
+        except StoreError as error:
+            self._problems.warn(str(error))
 
     def _open_copies(self, url: str) -> Copies:
         return Copies(

@@ -54,6 +54,8 @@ class ManifestRebuildHandler:
         data, self._file, self._received = bytes(self._received), None, bytearray()
         check_digest(file, data)
         status = await self._log.archive.status(request_deadline(self._log))
+        if status.config.store != self._follower.store:
+            raise StoreError("it is changing to the archive's new store: try again")
         if file != status.manifest and not query.replaces and digest_in(file.name) != file.digest:
             raise StoreError(f"{file.name} is no data file with this content, nor the manifest")
         try:

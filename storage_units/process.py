@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import errno
 import random
 from collections.abc import Callable, Coroutine, Sequence
 from contextlib import suppress
@@ -106,6 +107,8 @@ def format_unit(
 
 _ADDRESS_TRIAL_S = 3.0
 """A unit that receives no probes advertises each candidate address for this long, in turn."""
+
+_SPACE_RETRY_S = 2.0
 
 _HEADROOM_FILES = 32
 """A unit cannot fill this many journal files between two checks of the free space."""
@@ -469,8 +472,8 @@ class UnitProcess:
         core.free_bytes = max(0, free_bytes - kept_from_appends(core.disk_bytes))
         is_short = core.free_bytes < self._settings.journal_file_bytes
         spares = core.store.journal.spare_pool
-        # A purge is a deletion, and needs new files.
-        spares.is_paused = is_short and not spares.replaces_recycled
+        # Deletions need new files for a purge, and to close the offsets that they wait for.
+        spares.is_paused = is_short and not (spares.replaces_recycled or spares.is_needed)
 
     async def _run_housekeeping(self) -> None:
         core, settings = self.core, self._settings
@@ -604,11 +607,19 @@ class UnitProcess:
         boot_id = identity.boot_id if identity.sync is SyncMode.ALWAYS else self._boot_id
         renewed = identity.with_new_incarnation(self._new_incarnation(), bound)
         self._identity = replace(renewed, boot_id=boot_id)
-        error = await self._write(identity_operations(self._identity, self._version))
-        if error is not None:
-            raise error
+        await self._write_when_possible(identity_operations(self._identity, self._version))
         if self._on_new_incarnation is not None:
             self._on_new_incarnation()
+
+    async def _write_when_possible(self, operations: Sequence[DiskOperation]) -> None:
+        is_logged = False
+        while (error := await self._write(operations)) is not None:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise error
+            if not is_logged:
+                self._log("ALARM: this unit returns as a spare once its disk has free space")
+            is_logged = True
+            await asyncio.sleep(_SPACE_RETRY_S)
 
     async def _record_incarnation(self) -> None:
         """Record whether the incarnation that ends has kept all its writes."""

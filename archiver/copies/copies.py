@@ -29,7 +29,7 @@ from corfu.archiver.files.manifest_loader import PAGES_IN_FLIGHT_MAX, ManifestLo
 from corfu.archiver.files.placement import FilePlacement
 from corfu.archiver.files.starts_file import encode_starts, starts_name
 from corfu.archiver.files.view import ArchiveView
-from corfu.archiver.stores.store import ArchiveStore, BadFileError, StoreError
+from corfu.archiver.stores.store import ArchiveStore, BadFileError, DiskFullError, StoreError
 from corfu.archiver.stores.transfer_size import TransferSize
 from corfu.client.log_client import LogClient
 from corfu.messages import ArchiverInfo, StoredFile
@@ -96,6 +96,8 @@ class Copies:
         self.repaired = 0
         self._has_listed = False
         self._manifests = ManifestLoader()
+        self._unstored: set[StoredFile] = set()
+        """The parts of manifests that were loaded while the disk had no room for them."""
         self._staged: list[tuple[str, bytes]] = []
         """The new files that peers are copying from this archiver's memory."""
         self._busy: dict[str, asyncio.Event] = {}
@@ -170,7 +172,7 @@ class Copies:
         """Store pages and read them back. A peer copies them when it receives their manifest."""
 
         async def put(file: StoredFile) -> None:
-            async with self._locked(file.name):
+            async with self.locked(file.name):
                 await self._put(file.name, pages[file], frees_space=frees_space)
                 await self._read_back(file)
 
@@ -199,7 +201,27 @@ class Copies:
 
     async def load_manifest(self, file: StoredFile, source: Address | None = None) -> Manifest:
         """Return a manifest. Its files are copied if necessary, preferably from `source`."""
-        return await self._manifests.load(file, partial(self.read_whole, source=source))
+        manifest = await self._manifests.load(file, partial(self.read_whole, source=source))
+        if unstored := set(self._unstored):
+            for page in filter(unstored.__contains__, manifest.files.pages()):
+                await self.read_whole(page, source)
+            self._unstored -= unstored
+        return manifest
+
+    async def follow_manifest(self, file: StoredFile) -> Manifest:
+        """Like `load_manifest`, but also on a full disk, which needs it to delete its garbage."""
+
+        async def read(part: StoredFile) -> bytes:
+            try:
+                return await self.read_whole(part)
+            except DiskFullError:
+                for source in self.peers():
+                    if (data := await self._read_from(source, part)) is not None:
+                        self._unstored.add(part)
+                        return data
+                raise
+
+        return await self._manifests.load(file, read)
 
     async def read_whole(self, file: StoredFile, source: Address | None = None) -> bytes:
         """Return the root or a page of a manifest, which is copied from a peer if necessary."""
@@ -228,7 +250,8 @@ class Copies:
         return [e.address for e in self.remote.ranked(name) if self.placement.owns(e.id, name)]
 
     @asynccontextmanager
-    async def _locked(self, name: str) -> AsyncIterator[None]:
+    async def locked(self, name: str) -> AsyncIterator[None]:
+        """Exclude other work on a file, and list it as `in_transfer`."""
         while (busy := self._busy.get(name)) is not None:
             await busy.wait()
         self._busy[name] = asyncio.Event()
@@ -242,7 +265,7 @@ class Copies:
     ) -> None:
         """Copy a file from the first source that has it intact, unless it is here."""
         await self._known_sizes()
-        async with self._locked(file.name):
+        async with self.locked(file.name):
             if self.local.has(file):
                 return
             for source in sources:
@@ -309,7 +332,7 @@ class Copies:
                 await self._repair(file)
             try:
                 # The lock waits for a deletion that began under an earlier placement.
-                async with self._locked(file.name):
+                async with self.locked(file.name):
                     return await self._verify(file, is_paced=False)
             except BadFileError as error:
                 self.on_damage(error)
@@ -436,7 +459,7 @@ class Copies:
 
     async def delete_surplus(self, name: str, confirmed_in: FilePlacement) -> None:
         """Delete a data file that its owners have confirmed, unless the placement has changed."""
-        async with self._locked(name):
+        async with self.locked(name):
             if self.placement is confirmed_in:
                 await self.delete(key_index_name(name))
                 await self.delete(name)

@@ -4,8 +4,7 @@ from __future__ import annotations
 
 from corfu.archiver.files.follower import StateFollower
 from corfu.archiver.files.manifest import check_digest, number_in
-from corfu.archiver.stores.store import BadFileError, FolderStore
-from corfu.messages import StoredFile
+from corfu.archiver.stores.store import ArchiveStore, BadFileError
 
 from .copies import Copies
 
@@ -18,7 +17,7 @@ class OldFolder:
     """
 
     def __init__(
-        self, folder: FolderStore, files_left: int, copies: Copies, follower: StateFollower
+        self, folder: ArchiveStore, files_left: int, copies: Copies, follower: StateFollower
     ) -> None:
         assert copies.is_shared
         self._folder = folder
@@ -33,7 +32,7 @@ class OldFolder:
     async def empty(self) -> None:
         """Delete the files that the store has, or that no manifest can list again.
 
-        Rule `move-keeps-a-copy`. May raise StoreError and UnavailableError.
+        Rule `new-store-is-verified`. May raise StoreError and UnavailableError.
         """
         copies, names = self._copies, await self.names()
         self.files_left = len(names)
@@ -42,20 +41,22 @@ class OldFolder:
         await self._follower.current()
         moved_at = max((each.number for each in self._follower.members.move), default=0)
         await copies.list_files()
-        await self._folder.release_reserve()
+        failure = None
         for name in names:
             # Only a move makes it certain that the store has the same archive.
             if 0 < (number_in(name, copies.cluster) or 0) <= moved_at:
-                file = copies.local.listed(name)
-                if file is not None and not copies.local.has(file):
-                    await self._restore(file)
-                await self._folder.delete(name)
-                self.files_left -= 1
+                try:
+                    await self._delete(name)
+                except BadFileError as error:
+                    failure = error
+        if failure is not None:
+            raise failure
 
-    async def _restore(self, file: StoredFile) -> None:
-        """Copy a file that the store has lost since the move, unless it is damaged here."""
-        try:
-            check_digest(file, data := await self._folder.get(file.name, 0, file.size))
-        except BadFileError:
-            return
-        await self._copies.store_new(file, data, 1, frees_space=False)
+    async def _delete(self, name: str) -> None:
+        """Delete a file, after copying it again if the store has lost it since the move."""
+        copies = self._copies
+        if (file := copies.local.listed(name)) is not None and not copies.local.has(file):
+            check_digest(file, data := await self._folder.get(name, 0, file.size))
+            await copies.store_new(file, data, 1, frees_space=False)
+        await self._folder.delete(name)
+        self.files_left -= 1

@@ -120,7 +120,7 @@ class StateFollower:
             if reply.status is None or self.load_manifest is None:
                 raise UnavailableError(ARCHIVE_IS_OFF if reply.status is None else "it is starting")
             if self._has_left_store(reply):
-                # Rule `move-is-a-commit`.
+                # Rule `store-changes-by-commit`.
                 raise UnavailableError("it is changing to the archive's new store")
             try:
                 return await self._view_of(reply.status)

@@ -27,6 +27,10 @@ class StoreError(CorfuError):
     """A store has failed. A write or deletion may have taken effect, or may do so later."""
 
 
+class DiskFullError(StoreError):
+    """A folder has no room for a file."""
+
+
 class FileError(StoreError):
     """The file `name` cannot be read now. Other files may be readable."""
 
@@ -97,9 +101,10 @@ async def check_store(store: ArchiveStore, name: str) -> None:
 
 
 def require_room_for_copy(name: str, size: int, free_bytes: int, disk_bytes: int) -> None:
-    """Raise StoreError unless a disk has room for a background copy (rule `space-in-order`)."""
+    """Raise DiskFullError unless a disk has room for a background copy (`space-in-order`)."""
     if missing := missing_for_copy(size, free_bytes, disk_bytes):
-        raise StoreError(f"cannot copy {name}: the disk needs {size_text(missing)} more free space")
+        needed = size_text(missing)
+        raise DiskFullError(f"cannot copy {name}: the disk needs {needed} more free space")
 
 
 class FolderStore:
@@ -114,54 +119,57 @@ class FolderStore:
         self._disk = disk
         self._worker = worker
         self._reserve_bytes = min(reserve_bytes, disk.total_bytes() // 10)
-        names = disk.names()
-        self._reserved_bytes = disk.size(RESERVE_NAME) if RESERVE_NAME in names else 0
         self._reserving = asyncio.Lock()
-        for name in names:
+        for name in disk.names():
             if name.endswith(_TEMPORARY):
                 disk.remove(name)
         # A killed process may have renamed a file without making that durable.
         disk.sync_folder()
 
     @property
+    def reserved_bytes(self) -> int:
+        """The present size of the reserve."""
+        try:
+            return self._disk.size(RESERVE_NAME)
+        except FileNotFoundError:
+            return 0
+
+    @property
     def free_bytes(self) -> int:
         """The disk's free space, including the reserve."""
-        return self._disk.free_bytes() + self._reserved_bytes
-
-    def require_room_for_copy(self, name: str, size: int) -> None:
-        """Raise StoreError unless a file may be copied here in the background."""
-        require_room_for_copy(name, size, self._disk.free_bytes(), self._disk.total_bytes())
+        return self._disk.free_bytes() + self.reserved_bytes
 
     @property
     def needs_early_reserve(self) -> bool:
-        """Whether the reserve is missing and fits, on a disk that may fill before the next file."""
-        is_missing = self._reserve_bytes > 0 and not self._reserved_bytes
-        return is_missing and self._reserve_bytes <= self._disk.free_bytes() < _EARLY_RESERVE_BYTES
+        """Whether the reserve can grow, on a disk that may fill before the next file."""
+        return self._disk.free_bytes() < _EARLY_RESERVE_BYTES and self._can_reserve(0)
+
+    def _can_reserve(self, size: int) -> bool:
+        return self.reserved_bytes < self._reserve_bytes <= self.free_bytes - size
+
+    def require_room_for_copy(self, name: str, size: int) -> None:
+        """Raise DiskFullError unless a file may be copied here in the background."""
+        require_room_for_copy(name, size, self._disk.free_bytes(), self._disk.total_bytes())
 
     async def reserve(self, size: int = 0) -> None:
         """Allocate the reserve, if that and `size` more bytes fit. Otherwise it is tried later."""
-        wanted = self._reserve_bytes
-        if wanted and not self._reserved_bytes and self._disk.free_bytes() >= wanted + size:
-            async with self._reserving:
-                allocate = Allocate(RESERVE_NAME, wanted, written=False)
-                if not self._reserved_bytes and await self._run([allocate]) is None:
-                    self._reserved_bytes = wanted
-
-    async def release_reserve(self) -> None:
-        """Delete the reserve, if there is one."""
-        await self.delete(RESERVE_NAME)
-        self._reserved_bytes = 0
+        async with self._reserving:
+            if self._can_reserve(size):
+                await self._run([Allocate(RESERVE_NAME, self._reserve_bytes, written=False)])
 
     async def put(self, name: str, data: bytes, *, frees_space: bool = False) -> None:
         """See `ArchiveStore`."""
+        kept = 0 if frees_space else self._reserve_bytes // 3
         if not frees_space:
             await self.reserve(len(data))
-            if self.free_bytes < len(data) + self._reserve_bytes // 3:
-                raise StoreError(f"cannot write {name}: the disk is full")
+            if self.free_bytes < len(data) + kept:
+                raise DiskFullError(f"cannot write {name}: the disk is full")
         error = await self._write(name, data)
         if error is not None and error.errno == errno.ENOSPC and self._reserve_bytes:
             async with self._reserving:
-                await self.release_reserve()
+                if self.reserved_bytes > kept:
+                    shrink = Allocate(RESERVE_NAME, kept, written=False)
+                    await self._run([shrink if kept else Remove(RESERVE_NAME)])
                 error = await self._write(name, data)
         self._raise(error, f"write {name}")
 
@@ -218,6 +226,6 @@ class FolderStore:
     @staticmethod
     def _raise(error: OSError | None, doing: str) -> None:
         if error is not None and error.errno in (errno.ENOSPC, errno.EDQUOT):
-            raise StoreError(f"cannot {doing}: the disk is full") from error
+            raise DiskFullError(f"cannot {doing}: the disk is full") from error
         if error is not None:
             raise StoreError(f"cannot {doing}: {error.strerror or error}") from error

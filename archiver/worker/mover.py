@@ -1,15 +1,14 @@
 """Copies the archive from the archivers' folders to an object store, and commits the move.
 
 The archive works as usual meanwhile, so the files are copied in passes. Only the last pass keeps
-this worker from committing. A file's key index is stored after the file has been read back, which
-tells the next worker that the copy is verified.
+this worker from committing. It reads every file back, also those that were already in the store.
 """
 
 from __future__ import annotations
 
 import io
-import math
 from collections.abc import Callable
+from contextlib import suppress
 
 from corfu.archiver.copies.copies import Copies
 from corfu.archiver.copies.key_indexer import stored_index
@@ -25,7 +24,9 @@ from corfu.formats.compression import EntryCodec
 from .publisher import OutdatedError, Publisher
 
 _LAST_PASS_FILES = 4
-"""A pass with at most this many files is the last. So is one that has not halved the work."""
+"""A pass is the last if it has at most the size of this many full files."""
+
+_LAST_PASS_COUNT_MAX = 64
 
 _CLEANUP_S = 10.0
 """Replaced files are deleted from the store this often, because a purge waits for that."""
@@ -46,6 +47,7 @@ class ArchiveMover:
         publisher: Publisher,
         codec: EntryCodec,
         now: Callable[[], float],
+        file_bytes: int,
     ) -> None:
         assert target.is_shared
         assert not source.is_shared
@@ -54,7 +56,8 @@ class ArchiveMover:
         self._publisher = publisher
         self._codec = codec
         self._now = now
-        self._previous_bytes = math.inf
+        self._last_pass_bytes = _LAST_PASS_FILES * file_bytes
+        self._verified: set[str] = set()
         self.bytes_left = 0
 
     async def run_pass(self, url: str) -> bool:
@@ -67,8 +70,7 @@ class ArchiveMover:
         await self._target.delete_garbage(view)
         lacking = self._lacking(view)
         size = sum(file.stored.size for file in lacking)
-        previous_bytes, self._previous_bytes = self._previous_bytes, math.inf
-        if len(lacking) <= _LAST_PASS_FILES or 2 * size > previous_bytes:
+        if size <= self._last_pass_bytes and len(lacking) <= _LAST_PASS_COUNT_MAX:
             try:
                 await self._publisher.publish_move(url, self._target, self._copy_rest)
             except OutdatedError as error:
@@ -76,7 +78,6 @@ class ArchiveMover:
                 raise ConflictError(str(error)) from error
             return True
         await self._copy_all(lacking)
-        self._previous_bytes = size
         return False
 
     def _lacking(self, view: ArchiveView) -> list[DataFile]:
@@ -85,7 +86,7 @@ class ArchiveMover:
             file
             for file in view.manifest.files
             if not is_placeholder(file.stored)
-            and not (stored.has(file.stored) and key_index_name(file.name) in stored.sizes)
+            and not (stored.has(file.stored) and file.name in self._verified)
         ]
 
     async def _copy_rest(self, view: ArchiveView) -> None:
@@ -117,10 +118,19 @@ class ArchiveMover:
                 raise failure
 
     async def _copy(self, file: DataFile) -> None:
-        data = await self._read(file)
-        await self._target.store_new(file.stored, data, 1, frees_space=False)
+        target = self._target
+        if target.local.has(file.stored) and key_index_name(file.name) in target.local.sizes:
+            with suppress(BadFileError):
+                await target.verify_or_repair(file.stored)
+                self._verified.add(file.name)
+                return
+        # A purge waits for the lock, since the file may be replaced before it is in the store.
+        async with target.locked(file.name):
+            data = await self._read(file)
+            await target.store_new(file.stored, data, 1, frees_space=False)
         index = await build_key_index(file, data, self._codec)
-        await self._target.put(stored_index(file, index), index, frees_space=False)
+        await target.put(stored_index(file, index), index, frees_space=False)
+        self._verified.add(file.name)
 
     async def _read(self, file: DataFile) -> bytes:
         buffer, size = io.BytesIO(), file.stored.size

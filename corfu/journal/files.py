@@ -95,6 +95,8 @@ class Spares:
         """Whether the pool grows while commits are large."""
         self.is_paused = False
         """Whether the pool gets no file beyond its first, because the owner needs the space."""
+        self.is_needed = False
+        """Set by the owner while it cannot do without one more spare."""
         self.check_space: Callable[[], None] = lambda: None
         """Called before each allocation, so that the owner can still pause the pool."""
         self.replaces_recycled = False
@@ -113,6 +115,7 @@ class Spares:
         """Add a file of the right size to the pool."""
         self.names.append(name)
         self.refused = None
+        self.is_needed = False
 
     @property
     def can_grow(self) -> bool:
@@ -171,6 +174,7 @@ class Spares:
         assert self._allocating
         self._allocating = False
         self.refused = None
+        self.is_needed = False
         self.names.append(spare_name(self._next_number))
         self._next_number += 1
 

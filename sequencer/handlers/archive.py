@@ -304,7 +304,8 @@ class ArchiveHandler:
             self._directory.refuse(message, sender, "the heartbeat is too long")
         elif precedes_0_6(info.version) and move_of(self._core.directory) is not None:
             # It would not notice the change of the store.
-            self._directory.refuse(message, sender, "the archive has moved: upgrade this archiver")
+            text = "the archive is moving or has moved to S3: upgrade this archiver"
+            self._directory.refuse(message, sender, text)
         elif not self._make_room(info, now):
             self._directory.refuse(
                 message, sender, f"a cluster has at most {ARCHIVERS_MAX} archivers"

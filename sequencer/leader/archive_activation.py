@@ -180,9 +180,11 @@ class ArchiveActivator:
         copies = min(len(archivers), max(config.copies, self._context.state.wanted_replicas))
         share = copies / len(archivers)
         rooms = [await self._room_of(each, share, is_requested=is_requested) for each in archivers]
-        if min(rooms) == math.inf:
+        # A requested deletion does not wait for full archivers that a commit can do without.
+        spare = copies - min(copies, self._context.state.active.min_replicas) if is_requested else 0
+        if (least := sorted(rooms)[spare]) == math.inf:
             return None
-        room = int(min(rooms))
+        room = int(least)
         if not await self._exceeds(max(1, room)):
             return None
         return (
@@ -201,7 +203,7 @@ class ArchiveActivator:
         return archiver.free_bytes / share if share > 0 else math.inf
 
     async def _count_units_on_disk(self, archiver: ArchiverInfo) -> int:
-        """Count the units on an archiver's host whose disks have its size and its free space."""
+        """Count the units on an archiver's host that may use its disk, by its size and space."""
         context = self._context
         host = (context.driver.resolve(archiver.address) or archiver.address).host
         units = (context.locate(unit).address for unit in context.state.active.units)
@@ -210,10 +212,12 @@ class ArchiveActivator:
         asks = (server_counters(context, at) for at in (archiver.address, *near))
         own, *others = await asyncio.gather(*asks)
         return sum(
-            own.get("disk_bytes") == other.get("disk_bytes")
-            and abs(archiver.free_bytes - other.get("disk_free_bytes", 0)) <= _SAME_DISK_BYTES
+            not (own and other)
+            or (
+                own.get("disk_bytes") == other.get("disk_bytes")
+                and abs(archiver.free_bytes - other.get("disk_free_bytes", 0)) <= _SAME_DISK_BYTES
+            )
             for other in others
-            if own and other
         )
 
     async def _exceeds(self, size_bytes: int) -> bool:

@@ -103,12 +103,18 @@ class ArchiveMembers:
         context, handler = self._context, self._context.core.archive_handler
         if (move := move_of(context.core.directory)) is None or not move.number:
             return
-        awaited = {e.id for e in departed_archivers(context.core.directory) if not e.is_retiring}
-        empty = tuple(
-            each.id
+        finished = [
+            each
             for each in handler.archivers(context.now())
-            if each.id in awaited and each.manifest >= move.number
+            if each.manifest >= move.number
             if (report := handler.reports.get(each.id)) is not None and not report.surplus_files
+        ]
+        # A new folder at the same address has replaced the old one.
+        empty = tuple(
+            gone.id
+            for gone in departed_archivers(context.core.directory)
+            if not gone.is_retiring
+            if any(gone.id == each.id or gone.address == each.address for each in finished)
         )
         if empty:
             await context.decide(ForgetServers((), empty))

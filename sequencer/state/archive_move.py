@@ -1,7 +1,8 @@
 """The move of an active archive from the archivers' folders to an object store. No I/O.
 
 The archive stays in the folders while its files are copied. One commit then changes both the
-manifest and the store (rule `move-is-a-commit`). The commands need `ClusterFeature.RELEASE_0_6`.
+manifest and the store (rule `store-changes-by-commit`). The commands need
+`ClusterFeature.RELEASE_0_6`.
 """
 
 from __future__ import annotations
@@ -46,7 +47,9 @@ def finish_move(directory: Directory, store: str, archivers: tuple[ArchiveMember
     assert config is not None
     assert not config.store
     old = placement_of(directory) or ArchivePlacement(members=archivers)
-    record_departures(directory, old, ArchivePlacement())
+    # A retiring member may not have handed over its files.
+    members = tuple(replace(each, is_retiring=False) for each in old.members)
+    record_departures(directory, replace(old, members=members), ArchivePlacement())
     config = replace(config, revision=config.revision + 1, store=store)
     directory.put(Kind.ARCHIVE, ARCHIVE_CONFIG, schema.pack(config))
     move = ArchiveMove(store, progress_of(directory).number)

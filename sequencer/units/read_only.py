@@ -112,12 +112,14 @@ def missing_space(spaces: Spaces, unit: UnitId, sources: Iterable[UnitId]) -> in
 
 def space_refusal(state: ReplicaState, spaces: Spaces, end: Layout) -> str | None:
     """Return which unit has no room for a chain that it joins in `end` (`rebuild-must-fit`)."""
+    # The units that are already being rebuilt must not prevent their own replacement.
+    members = {unit.id for unit in state.active.units}
     for segment in state.active.segments:
         if not segment.holds(start := max(segment.start, state.trim_mark)):
             continue
         for offset in map(Offset, range(start, start + len(segment.chains))):
             sources = segment.chain_of(offset)
-            for id_ in sorted({*end.segment_of(start).chain_of(offset)} - {*sources}):
+            for id_ in sorted({*end.segment_of(start).chain_of(offset)} - members):
                 if missing := missing_space(spaces, id_, sources):
                     return (
                         f"unit {id_} needs {size_text(missing)} more free disk for the entries of "

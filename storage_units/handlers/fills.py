@@ -124,7 +124,7 @@ class FillHandler:
                 return context.refuse(message, reason, client)
         if work.missing:
             if not context.store.has_completion_room(0):
-                return context.refuse(message, context.no_room_reason(), client)
+                return self._refuse_completion(message)
             wanted = [WantedEntry(held.offset, held.entry_id, held.digest) for held in work.missing]
             return self._copier.start(
                 message.request,
@@ -135,11 +135,17 @@ class FillHandler:
                 lambda later: self.fill_list(message, sender, later),
                 now,
                 reserve=False,
-                no_room=lambda _: context.refuse(message, context.no_room_reason(), client),
+                no_room=lambda _: self._refuse_completion(message),
             )
         context.store.put_lost(Range(o, Offset(o + 1)) for o in work.lost)
         self._store_junk(work.empty, position, message.epoch)
         return _forward_list_or_reply(message, position, message, client)
+
+    def _refuse_completion(self, message: FillList) -> list[Effect]:
+        """Refuse for lack of room, and ask for a spare: no later offset can be deleted before."""
+        context = self._context
+        context.store.journal.spare_pool.is_needed = True
+        return context.refuse(message, context.no_room_reason(), message.client)
 
     def _cannot_store_junk(self, runs: int, end: Offset) -> Reason | None:
         context = self._context

@@ -238,10 +238,10 @@ class Site:
 
 
 @contextlib.contextmanager
-def installed_site(folder, counts, options=""):
+def installed_site(folder, counts, options="", journal_mb=4, prepare=lambda _: None):
     """Set up three machines as a new operator does: one file, a folder for each, `install.sh`.
 
-    They have `counts` units. `options` are for the replicas.
+    They have `counts` units. `options` are for the replicas. `prepare` gets each new machine.
     """
     with machines(4, folder) as (operator, *others):
         lines = [
@@ -249,9 +249,11 @@ def installed_site(folder, counts, options=""):
             for machine, units in zip(others, counts, strict=True)
         ]
         description = folder / "clicks.toml"
-        description.write_text("\n".join(["copies = 3", "journal_mb = 4", "[machines]", *lines]))
+        settings = "copies = 3", f"journal_mb = {journal_mb}"
+        description.write_text("\n".join([*settings, "[machines]", *lines]))
         operator.output("corfu", "deploy", "init", str(description))
         for machine in others:
+            prepare(machine)
             setup = machine.disk / "lib" / "setup"
             shutil.copytree(folder / "clicks" / machine.address, setup)
             for file in (setup / "etc").glob("sequencer-*.env"):

@@ -35,13 +35,15 @@ def folder_of(url: str) -> Path | None:
 def open_store(url: str) -> ArchiveStore:
     """Return the store at a URL. Nothing is created or changed."""
     folder = folder_of(url)
-    return open_s3(url) if folder is None else SharedFolder(folder)
+    return open_s3(url) if folder is None else SharedFolder(folder, leaves_room=True)
 
 
 class SharedFolder:
     """An `ArchiveStore` in a folder that others may read meanwhile, or that is read-only."""
 
-    def __init__(self, folder: Path) -> None:
+    def __init__(self, folder: Path, *, leaves_room: bool = False) -> None:
+        """With `leaves_room`, a write leaves the space that servers on the same disk need."""
+        self._leaves_room = leaves_room
         self._folder = folder
 
     def remove_temporary_files(self, prefix: str) -> None:
@@ -59,8 +61,9 @@ class SharedFolder:
             raise StoreError(f"cannot write {self._folder / name}: {error.strerror}") from error
 
     def _write(self, path: Path, data: bytes) -> None:
-        disk = shutil.disk_usage(self._folder)
-        require_room_for_copy(str(path), len(data), disk.free, disk.total)
+        # Some network file systems report no size.
+        if self._leaves_room and (disk := shutil.disk_usage(self._folder)).total:
+            require_room_for_copy(str(path), len(data), disk.free, disk.total)
         temporary = path.with_name(path.name + _TEMPORARY)
         try:
             with temporary.open("wb") as file:

@@ -20,7 +20,7 @@ from msgspec.structs import replace
 from corfu.archiver.copies.copies import read_file
 from corfu.archiver.files.manifest import Manifest, is_placeholder
 from corfu.archiver.files.manifest_loader import ManifestLoader
-from corfu.archiver.stores.store import ArchiveStore, StoreError
+from corfu.archiver.stores.store import ArchiveStore, DiskFullError, StoreError
 from corfu.client.archive.client import NO_ARCHIVER
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError, UsageError
@@ -171,8 +171,12 @@ class BackupWriter:
             UnavailableError: The cluster has not answered in time.
             UsageError: The store holds the backup of another cluster.
         """
-        await self._open_series()
-        point = await self._make_point()
+        try:
+            await self._open_series()
+            point = await self._make_point()
+        except DiskFullError:
+            await self._make_room()
+            raise
         if self._last is not None and (text := clock_warning(self._last, point)):
             self._warn(text)
         if point.cluster_ms is None and self._settings.keep_s is not None:
@@ -181,6 +185,13 @@ class BackupWriter:
         await self._clean_up(point)
         self._is_current, self._must_list = True, False
         return point
+
+    async def _make_room(self) -> None:
+        """Delete the expired points, which otherwise happens only after a new one."""
+        if (keep_s := self._settings.keep_s) is not None:
+            self._must_list = True
+            if index_names((listing := await list_backup(self._store)).named):
+                await delete_expired(self._store, listing, keep_s)
 
     async def _clean_up(self, point: RestorePoint) -> None:
         """Delete what is no longer needed. After a refusal, only the next listing tries again."""

@@ -178,8 +178,11 @@ class DirectoryUpdate:
         directory, store = self._directory, self._hints.store
         config = config_of(directory)
         assert config is not None
-        is_moved = store and not config.store and len(archive.stores) == 1
-        if is_moved and directory.is_enabled(ClusterFeature.RELEASE_0_6):
+        if store and not config.store and directory.is_enabled(ClusterFeature.RELEASE_0_6):
+            if len(archive.stores) > 1:
+                raise RecoveryError(
+                    f"the archive may have moved: give --archive either {store} or the folders"
+                )
             finish_move(directory, store, ())
             self.notes.append(f"the archive has moved from the archivers' folders to {store}")
 

@@ -42,10 +42,15 @@ async def _report(log: LogClient, deadline: float) -> ArchiveIs:
     return await log.archive.expect_report(message, deadline, "get the archive's state")
 
 
-async def set_move(log: LogClient, store: str, deadline: float) -> None:
-    """Start the move to `store`, in place of any other. With "", cancel the move."""
+async def require_upgrade(log: LogClient, deadline: float) -> None:
+    """Raise UsageError unless the cluster has the features of release 0.6."""
     if not await log.archive.required_copies(deadline):
         raise UsageError("the archive can move only after `corfu sequencer upgrade`")
+
+
+async def set_move(log: LogClient, store: str, deadline: float) -> None:
+    """Start the move to `store`, in place of any other. With "", cancel the move."""
+    await require_upgrade(log, deadline)
     revision = (await log.archive.status(deadline)).config.revision + 1
     message = MoveArchive(log.endpoint.new_request(), revision, store)
     await log.archive.expect_report(message, deadline, "move the archive")

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from corfu.client.archive.client import NO_ARCHIVER
 from corfu.client.log_client import LogClient
-from corfu.cluster.capacity import missing_for_copy
+from corfu.cluster.capacity import kept_from_appends, missing_for_copy
 from corfu.errors import UnavailableError, UsageError
 from corfu.messages import ARCHIVE_IS_OFF, ArchiveIs, ArchivePlacement
 from corfu.messages.overloads import SetArchivePlacement
@@ -77,8 +77,10 @@ def require_room(reply: ArchiveIs, new: ArchivePlacement) -> None:
     growth = new.owner_count / len(new.active) / (old.owner_count / len(old.active))
     share = round(growth * sum(stored) / max(1, len(stored)))
     for info in (live[each.id] for each in new.active if each.id in live):
-        size, free = share - info.stored_bytes, info.free_bytes
-        if growth > 1 and size > 0 and (missing := missing_for_copy(size, free, free + share)):
+        size, total = share - info.stored_bytes, info.free_bytes + info.stored_bytes
+        # The reported space includes the archiver's reserve, which is at most this large.
+        free = info.free_bytes - kept_from_appends(total)
+        if growth > 1 and size > 0 and (missing := missing_for_copy(size, free, total)):
             raise UsageError(
                 f"the archiver at {info.address} needs about {size_text(missing)} more free disk "
                 "for its share of the files: make space there, or first start another archiver"
@@ -96,6 +98,8 @@ async def wait_until_placed(
     number = 0 if reply.status is None else reply.status.number
     left, moved_at = None, now()
     while (progress := move_progress(reply, number)).files_left or not progress.is_known:
+        if reply.status is not None and (store := reply.status.config.store):
+            raise UsageError(f"the archive has moved to {store}, so the archivers store no files")
         if on_progress is not None:
             on_progress(progress)
         if left is None or progress.files_left < left:

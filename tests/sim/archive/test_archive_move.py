@@ -7,11 +7,12 @@ from msgspec.structs import replace
 
 from corfu.archiver.stores.store import StoreError
 from corfu.client.archive.move import report_move, set_move, wait_until_moved
-from corfu.client.archive.placement import start_placement
+from corfu.client.archive.placement import set_retiring, start_placement
 from corfu.errors import UnavailableError, UsageError
 from corfu.messages import ArchiverHeartbeat, CommitArchiveMove, CommitManifest, ManifestCommit
 from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.cli.lifecycle.archive_settings import ArchiveChange, apply_plan, plan_change
+from corfu.tools.lab.sim.machine.disk import SimDisk
 from tests.sim.archive.cluster import fill, whole
 from tests.sim.archive_store import URL, bucket_test, data_of
 
@@ -115,7 +116,7 @@ async def test_move_resumes_after_a_failover_without_uploading_again(scenario):
 
 
 @pytest.mark.more
-@pytest.mark.rule("move-keeps-a-copy")
+@pytest.mark.rule("new-store-is-verified")
 @bucket_test()
 async def test_store_that_damages_files_never_gets_the_archive(scenario):
     log, bucket = await in_folders(scenario, 2), scenario.bucket
@@ -134,7 +135,7 @@ async def test_store_that_damages_files_never_gets_the_archive(scenario):
 
 
 @pytest.mark.more
-@pytest.mark.rule("move-keeps-a-copy")
+@pytest.mark.rule("new-store-is-verified")
 @bucket_test(archivers=2)
 async def test_folder_restores_a_file_that_the_store_has_lost_since(scenario):
     log = await in_folders(scenario, 2)
@@ -166,7 +167,7 @@ async def test_unusable_store_changes_nothing(scenario):
 
 
 @pytest.mark.more
-@pytest.mark.rule("move-is-a-commit")
+@pytest.mark.rule("store-changes-by-commit")
 @bucket_test()
 async def test_commits_of_a_former_worker_and_a_cancelled_move_are_refused(scenario):
     log = await in_folders(scenario, 1)
@@ -208,7 +209,7 @@ async def test_archiver_of_the_previous_release_takes_no_part_in_a_move(scenario
 
 
 @pytest.mark.more
-@bucket_test(archivers=2, archiver={"merge_files": 100})
+@bucket_test(archivers=2, archiver={"merge_files": 100, "file_bytes": 300})
 async def test_purge_covers_the_store_during_a_move_and_the_folders_after_it(scenario):
     log, bucket = await in_folders(scenario, 0), scenario.bucket
     await log.stream("s").append(SECRET, key="k")
@@ -226,3 +227,52 @@ async def test_purge_covers_the_store_during_a_move_and_the_folders_after_it(sce
     await moved(log)
     with pytest.raises(UnavailableError, match="is down"):
         await log.stream("s").erase_key("other", purge=True, timeout=30)
+
+
+@pytest.mark.more
+@bucket_test()
+async def test_purge_waits_for_the_upload_of_a_file_that_it_has_replaced(scenario):
+    log, bucket = await in_folders(scenario, 0), scenario.bucket
+    await log.stream("s").append(SECRET, key="k")
+    for _ in range(6):
+        await scenario.archived(log, "other", bytes(190_000))
+    put = bucket.put
+
+    async def slow_put(name, data, **options):
+        await asyncio.sleep(20 if SECRET in data else 0)
+        await put(name, data, **options)
+
+    bucket.put = slow_put
+    await set_move(log, URL, scenario.deadline())
+    await asyncio.sleep(3)
+    await log.stream("s").erase_key("k", purge=True, timeout=90)
+    for _ in range(25):
+        assert not bucket.with_bytes(SECRET)
+        await asyncio.sleep(1)
+
+
+@pytest.mark.more
+@pytest.mark.rule("new-store-is-verified")
+@bucket_test()
+async def test_damaged_files_that_were_copied_beforehand_are_replaced(scenario):
+    log, disk = await in_folders(scenario, 2), scenario.archivers[0].disk
+    for name in folder_files(scenario):
+        scenario.bucket.objects[name] = disk.read(name, 0, disk.size(name))[::-1]
+    await set_move(log, URL, scenario.deadline())
+    await moved(log)
+    await scenario.restart_archivers()
+    assert await data_of(log, "s") == [b"0", b"1"]
+
+
+@pytest.mark.more
+@bucket_test(archivers=3)
+async def test_folder_of_a_retiring_archiver_is_awaited_until_it_is_replaced(scenario):
+    log, down = await in_folders(scenario, 1), scenario.archivers[2]
+    down.kill()
+    await set_retiring(log, [down.address], 30, force=True)
+    await set_move(log, URL, scenario.deadline())
+    assert await moved(log) == [down.address]
+    down.disk = SimDisk()
+    down.start()
+    await asyncio.sleep(5)
+    assert await moved(log) == []

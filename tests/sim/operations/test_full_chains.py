@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import re
 
 import pytest
 
@@ -58,7 +59,7 @@ class Filling(Scenario):
 
     async def report(self):
         """Return the health and the capacity, as `corfu status` finds them."""
-        counts = {host.address: host.process.core.counts(host.clock) for host in self.hosts}
+        counts = {e.address: e.process.core.counts(e.clock) for e in self.hosts if e.running}
         health = with_chain_space(assess((), [await newest_status(self.operator)]), counts)
         return health, capacity_of(health, counts)
 
@@ -238,3 +239,24 @@ async def test_time_until_full_is_estimated_within_a_fifth(world):
     _, capacity = await world.report()
     await filling
     assert capacity.full_in_s == pytest.approx(world.loop.time() - began - 48, rel=0.2)
+
+
+@pytest.mark.rule("rebuild-must-fit")
+@disks(9, 9, 2, chains=1, replicas=1, datagram_bytes_max=65_000)
+async def test_spare_that_is_too_small_is_refused_or_waits_and_appends_continue(world):
+    for _ in range(50):
+        await world.append(RECORD)
+    await asyncio.sleep(3)
+    reply = await set_goal(world.operator, Goal(bytes(16), GoalKind.DRAIN_UNIT, (1,)), 10)
+    assert re.match(r"unit 3 needs [\d.]+ MB more free disk", reply.reason)
+
+    world.units[0].kill()
+    await world.until(lambda: world.opened == ((2, 3),), 20)
+    await asyncio.sleep(20)
+    health, _ = await world.report()
+    assert any("unit 3 needs" in each for each in health.problems)
+    for _ in range(15):
+        await world.append(RECORD)
+
+    world.units[2].disk.capacity_bytes = 9 * MIB
+    await world.until(lambda: world.first_chains == set(), 20)

@@ -346,7 +346,11 @@ async def _start(cluster: LocalCluster, change: ArchiveChange | None) -> StatusI
     await cluster.serving()
     if change is not None:
         async with corfu.connect(cluster.cluster, timeout=SERVING_S_MAX) as log:
-            await apply_plan(log, await plan_change(log, change, SERVING_S_MAX), SERVING_S_MAX)
+            plan = await plan_change(log, change, SERVING_S_MAX)
+            if plan.new_move != plan.old_move:
+                text = "the archive is in another store: omit --store, or use corfu archive on"
+                raise CommandError(text, Status.USAGE)
+            await apply_plan(log, plan, SERVING_S_MAX)
     statuses = await ask_replicas(parse_addresses(cluster.cluster), 1.0)
     return max(statuses, key=lambda each: each.applied, default=None)
 
