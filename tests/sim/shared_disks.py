@@ -38,7 +38,7 @@ class Machine:
         for host in hosts:
             await asyncio.sleep(rng.choice((0, 0.01, 0.4)))
             host.start()
-            assert host.running
+            assert host.running or host.may_crash
 
 
 class SharedDisks(ArchiveScenario):
@@ -55,6 +55,22 @@ class SharedDisks(ArchiveScenario):
             archiver.address = Address(unit.address.host, archiver.address.port)
         hosts = zip(self.replicas, self.units, self.archivers, strict=True)
         self.shared = [Machine(*each) for each in hosts]
+
+    def note(self, name, *words):
+        super().note(name, *words)
+        if words == ("is reborn",):
+            self._wait_for_space(next(unit for unit in self.units if unit.name == name))
+
+    def _wait_for_space(self, unit):
+        """A dropped unit needs a new journal file. Like a real server, it repeats its start."""
+        unit.may_crash = True
+
+        def start():
+            unit.start()
+            if not unit.running:
+                self.loop.call_later(2, start, context=self.network.context)
+
+        self.loop.call_later(2, start, context=self.network.context)
 
     def set_sync_time(self, seconds):
         """Set the time of a sync on all disks, also for the servers that start later."""
