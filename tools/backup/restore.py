@@ -46,6 +46,7 @@ from .files import EntryRow, copy_of, read_checked, read_image
 from .kafka_replay import replayed_rows
 from .plan import RestorePlan
 from .rows import is_part_row, parts_of_row, rows_in
+from .stores import SharedFolder, require_room_to_restore
 
 
 class Restorer:
@@ -113,6 +114,11 @@ class Restorer:
         """Format units of the bootstrap's chains with their entries. `required` demands keys."""
         plan, chains = self.plan, bootstrap.chains
         offsets = Range(plan.trim_mark, plan.tail)
+        own = (each for each in plan.entries if plan.trim_mark <= each.start < each.end <= plan.end)
+        size = sum(each.stored.size for each in own) // len(chains)
+        for unit in bootstrap.units:
+            if unit.id in disks:
+                require_room_to_restore(f"unit {unit.id}", size, disks[unit.id].free_bytes())
         loaders: list[list[UnitLoader]] = [[] for _ in chains]
         for unit in bootstrap.units:
             if unit.id in disks:
@@ -249,6 +255,11 @@ class Restorer:
 
         manifest, done = await self._manifest(put_built), 0
         total = size_text(sum(file.stored.size for file in manifest.files))
+        for target, sizes in present:
+            if isinstance(target, SharedFolder):
+                files = (_renamed(file.stored, cluster) for file in manifest.files)
+                size = sum(e.size for e in files if e.name not in sizes and owns(target, e.name))
+                require_room_to_restore("an archiver", size, target.free_bytes())
         for file in manifest.files:
             self._progress(f"restoring the archive: {size_text(done)} of {total}")
             new = _renamed(file.stored, cluster)

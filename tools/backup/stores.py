@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 import os
 import shutil
 from contextlib import suppress
@@ -19,6 +20,7 @@ from corfu.archiver.stores.store import (
 )
 from corfu.errors import UsageError
 from corfu.runtime.portability import sync_file, sync_folder
+from corfu.text.display import size_text
 
 _TEMPORARY = ".tmp"
 
@@ -38,6 +40,13 @@ def open_store(url: str) -> ArchiveStore:
     return open_s3(url) if folder is None else SharedFolder(folder, leaves_room=True)
 
 
+def require_room_to_restore(server: str, size: int, free_bytes: float) -> None:
+    """Raise UsageError if a server's part of a backup does not fit on its disk."""
+    if size > free_bytes:
+        missing = size_text(size - int(free_bytes))
+        raise UsageError(f"the disk of {server} needs at least {missing} more for this restore")
+
+
 class SharedFolder:
     """An `ArchiveStore` in a folder that others may read meanwhile, or that is read-only."""
 
@@ -45,6 +54,11 @@ class SharedFolder:
         """With `leaves_room`, a write leaves the space that servers on the same disk need."""
         self._leaves_room = leaves_room
         self._folder = folder
+
+    def free_bytes(self) -> float:
+        """Return the free space of the folder's disk; infinity if that reports no size."""
+        disk = shutil.disk_usage(self._folder)
+        return disk.free if disk.total else math.inf
 
     def remove_temporary_files(self, prefix: str) -> None:
         """Delete what interrupted writes have left. The caller must be the only writer."""
