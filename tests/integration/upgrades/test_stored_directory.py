@@ -14,7 +14,11 @@ import corfu
 from corfu.cluster.limits import ClusterLimit, Usage
 from corfu.gateway.kafka.broker.checkpoints import read_checkpoint
 from corfu.gateway.kafka.state.groups import UNUSED_DIGEST, UNUSED_SINCE
+from corfu.messages import ArchiveMove
 from corfu.sequencer.handlers.limits import limit_usage
+from corfu.sequencer.settings import SequencerSettings
+from corfu.sequencer.state.archive import config_of
+from corfu.sequencer.state.archive_move import FinishArchiveMove, StartArchiveMove, move_of
 from corfu.sequencer.state.copies import copies_of
 from corfu.sequencer.state.directory import Kind
 from corfu.sequencer.state.erasures import erasures_of
@@ -24,7 +28,8 @@ from corfu.sequencer.state.history_bounds import bounds_of
 from corfu.sequencer.state.mixed_writers import with_plain_writers
 from corfu.sequencer.state.policies import is_deleted_topic, state_of
 from corfu.tools.backup.directory import checkpoint_part
-from tests.integration.releases import on_free_ports, read_replica, unpacked
+from corfu.tools.recovery.survivor import read_survivor
+from tests.integration.releases import disk_of, on_free_ports, read_replica, unpacked
 from tests.integration.running import DEADLINE_S, dev, remove_journals, until
 
 pytestmark = [pytest.mark.processes, pytest.mark.more]
@@ -79,3 +84,12 @@ async def test_cluster_finishes_its_erasure_and_keeps_its_job_and_unused_group(s
             await until(users, lambda found: found == [b"bob"])
             async with log.queue("killed", streams=["tasks"], idle_timeout=DEADLINE_S) as queue:
                 assert (await anext(aiter(queue))).data == b"task"
+
+
+def test_archive_that_has_moved_to_a_bucket_stays_there(tmp_path):
+    folder = unpacked("dfe85123", tmp_path) / "sequencer-1"
+    _, _, commands = read_replica(folder)
+    directory = read_survivor(disk_of(folder), SequencerSettings()).directory
+    assert move_of(directory) == ArchiveMove("s3://bucket/moved", 4)
+    assert config_of(directory).store == "s3://bucket/moved"
+    assert {StartArchiveMove, FinishArchiveMove} <= set(map(type, commands))
