@@ -226,7 +226,7 @@ async def test_retirement_waits_until_the_remaining_copy_is_repaired(scenario):
     (leaving, staying), name = scenario.archivers, scenario.data_files()[0]
     staying.disk.flip(name, 100, 1)
     staying.disk.capacity_bytes = staying.disk.used_bytes
-    with pytest.raises(UnavailableError, match="the disk is full"):
+    with pytest.raises(UnavailableError, match=r"the disk needs .* more free space"):
         await retire_archivers(log, [leaving.address], 10, force=True)
     assert name in scenario.data_files(0)
     staying.disk.capacity_bytes = None
