@@ -156,7 +156,7 @@ async def test_more_copies_are_refused_if_a_spare_is_too_small(world):
     disk = world.units[1].disk
     disk.capacity_bytes = disk.used_bytes + 1000
     await asyncio.sleep(5)
-    assert "unit 2 has" in (await world.request(2, 2)).reason
+    assert "unit 2 needs" in (await world.request(2, 2)).reason
 
 
 NO_REPAIR = SequencerSettings(repair_placement=False)

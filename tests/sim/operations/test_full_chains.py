@@ -98,7 +98,8 @@ def disks(*sizes_mib, chains=2, copies=2, file_kib=128, **options):
     return as_test(run)
 
 
-@disks(8, 16, 40, chains=3, copies=1, replicas=1, file_kib=256, native_share=1.0)
+# Appends leave an eighth of such small disks, so they may use 8, 16 and 40 MiB.
+@disks(64 / 7, 128 / 7, 320 / 7, chains=3, copies=1, replicas=1, file_kib=256, native_share=1.0)
 async def test_records_fill_90_percent_of_unequal_disks_without_slow_appends(world):
     times = await world.fill_all(bytes(62_000))
     share = sum(map(len, world.records.values())) / (64 * MIB)
@@ -217,7 +218,7 @@ async def test_status_is_healthy_and_names_the_read_only_chain_and_its_unusable_
     assert with_refused(health, {world.units[0].address: "no space"}).problems == ()
     assert list(chain_table(health.best).columns[2].cells) == ["up", "read-only"]
     assert read_only.startswith("the chain of units 1, 2 is read-only, because unit 1 has only")
-    assert unequal.startswith("the chain of units 1, 2 cannot use 8.")
+    assert unequal.startswith("the chain of units 1, 2 cannot use 7.")
 
 
 @disks(99, chains=1, copies=1, replicas=1)
