@@ -174,8 +174,9 @@ class UdpDatagrams:
         """Start passing every received datagram to `receive`."""
         assert self._reader is None
         self._receive = receive
-        self._bypass_queue()
-        self._reader = background_task(self._loop, self._read())
+        ended: asyncio.Future[None] = self._loop.create_future()
+        self._bypass_queue(ended)
+        self._reader = background_task(self._loop, self._read(ended))
         self._reader.add_done_callback(_report_reader_failure)
 
     def close(self) -> None:
@@ -220,20 +221,20 @@ class UdpDatagrams:
         _, writable, _ = unpatched(select, "select")((), (self.sock.fileno(),), (), 0)
         return not writable
 
-    def _bypass_queue(self) -> None:
+    def _bypass_queue(self, ended: asyncio.Future[None]) -> None:
         """Make the transport deliver datagrams directly instead of through the receive queue.
 
         The queue is unbounded, and passing through it, a future and a task would delay each
-        datagram by one turn of the event loop.
+        datagram by one turn of the event loop. `ended` is set once the socket is closing.
         """
-        put = self._receive_queue.put_nowait
         origins: dict[tuple[str, int], Address] = {}
 
         def on_datagram(item: tuple[bytes | None, tuple[str, int]]) -> None:
             data, sender = item
             receive = self._receive
             if data is None or receive is None:
-                put(item)
+                if not ended.done():
+                    ended.set_result(None)
                 return
             self.counters.received += 1
             origin = origins.get(sender)
@@ -245,18 +246,17 @@ class UdpDatagrams:
 
         self._receive_queue.put_nowait = on_datagram  # type: ignore[method-assign]
 
-    async def _read(self) -> None:
-        """Drain asyncio-dgram's unbounded receive queue as datagrams arrive."""
+    async def _read(self, ended: asyncio.Future[None]) -> None:
+        """Deliver the datagrams that were queued before `listen`, and then wait for the end."""
         counters = self.counters
         received = 0
         while (receive := self._receive) is not None:
+            if self._receive_queue.empty():
+                # A queue cannot cancel its wait if the task is destroyed after its loop has closed.
+                await ended
+                return
             try:
                 data, sender = await self._stream.recv()
-            except RuntimeError:
-                # A queue cannot cancel its wait if the task is destroyed after its loop has closed.
-                if self._loop.is_closed():
-                    return
-                raise
             except asyncio_dgram.TransportClosed:
                 return
             except OSError:
