@@ -28,9 +28,6 @@ from corfu.types import StreamId
 from .manifest import Manifest
 from .view import ArchiveView
 
-_FORGOTTEN_MAX = 1000
-"""The states are fetched again when this many of them no longer exist at the sequencer."""
-
 
 def request_deadline(log: LogClient) -> float:
     """Return the deadline for a request to the cluster that starts now."""
@@ -149,11 +146,14 @@ class StateFollower:
     ) -> tuple[Mapping[StreamId, StreamState], int]:
         states: Mapping[StreamId, StreamState] = {}
         revision = 0
-        if old is not None and len(old.states) <= status.stream_count + _FORGOTTEN_MAX:
+        if old is not None:
             states, revision = old.states, old.revision
         if revision < status.revision:
             changed, revision = await self._log.archive.states(
                 request_deadline(self._log), revision
             )
             states = {**states, **{state.stream: state for state in changed}}
+        if old is not None and revision == status.revision and len(states) > status.stream_count:
+            # The sequencer has forgotten states, and refuses every step that is based on one.
+            return await self._states(None, status)
         return states, revision

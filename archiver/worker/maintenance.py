@@ -13,9 +13,10 @@ from corfu.archiver.files.manifest import DataFile, Fingerprint, PartitionCutoff
 from corfu.archiver.files.stream_index import Indexer
 from corfu.archiver.files.tail_samples import TailSamples
 from corfu.archiver.files.view import ArchiveView
-from corfu.archiver.stores.settings import ArchiverSettings
+from corfu.archiver.stores.settings import REQUEST_TIMEOUT_S, ArchiverSettings
 from corfu.archiver.stores.store import FileError
 from corfu.client.log_client import LogClient
+from corfu.cluster.archive_room import fitting_file_bytes
 from corfu.formats.compression import EntryCodec
 from corfu.formats.generations import stream_of
 from corfu.gateway.kafka.state.topics import Topic
@@ -93,6 +94,8 @@ class Maintenance:
         """The number of a run, and the streams that were compacted for it."""
         self._empty_count = 0
         """The fewest deleted topics without records that there were since the last report."""
+        self._to_forget: tuple[Offset, set[StreamId]] | None = None
+        """A tail, and the deleted topics to report if they have no records once it is archived."""
 
     async def run_once(self) -> int:
         """Do all work that is due. Return the size of the inventory, which planning visits."""
@@ -298,6 +301,10 @@ class Maintenance:
         view = await self._follower.current()
         unreadable = {file.name for file in self._failures}
         while files := self._merges.next_merge(view.manifest.files, unreadable):
+            size = sum(file.stored.size for file in files)
+            if fitting_file_bytes(size, view.status, self._log.archive.archivers) < size:
+                # A merge frees nothing, and would take the room that cuts and deletions need.
+                return
             for error in await self._tasks.rewrite([files]):
                 unreadable.add(self._on_failure(view, error).name)
             view = self._follower.latest or view
@@ -312,16 +319,27 @@ class Maintenance:
             is_gone = last is None and 0 < state.start <= view.status.archived
             if is_gone and state.owner is PolicyOwner.TOPIC and not inventory.failure_of(stream):
                 empty.append(stream)
-        # Gateways remove a deleted topic's name only after many more, so these are sent in bulk.
-        self._empty_count = min(self._empty_count, len(empty))
-        if len(empty) >= self._empty_count + STATES_PER_MESSAGE_MAX:
-            self._empty_count = len(empty)
-            for at in range(0, len(empty), STATES_PER_MESSAGE_MAX):
-                part = tuple(empty[at : at + STATES_PER_MESSAGE_MAX])
-                await self._publisher.update_streams(StreamUpdates(empty=part))
+        await self._forget(view, empty)
         if written:
             part_written = tuple(written[:STATES_PER_MESSAGE_MAX])
             await self._publisher.update_streams(StreamUpdates(written=part_written))
+
+    async def _forget(self, view: ArchiveView, empty: list[StreamId]) -> None:
+        """Have the sequencer forget the removed streams among those without archived records."""
+        # Gateways remove a deleted topic's name only after many more, so these are sent in bulk.
+        self._empty_count = min(self._empty_count, len(empty))
+        if self._to_forget is None:
+            if len(empty) < self._empty_count + STATES_PER_MESSAGE_MAX:
+                return
+            # The units may have later records, which only the stream's state can delete.
+            self._to_forget = Offset(await self._log.tail(timeout=REQUEST_TIMEOUT_S)), set(empty)
+        tail, earlier = self._to_forget
+        if tail <= view.status.archived:
+            due = [stream for stream in empty if stream in earlier]
+            self._empty_count, self._to_forget = len(due), None
+            for at in range(0, len(due), STATES_PER_MESSAGE_MAX):
+                part = tuple(due[at : at + STATES_PER_MESSAGE_MAX])
+                await self._publisher.update_streams(StreamUpdates(empty=part))
 
 
 def _must_erase(
