@@ -1,7 +1,8 @@
 """Rebuilds a lost manifest from the archivers' files and a backup, through running archivers.
 
 The starts of streams are in the directory, so what retention, trims and deletions have removed
-stays deleted. A `RebuildPlan` names whatever else may return or be missing.
+stays deleted while the directory has the stream. A `RebuildPlan` names whatever else may return or
+be missing.
 """
 
 from __future__ import annotations
@@ -17,7 +18,13 @@ from xxhash import xxh3_64_intdigest
 
 from corfu.archiver.copies.remote_files import RemoteFiles
 from corfu.archiver.files.catalog import REQUESTS_IN_FLIGHT_MAX, FileReader
-from corfu.archiver.files.file_selection import Candidate, describe_file, matching, without_replaced
+from corfu.archiver.files.file_selection import (
+    Candidate,
+    describe_file,
+    matching,
+    readable_streams,
+    without_replaced,
+)
 from corfu.archiver.files.file_tree import FileTree
 from corfu.archiver.files.follower import request_deadline
 from corfu.archiver.files.manifest import (
@@ -44,8 +51,7 @@ from corfu.archiver.worker.rewriter import loss_file
 from corfu.client.archive.client import NO_ARCHIVER
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError, UsageError
-from corfu.formats.labels import NO_STREAM
-from corfu.messages import UNKNOWN_STREAM, ArchiveStatus, PolicyOwner, StoredFile
+from corfu.messages import ArchiveStatus, PolicyOwner, StoredFile
 from corfu.types import ClusterId, Offset, Range, StreamId
 
 
@@ -206,12 +212,12 @@ class ManifestRebuild:
                 status=status, manifest=manifest, copied=self._absent(files), unlisted=unlisted
             )
         has_cutoffs = fingerprint is not None and fingerprint.has_cutoffs
-        guarded = await self._log.guarded.list_all(request_deadline(self._log))
+        guarded = {e.id for e in await self._log.guarded.list_all(request_deadline(self._log))}
         revived = _revived(view, files, is_verified=is_verified, has_cutoffs=has_cutoffs)
-        erased = [] if is_verified else await self._maybe_erased(files)
+        erased = () if is_verified else await self._maybe_erased(view, files, guarded)
         return RebuildPlan(
             status=status,
-            manifest=_next_manifest(view, files, {each.id for each in guarded}),
+            manifest=_next_manifest(view, files, guarded),
             copied=self._absent(files),
             unlisted=unlisted,
             is_verified=is_verified,
@@ -222,15 +228,27 @@ class ManifestRebuild:
             revived=sorted({*revived, *erased}),
         )
 
-    async def _maybe_erased(self, files: Sequence[DataFile]) -> list[StreamId]:
-        """Return the streams in files that an erasure may have replaced.
+    async def _maybe_erased(
+        self, view: ArchiveView, files: Sequence[DataFile], guarded: Iterable[StreamId]
+    ) -> set[StreamId]:
+        """Return the streams that may have erased records in the files, or no longer exist.
 
-        The cluster keeps only the end of its finished erasures, and not their streams.
+        The cluster keeps only the end of its finished erasures, and not their streams. It also
+        forgets the start of a removed stream once no file has it (rule `erased-stays-erased`).
         """
-        until = (await self._log.archive.erasures(request_deadline(self._log))).finished_until
-        outlines = (file.outline for file in files if file.start < until)
-        streams = (stream for each in outlines if each is not None for stream in each.stream_ids())
-        return [stream for stream in streams if stream not in (NO_STREAM, UNKNOWN_STREAM)]
+        log, status = self._log, view.status
+        erasures = await log.archive.erasures(request_deadline(log))
+        existing = {*guarded, *await log.internals.backend.list_streams(request_deadline(log))}
+        until = erasures.finished_until
+        if until and status.has_gateways:
+            # Rule `erasure-covers-copies`.
+            until = status.trim_mark
+        evicted = readable_streams(files, status.trim_mark, existing, view.start_of)
+        return (
+            readable_streams(files, until, existing, view.start_of)
+            | (evicted & {each.key.stream for each in erasures.pending})
+            | (evicted - existing)
+        )
 
     async def _partition_starts(self, manifest: StoredFile) -> dict[PartitionKey, int]:
         """Return the content of a manifest's starts file; nothing if there is no intact one."""

@@ -6,7 +6,7 @@ would duplicate records, or revive those that compaction has removed (rule `rebu
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Iterable, Sequence
+from collections.abc import Callable, Collection, Container, Iterable, Sequence
 from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
@@ -14,6 +14,7 @@ from xxhash import xxh3_64_intdigest
 from corfu.archiver.stores.settings import ArchiverSettings
 from corfu.archiver.stores.store import BadFileError
 from corfu.formats.archived_entry import decode_rows
+from corfu.formats.labels import NO_STREAM
 from corfu.messages import UNKNOWN_STREAM, StoredFile
 from corfu.types import Offset, StreamId
 
@@ -64,6 +65,27 @@ async def describe_file(
 
 async def _read_block(source: FileReader, name: str, block: DataBlock) -> BlockRows:
     return BlockRows(name, block, await source.get(name, block.position, block.length))
+
+
+def readable_streams(
+    files: Iterable[DataFile],
+    until: Offset,
+    known: Collection[StreamId],
+    start_of: Callable[[StreamId], Offset],
+) -> set[StreamId]:
+    """Return the streams that may have records in the files, from their start to below `until`.
+
+    A file whose streams are not all listed in its outline may have any of the `known` ones.
+    """
+    ends: dict[StreamId, Offset] = {}
+    for file in sorted((each for each in files if each.start < until), key=lambda each: each.end):
+        if file.outline is not None:
+            ends |= dict.fromkeys(file.outline.stream_ids(), file.end)
+        if file.outline is None or file.outline.affects_all:
+            ends |= dict.fromkeys(known, file.end)
+    return {stream for stream, end in ends.items() if start_of(stream) < min(end, until)} - {
+        NO_STREAM
+    }
 
 
 def matching(candidates: Iterable[Candidate], digest: int) -> list[Candidate] | None:

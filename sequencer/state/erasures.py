@@ -33,6 +33,12 @@ def restore_erasures(directory: Directory, end: Offset) -> None:
         _store(directory, Erasure(each.key, min(each.until, end), min(each.tail, end)))
 
 
+def record_finished_erasure(directory: Directory, tail: Offset) -> None:
+    """Count an erasure of records below `tail`. Purges and rebuilds depend on this."""
+    raise_mark(directory, ERASED_UNTIL, tail)
+    _increment(directory, _FINISHED)
+
+
 def _find(directory: Directory, key: ErasedKey) -> Erasure | None:
     row = directory.get(Kind.ERASURE, schema.pack(key))
     return None if row is None else schema.unpack(Erasure, row)
@@ -87,6 +93,5 @@ class FinishErasures(DirectoryCommand, frozen=True):
                 _store(directory, result)
             else:
                 directory.remove(Kind.ERASURE, schema.pack(result.key))
-                raise_mark(directory, ERASED_UNTIL, result.tail)
-                _increment(directory, _FINISHED)
+                record_finished_erasure(directory, result.tail)
         return None

@@ -79,7 +79,8 @@ async def find_archive(
 
     The newest manifest may never have been committed. It is valid all the same, because it was
     made from the last committed one and from closed offsets. But it may lack its second copy (rule
-    `stored-before-named`), so an older one is preferred if that has one, and `suffices`.
+    `stored-before-named`), so its predecessor is preferred if that has one, and `suffices`. Still
+    older ones may have erased records, and are used only if each later one lacks a file.
     A manifest after number `committed` is also ignored if its commit may have been refused.
 
     Raises:
@@ -100,6 +101,8 @@ async def find_archive(
                 problems.append(error)
     if problems and not found:
         raise RecoveryError(f"{problems[0]}: give the folders of all archivers, with --archive")
+    # A manifest is written only after the commit of its predecessor.
+    number_min = found[0].manifest.number - 1 if found else 0
     found = [
         each
         for each in found
@@ -111,7 +114,8 @@ async def find_archive(
     copied = [
         each
         for each in (*found, empty)
-        if suffices(each.manifest)
+        if each.manifest.number >= number_min
+        and suffices(each.manifest)
         and all(copies[name] >= min(2, len(stores)) for name in each.names)
     ]
     complete = [each for each in found if names >= each.names]

@@ -13,6 +13,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from corfu.archiver.files.file_selection import readable_streams
 from corfu.cluster.features import ClusterFeature
 from corfu.cluster.trim_holds import POINTER_CELL, REQUEST_CELL
 from corfu.formats import schema
@@ -34,6 +35,7 @@ from corfu.messages import (
     Shape,
     ShapedStream,
     guarded_name_problem,
+    is_internal,
     name_problem,
 )
 from corfu.sequencer.state.archive import (
@@ -54,6 +56,7 @@ from corfu.sequencer.state.directory import (
     DirectoryCommand,
     Kind,
 )
+from corfu.sequencer.state.erasures import record_finished_erasure
 from corfu.sequencer.state.gateways import ChangeCell, ChangeShapes, cell_of
 from corfu.sequencer.state.groups import add_group, highest_fence, restart_groups
 from corfu.sequencer.state.guarded_rows import all_guarded, readable_id, store_guarded
@@ -69,6 +72,7 @@ from corfu.sequencer.state.policies import (
 )
 from corfu.sequencer.state.retention import ChangeRetention, retention_of
 from corfu.text.display import retention_text
+from corfu.text.escaping import escape_name
 from corfu.types import Offset, Position, Range, Slot, StreamId
 
 from .archive import FoundArchive
@@ -148,6 +152,38 @@ class DirectoryUpdate:
             directory, Position(self._log.end, 0), fence + generations * _NUMBERS_SKIPPED
         )
 
+    def name_revived(self, archive: FoundArchive | None, *, has_old_units: bool) -> None:
+        """After `run`, note the streams whose records may return (rule `erased-stays-erased`).
+
+        Nothing shows which deletions the directory has missed, or that a manifest is the last one.
+        But a deletion or an erasure ends only after an eviction, so it affects only records below
+        the trim mark. If the units may have missed an eviction too, any stream is at risk.
+        """
+        directory, trim_mark = self._directory, self._log.start
+        log_start = log_start_of(directory, trim_mark)
+        names = {each.id: each.name for each in all_guarded(directory)}
+        for name, row in directory.entries(Kind.STREAM).items():
+            if not is_internal(name.decode()):
+                names[StreamId(int.from_bytes(row, "little"))] = name.decode()
+
+        def start_of(stream: StreamId) -> Offset:
+            return max(log_start, state_of(directory, stream).start)
+
+        streams: set[StreamId] = set()
+        if archive is not None:
+            streams = readable_streams(archive.manifest.files, trim_mark, names, start_of)
+            has_old_units |= any(
+                e.passed > trim_mark for e in archive.manifest.compactions.values()
+            )
+        if has_old_units:
+            streams.update(names)
+        if streams:
+            listed = sorted(escape_name(names.get(each, f"stream {each}")) for each in streams)
+            self.notes.append(
+                "repeat the recent deletions and erasures. If the given folders have missed any, "
+                f"records may return in {', '.join(listed)}"
+            )
+
     def _execute(self, command: DirectoryCommand) -> None:
         if refusal := self._directory.execute(self._slot, command):
             raise RecoveryError(f"the directory cannot be brought up to date: {refusal}")
@@ -221,6 +257,10 @@ class DirectoryUpdate:
                 directory, ArchiveProgress(manifest.number, archive.file, run, run.number)
             )
             self._adopt_store(archive)
+            if manifest.compactions:
+                # A manifest does not show whether a compaction or an erasure has removed records.
+                passed = max(each.passed for each in manifest.compactions.values())
+                record_finished_erasure(directory, passed)
         revision = directory.number(Kind.ARCHIVE, STREAMS_REVISION)
         directory.put_number(Kind.ARCHIVE, STREAMS_REVISION, revision + skipped)
         config = config_of(directory)

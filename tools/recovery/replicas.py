@@ -164,6 +164,7 @@ class ReplicaRecovery:
         update = DirectoryUpdate(directory, self._slot, log, self.hints)
         generations = generation_of(epoch) - generation_of(old.last_epoch)
         update.run(await self._scan(view, log, archive), archive, generations)
+        update.name_revived(archive, has_old_units=view.may_be_outdated)
         notes = [*_loss_notes(old, view, state), *update.notes]
         return ReplicaPlan(view, state, directory, update.streams, notes)
 

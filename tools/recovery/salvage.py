@@ -101,6 +101,7 @@ class Salvage:
         drop_keys(directory)
         update = DirectoryUpdate(directory, RESTORED_SLOT, log, hints)
         update.run(contents, archive, 1)
+        update.name_revived(archive, has_old_units=bool(self._units.missing_units()))
         # Sinks and tables remember fences, of which nothing is known but that they are below this.
         fence = max(highest_fence(directory), 1000 * time_ms)
         restart_groups(directory, Position(log.end, 0), fence)

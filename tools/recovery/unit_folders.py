@@ -47,6 +47,10 @@ class UnitFolders:
         end = max(folder.store.horizon(is_head=False) for folder in folders)
         self.offsets = Range(max(state.trim_mark for state in states), end)
 
+    def missing_units(self) -> set[UnitId]:
+        """Return the units of the layout whose folders were not given."""
+        return {unit.id for unit in self.layout.units} - self._members.keys()
+
     def missing_chains(self) -> list[tuple[UnitId, ...]]:
         """Return the chains with untrimmed offsets of which no folder was given."""
         found = chain_offsets(self.layout, Range(self.offsets.start, OFFSET_MAX))
@@ -55,7 +59,7 @@ class UnitFolders:
     def notes(self) -> list[str]:
         """Describe why entries beyond the end may have existed."""
         notes, end = [], self.offsets.end
-        if missing := {unit.id for unit in self.layout.units} - self._members.keys():
+        if missing := self.missing_units():
             notes.append(
                 f"the folders of units {ids_text(missing)} were not given. If the cluster has gone "
                 f"on with only those, the entries from offset {end:,} on are missing"

@@ -131,7 +131,7 @@ def _risks(
     if plan.may_lack_starts:
         yield "Kafka's consumers may skip records that were already deleted, without an error"
     if revived:
-        yield f"deleted records may return in {', '.join(map(escape_name, revived))}"
+        yield f"deleted or erased records may return in {', '.join(map(escape_name, revived))}"
     if plan.lost is not None:
         yield (
             f"readers get LostError for {offset_range_text(*plan.lost)}, and can read the "
