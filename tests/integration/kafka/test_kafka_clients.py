@@ -2,6 +2,7 @@
 
 import asyncio
 import contextlib
+import re
 import shutil
 import signal
 import socket
@@ -140,10 +141,16 @@ def test_gateway_reports_a_startup_failure_in_one_line(cluster, tmp_path):
         (("--listen", str(taken)), 5, "Address already in use"),
         (("--listen", "0.0.0.0:0"), 2, "--advertise"),
         (("--listen", "nowhere"), 2, "HOST:PORT"),
-        (("--listen", "127.0.0.1:0", "--node", "1"), 2, str(taken)),
     ]:
         result = corfu("gateway", "kafka", *options, cluster=cluster.cluster)
         assert (result.returncode, why in complaint(result)) == (status, True), result
+    # A gateway learns this from the log, whose replay it reports if earlier tests made it long.
+    same_node = "--listen", "127.0.0.1:0", "--node", "1"
+    result = corfu("gateway", "kafka", *same_node, cluster=cluster.cluster)
+    *logged, last = result.stderr.decode().splitlines()
+    assert (result.returncode, result.stdout) == (2, b""), result
+    assert last.startswith(f"corfu: another gateway runs as node 1, at {taken}"), result
+    assert all(re.match(r"\d{4}-\S+Z ", line) for line in logged), result
     options = *free_shape(), "--kafka-port", str(taken.port)
     assert "another --kafka-port" in complaint(corfu("dev", "--data", str(tmp_path), *options))
 
