@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import errno
 import struct
 
 from msgspec import Struct
@@ -11,9 +12,7 @@ from xxhash import xxh3_64_intdigest
 from corfu.errors import CorfuError, CorruptionError, WireError
 from corfu.formats import schema
 from corfu.journal.execute import execute_all
-from corfu.journal.format import (
-    JournalIdentity,
-)
+from corfu.journal.format import SECTOR_BYTES, JournalIdentity
 from corfu.journal.planner import replace_file
 from corfu.ports import Disk, DiskOperation
 from corfu.types import (
@@ -97,14 +96,32 @@ def identity_operations(
     identity: UnitIdentity, version: int = FORMAT_VERSION
 ) -> tuple[DiskOperation, ...]:
     """Return the disk operations that replace the identity file atomically and durably."""
+    return replace_file(IDENTITY_NAME, _encode(identity, version))
+
+
+def _encode(identity: UnitIdentity, version: int) -> bytes:
     body = schema.pack(identity)
-    data = _HEADER.pack(_MAGIC, version, xxh3_64_intdigest(body)) + body
-    return tuple(replace_file(IDENTITY_NAME, data))
+    return _HEADER.pack(_MAGIC, version, xxh3_64_intdigest(body)) + body
 
 
 def write_identity(disk: Disk, identity: UnitIdentity, version: int = FORMAT_VERSION) -> None:
-    """Replace the identity file, durably."""
-    execute_all(disk, identity_operations(identity, version))
+    """Replace the identity file, atomically and durably.
+
+    With `SyncMode.OS`, each start and stop does this, so it must work on a full disk too.
+    """
+    try:
+        execute_all(disk, identity_operations(identity, version))
+    except OSError as error:
+        if error.errno not in (errno.ENOSPC, errno.EDQUOT) or IDENTITY_NAME not in disk.names():
+            raise
+        # Overwriting needs no space. It is atomic only within one sector, and at the same length.
+        data = _encode(identity, version)
+        if len(data) != disk.size(IDENTITY_NAME) or len(data) > SECTOR_BYTES:
+            raise
+        disk.write(IDENTITY_NAME, 0, data)
+        disk.sync(IDENTITY_NAME)
+        # An earlier process may have ended between renaming this file and syncing the folder.
+        disk.sync_folder()
 
 
 def read_identity(disk: Disk) -> UnitIdentity:
