@@ -218,9 +218,24 @@ class FailureDetector:
 
     def _may_be_overloaded(self, drop: frozenset[UnitId]) -> bool:
         """Return True if other units reply late, or load the cluster by leaving or returning."""
-        now = self._context.now()
-        has_late_peer = not drop.issuperset(self._context.core.tracker.slow_units(now))
-        return has_late_peer or now - self._maintenance_seen_at < _AFTER_MAINTENANCE_S
+        now, tracker = self._context.now(), self._context.core.tracker
+        return (
+            not drop.issuperset(tracker.slow_units(now))
+            or now - self._maintenance_seen_at < _AFTER_MAINTENANCE_S
+            or all(map(self._is_in_silent_chain, drop))
+        )
+
+    def _is_in_silent_chain(self, id_: UnitId) -> bool:
+        """Return True if a unit's whole chain is silent, as during a commit on slow disks.
+
+        Dropping the unit that times out first would not help, because the others must be sealed.
+        """
+        layout, tracker = self._context.state.active, self._context.core.tracker
+        return any(
+            all(tracker.is_missing(layout.unit(member)) for member in chain)
+            for chain in layout.open_segment.chains
+            if id_ in chain and len(chain) > 1
+        )
 
     def _patience_s(self) -> float:
         """Return the failure timeout that recent mistaken drops call for; 0 if there were none."""

@@ -49,3 +49,20 @@ async def test_replica_with_a_fast_disk_waits_for_the_promises_of_slow_ones(worl
     async with asyncio.timeout(15):
         while not world.leaders():  # noqa: ASYNC110 - virtual time
             await asyncio.sleep(0.1)
+
+
+@pytest.mark.rule("eviction-cannot-cascade")
+@cluster_test(**CLUSTER)
+async def test_unit_that_times_out_first_stays_if_its_whole_chain_is_slow(world):
+    log = await world.log()
+    await log.append(b"x")
+    await asyncio.sleep(3)
+    world.units[2].pause()
+    await asyncio.sleep(0.4)
+    for unit in world.units[:2]:
+        unit.pause()
+    await asyncio.sleep(1.6)
+    for unit in world.units[:3]:
+        unit.resume()
+    await asyncio.sleep(1)
+    assert (await layout_after_appends(world, log)).epoch == 1
