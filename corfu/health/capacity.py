@@ -42,7 +42,10 @@ class Capacity:
 
     def __str__(self) -> str:
         if not self.room_bytes:
-            return "all chains are full: run corfu trim, corfu chain add or corfu unit replace"
+            return (
+                "all chains are full: delete records (corfu stream drop, corfu retention set), or "
+                "add space (corfu chain add, corfu unit replace)"
+            )
         room = f"room for {size_text(self.room_bytes)}"
         if self.growth_bytes_per_hour is None:
             return room
@@ -83,16 +86,18 @@ def with_chain_space(health: Health, counts: Counts) -> Health:
             f"the layout has {count} segments, and from {SEGMENTS_MAX} a full chain stops appends: "
             "trim the log, so that the trimmed segments are merged"
         )
-    problems = (*health.problems, *_rebuilds_without_space(health.leader_counts(counts)))
+    problems = (*health.problems, *_rebuilds_without_space(health, counts))
     return replace(health, problems=problems, remarks=tuple(remarks))
 
 
-def _rebuilds_without_space(leader: Mapping[str, int]) -> Iterator[str]:
-    for name, size in leader.items():
+def _rebuilds_without_space(health: Health, counts: Counts) -> Iterator[str]:
+    listed = {str(unit.id) for unit in health.best.layout.units}
+    for name, size in health.leader_counts(counts).items():
         if (id_ := name.removeprefix(REBUILD_SPACE_COUNTER)) != name:
+            replacement = f"run corfu unit replace {id_} NEW" if id_ in listed else "add a spare"
             yield (
                 f"storage unit {id_} needs {size_text(size)} more free disk to be rebuilt: make "
-                f"space there, delete records, or run corfu unit replace {id_} NEW"
+                f"space there, delete records, or {replacement}"
             )
 
 

@@ -37,12 +37,18 @@ def _wait_s(counters: Mapping[str, int]) -> float:
 
 
 def with_replica_disks(health: Health, counts: Counts) -> Health:
-    """Add a problem for each replica whose disk hangs or fails. It answers, but cannot vote."""
+    """Add a problem for each replica whose disk hangs, fails or is full. It still answers."""
     found = []
     for replica in health.replicas:
         counters = counts.get(replica.address, {})
         if (wait_s := _wait_s(counters)) >= HUNG_S:
             symptom = f"has not finished a write for {wait_s:.0f} s"
+        elif counters.get(CHECK_ERROR_COUNTER) in (errno.ENOSPC, errno.EDQUOT):
+            found.append(
+                f"the disk of replica {replica.id} at {replica.address} is full, and the replica "
+                "votes only until its journal files are too: make space there"
+            )
+            continue
         elif CHECK_ERROR_COUNTER in counters:
             symptom = (
                 f"failed a write ({errno.errorcode.get(counters[CHECK_ERROR_COUNTER], 'EIO')})"

@@ -19,6 +19,7 @@ from corfu.messages import (
     NO_FAULTS,
     REPLICA_LAG_COUNTER,
     VACANCY_COUNTER,
+    ArchiverInfo,
     NetworkFaults,
     RebuildStatus,
     ReplicaRole,
@@ -416,8 +417,15 @@ DISK_WARNING_PERCENT = 60
 """The disk usage from which to warn, while there is still time to set retention or add disks."""
 
 
-def with_disk_usage(health: Health, counts: Mapping[Address, Mapping[str, int]]) -> Health:
-    """Add a remark for each disk that is filling up. `counts` has the counters of each server."""
+def with_disk_usage(
+    health: Health,
+    counts: Mapping[Address, Mapping[str, int]],
+    archivers: Sequence[ArchiverInfo] = (),
+) -> Health:
+    """Add a remark for each disk that is filling up.
+
+    `counts` has the counters of each server, and `archivers` are those that use their folders.
+    """
     # Units on one host that report the same disk size and usage probably share the disk.
     disks: dict[tuple[str, int, int], dict[UnitId, int]] = {}
     for unit in health.best.units:
@@ -434,7 +442,13 @@ def with_disk_usage(health: Health, counts: Mapping[Address, Mapping[str, int]])
     found = []
     for (host, total, full), units in disks.items():
         used = total * full // 100
-        own = min(sum(units.values()), used)
+        archived = sum(
+            each.stored_bytes
+            for each in archivers
+            if each.address.host == host
+            and counts.get(each.address, {}).get("disk_bytes", total) == total
+        )
+        own = min(sum(units.values()) + archived, used)
         remedy = "keep less (corfu retention set), or enlarge it"
         if 2 * own < used:
             remedy = "most of it is other files, so make space there"
@@ -583,7 +597,7 @@ def _unit_problems(best: StatusIs, unit: UnitStatus, reached: frozenset[UnitId])
         "takes no writes: it saw a conflict": unit.frozen,
         f"is still in epoch {unit.epoch}": unit.epoch < best.layout.epoch and listed,
         f"has only {unit.free_bytes >> 20} MiB of free disk: make space there, or delete "
-        "old entries (corfu trim OFFSET)": (
+        "records (corfu stream drop, corfu retention set)": (
             unit.free_bytes < FREE_BYTES_MIN and not _is_full_and_read_only(best, unit)
         ),
     }

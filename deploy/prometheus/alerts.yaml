@@ -52,12 +52,12 @@ groups:
         expr: corfu_unit_free_bytes < 10e9 or predict_linear(corfu_unit_free_bytes[6h], 86400) < 0
         for: 10m
         annotations:
-          summary: The disk of unit {{ $labels.unit }} is nearly full or will fill within a day (run corfu trim, or add a unit)
+          summary: The disk of unit {{ $labels.unit }} is nearly full or will fill within a day (delete records, or add a unit)
       - alert: CorfuClusterFillsUp
         expr: corfu_time_until_full_seconds < 86400
         for: 10m
         annotations:
-          summary: All chains will be full within a day (run corfu trim, or add a chain)
+          summary: All chains will be full within a day (delete records, or add a chain)
       - alert: CorfuTrimHeldBack
         expr: corfu_trim_held > 0
         for: 15m

@@ -14,7 +14,7 @@ from corfu.errors import AppendError, AppendUnknownError, UnavailableError
 from corfu.gateway.core.tasks import LOG
 from corfu.refusals import reports_full_disk
 
-FULL_DISK_TEXT = "the log's disk is full: run `corfu trim`, or make space on the storage units"
+FULL_DISK_TEXT = "the log's disk is full: delete records, or make space on the storage units"
 
 _PAUSE_S_MIN, _PAUSE_S_MAX = 1.0, 5.0
 

@@ -1,6 +1,7 @@
 """Hung disks of replicas and slow disks of units, as the tools report them."""
 
 import asyncio
+import errno
 
 import pytest
 
@@ -53,6 +54,11 @@ async def test_failing_disk_of_an_idle_replica_is_a_problem(world):
     world.follower.disk.fail_next_sync()
     (problem,) = (await health_of(world)).missing
     assert "failed a write (EIO)" in problem
+    await asyncio.sleep(2)
+    world.follower.disk.fail_next_sync(errno.ENOSPC)
+    (problem,) = (await health_of(world)).missing
+    assert "is full" in problem
+    assert "replace" not in problem
     await asyncio.sleep(2)
     assert (await health_of(world)).missing == ()
 

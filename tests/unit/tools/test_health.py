@@ -16,7 +16,7 @@ from corfu.health.summary import (
     with_socket_buffers,
     with_vacancies,
 )
-from corfu.messages import VACANCY_COUNTER, RebuildStatus, ReplicaStatus
+from corfu.messages import VACANCY_COUNTER, ArchiverInfo, RebuildStatus, ReplicaStatus
 from corfu.tools.cli.reports.placement_status import with_placement, zone_lines
 from corfu.types import NO_INCARNATION, Address, Epoch, Offset, UnitId
 from tests.unit.tools.statuses import (
@@ -272,11 +272,11 @@ def test_rebuild_that_has_copied_all_waits_to_join() -> None:
 
 
 def test_disk_is_noted_from_60_percent_on_with_what_holds_it():
-    def notes(free_gb, log_gb):
+    def notes(free_gb, log_gb, *archivers):
         sizes = {"disk_bytes": 100, "disk_free_bytes": free_gb, "journal_bytes": log_gb}
         counts = {unit.address: {name: gb * 10**9 for name, gb in sizes.items()} for unit in UNITS}
         health = with_disk_usage(
-            assess(ASKED, HEALTHY), {**counts, ASKED[0]: {"retention_s": 7200}}
+            assess(ASKED, HEALTHY), {**counts, ASKED[0]: {"retention_s": 7200}}, archivers
         )
         assert health.problems == ()
         return health.remarks
@@ -288,6 +288,8 @@ def test_disk_is_noted_from_60_percent_on_with_what_holds_it():
         "keeps the last 2 h: keep less (corfu retention set), or enlarge it"
     )
     assert "most of it is other files" in notes(10, 1)[0]
+    archiver = ArchiverInfo(bytes(16), Address("127.0.0.1", 1), "", 1, 0, 80 * 10**9, 0, "")
+    assert "the log takes 82 GB" in notes(10, 1, archiver)[0]
     # Servers of release 0.1 count nothing.
     assert with_disk_usage(assess(ASKED, HEALTHY), {}).remarks == ()
 

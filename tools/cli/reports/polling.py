@@ -274,6 +274,12 @@ class ClusterSnapshot:
         return any((each.counts or {}).get("has_mirrors") for each in self.servers)
 
     @property
+    def folder_archivers(self) -> tuple[ArchiverInfo, ...]:
+        """The live archivers, if the archive is in their folders."""
+        archive = self.archive
+        return () if archive is None or archive.status.config.store else archive.archivers
+
+    @property
     def cluster_id(self) -> ClusterId:
         """Id of the cluster that was polled."""
         return self.health.best.layout.cluster
@@ -283,7 +289,7 @@ _CHECKS: tuple[Callable[[Health, ClusterSnapshot], Health], ...] = (
     lambda health, of: replace(health, problems=(*health.problems, *of.probes.path_problems)),
     lambda health, of: with_unsupported_servers(health, of.running, of.probes.unsupported),
     lambda health, of: with_degraded_units(health, of.counts),
-    lambda health, of: with_disk_usage(health, of.counts),
+    lambda health, of: with_disk_usage(health, of.counts, of.folder_archivers),
     lambda health, of: with_overload(health, of.counts),
     lambda health, of: with_chain_space(health, of.counts),
     lambda health, of: with_reduced_paths(health, of.counts),
