@@ -34,7 +34,6 @@ from corfu.formats.archive_results import ArchiveResult, Completed
 from corfu.formats.compression import EntryCodec
 from corfu.keys import ClusterKey
 from corfu.messages import (
-    MOVE_BYTES_COUNTER,
     ArchiveIs,
     ArchiveQuery,
     ArchiverInfo,
@@ -250,7 +249,7 @@ class ArchiverProcess:
             "archive_bytes_written": 0 if archive is None else archive.publisher.bytes_written,
             "archive_peer_bytes_read": 0 if archive is None else archive.copies.reader.peer_bytes,
             "archive_tasks": 0 if archive is None else archive.tasks.started,
-            MOVE_BYTES_COUNTER: archive.mover.bytes_left if archive and archive.mover else 0,
+            **(archive.mover.counts() if archive and archive.mover else {}),
             "archive_unindexed_reads": 0 if archive is None else archive.key_cache.scanned_files,
         }
 
@@ -306,7 +305,11 @@ class ArchiverProcess:
     def _reserve_early(self) -> None:
         """Allocate the folder's reserve in the background, so that heartbeats never wait for it."""
         if self._folder.needs_early_reserve and (self._reserving is None or self._reserving.done()):
-            self._reserving = self._spawn(self._folder.reserve())
+            self._reserving = self._spawn(self._reserve())
+
+    async def _reserve(self) -> None:
+        if (error := await self._folder.reserve()) is not None:
+            self._problems.warn(f"cannot allocate the reserve for deletions: {error.strerror}")
 
     def _follow_move(self, archive: Archive, url: str) -> None:
         """Copy the archive to `url` while there is one, and this archiver is the worker."""

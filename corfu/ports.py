@@ -12,7 +12,7 @@ from typing import Protocol, runtime_checkable
 from msgspec import Struct
 
 from corfu.errors import AccessError, PortableError
-from corfu.messages import Message
+from corfu.messages import CountsAre, GetCounts, Message
 from corfu.types import Address, ClusterId, RequestId
 
 
@@ -302,3 +302,11 @@ async def ask_or_none(
         return await network.ask(to, message, budget_s)
     except UnansweredError:
         return None
+
+
+async def ask_counters(network: Network, server: Address, budget_s: float) -> dict[str, int] | None:
+    """Return a server's counters; None if it does not respond."""
+    reply = await ask_or_none(network, server, GetCounts(network.new_request()), budget_s)
+    if not isinstance(reply, CountsAre):
+        return None
+    return {count.name: count.value for count in reply.counts}

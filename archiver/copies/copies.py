@@ -119,6 +119,15 @@ class Copies:
         """The files that are being copied, verified or deleted. A listing may omit them."""
         return list(self._busy)
 
+    def has_room_for_index(self, name: str) -> bool:
+        """Return False if a file's key index would take space that appends and cuts need."""
+        if not self.is_shared:
+            try:
+                self._require_room(key_index_name(name), 0)
+            except DiskFullError:
+                return False
+        return True
+
     async def list_files(self) -> dict[str, int]:
         """List the store again, which finds files that have vanished or were written late."""
         before = set(self.local.sizes)

@@ -87,6 +87,8 @@ class KeyIndexer:
 
     async def index_new(self, file: DataFile, data: bytes) -> None:
         """Store the index of a new file on its owners. A failure does not fail the commit."""
+        if not self._copies.has_room_for_index(file.name):
+            return
         try:
             index = await build_key_index(file, data, self._codec)
             await self._copies.store_new(stored_index(file, index), index, 1, frees_space=False)
@@ -123,6 +125,8 @@ class KeyIndexer:
             is_wanted = (builds_missing or name in cache.damaged) and name not in self._failed
             is_here = is_wanted and name not in copies.local.missing and copies.local.owns(name)
             if is_here and file in self._files:
+                if not copies.has_room_for_index(name):
+                    break
                 await self._build(file)
                 return file.stored.size / _BUILD_BYTES_PER_S
         return None

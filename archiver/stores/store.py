@@ -151,16 +151,18 @@ class FolderStore:
         """Raise DiskFullError unless a file may be copied here in the background."""
         require_room_for_copy(name, size, self._disk.free_bytes(), self._disk.total_bytes())
 
-    async def reserve(self, size: int = 0) -> None:
-        """Allocate the reserve, if that and `size` more bytes fit. Otherwise it is tried later."""
+    async def reserve(self, size: int = 0) -> OSError | None:
+        """Allocate the reserve, if that and `size` more bytes fit. Return the disk's error."""
         async with self._reserving:
-            if self._can_reserve(size):
-                await self._run([Allocate(RESERVE_NAME, self._reserve_bytes, written=False)])
+            if not self._can_reserve(size):
+                return None
+            return await self._run([Allocate(RESERVE_NAME, self._reserve_bytes, written=False)])
 
     async def put(self, name: str, data: bytes, *, frees_space: bool = False) -> None:
         """See `ArchiveStore`."""
         kept = 0 if frees_space else self._reserve_bytes // 3
         if not frees_space:
+            # The process reports a failed allocation, and repeats it before the disk is full.
             await self.reserve(len(data))
             if self.free_bytes < len(data) + kept:
                 raise DiskFullError(f"cannot write {name}: the disk is full")

@@ -16,7 +16,9 @@ from corfu.archiver.files.follower import StateFollower
 from corfu.archiver.files.manifest import PartitionKey
 from corfu.archiver.files.view import ArchiveView
 from corfu.archiver.stores.settings import ArchiverSettings
+from corfu.archiver.stores.store import StoreError
 from corfu.client.log_client import LogClient
+from corfu.cluster.archive_room import fitting_file_bytes
 from corfu.errors import CorfuError, UnavailableError
 from corfu.messages import ArchiveStatus
 from corfu.types import Offset
@@ -56,7 +58,7 @@ class CutPipeline:
         self._catalog = catalog
         self._scheduler = scheduler
         self._settings = settings
-        self._planner = RangePlanner(log, settings.file_bytes)
+        self._planner = RangePlanner(log)
         self._cuts: list[tuple[_Cut, asyncio.Task[ManifestEdit]]] = []
         """The cuts in log order, each with the asyncio task that returns its edit."""
         self._basis = Offset(0), 0, False
@@ -107,7 +109,7 @@ class CutPipeline:
             self._basis = basis
             self.discard()
         if cuts and (limit := cuts[0][0].start) > status.archived:
-            end = await self._planner.end_of_file(status.archived, limit) or limit
+            end = await self._end_of_file(status, status.archived, limit) or limit
             self.discard(kept=self._count_max() - 1)
             self._start(view, status.archived, end)
         while len(cuts) < self._count_max():
@@ -126,11 +128,19 @@ class CutPipeline:
             return 1
         return self._scheduler.archiver_count
 
+    def _file_bytes(self, status: ArchiveStatus) -> int:
+        return fitting_file_bytes(self._settings.file_bytes, status, self._log.archive.archivers)
+
+    async def _end_of_file(
+        self, status: ArchiveStatus, start: Offset, limit: Offset
+    ) -> Offset | None:
+        return await self._planner.end_of_file(start, limit, self._file_bytes(status))
+
     async def _due_end(self, status: ArchiveStatus, start: Offset) -> Offset:
         """Return the end of the cut that begins at `start`, or `start` if none is due."""
         if status.closed_until <= start:
             return start
-        if (end := await self._planner.end_of_file(start, status.closed_until)) is not None:
+        if (end := await self._end_of_file(status, start, status.closed_until)) is not None:
             return end
         is_awaited = start < max(status.evict_until, status.run.until)
         is_due = is_awaited or status.lag_s >= self._settings.cut_s
@@ -197,7 +207,14 @@ class CutPipeline:
         if edit.partition_ends is not None and not view.manifest.partition_ends:
             ends = await ends_for_cut(self._log, self._catalog, view.manifest) or {}
             edit = replace(edit, partition_ends={**ends, **edit.partition_ends})
-        await self._scheduler.commit(edit, tasks)
+        try:
+            await self._scheduler.commit(edit, tasks)
+        except StoreError:
+            if self._file_bytes(view.status) < self._settings.file_bytes:
+                # The files of failed attempts may take the room that the next one needs. They can
+                # be deleted only after a commit (rule `garbage-by-number`).
+                await self._scheduler.commit(ManifestEdit(), ())
+            raise
         assert edit.cut is not None
         self._basis, self._failure = (edit.cut[1], *self._basis[1:]), None
         del self._cuts[: len(tasks)]

@@ -7,6 +7,7 @@ this worker from committing. It reads every file back, also those that were alre
 from __future__ import annotations
 
 import io
+import math
 from collections.abc import Callable
 from contextlib import suppress
 
@@ -20,6 +21,7 @@ from corfu.archiver.files.view import ArchiveView
 from corfu.archiver.stores.store import BadFileError, FileError
 from corfu.errors import ConflictError
 from corfu.formats.compression import EntryCodec
+from corfu.messages import MOVE_BYTES_COUNTER, MOVE_PASSES_COUNTER
 
 from .publisher import OutdatedError, Publisher
 
@@ -33,11 +35,7 @@ _CLEANUP_S = 10.0
 
 
 class ArchiveMover:
-    """One move, for as long as this archiver is the worker.
-
-    Attributes:
-        bytes_left: The size of the files that the current pass has yet to copy.
-    """
+    """One move, for as long as this archiver is the worker."""
 
     def __init__(
         self,
@@ -58,7 +56,16 @@ class ArchiveMover:
         self._now = now
         self._last_pass_bytes = _LAST_PASS_FILES * file_bytes
         self._verified: set[str] = set()
-        self.bytes_left = 0
+        self._bytes_left = 0
+        self._previous_pass_bytes = math.inf
+        self._passes_without_progress = 0
+
+    def counts(self) -> dict[str, int]:
+        """Return the counters from which an operator's command shows the progress."""
+        return {
+            MOVE_BYTES_COUNTER: self._bytes_left,
+            MOVE_PASSES_COUNTER: self._passes_without_progress,
+        }
 
     async def run_pass(self, url: str) -> bool:
         """Copy the files that the store at `url` lacks. Return True if the move is committed.
@@ -70,6 +77,8 @@ class ArchiveMover:
         await self._target.delete_garbage(view)
         lacking = self._lacking(view)
         size = sum(file.stored.size for file in lacking)
+        if size < self._previous_pass_bytes:
+            self._passes_without_progress = 0
         if size <= self._last_pass_bytes and len(lacking) <= _LAST_PASS_COUNT_MAX:
             try:
                 await self._publisher.publish_move(url, self._target, self._copy_rest)
@@ -78,6 +87,9 @@ class ArchiveMover:
                 raise ConflictError(str(error)) from error
             return True
         await self._copy_all(lacking)
+        if size >= self._previous_pass_bytes:
+            self._passes_without_progress += 1
+        self._previous_pass_bytes = size
         return False
 
     def _lacking(self, view: ArchiveView) -> list[DataFile]:
@@ -100,12 +112,12 @@ class ArchiveMover:
         """Copy the files that are still listed. One that cannot be read does not stop the rest."""
         failures: list[FileError] = []
         cleaned_at = self._now()
-        self.bytes_left = sum(file.stored.size for file in files)
+        self._bytes_left = sum(file.stored.size for file in files)
         for file in files:
             try:
                 if self._source.local.listed(file.name):
                     await self._copy(file)
-                self.bytes_left -= file.stored.size
+                self._bytes_left -= file.stored.size
             except FileError as error:
                 failures.append(error)
             if self._now() - cleaned_at >= _CLEANUP_S:
@@ -126,6 +138,8 @@ class ArchiveMover:
                 return
         # A purge waits for the lock, since the file may be replaced before it is in the store.
         async with target.locked(file.name):
+            if not self._source.local.listed(file.name):
+                return
             data = await self._read(file)
             await target.store_new(file.stored, data, 1, frees_space=False)
         index = await build_key_index(file, data, self._codec)

@@ -25,24 +25,23 @@ _FULL_SHARE = 7 / 8
 class RangePlanner:
     """Chooses the ends of cuts. An error only changes the sizes of files, never their records."""
 
-    def __init__(self, log: LogClient, file_bytes: int) -> None:
+    def __init__(self, log: LogClient) -> None:
         self._log = log
-        self._file_bytes = file_bytes
         self._silent_until: dict[UnitId, float] = {}
         self._start = self._end = Offset(0)
         self._size = 0
         """The size of `[start, end)`, so that the next call measures only new offsets."""
 
-    async def end_of_file(self, start: Offset, limit: Offset) -> Offset | None:
+    async def end_of_file(self, start: Offset, limit: Offset, file_bytes: int) -> Offset | None:
         """Return the end of a full file from `start`; None if there is less below `limit`."""
-        if start != self._start or limit < self._end:
+        if start != self._start or limit < self._end or file_bytes < self._size:
             self._start, self._end, self._size = start, start, 0
         count = MEASURE_OFFSETS
-        while self._size < _FULL_SHARE * self._file_bytes:
+        while self._size < _FULL_SHARE * file_bytes:
             if self._end == limit:
                 return None
             count = min(count, limit - self._end, MEASURE_OFFSETS - self._end % MEASURE_OFFSETS)
-            end, room = Offset(self._end + count), self._file_bytes - self._size
+            end, room = Offset(self._end + count), file_bytes - self._size
             size = await self._size_of(Range(self._end, end))
             if size > room and count > 1:
                 count = max(1, int(_FULL_SHARE * count * room / size))

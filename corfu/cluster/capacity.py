@@ -27,6 +27,9 @@ GROWTH_COUNTER = "growth_bytes_per_hour"
 REBUILD_SPACE_COUNTER = "rebuild_bytes_missing_"
 """Prefix of the leader's counters for the space that a unit lacks to finish its rebuild."""
 
+COPY_SPACE_COUNTER = "copy_bytes_missing"
+"""Counter of the leader: the space that the emptiest chain lacks for mirrors. It is never 0."""
+
 SEGMENTS_MAX = 128
 """With this many segments in the layout, full chains stay in the open segment.
 
@@ -84,6 +87,11 @@ class DiskSpace(NamedTuple):
     def room(self) -> int:
         """The bytes that certainly fit. Free space for less than a whole file may be unusable."""
         return max(0, self.free - self.file_bytes)
+
+    @property
+    def missing_for_mirror(self) -> int:
+        """How much the unit lacks for a mirror's records, which leave room for other appends."""
+        return max(0, kept_from_appends(self.capacity) - self.room)
 
     def after_copying(self, chain_bytes: int) -> DiskSpace:
         """Return the space that is left once the unit has all entries of a chain of this size."""

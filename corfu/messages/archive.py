@@ -49,6 +49,9 @@ MOVING_COUNTER = "archive_moving"
 MOVE_BYTES_COUNTER = "archive_move_bytes_left"
 """The worker's counter: the size of the files that it has yet to copy there."""
 
+MOVE_PASSES_COUNTER = "archive_move_passes_without_progress"
+"""The worker's counter: how many passes in a row had no less to copy than the one before."""
+
 ARCHIVE_IS_OFF = (
     "the archive is off, and streams have no policies without it: see `corfu archive on`"
 )

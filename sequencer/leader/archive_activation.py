@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable, Sequence
 from msgspec.structs import replace
 
 from corfu.archiver_connection import ArchiverConnection, no_archiver_text
+from corfu.cluster.archive_room import may_share_disk
 from corfu.messages import ArchiveConfig, ArchiverInfo, GuardedKind, StreamPolicy, StreamState
 from corfu.sequencer.state.credentials import revision_of
 from corfu.sequencer.state.directory import Directory, Kind
@@ -42,9 +43,6 @@ _HEARTBEAT_WAIT_S = 3.0
 """After a failover, the new leader has heard from the live archivers within this time."""
 
 _POLICIES_REASON = "tables or the policies of topics"
-
-_SAME_DISK_BYTES = 512 << 20
-"""Largest difference in the free space of one disk. A unit omits what it leaves for deletions."""
 
 _CUT_BYTES = 128 << 20
 """Room for a cut and a rewrite. With less, only cuts of deleted records may fit."""
@@ -185,11 +183,12 @@ class ArchiveActivator:
         if (least := sorted(rooms)[spare]) == math.inf:
             return None
         room = int(least)
-        if not await self._exceeds(max(1, room)):
+        if not (excess := await self._excess_bytes(max(1, room))):
             return None
         return (
-            f"the archivers have room for {size_text(room)}, and the log is larger: give them more "
-            "space, or turn the archive on regardless with `corfu archive on`"
+            f"the archivers have room for {size_text(room)}, and the log is larger by "
+            f"{size_text(excess)}: give them more space, or turn the archive on regardless with "
+            "`corfu archive on`"
         )
 
     async def _room_of(self, archiver: ArchiverInfo, share: float, *, is_requested: bool) -> float:
@@ -211,26 +210,19 @@ class ArchiveActivator:
             return 0
         asks = (server_counters(context, at) for at in (archiver.address, *near))
         own, *others = await asyncio.gather(*asks)
-        return sum(
-            not (own and other)
-            or (
-                own.get("disk_bytes") == other.get("disk_bytes")
-                and abs(archiver.free_bytes - other.get("disk_free_bytes", 0)) <= _SAME_DISK_BYTES
-            )
-            for other in others
-        )
+        return sum(may_share_disk(archiver, own, other) for other in others)
 
-    async def _exceeds(self, size_bytes: int) -> bool:
-        """Return True if the log is larger than `size_bytes`."""
+    async def _excess_bytes(self, size_bytes: int) -> int:
+        """Return by how much the log is larger than `size_bytes`; 0 if it is not."""
         state = self._context.state
         if self._measured == (state.closed_until, size_bytes):
-            return False
+            return 0
         measurement = SizeMeasurement(self._context, self._sizes)
-        if await measurement.below(state.closed_until) > size_bytes:
-            return True
+        if (excess := await measurement.below(state.closed_until) - size_bytes) > 0:
+            return excess
         if not measurement.unmeasured:
             self._measured = state.closed_until, size_bytes
-        return False
+        return 0
 
     async def run(self) -> None:
         """Activate the archive once a table or a stored policy is due. Return when it is on."""
@@ -265,4 +257,4 @@ class ArchiveActivator:
         if is_old or is_held or policies.has_deletion or self._lacks_space():
             return True
         size_bytes = _lowest(config.hot_bytes, policies.size_bytes)
-        return bool(size_bytes) and await self._exceeds(size_bytes)
+        return bool(size_bytes) and await self._excess_bytes(size_bytes) > 0

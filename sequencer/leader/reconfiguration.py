@@ -75,7 +75,7 @@ class Reconfigurator:
     def plan(self) -> tuple[UnitSurvey, ProposeLayout]:
         """Return the current assessment of the units, and the layout to propose for it."""
         state, core = self._context.state, self._context.core
-        survey = self.survey()
+        survey = self.space.without_small_spares(self.survey())
         proposal = plan(state, survey, Leader(core.identity.replica, core.ballot))
         if (move := self._placement.update(survey, proposal)) is not None:
             proposal = with_move(proposal, survey, move)

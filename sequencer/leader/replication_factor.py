@@ -5,6 +5,9 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable, Iterable
 
+from msgspec.structs import replace
+
+from corfu.cluster.archive_room import placement_refusal
 from corfu.cluster.goals import CopiesChange, Goal, GoalKind, GoalStatus
 from corfu.cluster.layout import Unit
 from corfu.cluster.maintenance import detached_units
@@ -55,10 +58,19 @@ class CopiesDriver(LayoutGoalDriver):
         elif adds_copies:
             refusal = _spares_refusal(state, survey, change)
             refusal = refusal or space_refusal(state, survey.spaces, end.active)
+            refusal = refusal or self._archive_refusal(change.copies)
         if refusal is not None:
             return GoalPreview(refusal, ())
         archive_steps = _archive_steps(self._context.core.directory, change)
         return GoalPreview(None, (*steps, *_consequences(state, end, change), *archive_steps))
+
+    def _archive_refusal(self, copies: int) -> str | None:
+        """Return which archiver has no room, because the archive's copies follow the chains'."""
+        core = self._context.core
+        if (placement := placement_of(core.directory)) is None:
+            return None
+        archivers = core.archive_handler.archivers(self._context.now())
+        return placement_refusal(archivers, placement, replace(placement, copies=copies))
 
     async def _complete_survey(self) -> UnitSurvey:
         """Return a survey, after a short wait for units that have not reported to this leader."""

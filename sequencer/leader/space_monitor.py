@@ -5,7 +5,10 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 
+from msgspec.structs import replace
+
 from corfu.cluster.capacity import (
+    COPY_SPACE_COUNTER,
     FILE_BYTES_COUNTER,
     GROWTH_COUNTER,
     JOURNAL_ROOM_COUNTER,
@@ -17,12 +20,13 @@ from corfu.cluster.capacity import (
     disk_space,
 )
 from corfu.cluster.layout import Unit
+from corfu.cluster.maintenance import detached_units
 from corfu.cluster.retirement import retired_units
 from corfu.messages import INTERNAL_STREAMS
 from corfu.sequencer.handlers.capacity import FullChain
 from corfu.sequencer.state.retirement import newest_chains
 from corfu.sequencer.units.growth import GrowthEstimator
-from corfu.sequencer.units.planner import RebuildTask, rebuilds
+from corfu.sequencer.units.planner import RebuildTask, UnitSurvey, rebuilds
 from corfu.sequencer.units.read_only import missing_space
 from corfu.sequencer.units.tracker import known_units
 from corfu.text.display import size_text
@@ -59,6 +63,8 @@ class SpaceMonitor:
         self._growth = GrowthEstimator()
         self._missing: dict[UnitId, int] = {}
         """The space that units lack to finish their rebuilds."""
+        self._small_spares: dict[UnitId, int] = {}
+        """The space that spares lack to join a short chain."""
 
     def spaces(self, dead: frozenset[UnitId] = frozenset()) -> dict[UnitId, DiskSpace | None]:
         """Return the space of each unit, omitting the dead ones that have not reported any."""
@@ -80,6 +86,45 @@ class SpaceMonitor:
         is_open = any(task.unit.id in c for c in self._context.state.active.open_segment.chains)
         return is_open and missing_space(spaces, task.unit.id, task.sources) > 0
 
+    def without_small_spares(self, survey: UnitSurvey) -> UnitSurvey:
+        """Leave out the spares that would fill up and stop the only chain (`rebuild-must-fit`)."""
+        sources = self._sources_of_optional_repair(survey) if survey.spares else []
+        self._small_spares = {
+            spare.id: missing
+            for spare in survey.spares
+            if (missing := self._missing_to_join(spare, sources))
+        }
+        if not self._small_spares:
+            return survey
+        fitting = tuple(each for each in survey.spares if each.id not in self._small_spares)
+        return replace(survey, spares=fitting)
+
+    def _sources_of_optional_repair(self, survey: UnitSurvey) -> list[DiskSpace]:
+        """Return the space of the only chain's live units, if it is short but takes appends.
+
+        With several chains, one that does not fit becomes read-only instead.
+        """
+        state = self._context.state
+        layout = state.active
+        if state.wanted_chains != 1 or len(layout.open_segment.chains) != 1:
+            return []
+        live = set(layout.open_segment.chains[0]) - survey.dead
+        if not layout.min_replicas <= len(live) < state.wanted_replicas:
+            return []
+        # A substitute copies nothing, and a spare may have the last copy of a dead chain's entries.
+        has_dead_chain = any(map(survey.dead.issuperset, layout.chains_from(state.trim_mark)))
+        if survey.leaving or detached_units(layout) or has_dead_chain:
+            return []
+        return [space for id_ in sorted(live) if (space := survey.spaces.get(id_))]
+
+    def _missing_to_join(self, spare: Unit, sources: list[DiskSpace]) -> int:
+        if not sources or (reply := self._context.core.tracker.last_reply(spare)) is None:
+            return 0
+        # A spare that has just registered has only answered a probe.
+        free = reply.probed.free_bytes
+        space = self._space(spare) or DiskSpace(free, free, sources[0].file_bytes)
+        return space.missing_for_rebuild(sources)
+
     def _check_rebuilds(self, spaces: dict[UnitId, DiskSpace]) -> None:
         context, state = self._context, self._context.state
         missing = {
@@ -88,6 +133,10 @@ class SpaceMonitor:
             if task.reached < task.end and not task.moved_from
             if (size := missing_space(spaces, task.unit.id, task.sources))
         }
+        if self._small_spares:
+            missing |= self._small_spares
+            # Only a new plan finds out whether they have room now.
+            self._wake()
         for id_ in sorted(missing.keys() - self._missing.keys()):
             text = size_text(missing[id_])
             context.log(f"WARNING: unit {id_} needs {text} more free disk to be rebuilt")
@@ -134,6 +183,8 @@ class SpaceMonitor:
         counts = {ROOM_COUNTER: sum(min(spaces[id_].room for id_ in chain) for chain in chains)}
         if (growth := self._growth.bytes_per_hour) is not None:
             counts[GROWTH_COUNTER] = growth
+        if missing := min(max(spaces[id_].missing_for_mirror for id_ in chain) for chain in chains):
+            counts[COPY_SPACE_COUNTER] = missing
         counts |= {f"{REBUILD_SPACE_COUNTER}{id_}": size for id_, size in self._missing.items()}
         context.core.capacity.counts = counts
 

@@ -50,7 +50,9 @@ def finish_move(directory: Directory, store: str, archivers: tuple[ArchiveMember
     # A retiring member may not have handed over its files.
     members = tuple(replace(each, is_retiring=False) for each in old.members)
     record_departures(directory, replace(old, members=members), ArchivePlacement())
-    config = replace(config, revision=config.revision + 1, store=store)
+    # Without a placement, only this setting says how many archivers should run.
+    copies = max(config.copies, old.owner_count)
+    config = replace(config, revision=config.revision + 1, store=store, copies=copies)
     directory.put(Kind.ARCHIVE, ARCHIVE_CONFIG, schema.pack(config))
     move = ArchiveMove(store, progress_of(directory).number)
     directory.put(Kind.ARCHIVE, _MOVE, schema.pack(move))

@@ -18,6 +18,7 @@ from corfu.archiver.stores.store import (
     any_file,
     require_room_for_copy,
 )
+from corfu.cluster.capacity import missing_for_copy
 from corfu.errors import UsageError
 from corfu.runtime.portability import sync_file, sync_folder
 from corfu.text.display import size_text
@@ -37,7 +38,7 @@ def folder_of(url: str) -> Path | None:
 def open_store(url: str) -> ArchiveStore:
     """Return the store at a URL. Nothing is created or changed."""
     folder = folder_of(url)
-    return open_s3(url) if folder is None else SharedFolder(folder, leaves_room=True)
+    return open_s3(url) if folder is None else SharedFolder(folder)
 
 
 def require_room_to_restore(server: str, size: int, free_bytes: float) -> None:
@@ -59,6 +60,11 @@ class SharedFolder:
         """Return the free space of the folder's disk; infinity if that reports no size."""
         disk = shutil.disk_usage(self._folder)
         return disk.free if disk.total else math.inf
+
+    def missing_bytes(self, size: int) -> int:
+        """Return how much the disk lacks for a background copy of this size."""
+        disk = shutil.disk_usage(self._folder)
+        return missing_for_copy(size, disk.free, disk.total) if disk.total else 0
 
     def remove_temporary_files(self, prefix: str) -> None:
         """Delete what interrupted writes have left. The caller must be the only writer."""

@@ -22,6 +22,7 @@ from corfu.archiver.files.manifest import Manifest, is_placeholder
 from corfu.archiver.files.manifest_loader import ManifestLoader
 from corfu.archiver.stores.store import ArchiveStore, DiskFullError, StoreError
 from corfu.client.archive.client import NO_ARCHIVER
+from corfu.client.journal_usage import read_journal_usage
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError, UsageError
 from corfu.messages import ReportBackup, StoredFile
@@ -63,6 +64,7 @@ from .newest_series import (
 )
 from .rows import parts_of_row
 from .snapshot import Snapshot, fetch_cluster_ms, fetch_requires_keys, fetch_snapshot
+from .stores import SharedFolder
 
 _ATTEMPTS_MAX = 10
 _GAPS_MAX = 1000
@@ -145,6 +147,7 @@ class BackupWriter:
         self._must_list = settings.rechecks
         self._is_listed = False
         """Whether `_listing` comes from a listing of the whole store for this point."""
+        self._has_checked_room = False
         self._is_current = False
         """Whether the last point succeeded, so that `_index` and `_listing` need no reading."""
 
@@ -301,6 +304,7 @@ class BackupWriter:
         directory, trim_mark = before.directory, before.state.trim_mark
         # In the order in which a busy cluster drops them. Each commit deletes a manifest.
         chosen = await self._choose_manifest(before)
+        await self._check_room(Range(trim_mark, end), chosen)
         await self._copy_entries(trim_mark, end)
         await self._copy_entries(end, self._coverage.parts_end(trim_mark, end))
         manifest, manifest_end = None, Offset(0)
@@ -343,6 +347,19 @@ class BackupWriter:
         return point
 
     # The store.
+
+    async def _check_room(self, offsets: Range, chosen: _ChosenManifest | None) -> None:
+        """Warn if this writer's first point may not fit. It is an estimate, so the point begins."""
+        if self._has_checked_room or not isinstance(self._store, SharedFolder):
+            return
+        self._has_checked_room = True
+        files = () if chosen is None else (file.stored for file in chosen.manifest.files)
+        size = sum(file.size for file in files if not self._has(copy_of(file)))
+        if (gap := self._coverage.first_gap(*offsets)) is not None:
+            usage = await read_journal_usage(self._log.endpoint, self._log.archive.cluster.layout)
+            size += usage.log_bytes * (offsets.end - gap.start) // (offsets.end - offsets.start)
+        if missing := self._store.missing_bytes(size):
+            self._warn(f"the backup's disk needs about {size_text(missing)} more free space")
 
     def _has(self, file: StoredFile) -> bool:
         return self._listing.has(file)

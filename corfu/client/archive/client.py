@@ -276,11 +276,15 @@ class ArchiveClient:
 
     async def required_copies(self, deadline: float) -> int:
         """Return the leader's `REQUIRED_COPIES_COUNTER`; 0 in a cluster that lacks it."""
+        return await self.leader_counter(REQUIRED_COPIES_COUNTER, deadline)
+
+    async def leader_counter(self, name: str, deadline: float) -> int:
+        """Return a counter of the leader; 0 if it reports none of this name."""
         # Every replica reports its counters, so first find the leader.
         await self.report(deadline)
         message = GetCounts(self._endpoint.new_request())
         reply = await self._directory.expect(CountsAre, message, deadline, "get the counters")
-        return sum(each.value for each in reply.counts if each.name == REQUIRED_COPIES_COUNTER)
+        return sum(each.value for each in reply.counts if each.name == name)
 
     async def choose_copies(self, copies: int, deadline: float) -> None:
         """Accept this number of copies. A cluster that requires none has nothing to store."""

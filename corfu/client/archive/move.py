@@ -9,25 +9,24 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from corfu.client.archive.client import archivers_problem
+from corfu.client.archive.placement import PATIENCE_S_MIN
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError, UsageError
 from corfu.messages import (
     MOVE_BYTES_COUNTER,
+    MOVE_PASSES_COUNTER,
     ArchiveIs,
     ArchiverInfo,
-    CountsAre,
     GetArchiveMove,
-    GetCounts,
     MoveArchive,
 )
-from corfu.ports import ask_or_none
+from corfu.ports import ask_counters
 from corfu.text.display import size_text
 from corfu.types import Address
 
 _POLL_S = 0.25
 _COUNTS_S = 1.0
-_PATIENCE_S_MIN = 10.0
-"""A new leader has heard from every archiver well within this time."""
+_PASSES_WITHOUT_PROGRESS_MAX = 2
 
 
 async def report_move(log: LogClient, deadline: float) -> ArchiveIs:
@@ -83,15 +82,19 @@ async def wait_until_moved(
         problem = archivers_problem(busy)
         if text != progress or not problem:
             progress, moved_at = text, now()
-        elif now() - moved_at > max(timeout_s, _PATIENCE_S_MIN):
+        elif now() - moved_at > max(timeout_s, PATIENCE_S_MIN):
             raise UnavailableError(f"the move is stored, but is not finished: {problem}", "unknown")
         on_progress(progress)
         await log.endpoint.sleep(_POLL_S)
 
 
 async def _copy_progress(log: LogClient, worker: ArchiverInfo) -> str:
-    request = GetCounts(log.endpoint.new_request())
-    reply = await ask_or_none(log.endpoint, worker.address, request, _COUNTS_S)
-    counts = reply.counts if isinstance(reply, CountsAre) else ()
-    left = sum(each.value for each in counts if each.name == MOVE_BYTES_COUNTER)
+    counters = await ask_counters(log.endpoint, worker.address, _COUNTS_S) or {}
+    if counters.get(MOVE_PASSES_COUNTER, 0) > _PASSES_WITHOUT_PROGRESS_MAX:
+        raise UnavailableError(
+            "the move continues, but the archive changes faster than it is copied: give the "
+            "archivers a faster link to the store, or append less, and then repeat this command",
+            "unknown",
+        )
+    left = counters.get(MOVE_BYTES_COUNTER)
     return f"copying the archive: {size_text(left)} left" if left else "copying the archive"

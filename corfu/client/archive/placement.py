@@ -13,16 +13,15 @@ from msgspec.structs import replace
 
 from corfu.client.archive.client import NO_ARCHIVER
 from corfu.client.log_client import LogClient
-from corfu.cluster.capacity import kept_from_appends, missing_for_copy
+from corfu.cluster.archive_room import placement_refusal
 from corfu.errors import UnavailableError, UsageError
 from corfu.messages import ARCHIVE_IS_OFF, ArchiveIs, ArchivePlacement
 from corfu.messages.overloads import SetArchivePlacement
 from corfu.refusals import ArchiveOffError
-from corfu.text.display import size_text
 from corfu.types import Address
 
 _POLL_S = 0.25
-_PATIENCE_S_MIN = 10.0
+PATIENCE_S_MIN = 10.0
 """A new leader has heard from every archiver well within this time."""
 
 _STALL_S = 180.0
@@ -70,21 +69,8 @@ def move_progress(reply: ArchiveIs, manifest_min: int = 0) -> MoveProgress:
 
 def require_room(reply: ArchiveIs, new: ArchivePlacement) -> None:
     """Raise UsageError if an archiver's share under a new placement does not fit on its disk."""
-    old, live = reply.members.placement, {each.id: each for each in reply.archivers}
-    if old is None or not old.active or not new.active:
-        return
-    stored = [live[each.id].stored_bytes for each in old.active if each.id in live]
-    growth = new.owner_count / len(new.active) / (old.owner_count / len(old.active))
-    share = round(growth * sum(stored) / max(1, len(stored)))
-    for info in (live[each.id] for each in new.active if each.id in live):
-        size, total = share - info.stored_bytes, info.free_bytes + info.stored_bytes
-        # The reported space includes the archiver's reserve, which is at most this large.
-        free = info.free_bytes - kept_from_appends(total)
-        if growth > 1 and size > 0 and (missing := missing_for_copy(size, free, total)):
-            raise UsageError(
-                f"the archiver at {info.address} needs about {size_text(missing)} more free disk "
-                "for its share of the files: make space there, or first start another archiver"
-            )
+    if refusal := placement_refusal(reply.archivers, reply.members.placement, new):
+        raise UsageError(refusal)
 
 
 async def wait_until_placed(
@@ -105,7 +91,7 @@ async def wait_until_placed(
         if left is None or progress.files_left < left:
             moved_at = now()
         left = progress.files_left
-        if now() - moved_at > max(timeout_s, _PATIENCE_S_MIN if progress.problem else _STALL_S):
+        if now() - moved_at > max(timeout_s, PATIENCE_S_MIN if progress.problem else _STALL_S):
             why = progress.problem or "no file has moved for minutes: read the archivers' logs"
             raise UnavailableError(f"the change is stored, but is not finished: {why}", "unknown")
         await log.endpoint.sleep(_POLL_S)

@@ -276,3 +276,36 @@ async def test_folder_of_a_retiring_archiver_is_awaited_until_it_is_replaced(sce
     down.start()
     await asyncio.sleep(5)
     assert await moved(log) == []
+
+
+@pytest.mark.more
+@bucket_test(archiver={"merge_files": 100, "file_bytes": 3000})
+async def test_move_that_cannot_keep_up_says_so_and_ends_when_the_load_does(scenario):
+    log = await in_folders(scenario, 0)
+
+    async def write():
+        while True:
+            await scenario.archived(log, "s", scenario.rng.randbytes(3000))
+
+    began = scenario.loop.now
+    for _ in range(6):
+        await scenario.archived(log, "s", scenario.rng.randbytes(3000))
+    # Each file needs two uploads, which take a little longer than its cut.
+    slow_puts(scenario.bucket, 0.6 * (scenario.loop.now - began) / 6)
+    writing = asyncio.create_task(write())
+    await change_store(log, URL)
+    with pytest.raises(UnavailableError, match="faster than it is copied"):
+        await moved(log)
+    writing.cancel()
+    assert await log.archive.wait_for(lambda status: status.config.store, scenario.loop.now + 300)
+    assert await moved(log) == []
+
+
+@pytest.mark.more
+@bucket_test(archivers=2, units_per_chain=2)
+async def test_moved_archive_expects_as_many_archivers_as_before(scenario):
+    log = await in_folders(scenario, 1)
+    await start_placement(log, 30, copies=1)
+    await set_move(log, URL, scenario.deadline())
+    await moved(log)
+    assert (await log.archive.status(scenario.deadline())).config.copies == 2

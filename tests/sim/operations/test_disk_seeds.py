@@ -8,12 +8,12 @@ import pytest
 
 from corfu.errors import AppendError, UnavailableError
 from corfu.types import Position
-from tests.sim.shared_disks import DISK_BYTES, SharedDisks
+from tests.sim.shared_disks import SharedDisks
 from tests.size import sized
 
 pytestmark = [pytest.mark.more, pytest.mark.rule("space-in-order")]
 
-RECORD_BYTES = 40_000
+RECORD_BYTES = 30_000
 FAST_S = 0.001
 
 
@@ -36,18 +36,19 @@ class Incident:
 
     async def fill(self):
         """Fill the disks with the log, with other files, or with both."""
-        rng, machines = self.rng, self.world.shared
-        for _ in range(rng.choice((0, 12))):
+        rng, machines, disk_bytes = self.rng, self.world.shared, self.world.disk_bytes
+        # The archive must take these records before it can free any space.
+        for _ in range(disk_bytes * rng.choice((0, 6, 30)) // 100 // RECORD_BYTES):
             await self.append("orders", 5)
         if rng.random() < 0.3:
             await self.log.archive.activate(self.world.deadline())
         with suppress(AppendError):
-            await self.append_mixed(DISK_BYTES * rng.choice((55, 100)) // 100)
+            await self.append_mixed(disk_bytes * rng.choice((55, 100)) // 100)
         await asyncio.sleep(rng.uniform(0, 2))
         for machine in rng.sample(machines, rng.choice((0, 1, 3))):
             machine.fill()
         with pytest.raises(AppendError, match="full"):
-            await self.append_mixed(DISK_BYTES)
+            await self.append_mixed(disk_bytes)
 
     async def restart_some(self):
         rng, machines = self.rng, self.world.shared
@@ -75,12 +76,21 @@ class Incident:
 
     async def appends_resume(self):
         appended = 0
-        while appended < 10:
+        while appended * RECORD_BYTES < self.world.disk_bytes // 20:
             try:
                 await self.append("orders", 20)
                 appended += 1
             except AppendError:
                 await asyncio.sleep(2)
+
+    async def copies_return(self):
+        """Wait until each unit that was dropped meanwhile has all entries again."""
+        while True:
+            for leader in self.world.leaders():
+                state = leader.process.core.state
+                if {len(chain) for chain in state.active.chains_from(state.trim_mark)} == {3}:
+                    return
+            await asyncio.sleep(1)
 
 
 async def run_incident(world):
@@ -100,6 +110,7 @@ async def run_incident(world):
         for _ in range(rng.randint(0, 2)):
             await incident.restart_some()
         await incident.appends_resume()
+        await incident.copies_return()
         await incident.check_orders()
     world.check()
 
@@ -107,3 +118,43 @@ async def run_incident(world):
 @pytest.mark.parametrize("seed", range(sized(2, 10, 300)))
 def test_operator_gets_appends_back_and_keeps_the_other_stream(seed):
     SharedDisks(seed).play(run_incident)
+
+
+@pytest.mark.parametrize("is_filled_by_log", [False, True])
+def test_unit_that_is_dropped_with_a_full_disk_returns_after_a_deletion(is_filled_by_log):
+    async def body(world):
+        incident = Incident(world, await world.log())
+        await asyncio.sleep(2)
+        with suppress(AppendError):
+            await incident.append_mixed(world.disk_bytes // (1 if is_filled_by_log else 2))
+        for machine in () if is_filled_by_log else world.shared:
+            machine.fill()
+        world.units[1].kill()
+        await asyncio.sleep(4)
+        world.units[1].start()
+        await asyncio.sleep(3)
+        async with asyncio.timeout(90):
+            await incident.free_space()
+            await incident.appends_resume()
+            await incident.copies_return()
+        await incident.check_orders()
+
+    SharedDisks(1).play(body)
+
+
+@pytest.mark.parametrize("seed", [2, 5], ids=["small disks", "large disks"])
+def test_deletion_frees_space_behind_the_older_records_of_another_stream(seed):
+    async def body(world):
+        incident = Incident(world, await world.log())
+        await asyncio.sleep(2)
+        for incident.order_share in (1, 0):
+            with suppress(AppendError):
+                await incident.append_mixed(world.disk_bytes * 2 // 5)
+        for machine in world.shared:
+            machine.fill()
+        async with asyncio.timeout(120):
+            await incident.free_space()
+            await incident.appends_resume()
+        await incident.check_orders()
+
+    SharedDisks(seed).play(body)

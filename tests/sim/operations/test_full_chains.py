@@ -261,3 +261,21 @@ async def test_spare_that_is_too_small_is_refused_or_waits_and_appends_continue(
 
     world.units[2].disk.capacity_bytes = 9 * MIB
     await world.until(lambda: world.first_chains == set(), 20)
+
+
+@pytest.mark.rule("rebuild-must-fit")
+@disks(9, 9, 9, 2, chains=1, copies=3, replicas=1, datagram_bytes_max=65_000)
+async def test_spare_that_is_too_small_stays_out_of_a_chain_that_takes_appends(world):
+    for _ in range(50):
+        await world.append(RECORD)
+    await asyncio.sleep(3)
+    world.units[0].kill()
+    await asyncio.sleep(8)
+    health, _ = await world.report()
+    assert any("unit 4 needs" in each for each in health.problems)
+    for _ in range(50):
+        await world.append(RECORD)
+    assert world.opened == ((2, 3),)
+
+    world.units[3].disk.capacity_bytes = 9 * MIB
+    await world.until(lambda: world.opened == ((2, 3, 4),), 20)

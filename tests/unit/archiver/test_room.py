@@ -16,7 +16,7 @@ from corfu.messages import (
     ArchivePlacement,
     ArchiverInfo,
 )
-from corfu.tools.backup.stores import open_store
+from corfu.tools.cli.lifecycle.backup import writable_store
 from corfu.types import Address
 
 pytestmark = pytest.mark.rule("space-in-order")
@@ -39,9 +39,9 @@ def test_retirement_needs_room_for_the_larger_shares():
 async def test_backup_leaves_room_on_a_disk_that_reports_its_size(tmp_path, monkeypatch):
     disk = SimpleNamespace(total=100 * GB, free=GB // 2)
     monkeypatch.setattr(shutil, "disk_usage", lambda _: disk)
-    store = open_store(str(tmp_path))
-    with pytest.raises(DiskFullError, match="MB more free space"):
+    with writable_store(str(tmp_path)) as store:
+        with pytest.raises(DiskFullError, match="MB more free space"):
+            await store.put("a", b"x")
+        disk.total = disk.free = 0
         await store.put("a", b"x")
-    disk.total = disk.free = 0
-    await store.put("a", b"x")
-    assert await store.sizes() == {"a": 1}
+        assert await store.sizes("a") == {"a": 1}

@@ -173,7 +173,7 @@ def _wait_for_move(store: str, opts: CommonOptions) -> None:
 
 
 def _warnings(plan: ArchivePlan) -> list[str]:
-    warnings, running = [], len(plan.archivers)
+    warnings, running = list(plan.room_warnings), len(plan.archivers)
     if plan.old is None:
         warnings.append(_WARNING)
     elif plan.old.is_paused:

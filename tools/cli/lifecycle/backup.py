@@ -116,7 +116,7 @@ def writable_store(url: str) -> Iterator[ArchiveStore]:
         return
     _make_folder(folder)
     with locked(folder, CommandError(f"another backup is writing to {folder}", Status.LOCAL)):
-        store = SharedFolder(folder)
+        store = SharedFolder(folder, leaves_room=True)
         store.remove_temporary_files(PREFIX)
         yield store
 

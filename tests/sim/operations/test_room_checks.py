@@ -1,0 +1,136 @@
+"""Operations that move data say how much space is missing, and leave room for appends."""
+
+import asyncio
+import re
+import shutil
+from types import SimpleNamespace
+
+import pytest
+
+from corfu.archiver.stores.store import DiskFullError
+from corfu.client.archive.placement import start_placement
+from corfu.cluster.goals import GoalKind
+from corfu.tools.cli.clients.goal_client import new_goal, set_goal
+from corfu.tools.cli.lifecycle.archive_settings import ArchiveChange, plan_change
+from corfu.tools.cli.lifecycle.backup import writable_store
+from corfu.tools.mirror.state import MirrorSpec
+from tests.sim.archive.cluster import archive_test
+from tests.sim.backup import Source
+from tests.sim.mirrors import contents, mirror_test, running
+from tests.sim.shared_disks import SharedDisks
+
+pytestmark = [pytest.mark.more, pytest.mark.rule("space-in-order")]
+
+
+async def append_bytes(world, log, size):
+    for _ in range(size // 20_000):
+        await log.stream("s").append(world.rng.randbytes(20_000))
+
+
+async def leave_free(host, size):
+    host.disk.capacity_bytes = None if size is None else host.disk.used_bytes + size
+    await asyncio.sleep(3)
+
+
+@archive_test(idle_archive=True)
+async def test_archive_on_names_the_space_that_an_archiver_lacks(scenario):
+    log = await scenario.log()
+    await append_bytes(scenario, log, 1_000_000)
+    assert (await plan_change(log, ArchiveChange(), 10)).room_warnings == ()
+    await leave_free(scenario.archivers[0], 400_000)
+    [warning] = (await plan_change(log, ArchiveChange(), 10)).room_warnings
+    assert re.search(r"needs about [67]\d\d(\.\d)? .B more free disk", warning), warning
+
+
+def test_archive_on_counts_what_evictions_free_on_a_shared_disk():
+    async def body(world):
+        log = await world.log()
+        await append_bytes(world, log, 2_000_000)
+        for machine in world.shared:
+            machine.fill()
+        await asyncio.sleep(3)
+        assert (await plan_change(log, ArchiveChange(), 10)).room_warnings == ()
+
+    SharedDisks(1).play(body)
+
+
+@archive_test(archivers=2, spares=1)
+async def test_longer_chains_need_room_for_the_further_copies_of_the_archive(scenario):
+    log = await scenario.archive_on()
+    await start_placement(log, 30, copies=1)
+    for _ in range(8):
+        await append_bytes(scenario, log, 20_000)
+        await scenario.run_archive(log)
+    goal = new_goal(GoalKind.SET_COPIES, parameters=(2, 2))
+    await leave_free(scenario.archivers[1], 1000)
+    refused = await set_goal(log.archive.cluster, goal, 10)
+    assert not refused.accepted
+    assert f"{scenario.archivers[1].address} needs about" in refused.reason
+    await leave_free(scenario.archivers[1], None)
+    assert (await set_goal(log.archive.cluster, goal, 10)).accepted
+
+
+@mirror_test(unit_journal_bytes=128 << 10)
+async def test_mirror_waits_before_the_writers_of_its_target_must(east, west):
+    source, target, warnings = await east.log(), await west.log(), []
+    await append_bytes(east, source, 20_000)
+    await append_bytes(west, target, 3_000_000)
+    await leave_free(west.units[0], west.units[0].disk.used_bytes // 7 + 50_000)
+    async with running(east, west, MirrorSpec(("s",), (), "east."), warn=warnings.append):
+        await asyncio.sleep(4)
+        assert "more free disk" in warnings[-1]
+        assert await contents(target, ["s"], "east.") == []
+        await append_bytes(west, target, 40_000)
+        await leave_free(west.units[0], None)
+        await asyncio.sleep(5)
+    assert await contents(target, ["s"], "east.") == await contents(source, ["s"])
+
+
+@pytest.fixture
+def backup_disk(tmp_path, monkeypatch):
+    """The command's store on a disk of 4 MB, of which a backup must leave a quarter."""
+    disk = SimpleNamespace(foreign_bytes=0)
+
+    def usage(_folder):
+        used = disk.foreign_bytes + sum(file.stat().st_size for file in tmp_path.iterdir())
+        return SimpleNamespace(total=4_000_000, free=4_000_000 - used)
+
+    async def without_thread(function, *arguments, **options):
+        return function(*arguments, **options)
+
+    monkeypatch.setattr(shutil, "disk_usage", usage)
+    monkeypatch.setattr(asyncio, "to_thread", without_thread)
+    with writable_store(str(tmp_path)) as disk.store:
+        yield disk
+
+
+def test_backup_says_first_how_much_is_missing_and_continues_with_space(backup_disk):
+    async def body(source):
+        source.store, backup_disk.foreign_bytes = backup_disk.store, 2_900_000
+        await append_bytes(source, log := await source.log(), 400_000)
+        with pytest.raises(DiskFullError):
+            await source.back_up()
+        assert re.search(r"needs about 3\d\d(\.\d)? .B more", source.warnings.pop())
+        assert source.store.free_bytes() >= 1_000_000
+        backup_disk.foreign_bytes = 0
+        assert (await source.back_up()).end == await log.tail()
+        assert source.warnings == []
+
+    Source().play(body)
+
+
+def test_backup_without_room_deletes_its_expired_points(backup_disk):
+    async def body(source):
+        source.store, log = backup_disk.store, await source.log()
+        for _ in range(4):
+            await log.trim(await log.tail())
+            await append_bytes(source, log, 200_000)
+            await source.back_up(series_s=1)
+            await asyncio.sleep(3)
+        backup_disk.foreign_bytes = source.store.free_bytes() - 1_000_000
+        await append_bytes(source, log, 20_000)
+        with pytest.raises(DiskFullError):
+            await source.back_up(series_s=1, keep_s=1)
+        assert (await source.back_up(series_s=1, keep_s=1)).end == await log.tail()
+
+    Source().play(body)
