@@ -102,10 +102,7 @@ def format_server(
     """
     if source is not None and source.fills_archivers and _ARCHIVER.fullmatch(server):
         return _fill_archiver(bootstrap, int(server.rpartition("-")[2]), folder, empty, source)
-    found = _SERVER.fullmatch(server)
-    if found is None:
-        raise CommandError(f"{server!r} is neither sequencer-N nor storage-N", Status.USAGE)
-    is_replica, id_ = found[1] == "sequencer", int(found[2])
+    is_replica, id_ = parse_server(server)
     is_joining = is_replica and id_ not in {replica.id for replica in bootstrap.replicas}
     if is_joining and not replicas:
         raise CommandError(f"the bootstrap lists no replica {id_}", Status.USAGE)
@@ -127,6 +124,9 @@ def format_server(
             f"compose run --rm format-{server} --replace (Compose)",
             Status.LOCAL,
         )
+    if check_identity and _has_added_replicas(bootstrap, replicas):
+        # The cluster has started, even if no replica responds and a first start is still allowed.
+        empty = EmptyFolder.LOST_DISK
     required = required or bootstrap.keys
     if is_joining:
         return _format_joining(bootstrap, ReplicaId(id_), folder, replicas, required=required)
@@ -137,6 +137,13 @@ def format_server(
     return _format_unit(
         bootstrap, UnitId(id_), folder, empty, journal_mb, source, replicas, required=required
     )
+
+
+def parse_server(name: str) -> tuple[bool, int]:
+    """Return whether `sequencer-N` or `storage-N` is a replica, and its id. Raises CommandError."""
+    if (found := _SERVER.fullmatch(name)) is None:
+        raise CommandError(f"{name!r} is neither sequencer-N nor storage-N", Status.USAGE)
+    return found[1] == "sequencer", int(found[2])
 
 
 def remove_durably(file: Path) -> None:
@@ -186,6 +193,13 @@ def _format_replica(
     statuses = _ask_all_replicas(bootstrap, replicas)
     role, current = "a founding member", None
     if empty is EmptyFolder.LOST_DISK or _has_started(statuses):
+        if not statuses and _has_added_replicas(bootstrap, replicas):
+            raise CommandError(
+                f"replica {id_} can be formatted again only while a majority of the other replicas "
+                f"run, and none of {','.join(map(str, replicas))} responds: start them and try "
+                "again, or see corfu recover --help if their disks are lost",
+                Status.UNAVAILABLE,
+            )
         members = _require_majority(bootstrap, id_, statuses)
         role = "which votes only after it has caught up, because the cluster is already running"
         source = None
@@ -326,7 +340,8 @@ def _require_majority(
     if not others:
         raise CommandError(
             f"replica {id_} is the cluster's only replica, so no other can restore its state: "
-            "mount its disk, or keep the units' folders and run corfu recover salvage",
+            "mount its disk, or keep the units' folders and run corfu recover salvage. If you "
+            "have added replicas, list them in the cluster string instead",
             Status.NO,
         )
     if added := set(others.values()) - {each.address for each in bootstrap.replicas}:
@@ -379,6 +394,12 @@ def _empty_disk(folder: Path) -> Iterator[FileDisk]:
     with formatting(folder, in_use) as disk:
         yield disk
     sync_folder(folder.parent)
+
+
+def _has_added_replicas(bootstrap: Bootstrap, current: tuple[Address, ...]) -> bool:
+    """Return True if a cluster string names both a founding replica and a later one."""
+    founding = {each.address for each in bootstrap.replicas}
+    return not founding.isdisjoint(current) and not founding.issuperset(current)
 
 
 def _has_started(statuses: Sequence[StatusIs]) -> bool:
