@@ -146,6 +146,7 @@ from .handlers.open_tokens import OpenGrant
 from .handlers.outdated_state import OutdatedStateGuard
 from .handlers.queue_calls import QueueCallHandler
 from .handlers.relay import RelayHandler
+from .handlers.server_ids import ServerIdHandler
 from .handlers.slow_clients import SlowClients
 from .handlers.status import EpochTimes, history_of, layout_is, registered, status_of
 from .handlers.tenants import MARKED_REQUESTS, TenantHandler
@@ -295,6 +296,7 @@ class ReplicaCore:
         self.backup_handler = BackupHandler(self._out)
         self.maintenance_handler = MaintenanceHandler(self, self._out, self.tracker)
         self.tenant_handler = TenantHandler(self, self._out, self.directory_handler)
+        self._server_ids = ServerIdHandler(self, self.directory_handler)
         self._gateway_reports = GatewayReportHandler(self.directory_handler)
         self._handlers = self._table()
         directory_table = self._directory_table()
@@ -350,6 +352,7 @@ class ReplicaCore:
             **self.archive_handler.handlers,
             **self.tenant_handler.handlers,
             **self._gateway_reports.handlers,
+            **self._server_ids.handlers,
             **HistoryBoundsHandler(self, self.directory_handler).handlers,
             **GuardedHandler(
                 self, self.directory_handler, self.group_handler.is_remapping, lambda: self.tail
@@ -431,6 +434,7 @@ class ReplicaCore:
             "pulsar_gateways": pulsar,
             **self._gateway_reports.certificates.counts(now),
             **self._gateway_reports.logins.counts(now),
+            **self._server_ids.counts(),
             "can_upgrade": int(not self.directory.is_enabled(ClusterFeature.RELEASE_0_6)),
             UPGRADED_COUNTER: int(not self.feature_handler.missing),
             "has_archive": int(self.directory.has_archive),

@@ -142,6 +142,7 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.AbandonArchiveFile: "abandoning an archive file",
     messages.ChooseArchiveCopies: "configuring the archive",
     messages.MoveArchive: "configuring the archive",
+    messages.ReserveServerIds: "reserving server ids",
     messages.DeclareWiped: "declaring a server wiped",
     messages.CheckArchiveStore: "configuring the archive",
     messages.ListArchiveFiles: "rebuilding the archive",

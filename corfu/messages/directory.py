@@ -9,7 +9,7 @@ from msgspec import Struct
 from corfu.keys import Role
 from corfu.messages.kinds import numbered
 from corfu.messages.sequencer import SequencerMessage
-from corfu.types import Incarnation, Offset, Slot, StreamId, UnitId
+from corfu.types import Incarnation, Offset, ReplicaId, Slot, StreamId, UnitId
 
 STREAMS_MAX = 10_000
 GROUPS_MAX = 10_000
@@ -17,6 +17,11 @@ SLOT_RANGES_MAX = 50_000
 
 NAMES_PER_MESSAGE_MAX = 200
 """This many names of maximum length fit in one burst."""
+
+RESERVED_IDS_MAX = 2_000
+
+LAST_ID_COUNTERS = {"sequencer": "last_replica_id", "storage": "last_unit_id"}
+"""A replica's counters for the highest id that each role has used or reserved."""
 
 MEASURE_OFFSETS = 8192
 """A `Measure` covers at most one aligned block of this many offsets."""
@@ -191,3 +196,14 @@ class Measured(SequencerMessage, frozen=True):
     """Reply to `Measure`: a lower bound on the size of the entries."""
 
     size_bytes: int
+
+
+@numbered(371, Role.ADMIN)
+class ReserveServerIds(SequencerMessage, frozen=True):
+    """Tool to leader: reserve ids for new servers, if all are above the `LAST_ID_COUNTERS`.
+
+    The reply is a `DirectoryIs`. It needs `ClusterFeature.RELEASE_0_6`.
+    """
+
+    replicas: tuple[ReplicaId, ...]
+    units: tuple[UnitId, ...]

@@ -64,6 +64,7 @@ from corfu.messages import (
     Rejection,
     RemoveGroup,
     RequireKeys,
+    ReserveServerIds,
     ResetGroup,
     RevokeKey,
     RunArchive,
@@ -121,7 +122,7 @@ ORDERS = (
     *(CreateKey, RequireKeys, RevokeKey),
     *(SetArchive, SetIdleArchive, SetArchivePlacement, ActivateArchiveAsAdmin),
     *(SetStreamPolicy, RunArchive, EraseKeys, AbandonArchiveFile),
-    *(ChooseArchiveCopies, DeclareWiped, MoveArchive),
+    *(ChooseArchiveCopies, DeclareWiped, MoveArchive, ReserveServerIds),
 )
 """The administrative requests that the leader logs together with the sender's key."""
 
@@ -352,7 +353,7 @@ def _order_text(order: Message) -> str | None:
         case ChangeRights() | MarkGateway():
             return _rights_text(order)
         case _:
-            return _archive_order_text(order)
+            return _server_order_text(order) or _archive_order_text(order)
 
 
 def _rights_text(order: ChangeRights | MarkGateway) -> str:
@@ -368,6 +369,16 @@ def _rights_text(order: ChangeRights | MarkGateway) -> str:
         labels = ", ".join(dict.fromkeys(step.partition(":")[0] for step in omitted))
         text += f"; and {len(omitted)} more for {labels}"
     return f"change rights{f' for the admin {order.admin!r}' * bool(order.admin)}: {text}"
+
+
+def _server_order_text(order: Message) -> str | None:
+    match order:
+        case ReserveServerIds(replicas=replicas, units=units):
+            return f"reserve the ids of replicas {list(replicas[:64])} and units {list(units[:64])}"
+        case DeclareWiped(units=units, archivers=archivers):
+            return f"declare {len(units)} units and {len(archivers)} archivers wiped"
+        case _:
+            return None
 
 
 def _archive_order_text(order: Message) -> str | None:
@@ -390,8 +401,6 @@ def _archive_order_text(order: Message) -> str | None:
             return f"accept {copies} as the number of the archive's copies"
         case MoveArchive(store=store):
             return f"move the archive to {store[:249]!r}" if store else "cancel the archive's move"
-        case DeclareWiped(units=units, archivers=archivers):
-            return f"declare {len(units)} units and {len(archivers)} archivers wiped"
         case _:
             return None
 

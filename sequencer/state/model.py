@@ -85,6 +85,7 @@ from .policies import (
 )
 from .removal import DeleteStreams, KeepStreams, OpenRemoval, StartRemoval
 from .retention import ChangeRetention, RecordTailSample
+from .server_ids import ReserveIds
 from .table_trim import TrimStreams
 from .tenants import ChangeKeyRights, ChangeMark, OpenTenants
 from .wiped_servers import ForgetServers
@@ -612,6 +613,7 @@ KINDS: dict[int, type[Command]] = {
     106: ForgetServers,
     107: StartArchiveMove,
     108: FinishArchiveMove,
+    109: ReserveIds,
     120: RenameDeleted,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}

@@ -5,9 +5,12 @@ import shutil
 import signal
 import subprocess
 import sys
+from contextlib import closing
 
 import pytest
 
+from corfu.runtime.disk import FileDisk
+from corfu.sequencer.paxos.storage import read_snapshot
 from tests.integration.deployment.loopback_machines import loopback_machines, running_servers
 from tests.integration.deployments import NETWORK, ROLLOUT_CLIENT, appending, needs_unshare
 from tests.integration.releases import old_environment
@@ -51,6 +54,16 @@ def check_added_replica_cannot_return_with_an_empty_folder(ssh, host, name):
     assert (done.returncode, "needs a new id" in done.stderr) == (1, True), done.stderr
 
 
+def check_first_replica_returns_to_the_grown_cluster(ssh, machines):
+    folder = machines / HOSTS[0] / "lib/corfu/sequencer-1"
+    stop = "systemctl disable --now corfu-sequencer@sequencer-1"
+    subprocess.run([ssh, HOSTS[0], stop], check=True)
+    shutil.rmtree(folder)
+    subprocess.run([ssh, HOSTS[0], "sh corfu/install.sh --replace sequencer-1"], check=True)
+    with closing(FileDisk(folder)) as disk:
+        assert len(read_snapshot(disk)[1].replicas) == 5
+
+
 def test_cluster_grows_to_six_machines_and_shrinks_to_three_others(tmp_path, monkeypatch):
     file, folder, machines = (tmp_path / each for each in ("shop.toml", "shop", "machines"))
     describe(file, "copies = 1", HOSTS[:1], HOSTS)
@@ -70,6 +83,9 @@ def test_cluster_grows_to_six_machines_and_shrinks_to_three_others(tmp_path, mon
             interrupt_at("corfu chain copies", *apply)
             status = healthy_status(json_of(None, *apply, seconds=APPLY_S_MAX)["cluster"])
             assert (len(status["replicas"]), list(map(len, status["chains"]))) == (5, [3, 3])
+            assert status["last_ids"] == {"sequencer": 5, "storage": 6}
+            check_first_replica_returns_to_the_grown_cluster(ssh, machines)
+            healthy_status(f"{HOSTS[1]}:9700")
             describe(file, "", HOSTS[1:4], HOSTS)
             result = json_of(None, *apply, seconds=APPLY_S_MAX)
         status = healthy_status(result["cluster"])

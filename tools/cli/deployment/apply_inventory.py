@@ -1,7 +1,8 @@
 """The inventory of a deployment: its servers, and how they match an edited cluster file. No I/O.
 
 The cluster file has no ids, so the inventory stores them. An id is stored before its server is
-formatted, and is never given to another server.
+formatted, and is never given to another server. The inventory may be an outdated copy, so the ids
+of replicas and units are first reserved in the cluster.
 """
 
 from __future__ import annotations
@@ -117,7 +118,7 @@ class Request(NamedTuple):
 def with_members(
     inventory: Inventory, status: ClusterStatus, host_of: Callable[[Member], str]
 ) -> Inventory:
-    """Add the replicas and units that an operator has set up, and reserve former units' ids."""
+    """Add the replicas and units that an operator has set up, and skip the cluster's ids."""
     omitted = {each.name for each in inventory.servers}
     omitted |= {f"storage-{id_}" for id_ in status.drained - status.used}
     inventory = inventory.with_added(
@@ -128,8 +129,9 @@ def with_members(
         )
     )
     former = (*status.drained, *(each.id for each in status.left))
-    last = max((inventory.last_ids.get("storage", 0), *former))
-    return replace(inventory, last_ids=inventory.last_ids | {"storage": last})
+    used = {"storage": max(former, default=0)} | status.last_ids
+    raised = {role: max(id_, inventory.last_ids.get(role, 0)) for role, id_ in used.items()}
+    return replace(inventory, last_ids=inventory.last_ids | raised)
 
 
 def with_joined(servers: Iterable[Server], status: ClusterStatus) -> tuple[Server, ...]:

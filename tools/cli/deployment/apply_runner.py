@@ -85,6 +85,7 @@ class Applier:
         self._rolling = rolling
         self._save = save
         self.inventory = inventory
+        self._stored_names = {each.name for each in inventory.servers}
         self._connect([each.address for each in inventory.servers if each.role == "sequencer"])
         self.status = self._query()
         self._await_leader()
@@ -104,6 +105,7 @@ class Applier:
             CommandError: A step has failed, or has made no progress within the time limit.
         """
         rolling = self._rolling
+        self._reserve_ids()
         self._save(self.inventory)
         done: list[Step] = []
         state = ""
@@ -138,6 +140,18 @@ class Applier:
             if self.inventory != before:
                 self._save(self.inventory)
         return done
+
+    def _reserve_ids(self) -> None:
+        """Reserve the new ids before they are stored, so that a refused run leaves none behind."""
+        names = [
+            each.name
+            for each in self.inventory.servers
+            if each.phase is Phase.NEW and each.name not in self._stored_names
+            if each.role in self.status.last_ids
+        ]
+        if names and (done := self._deployment.platform.corfu("deploy", "reserve", *names)).status:
+            text = f"cannot add {', '.join(names)}: {done.error}. Nothing was changed"
+            raise CommandError(text, Status.NO)
 
     def _await_leader(self) -> None:
         """Wait out a failover, because only a leader reports the keys and the archive."""

@@ -108,6 +108,8 @@ class ClusterStatus(Struct, frozen=True):
         can_upgrade: None if the leader is too old to change the size of a cluster.
         released: The units that have just left a chain, and are about to register as spares.
         left: The units that have failed, and are no longer in the layout.
+        last_ids: The highest id that replicas and units have used or reserved, by role. It is empty
+            until `corfu sequencer upgrade` has enabled reservations.
     """
 
     cluster_id: str
@@ -129,6 +131,7 @@ class ClusterStatus(Struct, frozen=True):
     idle_archive: IdleArchive | None = None
     has_archive: bool | None = None
     can_upgrade: bool | None = None
+    last_ids: dict[str, int] = {}
 
     @property
     def is_complete(self) -> bool:

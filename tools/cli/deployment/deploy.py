@@ -37,6 +37,7 @@ from .deploy_plan import (
 )
 from .deploy_restore import choose_restore, restore_in, restore_store
 from .deploy_steps import files_to_delete, next_steps
+from .reserve import reserve
 from .restart import restart
 
 
@@ -76,6 +77,7 @@ def deploy() -> None:
 
 
 deploy.add_command(apply)
+deploy.add_command(reserve)
 deploy.add_command(restart)
 
 

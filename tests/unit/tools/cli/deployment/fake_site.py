@@ -14,6 +14,8 @@ from pathlib import Path
 import yaml
 from click.testing import CliRunner
 
+from corfu.errors import UsageError
+from corfu.sequencer.state.server_ids import IDS_TAKEN
 from corfu.tools.cli.deployment import apply, restart, restart_kubernetes, restart_machines
 from corfu.tools.cli.deployment.deploy import deploy
 from corfu.tools.cli.deployment.rolling_restart import ROLES, Output
@@ -35,6 +37,7 @@ class FakeCluster:
         self.running, self.units = {}, {}
         self.drained = set()
         self.commands = []
+        self.last_ids = {"sequencer": 0, "storage": 0}
         self.can_upgrade = self.is_idle = True
         self.archive = self.goal = None
         self.queries_left = 0
@@ -67,12 +70,20 @@ class FakeCluster:
             del words[-2:]
         if "status" in words:
             return json.dumps(self._status())
-        if words[0] != "maintenance":
+        if words[:2] == ["deploy", "reserve"]:
+            self.reserve(*words[2:])
+        elif words[0] != "maintenance":
             assert self.goal is None
             self.commands.append(" ".join(words))
             self.goal = [int(each) if each.isdecimal() else each for each in words]
             self.queries_left = 3
         return ""
+
+    def reserve(self, *names):
+        ids = sorted((role, int(id_)) for role, id_ in (each.split("-") for each in names))
+        if any(id_ <= self.last_ids[role] for role, id_ in ids):
+            raise UsageError(IDS_TAKEN)
+        self.last_ids.update(ids)
 
     def _used(self):
         return {id_ for chain in self.chains for id_ in chain}
@@ -160,6 +171,7 @@ class FakeCluster:
             "drained": sorted(self.drained),
             "goals": [{"kind": self.goal[1]}] if self.queries_left == 1 else [],
             "keys": {"required": self.has_keys},
+            "last_ids": self.last_ids,
             "can_upgrade": self.can_upgrade,
             "idle_archive": {"archivers": [each["address"] for each in archivers]}
             if self.is_idle and self.archive is None
@@ -228,6 +240,12 @@ class Site:
         return dataclasses.replace(rolling, now=lambda: self.time, sleep=sleep)
 
     def _run(self, argv, _limit_s, stdin=b""):
+        try:
+            return self._run_or_raise(argv, stdin)
+        except UsageError as error:
+            return Output(2, "", str(error))
+
+    def _run_or_raise(self, argv, stdin):
         before = repr((self.cluster.commands, self.cluster.running))
         if argv[0] == sys.executable:
             text = self.cluster.corfu(*argv[3:])

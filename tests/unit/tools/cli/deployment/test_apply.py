@@ -283,6 +283,7 @@ def test_reverted_file_returns_a_drained_and_stopped_unit_to_use(start):
 
 def test_unit_that_an_operator_has_added_and_drained_is_respected(start):
     site = start(three())
+    site.cluster.last_ids = {}
     site.cluster.start("storage-8", ["--listen", "d:9999"])
     assert "storage-9" in site.apply(three(d="units = 2"))["steps"][0]["text"]
     site.cluster.drained.add(8)
@@ -314,3 +315,15 @@ def test_inventory_of_version_1_is_read_and_a_newer_one_is_refused(start):
     assert [each["servers"][0] for each in steps[:2]] == ["storage-21", "storage-7"]
     (site.folder / "servers.json").write_text(json.dumps(stored | {"version": 2}))
     assert "a newer release" in str(site.attempt(text).exception)
+
+
+@pytest.mark.parametrize(("how", "taken"), [("compose", 4), ("kubernetes", 1001)])
+def test_id_that_another_operator_reserves_first_is_not_used(start, monkeypatch, how, taken):
+    site, text = start(three(), how), three(d="units = 1")
+    reserve = site.cluster.reserve
+    with monkeypatch.context() as race:
+        race.setattr(site.cluster, "reserve", lambda *names: (reserve(*names), reserve(*names)))
+        assert f"cannot add storage-{taken}: another operator" in str(site.attempt(text).exception)
+    assert not site.changes
+    site.apply(text)
+    assert sorted(site.cluster.units) == [1, 2, 3, taken + 1]
