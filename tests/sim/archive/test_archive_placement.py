@@ -17,6 +17,8 @@ from corfu.client.archive.placement import (
 )
 from corfu.cluster.goals import GoalKind
 from corfu.errors import UnavailableError, UsageError
+from corfu.messages import DEFAULT_ARCHIVE
+from corfu.sequencer.settings import SequencerSettings
 from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.cli.clients.goal_client import new_goal, set_goal
 from corfu.tools.cli.reports.status_archive import find_archive, with_archive
@@ -357,3 +359,42 @@ async def test_retired_archiver_that_starts_again_much_later_gets_no_file(scenar
     await scenario.run_archive(log)
     first, second, third = shares(scenario)
     assert (first, third) == (second, set())
+
+
+@pytest.mark.more
+@pytest.mark.rule("one-number-of-copies")
+@placed_test(
+    archivers=3,
+    units_per_chain=3,
+    accept_few_archivers=False,
+    idle_archive=True,
+    sequencer=SequencerSettings(),
+)
+async def test_archivers_that_are_down_at_the_activation_hold_eviction_back(scenario):
+    for host in scenario.archivers[1:]:
+        host.kill()
+    log = await scenario.log()
+    last = (await write(scenario, log, 2))[-1].position.offset
+    await asyncio.sleep(2)
+    await log.archive.configure(replace(DEFAULT_ARCHIVE, hot_s=0), scenario.deadline())
+    await log.archive.activate(scenario.deadline())
+    await asyncio.sleep(10)
+    status = await log.archive.status(scenario.deadline())
+    assert status.trim_mark == 0 < last < status.archived
+    assert (await health_of(scenario, log)).problems
+    for host in scenario.archivers[1:]:
+        host.start()
+    assert await log.archive.wait_for(lambda s: s.trim_mark > last, scenario.deadline())
+    assert copy_counts(shares(scenario)) == {3}
+
+
+@pytest.mark.more
+@placed_test(archivers=2, units_per_chain=2)
+async def test_evicted_files_that_vanish_from_an_archiver_are_copied_again_in_a_minute(scenario):
+    await placed_archive(scenario, 4)
+    await asyncio.sleep(5)
+    for name in scenario.data_files(1):
+        scenario.archivers[1].disk.remove(name)
+    assert copy_counts(shares(scenario)) == {1}
+    await asyncio.sleep(60)
+    assert copy_counts(shares(scenario)) == {2}

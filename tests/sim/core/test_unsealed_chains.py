@@ -335,3 +335,19 @@ async def test_live_chain_is_closed_only_after_the_upgrade(world):
     await log.directory.enable_features(world.within())
     await until(lambda: state(world).closed_until_of(1) > first.offset + 4, 10)
     await assert_recovers(world, log, [b"x"] * 5)
+
+
+@pytest.mark.more
+@cluster_test(**TWO_CHAINS, replicas=1)
+async def test_each_outage_adds_two_segments_until_a_trim_merges_them(world):
+    log = await started(world)
+    for count in range(1, 4):
+        for host in world.units[2:]:
+            host.kill()
+        await until(lambda: unsealed_units(state(world)) == {3, 4}, 5)
+        await log.append(b"x")
+        await assert_recovers(world, log, [b"x"] * (2 * count - 1))
+        await log.append(b"x")
+        assert len(state(world).active.segments) == 1 + 2 * count
+    await log.trim(await log.tail())
+    await until(lambda: len(state(world).active.segments) == 1, 30)
