@@ -58,8 +58,11 @@ _LARGE_SHARE = 0.02
 
 _WRITES_AFTER_HEALING, _LEASE_S = 20, 0.4
 
-_BUSY_CALLS_MAX = 60
-"""A writer starves if one of the other kind completes this many serial calls during its call."""
+_STARVATION_S = 1.5
+"""A writer starves if its call takes this long beside busy writers of the other kind.
+
+Backoffs and pauses last for a time, in which a fast network allows any number of other calls.
+"""
 
 _Call = Callable[[LogClient, bytes | None], Awaitable[None]]
 _BoundCall = Callable[[], Awaitable[None]]
@@ -325,7 +328,7 @@ class SharedStreamWorkload:
             # A connection's first calls may wait for older servers that ignore a request.
             for call in (*commands, unrelated, *plain):
                 await _until_appended(call)
-            # On a fast network, the busy writers could use up their calls while a function sleeps.
+            # On a fast network, the busy writers would make many calls while a function sleeps.
             self._pauses_before_commit = False
             await self._race("a conditional writer", [*commands, unrelated], plain)
             self._pauses_before_commit = True
@@ -339,14 +342,15 @@ class SharedStreamWorkload:
     ) -> None:
         """Check that each of `calls` succeeds while the `busy` ones are repeated without a gap."""
         is_busy, is_done = asyncio.Event(), asyncio.Event()
+        deadline = self._world.loop.now + _STARVATION_S
 
         async def repeat(call: _BoundCall) -> None:
-            for _ in range(_BUSY_CALLS_MAX):
+            while self._world.loop.now < deadline:
                 await _until_appended(call)
                 is_busy.set()
                 if is_done.is_set():
                     return
-            raise RuleBroken(f"starvation: {who} has waited for {_BUSY_CALLS_MAX} calls of another")
+            raise RuleBroken(f"starvation: {who} has waited for {_STARVATION_S} s")
 
         tasks = [start_task(self._world, repeat(each), "busy writer") for each in busy]
         await is_busy.wait()
