@@ -114,6 +114,7 @@ class ArchiverOperator:
         host.kill()
         host.is_removed = True
         self._world.archiver_hosts.remove(host)
+        self._auditor.erasures.destroyed_archivers.append(str(host.address))
 
     async def _lose(self, log: LogClient, host: Host) -> None:
         """Destroy a machine. Either the leader's grace period ends, or the operator retires it."""

@@ -26,6 +26,8 @@ class ErasureAuditor:
         self._world = world
         self._pending: dict[ErasedKey, Erasure] = {}
         self._until: dict[ErasedKey, int] = {}
+        self.destroyed_archivers: list[str] = []
+        """The addresses of the machines that the operator has lost or switched off."""
 
     def covers(self, stream: StreamId, key: bytes | None, offset: int) -> bool:
         """Return True if an erasure of a record was ever stored."""
@@ -55,16 +57,18 @@ class ErasureAuditor:
         hosts = {str(number): host for number, host in enumerate(world.units, 1)}
         hosts |= {str(host.address): host for host in world.archiver_hosts}
         stopped = [name for name, host in hosts.items() if not host.running]
-        waiter = Waiter(now, deadline := now() + world.options.settle_s)
-        # The machines of lost and retired archivers no longer exist.
-        placement = (await log.archive.report_members(deadline)).members.placement
-        known = [each.address for each in placement.members] if placement else []
-        known += (await log.archive.erasures(deadline)).departed_archivers
-        stopped += [str(address) for address in known if str(address) not in hosts]
-        await ErasureClient(log.archive, waiter).purge_erased(None, stopped)
+        deadline = now() + world.options.settle_s
+        client = ErasureClient(log.archive, Waiter(now, deadline))
+        is_remembered = self.destroyed_archivers and await log.archive.required_copies(deadline)
+        await client.purge_erased(None, [*stopped, *self.destroyed_archivers])
         for host in (host for name, host in hosts.items() if values and name not in stopped):
             for file in host.disk.names():
                 content = host.disk.read(file, 0, host.disk.size(file))
                 if left := [value for value in values if value in content]:
                     raise RuleBroken(f"purged: {file} of {host.name} still has {left[0]!r:.40}")
             world.count("folders searched for erased values")
+        if is_remembered:
+            # Rule `gone-stays-gone`: after the upgrade, an operator names each server only once.
+            client = ErasureClient(log.archive, Waiter(now, now() + world.options.settle_s))
+            await client.purge_erased(None, stopped)
+            world.count("purges without the destroyed archivers")
