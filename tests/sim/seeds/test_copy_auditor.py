@@ -1,14 +1,22 @@
 """The audit of copies finds planted bugs, and does not change a run."""
 
+import asyncio
 from dataclasses import replace
 
 import pytest
 
+from corfu.cluster.goals import GoalKind
 from corfu.health import summary
+from corfu.sequencer.leader import abandonment
 from corfu.storage_units.storage.journal_files import JournalFiles
+from corfu.tools.cli.clients.goal_client import new_goal, set_goal
+from corfu.tools.lab.sim.checks.copy_auditor import CopyAuditor
+from corfu.tools.lab.sim.checks.invariants import RuleBroken
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.seed import simulate
+from corfu.types import SyncMode
 from tests.sim.harness import passing_run
+from tests.sim.unit_outages import scenario
 
 pytestmark = pytest.mark.more
 
@@ -43,3 +51,27 @@ def test_audit_finds_a_status_that_overlooks_a_pending_rebuild(monkeypatch):
     monkeypatch.setattr(summary, "_short_chains", lambda _: [])
     monkeypatch.setattr(summary, "rebuild_problems", lambda _: [])
     assert "false-health" in simulate(1, options).problem
+
+
+@scenario(replicas=1, spares=0, sync=SyncMode.OS, audits_copies=True)
+async def abandon_beside_an_unverified_copy(world):
+    """Unit 3 returns from a power cut with all its entries, after the two others are lost."""
+    CopyAuditor(world).begin()
+    await asyncio.sleep(1)
+    *lost, third = world.units
+    third.disk.unsynced_kept_share = 1.0
+    third.cut_power()
+    await world.until(lambda: 3 not in world.chains[-1])
+    for host in lost:
+        host.kill()
+    third.start()
+    await asyncio.sleep(10)
+    await set_goal(world.operator, new_goal(GoalKind.ABANDON_CHAIN, 1, 2), 10)
+    await asyncio.sleep(1)
+
+
+def test_audit_finds_an_abandonment_that_inspects_no_unit(monkeypatch):
+    abandon_beside_an_unverified_copy()
+    monkeypatch.setattr(abandonment, "known_units", lambda _: ())
+    with pytest.raises(RuleBroken, match="abandoned-copy"):
+        abandon_beside_an_unverified_copy()

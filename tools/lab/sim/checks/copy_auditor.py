@@ -12,10 +12,13 @@ from collections import Counter
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
+from corfu.cluster.goals import GoalKind
 from corfu.health.summary import assess
 from corfu.journal.format import journal_name
 from corfu.sequencer.handlers.status import status_of
 from corfu.sequencer.process import ReplicaProcess
+from corfu.sequencer.state.goal_rules import active_goals
+from corfu.sequencer.units.tracker import known_units
 from corfu.storage_units.process import UnitProcess
 from corfu.storage_units.storage.index import STATE_MASK, cell_location
 from corfu.storage_units.storage.store import Store
@@ -56,6 +59,7 @@ class _Unit:
     cells: dict[Offset, int] = field(default_factory=dict)
     store: Store | None = None
     serves_since: float = 0.0
+    unreachable_at: float = 0.0
     scanned_until: int = 0
     progress: tuple[int, ...] = ()
     found_count: int = 0
@@ -69,6 +73,8 @@ class CopyAuditor:
         self._units = {host.name: _Unit(_folder_of(host)) for host in world.units}
         self._acknowledged: set[Offset] = set()
         self._found_count = 0
+        self._abandoned: set[Offset] = set()
+        self._no_abandonment_at = 0.0
         self._falsely_healthy_since: float | None = None
         self._task: asyncio.Task[None] | None = None
 
@@ -83,6 +89,7 @@ class CopyAuditor:
         while True:
             await asyncio.sleep(_POLL_S)
             self._review_all()
+            self._check_abandonments()
             # Nobody can know of a flipped bit before a scrub has found it.
             missing = None if "rot" in world.faults else self._missing_copies()
             if missing is None or not self._is_reported_healthy():
@@ -174,6 +181,40 @@ class CopyAuditor:
             self._acknowledged.discard(offset)
             if not is_damaged and offset >= self._trim_mark():
                 world.fail(RuleBroken(f"last-copy: {host.name} has discarded offset {offset}"))
+
+    def _check_abandonments(self) -> None:
+        """Check the entries whose chain has become empty. A spare does not learn of that."""
+        world = self._world
+        state = max(world.states(), key=lambda each: each.active.epoch, default=None)
+        reachable = self._reachable_units()
+        for name in self._units.keys() - reachable:
+            self._units[name].unreachable_at = world.loop.now
+        if state is None or world.options.disasters:
+            return
+        layout = state.active
+        if any(() in each.chains for each in layout.segments):
+            kept = (o for o in self._acknowledged - self._abandoned if o >= state.trim_mark)
+            abandoned = {o for o in kept if not layout.segment_of(o).chain_of(o)}
+            self._abandoned |= abandoned
+            for name, unit in self._units.items():
+                # The leader inspects the units before it accepts the goal, and not afterwards.
+                served_s = self._no_abandonment_at - max(unit.serves_since, unit.unreachable_at)
+                if served_s > _NOTICE_S and (stored := abandoned & unit.cells.keys()):
+                    world.fail(RuleBroken(f"abandoned-copy: {name} stores offset {min(stored)}"))
+        if not any(active_goals(each, GoalKind.ABANDON_CHAIN) for each in world.states()):
+            self._no_abandonment_at = world.loop.now
+
+    def _reachable_units(self) -> set[str]:
+        """Return the units from which every leader has recently heard; none without a leader."""
+        heard, leaders = Counter[str](), self._world.leaders()
+        for host in leaders:
+            assert isinstance(host.process, ReplicaProcess)
+            core = host.process.core
+            replies = {unit.id: core.tracker.last_reply(unit) for unit in known_units(core.state)}
+            for id_, reply in replies.items():
+                if reply is not None and host.clock - reply.heard_at < _POLL_S:
+                    heard[self._world.units[id_ - 1].name] += 1
+        return {name for name, count in heard.items() if count == len(leaders)}
 
     def _has_copy(self, offset: Offset, other_than: Host) -> bool:
         """Return True if another unit has an entry, also if it has got it since its review."""
