@@ -27,6 +27,7 @@ from corfu.sequencer.state.guarded_rows import internal_ids
 from corfu.sequencer.state.history_bounds import bounds_of
 from corfu.sequencer.state.mixed_writers import with_plain_writers
 from corfu.sequencer.state.policies import is_deleted_topic, state_of
+from corfu.sequencer.state.server_ids import ReserveIds, reserved_ids
 from corfu.tools.backup.directory import checkpoint_part
 from corfu.tools.recovery.survivor import read_survivor
 from tests.integration.releases import disk_of, on_free_ports, read_replica, unpacked
@@ -93,3 +94,11 @@ def test_archive_that_has_moved_to_a_bucket_stays_there(tmp_path):
     assert move_of(directory) == ArchiveMove("s3://bucket/moved", 4)
     assert config_of(directory).store == "s3://bucket/moved"
     assert {StartArchiveMove, FinishArchiveMove} <= set(map(type, commands))
+
+
+def test_reserved_server_ids_stay_reserved(tmp_path):
+    folder = unpacked("8b119e2e", tmp_path) / "sequencer-1"
+    _, _, commands = read_replica(folder)
+    reserved = reserved_ids(read_survivor(disk_of(folder), SequencerSettings()).directory)
+    assert (reserved.replica, reserved.unit) == (4, 7)
+    assert ReserveIds in map(type, commands)
