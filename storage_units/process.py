@@ -469,7 +469,9 @@ class UnitProcess:
         free_bytes = self._disk.free_bytes()
         if free_bytes != self._free_bytes:
             self._free_bytes, core.disk_bytes = free_bytes, self._disk.total_bytes()
-        core.free_bytes = max(0, free_bytes - kept_from_appends(core.disk_bytes))
+        kept_bytes = kept_from_appends(core.disk_bytes)
+        core.free_bytes = max(0, free_bytes - kept_bytes)
+        core.kept_bytes_missing = max(0, kept_bytes - free_bytes)
         is_short = core.free_bytes < self._settings.journal_file_bytes
         spares = core.store.journal.spare_pool
         # Deletions need new files for a purge, and to close the offsets that they wait for.

@@ -14,7 +14,12 @@ from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
-from corfu.cluster.capacity import FILE_BYTES_COUNTER, JOURNAL_ROOM_COUNTER, JOURNAL_USED_COUNTER
+from corfu.cluster.capacity import (
+    FILE_BYTES_COUNTER,
+    JOURNAL_ROOM_COUNTER,
+    JOURNAL_USED_COUNTER,
+    KEPT_SPACE_COUNTER,
+)
 from corfu.cluster.placement import location_counters
 from corfu.core.effects import Effect, Notify, Persist, Send
 from corfu.core.link_meter import LinkMeter
@@ -215,6 +220,7 @@ class StorageUnit:
         """True if nothing was stored between the last two calls of `maintain`."""
         self.probed_at: float | None = None
         """Time of the last probe. Replicas probe the units of the layout and the spares."""
+        self.kept_bytes_missing = 0
         self.disk_bytes = 0
         """Size of the file system, as last set by the caller."""
 
@@ -270,6 +276,7 @@ class StorageUnit:
             **location_counters(self._context.settings.zone, self._context.settings.machine),
             "disk_bytes": self.disk_bytes,
             "disk_free_bytes": self.free_bytes,
+            **({KEPT_SPACE_COUNTER: self.kept_bytes_missing} if self.kept_bytes_missing else {}),
             "journal_bytes": files * file_bytes,
             FILE_BYTES_COUNTER: file_bytes,
             JOURNAL_USED_COUNTER: (files - 1) * file_bytes + self.journal.tail.end,

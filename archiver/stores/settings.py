@@ -54,7 +54,7 @@ class ArchiverSettings(Struct, frozen=True, kw_only=True):
     """The keys that one compaction keeps in memory, at about 130 bytes each."""
 
     reserve_bytes: int = 192 << 20
-    """Disk space that is set aside for deletions, but at most a tenth of the disk."""
+    """Disk space that is set aside for deletions, but at most a sixth of the disk."""
 
     scrub_rest_s: float = 24 * 3600.0
 

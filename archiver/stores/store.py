@@ -18,6 +18,10 @@ RESERVE_NAME = "reserve"
 _EARLY_RESERVE_BYTES = 16 << 30
 """With less free space, the reserve is allocated before the first file."""
 
+_RESERVE_DIVISOR = 6
+"""Limits the reserve on a small disk. Cuts need room for over two of a unit's journal files: it
+frees only whole files, and may keep the first as its spare."""
+
 _TEMPORARY = ".tmp"
 _SIZES_PER_TURN = 1000
 _CHECK_TEXT = b"corfu-log has checked that it can use this store. This file can be deleted.\n"
@@ -118,7 +122,7 @@ class FolderStore:
     def __init__(self, disk: Disk, worker: DiskWorker, reserve_bytes: int = 0) -> None:
         self._disk = disk
         self._worker = worker
-        self._reserve_bytes = min(reserve_bytes, disk.total_bytes() // 10)
+        self._reserve_bytes = min(reserve_bytes, disk.total_bytes() // _RESERVE_DIVISOR)
         self._reserving = asyncio.Lock()
         for name in disk.names():
             if name.endswith(_TEMPORARY):

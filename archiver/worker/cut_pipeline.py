@@ -7,6 +7,7 @@ new cut. After any failure, the uncommitted cuts are discarded and planned again
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -212,8 +213,10 @@ class CutPipeline:
         except StoreError:
             if self._file_bytes(view.status) < self._settings.file_bytes:
                 # The files of failed attempts may take the room that the next one needs. They can
-                # be deleted only after a commit (rule `garbage-by-number`).
-                await self._scheduler.commit(ManifestEdit(), ())
+                # be deleted only after a commit (rule `garbage-by-number`). If that fails too, the
+                # cut's own error is reported, and the next attempt repeats it.
+                with suppress(CorfuError):
+                    await self._scheduler.commit(ManifestEdit(), ())
             raise
         assert edit.cut is not None
         self._basis, self._failure = (edit.cut[1], *self._basis[1:]), None

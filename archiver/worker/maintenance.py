@@ -299,14 +299,15 @@ class Maintenance:
 
     async def _merge(self) -> None:
         view = await self._follower.current()
-        unreadable = {file.name for file in self._failures}
-        while files := self._merges.next_merge(view.manifest.files, unreadable):
+        skipped = {file.name for file in self._failures}
+        while files := self._merges.next_merge(view.manifest.files, skipped):
             size = sum(file.stored.size for file in files)
             if fitting_file_bytes(size, view.status, self._log.archive.archivers) < size:
                 # A merge frees nothing, and would take the room that cuts and deletions need.
-                return
+                skipped.update(file.name for file in files)
+                continue
             for error in await self._tasks.rewrite([files]):
-                unreadable.add(self._on_failure(view, error).name)
+                skipped.add(self._on_failure(view, error).name)
             view = self._follower.latest or view
 
     async def _update_names(self, inventory: Inventory) -> None:

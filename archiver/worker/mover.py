@@ -57,7 +57,7 @@ class ArchiveMover:
         self._last_pass_bytes = _LAST_PASS_FILES * file_bytes
         self._verified: set[str] = set()
         self._bytes_left = 0
-        self._previous_pass_bytes = math.inf
+        self._finished_pass_bytes = math.inf
         self._passes_without_progress = 0
 
     def counts(self) -> dict[str, int]:
@@ -77,8 +77,6 @@ class ArchiveMover:
         await self._target.delete_garbage(view)
         lacking = self._lacking(view)
         size = sum(file.stored.size for file in lacking)
-        if size < self._previous_pass_bytes:
-            self._passes_without_progress = 0
         if size <= self._last_pass_bytes and len(lacking) <= _LAST_PASS_COUNT_MAX:
             try:
                 await self._publisher.publish_move(url, self._target, self._copy_rest)
@@ -86,10 +84,12 @@ class ArchiveMover:
                 # Unlike an outdated step, a refusal can last, so the operator must see it.
                 raise ConflictError(str(error)) from error
             return True
+        is_smaller = size < self._finished_pass_bytes
+        self._passes_without_progress = 0 if is_smaller else self._passes_without_progress + 1
+        # A pass that fails says nothing about the speed.
+        self._finished_pass_bytes = math.inf
         await self._copy_all(lacking)
-        if size >= self._previous_pass_bytes:
-            self._passes_without_progress += 1
-        self._previous_pass_bytes = size
+        self._finished_pass_bytes = size
         return False
 
     def _lacking(self, view: ArchiveView) -> list[DataFile]:

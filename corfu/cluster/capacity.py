@@ -18,6 +18,9 @@ JOURNAL_ROOM_COUNTER = "journal_room_bytes"
 JOURNAL_USED_COUNTER = "journal_used_bytes"
 """Counter of a unit: its finished journal files, and the written part of the current one."""
 
+KEPT_SPACE_COUNTER = "kept_bytes_missing"
+"""Counter of a unit: how much is missing of the space that appends leave free. It is never 0."""
+
 ROOM_COUNTER = "room_bytes"
 """Counter of the leader: the bytes that the chains can still take, counting one copy."""
 

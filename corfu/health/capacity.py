@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 
 from corfu.cluster.capacity import (
     GROWTH_COUNTER,
+    KEPT_SPACE_COUNTER,
     REBUILD_SPACE_COUNTER,
     ROOM_COUNTER,
     SEGMENTS_MAX,
@@ -81,6 +82,11 @@ def with_chain_space(health: Health, counts: Counts) -> Health:
                 f"{size_text(known[low[0]].free)} free: it takes appends again when it has room"
             )
         remarks += _unequal_disks(chain, {id_: each.capacity for id_, each in known.items()})
+    for unit in best.units:
+        if missing := counts.get(unit.address, {}).get(KEPT_SPACE_COUNTER):
+            # It needs a journal file to write to, and a spare.
+            size = size_text(missing + 2 * spaces[unit.unit].file_bytes)
+            remarks.append(f"storage unit {unit.unit} needs {size} more free disk to take appends")
     if 2 * (count := len(best.layout.segments)) >= SEGMENTS_MAX:
         remarks.append(
             f"the layout has {count} segments, and from {SEGMENTS_MAX} a full chain stops appends: "

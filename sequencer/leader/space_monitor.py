@@ -40,6 +40,9 @@ _IDLE_S = 2.0
 _REFRESH_SHARE = 0.02
 """A unit's capacity is requested again when its free space has changed by this share of it."""
 
+_SIMILAR_SHARE = 0.9
+"""A spare with this share of its chain's free space fills up at about the same time."""
+
 _RESERVE_KEPT_SHARE = 0.875
 """Tokens are refused with less of a unit's reserve left. The unit accepts junk down to half."""
 
@@ -63,8 +66,8 @@ class SpaceMonitor:
         self._growth = GrowthEstimator()
         self._missing: dict[UnitId, int] = {}
         """The space that units lack to finish their rebuilds."""
-        self._small_spares: dict[UnitId, int] = {}
-        """The space that spares lack to join a short chain."""
+        self._small_spares: dict[UnitId, int | None] = {}
+        """The space that spares lack to join a short chain; None while it is unknown."""
 
     def spaces(self, dead: frozenset[UnitId] = frozenset()) -> dict[UnitId, DiskSpace | None]:
         """Return the space of each unit, omitting the dead ones that have not reported any."""
@@ -92,15 +95,15 @@ class SpaceMonitor:
         self._small_spares = {
             spare.id: missing
             for spare in survey.spares
-            if (missing := self._missing_to_join(spare, sources))
+            if sources and (missing := self._missing_to_join(spare, sources)) != 0
         }
         if not self._small_spares:
             return survey
         fitting = tuple(each for each in survey.spares if each.id not in self._small_spares)
         return replace(survey, spares=fitting)
 
-    def _sources_of_optional_repair(self, survey: UnitSurvey) -> list[DiskSpace]:
-        """Return the space of the only chain's live units, if it is short but takes appends.
+    def _sources_of_optional_repair(self, survey: UnitSurvey) -> list[Unit]:
+        """Return the only chain's live units, if it is short but takes appends.
 
         With several chains, one that does not fit becomes read-only instead.
         """
@@ -115,15 +118,20 @@ class SpaceMonitor:
         has_dead_chain = any(map(survey.dead.issuperset, layout.chains_from(state.trim_mark)))
         if survey.leaving or detached_units(layout) or has_dead_chain:
             return []
-        return [space for id_ in sorted(live) if (space := survey.spaces.get(id_))]
+        return [layout.unit(id_) for id_ in sorted(live)]
 
-    def _missing_to_join(self, spare: Unit, sources: list[DiskSpace]) -> int:
-        if not sources or (reply := self._context.core.tracker.last_reply(spare)) is None:
-            return 0
-        # A spare that has just registered has only answered a probe.
-        free = reply.probed.free_bytes
-        space = self._space(spare) or DiskSpace(free, free, sources[0].file_bytes)
-        return space.missing_for_rebuild(sources)
+    def _missing_to_join(self, spare: Unit, sources: list[Unit]) -> int | None:
+        """Return the space that a spare lacks; None if it must wait until that is known."""
+        known = [space for unit in sources if (space := self._space(unit))]
+        if known and (own := self._space(spare)):
+            return own.missing_for_rebuild(known)
+        # After a failover or the spare's start, there are only the replies to probes.
+        tracker = self._context.core.tracker
+        free = [reply.probed.free_bytes for unit in sources if (reply := tracker.last_reply(unit))]
+        own_reply = tracker.last_reply(spare)
+        if own_reply and own_reply.probed.free_bytes < _SIMILAR_SHARE * min(free, default=0):
+            return None
+        return 0
 
     def _check_rebuilds(self, spaces: dict[UnitId, DiskSpace]) -> None:
         context, state = self._context, self._context.state
@@ -134,7 +142,7 @@ class SpaceMonitor:
             if (size := missing_space(spaces, task.unit.id, task.sources))
         }
         if self._small_spares:
-            missing |= self._small_spares
+            missing |= {id_: size for id_, size in self._small_spares.items() if size}
             # Only a new plan finds out whether they have room now.
             self._wake()
         for id_ in sorted(missing.keys() - self._missing.keys()):
@@ -225,6 +233,9 @@ class SpaceMonitor:
         if not space.room and any(unit.id in c for c in context.state.active.open_segment.chains):
             return True  # only the counters show the reserve
         change = space.free - self._free_at_refresh.setdefault(unit.id, space.free)
+        if self._missing:
+            # A rebuild may lack far less than the usual share.
+            return change != 0
         return abs(change) > _REFRESH_SHARE * space.capacity
 
     async def _refresh(self, unit: Unit) -> None:

@@ -1,7 +1,7 @@
 """Test harness: three machines, each with a replica, a unit and an archiver on one small disk.
 
 The sizes are those of a default cluster on disks of 2 GiB, divided by 256. Every other seed has
-disks of 1 GiB, whose reserve is hardly larger than an archive file.
+disks of 1 GiB, with a smaller reserve.
 """
 
 import asyncio

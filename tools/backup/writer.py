@@ -147,7 +147,7 @@ class BackupWriter:
         self._must_list = settings.rechecks
         self._is_listed = False
         """Whether `_listing` comes from a listing of the whole store for this point."""
-        self._has_checked_room = False
+        self._has_checked_room = self._has_made_room = False
         self._is_current = False
         """Whether the last point succeeded, so that `_index` and `_listing` need no reading."""
 
@@ -187,14 +187,19 @@ class BackupWriter:
         await self._report(point)
         await self._clean_up(point)
         self._is_current, self._must_list = True, False
+        self._has_made_room = False
         return point
 
     async def _make_room(self) -> None:
-        """Delete the expired points, which otherwise happens only after a new one."""
-        if (keep_s := self._settings.keep_s) is not None:
+        """Delete the expired points, which otherwise happens only after a new one.
+
+        Ages count from the newest point, so a second call would only delete what was copied since.
+        """
+        if (keep_s := self._settings.keep_s) is not None and not self._has_made_room:
             self._must_list = True
             if index_names((listing := await list_backup(self._store)).named):
                 await delete_expired(self._store, listing, keep_s)
+            self._has_made_room = True
 
     async def _clean_up(self, point: RestorePoint) -> None:
         """Delete what is no longer needed. After a refusal, only the next listing tries again."""

@@ -6,6 +6,7 @@ caller stops waiting, and repeating a call is harmless.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable
 
 from corfu.client.archive.client import archivers_problem
@@ -63,7 +64,7 @@ async def wait_until_moved(
     Return the other archivers that still have files. There is no time limit while the move makes
     progress, or no archiver reports a problem.
     """
-    now = log.endpoint.now
+    now, watcher = log.endpoint.now, _CopyWatcher(log)
     progress, moved_at = "", now()
     while True:
         reply = await _report(log, now() + timeout_s)
@@ -71,7 +72,7 @@ async def wait_until_moved(
             raise UsageError(f"somebody has cancelled the move to {store}: see corfu archive show")
         if reply.members.moves_to:
             busy = reply.archivers
-            text = await _copy_progress(log, busy[0]) if busy else progress
+            text = await watcher.progress(busy[0]) if busy else progress
         else:
             departed = (await log.archive.erasures(now() + timeout_s)).departed_archivers
             busy = tuple(each for each in reply.archivers if each.address in departed)
@@ -88,13 +89,22 @@ async def wait_until_moved(
         await log.endpoint.sleep(_POLL_S)
 
 
-async def _copy_progress(log: LogClient, worker: ArchiverInfo) -> str:
-    counters = await ask_counters(log.endpoint, worker.address, _COUNTS_S) or {}
-    if counters.get(MOVE_PASSES_COUNTER, 0) > _PASSES_WITHOUT_PROGRESS_MAX:
-        raise UnavailableError(
-            "the move continues, but the archive changes faster than it is copied: give the "
-            "archivers a faster link to the store, or append less, and then repeat this command",
-            "unknown",
-        )
-    left = counters.get(MOVE_BYTES_COUNTER)
-    return f"copying the archive: {size_text(left)} left" if left else "copying the archive"
+class _CopyWatcher:
+    """Follows the worker's counters during one wait."""
+
+    def __init__(self, log: LogClient) -> None:
+        self._log = log
+        self._passes = math.inf
+
+    async def progress(self, worker: ArchiverInfo) -> str:
+        """Describe what is left. Raise UnavailableError if yet another pass made no progress."""
+        counters = await ask_counters(self._log.endpoint, worker.address, _COUNTS_S) or {}
+        before, self._passes = self._passes, counters.get(MOVE_PASSES_COUNTER, self._passes)
+        if self._passes > max(before, _PASSES_WITHOUT_PROGRESS_MAX):
+            raise UnavailableError(
+                "the move continues, but the archive changes faster than it is copied: give the "
+                "archivers a faster link to the store, or append less, and repeat this command",
+                "unknown",
+            )
+        left = counters.get(MOVE_BYTES_COUNTER)
+        return f"copying the archive: {size_text(left)} left" if left else "copying the archive"

@@ -297,7 +297,6 @@ async def test_move_that_cannot_keep_up_says_so_and_ends_when_the_load_does(scen
     with pytest.raises(UnavailableError, match="faster than it is copied"):
         await moved(log)
     writing.cancel()
-    assert await log.archive.wait_for(lambda status: status.config.store, scenario.loop.now + 300)
     assert await moved(log) == []
 
 

@@ -100,7 +100,7 @@ async def run_incident(world):
     await incident.fill()
     for _ in range(rng.randint(0, 4)):
         await incident.restart_some()
-    async with asyncio.timeout(1200):
+    async with asyncio.timeout(300):
         if rng.random() < 0.3:
             world.set_sync_time(rng.choice((0.4, 2.0)))
             world.loop.call_later(rng.uniform(20, 70), world.set_sync_time, FAST_S)

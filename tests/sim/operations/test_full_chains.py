@@ -264,12 +264,15 @@ async def test_spare_that_is_too_small_is_refused_or_waits_and_appends_continue(
 
 
 @pytest.mark.rule("rebuild-must-fit")
-@disks(9, 9, 9, 2, chains=1, copies=3, replicas=1, datagram_bytes_max=65_000)
-async def test_spare_that_is_too_small_stays_out_of_a_chain_that_takes_appends(world):
+@pytest.mark.parametrize("with_leader", [False, True])
+@disks(9, 9, 9, 2, chains=1, copies=3, replicas=3, datagram_bytes_max=65_000)
+async def test_spare_that_is_too_small_stays_out_of_a_chain_that_takes_appends(world, with_leader):
     for _ in range(50):
         await world.append(RECORD)
     await asyncio.sleep(3)
     world.units[0].kill()
+    if with_leader:
+        world.leader.kill()
     await asyncio.sleep(8)
     health, _ = await world.report()
     assert any("unit 4 needs" in each for each in health.problems)
@@ -279,3 +282,15 @@ async def test_spare_that_is_too_small_stays_out_of_a_chain_that_takes_appends(w
 
     world.units[3].disk.capacity_bytes = 9 * MIB
     await world.until(lambda: world.opened == ((2, 3, 4),), 20)
+
+
+@disks(4, 9, chains=1, replicas=1, datagram_bytes_max=65_000)
+async def test_status_names_the_space_with_which_appends_resume(world):
+    disk, other = world.units[0].disk, "another program's file"
+    disk.allocate(other, disk.free_bytes())
+    await world.fill_all()
+    health, _ = await world.report()
+    [missing_kb] = re.findall(r"unit 1 needs ([\d.]+) kB more free disk", str(health.remarks))
+    disk.allocate(other, disk.size(other) - round(1000 * float(missing_kb)))
+    await asyncio.sleep(3)
+    await world.append(RECORD)

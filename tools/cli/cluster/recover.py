@@ -259,7 +259,7 @@ def salvage(
     with ExitStack() as stack:
         progress = stack.enter_context(progress_line())
         units = open_units(stack, folders, progress)
-        target = None if dry_run else stack.enter_context(writable_store(url))
+        target = None if dry_run else stack.enter_context(writable_store(url, leaves_room=False))
 
         async def work() -> SalvageResult:
             known = await read_directory(directory, units.layout.cluster) if directory else None

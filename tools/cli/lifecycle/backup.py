@@ -109,14 +109,14 @@ def create(url: str, follow: bool, keep_s: int | None, recheck: bool, opts: Comm
 
 
 @contextmanager
-def writable_store(url: str) -> Iterator[ArchiveStore]:
+def writable_store(url: str, *, leaves_room: bool = True) -> Iterator[ArchiveStore]:
     """Yield the store at a URL. A folder is created and locked."""
     if (folder := folder_of(url)) is None:
         yield open_store(url)
         return
     _make_folder(folder)
     with locked(folder, CommandError(f"another backup is writing to {folder}", Status.LOCAL)):
-        store = SharedFolder(folder, leaves_room=True)
+        store = SharedFolder(folder, leaves_room=leaves_room)
         store.remove_temporary_files(PREFIX)
         yield store
 

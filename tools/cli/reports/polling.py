@@ -277,7 +277,7 @@ class ClusterSnapshot:
     def folder_archivers(self) -> tuple[ArchiverInfo, ...]:
         """The live archivers, if the archive is in their folders."""
         archive = self.archive
-        return () if archive is None or archive.status.config.store else archive.archivers
+        return () if archive is None or archive.status.config.store else archive.archivers or ()
 
     @property
     def cluster_id(self) -> ClusterId:
