@@ -530,6 +530,8 @@ class Journal:
     def _free(self) -> list[DiskOperation]:
         if any(serial < self._spares.recycles_from for serial in self._releases.pending):
             self._purge_commits = self.tail.commits_begun + 1
+        if self._spares.is_paused:
+            self._spares.has_reserve = 2 * self.tail.end < self._settings.file_bytes
         return self._releases.free(self._settings, self._spares)
 
     def _begin_commit(self) -> None:

@@ -120,6 +120,10 @@ def test_operator_gets_appends_back_and_keeps_the_other_stream(seed):
     SharedDisks(seed).play(run_incident)
 
 
+def test_writer_that_retries_does_not_take_the_space_that_evictions_free():
+    SharedDisks(1121).play(run_incident)
+
+
 @pytest.mark.parametrize("is_filled_by_log", [False, True])
 def test_unit_that_is_dropped_with_a_full_disk_returns_after_a_deletion(is_filled_by_log):
     async def body(world):
