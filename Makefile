@@ -24,6 +24,9 @@ PIP_INSTALL := $(BIN)/python -m pip install --disable-pip-version-check --progre
 SPREAD := -q -rfEs --dist loadgroup $(PYTEST_OPTIONS)
 # The tests in these folders use virtual time, so they may wait for a CPU.
 COMPUTING := tests/sim tests/crash tests/exhaustive tests/fuzz tests/planted
+# With mimalloc, which .ci/packages installs, they take about 5 % less CPU time.
+MIMALLOC := $(wildcard /usr/lib/$(shell uname -m)-linux-gnu/libmimalloc.so.2)
+ALLOCATOR := $(if $(MIMALLOC),LD_PRELOAD=$(MIMALLOC) PYTHONMALLOC=malloc MIMALLOC_LARGE_OS_PAGES=1)
 UNDER_LOAD := tests/integration/upgrades/test_upgrade_under_load.py
 # Chooses the long tests of `make test-more`.
 SAMPLE_SEED ?= $(shell git rev-parse HEAD 2>/dev/null)
@@ -166,7 +169,7 @@ test-more: $(INSTALLED) ## Run the randomised tests at a medium size, the tests 
 
 # Servers use CPU time for as long as they run, so their tests have priority, and simulations fill the pauses.
 test-more-computing:
-	unset MAKEFLAGS MFLAGS; nice -n 10 $(MORE) -n 2 $(COMPUTING)
+	unset MAKEFLAGS MFLAGS; nice -n 10 env $(ALLOCATOR) $(MORE) -n 2 $(COMPUTING)
 
 # The upgrades under load run beside no other cluster, because they start 30 processes. With more clusters than CPUs,
 # servers miss their heartbeats.

@@ -108,6 +108,16 @@ def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item
     items[:] = [*first, *(item for item in items if item not in early)]
 
 
+def pytest_collection_finish(session: pytest.Session) -> None:
+    """Spend less time on garbage collection if all tests are simulations and models.
+
+    Their objects mostly live until the test ends, and the modules and items until the run does.
+    """
+    if all(item.nodeid.startswith(_COMPUTES) for item in session.items):
+        gc.freeze()
+        gc.set_threshold(200_000, 5, 5)
+
+
 def _own_timeout_s(item: pytest.Item) -> float:
     marker = item.get_closest_marker("timeout")
     return marker.args[0] if marker else 0

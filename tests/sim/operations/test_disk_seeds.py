@@ -146,7 +146,11 @@ def test_unit_that_is_dropped_with_a_full_disk_returns_after_a_deletion(is_fille
     SharedDisks(1).play(body)
 
 
-@pytest.mark.parametrize("seed", [2, 5], ids=["small disks", "large disks"])
+@pytest.mark.parametrize(
+    "seed",
+    [2, pytest.param(5, marks=pytest.mark.long(cpu_s=9))],
+    ids=["small disks", "large disks"],
+)
 def test_deletion_frees_space_behind_the_older_records_of_another_stream(seed):
     async def body(world):
         incident = Incident(world, await world.log())
