@@ -83,7 +83,7 @@ WORK_S_MIN = 0.25
 FIRST_OPERATION_S_MAX = 0.75
 """Maximum extra time to wait for the first operation. Some faults block all clients."""
 
-EVENTS_MAX = 8_000_000
+EVENTS_MAX = 5_000_000
 """Number of callbacks after which a run is considered to be in a livelock."""
 
 

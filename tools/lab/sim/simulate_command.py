@@ -133,12 +133,7 @@ class SeedChoices:
         if self.features_of(seed) - {"archive"} == {"conditions"}:
             # These checks take most of a short run's time, and use no shared stream.
             options = replace(options, burst_calls=0, cancelled_writes=False, lasting_kinds=())
-        limits = draw_limits(options, seed)
-        has_store = options.object_store or options.archive_moves
-        if has_store and any("STATES_PER_MESSAGE_MAX" in each for each in limits):
-            # A pass of compaction then covers few streams, so a purge rewrites each file often.
-            options = replace(options, settle_s=2 * options.settle_s)
-        return replace(options, limits=limits, audits_copies=True)
+        return replace(options, limits=draw_limits(options, seed), audits_copies=True)
 
     def _drawn_workloads(self, seed: int) -> Options:
         options = draw_with_features(seed, self.features_of(seed))
