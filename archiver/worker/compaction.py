@@ -13,7 +13,6 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Container, Iterable, Mapping, Sequence
 from contextlib import aclosing
-from functools import partial
 from hashlib import blake2b
 
 from msgspec.structs import replace
@@ -22,7 +21,9 @@ from corfu.archiver.files.ages import older_than
 from corfu.archiver.files.catalog import Catalog
 from corfu.archiver.files.data_file import Contents
 from corfu.archiver.files.entries import OpenEntry, RecordGroup, UnreadableError, describe
+from corfu.archiver.files.file_tree import FileTree
 from corfu.archiver.files.manifest import CompactionProgress, DataFile, PartitionKey
+from corfu.archiver.files.outline import Outline
 from corfu.archiver.files.view import ArchiveView
 from corfu.archiver.stores.pacer import Pacer
 from corfu.formats.archived_entry import Row
@@ -72,7 +73,7 @@ async def due_streams(
         is_large = new and new >= await inventory.kept_bytes(stream, 0, done.until)
         if is_forced or is_late or is_large or 0 < done.due_ms <= ages.now_ms:
             due[stream] = max(limit, done.until)
-    return dict(list(due.items())[:STATES_PER_MESSAGE_MAX])
+    return due
 
 
 def policy_versions(view: ArchiveView, streams: Iterable[StreamId]) -> PolicyVersions:
@@ -146,6 +147,19 @@ class Compaction:
         """The archive at the start of the pass."""
         return self._view
 
+    @property
+    def stream_count(self) -> int:
+        """The number of streams that the pass covers."""
+        return len(self._limits)
+
+    def skip_changed_streams(self, current: ArchiveView) -> None:
+        """Leave the streams whose policies have changed to a later pass. Call it between files."""
+        self._limits = {
+            stream: limit
+            for stream, limit in self._limits.items()
+            if current.state_of(stream).version == self._view.state_of(stream).version
+        }
+
     def progress(self, *, is_complete: bool) -> dict[StreamId, CompactionProgress]:
         """Return the streams' progress after some of the files, or after all."""
         return {
@@ -155,8 +169,19 @@ class Compaction:
             for stream, limit in self._limits.items()
         }
 
-    def _own_files(self) -> Sequence[DataFile]:
-        return self._catalog.files_of(self._view.manifest, tuple(sorted(self._limits)))
+    async def _own_files(self) -> FileTree:
+        """Return the streams' files. Each lookup is limited, because it blocks the other tasks."""
+        manifest, streams = self._view.manifest, tuple(sorted(self._limits))
+        count = STATES_PER_MESSAGE_MAX
+        files = self._catalog.files_of(manifest, streams[:count])
+        for at in range(count, len(streams), count):
+            await asyncio.sleep(0)
+            files = files.edited(self._catalog.files_of(manifest, streams[at : at + count]))
+        return files
+
+    def _needs(self, file: DataFile, outline: Outline) -> bool:
+        own = (stream for stream in outline.stream_ids() if stream in self._limits)
+        return self._view.needs(own, file, outline)
 
     def _covers(self, contents: Contents) -> bool:
         return any(
@@ -185,8 +210,8 @@ class Compaction:
             has_own = self._covers(contents) and (is_new or contents.has_tombstones)
             return has_own or UNKNOWN_STREAM in contents.streams
 
-        end, needs = max(self._limits.values()), partial(self._view.needs, self._limits)
-        runs = self._catalog.runs(self._own_files(), wants, end=end, needs=needs)
+        own_files, end = await self._own_files(), max(self._limits.values())
+        runs = self._catalog.runs(own_files, wants, end=end, needs=self._needs)
         async with aclosing(runs):
             async for run in runs:
                 for row in run.rows():
@@ -198,7 +223,7 @@ class Compaction:
                 if self._key_count >= keys_max and row.offset >= max(self._limits.values()):
                     break
                 await asyncio.sleep(0)
-        if not await self._find_files():
+        if not await self._find_files(own_files):
             await self._find_earlier()
 
     def _end_at(self, offset: Offset) -> None:
@@ -242,14 +267,14 @@ class Compaction:
         for stream in streams:
             self._unreadable_at[stream] = min(self._unreadable_at[stream], row.offset)
 
-    async def _find_files(self) -> bool:
+    async def _find_files(self, own_files: FileTree) -> bool:
         """Set `files`. Return True if going through them visits each stream in log order."""
-        view, catalog, limits, pacer = self._view, self._catalog, self._limits, Pacer()
+        catalog, limits, pacer = self._catalog, self._limits, Pacer()
         end, lasts, is_in_order = max(limits.values()), dict[StreamId, Offset](), True
-        for file in self._own_files():
+        for file in own_files:
             if pacer.is_due(0, len(limits)):
                 await asyncio.sleep(0)
-            is_needed = file.start < end and view.needs(limits, file, await catalog.outline(file))
+            is_needed = file.start < end and self._needs(file, await catalog.outline(file))
             if is_needed and self._covers(summary := await catalog.summary(file)):
                 self.files.append(file)
                 for stream in summary.streams.keys() & limits.keys():

@@ -28,6 +28,7 @@ from corfu.client.log_client import LogClient
 from corfu.errors import AccessError, CorfuError, UsageError
 from corfu.formats.generations import stream_of
 from corfu.messages import (
+    STATES_PER_MESSAGE_MAX,
     CommitArchiveMove,
     CommitManifest,
     Erasure,
@@ -257,6 +258,8 @@ class Publisher:
             manifest.number, own, manifest.end, edit.is_uncounted, edit.based_on, edit.finished_run,
             edit.abandoned,
         )  # fmt: skip
+        if len(edit.based_on.streams) > STATES_PER_MESSAGE_MAX:
+            commit = _with_checked_policies(commit, await self._follower.current())
         await self._ask(CommitManifest(self._log.endpoint.new_request(), commit, edit.losses))
         self.bytes_written += sum(file.stored.size for file in added)
         view = await self._follower.current()
@@ -294,6 +297,16 @@ class Publisher:
     async def _ask(self, message: Message) -> None:
         with _outdated_if_refused():
             await self._log.archive.expect_report(message, request_deadline(self._log), "commit")
+
+
+def _with_checked_policies(commit: ManifestCommit, view: ArchiveView) -> ManifestCommit:
+    """Replace a compaction's list of policies with a view's revision (rule `commit-compares`)."""
+    assert commit.based_on.retention is None
+    for stream, version in commit.based_on.streams:
+        state = view.state_of(stream)
+        if state.version != version or not state.policy.compacts:
+            raise OutdatedError(f"the policy of stream {stream} has changed")
+    return replace(commit, based_on=PolicyVersions(), checked_revision=(view.revision,))
 
 
 async def _store_manifest(copies: Copies, manifest: Manifest, *, frees_space: bool) -> StoredFile:

@@ -17,6 +17,7 @@ from corfu.client.log_client import LogClient
 from corfu.errors import ConflictError
 from corfu.formats.archive_results import FileChunk
 from corfu.formats.compression import EntryCodec
+from corfu.messages import STATES_PER_MESSAGE_MAX
 from corfu.messages.overloads import RunTaskStep
 from corfu.types import Incarnation
 
@@ -214,6 +215,9 @@ class TaskRunner:
     async def _compact_next(self, compaction: Compaction) -> Built:
         """Return the edit of the next file that changes. The pass's last edit removes no file."""
         while compaction.files:
+            if compaction.stream_count > STATES_PER_MESSAGE_MAX:
+                # Among so many streams, some policy may change during every attempt of the pass.
+                compaction.skip_changed_streams(await self._follower.current())
             compaction.now_ms, compaction.dropped = await self._now_ms(), {}
             files = [compaction.files.pop(0)]
             if edit := await self._rewriter.rewrite(compaction.view, files, compaction.compact):

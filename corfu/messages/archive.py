@@ -504,7 +504,12 @@ class ManifestCommit(Struct, frozen=True):
         based_on: The policies by which it removes records.
         finished_run: The number of the operator's request that it completes, or 0.
         abandoned: The abandoned files that it no longer lists.
+        checked_revision: One item if the compacted streams do not fit in `based_on`: the
+            `ArchiveStatus.revision` at which the worker has found their policies unchanged. It
+            needs `ClusterFeature.RELEASE_0_6`.
     """
+
+    omits_empty_last_field: ClassVar[bool] = True
 
     number: int
     manifest: StoredFile
@@ -513,6 +518,7 @@ class ManifestCommit(Struct, frozen=True):
     based_on: PolicyVersions = PolicyVersions()
     finished_run: int = 0
     abandoned: tuple[str, ...] = ()
+    checked_revision: tuple[int, ...] = ()
 
 
 @numbered(218, Role.SERVER)

@@ -443,6 +443,8 @@ class ArchiveHandler:
 
     def _on_commit(self, message: CommitManifest, sender: Address, now: float) -> None:
         commit = message.commit
+        if commit.checked_revision and not self._is_upgraded(message, sender):
+            return
         if self._core.leads and commit.archived > self._core.state.closed_until:
             self._directory.refuse(
                 message, sender, "the manifest covers offsets that are not closed"

@@ -38,6 +38,7 @@ from .gateways import OLD_GATEWAYS, ChangeCell, cell_of, is_old_pointer
 from .guarded_rows import all_guarded
 from .marks import ARCHIVED, EVICT_UNTIL, LOG_START, UNCOUNTED_UNTIL, mark_of, raise_mark
 from .policies import (
+    compaction_revision,
     disown_topics,
     protect_compacted,
     restore_gateway_streams,
@@ -183,6 +184,8 @@ class ReplaceManifest(DirectoryCommand, frozen=True):
             return f"the current manifest is number {progress.number}"
         if problem := stale_policy(directory, commit.based_on):
             return problem
+        if any(each < compaction_revision(directory) for each in commit.checked_revision):
+            return "the policy of a compacted stream has changed"
         if commit.is_uncounted and directory.has_gateways and not _is_released(directory):
             return "a gateway has started, so the entries need their Kafka offsets"
         if commit.is_uncounted:

@@ -55,6 +55,8 @@ _MIRROR_POSITIONS = replace(KEEP_FOREVER, time_s=30 * 24 * 3600)
 _REMOVED_STATES_KEPT = 10_000
 """An idle archive remembers at least this many removed streams, to delete their records later."""
 
+_COMPACTION_REVISION = b"compaction-revision"
+
 _REVISION_BYTES = 8
 """A row starts with its revision, so that finding the changed rows decodes no others."""
 
@@ -93,6 +95,9 @@ def store_state(directory: Directory, new: StreamState) -> None:
     version = max(new.version, old.version + ((new.owner, new.policy) != (old.owner, old.policy)))
     new = replace(new, revision=revision, version=version, start_revision=start_revision)
     directory.put_number(Kind.ARCHIVE, STREAMS_REVISION, revision)
+    outdates_compaction = old.policy.compacts and version != old.version
+    if outdates_compaction and directory.is_enabled(ClusterFeature.RELEASE_0_6):
+        directory.put_number(Kind.ARCHIVE, _COMPACTION_REVISION, revision)
     if old.policy.compacts and not new.policy.compacts and directory.has_streams([new.stream]):
         archived = mark_of(directory, ARCHIVED)
         raise_bounds(directory, new.stream, HistoryBounds(compacted_until=archived))
@@ -180,6 +185,11 @@ def stale_policy(directory: Directory, based_on: PolicyVersions) -> str | None:
         if state_of(directory, stream).version != version:
             return f"the policy of stream {stream} has changed"
     return None
+
+
+def compaction_revision(directory: Directory) -> int:
+    """Return the revision at which the policy of a compacted stream was last replaced."""
+    return directory.number(Kind.ARCHIVE, _COMPACTION_REVISION)
 
 
 def manage_topics(directory: Directory, names: Iterable[bytes]) -> None:
