@@ -14,19 +14,27 @@ COUNTERS_TIMEOUT_S = 2.0
 
 
 class JournalUsage(NamedTuple):
-    """The counters of the units that have responded, and the number of units in a chain."""
+    """The counters of the units that have responded, and the addresses of each chain's units."""
 
     counters: dict[Address, dict[str, int]]
-    chain_copies: int
+    chains: list[list[Address]]
+
+    @property
+    def chain_copies(self) -> int:
+        """The number of units in the longest chain."""
+        return max(map(len, self.chains), default=1)
 
     def bytes_of(self, unit: Address) -> int:
-        """Return the used size of a unit's journal."""
-        return self.counters[unit].get(JOURNAL_USED_COUNTER, 0)
+        """Return the used size of a unit's journal; 0 if it has not responded."""
+        return self.counters.get(unit, {}).get(JOURNAL_USED_COUNTER, 0)
 
     @property
     def log_bytes(self) -> int:
         """The approximate size of one copy of the entries, with the journal's overhead."""
-        return sum(map(self.bytes_of, self.counters)) // self.chain_copies
+        # A unit that is silent, or is being rebuilt, reports less than its chain has.
+        open_bytes = sum(max(map(self.bytes_of, chain)) for chain in self.chains)
+        others = set(self.counters).difference(*self.chains)
+        return open_bytes + sum(map(self.bytes_of, others)) // self.chain_copies
 
 
 async def read_journal_usage(network: Network, layout: Layout) -> JournalUsage:
@@ -34,4 +42,5 @@ async def read_journal_usage(network: Network, layout: Layout) -> JournalUsage:
     units = [unit.address for unit in layout.units]
     replies = await asyncio.gather(*(ask_counters(network, at, COUNTERS_TIMEOUT_S) for at in units))
     counters = {unit: reply for unit, reply in zip(units, replies, strict=True) if reply}
-    return JournalUsage(counters, max(map(len, layout.open_segment.chains), default=1))
+    chains = [[layout.unit(id_).address for id_ in chain] for chain in layout.open_segment.chains]
+    return JournalUsage(counters, chains)

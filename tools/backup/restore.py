@@ -111,14 +111,17 @@ class Restorer:
         *,
         required: bool,
     ) -> None:
-        """Format units of the bootstrap's chains with their entries. `required` demands keys."""
+        """Format units of the bootstrap's chains with their entries. `required` demands keys.
+
+        The `disks` are folders of one file system.
+        """
         plan, chains = self.plan, bootstrap.chains
         offsets = Range(plan.trim_mark, plan.tail)
         own = (each for each in plan.entries if plan.trim_mark <= each.start < each.end <= plan.end)
         size = sum(each.stored.size for each in own) // len(chains)
-        for unit in bootstrap.units:
-            if unit.id in disks:
-                require_room_to_restore(f"unit {unit.id}", size, disks[unit.id].free_bytes())
+        members = [unit.id for unit in bootstrap.units if unit.id in disks]
+        for id_ in members:
+            require_room_to_restore(f"unit {id_}", size * len(members), disks[id_].free_bytes())
         loaders: list[list[UnitLoader]] = [[] for _ in chains]
         for unit in bootstrap.units:
             if unit.id in disks:
@@ -243,7 +246,10 @@ class Restorer:
         cluster: ClusterId,
         owns: Callable[[ArchiveStore, str], bool] = lambda _target, _name: True,
     ) -> None:
-        """Copy the archive's files to the targets that own them, under the new cluster's names."""
+        """Copy the archive's files to the targets that own them, under the new cluster's names.
+
+        Several targets are folders of one file system.
+        """
         present = [(target, await target.sizes(cluster.hex())) for target in targets]
 
         async def put_built(file: DataFile, data: bytes) -> None:
@@ -255,10 +261,12 @@ class Restorer:
 
         manifest, done = await self._manifest(put_built), 0
         total = size_text(sum(file.stored.size for file in manifest.files))
+        size = 0
         for target, sizes in present:
+            files = (_renamed(file.stored, cluster) for file in manifest.files)
+            size += sum(e.size for e in files if e.name not in sizes and owns(target, e.name))
+        for target in targets:
             if isinstance(target, SharedFolder):
-                files = (_renamed(file.stored, cluster) for file in manifest.files)
-                size = sum(e.size for e in files if e.name not in sizes and owns(target, e.name))
                 require_room_to_restore("an archiver", size, target.free_bytes())
         for file in manifest.files:
             self._progress(f"restoring the archive: {size_text(done)} of {total}")

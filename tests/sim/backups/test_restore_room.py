@@ -9,12 +9,12 @@ from tests.sim.backup import Restored, Source
 pytestmark = pytest.mark.more
 
 
-def test_restore_to_a_small_disk_says_how_much_is_missing(monkeypatch):
+def test_restore_adds_up_the_units_of_a_disk_and_says_how_much_is_missing(monkeypatch):
     async def back_up(source):
         await (await source.log()).append(source.entropy(50_000))
         await source.back_up()
 
     (source := Source(archivers=0)).play(back_up)
-    monkeypatch.setattr(SimDisk, "free_bytes", lambda _: 20_000)
+    monkeypatch.setattr(SimDisk, "free_bytes", lambda _: 70_000)
     with pytest.raises(UsageError, match=r"unit 1 needs at least 30 kB more"):
-        Restored(source, archivers=0)
+        Restored(source, archivers=0, units_per_chain=2)
