@@ -45,7 +45,7 @@ It makes the leader check that stream's plain tokens (rule `plain-token-marks-st
 
 
 class RefusalLimitError(NotAppendedError):
-    """The leader has refused a condition again after its last allowed check of the log."""
+    """The leader has refused a condition, and the allowed checks of the log have not sufficed."""
 
 
 class Condition:
@@ -55,10 +55,11 @@ class Condition:
         snapshot: The reads are valid as of this offset. It rises with each passed `check_log`.
         reads: The number of leading `hashes` that stand for reads.
         hashes: See `GetTokenIf`.
+        check_log: See `CheckLog`.
         checks_left: How often `advance` may still check the log. By default, there is no limit.
     """
 
-    __slots__ = ("_check_log", "checks_left", "hashes", "reads", "snapshot")
+    __slots__ = ("check_log", "checks_left", "hashes", "reads", "snapshot")
 
     def __init__(
         self,
@@ -93,7 +94,7 @@ class Condition:
         self.reads = len(reads)
         self.hashes = struct.pack(f">{len(reads) + len(writes)}Q", *reads, *writes)
         self.checks_left = math.inf
-        self._check_log = check_log
+        self.check_log = check_log
 
     @classmethod
     def always(cls, written: Mapping[StreamId, Collection[bytes]]) -> Condition:
@@ -109,7 +110,7 @@ class Condition:
         other = Condition.__new__(Condition)
         other.snapshot, other.reads, other.hashes = snapshot, self.reads, self.hashes
         other.checks_left = math.inf
-        other._check_log = self._check_log
+        other.check_log = self.check_log
         return other
 
     async def advance(self, until: Offset, deadline: float) -> None:
@@ -118,7 +119,7 @@ class Condition:
             if self.checks_left < 1:
                 raise RefusalLimitError("other writes keep preceding the token request")
             self.checks_left -= 1
-            self.snapshot = await self._check_log(self.snapshot, until, deadline)
+            self.snapshot = await self.check_log(self.snapshot, until, deadline)
 
 
 def _with_whole_streams(read: Mapping[StreamId, ReadKeys], excess: int) -> dict[StreamId, ReadKeys]:

@@ -13,11 +13,12 @@ from collections.abc import Awaitable, Callable
 from contextlib import closing, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
+from functools import partial
 from typing import TypeVar
 
 from corfu.api.context import LogContext
 from corfu.errors import AppendError, CorfuError, NotAppendedError
-from corfu.formats.conditions import Condition, RefusalLimitError, RowHashes
+from corfu.formats.conditions import CheckLog, Condition, RefusalLimitError, RowHashes
 from corfu.messages import CONDITION_HASHES_MAX
 from corfu.runtime.event_loop import call_soon_if_open, wait_until_done
 from corfu.transactional.lock_queue import LockQueue
@@ -50,6 +51,9 @@ _UNLOCKED_CHECKS, _LOCKED_CHECKS = 1, 8
 
 With a lock, they come from this client's writes in flight, or mean that the lease was lost.
 """
+
+_UNLOCKED_CHECK_S_MIN = 0.1
+"""A check without a lock may always take this long, because round trips dominate a short one."""
 
 _STARVED_CHECKS = 4
 """After this many checks with a lock, the pauses of plain appends have their full length."""
@@ -145,10 +149,12 @@ class TransactionLock:
 
     Attributes:
         function_s: How long the transaction's function last ran.
+        pending_reads: The number of the function's reads that are waiting for the log.
         tail: With a lease, other clients' writes to the rows are below this offset.
     """
 
     function_s = 0.0
+    pending_reads = 0
     tail: Offset | None = None
     _rows = RowHashes()
     _local: _LocalLock | None = None
@@ -215,14 +221,14 @@ class TransactionLock:
 
     def limit_hold(self) -> None:
         """Have the lock expire unless the function, which runs next, ends in time."""
-        self._timer = asyncio.get_running_loop().call_later(self._hold_s, self._expire)
+        self._start_timer(_HOLD_S_MAX)
         self._runs += 1
 
     def extend_hold(self) -> None:
         """Restart the time limit of a held lock, because the function keeps reading new rows."""
         if self.is_held and self._timer is not None and not self._timer.cancelled():
             self._timer.cancel()
-            self._timer = asyncio.get_running_loop().call_later(self._hold_s, self._expire)
+            self._start_timer(_HOLD_S_MAX)
 
     async def before_commit(self, condition: Condition, deadline: float) -> bool:
         """Wait for this client's locks on the written rows. Return False at the deadline."""
@@ -284,7 +290,15 @@ class TransactionLock:
                 self.release()
                 raise
 
-    def _expire(self) -> None:
+    def _start_timer(self, left_s: float) -> None:
+        delay_s = min(self._hold_s, left_s)
+        self._timer = asyncio.get_running_loop().call_later(delay_s, self._expire, left_s - delay_s)
+
+    def _expire(self, left_s: float) -> None:
+        if self.pending_reads and left_s > 0:
+            # Rule `reads-keep-lock`.
+            self._start_timer(left_s)
+            return
         self._unlock(has_expired=True)
         self._locks.release_unused()
 
@@ -315,6 +329,7 @@ async def append_with_locks(
     condition: Condition,
     deadline: float,
     lock: TransactionLock | None = None,
+    snapshot_at: float | None = None,
 ) -> T:
     """Run a conditional append, and repeat it with a lock if the leader keeps refusing it.
 
@@ -327,19 +342,43 @@ async def append_with_locks(
         condition: The entry's condition.
         deadline: The time at which to give up.
         lock: The caller's lock, after its `before_commit`. The caller releases it.
+        snapshot_at: When the condition's snapshot was the tail, if that is known.
     """
     if lock is None and locks.queue.locks and not is_nested():
         with closing(TransactionLock(locks)) as own:
             if not await own.before_commit(condition, deadline):
                 raise NotAppendedError(_LOCK_TIMEOUT)
-            return await append_with_locks(locks, append, condition, deadline, own)
+            return await append_with_locks(locks, append, condition, deadline, own, snapshot_at)
     is_protected = lock is not None and lock.protects(condition)
     condition.checks_left = _LOCKED_CHECKS if is_protected else _UNLOCKED_CHECKS
+    check_log = condition.check_log
+    if snapshot_at is not None and not is_protected:
+        condition.check_log = partial(_check_unlocked, locks.log, check_log, snapshot_at)
     with suppress(RefusalLimitError):
         return await append()
+    condition.check_log = check_log
     # A nested call may now wait for the outer function's lock, which expires.
     with closing(TransactionLock(locks)) if lock is None else nullcontext(lock) as held:
         return await _append_locked(locks.log, append, condition, deadline, held)
+
+
+async def _check_unlocked(
+    log: LogContext,
+    check_log: CheckLog,
+    snapshot_at: float,
+    start: Offset,
+    until: Offset,
+    deadline: float,
+) -> Offset:
+    """Like `check_log`, but give up once it has taken longer than the writes that it checks.
+
+    The log grows faster than such a check advances, so more would remain to check with the lock.
+    """
+    try:
+        async with asyncio.timeout(max(_UNLOCKED_CHECK_S_MIN, log.now() - snapshot_at)):
+            return await check_log(start, until, deadline)
+    except TimeoutError:
+        raise RefusalLimitError("the log grows faster than this client reads it") from None
 
 
 async def _append_locked(

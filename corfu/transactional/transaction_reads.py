@@ -87,8 +87,9 @@ class TransactionReads:
 
     @property
     def row_count(self) -> int:
-        """The number of histories that were read, and of rows that were read by key."""
-        followed = sum(len(keys or ()) for keys in self._followed_reads.keys.values())
+        """The number of histories, whole tables and single rows that were read."""
+        by_table = self._followed_reads.keys.values()
+        followed = sum(1 if keys is None else len(keys) for keys in by_table)
         single = sum(len(each.values) for each in self._single.values())
         return followed + single + len(self._histories)
 

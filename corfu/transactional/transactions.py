@@ -79,6 +79,7 @@ class Transaction:
         """Without a deadline, each read and the commit have the log's default timeout."""
         self._log = log
         self._fixed_deadline = deadline
+        self._began_at = log.now()
         self._lock = lock
         self._reads = TransactionReads(log, scans)
         self._written_tables: dict[str, Table] = {}
@@ -97,7 +98,7 @@ class Transaction:
         """Why a read has failed. The attempt is void then, even if the function caught that."""
         self._has_ended = False
         self._locked_reads = 0
-        self._rows_at_pause = 0
+        self._rows_at_extension = 0
 
     @overload
     async def get(self, table: Table, key: bytes | str) -> bytes | None: ...
@@ -119,7 +120,8 @@ class Transaction:
             if self._lock is not None and self._lock.is_held:
                 self._locked_reads += 1
                 if not self._locked_reads % _READS_PER_PAUSE:
-                    await self._keep_lock(self._lock)
+                    self._extend_lock(self._lock)
+                    await asyncio.sleep(0)
         return default if value is None else value
 
     async def items(self, table: Table, prefix: bytes | str = b"") -> list[tuple[bytes, bytes]]:
@@ -165,7 +167,7 @@ class Transaction:
         opened = await self._read(self._open_stream(name, is_read=True))
         stored = await self._read(self._reads.read_history(opened, query, self._deadline()))
         if self._lock is not None and self._lock.is_held:
-            await self._keep_lock(self._lock)
+            await asyncio.sleep(0)
         return stored + [
             _uncommitted_record(record, index, self._log.wall_us())
             for index, record in enumerate(self._appends)
@@ -243,21 +245,27 @@ class Transaction:
     def _deadline(self) -> float:
         return self._log.deadline(None) if self._fixed_deadline is None else self._fixed_deadline
 
-    async def _keep_lock(self, lock: TransactionLock) -> None:
+    def _extend_lock(self, lock: TransactionLock) -> None:
         """Keep the lock during a long series of reads, unless they only repeat earlier ones."""
-        if (rows := self._reads.row_count) > self._rows_at_pause:
-            self._rows_at_pause = rows
+        if (rows := self._reads.row_count) != self._rows_at_extension:
+            self._rows_at_extension = rows
             lock.extend_hold()
-        await asyncio.sleep(0)
 
     async def _read(self, read: Awaitable[T]) -> T:
+        if (lock := self._lock) is not None:
+            lock.pending_reads += 1
         try:
             result = await read
         except (ChangedError, UnavailableError) as error:
             self._check_running()
             self._failure = error
             raise
+        finally:
+            if lock is not None:
+                lock.pending_reads -= 1
         self._check_running()
+        if lock is not None and lock.is_held:
+            self._extend_lock(lock)
         return result
 
     # Internal methods, for the loops that run transactions.
@@ -369,7 +377,9 @@ class Transaction:
             return self._append_if(records, condition, deadline, slots)
 
         try:
-            first, *_ = await append_with_locks(log.locks, append, condition, deadline, self._lock)
+            first, *_ = await append_with_locks(
+                log.locks, append, condition, deadline, self._lock, self._began_at
+            )
         except TableDroppedError:
             with suppress(UnavailableError):
                 await backend.refresh_guarded([*self._reads.table_names, *tables], deadline)

@@ -85,7 +85,7 @@ def test_seed_with_cancellations_and_lowered_limits_passes_and_repeats():
     assert report == passing_run(0, options)
 
 
-def test_batch_of_several_transactions_with_small_reads_is_not_reported_as_starving():
+def test_batch_of_several_transactions_commits_with_one_entry_per_read():
     seed = 11300160
     options = MIXED.options(seed)
     assert options.client.read_bytes == 1

@@ -274,7 +274,6 @@ class World:
         role: Role = Role.ADMIN,
         *,
         long_bursts: bool = False,
-        read_bytes_min: int = 1,
         python_only: bool = False,
     ) -> tuple[LogClient, Driver]:
         """Create an unopened client in the calling process."""
@@ -288,7 +287,6 @@ class World:
         settings = replace(
             self.options.client,
             ordered=ordered,
-            read_bytes=max(read_bytes_min, self.options.client.read_bytes),
             entry_bytes_target=max(1024, self.options.entry_bytes_target),
             # Treat either all units or none as distant.
             spread_path_s=0.0

@@ -6,7 +6,6 @@ During faults, a call may time out, so the other checks accept a client that sta
 from __future__ import annotations
 
 import asyncio
-from collections import Counter
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import replace
@@ -37,20 +36,10 @@ _READ_S, _WRITE_S = 0.002, 0.04
 _ROWS_PER_ENTRY, _WIDE_ROWS, _INPUT_COUNT, _WRITERS = 10, 40, 4, 4
 
 _WRITES_MAX = 200
-"""A transaction starves if each writer of another row completes this many serial writes first.
-
-The count restarts after each call of the function, because a batch may need several transactions.
-The time limit detects a function that is repeated forever.
-"""
+"""A transaction starves if each writer of another row completes this many serial writes first."""
 
 _WIDE_WRITES = 20
 """A wide transaction may take as long as this many writes, for its refusals and its lock."""
-
-_WIDE_READ_BYTES_MIN = 5_000
-"""Both bounds above assume that the transaction reads the log faster than the writers extend it.
-
-A client that gets only one entry per request is slower than they are.
-"""
 
 
 async def check_progress(world: World) -> None:
@@ -64,13 +53,12 @@ async def check_progress(world: World) -> None:
         groups: list[tuple[Callable[[LogClient], Awaitable[None]], ...]] = [
             (checks.get_rows, checks.get_rows, checks.read_last_records),
             (checks.follow_keys, checks.scan_keys, checks.put_rows, checks.increment_row),
+            (checks.transact_widely, checks.process_widely),
         ]
         for choices in groups:
             # A new connection has empty caches.
             async with await connect(world) as log:
                 await rng.choice(choices)(log)
-        async with await connect(world, read_bytes_min=_WIDE_READ_BYTES_MIN) as log:
-            await rng.choice((checks.transact_widely, checks.process_widely))(log)
     for host in world.hosts:
         host.set_disk_latency(options.latency)
 
@@ -188,20 +176,17 @@ class _Checks:
     async def _unrelated_writers(self) -> AsyncIterator[Callable[[], Awaitable[None]]]:
         """Yield a function that makes the other client write unread rows until the block ends."""
         is_started, has_written, is_ending = (asyncio.Event() for _ in range(3))
-        writes: Counter[str] = Counter()
 
         async def write(key: str) -> None:
             await is_started.wait()
-            while writes[key] < _WRITES_MAX:
+            for _ in range(_WRITES_MAX):
                 if is_ending.is_set():
                     return
                 await self._other.table(_TABLE).put(key, key)
-                writes[key] += 1
                 has_written.set()
             raise RuleBroken("progress: a transaction starves while other rows are written")
 
         async def start() -> None:
-            writes.clear()
             is_started.set()
             await has_written.wait()
 

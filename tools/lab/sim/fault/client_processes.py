@@ -37,10 +37,9 @@ async def until_available(call: Callable[[], Awaitable[T]]) -> T:
     return await repeat_on_error(call, UnavailableError, pause_s=0.05)
 
 
-async def connect(world: World, *, ordered: bool = False, read_bytes_min: int = 1) -> LogClient:
+async def connect(world: World, *, ordered: bool = False) -> LogClient:
     """Open a client that belongs to the calling process, however long that takes."""
-    log, _ = world.open_client(ordered, read_bytes_min=read_bytes_min)
-    return await until_available(partial(log.open, timeout=5))
+    return await until_available(partial(world.open_client(ordered)[0].open, timeout=5))
 
 
 async def connect_without_token_streams(world: World, *, ordered: bool) -> LogClient:
