@@ -536,6 +536,16 @@ def _spares(best: StatusIs) -> list[UnitStatus]:
     ]
 
 
+def _is_successor(best: StatusIs, unit: UnitStatus) -> bool:
+    """Return True if the layout lists the unit's id with another folder, whose entries it lacks."""
+    return any(e.id == unit.unit and e.incarnation != unit.incarnation for e in best.layout.units)
+
+
+def _up_ids(best: StatusIs) -> set[UnitId]:
+    """Return the responsive units, without those that were formatted again while in the layout."""
+    return {unit.unit for unit in best.units if is_up(unit) and not _is_successor(best, unit)}
+
+
 def is_retired(best: StatusIs, unit: UnitStatus) -> bool:
     """Return True if the unit was drained and is in no chain, so that it may be shut down."""
     return unit.unit in best.drained and all(each.id != unit.unit for each in best.layout.units)
@@ -558,7 +568,7 @@ def all_chains(best: StatusIs) -> tuple[Chain, ...]:
 
 def read_only_chains(best: StatusIs) -> tuple[Chain, ...]:
     """Return the chains that are outside the open segment, although they have enough units."""
-    up = {unit.unit for unit in best.units if is_up(unit)}
+    up = _up_ids(best)
     outside = all_chains(best)[len(best.layout.open_segment.chains) :]
     return tuple(each for each in outside if len(up.intersection(each)) >= best.layout.min_replicas)
 
@@ -590,7 +600,7 @@ def _unit_problems(best: StatusIs, unit: UnitStatus, reached: frozenset[UnitId])
     if not is_up(unit):
         return [f"{name} has been silent for {duration_text(unit.heard_ms / 1000)}: start it again"]
     # A spare has no epoch until it joins a chain, and its restart causes no new epoch.
-    listed = any(each.id == unit.unit for each in best.layout.units)
+    listed = any(e.id == unit.unit for e in best.layout.units) and not _is_successor(best, unit)
     conditions = {
         "has restarted and waits for a new epoch": unit.restarted and listed,
         "holds records in doubt": unit.doubt,
@@ -606,8 +616,18 @@ def _unit_problems(best: StatusIs, unit: UnitStatus, reached: frozenset[UnitId])
 
 def down_chains(best: StatusIs) -> set[tuple[UnitId, ...]]:
     """Return the chains with offsets that are not closed, in which no unit responds."""
-    up = {unit.unit for unit in best.units if is_up(unit)}
+    up = _up_ids(best)
     return {c for c in best.layout.chains_from(best.closed_until) if c and up.isdisjoint(c)}
+
+
+def _merge_overlapping(chains: Sequence[Chain]) -> list[Chain]:
+    """Merge the chains that share units. The abandonment of one would wait for the others."""
+    merged: list[Chain] = []
+    for chain in chains:
+        overlapping = [each for each in merged if not {*each}.isdisjoint(chain)]
+        units = dict.fromkeys(id_ for each in (chain, *overlapping) for id_ in each)
+        merged = [*(each for each in merged if each not in overlapping), tuple(units)]
+    return merged
 
 
 def _unreachable_chains(best: StatusIs, reached: frozenset[UnitId], *, granting: bool) -> list[str]:
@@ -616,16 +636,12 @@ def _unreachable_chains(best: StatusIs, reached: frozenset[UnitId], *, granting:
     Closed offsets need no seal, so the cluster continues without a chain that holds only those.
     """
     layout = best.layout
-    up = reached | {unit.unit for unit in best.units if is_up(unit)}
-    silent = {
-        chain: segment.end is None or segment.end > best.closed_until
-        for segment in layout.segments
-        for chain in segment.chains
-        if chain and up.isdisjoint(chain)
-    }
+    up = reached | _up_ids(best)
+    silent = [c for each in layout.segments for c in each.chains if c and up.isdisjoint(c)]
+    unclosed = down_chains(best).intersection(silent)
     others = any(not up.isdisjoint(chain) for chain in layout.open_segment.chains)
     found: list[str] = []
-    for chain, is_needed in silent.items():
+    for chain in (merged := _merge_overlapping(silent)):
         if len(chain) == 1:
             gone, consequence = f"unit {chain[0]}, a whole chain, does not answer", "what it holds"
             remedy = "Start it again; if its disk is permanently lost"
@@ -637,12 +653,14 @@ def _unreachable_chains(best: StatusIs, reached: frozenset[UnitId], *, granting:
             )
             remedy = "Start them again; if their disks are permanently lost"
         consequence += " cannot be read"
-        if is_needed:
+        if any(each[0] in chain for each in unclosed):
             append_outcome = (
                 "go to the other chains only" if granting and others else "are not taken"
             )
             consequence += f", trims wait, and appends {append_outcome}"
         abandon = f"corfu chain abandon {' '.join(map(str, chain))}"
+        if len(merged) > 1:
+            abandon += " (add the units of any other lost chain to the same command)"
         if best.layout.sync is SyncMode.OS:
             remedy = f"After a power loss, run corfu recover chains. {remedy}"
         found.append(f"{gone}: {consequence}. {remedy}: {abandon}")
