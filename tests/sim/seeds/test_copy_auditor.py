@@ -12,6 +12,7 @@ from corfu.storage_units.storage.journal_files import JournalFiles
 from corfu.tools.cli.clients.goal_client import new_goal, set_goal
 from corfu.tools.lab.sim.checks.copy_auditor import CopyAuditor
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
+from corfu.tools.lab.sim.operators.advice import wait_for_advice
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.seed import simulate
 from corfu.types import SyncMode
@@ -46,6 +47,21 @@ def test_audit_finds_the_deletion_of_a_file_with_live_entries(monkeypatch):
     assert "last-copy" in simulate(1, QUIET).problem
 
 
+@scenario(replicas=1, spares=0, audits_copies=True, unit_journal_bytes=32 << 10)
+async def release_live_files_on_one_unit(world):
+    CopyAuditor(world).begin()
+    await asyncio.sleep(1)
+    files = world.units[0].process.core.store.files
+    files.release(min(files._finished))
+    await world.append()
+    await asyncio.sleep(2)
+
+
+def test_audit_finds_the_deletion_of_one_of_three_copies():
+    with pytest.raises(RuleBroken, match="chain-copy"):
+        release_live_files_on_one_unit()
+
+
 def test_audit_finds_a_status_that_overlooks_a_pending_rebuild(monkeypatch):
     options = replace(ABSENCE, change_gap_s=12.0)
     monkeypatch.setattr(summary, "_short_chains", lambda _: [])
@@ -66,7 +82,8 @@ async def abandon_beside_an_unverified_copy(world):
         host.kill()
     third.start()
     await asyncio.sleep(10)
-    await set_goal(world.operator, new_goal(GoalKind.ABANDON_CHAIN, 1, 2), 10)
+    named = await wait_for_advice(world, "chain abandon", lambda: True)
+    await set_goal(world.operator, new_goal(GoalKind.ABANDON_CHAIN, *map(int, named)), 10)
     await asyncio.sleep(1)
 
 

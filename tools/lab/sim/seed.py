@@ -228,6 +228,7 @@ async def _run(
         async with asyncio.timeout(options.settle_s):
             stalled.stop_writing()
             await _end_work(options, workloads, operator, replica_changes, retirements, copies)
+            await _finish_repairs(world, archive)
             await large.finish()
             await stalled.finish()
             if options.has_tables:
@@ -483,6 +484,7 @@ async def _work_under_faults(
     await nemesis.heal()
     if not world.options.disasters:
         return ()
+    await _finish_repairs(world, archive)
     # The recovery replaces the replicas, so the two operators would undo each other's work.
     async with world.within(world.options.settle_s, "liveness: the replicas have not changed"):
         await replica_changes.finish()
@@ -492,6 +494,12 @@ async def _work_under_faults(
     await _work(world, history)
     await nemesis.heal()
     return tuple(disasters.lost_chains)
+
+
+async def _finish_repairs(world: World, archive: SimulatedArchive | None) -> None:
+    if archive is not None:
+        async with world.within(world.options.settle_s, "liveness: a file is still missing"):
+            await archive.finish_repairs()
 
 
 async def _work(world: World, history: list[Operation]) -> None:

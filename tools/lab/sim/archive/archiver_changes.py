@@ -3,7 +3,8 @@
 from __future__ import annotations
 
 import asyncio
-from contextlib import suppress
+from collections.abc import Iterator
+from contextlib import contextmanager, suppress
 from dataclasses import replace
 from functools import partial
 
@@ -18,6 +19,7 @@ from corfu.tools.lab.sim.fault.client_processes import open_log, repeat_on_error
 from corfu.tools.lab.sim.machine.disk import SimDisk
 from corfu.tools.lab.sim.machine.object_store import STORE_URL
 from corfu.tools.lab.sim.machine.randomness import generator
+from corfu.tools.lab.sim.operators.advice import wait_for_advice
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import Host, World
 
@@ -88,7 +90,7 @@ class ArchiverOperator:
     async def _change(self, log: LogClient) -> None:
         world, rng = self._world, self._rng
         await asyncio.sleep(rng.uniform(0, world.options.seconds))
-        staying = [each for each in world.archiver_hosts if each.name not in self._leaving]
+        staying = self._staying()
         change = rng.choice((None, self._lose, self._retire, self._retire_and_undo))
         if change is None or len(staying) <= world.options.units_per_chain:
             self._add()
@@ -111,13 +113,14 @@ class ArchiverOperator:
             host.start()
 
     def _remove(self, host: Host) -> None:
+        self._auditor.redundancy.observe()
         host.kill()
         host.is_removed = True
         self._world.archiver_hosts.remove(host)
         self._auditor.erasures.destroyed_archivers.append(str(host.address))
 
     async def _lose(self, log: LogClient, host: Host) -> None:
-        """Destroy a machine. Either the leader's grace period ends, or the operator retires it."""
+        """Destroy a machine. Retire it when the status says so, unless its grace period ends."""
         world = self._world
         if not self._files.can_lose(host, self._auditor.files, self._auditor.number):
             return
@@ -127,17 +130,35 @@ class ArchiverOperator:
         self._remove(host)
         # The leader may still add it, from its last heartbeat.
         await asyncio.sleep(1 if self._is_member(host, retiring=False) else 10)
-        while self._is_member(host, retiring=False):
-            if world.options.sequencer.archiver_grace_s > _SHORT_GRACE_S:
-                with suppress(UnavailableError, UsageError):
-                    await set_retiring(log, [host.address], _TIMEOUT_S)
+        is_member = partial(self._is_member, host, retiring=False)
+        lost = [str(host.address)]
+        while await wait_for_advice(world, "archive retire", is_member, lambda each: each == lost):
+            if world.options.sequencer.archiver_grace_s <= _SHORT_GRACE_S:
+                await asyncio.sleep(1.0)
+            with self._following_refusals():
+                await set_retiring(log, [host.address], _TIMEOUT_S)
             await asyncio.sleep(0.5)
+
+    @contextmanager
+    def _following_refusals(self) -> Iterator[None]:
+        """Suppress the failure of a retirement, and start an archiver if it asks for one."""
+        try:
+            yield
+        except (UnavailableError, UsageError) as error:
+            state = self._files.placement.state
+            # One that was just started may not be a member yet.
+            is_short = state is not None and len(self._staying()) < state.copies
+            if is_short and "start another archiver first" in str(error):
+                self._add()
+
+    def _staying(self) -> list[Host]:
+        return [each for each in self._world.archiver_hosts if each.name not in self._leaving]
 
     async def _retire(self, log: LogClient, host: Host) -> None:
         world, files = self._world, self._files
         while True:
             disk = host.disk
-            with suppress(UnavailableError, UsageError):
+            with self._following_refusals():
                 await retire_archivers(log, [host.address], _TIMEOUT_S)
                 # After a wipe, or a long absence, it joins as a new member.
                 if host.disk is disk and self._is_member(host, retiring=True):

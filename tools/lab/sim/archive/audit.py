@@ -32,6 +32,7 @@ from corfu.types import Offset, Position, Slot, StreamId
 from .counts import check_counts
 from .erasures import ErasureAuditor
 from .files import ArchiveFiles, FileContents, StoredRecord
+from .redundancy import RedundancyAuditor
 
 FILE_REMOVING_FAULTS = "file_missing", "file_abandoned", "manifest_lost"
 _COPY_DESTROYING_FAULTS = "archiver_wiped", "file_damaged", *FILE_REMOVING_FAULTS
@@ -105,6 +106,7 @@ class ArchiveAuditor:
         self._earlier_hook = world.on_chosen
         world.on_chosen = self._on_chosen
         self.erasures = ErasureAuditor(world)
+        self.redundancy = RedundancyAuditor(world, files, self)
         self.permits: list[Permit] = []
         self.audited: set[StreamId] = {NO_STREAM}
         self.states: dict[StreamId, StreamState] = {}
@@ -201,12 +203,14 @@ class ArchiveAuditor:
             self._revision = revision
         progress, self._has_gateways = progress_of(directory), directory.has_gateways
         if progress.manifest is not None and [progress.manifest] != self.files[:1]:
+            self.redundancy.observe()
             self._on_commit(progress.number, progress.manifest)
         self._abandoned = progress.abandoned
         self.erasures.follow(directory, self.records.values(), self.trim_mark.last)
         archived = min(mark_of(directory, ARCHIVED), max(self._manifest_end, self.log_start.last))
         if self.trim_mark.last > archived:
             raise RuleBroken(f"evicted: the trim mark has passed the archive's end at {archived}")
+        self.redundancy.follow(directory, min(each.wanted_replicas for each in states))
 
     # Starts.
 
@@ -359,6 +363,10 @@ class ArchiveAuditor:
         self.lost |= {position: loss for position in gone if position.offset <= last}
         self.losses.append(loss)
         self._world.count("files abandoned")
+
+    def data_files_from(self, offset: int) -> list[tuple[DataFile, list[StoredRecord]]]:
+        """Return the data files that end above an offset, each with its records."""
+        return [(f, self._contents[f.name].records) for f in self._data_files if f.end > offset]
 
     def files_with_only(self, streams: set[StreamId]) -> list[StoredFile]:
         """Return the data files that have records of no other streams, and no record of a loss."""

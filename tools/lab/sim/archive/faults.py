@@ -20,8 +20,9 @@ from corfu.errors import UnavailableError, UsageError
 from corfu.messages import StoredFile
 from corfu.sequencer.handlers.archive import ARCHIVER_DEAD_S
 from corfu.tools.lab.sim.fault.base import Faults
-from corfu.tools.lab.sim.fault.client_processes import open_log
+from corfu.tools.lab.sim.fault.client_processes import open_log, start_task
 from corfu.tools.lab.sim.machine.disk import Crashed, FolderCopy, SimDisk
+from corfu.tools.lab.sim.operators.advice import wait_for_advice
 from corfu.tools.lab.sim.world import Host, World
 
 from .audit import ArchiveAuditor
@@ -30,7 +31,10 @@ from .model import ArchiveModel
 
 _FILE_WAIT_S = 3.0
 _OPERATOR_S = 8.0
-"""If other faults keep the operator from replacing a file for this long, a copy is put back."""
+"""If other faults keep an advised repair from succeeding for this long, a copy is put back."""
+
+_Remedy = Callable[[LogClient], Awaitable[bool]]
+"""Runs a command once. Returns False if the operator declines its risks."""
 
 
 class ArchiveFaults(Faults):
@@ -43,6 +47,8 @@ class ArchiveFaults(Faults):
         self._files = files
         self._auditor = auditor
         self._model = model
+        self.repairs: list[asyncio.Task[None]] = []
+        """The operator's repairs of destroyed files. They continue after the faults have ended."""
 
     async def archiver_killed(self, rng: random.Random) -> None:
         """Kill an archiver, and restart it."""
@@ -118,6 +124,7 @@ class ArchiveFaults(Faults):
         """Replace an archiver's disk, if others have its files that are or may be committed."""
         host, world = rng.choice(self._world.archiver_hosts), self._world
         if self._files.can_lose(host, self._auditor.files, self._auditor.number):
+            self._auditor.redundancy.observe()
             host.kill()
             world.note(host.name, "is wiped")
             host.disk = SimDisk()
@@ -132,6 +139,7 @@ class ArchiveFaults(Faults):
             if holders := [each for each in holders if self._files.has_other_copy(file, each)]:
                 host = rng.choice(holders)
                 self._world.note(host.name, f"has a damaged {file.name}")
+                self._auditor.redundancy.observe()
                 host.disk.flip(file.name, rng.randrange(file.size), rng.randrange(8))
 
     async def file_missing(self, rng: random.Random) -> None:
@@ -161,53 +169,72 @@ class ArchiveFaults(Faults):
             await asyncio.sleep(0.1)
         file = rng.choice(files)
 
-        async def abandon(log: LogClient) -> None:
+        async def abandon(log: LogClient) -> bool:
             await log.archive.abandon(file.name, log.endpoint.now() + _OPERATOR_S)
+            return True
 
-        await self._destroy(file, abandon, rng)
+        await self._destroy(file, "archive abandon", abandon, rng)
 
     async def manifest_lost(self, rng: random.Random) -> None:
         """Destroy the manifest or a page. An operator rebuilds it, but accepts no risk."""
 
-        async def rebuild(log: LogClient) -> None:
+        async def rebuild(log: LogClient) -> bool:
             rebuild = ManifestRebuild(log, None, lambda _: None)
             plan = await rebuild.plan()
             has_risk = plan.has_lost_cutoffs or plan.may_lack_starts
             if plan.is_new and plan.is_verified and not has_risk:
                 await rebuild.apply(plan)
                 self._world.count("manifests rebuilt")
+            return plan.is_verified and not has_risk
 
         if self._auditor.files:
             root, *others = self._auditor.files
             pages = [file for file in others if file.name.endswith(PAGE)]
-            await self._destroy(rng.choice([root, *pages]) if pages else root, rebuild, rng)
+            file = rng.choice([root, *pages]) if pages else root
+            await self._destroy(file, "archive rebuild", rebuild, rng)
 
     async def _destroy(
-        self, file: StoredFile, remedy: Callable[[LogClient], Awaitable[None]], rng: random.Random
+        self, file: StoredFile, command: str, remedy: _Remedy, rng: random.Random
     ) -> None:
-        """Remove all copies of a file, and apply a remedy until the archive no longer needs it."""
+        """Remove all copies of a file, and have the operator repair that."""
         files, world = self._files, self._world
         if file.name in files.hidden or (data := files.read(file)) is None:
             return
         world.note("nemesis", f"destroys {file.name}")
         files.hidden[file.name] = data
         self._replace_file(file.name, None, world.archiver_hosts)
-        try:
-            await asyncio.sleep(rng.uniform(0, 1.5))
+        repair = self._repair(file, command, remedy, rng)
+        self.repairs.append(task := start_task(world, repair, "archive repair"))
+        await asyncio.wait([task])
+
+    async def _repair(
+        self, file: StoredFile, command: str, remedy: _Remedy, rng: random.Random
+    ) -> None:
+        """Once the status advises a command, apply it until the archive no longer needs a file."""
+        files, world = self._files, self._world
+
+        def is_missing() -> bool:
+            return file in self._auditor.files and not files.places(file)
+
+        await asyncio.sleep(rng.uniform(0, 1.5))
+        if await wait_for_advice(world, command, is_missing) is not None:
             with suppress(TimeoutError):
                 async with asyncio.timeout(_OPERATOR_S), await open_log(world) as log:
-                    while file in self._auditor.files:
+                    while is_missing():
                         with suppress(StoreError, UnavailableError, UsageError):
-                            await remedy(log)
+                            if not await remedy(log):
+                                break
                         await asyncio.sleep(0.5)
-        finally:
-            if file in self._auditor.files:
-                self._replace_file(file.name, data, [rng.choice(world.archiver_hosts)])
-            del files.hidden[file.name]
+        if is_missing():
+            self._replace_file(
+                file.name, files.hidden[file.name], [rng.choice(world.archiver_hosts)]
+            )
+        del files.hidden[file.name]
 
     def _replace_file(self, name: str, data: bytes | None, hosts: list[Host]) -> None:
         """Write or remove a file, and restart the archivers, so that no cache has it."""
         store = self._files.store
+        self._auditor.redundancy.observe()
         self._files.ever_hidden.add(name)
         for host in hosts:
             host.kill()

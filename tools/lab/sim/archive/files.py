@@ -122,6 +122,12 @@ class ArchiveFiles:
             and xxh3_64_intdigest(host.disk.read(file.name, 0, file.size)) == file.digest
         ]
 
+    def places(self, file: StoredFile) -> list[str]:
+        """Return the names of the archivers, or of the store, that have an intact copy."""
+        if self.store is not None:
+            return ["the store"] if file.name in self.store.objects else []
+        return [host.name for host in self.holders(file)]
+
     def read(self, file: StoredFile) -> bytes | None:
         """Return a file's content; None if there is no intact and durable copy."""
         if file.name in self.hidden:

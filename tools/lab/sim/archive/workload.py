@@ -43,7 +43,8 @@ RULES = {
     "stored": "each file of the current manifest has its durable copies",
     "moved": "no archiver deletes a copy before all owners of the file have durable ones",
     "manifest": "each manifest follows the previous one, and changes no record",
-    "evicted": "the units drop only what the archive has",
+    "evicted": "the units drop only what the archive has, in the promised number of copies",
+    "false-health": "the status is healthy only while each file has that number of copies",
     "deletion": "nothing is deleted unless a user or the policy in force allows it",
     "start": "a reader gets TrimmedError only below a start, which follows the last removed record",
     "compaction": "a record is removed only if each of its views has a later one of its key",
@@ -80,6 +81,7 @@ class SimulatedArchive:
         self._files = ArchiveFiles(world, store)
         self.auditor = ArchiveAuditor(world, self._files)
         self.model = ArchiveModel(world, self.auditor)
+        self._faults = ArchiveFaults(world, self._files, self.auditor, self.model)
         self._admin = ArchiveAdmin(world, self.model, self.auditor)
         self._writers = [Writer(world, self.model, f"writer{number}") for number in range(2)]
         self._groups: list[GroupReader] = []
@@ -96,7 +98,12 @@ class SimulatedArchive:
 
     def kinds(self) -> dict[str, FaultFunction]:
         """Return the fault functions by name."""
-        return ArchiveFaults(self._world, self._files, self.auditor, self.model).kinds()
+        return self._faults.kinds()
+
+    async def finish_repairs(self) -> None:
+        """After the faults, wait until the operator has dealt with each destroyed file."""
+        for task in self._faults.repairs:
+            await task
 
     async def prepare(self) -> None:
         """Create the streams and groups, and turn the archive on if that is due."""
@@ -144,8 +151,10 @@ class SimulatedArchive:
         while True:
             await asyncio.sleep(_POLL_S)
             self.auditor.check_copies()
+            self.auditor.redundancy.observe()
+            self.auditor.redundancy.check_health()
             self._check_tasks()
-            if self._files.placement.state is not None:
+            if self._files.store is None:
                 moves.check()
 
     def _check_tasks(self) -> None:

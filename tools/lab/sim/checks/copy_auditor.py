@@ -13,9 +13,7 @@ from dataclasses import dataclass, field
 from typing import NamedTuple
 
 from corfu.cluster.goals import GoalKind
-from corfu.health.summary import assess
 from corfu.journal.format import journal_name
-from corfu.sequencer.handlers.status import status_of
 from corfu.sequencer.process import ReplicaProcess
 from corfu.sequencer.state.goal_rules import active_goals
 from corfu.sequencer.units.tracker import known_units
@@ -25,12 +23,14 @@ from corfu.storage_units.storage.store import Store
 from corfu.tools.lab.sim.fault.bit_rot import is_intact
 from corfu.tools.lab.sim.machine.disk import SimDisk
 from corfu.tools.lab.sim.world import Host, World
-from corfu.types import Incarnation, Offset, RequestId, State
+from corfu.types import Offset, State
 
 from .invariants import RuleBroken
+from .status import cluster_health
 
 RULES = {
     "last-copy": "only a fault removes the last copy of an acknowledged entry that is not trimmed",
+    "chain-copy": "a running unit keeps each such entry while it is in the entry's chain",
     "abandoned-copy": "no offset is declared lost while a unit that has long served stores it",
     "false-health": "the status is healthy only while each such entry has all its copies",
 }
@@ -138,6 +138,22 @@ class CopyAuditor:
         before, unit.cells = unit.cells, self._intact_cells(host, store, known)
         for offset in sorted(before.keys() - unit.cells.keys()):
             self._on_removed(host, unit, offset, is_damaged=is_damaged)
+            if offset in known and self._must_keep(host, store, offset):
+                self._world.fail(RuleBroken(f"chain-copy: {host.name} has lost offset {offset}"))
+
+    def _must_keep(self, host: Host, store: Store, offset: Offset) -> bool:
+        """Return True if both a unit and the replicas count its copy as one of the chain's."""
+        world = self._world
+        state = max(world.states(), key=lambda each: each.active.epoch, default=None)
+        # A flipped bit can remove a copy long after the fault, when its index block is loaded.
+        if state is None or "rot" in world.faults or offset not in self._acknowledged:
+            return False
+        return (
+            offset >= self._trim_mark()
+            and store.unit_state.serving
+            and store.unit_state.chain_position_of(offset) is not None
+            and world.units.index(host) + 1 in state.active.segment_of(offset).chain_of(offset)
+        )
 
     def _find_acknowledged(self, unit: _Unit, store: Store) -> None:
         state, index = store.unit_state, store.index
@@ -246,13 +262,8 @@ class CopyAuditor:
 
     def _is_reported_healthy(self) -> bool:
         """Return True if the replicas' status replies would show no problem."""
-        answers = []
-        for host in self._world.replicas:
-            if isinstance(host.process, ReplicaProcess) and not host.paused:
-                core, request = host.process.core, RequestId(Incarnation(bytes(16)), 0)
-                sources = core.paxos, core.directory, core.tracker, core.tail, core.log_start
-                answers.append(status_of(request, *sources, host.clock))
-        return bool(answers) and not assess((), answers).missing
+        health = cluster_health(self._world)
+        return health is not None and not health.missing
 
 
 def _folder_of(host: Host) -> _Folder:

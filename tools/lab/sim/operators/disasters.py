@@ -12,6 +12,7 @@ from msgspec import structs
 from corfu.archiver.stores.store import ArchiveStore, FolderStore
 from corfu.cluster.goals import Goal, GoalKind
 from corfu.errors import UnavailableError, UsageError
+from corfu.health.summary import with_vacancies
 from corfu.link import KeyPolicy
 from corfu.runtime.endpoint import open_endpoint
 from corfu.sequencer.process import ReplicaProcess
@@ -22,6 +23,7 @@ from corfu.tools.lab.history.options import LostChain
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
 from corfu.tools.lab.sim.checks.link_auditor import RECOVERY_ADDRESS
 from corfu.tools.lab.sim.checks.recovery import newest_state
+from corfu.tools.lab.sim.checks.status import cluster_health
 from corfu.tools.lab.sim.fault.base import restart_if_running
 from corfu.tools.lab.sim.fault.machine_faults import is_redundant, is_serving
 from corfu.tools.lab.sim.machine.disk_worker import SimDiskWorker
@@ -34,7 +36,9 @@ from corfu.tools.recovery.directory import DirectoryHints
 from corfu.tools.recovery.replicas import ReplicaPlan, ReplicaRecovery
 from corfu.tools.recovery.servers import RecoveryError, Servers
 from corfu.tools.recovery.survivor import read_survivor
-from corfu.types import GoalId, SyncMode
+from corfu.types import GoalId, ReplicaId, SyncMode, UnitId
+
+from .advice import advised_arguments, wait_for_advice
 
 _Result = TypeVar("_Result")
 _TIMEOUT_S = 5.0
@@ -103,20 +107,27 @@ class RecoveryOperator:
         return ChainRecovery(self.servers, self._world.sequencers, self._world.note)
 
     async def fill_vacancies(self, survivor: Host) -> None:
-        """Replace the removed replicas with new ones, one after the other."""
+        """Replace the replicas that the status names with new ones, one after the other."""
         world, process = self._world, survivor.process
         assert isinstance(process, ReplicaProcess)
         cluster, _ = world.admin()
         await cluster.open(world.options.settle_s)
-        for vacancy in process.core.state.vacancies:
+        health = cluster_health(world)
+        assert health is not None
+        counts = {each.address: process.core.counts(survivor.clock) for each in health.replicas}
+        problems = with_vacancies(replace(health, problems=()), counts).problems
+        for (named,) in advised_arguments(problems, "sequencer replace"):
+            old = ReplicaId(int(named))
             new = world.join_replica(process.core)
-            goal = Goal(GoalId(world.entropy(16)), GoalKind.REPLACE_REPLICA, (), new, vacancy.id)
+            goal = Goal(GoalId(world.entropy(16)), GoalKind.REPLACE_REPLICA, (), new, old)
             while not (await set_goal(cluster, goal, world.options.settle_s)).accepted:  # noqa: ASYNC110
                 await asyncio.sleep(_POLL_S)
             while world.joining or new not in process.core.state.active.replicas:
                 await asyncio.sleep(_POLL_S)
                 world.promote()
         cluster.close()
+        if vacancies := process.core.state.vacancies:
+            raise RuleBroken(f"missing-advice: replica {vacancies[0].id} must be replaced")
 
 
 class Disasters:
@@ -273,7 +284,9 @@ class Disasters:
         for host in hosts:
             host.cut_power()
             host.start()
-        await asyncio.sleep(rng.choice((0, 2.0)))
+        # An operator who knows of the power loss may follow the runbook without the status.
+        if rng.choice((False, True)):
+            await wait_for_advice(world, "recover chains", lambda: _is_down(world, chain))
 
         async def recover() -> ChainPlan:
             recovery = operator.chain_recovery()
@@ -287,6 +300,12 @@ class Disasters:
             return plan
 
         await self._with_interruptions(recover)
+
+
+def _is_down(world: World, chain: tuple[UnitId, ...]) -> bool:
+    layout = newest_state(world).active
+    is_listed = any(chain in segment.chains for segment in layout.segments)
+    return is_listed and not any(is_serving(world, layout, id_) for id_ in chain)
 
 
 def _applied_slot(replica: Host) -> int:

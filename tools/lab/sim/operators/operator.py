@@ -1,7 +1,7 @@
 """Simulated operator who sets goals during the faults, using the code of the admin commands.
 
-Some commands are interrupted, repeated or undone. Before a chain is abandoned, the operator
-establishes that command's precondition: the disks of that chain, and no others, are gone.
+Some commands are interrupted, repeated or undone. The operator also destroys the disks of a chain,
+and then abandons the units that the status names.
 """
 
 from __future__ import annotations
@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import re
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 
 from msgspec.structs import replace
 
@@ -26,7 +26,9 @@ from corfu.tools.lab.sim.checks.invariants import RuleBroken
 from corfu.tools.lab.sim.fault.machine_faults import agreed_layout, is_serving
 from corfu.tools.lab.sim.machine.randomness import generator
 from corfu.tools.lab.sim.world import Host, World
-from corfu.types import GoalId, Offset, UnitId
+from corfu.types import GoalId, Incarnation, Offset, UnitId
+
+from .advice import wait_for_advice
 
 _COMMAND_S = 4.0
 _WATCH_TIMEOUT_S = 20.0
@@ -194,23 +196,33 @@ class Operator:
             world.wipe(host)
             if self._rng.random() < 0.5:
                 host.start()
-        await self._complete_abandonment(units)
+        await self._abandon_as_advised({e.incarnation for e in layout.units if e.id in units})
         state = self._state()
         self._past_layouts += (*state.history, state.active)
 
-    async def _complete_abandonment(self, units: tuple[UnitId, ...]) -> None:
-        goal = self._goal(GoalKind.ABANDON_CHAIN, *units)
-        while True:
-            await self._cancel_goals_of(frozenset(units))
+    async def _abandon_as_advised(self, lost: set[Incarnation]) -> None:
+        """Follow the status and the runbook until no chain consists of lost disks."""
+        world = self._world
+
+        def lost_ids() -> frozenset[UnitId]:
+            return frozenset(e.id for e in self._state().active.units if e.incarnation in lost)
+
+        def are_lost(units: Sequence[UnitId | str]) -> bool:
+            return bool(units) and lost_ids().issuperset(map(int, units))
+
+        def has_lost_chain() -> bool:
+            segments = self._state().active.segments
+            return any(are_lost(chain) for each in segments for chain in each.chains)
+
+        while named := await wait_for_advice(world, "chain abandon", has_lost_chain, are_lost):
+            goal = self._goal(GoalKind.ABANDON_CHAIN, *(UnitId(int(each)) for each in named))
+            await self._cancel_goals_of(lost_ids())
+            await self._set_goal(goal, dry_run=True)
             reply = await self._submit_abandonment(goal)
             if reply is not None and reply.accepted and reply.record is not None:
-                record = await self._wait_for_goal(reply.record.goal.id)
-                if record is GoalStatus.DONE:
-                    return
-            elif reply is not None and "is not in any chain" in reply.reason:
-                # An earlier attempt succeeded, but its reply was lost.
-                return
-            await asyncio.sleep(0.5)
+                await self._wait_for_goal(reply.record.goal.id)
+            else:
+                await asyncio.sleep(0.5)
 
     async def _submit_abandonment(self, goal: Goal) -> GoalIs | None:
         """Submit an abandonment, and follow the advice of the refusals that protect a copy."""
@@ -291,12 +303,9 @@ class Operator:
         self._world.note("operator", f"{what}{goal}", result)
         return reply
 
-    async def _wait_for_goal(self, id_: GoalId) -> GoalStatus | None:
-        try:
-            record = await watch(self._cluster, id_, lambda status: None, _WATCH_TIMEOUT_S)
-        except UnavailableError:
-            return None
-        return record.status
+    async def _wait_for_goal(self, id_: GoalId) -> None:
+        with contextlib.suppress(UnavailableError):
+            await watch(self._cluster, id_, lambda status: None, _WATCH_TIMEOUT_S)
 
     async def _cancel_excess_drains(self) -> None:
         """Cancel drains until there are enough units for all chains. All units are up by now."""
