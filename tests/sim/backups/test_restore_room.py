@@ -16,5 +16,5 @@ def test_restore_adds_up_the_units_of_a_disk_and_says_how_much_is_missing(monkey
 
     (source := Source(archivers=0)).play(back_up)
     monkeypatch.setattr(SimDisk, "free_bytes", lambda _: 70_000)
-    with pytest.raises(UsageError, match=r"unit 1 needs at least 30 kB more"):
+    with pytest.raises(UsageError, match=r"unit 1 needs at least 30\.1 kB more"):
         Restored(source, archivers=0, units_per_chain=2)
