@@ -202,6 +202,16 @@ def test_nemesis_with_all_features_consumes_every_record_of_each_gateway(tmp_pat
     assert _pids_on(tmp_path) == []
 
 
+@pytest.mark.long
+def test_nemesis_resizes_a_cluster_with_an_archive(tmp_path):
+    options = "--archive", "--cycles=2", "--clients=1", "--members=0", "-ojson"
+    kinds = "--kind=retire-chain", "--kind=change-copies"
+    with _running(tmp_path, *options, *kinds) as popen:
+        out, err = popen.communicate(timeout=RUN_S)
+    assert popen.returncode == 0, (out + err).decode()
+    assert {each["kind"] for each in json.loads(out)["faults"]} == {"retire-chain", "change-copies"}
+
+
 def test_nemesis_bank_keeps_its_total_while_clients_units_and_leaders_are_killed(
     tmp_path: Path,
 ) -> None:

@@ -84,6 +84,7 @@ def test_survivable_kinds_omits_what_a_small_cluster_cannot_survive() -> None:
         sequencers=3,
         replicas=3,
         spares=2,
+        chains=2,
         members=3,
         bank_clients=1,
         gateways=True,

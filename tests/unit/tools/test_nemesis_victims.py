@@ -144,6 +144,12 @@ def test_victims_of_a_whole_cluster_are_found_for_every_kind(kind: FaultKind) ->
     assert victims(kind, _snapshot()) == victims(kind, _snapshot())
 
 
+def test_resizing_waits_for_full_redundancy():
+    assert [e.units for e in victims(FaultKind.RETIRE_CHAIN, _snapshot())] == [(1, 2, 3), (4, 5, 6)]
+    for kind in (FaultKind.RETIRE_CHAIN, FaultKind.CHANGE_COPIES):
+        assert victims(kind, _snapshot(recently_hit=frozenset({1}))) == ()
+
+
 def test_victims_stand_where_the_kind_says() -> None:
     now = _snapshot()
     assert [each.units for each in victims(FaultKind.KILL_HEAD, now)] == [(1,), (4,)]

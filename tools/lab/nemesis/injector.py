@@ -24,8 +24,8 @@ from corfu.tools.lab.workload.process import WorkloadProcess
 from corfu.tools.lab.workload.storm import storm
 from corfu.types import UnitId
 
-from .plan import ARCHIVER_KINDS, GATEWAY_KINDS, Cycle, FaultKind
-from .victims import Victims
+from .plan import ARCHIVER_KINDS, GATEWAY_KINDS, RESIZING_KINDS, Cycle, FaultKind
+from .victims import Victims, missing_redundancy
 
 STALE_STATUS_S = 1.5
 """Time after a process resumes during which the cluster's status of it may be stale."""
@@ -35,6 +35,8 @@ CLUSTER_DOWN_S_MAX = 1.0
 STORM_READERS = 100
 
 _STATUS_S = 5.0
+_POLL_S = 0.25
+_RESIZING_S_MAX = 600.0
 
 
 class FaultInjector:
@@ -94,6 +96,8 @@ class FaultInjector:
                 await _command(cluster, "maintenance", "start", unit)
                 await self._kill_and_restart(targets, cycle.seconds)
                 await _command(cluster, "maintenance", "end", unit)
+            case kind if kind in RESIZING_KINDS:
+                await self._resize_and_kill(cycle, victims, targets[0])
             case kind if kind.startswith("stop-"):
                 await self._stop(targets, cycle.seconds)
             case kind if kind.startswith("restart-"):
@@ -136,6 +140,42 @@ class FaultInjector:
         finally:
             for process in processes:
                 process.resume()
+
+    async def _resize_and_kill(self, cycle: Cycle, victims: Victims, leader: Process) -> None:
+        resizing = asyncio.create_task(self._resize(cycle.kind, victims))
+        try:
+            await asyncio.sleep(cycle.seconds)
+            await self._kill_and_restart([leader], 0.0)
+            await asyncio.wait_for(resizing, _RESIZING_S_MAX)
+        except TimeoutError:
+            raise CommandError(f"not done after {_RESIZING_S_MAX:.0f} s", Status.NO) from None
+        finally:
+            resizing.cancel()
+            await asyncio.wait([resizing])
+
+    async def _resize(self, kind: FaultKind, victims: Victims) -> None:
+        """Shrink the cluster as an operator would, and return it to its shape."""
+        cluster, shape = self._cluster.cluster, self._cluster.shape
+        if kind is FaultKind.CHANGE_COPIES:
+            await _command(cluster, "chain", "copies", str(shape.replicas - 1))
+            await self._wait_for_spares(shape.chains, shape.replicas - 1)
+            await _command(cluster, "chain", "copies", str(shape.replicas))
+            return
+        units = [str(id_) for id_ in victims.units]
+        await _command(cluster, "chain", "retire", units[0], "--move")
+        for unit in units:
+            await _command(cluster, "unit", "drain", unit, "--undo")
+        await self._wait_for_spares(shape.chains - 1, shape.replicas)
+        await _command(cluster, "chain", "add", *units)
+
+    async def _wait_for_spares(self, chains: int, copies: int) -> None:
+        """Wait until the units that have left the layout have rejoined as spares."""
+        units = self._cluster.shape.units
+        while True:
+            health = await ask_health(self._cluster.cluster, _STATUS_S)
+            if missing_redundancy(health, units=units, chains=chains, replicas=copies) is None:
+                return
+            await asyncio.sleep(_POLL_S)
 
     async def _reader_storm(self, seconds: float) -> None:
         cluster = self._cluster.cluster
@@ -260,6 +300,8 @@ _TEXTS = {
     FaultKind.RESTART_MACHINE: "SIGTERM leader {replica} and {place} unit {units} {down}",
     FaultKind.MAINTENANCE: "kill -9 {place} unit {units} in maintenance {down}",
     FaultKind.REPLACE: "replace {place} unit {units} by unit {spare}",
+    FaultKind.CHANGE_COPIES: "remove and add a copy, kill -9 leader {replica} {after}",
+    FaultKind.RETIRE_CHAIN: "retire and add units {units}, kill -9 leader {replica} {after}",
     FaultKind.READER_STORM: f"{STORM_READERS} readers scan the log {{down}}",
     FaultKind.KILL_MEMBER: "kill -9 a member, a new one {after}",
     FaultKind.STOP_MEMBER: "SIGSTOP a member {down}",

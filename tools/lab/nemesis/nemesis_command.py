@@ -157,7 +157,8 @@ history are then kept.
 @click.option(
     "--maintenance",
     is_flag=True,
-    help="Also draw the faults maintenance, restart-leader and restart-machine.",
+    help="Also draw the faults maintenance, restart-leader, restart-machine, change-copies and "
+    "retire-chain.",
 )
 @click.option(
     "--all-features",
@@ -290,6 +291,7 @@ def _kinds(shape: Shape, options: RunOptions, maintenance: bool) -> tuple[FaultK
         bank_clients=options.clients.bank_clients,
         gateways=bool(options.protocols),
         archive=options.archive,
+        chains=shape.chains,
         maintenance=maintenance or bool(options.kinds),
     )
     if options.kinds and (excluded := sorted(set(wanted) - set(found))):

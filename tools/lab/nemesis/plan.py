@@ -49,6 +49,12 @@ class FaultKind(enum.StrEnum):
     REPLACE = "replace"
     """Replace a live unit with a spare, using `corfu unit replace`."""
 
+    CHANGE_COPIES = "change-copies"
+    """Lower the number of copies by one, and raise it again. Kill the leader meanwhile."""
+
+    RETIRE_CHAIN = "retire-chain"
+    """Retire a chain, move its entries, and add its units as a new chain, likewise."""
+
     READER_STORM = "reader-storm"
     """Let many new clients scan the log at once. No unit may be dropped for it."""
 
@@ -78,7 +84,8 @@ GROUP_KINDS = frozenset(
 BANK_KINDS = frozenset({FaultKind.KILL_CLIENT, FaultKind.STOP_CLIENT})
 GATEWAY_KINDS = frozenset(kind for kind in FaultKind if kind.endswith("-gateway"))
 ARCHIVER_KINDS = frozenset(kind for kind in FaultKind if kind.endswith("-archiver"))
-MAINTENANCE_KINDS = frozenset(
+RESIZING_KINDS = frozenset({FaultKind.CHANGE_COPIES, FaultKind.RETIRE_CHAIN})
+MAINTENANCE_KINDS = RESIZING_KINDS | frozenset(
     {FaultKind.RESTART_LEADER, FaultKind.RESTART_MACHINE, FaultKind.MAINTENANCE}
 )
 """Faults that must be asked for, so that the default plan of a seed stays the same."""
@@ -145,6 +152,7 @@ def survivable_kinds(
     sequencers: int,
     replicas: int,
     spares: int,
+    chains: int = 1,
     members: int = 0,
     bank_clients: int = 0,
     gateways: bool = False,
@@ -154,12 +162,14 @@ def survivable_kinds(
     """Return those of `kinds` that a cluster of this shape is guaranteed to survive."""
     excluded = set() if maintenance else set(MAINTENANCE_KINDS)
     if sequencers < 3:
-        excluded |= _FOLLOWER
+        excluded |= _FOLLOWER | RESIZING_KINDS
+    if chains < 2:
+        excluded.add(FaultKind.RETIRE_CHAIN)
     if replicas < 3:
         excluded |= _MIDDLE
     if replicas < 2:
         excluded |= UNIT_KINDS | {FaultKind.WIPE_TWICE, FaultKind.LEADER_AND_UNIT}
-        excluded.add(FaultKind.RESTART_MACHINE)
+        excluded |= {FaultKind.RESTART_MACHINE, FaultKind.CHANGE_COPIES}
     if replicas < 2 or replicas + spares < 3:
         excluded.add(FaultKind.MAINTENANCE)
     if spares < 1:

@@ -82,7 +82,10 @@ def victims(kind: FaultKind, now: ClusterSnapshot) -> tuple[Victims, ...]:
             # A graceful restart may also hit the leader.
             chosen = ids if kind is FaultKind.RESTART_REPLICA else others
             return tuple(Victims(id_) for id_ in chosen)
-        case FaultKind.KILL_CLUSTER | FaultKind.READER_STORM:
+        case FaultKind.RETIRE_CHAIN:
+            chains = now.layout.open_segment.chains if now.fully_redundant else ()
+            return tuple(Victims(leader, chain) for chain in chains)
+        case FaultKind.KILL_CLUSTER | FaultKind.READER_STORM | FaultKind.CHANGE_COPIES:
             # No disk is lost, but the units of a short chain could restart in doubt, with no other
             # unit left to resolve it. During a storm, no earlier fault may get a unit dropped.
             return (Victims(leader),) if now.fully_redundant else ()
@@ -95,10 +98,7 @@ def victims(kind: FaultKind, now: ClusterSnapshot) -> tuple[Victims, ...]:
                 return ()
             return tuple(Victims(leader, each.units, each.place) for each in _units(kind, now))
         case FaultKind.REPLACE:
-            spare = next(iter(_spares(now)), None)
-            if spare is None:
-                return ()
-            return tuple(Victims(None, each.units, each.place, spare) for each in _units(kind, now))
+            return tuple(_replacements(now))
         case _:
             return (Victims(),) if kind in _NO_SERVER_KINDS else tuple(_units(kind, now))
 
@@ -184,6 +184,12 @@ def _units(kind: FaultKind, now: ClusterSnapshot) -> Iterator[Victims]:
             place = _place(index, len(chain))
             if wanted in (None, place) and can_fail(frozenset({id_}), now):
                 yield Victims(None, (id_,), place)
+
+
+def _replacements(now: ClusterSnapshot) -> Iterator[Victims]:
+    if spares := _spares(now):
+        for each in _units(FaultKind.REPLACE, now):
+            yield Victims(None, each.units, each.place, spares[0])
 
 
 def _unit_pairs(now: ClusterSnapshot) -> Iterator[Victims]:
