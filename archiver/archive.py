@@ -407,8 +407,9 @@ class Archive:
 
     async def cut(self) -> None:
         """Have the closed log copied into files, until cancelled."""
+        catalog = self.indexer.catalog
         cuts = CutPipeline(
-            self._log, self._follower, self.indexer.catalog, self._scheduler, self._settings
+            self._log, self._follower, catalog, self._scheduler, self.publisher, self._settings
         )
 
         async def step() -> float:

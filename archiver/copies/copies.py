@@ -64,6 +64,7 @@ class Copies:
         reader: Reads any file, wherever it is stored.
         suspects: The files of other owners that have failed a read here.
         without_source: The files of which the last `repair` has found no intact copy.
+        new_files: The files for one manifest of which `store_new` has stored a copy in any folder.
         repaired: Counts the files that were copied here after their commit.
     """
 
@@ -93,6 +94,7 @@ class Copies:
         self.reader = PlacedFileReader(log, store, self.local, self.remote)
         self.suspects: dict[str, StoredFile] = {}
         self.without_source: set[str] = set()
+        self.new_files: set[str] = set()
         self.repaired = 0
         self._has_listed = False
         self._manifests = ManifestLoader()
@@ -355,9 +357,10 @@ class Copies:
         self, file: StoredFile, data: bytes, copies_min: int, *, frees_space: bool
     ) -> None:
         """Store a new file on its owners. The next archivers substitute for those that fail."""
-        placement = self.placement
+        placement, number = self.placement, number_in(file.name, self.cluster)
+        self.new_files = {e for e in self.new_files if number_in(e, self.cluster) == number}
         if placement.state is None or not placement.places(file.name):
-            await self.put(file, data, frees_space=frees_space)
+            await self._put_new(file, data, frees_space=frees_space)
             await self._read_back(file)
             await self.replicate([file], copies_min, frees_space=frees_space)
             return
@@ -366,7 +369,7 @@ class Copies:
             if archiver.id != self.own_id:
                 return await self.remote.ask_to_copy(archiver, [file], frees_space=frees_space)
             try:
-                await self.put(file, data, frees_space=frees_space)
+                await self._put_new(file, data, frees_space=frees_space)
                 await self._accept(file)
             except StoreError as error:
                 return str(error)
@@ -382,7 +385,16 @@ class Copies:
                 del left[:count]
         finally:
             self._staged.remove(staged)
+        if None in problems:
+            self.new_files.add(file.name)
         self._require_copies(problems, copies_min)
+
+    async def _put_new(self, file: StoredFile, data: bytes, *, frees_space: bool) -> None:
+        """Store a new file, unless a failed attempt has. Replacing it would need room for both."""
+        if not (file.name in self.new_files and self.local.has(file)):
+            await self.put(file, data, frees_space=frees_space)
+        if not self.is_shared:
+            self.new_files.add(file.name)
 
     def on_shared_write(self, files: Sequence[StoredFile] | None) -> None:
         """Record the files that tasks have put in an object store; None if they are unknown.

@@ -25,7 +25,7 @@ from corfu.messages import ArchiveStatus
 from corfu.types import Offset
 
 from .native_offsets import ends_for_cut
-from .publisher import ManifestEdit, OutdatedError
+from .publisher import ManifestEdit, OutdatedError, Publisher
 from .range_planner import RangePlanner
 from .scheduler import AssignedTask, PeerFailedError, TaskKind, TaskScheduler
 from .tasks import BuildCut, Built, RangeRead, ReadRange
@@ -52,12 +52,14 @@ class CutPipeline:
         follower: StateFollower,
         catalog: Catalog,
         scheduler: TaskScheduler,
+        publisher: Publisher,
         settings: ArchiverSettings,
     ) -> None:
         self._log = log
         self._follower = follower
         self._catalog = catalog
         self._scheduler = scheduler
+        self._publisher = publisher
         self._settings = settings
         self._planner = RangePlanner(log)
         self._cuts: list[tuple[_Cut, asyncio.Task[ManifestEdit]]] = []
@@ -66,6 +68,8 @@ class CutPipeline:
         """The archive's end, its losses and whether it has gateways, as the cuts assume them."""
         self._failure: type[CorfuError] | None = None
         """The type of the last failure, if there was no commit since."""
+        self._peers_may_have_stored = True
+        """Whether tasks of other archivers, or a former worker, may have left uncommitted files."""
         self._ends: dict[PartitionKey, int] | None = None
         """The ends of the partitions at `_counted_until`, if cuts count their own records."""
         self._counted_until = Offset(0)
@@ -212,14 +216,22 @@ class CutPipeline:
             await self._scheduler.commit(edit, tasks)
         except StoreError:
             if self._file_bytes(view.status) < self._settings.file_bytes:
-                # The files of failed attempts may take the room that the next one needs. They can
-                # be deleted only after a commit (rule `garbage-by-number`). If that fails too, the
-                # cut's own error is reported, and the next attempt repeats it.
-                with suppress(CorfuError):
-                    await self._scheduler.commit(ManifestEdit(), ())
+                await self._delete_unused_files()
             raise
+        self._peers_may_have_stored = True
         assert edit.cut is not None
         self._basis, self._failure = (edit.cut[1], *self._basis[1:]), None
         del self._cuts[: len(tasks)]
         for task in tasks:
             self._scheduler.release(task)
+
+    async def _delete_unused_files(self) -> None:
+        """Free the room that failed attempts take. That needs a commit (rule `garbage-by-number`).
+
+        If it fails too, the cut's own error is reported, and the next attempt repeats it.
+        """
+        if self._peers_may_have_stored or self._publisher.has_unused_files:
+            with suppress(CorfuError):
+                await self._publisher.publish(ManifestEdit())
+                # The worker runs all cuts itself until one succeeds.
+                self._peers_may_have_stored = False

@@ -202,7 +202,13 @@ class Publisher:
         self._copies = copies
         self._inline_bytes = inline_summary_bytes
         self._lock = asyncio.Lock()
+        self._last_attempt: set[str] = set()
         self.bytes_written = 0
+
+    @property
+    def has_unused_files(self) -> bool:
+        """Whether failed steps of this archiver have stored files that its last step lacks."""
+        return not self._copies.new_files <= self._last_attempt
 
     async def publish(
         self,
@@ -236,6 +242,7 @@ class Publisher:
         if not copies.is_shared and (running := 1 + len(copies.peers())) < copies_min:
             raise StoreError(f"only {running} of the {copies_min} archivers that it needs run")
         added = [each.named(copies.cluster, number, self._inline_bytes) for each in new_files]
+        self._last_attempt = {file.name for file in added}
         for new, file in zip(new_files, added, strict=True):
             await new.check(file)
             await copies.store_new(file.stored, new.data, copies_min, frees_space=frees_space)
