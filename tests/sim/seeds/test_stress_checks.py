@@ -28,7 +28,7 @@ CANCELLING = Options(
 
 
 def progress_problem(seed):
-    """Run only the first part of a mixed seed."""
+    """Run only the first part of a mixed seed, without its narrow hashes."""
     with lowered_limits(MIXED.options(seed)) as options:
         world = World(seed, options)
         try:
