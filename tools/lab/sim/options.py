@@ -80,6 +80,15 @@ PARTIAL_KINDS = (
 LASTING_KINDS = (*PARTIAL_KINDS, "replaced_disk")
 """Faults during which a cluster must stay available. See `checks/availability.py`."""
 
+FINAL_KINDS = (
+    "blank_first_replica",
+    "restart_beside_dead_chain",
+    "unevicted_file_lost",
+    "retired_archiver_returns",
+    "old_archive_restored",
+)
+"""Faults that follow all other checks. See `fault/final_faults.py`."""
+
 GROUP_KINDS = (
     "member_stops",
     "member_killed",
@@ -285,6 +294,9 @@ class Options:
 
     partial_kinds: tuple[str, ...] = ()
     """Some of `PARTIAL_KINDS`, which replace the first random fault and some of the others."""
+
+    final_kinds: tuple[str, ...] = ()
+    """Some of `FINAL_KINDS`."""
 
     partial_s: float = 0.0
     """Minimum duration of the faults, so that the cluster has time to detect a partial failure."""
@@ -519,6 +531,7 @@ class Options:
         for kinds, known in (
             (self.lasting_kinds, LASTING_KINDS),
             (self.partial_kinds, PARTIAL_KINDS),
+            (self.final_kinds, FINAL_KINDS),
         ):
             if not set(kinds) <= set(known):
                 raise ValueError(f"invalid fault kinds {kinds}: expected {', '.join(known)}")

@@ -41,6 +41,7 @@ from corfu.tools.lab.sim.clients.queues import QueueWorkload
 from corfu.tools.lab.sim.clients.shared_stream import SharedStreamWorkload
 from corfu.tools.lab.sim.clients.stream_changes import StreamChangeWorkload
 from corfu.tools.lab.sim.clients.transactions import TransactionWorkload, transaction_constants
+from corfu.tools.lab.sim.fault.final_faults import FinalFaults, run_final_faults
 from corfu.tools.lab.sim.fault.full_chains import FullChains
 from corfu.tools.lab.sim.fault.key_faults import KeyFaults
 from corfu.tools.lab.sim.fault.nemesis import Fault, Nemesis
@@ -134,12 +135,15 @@ def _simulate(seed: int, options: Options) -> SeedReport:
     kinds |= fleet_faults(fleet for fleet in (gateways, pulsar) if fleet is not None)
     archive = SimulatedArchive(world) if options.archivers else None
     nemesis = Nemesis(world, kinds | ({} if archive is None else archive.kinds()))
+    final_faults = FinalFaults(world).kinds() | ({} if archive is None else archive.final_kinds())
     problem: str | None = None
     try:
         with transaction_constants(options), index_constants(options), audited_loads(world):
             run = _run(world, nemesis, groups, keys, gateways, pulsar, archive, history)
             if (checker := world.loop.run(run)) is not None:
                 checker.check_restores()
+            if options.final_kinds:
+                world.loop.run(run_final_faults(world, final_faults))
     except (RuleBroken, FinalLogError, SimulationError) as error:
         problem = f"{type(error).__name__}: {error}"
     except Exception as error:  # noqa: BLE001 - any escaping exception fails the seed

@@ -29,6 +29,7 @@ from corfu.tools.cli.local.processes import interrupts_deferred, pool_initialize
 from corfu.tools.lab.sim.archive.archiver_changes import with_some_archiver_changes
 from corfu.tools.lab.sim.archive.move import with_some_archive_moves
 from corfu.tools.lab.sim.clients.indexes import with_some_keyed_reads
+from corfu.tools.lab.sim.fault.final_faults import with_some_final_faults
 
 from .draw import (
     with_some_address_faults,
@@ -145,7 +146,7 @@ class SeedChoices:
         if not self.mixed:
             return options
         options = with_some_shared_streams(with_low_cost(options, seed), seed)
-        return with_mixed_cluster(options, seed)
+        return with_some_final_faults(with_mixed_cluster(options, seed), seed)
 
     def options(self, seed: int) -> Options:
         """Return a seed's final options."""

@@ -30,6 +30,7 @@ from .audit import FILE_REMOVING_FAULTS, ArchiveAuditor
 from .clients import STREAMS, GroupReader, Reader, Writer, resume_position
 from .faults import ArchiveFaults
 from .files import ArchiveFiles
+from .final_faults import FinalArchiveFaults
 from .model import ArchiveModel, Written
 from .move import move_archive
 
@@ -53,6 +54,7 @@ RULES = {
     "rows": "a trim of the log deletes no row of a table",
     "kept": "a reader gets each kept record once and in order, or else an error",
     "abandoned": "an abandoned file gives LostError only to the readers of its own streams",
+    "derived": "a lost file is cut again while the units have its offsets",
     "position": "a record keeps its position, its Kafka offset and its content",
     "counted": "before the first gateway, each archived record gets a new Kafka offset",
     "revived": "no read gets a record after a trim or delete of it has returned",
@@ -104,6 +106,10 @@ class SimulatedArchive:
         """After the faults, wait until the operator has dealt with each destroyed file."""
         for task in self._faults.repairs:
             await task
+
+    def final_kinds(self) -> dict[str, FaultFunction]:
+        """Return the final faults by name."""
+        return FinalArchiveFaults(self._world, self._files, self.auditor).kinds()
 
     async def prepare(self) -> None:
         """Create the streams and groups, and turn the archive on if that is due."""

@@ -1,0 +1,143 @@
+"""The faults of the archive that follow a seed's other checks. See `fault/final_faults.py`."""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from contextlib import suppress
+
+from msgspec.structs import replace
+
+from corfu.archiver.rebuild import ManifestRebuild
+from corfu.archiver.stores.store import StoreError
+from corfu.client.archive.placement import retire_archivers
+from corfu.client.log_client import LogClient
+from corfu.errors import UnavailableError
+from corfu.messages import StoredFile
+from corfu.sequencer.handlers.archive import ARCHIVER_DEAD_S
+from corfu.tools.lab.sim.checks.invariants import RuleBroken
+from corfu.tools.lab.sim.fault.base import Faults
+from corfu.tools.lab.sim.fault.client_processes import open_log, repeat_on_error
+from corfu.tools.lab.sim.fault.final_faults import TIMEOUT_S, check_readable, is_upgraded
+from corfu.tools.lab.sim.machine.disk import FolderCopy
+from corfu.tools.lab.sim.world import Host, World
+
+from .audit import ArchiveAuditor
+from .files import ArchiveFiles
+
+_HOT_S = 3600
+
+
+class FinalArchiveFaults(Faults):
+    """The final faults of archivers and their files."""
+
+    def __init__(self, world: World, files: ArchiveFiles, auditor: ArchiveAuditor) -> None:
+        super().__init__(world)
+        self._files = files
+        self._auditor = auditor
+
+    async def unevicted_file_lost(self, rng: random.Random) -> None:
+        """Destroy a file above the trim mark, and delete another stream while no archiver runs."""
+        world, files = self._world, self._files
+        async with await open_log(world) as log:
+            deadline = log.endpoint.now() + TIMEOUT_S
+            old = (await log.archive.status(deadline)).config
+            config = replace(old, revision=old.revision + 1, hot_s=_HOT_S, hot_bytes=0)
+            await log.archive.configure(config, deadline)
+            position = await log.stream("final-kept").append(data := rng.randbytes(8))
+            await log.stream("final-deleted").append(b"deleted")
+            await _run_archive(log, purges=False)
+            self._stop_archivers()
+            await asyncio.sleep(ARCHIVER_DEAD_S + rng.uniform(1, 8))
+            mark = self._auditor.trim_mark.last
+            lost = [f.stored for f, _ in self._auditor.data_files_from(mark) if f.start >= mark]
+            for file in lost:
+                self._destroy(file)
+            with suppress(UnavailableError):
+                await log.stream("final-deleted").delete(timeout=rng.uniform(1, 4))
+            world.start()
+            await check_readable(world, position, data)
+            await _run_archive(log, purges=True)
+        await check_readable(world, position, data)
+        files.hidden.clear()
+
+    async def retired_archiver_returns(self, rng: random.Random) -> None:
+        """Retire and stop an archiver, and start it again after its grace period."""
+        world, placement = self._world, self._files.placement.state
+        grace_s = world.options.sequencer.archiver_grace_s
+        has_surplus = placement is not None and len(placement.active) > placement.copies
+        if not has_surplus or grace_s > TIMEOUT_S or not await is_upgraded(world):
+            return
+        world.count("retired_archiver_returns")
+        host = rng.choice(self._owners())
+        async with await open_log(world) as log:
+            await retire_archivers(log, [host.address], TIMEOUT_S)
+        host.kill()
+        await asyncio.sleep(ARCHIVER_DEAD_S + grace_s + rng.uniform(0, 5))
+        host.start()
+        await asyncio.sleep(3)
+        if host in self._owners():
+            raise RuleBroken(f"retired: {host.name} owns files again")
+
+    async def old_archive_restored(self, rng: random.Random) -> None:
+        """Put back the folders from before an erasure. An operator plans a rebuild and declines."""
+        world = self._world
+        if self._files.store is not None:
+            return
+        world.count("old_archive_restored")
+        async with await open_log(world) as log:
+            stream = log.stream("final-erased")
+            records = [stream.record(rng.randbytes(8), key=key) for key in ("erased", "kept")]
+            position, _ = await log.append_many(records)
+            await _run_archive(log, purges=rng.random() < 0.5)
+            record, old = self._auditor.records[position], self._folders()
+            (file,) = (f for f, stored in self._auditor.data_files_from(0) if record in stored)
+            await stream.erase_key("erased", timeout=world.options.settle_s)
+            self._stop_archivers()
+            # The leader may still choose the worker's last commit.
+            await asyncio.sleep(ARCHIVER_DEAD_S)
+            current = self._folders()
+            self._restore(old)
+            rebuild = ManifestRebuild(log, None, lambda _: None)
+            plan = await repeat_on_error(rebuild.plan, StoreError, UnavailableError, pause_s=0.5)
+        is_listed = any(each.name == file.name for each in plan.manifest.files)
+        if is_listed and record.stream not in plan.revived:
+            raise RuleBroken(f"unnamed: a rebuild would bring back the record at {position}")
+        self._restore(current)
+
+    def _owners(self) -> list[Host]:
+        placement = self._files.placement.state
+        assert placement is not None
+        return [self._world.host_at[each.address] for each in placement.active]
+
+    def _stop_archivers(self) -> None:
+        for host in self._world.archiver_hosts:
+            host.kill()
+
+    def _folders(self) -> list[FolderCopy]:
+        return [host.disk.copy() for host in self._world.archiver_hosts]
+
+    def _restore(self, folders: list[FolderCopy]) -> None:
+        for host, folder in zip(self._world.archiver_hosts, folders, strict=True):
+            host.kill()
+            host.disk.restore(folder)
+            host.start()
+
+    def _destroy(self, file: StoredFile) -> None:
+        world, files = self._world, self._files
+        data = files.read(file)
+        assert data is not None
+        world.count("unevicted_file_lost")
+        world.note("nemesis", f"destroys {file.name}")
+        files.hidden[file.name], files.has_lost_disk = data, True
+        if files.store is not None:
+            del files.store.objects[file.name]
+        for host in files.holders(file):
+            others = {k: v for k, v in host.disk.copy().files.items() if k != file.name}
+            host.disk.restore(FolderCopy(others))
+
+
+async def _run_archive(log: LogClient, *, purges: bool) -> None:
+    run = await log.archive.request_run(log.endpoint.now() + TIMEOUT_S, purges=purges)
+    while (await log.archive.status(log.endpoint.now() + TIMEOUT_S)).finished_run < run.number:  # noqa: ASYNC110
+        await asyncio.sleep(0.25)

@@ -1,0 +1,149 @@
+"""Faults of several steps, which need more time than the random faults have.
+
+They run one at a time after a seed's other checks, in the cluster that its random faults have left.
+Each does nothing unless it applies to that cluster, and checks its own outcome.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import random
+from collections.abc import Iterable
+from contextlib import suppress
+from dataclasses import replace
+
+from corfu.errors import LostError, UnavailableError
+from corfu.sequencer.process import ReplicaProcess
+from corfu.tools.lab.sim.archive.admin import end_log_retention
+from corfu.tools.lab.sim.checks.invariants import RuleBroken
+from corfu.tools.lab.sim.checks.recovery import newest_state, wait_for_redundancy
+from corfu.tools.lab.sim.machine.randomness import generator
+from corfu.tools.lab.sim.options import FINAL_KINDS, Options
+from corfu.tools.lab.sim.world import World
+from corfu.types import Position, UnitId
+
+from .base import FaultFunction, Faults
+from .client_processes import open_log
+
+RULES = {
+    "second-cluster": "no stream gets an id while a majority of the replicas is stopped",
+    "surviving-copy": "a record is readable while a unit that has long stored it has its disk",
+    "retired": "a retired archiver that starts again owns no file",
+    "unnamed": "a rebuild names each stream in which it brings back an erased record",
+}
+
+TIMEOUT_S = 60.0
+"""Time limit of a call. The leader may first wait for `boot_grace_s` and `change_gap_s`."""
+
+_SHARE = 0.5
+_CLOSING_S = 9.0
+"""The longest time for which slow writers delay the closing of an offset, with a margin."""
+
+
+def with_some_final_faults(options: Options, seed: int) -> Options:
+    """Give each final fault to some of the seeds."""
+    rng = generator("final kinds", seed)
+    return replace(options, final_kinds=tuple(k for k in FINAL_KINDS if rng.random() < _SHARE))
+
+
+async def run_final_faults(world: World, faults: dict[str, FaultFunction]) -> None:
+    """Run those of the faults that the options name."""
+    for kind in filter(faults.__contains__, world.options.final_kinds):
+        world.note("nemesis", "final fault", kind)
+        async with world.within(
+            world.options.settle_s + TIMEOUT_S, f"liveness: not recovered from {kind}"
+        ):
+            async with await open_log(world) as log:
+                await end_log_retention(log, log.endpoint.now() + TIMEOUT_S)
+            await faults[kind](generator(kind, world.seed))
+            await wait_for_redundancy(world)
+        world.check()
+
+
+async def check_readable(world: World, position: Position, data: bytes) -> None:
+    """Raise RuleBroken unless a new client gets a record."""
+    async with await open_log(world) as log:
+        try:
+            record = await log.read(position, timeout=TIMEOUT_S)
+        except (LostError, UnavailableError) as error:
+            world.check()
+            raise RuleBroken(f"surviving-copy: {error}") from error
+    if record.data != data:
+        raise RuleBroken(f"surviving-copy: {data!r} has become {record}")
+
+
+async def is_upgraded(world: World) -> bool:
+    """Return True if the cluster has enabled the features of this release."""
+    async with await open_log(world) as log:
+        return not await log.archive.leader_counter("can_upgrade", log.endpoint.now() + TIMEOUT_S)
+
+
+class FinalFaults(Faults):
+    """The final faults of replicas and units. Create this before the servers start."""
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world)
+        self._first_replica = world.replicas[0]
+        self._blank_folder = self._first_replica.disk.copy()
+
+    async def blank_first_replica(self, rng: random.Random) -> None:
+        """Format the only original replica of a grown cluster again, and pause the others."""
+        world, first = self._world, self._first_replica
+        others = [host for host in world.replicas if host is not first]
+        if world.options.replicas > 1 or first not in world.replicas or not others:
+            return
+        world.count("blank_first_replica")
+        async with await open_log(world) as log:
+            first.kill()
+            folder = first.disk.copy()
+            first.disk.restore(self._blank_folder)
+            first.start()
+            assert isinstance(first.process, ReplicaProcess)
+            # The auditors would take its decisions for those of the cluster.
+            first.process.core._learner.watch = None
+            await asyncio.sleep(rng.uniform(0, 3))
+            for host in others:
+                host.pause()
+            with suppress(UnavailableError):
+                deadline = log.endpoint.now() + rng.uniform(1, 6)
+                (id_,) = await log.directory.stream_ids(("final-new",), deadline, create=True)
+                raise RuleBroken(f"second-cluster: {first.name} has assigned stream id {id_}")
+        first.kill()
+        first.disk.restore(folder)
+        for host in world.replicas:
+            host.resume()
+            host.start()
+
+    async def restart_beside_dead_chain(self, rng: random.Random) -> None:
+        """Stop a unit while another chain is down. It returns after the rest of its chain fails."""
+        world = self._world
+        chains = newest_state(world).active.open_segment.chains
+        if len(chains) < 2 or len(chains[0]) < 2 or not await is_upgraded(world):
+            return
+        world.count("restart_beside_dead_chain")
+        self._kill(dead := rng.choice(chains))
+        while any(dead[0] in each for each in newest_state(world).active.open_segment.chains):  # noqa: ASYNC110
+            await asyncio.sleep(0.25)
+        async with await open_log(world) as log:
+            position = await log.append(data := rng.randbytes(8), timeout=TIMEOUT_S)
+        await asyncio.sleep(_CLOSING_S + 2 * world.options.sequencer.hole_sweep_s)
+        restarted = rng.choice(self._chain_at(position))
+        if rng.random() < 0.5:
+            await world.units[restarted - 1].stop()
+        self._kill([restarted])
+        await asyncio.sleep(rng.uniform(0, 6))
+        self._kill(failed := set(self._chain_at(position)) - {restarted})
+        await asyncio.sleep(rng.uniform(0, 4))
+        for id_, host in enumerate(world.units, 1):
+            if id_ not in failed:
+                host.start()
+        await check_readable(world, position, data)
+        world.start()
+
+    def _chain_at(self, position: Position) -> tuple[UnitId, ...]:
+        layout = newest_state(self._world).active
+        return layout.segment_of(position.offset).chain_of(position.offset)
+
+    def _kill(self, units: Iterable[UnitId]) -> None:
+        for id_ in sorted(units):
+            self._world.units[id_ - 1].kill()
