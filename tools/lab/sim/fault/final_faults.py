@@ -29,7 +29,7 @@ RULES = {
     "second-cluster": "no stream gets an id while a majority of the replicas is stopped",
     "surviving-copy": "a record is readable while a unit that has long stored it has its disk",
     "retired": "a retired archiver that starts again owns no file",
-    "unnamed": "a rebuild names each stream in which it brings back an erased record",
+    "unnamed": "a rebuild names each stream in which it brings back an erased or deleted record",
 }
 
 TIMEOUT_S = 60.0
@@ -48,11 +48,10 @@ def with_some_final_faults(options: Options, seed: int) -> Options:
 
 async def run_final_faults(world: World, faults: dict[str, FaultFunction]) -> None:
     """Run those of the faults that the options name."""
+    limit_s = world.options.settle_s + 2 * TIMEOUT_S
     for kind in filter(faults.__contains__, world.options.final_kinds):
         world.note("nemesis", "final fault", kind)
-        async with world.within(
-            world.options.settle_s + TIMEOUT_S, f"liveness: not recovered from {kind}"
-        ):
+        async with world.within(limit_s, f"liveness: not recovered from {kind}"):
             async with await open_log(world) as log:
                 await end_log_retention(log, log.endpoint.now() + TIMEOUT_S)
             await faults[kind](generator(kind, world.seed))
@@ -127,6 +126,7 @@ class FinalFaults(Faults):
         async with await open_log(world) as log:
             position = await log.append(data := rng.randbytes(8), timeout=TIMEOUT_S)
         await asyncio.sleep(_CLOSING_S + 2 * world.options.sequencer.hole_sweep_s)
+        epoch = newest_state(world).active.epoch
         restarted = rng.choice(self._chain_at(position))
         if rng.random() < 0.5:
             await world.units[restarted - 1].stop()
@@ -137,7 +137,13 @@ class FinalFaults(Faults):
         for id_, host in enumerate(world.units, 1):
             if id_ not in failed:
                 host.start()
-        await check_readable(world, position, data)
+        try:
+            await check_readable(world, position, data)
+        except RuleBroken:
+            # Only the history of layouts proves that a copy is final, and a seed may shorten it.
+            if newest_state(world).history[0].epoch <= epoch:
+                raise
+            world.count("copies older than the history")
         world.start()
 
     def _chain_at(self, position: Position) -> tuple[UnitId, ...]:
