@@ -8,6 +8,7 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from corfu.archiver.files.manifest import DataFile
 from corfu.archiver.rebuild import ManifestRebuild
 from corfu.archiver.stores.store import StoreError
 from corfu.client.archive.placement import retire_archivers
@@ -21,11 +22,14 @@ from corfu.tools.lab.sim.fault.client_processes import open_log, repeat_on_error
 from corfu.tools.lab.sim.fault.final_faults import TIMEOUT_S, check_readable, is_upgraded
 from corfu.tools.lab.sim.machine.disk import FolderCopy
 from corfu.tools.lab.sim.world import Host, World
+from corfu.types import Position
 
 from .audit import ArchiveAuditor
-from .files import ArchiveFiles
+from .files import ArchiveFiles, StoredRecord
 
 _HOT_S = 3600
+_TABLES = 4
+"""With a lowered `STATES_PER_MESSAGE_MAX`, the cluster forgets this many dropped tables."""
 
 
 class FinalArchiveFaults(Faults):
@@ -80,7 +84,7 @@ class FinalArchiveFaults(Faults):
             raise RuleBroken(f"retired: {host.name} owns files again")
 
     async def old_archive_restored(self, rng: random.Random) -> None:
-        """Put back the folders from before an erasure. An operator plans a rebuild and declines."""
+        """Put back the folders from before an erasure or a drop, and plan a rebuild from them."""
         world = self._world
         if self._files.store is not None:
             return
@@ -88,21 +92,28 @@ class FinalArchiveFaults(Faults):
         async with await open_log(world) as log:
             stream = log.stream("final-erased")
             records = [stream.record(rng.randbytes(8), key=key) for key in ("erased", "kept")]
-            position, _ = await log.append_many(records)
+            erased, _ = await log.append_many(records)
             await _run_archive(log, purges=rng.random() < 0.5)
-            record, old = self._auditor.records[position], self._folders()
-            (file,) = (f for f, stored in self._auditor.data_files_from(0) if record in stored)
-            await stream.erase_key("erased", timeout=world.options.settle_s)
+            tables = [log.table(f"final-{number}") for number in range(_TABLES)]
+            erases = rng.random() < 0.5
+            removed = [erased] if erases else [await each.put("key", b"row") for each in tables]
+            await _run_archive(log, purges=False)
+            old_files, old = self._auditor.data_files_from(0), self._folders()
+            if erases:
+                await stream.erase_key("erased", timeout=world.options.settle_s)
+            else:
+                for table in tables:
+                    await table.drop(timeout=TIMEOUT_S)
+            # A later file keeps the manifest's fingerprint from identifying the old ones.
+            for _ in range(2):
+                await stream.append(b"later")
+                await _run_archive(log, purges=True)
             self._stop_archivers()
             # The leader may still choose the worker's last commit.
             await asyncio.sleep(ARCHIVER_DEAD_S)
             current = self._folders()
             self._restore(old)
-            rebuild = ManifestRebuild(log, None, lambda _: None)
-            plan = await repeat_on_error(rebuild.plan, StoreError, UnavailableError, pause_s=0.5)
-        is_listed = any(each.name == file.name for each in plan.manifest.files)
-        if is_listed and record.stream not in plan.revived:
-            raise RuleBroken(f"unnamed: a rebuild would bring back the record at {position}")
+            await _check_rebuild(log, old_files, removed)
         self._restore(current)
 
     def _owners(self) -> list[Host]:
@@ -135,6 +146,21 @@ class FinalArchiveFaults(Faults):
         for host in files.holders(file):
             others = {k: v for k, v in host.disk.copy().files.items() if k != file.name}
             host.disk.restore(FolderCopy(others))
+
+
+async def _check_rebuild(
+    log: LogClient, old_files: list[tuple[DataFile, list[StoredRecord]]], removed: list[Position]
+) -> None:
+    """Check that the plan of a rebuild names each stream whose removed records would return."""
+    rebuild = ManifestRebuild(log, None, lambda _: None)
+    plan = await repeat_on_error(rebuild.plan, StoreError, UnavailableError, pause_s=0.5)
+    states, _ = await log.archive.states(log.endpoint.now() + TIMEOUT_S)
+    starts = {each.stream: each.start for each in states}
+    listed = {file.name for file in plan.manifest.files}
+    for record in (each for file, stored in old_files if file.name in listed for each in stored):
+        is_readable = record.position.offset >= starts.get(record.stream, 0)
+        if is_readable and record.position in removed and record.stream not in plan.revived:
+            raise RuleBroken(f"unnamed: a rebuild would bring back the record at {record.position}")
 
 
 async def _run_archive(log: LogClient, *, purges: bool) -> None:
