@@ -8,6 +8,7 @@ from dataclasses import dataclass
 
 from corfu.tools.lab.history.violations import RULES
 from corfu.tools.lab.sim.archive.workload import RULES as ARCHIVE_RULES
+from corfu.tools.lab.sim.checks.copy_auditor import RULES as COPY_RULES
 from corfu.tools.lab.sim.checks.link_auditor import RULES as KEY_RULES
 from corfu.tools.lab.sim.checks.progress import RULES as PROGRESS_RULES
 from corfu.tools.lab.sim.checks.tenant_auditor import RULES as TENANT_RULES
@@ -18,6 +19,7 @@ from corfu.tools.lab.sim.clients.queues import RULES as QUEUE_RULES
 from corfu.tools.lab.sim.clients.shared_stream_history import RULES as SHARED_STREAM_RULES
 from corfu.tools.lab.sim.clients.stream_changes import RULES as STREAM_CHANGE_RULES
 from corfu.tools.lab.sim.clients.transactions import RULES as TRANSACTION_RULES
+from corfu.tools.lab.sim.fault.final_faults import RULES as FINAL_RULES
 from corfu.tools.lab.sim.fault.stalled_writers import RULES as STALLED_RULES
 from corfu.tools.lab.sim.gateway.kafka import RULES as KAFKA_RULES
 from corfu.tools.lab.sim.gateway.pulsar import RULES as PULSAR_RULES
@@ -87,6 +89,8 @@ def violation_of(problem: str) -> str:
         *STREAM_CHANGE_RULES,
         *CANCELLATION_RULES,
         *PROGRESS_RULES,
+        *COPY_RULES,
+        *FINAL_RULES,
     )
     if rule in (*RULES, *simulated, "liveness", "alarm"):
         return rule
