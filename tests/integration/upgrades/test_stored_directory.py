@@ -17,7 +17,7 @@ from corfu.gateway.kafka.state.groups import UNUSED_DIGEST, UNUSED_SINCE
 from corfu.messages import ArchiveMove
 from corfu.sequencer.handlers.limits import limit_usage
 from corfu.sequencer.settings import SequencerSettings
-from corfu.sequencer.state.archive import config_of
+from corfu.sequencer.state.archive import ReplaceManifest, config_of
 from corfu.sequencer.state.archive_move import FinishArchiveMove, StartArchiveMove, move_of
 from corfu.sequencer.state.copies import copies_of
 from corfu.sequencer.state.directory import Kind
@@ -26,7 +26,7 @@ from corfu.sequencer.state.groups import inputs_of, letter_hold_of
 from corfu.sequencer.state.guarded_rows import internal_ids
 from corfu.sequencer.state.history_bounds import bounds_of
 from corfu.sequencer.state.mixed_writers import with_plain_writers
-from corfu.sequencer.state.policies import is_deleted_topic, state_of
+from corfu.sequencer.state.policies import compaction_revision, is_deleted_topic, state_of
 from corfu.sequencer.state.server_ids import ReserveIds, reserved_ids
 from corfu.tools.backup.directory import checkpoint_part
 from corfu.tools.recovery.survivor import read_survivor
@@ -102,3 +102,13 @@ def test_reserved_server_ids_stay_reserved(tmp_path):
     reserved = reserved_ids(read_survivor(disk_of(folder), SequencerSettings()).directory)
     assert (reserved.replica, reserved.unit) == (4, 7)
     assert ReserveIds in map(type, commands)
+
+
+def test_compaction_of_many_streams_keeps_its_revisions(tmp_path):
+    """520 streams were compacted, and then the policy of one was changed."""
+    folder = unpacked("775ea646", tmp_path) / "sequencer-1"
+    _, _, commands = read_replica(folder)
+    commits = [each.commit for each in commands if isinstance(each, ReplaceManifest)]
+    (checked,) = max(each.checked_revision for each in commits)
+    directory = read_survivor(disk_of(folder), SequencerSettings()).directory
+    assert 520 <= checked < compaction_revision(directory)
