@@ -3,7 +3,15 @@
 import functools
 import inspect
 
+from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.seed import simulate
+
+QUIET = Options(
+    replicas=1, chains=1, units_per_chain=1, spares=0, clients=1, soon=True, seconds=1.5,
+    trim_clients=0.0, only_faults=frozenset(), audits_copies=True, large_share=0.0,
+    record_bytes_max=3000, unit_journal_bytes=32 << 10,
+)  # fmt: skip
+"""A short, audited seed of the smallest cluster, without faults."""
 
 
 def play(world, main):

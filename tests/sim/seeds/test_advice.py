@@ -12,8 +12,7 @@ from corfu.tools.lab.sim.operators import advice
 from corfu.tools.lab.sim.operators.operator import Operator
 from corfu.tools.lab.sim.seed import simulate
 from tests.planted.archive import archive_options
-from tests.sim.harness import passing_run
-from tests.sim.seeds.test_copy_auditor import QUIET
+from tests.sim.harness import QUIET, passing_run
 from tests.sim.unit_outages import scenario
 
 pytestmark = pytest.mark.more

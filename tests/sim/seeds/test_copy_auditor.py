@@ -13,19 +13,13 @@ from corfu.tools.cli.clients.goal_client import new_goal, set_goal
 from corfu.tools.lab.sim.checks.copy_auditor import CopyAuditor
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
 from corfu.tools.lab.sim.operators.advice import wait_for_advice
-from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.seed import simulate
 from corfu.types import SyncMode
-from tests.sim.harness import passing_run
+from tests.sim.harness import QUIET, passing_run
 from tests.sim.unit_outages import scenario
 
 pytestmark = pytest.mark.more
 
-QUIET = Options(
-    replicas=1, chains=1, units_per_chain=1, spares=0, clients=1, soon=True, seconds=1.5,
-    trim_clients=0.0, only_faults=frozenset(), audits_copies=True, large_share=0.0,
-    record_bytes_max=3000, unit_journal_bytes=32 << 10,
-)  # fmt: skip
 ABSENCE = replace(
     QUIET, units_per_chain=2, spares=1, kinds=("wipe",), only_faults=frozenset({1}),
     fault_gap_s=0.5, record_bytes_max=100, append_gap_s=0.1, change_gap_s=0.5,

@@ -13,13 +13,11 @@ from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from corfu.transactional import row_cache, transactions
 from corfu.transactional.manual_transaction import ManualTransaction
 from tests.sim.archive.cluster import archive_test
+from tests.sim.tables.wide_tables import HASHES_MAX, KEYS, fill, total, two_logs, writing
 
 pytestmark = pytest.mark.more
 
 cluster_test = archive_test(archivers=0, latency=DiskLatency(stall_probability=0))
-
-HASHES_MAX = 32
-KEYS = [str(n) for n in range(2 * HASHES_MAX)]
 
 
 @pytest.fixture(autouse=True)
@@ -33,42 +31,6 @@ def _small_limits_and_slow_checks(monkeypatch):
     monkeypatch.setattr(conditions.Condition, "advance", advance_slowly)
     monkeypatch.setattr(conditions, "CONDITION_HASHES_MAX", HASHES_MAX)
     monkeypatch.setattr(row_cache, "MARK_KEYS_MAX", HASHES_MAX)
-
-
-@contextlib.asynccontextmanager
-async def writing(write, tasks=2, pause_s=0):
-    """Repeat a write in several tasks, so that one precedes every token request of the block."""
-    is_running = True
-
-    async def repeat():
-        while is_running:
-            await write()
-            await asyncio.sleep(pause_s)
-
-    await write()
-    writers = asyncio.gather(*(repeat() for _ in range(tasks)))
-    try:
-        await asyncio.sleep(0.005)
-        yield
-    finally:
-        is_running = False
-        await writers
-
-
-def fill(tx, table, prefix=""):
-    for key in KEYS:
-        tx.put(table, prefix + key, "1")
-
-
-async def total(tx, table, keys=KEYS):
-    return sum([int(await tx.get(table, key)) for key in keys])
-
-
-async def two_logs(scenario, is_same_client=False):
-    log = await scenario.log()
-    for name in "tu":
-        await log.transact(fill, log.table(name))
-    return log, log if is_same_client else await scenario.log()
 
 
 @pytest.mark.rule("refusals-take-lock")

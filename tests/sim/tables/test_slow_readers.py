@@ -12,7 +12,7 @@ from corfu.tools.lab.sim.options import Options
 from corfu.transactional import contention, row_cache
 from corfu.transactional.manual_transaction import ManualTransaction
 from tests.sim.archive.cluster import archive_test
-from tests.sim.tables.test_large_conditions import HASHES_MAX, KEYS, total, two_logs, writing
+from tests.sim.tables.wide_tables import HASHES_MAX, KEYS, total, two_logs, writing
 
 pytestmark = pytest.mark.more
 

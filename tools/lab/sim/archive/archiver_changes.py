@@ -113,7 +113,7 @@ class ArchiverOperator:
             host.start()
 
     def _remove(self, host: Host) -> None:
-        self._auditor.redundancy.observe()
+        self._auditor.before_removal()
         host.kill()
         host.is_removed = True
         self._world.archiver_hosts.remove(host)

@@ -32,7 +32,6 @@ from corfu.types import Offset, Position, Slot, StreamId
 from .counts import check_counts
 from .erasures import ErasureAuditor
 from .files import ArchiveFiles, FileContents, StoredRecord
-from .redundancy import RedundancyAuditor
 
 FILE_REMOVING_FAULTS = "file_missing", "file_abandoned", "manifest_lost"
 _COPY_DESTROYING_FAULTS = "archiver_wiped", "file_damaged", *FILE_REMOVING_FAULTS
@@ -106,7 +105,10 @@ class ArchiveAuditor:
         self._earlier_hook = world.on_chosen
         world.on_chosen = self._on_chosen
         self.erasures = ErasureAuditor(world)
-        self.redundancy = RedundancyAuditor(world, files, self)
+        self.before_removal: Callable[[], None] = lambda: None
+        """Is called before a fault or a commit removes a copy."""
+        self.after_command: Callable[[Directory, int], None] = lambda _directory, _copies: None
+        """Gets the directory after each audited command, and the chains' number of copies."""
         self.permits: list[Permit] = []
         self.audited: set[StreamId] = {NO_STREAM}
         self.states: dict[StreamId, StreamState] = {}
@@ -203,14 +205,14 @@ class ArchiveAuditor:
             self._revision = revision
         progress, self._has_gateways = progress_of(directory), directory.has_gateways
         if progress.manifest is not None and [progress.manifest] != self.files[:1]:
-            self.redundancy.observe()
+            self.before_removal()
             self._on_commit(progress.number, progress.manifest)
         self._abandoned = progress.abandoned
         self.erasures.follow(directory, self.records.values(), self.trim_mark.last)
         archived = min(mark_of(directory, ARCHIVED), max(self._manifest_end, self.log_start.last))
         if self.trim_mark.last > archived:
             raise RuleBroken(f"evicted: the trim mark has passed the archive's end at {archived}")
-        self.redundancy.follow(directory, min(each.wanted_replicas for each in states))
+        self.after_command(directory, min(each.wanted_replicas for each in states))
 
     # Starts.
 

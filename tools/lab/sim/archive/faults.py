@@ -124,7 +124,7 @@ class ArchiveFaults(Faults):
         """Replace an archiver's disk, if others have its files that are or may be committed."""
         host, world = rng.choice(self._world.archiver_hosts), self._world
         if self._files.can_lose(host, self._auditor.files, self._auditor.number):
-            self._auditor.redundancy.observe()
+            self._auditor.before_removal()
             host.kill()
             world.note(host.name, "is wiped")
             host.disk = SimDisk()
@@ -139,7 +139,7 @@ class ArchiveFaults(Faults):
             if holders := [each for each in holders if self._files.has_other_copy(file, each)]:
                 host = rng.choice(holders)
                 self._world.note(host.name, f"has a damaged {file.name}")
-                self._auditor.redundancy.observe()
+                self._auditor.before_removal()
                 host.disk.flip(file.name, rng.randrange(file.size), rng.randrange(8))
 
     async def file_missing(self, rng: random.Random) -> None:
@@ -234,7 +234,7 @@ class ArchiveFaults(Faults):
     def _replace_file(self, name: str, data: bytes | None, hosts: list[Host]) -> None:
         """Write or remove a file, and restart the archivers, so that no cache has it."""
         store = self._files.store
-        self._auditor.redundancy.observe()
+        self._auditor.before_removal()
         self._files.ever_hidden.add(name)
         for host in hosts:
             host.kill()

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections import defaultdict
 from dataclasses import dataclass, field
-from typing import TYPE_CHECKING
 
 from corfu.cluster.features import ClusterFeature
 from corfu.sequencer.process import ReplicaProcess
@@ -17,10 +16,8 @@ from corfu.tools.lab.sim.checks.status import health_with_archive
 from corfu.tools.lab.sim.world import World
 from corfu.types import Position
 
+from .audit import ArchiveAuditor
 from .files import ArchiveFiles, StoredRecord
-
-if TYPE_CHECKING:
-    from .audit import ArchiveAuditor
 
 NOTICE_S = 10.0
 """Time in which the leader must learn that a copy is gone. Simulated archivers scrub every 2 s."""
@@ -59,8 +56,9 @@ class RedundancyAuditor:
         """Whether a policy evicts records at some age, whatever their copies."""
         self._requested_until = self._checked_until = 0
         self._unreported_since: dict[str, float] = {}
+        auditor.before_removal, auditor.after_command = self.observe, self._follow
 
-    def follow(self, directory: Directory, chain_copies: int) -> None:
+    def _follow(self, directory: Directory, chain_copies: int) -> None:
         """Take the promises from the directory after a command, and check any new eviction."""
         config, auditor = config_of(directory), self._auditor
         assert config is not None

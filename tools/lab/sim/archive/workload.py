@@ -33,6 +33,7 @@ from .files import ArchiveFiles
 from .final_faults import FinalArchiveFaults
 from .model import ArchiveModel, Written
 from .move import move_archive
+from .redundancy import RedundancyAuditor
 
 if TYPE_CHECKING:
     from corfu.tools.lab.sim.fault.base import FaultFunction
@@ -82,6 +83,7 @@ class SimulatedArchive:
         ]
         self._files = ArchiveFiles(world, store)
         self.auditor = ArchiveAuditor(world, self._files)
+        self._redundancy = RedundancyAuditor(world, self._files, self.auditor)
         self.model = ArchiveModel(world, self.auditor)
         self._faults = ArchiveFaults(world, self._files, self.auditor, self.model)
         self._admin = ArchiveAdmin(world, self.model, self.auditor)
@@ -157,8 +159,8 @@ class SimulatedArchive:
         while True:
             await asyncio.sleep(_POLL_S)
             self.auditor.check_copies()
-            self.auditor.redundancy.observe()
-            self.auditor.redundancy.check_health()
+            self._redundancy.observe()
+            self._redundancy.check_health()
             self._check_tasks()
             if self._files.store is None:
                 moves.check()

@@ -47,9 +47,10 @@ def _answering_replicas(world: World) -> list[tuple[ReplicaCore, float]]:
 
 def _archive_report(leader: ReplicaCore, now: float) -> ArchiveReport | None:
     # A report expires archivers and advances the offsets' ages, so it is taken from copies.
-    core, handler = copy(leader), copy(leader.archive_handler)
-    core.ages, handler._core = deepcopy(leader.ages), core
+    handler, ages = copy(leader.archive_handler), leader.ages
+    leader.ages = deepcopy(ages)
     reply = handler.report(_REQUEST, now)
+    leader.ages = ages
     if reply.status is None:
         return None
     return ArchiveReport(
