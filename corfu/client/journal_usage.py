@@ -8,21 +8,21 @@ from typing import NamedTuple
 from corfu.cluster.capacity import JOURNAL_USED_COUNTER
 from corfu.cluster.layout import Layout
 from corfu.ports import Network, ask_counters
-from corfu.types import Address
+from corfu.types import Address, UnitId
 
 COUNTERS_TIMEOUT_S = 2.0
 
 
 class JournalUsage(NamedTuple):
-    """The counters of the units that have responded, and the addresses of each chain's units."""
+    """The counters of the units that have responded, and the layout that lists those units."""
 
     counters: dict[Address, dict[str, int]]
-    chains: list[list[Address]]
+    layout: Layout
 
     @property
     def chain_copies(self) -> int:
-        """The number of units in the longest chain."""
-        return max(map(len, self.chains), default=1)
+        """The number of units in the longest open chain."""
+        return max(map(len, self.layout.open_segment.chains), default=1)
 
     def bytes_of(self, unit: Address) -> int:
         """Return the used size of a unit's journal; 0 if it has not responded."""
@@ -31,10 +31,14 @@ class JournalUsage(NamedTuple):
     @property
     def log_bytes(self) -> int:
         """The approximate size of one copy of the entries, with the journal's overhead."""
-        # A unit that is silent, or is being rebuilt, reports less than its chain has.
-        open_bytes = sum(max(map(self.bytes_of, chain)) for chain in self.chains)
-        others = set(self.counters).difference(*self.chains)
-        return open_bytes + sum(map(self.bytes_of, others)) // self.chain_copies
+        layout, total, counted = self.layout, 0, set[UnitId]()
+        for segment in reversed(layout.segments):
+            for chain in segment.chains:
+                if chain and counted.isdisjoint(chain):
+                    # A unit that is silent, or is being rebuilt, reports less than its chain has.
+                    total += max(self.bytes_of(layout.unit(id_).address) for id_ in chain)
+                counted.update(chain)
+        return total
 
 
 async def read_journal_usage(network: Network, layout: Layout) -> JournalUsage:
@@ -42,5 +46,4 @@ async def read_journal_usage(network: Network, layout: Layout) -> JournalUsage:
     units = [unit.address for unit in layout.units]
     replies = await asyncio.gather(*(ask_counters(network, at, COUNTERS_TIMEOUT_S) for at in units))
     counters = {unit: reply for unit, reply in zip(units, replies, strict=True) if reply}
-    chains = [[layout.unit(id_).address for id_ in chain] for chain in layout.open_segment.chains]
-    return JournalUsage(counters, chains)
+    return JournalUsage(counters, layout)

@@ -84,9 +84,11 @@ def with_chain_space(health: Health, counts: Counts) -> Health:
         remarks += _unequal_disks(chain, {id_: each.capacity for id_, each in known.items()})
     for unit in best.units:
         if missing := counts.get(unit.address, {}).get(KEPT_SPACE_COUNTER):
-            # It needs a journal file to write to, and a spare.
+            # It needs a journal file to write to, and a spare. An archiver's reserve may take more.
             size = size_text(missing + 2 * spaces[unit.unit].file_bytes)
-            remarks.append(f"storage unit {unit.unit} needs {size} more free disk to take appends")
+            remarks.append(
+                f"storage unit {unit.unit} needs at least {size} more free disk to take appends"
+            )
     if 2 * (count := len(best.layout.segments)) >= SEGMENTS_MAX:
         remarks.append(
             f"the layout has {count} segments, and from {SEGMENTS_MAX} a full chain stops appends: "

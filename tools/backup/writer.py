@@ -70,6 +70,7 @@ _ATTEMPTS_MAX = 10
 _GAPS_MAX = 1000
 """Limits the size of an index. A restore finds the gaps of all streams in the directories."""
 _RETRY_S = 5.0
+_MAKE_ROOM_S = 300.0
 _ARCHIVER_RETRY_S = 0.5
 _REPORT_S = 1.0
 _ROW_COST_BYTES = 100
@@ -147,7 +148,8 @@ class BackupWriter:
         self._must_list = settings.rechecks
         self._is_listed = False
         """Whether `_listing` comes from a listing of the whole store for this point."""
-        self._has_checked_room = self._has_made_room = False
+        self._has_checked_room = False
+        self._make_room_at = 0.0
         self._is_current = False
         """Whether the last point succeeded, so that `_index` and `_listing` need no reading."""
 
@@ -187,19 +189,21 @@ class BackupWriter:
         await self._report(point)
         await self._clean_up(point)
         self._is_current, self._must_list = True, False
-        self._has_made_room = False
+        self._make_room_at = 0.0
         return point
 
     async def _make_room(self) -> None:
         """Delete the expired points, which otherwise happens only after a new one.
 
-        Ages count from the newest point, so a second call would only delete what was copied since.
+        Ages count from the newest point, so a second call deletes only what was copied since. That
+        helps if the archive has replaced those files, and otherwise repeats their copy.
         """
-        if (keep_s := self._settings.keep_s) is not None and not self._has_made_room:
+        now = self._log.endpoint.now()
+        if (keep_s := self._settings.keep_s) is not None and now >= self._make_room_at:
             self._must_list = True
             if index_names((listing := await list_backup(self._store)).named):
                 await delete_expired(self._store, listing, keep_s)
-            self._has_made_room = True
+            self._make_room_at = now + _MAKE_ROOM_S
 
     async def _clean_up(self, point: RestorePoint) -> None:
         """Delete what is no longer needed. After a refusal, only the next listing tries again."""

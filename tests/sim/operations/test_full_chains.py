@@ -284,13 +284,26 @@ async def test_spare_that_is_too_small_stays_out_of_a_chain_that_takes_appends(w
     await world.until(lambda: world.opened == ((2, 3, 4),), 20)
 
 
+@pytest.mark.rule("rebuild-must-fit")
+@disks(6, 6, 6, 3, chains=1, copies=3, replicas=3, datagram_bytes_max=65_000)
+async def test_new_leader_keeps_out_a_small_spare_with_more_free_space_than_its_chain(world):
+    while world.units[1].disk.free_bytes() > 2 * MIB:
+        await world.append(RECORD)
+    world.units[0].kill()
+    world.leader.kill()
+    await asyncio.sleep(8)
+    assert world.opened == ((2, 3),)
+
+
 @disks(4, 9, chains=1, replicas=1, datagram_bytes_max=65_000)
 async def test_status_names_the_space_with_which_appends_resume(world):
     disk, other = world.units[0].disk, "another program's file"
     disk.allocate(other, disk.free_bytes())
     await world.fill_all()
     health, _ = await world.report()
-    [missing_kb] = re.findall(r"unit 1 needs ([\d.]+) kB more free disk", str(health.remarks))
+    [missing_kb] = re.findall(
+        r"unit 1 needs at least ([\d.]+) kB more free disk", str(health.remarks)
+    )
     disk.allocate(other, disk.size(other) - round(1000 * float(missing_kb)))
     await asyncio.sleep(3)
     await world.append(RECORD)

@@ -134,3 +134,31 @@ def test_backup_without_room_deletes_its_expired_points(backup_disk):
         assert (await source.back_up(series_s=1, keep_s=1)).end == await log.tail()
 
     Source().play(body)
+
+
+def test_backup_without_room_deletes_its_copies_of_replaced_archive_files(backup_disk, monkeypatch):
+    monkeypatch.setattr("corfu.tools.backup.writer._MAKE_ROOM_S", 5.0)
+
+    async def append_records(source, stream, count):
+        for _ in range(count):
+            await stream.append(source.entropy(50_000))
+
+    async def body(source):
+        source.store, log = backup_disk.store, await source.archive_on()
+        writer = await source.writer(keep_s=3600)
+        await writer.add_point()
+        backup_disk.foreign_bytes = source.store.free_bytes() - 1_250_000
+        await append_records(source, log.stream("dropped"), 8)
+        await source.run_archive(log)
+        for _ in range(2):
+            with pytest.raises(DiskFullError):
+                await writer.add_point()
+        await log.stream("dropped").delete()
+        await append_records(source, log.stream("kept"), 3)
+        await source.run_archive(log)
+        await asyncio.sleep(5)
+        with pytest.raises(DiskFullError):
+            await writer.add_point()
+        assert (await writer.add_point()).end == await log.tail()
+
+    Source(archiver={"file_bytes": 60_000}).play(body)
