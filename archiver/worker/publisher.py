@@ -267,6 +267,8 @@ class Publisher:
         )  # fmt: skip
         if len(edit.based_on.streams) > STATES_PER_MESSAGE_MAX:
             commit = _with_checked_policies(commit, await self._follower.current())
+        if (self._follower.latest or view).status.copies_min > view.status.copies_min:
+            raise OutdatedError("the minimum number of copies has risen")
         await self._ask(CommitManifest(self._log.endpoint.new_request(), commit, edit.losses))
         self.bytes_written += sum(file.stored.size for file in added)
         view = await self._follower.current()

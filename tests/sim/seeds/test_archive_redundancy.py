@@ -9,6 +9,7 @@ from corfu.tools.cli.reports import status_archive
 from corfu.tools.lab.sim.archive import redundancy
 from corfu.tools.lab.sim.archive.redundancy import RedundancyAuditor
 from corfu.tools.lab.sim.seed import simulate
+from corfu.tools.lab.sim.simulate_command import SeedChoices
 from corfu.types import OFFSET_MAX
 from tests.planted.archive import archive_options
 from tests.sim.harness import passing_run
@@ -37,3 +38,10 @@ def test_audit_finds_a_status_that_overlooks_too_few_archivers(monkeypatch):
     monkeypatch.setattr(status_archive, "placement_problems", lambda _: ())
     options = replace(FEW_ARCHIVERS, seconds=2 * redundancy.NOTICE_S)
     assert "false-health" in simulate(0, options).problem
+
+
+@pytest.mark.long
+@pytest.mark.rule("stored-before-named")
+def test_commit_is_repeated_if_min_copies_rises_during_a_change_of_leader():
+    seed = 16200026
+    passing_run(seed, SeedChoices("both", (), mixed=True).options(seed))
