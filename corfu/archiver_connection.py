@@ -33,6 +33,10 @@ def no_archiver_text(replicas: Iterable[Address], *, has_keys: bool) -> str:
     )
 
 
+class ResultExpiredError(UnansweredError):
+    """An archiver has dropped a result before the client had all its parts."""
+
+
 class _Assembly:
     """The parts of one result that have arrived. All but the last have `PART_BYTES_MAX`."""
 
@@ -88,8 +92,10 @@ class ArchiverConnection:
             rest = GetArchiveParts(network.new_request(), query.request.sequence, before, wanted)
             await self._receive(to, rest, wanted, assembly, _PARTS_BUDGET_S)
             stalls = 0 if assembly.at > before else stalls + 1
-        if not assembly.total or assembly.at < assembly.total:
-            raise UnansweredError("the result has expired, or its parts were lost")
+        if assembly.total == 0:
+            raise ResultExpiredError("the result has expired")
+        if assembly.total is None or assembly.at < assembly.total:
+            raise UnansweredError("the parts of the result were lost")
         try:
             return decode_result(b"".join([assembly.parts[at] for at in sorted(assembly.parts)]))
         except WireError as error:

@@ -1,14 +1,17 @@
 """A lost manifest is rebuilt from the files or a backup, and every risk is named."""
 
+import asyncio
+
 import pytest
 from msgspec.structs import replace
 
+from corfu.archiver import queries
 from corfu.archiver.copies.remote_files import RemoteFiles
 from corfu.archiver.files.file_tree import FileTree
 from corfu.archiver.rebuild import ManifestRebuild
 from corfu.errors import ArchiveFileError, LostError, UnavailableError, UsageError
 from corfu.tools.cli.lifecycle.archive_rebuild import backup_source
-from tests.sim.archive.cluster import fill, whole
+from tests.sim.archive.cluster import archive_test, fill, whole
 from tests.sim.archive_store import bucket_test, data_of
 from tests.sim.archived_topics import consume, produce
 from tests.sim.backup import ignore
@@ -194,3 +197,17 @@ async def test_rebuild_keeps_the_starts_of_partitions_or_names_their_loss(scenar
     bucket.objects[name] = bucket.objects[name][:-1]
     await lose_manifest(scenario)
     assert (await rebuilt(scenario)).may_lack_starts
+
+
+@archive_test()
+async def test_reads_are_repeated_if_the_archiver_drops_their_results(scenario, monkeypatch):
+    log = await scenario.archive_on()
+    await log.append(scenario.entropy(600_000))
+    await scenario.run_archive(log)
+    host = scenario.archivers[0]
+    name = max(scenario.data_files(0), key=host.disk.size)
+    stored = host.disk.read(name, 0, host.disk.size(name))
+    monkeypatch.setattr(queries, "_RESULTS_MAX", 1)
+    archiver = RemoteFiles(log, host.address)
+    reads = (archiver.get(name, 0, len(stored)) for _ in range(4))
+    assert await asyncio.gather(*reads) == [stored] * 4
