@@ -205,10 +205,7 @@ async def _run(
     groups.begin()
     large, stalled = LargeWorkload(world), StalledWriters(world)
     await large.begin()
-    await stalled.begin()
-    if pulsar is not None:
-        await pulsar.begin()
-    transactional = await _begin_transactions(world, gateways)
+    transactional = await _begin_features(world, stalled, gateways, pulsar)
     workloads = [_begin_client(world, recorder, n) for n in range(1, options.clients + 1)]
     backups = SimulatedBackups(world)
     await backups.begin()
@@ -324,6 +321,23 @@ _TableWorkload = (
     | CancellationWorkload
     | SharedStreamWorkload
 )
+
+
+async def _begin_features(
+    world: World,
+    stalled: StalledWriters,
+    gateways: SimulatedGateways | None,
+    pulsar: PulsarWorkload | None,
+) -> list[_TableWorkload]:
+    """Start these workloads. The check for starvation precedes all faults, also stalled writers."""
+    if not world.options.starvation_check:
+        await stalled.begin()
+    if pulsar is not None:
+        await pulsar.begin()
+    workloads = await _begin_transactions(world, gateways)
+    if world.options.starvation_check:
+        await stalled.begin()
+    return workloads
 
 
 async def _begin_transactions(
