@@ -7,7 +7,6 @@ from contextlib import suppress
 import pytest
 
 from corfu.errors import AppendError, UnavailableError
-from corfu.types import Position
 from tests.sim.shared_disks import SharedDisks
 from tests.size import sized
 
@@ -15,6 +14,9 @@ pytestmark = [pytest.mark.more, pytest.mark.rule("space-in-order")]
 
 RECORD_BYTES = 30_000
 FAST_S = 0.001
+
+ORDERS_SHARE_MAX = 0.35
+"""With more of a disk, the orders alone would fill what the reserves and other files leave."""
 
 
 class Incident:
@@ -32,7 +34,9 @@ class Incident:
 
     async def append_mixed(self, size):
         for _ in range(size // RECORD_BYTES):
-            await self.append("orders" if self.rng.random() < self.order_share else "clicks", 5)
+            has_room = len(self.orders) * RECORD_BYTES < ORDERS_SHARE_MAX * self.world.disk_bytes
+            is_order = self.rng.random() < self.order_share and has_room
+            await self.append("orders" if is_order else "clicks", 5)
 
     async def fill(self):
         """Fill the disks with the log, with other files, or with both."""
@@ -60,8 +64,10 @@ class Incident:
         await asyncio.sleep(rng.uniform(0, 3))
 
     async def check_orders(self):
+        if not self.orders:
+            return
         # An append that has failed may stay partly written until there is space.
-        end = max(self.orders, default=Position(0, 0)).offset + 1
+        end = max(self.orders).offset + 1
         scan = self.log.stream("orders").scan(end=end, timeout=120)
         found = {record.position: record.data async for record in scan}
         assert found.items() >= self.orders.items()
