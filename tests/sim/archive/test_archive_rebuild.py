@@ -199,10 +199,11 @@ async def test_rebuild_keeps_the_starts_of_partitions_or_names_their_loss(scenar
     assert (await rebuilt(scenario)).may_lack_starts
 
 
-@archive_test()
+@archive_test(archiver={"file_bytes": 64 << 20})
 async def test_reads_are_repeated_if_the_archiver_drops_their_results(scenario, monkeypatch):
     log = await scenario.archive_on()
-    await log.append(scenario.entropy(600_000))
+    for _ in range(12):
+        await log.append(scenario.entropy(50_000))
     await scenario.run_archive(log)
     host = scenario.archivers[0]
     name = max(scenario.data_files(0), key=host.disk.size)
