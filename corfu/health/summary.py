@@ -536,14 +536,14 @@ def _spares(best: StatusIs) -> list[UnitStatus]:
     ]
 
 
-def _is_successor(best: StatusIs, unit: UnitStatus) -> bool:
+def _is_reformatted(best: StatusIs, unit: UnitStatus) -> bool:
     """Return True if the layout lists the unit's id with another folder, whose entries it lacks."""
     return any(e.id == unit.unit and e.incarnation != unit.incarnation for e in best.layout.units)
 
 
 def _up_ids(best: StatusIs) -> set[UnitId]:
     """Return the responsive units, without those that were formatted again while in the layout."""
-    return {unit.unit for unit in best.units if is_up(unit) and not _is_successor(best, unit)}
+    return {unit.unit for unit in best.units if is_up(unit) and not _is_reformatted(best, unit)}
 
 
 def is_retired(best: StatusIs, unit: UnitStatus) -> bool:
@@ -600,7 +600,7 @@ def _unit_problems(best: StatusIs, unit: UnitStatus, reached: frozenset[UnitId])
     if not is_up(unit):
         return [f"{name} has been silent for {duration_text(unit.heard_ms / 1000)}: start it again"]
     # A spare has no epoch until it joins a chain, and its restart causes no new epoch.
-    listed = any(e.id == unit.unit for e in best.layout.units) and not _is_successor(best, unit)
+    listed = any(e.id == unit.unit for e in best.layout.units) and not _is_reformatted(best, unit)
     conditions = {
         "has restarted and waits for a new epoch": unit.restarted and listed,
         "holds records in doubt": unit.doubt,

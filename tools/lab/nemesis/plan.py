@@ -53,7 +53,7 @@ class FaultKind(enum.StrEnum):
     """Lower the number of copies by one, and raise it again. Kill the leader meanwhile."""
 
     RETIRE_CHAIN = "retire-chain"
-    """Retire a chain, move its entries, and add its units as a new chain, likewise."""
+    """Retire a chain, move its entries, and add its units again. Kill the leader meanwhile."""
 
     READER_STORM = "reader-storm"
     """Let many new clients scan the log at once. No unit may be dropped for it."""
