@@ -430,6 +430,7 @@ class ReplicaCore:
             "reads_queued": self._scheduler.queued,
             "read_wait_us": round(1e6 * self._scheduler.wait_s(now)),
             "has_gateways": int(self.directory.has_gateways),
+            "last_gateway_failed": int(self.group_handler.has_last_gateway_failed()),
             "kinesis_gateways": kinesis,
             "pulsar_gateways": pulsar,
             **self._gateway_reports.certificates.counts(now),

@@ -266,6 +266,7 @@ class GroupCoordinator:
     def _drop(self, member: MemberSession) -> None:
         del self._by_silence[member], member.group.members[member.id]
         last, member.last = member.last, None
+        member.group.has_timed_out = last is None or not last[0].leaving
         if not member.group.of_gateways:
             owned = member.group.owned.get(member.id, ())
             member.group.crashes.record_death(owned, last and last[0], self.tail)

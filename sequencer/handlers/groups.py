@@ -13,6 +13,7 @@ from typing import Any, NamedTuple
 from corfu.messages import (
     CUT_OFF_SUFFIX,
     GATEWAY_GROUPS,
+    GATEWAYS_GROUP,
     GROUP_SLOTS,
     GROUP_STREAMS_MAX,
     QUEUE_GROUP_SUFFIX,
@@ -157,6 +158,11 @@ class ConsumerGroupHandler:
             self._current_coordinator = None
         while self._reports:
             self._directory_handler.ask_to_retry(*self._reports.popitem()[1][:2])
+
+    def has_last_gateway_failed(self) -> bool:
+        """Return True if no Kafka gateway runs, and the last one timed out in this term."""
+        group = self.sessions(GATEWAYS_GROUP)
+        return group is not None and group.has_timed_out and not group.members
 
     # Methods for `leader/group_scanner.py`.
 

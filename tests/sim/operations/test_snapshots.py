@@ -83,14 +83,20 @@ async def test_gateway_that_is_cut_off_from_the_units_is_a_problem_in_every_view
 
 
 @scenario_test(gateways=1, network=RELIABLE_NETWORK)
-async def test_death_of_the_last_gateway_is_a_remark(scenario):
-    poller, remark = Poller(scenario), "no Kafka gateway is running"
-    await poller.poll()
-    assert remark not in str(poller.snapshot.health.remarks)
-    scenario.gateways[0].kill()
+async def test_death_of_the_last_gateway_is_a_problem_and_its_clean_stop_a_remark(scenario):
+    poller, text, (gateway,) = Poller(scenario), "no Kafka gateway is running", scenario.gateways
+    gateway.kill()
+    await asyncio.sleep(20)
+    (problem,) = await poller.problems()
+    assert text in problem
+    gateway.start()
+    await asyncio.sleep(10)
+    assert await poller.problems() == []
+    assert text not in str(poller.snapshot.health.remarks)
+    gateway.stop()
     await asyncio.sleep(20)
     assert await poller.problems() == []
-    assert remark in str(poller.snapshot.health.remarks)
+    assert text in str(poller.snapshot.health.remarks)
 
 
 @cluster_test(**CHAIN)

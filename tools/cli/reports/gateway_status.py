@@ -63,10 +63,15 @@ def with_gateways(health: Health, gateways: Sequence[MemberStatus]) -> Health:
     return replace(health, problems=(*health.problems, *found), remarks=(*health.remarks, *remarks))
 
 
-def with_gateway_absence(health: Health, *, is_absent: bool) -> Health:
-    """Add a remark, not a problem, if no gateway runs any more, because that may be intended."""
-    remark = "no Kafka gateway is running, so no Kafka partition has a leader"
-    return replace(health, remarks=(*health.remarks, remark)) if is_absent else health
+def with_gateway_absence(health: Health, counts: Counts, *, is_absent: bool) -> Health:
+    """Report that no gateway runs any more. After a clean stop, that is only a remark."""
+    if not is_absent:
+        return health
+    text = "no Kafka gateway is running, so no Kafka partition has a leader"
+    if leader_with(health, counts, "last_gateway_failed") is None:
+        return replace(health, remarks=(*health.remarks, text))
+    problem = f"{text}: the last one stopped answering. Start a gateway"
+    return replace(health, problems=(*health.problems, problem))
 
 
 def gateways_json(

@@ -299,7 +299,7 @@ _CHECKS: tuple[Callable[[Health, ClusterSnapshot], Health], ...] = (
     lambda health, of: with_refused(health, of.refused),
     lambda health, of: with_slow(health, of.probes.answer_s, of.commit_s),
     lambda health, of: with_gateways(health, of.gateways),
-    lambda health, of: with_gateway_absence(health, is_absent=of.lacks_gateway),
+    lambda health, of: with_gateway_absence(health, of.counts, is_absent=of.lacks_gateway),
     lambda health, of: with_certificates(health, of.counts, time.time()),
     lambda health, of: with_level(health, of.gateway_level),
     lambda health, of: with_trim_holds(health, of.counts, of.cells),
