@@ -5,7 +5,9 @@ import asyncio
 import pytest
 
 import corfu
+from corfu.messages import Retention
 from corfu.sequencer.settings import SequencerSettings
+from corfu.tools.cli.lifecycle import retention
 from corfu.tools.cli.reports.trim_text import trim_warnings
 from tests.sim.archive.cluster import ArchiveScenario, archive_test, read
 from tests.sim.backlog import counts, finish_all, reject_all
@@ -90,6 +92,21 @@ async def test_plan_of_a_trim_names_the_queues_with_unfinished_jobs(place, log):
     is_stopped = any("queues (q), so the trim stops" in each for each in unforced)
     assert is_stopped != bool(place.archivers)
     assert not any("jobs" in each for each in await trim_warnings(log, 0, 10, force=True))
+
+
+@in_places("archive", *WITHOUT_ARCHIVER)
+async def test_plan_of_a_retention_names_the_queues_with_unfinished_jobs(place, log):
+    async def notes():
+        plan = await retention._measure(log, Retention(0, 0, 1))
+        return " ".join(plan.held_back if isinstance(plan, retention.LogPlan) else plan[1])
+
+    await append(log, 0)
+    await finish_all(log)
+    await asyncio.sleep(20)
+    assert await notes() == ""
+    await append(log, 1, 2, 3)
+    await asyncio.sleep(20)
+    assert "oldest unfinished job of queues (q)" in await notes()
 
 
 @archive_test()

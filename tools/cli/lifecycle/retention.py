@@ -24,6 +24,7 @@ from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.prompts import confirm_or_fail
 from corfu.tools.cli.common.tables import offset_range_text
 from corfu.tools.cli.completion import complete_stream
+from corfu.tools.cli.reports.trim_text import job_notes
 
 from .retention_archived import LogPlan, change_stream, plan_log, show_stream
 
@@ -243,7 +244,8 @@ async def _measure(log: LogClient, trial: Retention | None) -> _TrimPlan | LogPl
         timeout_s = log.settings.timeout_s
         why = f"the log was not measured in {timeout_s:g} s: the leader continues, so try again"
         raise CommandError(why, Status.UNAVAILABLE) from error
-    return plan, holds.descriptions(plan.retention)
+    jobs = await job_notes(log, plan.mark) if plan.mark > plan.trim_mark else []
+    return plan, holds.descriptions(plan.retention) + jobs
 
 
 def _change(wanted: Retention, opts: CommonOptions) -> None:

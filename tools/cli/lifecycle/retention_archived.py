@@ -45,6 +45,7 @@ from corfu.tools.cli.common.common_options import CommonOptions, request_deadlin
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.prompts import confirm_or_fail
 from corfu.tools.cli.common.tables import counted
+from corfu.tools.cli.reports.trim_text import job_notes
 from corfu.types import Offset, StreamId
 
 
@@ -298,4 +299,5 @@ async def plan_log(log: LogClient, trial: Retention | None) -> LogPlan:
         covered = [each for each in usage.streams if each.stream not in own]
         size = StreamBytes(sum(e.kept_bytes for e in covered), sum(e.due_bytes for e in covered))
     status = await log.archive.status(request_deadline(log))
-    return LogPlan(report, size, len(own), holds.descriptions(report.retention), status)
+    jobs = await job_notes(log, status.archived) if size.due else []
+    return LogPlan(report, size, len(own), holds.descriptions(report.retention) + jobs, status)
