@@ -16,8 +16,11 @@ import pytest
 import corfu
 from corfu.journal.format import SECTOR_BYTES, decode_file_header, file_seed
 from corfu.journal.scan import ScannedBatch, scan_file
+from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.cli.local.local_cluster import LocalCluster
 from corfu.tools.cli.local.processes import Process
+from corfu.tools.console.actions import Action, ActionRunner
+from corfu.tools.console.monitor import ClusterMonitor
 from tests.integration.appending import ContinuousAppender, contents
 from tests.integration.redundancy import status_of
 from tests.integration.running import (
@@ -271,6 +274,9 @@ async def test_entry_damaged_at_every_unit_is_lost_and_skipped(tmp_path: Path) -
         assert result.returncode == 1
         gone = next(place for place, data in known.items() if data == record(20))
         assert json.loads(result.stdout)["lost"] == [[gone.offset, gone.offset + 1]]
+        console = ActionRunner(ClusterMonitor(cluster.cluster), print)
+        with pytest.raises(CommandError, match=f"lost: offset {gone.offset}"):
+            await console._scrub([1, 2], Action(1, "scrub", 0))
         async with corfu.connect(cluster.cluster) as log:
             with pytest.raises(corfu.LostError):
                 await log.read(gone)
