@@ -8,6 +8,7 @@ from contextlib import suppress
 
 import pytest
 
+from corfu.client.cluster import Cluster
 from corfu.client.settings import ClientSettings
 from corfu.errors import UnavailableError
 from corfu.formats.entry import headers_of
@@ -182,6 +183,18 @@ def test_scan_yields_the_entries_before_an_unresponsive_chain_and_then_fails():
         assert 2 <= world.loop.now - begun < 3
 
     run(steps)
+
+
+def test_reader_that_cannot_park_notices_a_write_before_a_long_hole_timeout_ends(monkeypatch):
+    async def steps(_world, writer, reader):
+        slow = await token(writer)
+        read = asyncio.ensure_future(reader.read(slow.offset))
+        await asyncio.sleep(0.05)
+        await put(writer, MINE, slow)
+        assert await asyncio.wait_for(read, 0.5)
+
+    monkeypatch.setattr(Cluster, "hole_wait_s", lambda _: 3.0)
+    run(steps, unit=UnitSettings(parked_max=0))
 
 
 def test_follower_that_cannot_park_polls_rarely():
