@@ -34,7 +34,7 @@ async def stored_entry_refusal(context: TermContext, lost: Sequence[OffsetRun]) 
     """Return a refusal if a running unit stores an entry of these runs, or else None.
 
     Such an entry is not known to be final, or the plan would use it. Its unit has lost power, runs
-    an older release, or left before the oldest layout of the history.
+    an older release, has an old copy of its folder, or its final ranges are no longer stored.
     """
     for unit in known_units(context.state):
         for run in lost:

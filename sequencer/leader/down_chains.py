@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 
 from msgspec.structs import replace
 
@@ -10,6 +10,7 @@ from corfu.cluster.layout import Unit
 from corfu.sequencer.state.machine import abandoned_units
 from corfu.sequencer.state.unsealed import units_of_down_chains, unsealed_units
 from corfu.sequencer.units.planner import UnitSurvey, plan
+from corfu.types import UnitId
 
 from .context import TermContext
 
@@ -34,8 +35,11 @@ def with_down_chains(
 
     if _controls_all_grants(context):
         found = with_down(includes_open=True)
-        # Nothing is gained by removing the last open chain.
-        if not found.down or plan(state, found, state.active.leader).open_chains:
+        if not found.down:
+            return found
+        # Removing the last open chain gains nothing, unless an abandonment needs the epoch.
+        proposal = plan(state, found, state.active.leader)
+        if proposal.open_chains or (proposal.abandoned and found.down - {*proposal.abandoned}):
             return found
     return with_down(includes_open=False)
 
@@ -63,3 +67,23 @@ def why_chains_need_seals(context: TermContext, survey: UnitSurvey) -> str | Non
             f"{sorted(down - survey.down)}: start that replica, or one unit of each chain"
         )
     return None
+
+
+def other_chain_refusal(
+    context: TermContext, survey: UnitSurvey, abandoned: Sequence[UnitId]
+) -> str | None:
+    """Return a refusal if an abandonment would wait for the seal of a chain that is down.
+
+    It would block the abandonment of that chain, because only one can be active.
+    """
+    layout = context.state.active
+    silent = (c for c in layout.open_segment.chains if survey.answering.isdisjoint(c))
+    others = sorted(id_ for chain in silent for id_ in chain if id_ not in abandoned)
+    if not others or _controls_all_grants(context):
+        return None
+    ids = " ".join(map(str, sorted((*abandoned, *others))))
+    return (
+        f"the units {others} do not answer either, and replica {layout.leader.replica} may still "
+        "grant their offsets: start that replica, or one unit of each of their chains. If their "
+        f"disks are permanently lost too: corfu chain abandon {ids}"
+    )

@@ -10,11 +10,13 @@ from msgspec.structs import replace
 from corfu.cluster.goals import Goal
 from corfu.cluster.layout import Leader
 from corfu.sequencer.state.model import EndGoal
+from corfu.sequencer.state.older_ranges import older_ranges
 from corfu.sequencer.units.named_spares import placement_warning
 from corfu.sequencer.units.planner import GoalPreview, UnitSurvey, preview_goal, steps_left
 
 from .abandonment import stored_entry_refusal, waiting_unit_refusal
 from .context import TermContext
+from .down_chains import other_chain_refusal
 
 _POLL_S = 0.05
 
@@ -74,10 +76,12 @@ class AbandonmentDriver(LayoutGoalDriver):
         context = self._context
         while not (survey := self._survey()).knows_retained:
             await context.driver.sleep(_POLL_S)
-        preview = preview_goal(context.state, survey, goal, self._leader())
+        older = older_ranges(context.state, context.core.directory)
+        preview = preview_goal(context.state, survey, goal, self._leader(), older)
         if preview.refusal is not None:
             return preview
         refusal = waiting_unit_refusal(context, goal.units)
+        refusal = refusal or other_chain_refusal(context, survey, goal.units)
         refusal = refusal or await stored_entry_refusal(context, preview.lost)
         return preview if refusal is None else GoalPreview(refusal, ())
 

@@ -15,8 +15,9 @@ from msgspec.structs import astuple, replace
 from corfu.cluster.layout import Unit
 from corfu.messages import GetRetained, OffsetRun, Retained
 from corfu.sequencer.state.model import Rebuilt, RecordRebuilt
+from corfu.sequencer.state.older_ranges import older_ranges
+from corfu.sequencer.state.retained import final_ranges, joined, ranges_at_detachment, unserved
 from corfu.sequencer.units.planner import UnitSurvey
-from corfu.sequencer.units.retained import final_ranges, joined, ranges_at_detachment, unserved
 from corfu.sequencer.units.tracker import UnitKey, known_units
 from corfu.types import Epoch, Incarnation, Offset
 
@@ -156,12 +157,13 @@ class RetainedTracker:
     async def _find(self, unit: Unit, query: _Query) -> list[Rebuilt]:
         state = self._context.state
         segments = state.active.segments
-        if not unserved(segments, final_ranges(state, unit)):
+        older = older_ranges(state, self._context.core.directory)
+        if not unserved(segments, final_ranges(state, unit, older)):
             return []
         reply = await self._ask(unit, query, OffsetRun(Offset(0), Offset(0), 1))
         sealed = {each.incarnation: each.epoch for each in reply.incarnations}
         found: list[Rebuilt] = []
-        for held in unserved(segments, final_ranges(state, unit, sealed)):
+        for held in unserved(segments, final_ranges(state, unit, older, sealed)):
             found += await self._stored_parts(unit, query, held)
         return found
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from corfu.messages import ChainLoss
 from corfu.types import Slot
 
 from .archive import CommitCut, ConfigureArchive, RaiseLogStart, capped_trim_mark
@@ -14,6 +15,7 @@ from .history_bounds import record_creations
 from .machine import apply, losses_of
 from .model import (
     ACCEPTED,
+    ActivateLayout,
     ApplyResult,
     Command,
     LoseOffsets,
@@ -22,6 +24,7 @@ from .model import (
     ReplicaState,
     rejected,
 )
+from .older_ranges import forget_older_ranges, record_older_ranges
 from .policies import exempt_earlier_deletions, reveal
 from .wiped_servers import ForgetServers
 
@@ -32,7 +35,9 @@ def apply_command(
     """Return the state after the command chosen at `slot`. The directory is changed in place."""
     match command:
         case LoseOffsets(loss):
-            return lose_offsets(state, loss)
+            return _lose_offsets(state, directory, loss)
+        case ActivateLayout():
+            return _activate(state, directory, command)
         case RaiseTrimMark(mark):
             command = RaiseTrimMark(capped_trim_mark(directory, mark))
         case RaiseLogStart(mark):
@@ -59,3 +64,21 @@ def apply_command(
     if isinstance(command, OpenChains):
         exempt_earlier_deletions(directory)
     return (state, ACCEPTED) if refusal is None else rejected(state, refusal)
+
+
+def _activate(
+    state: ReplicaState, directory: Directory, command: ActivateLayout
+) -> tuple[ReplicaState, ApplyResult]:
+    after, outcome = apply(state, command)
+    if outcome.accepted:
+        record_older_ranges(state, after, directory)
+    return after, outcome
+
+
+def _lose_offsets(
+    state: ReplicaState, directory: Directory, loss: ChainLoss
+) -> tuple[ReplicaState, ApplyResult]:
+    after, outcome = lose_offsets(state, loss)
+    if outcome.accepted:
+        forget_older_ranges(after, directory, loss.resuming)
+    return after, outcome

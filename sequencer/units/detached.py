@@ -13,10 +13,10 @@ from corfu.cluster.maintenance import detached_units
 from corfu.cluster.placement import Chain
 from corfu.sequencer.state.machine import join_ranges
 from corfu.sequencer.state.model import Rebuilt, ReplicaState
+from corfu.sequencer.state.retained import parts_in, ranges_at_detachment, served_ranges
 from corfu.types import Offset, Range, UnitId
 
 from .lineages import open_chain_indexes
-from .retained import parts_in, ranges_at_detachment, served_ranges
 
 
 def held_chains(state: ReplicaState, unit: Unit) -> list[Chain]:

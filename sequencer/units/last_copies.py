@@ -9,9 +9,8 @@ from msgspec.structs import asdict, replace
 from corfu.cluster.layout import Layout, Unit, overlap
 from corfu.messages import OffsetRun
 from corfu.sequencer.state.model import ProposeLayout, ProposeWithCopies, Rebuilt, ReplicaState
+from corfu.sequencer.state.retained import joined, parts_in
 from corfu.types import Offset, Range, UnitId
-
-from .retained import joined, parts_in
 
 
 def with_last_copies(

@@ -53,6 +53,8 @@ from corfu.sequencer.state.model import (
     SealedUnit,
 )
 from corfu.sequencer.state.replication_factor import next_min_replicas, open_chain_units_min
+from corfu.sequencer.state.retained import FinalRange, proven_ranges
+from corfu.sequencer.state.retained import joined as joined_ranges
 from corfu.types import Offset, Range, UnitId
 
 from .assignment import best_assignment
@@ -61,8 +63,6 @@ from .last_copies import lost_runs, with_last_copies
 from .lineages import open_chain_indexes
 from .moves import moved_stripes, restriped_chains
 from .read_only import Spaces, chains_to_open, joining_units, size_rank, space_levels, space_refusal
-from .retained import final_ranges
-from .retained import joined as joined_ranges
 from .retired import removed_units, retired_positions, with_retired_units
 from .surplus import may_release, without_surplus
 from .trimmed import merged_chains
@@ -803,12 +803,21 @@ class GoalPreview(Struct, frozen=True):
     refusal: str | None
     steps: tuple[str, ...]
     lost: tuple[OffsetRun, ...] = ()
+    is_retriable: bool = False
+    """Whether the cause of the refusal ends by itself within seconds."""
 
 
 def preview_goal(
-    state: ReplicaState, survey: UnitSurvey, goal: Goal, leader: Leader
+    state: ReplicaState,
+    survey: UnitSurvey,
+    goal: Goal,
+    leader: Leader,
+    older: Sequence[FinalRange] = (),
 ) -> GoalPreview:
-    """Return the predicted outcome of a goal, which may be new or already submitted."""
+    """Return the predicted outcome of a goal, which may be new or already submitted.
+
+    `older` has the final ranges from before the history, for an abandonment.
+    """
     with_goal, outcome = apply(state, AddGoal(goal))
     if not outcome.accepted:
         return GoalPreview(outcome.reason, ())
@@ -823,26 +832,31 @@ def preview_goal(
     if is_replacement and (refusal := space_refusal(state, survey.spaces, end.active)):
         return GoalPreview(refusal, ())
     lost = tuple(lost_runs(state, end.active)) if goal.kind is GoalKind.ABANDON_CHAIN else ()
-    absent = _absent_copies(state, survey, goal, lost)
+    absent = _absent_copies(state, survey, goal, lost, older) if lost else []
     return GoalPreview(None, (*steps, *absent, *_final_steps(state, goal)), lost)
 
 
 def _absent_copies(
-    state: ReplicaState, survey: UnitSurvey, goal: Goal, lost: Sequence[OffsetRun]
+    state: ReplicaState,
+    survey: UnitSurvey,
+    goal: Goal,
+    lost: Sequence[OffsetRun],
+    older: Sequence[FinalRange],
 ) -> list[str]:
     """Describe the units that do not answer, but whose folders may have entries of `lost`."""
     present = survey.answering.union(goal.units, (unit.id for unit in survey.spares))
-    former = {unit.id: unit for layout in state.history for unit in layout.units} if lost else {}
+    final = (*older, *proven_ranges(state, (*state.history, state.active)))
+    holders = {
+        held.unit
+        for held in {each.held for each in final if each.held.unit not in present}
+        for run in lost
+        if (held.chains, held.chain) == (run.step, run.start % run.step)
+        and max(held.start, run.start) < min(held.end, run.end)
+    }
     return [
         f"unit {id_} does not answer, but had some of these entries: if its folder still exists, "
         "start it first"
-        for id_ in sorted(former.keys() - present)
-        if any(
-            (held.chains, held.chain) == (run.step, run.start % run.step)
-            and max(held.start, run.start) < min(held.end, run.end)
-            for held in final_ranges(state, former[id_])
-            for run in lost
-        )
+        for id_ in sorted(holders)
     ]
 
 

@@ -3,7 +3,8 @@
 It runs no production code. The unit is the head, so it can store a value that the rest of the chain
 never sees. It is dropped, starts new incarnations, is rebuilt and rejoins. Its folder is damaged,
 wiped or restored from a copy, or loses unsynced writes. The leader derives everything from the
-history of layouts and the unit's reply, so a change of leader is just a new epoch.
+history of layouts and the unit's reply, so a change of leader is just a new epoch. The history is
+unbounded here, so it also covers the ranges that the directory keeps from older layouts.
 """
 
 from __future__ import annotations

@@ -11,6 +11,7 @@ from corfu.messages import GetRetained
 from corfu.sequencer.leader import return_grace
 from corfu.sequencer.leader.rebuild import Rebuilder
 from corfu.sequencer.settings import SequencerSettings
+from corfu.sequencer.state import model
 from corfu.storage_units.repair.rebuild import RebuildHandler
 from corfu.storage_units.storage.identity import read_identity
 from corfu.storage_units.storage.incarnations import INCARNATIONS_NAME
@@ -283,6 +284,37 @@ async def test_abandonment_keeps_what_the_third_unit_has(world, third):
     reader = await world.log()
     end = max(world.records).offset + 1
     assert {each.position: each.data async for each in reader.scan(0, end, on_lost="skip")} == kept
+
+
+@pytest.mark.rule("last-copy-serves", "retained-by-this-folder")
+@pytest.mark.parametrize("is_old_copy", [False, True])
+@scenario(spares=0, replicas=1)
+async def test_last_copy_outlasts_the_history_of_layouts(world, monkeypatch, is_old_copy):
+    async def change_epoch():
+        world.replicas[0].kill()
+        world.replicas[0].start()
+        await world.append()
+
+    monkeypatch.setattr(model, "HISTORY_MAX", 2)
+    copy = world.units[2].disk.copy()
+    await change_epoch()
+    host, kept = await drop(world, 3), dict(world.records)
+    for _ in range(4):
+        await change_epoch()
+    assert all(len(each.units) == 2 for each in newest_state(world).history)
+    await lose_first_two(world)
+    assert "unit 3 does not answer" in str((await abandon(world, 1, 2, dry_run=True)).steps)
+    if is_old_copy:
+        host.disk.restore(copy)
+    host.start()
+    await asyncio.sleep(5)
+    reply = await abandon(world, 1, 2)
+    if is_old_copy:
+        assert "unit 3 stores entries" in reply.reason
+        return
+    await world.until(lambda: world.layout.segments[0].chains == ((3,),))
+    found = (await world.log()).scan(0, max(kept).offset + 1)
+    assert {each.position: each.data async for each in found} == kept
 
 
 @pytest.mark.rule("abandoned-by-name")

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from corfu.cluster.goals import Goal, GoalKind
+from corfu.cluster.goals import Goal, GoalKind, GoalStatus
 from corfu.errors import AppendError, UnavailableError
 from corfu.health.summary import down_chains
 from corfu.messages import Fill, Refused
@@ -273,9 +273,58 @@ async def with_entries_of_the_outage(world):
     return log, first
 
 
-async def abandon(world, log, *units):
+async def request_abandonment(world, log, *units):
     goal = Goal(GoalId(world.entropy(16)), GoalKind.ABANDON_CHAIN, units, None, 0)
-    assert (await set_goal(log.directory._cluster, goal, 8.0)).accepted
+    return await set_goal(log.directory._cluster, goal, 8.0)
+
+
+async def abandon(world, log, *units):
+    reply = await request_abandonment(world, log, *units)
+    assert reply.accepted, reply.reason
+    await until(lambda: state(world).goals[-1].status is GoalStatus.DONE, 10)
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("gap_s", [0, 3])
+@pytest.mark.parametrize("order", [[(1, 2), (3, 4)], [(3, 4), (1, 2)]])
+@cluster_test(**TWO_CHAINS, replicas=1)
+async def test_two_lost_chains_are_abandoned_one_after_the_other(world, order, gap_s):
+    log = await started(world)
+    for hosts, pause_s in ((world.units[:2], gap_s), (world.units[2:], 3)):
+        for host in hosts:
+            world.wipe(host)
+        await asyncio.sleep(pause_s)
+    for chain in order:
+        await abandon(world, log, *chain)
+    world.start()
+    assert await records(log, await log.append(b"x", timeout=15)) == [b"x"]
+
+
+@pytest.mark.more
+@cluster_test(**TWO_CHAINS, replicas=1)
+async def test_chain_that_is_down_during_the_abandonment_of_another_keeps_its_entries(world):
+    log = await started(world)
+    for host in world.units:
+        host.kill()
+    await asyncio.sleep(3)
+    await abandon(world, log, 1, 2)
+    for host in world.units[2:]:
+        host.start()
+    await log.append(b"x", timeout=10)
+    assert [each.data async for each in log.scan(on_lost="skip")] == [b"1", b"3", b"x"]
+
+
+@pytest.mark.more
+@pytest.mark.rule("unsealed-gets-no-tokens")
+@cluster_test(**TWO_CHAINS)
+async def test_abandonment_that_needs_the_seal_of_a_dead_chain_names_the_command(world):
+    log = await started(world)
+    for host in [world.leader, *world.units]:
+        host.kill()
+    await asyncio.sleep(3)
+    reply = await request_abandonment(world, log, 3, 4)
+    assert reply.reason.endswith("corfu chain abandon 1 2 3 4")
+    await abandon(world, log, 1, 2, 3, 4)
 
 
 @pytest.mark.rule("live-chains-close")

@@ -12,7 +12,7 @@ from corfu.errors import UnavailableError
 from corfu.messages import ChainLoss, Rebuild
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.chain_loss import lose_offsets
-from corfu.sequencer.units.retained import final_ranges
+from corfu.sequencer.state.retained import final_ranges
 from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.cli.clients.maintenance_client import (
     MaintenanceRefusedError,

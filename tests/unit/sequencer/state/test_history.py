@@ -5,18 +5,26 @@ from __future__ import annotations
 import pytest
 from msgspec.structs import replace
 
+from corfu.cluster.features import ClusterFeature
+from corfu.cluster.generations import next_generation_epoch
 from corfu.cluster.layout import Layout, Segment
 from corfu.codec import BODY_BYTES_MAX
 from corfu.formats import schema
-from corfu.messages import HistoryIs
+from corfu.messages import ChainLoss, HistoryIs
 from corfu.sequencer.handlers.status import history_of
+from corfu.sequencer.state.commands import apply_command
+from corfu.sequencer.state.directory import Directory, Kind
 from corfu.sequencer.state.model import (
     HISTORY_BYTES_MAX,
     HISTORY_MAX,
+    ActivateLayout,
+    LoseOffsets,
     ProposeLayout,
     ReplicaState,
+    SealedUnit,
     past_layouts,
 )
+from corfu.sequencer.state.older_ranges import older_ranges
 from corfu.types import Epoch, Incarnation, Offset, RequestId, UnitId
 from tests.unit.sequencer.state.states import activated, fresh, good, proposal, unit
 
@@ -88,3 +96,46 @@ def test_layout_that_replaces_a_unit_differs_from_the_previous_one() -> None:
     )
     after = activated(state, shorter)
     assert [len(each.units) for each in history_of(REQUEST, after).layouts] == [3, 2]
+
+
+def _next_epoch(state, directory):
+    state = good(state, proposal(state))
+    command = ActivateLayout(
+        state.last_epoch, (SealedUnit(1, unit(1).incarnation),), state.reserved_until
+    )
+    state, outcome = apply_command(state, directory, 1, command)
+    assert outcome.accepted
+    return state
+
+
+def _long_after_a_drop(*, is_upgraded=True):
+    """Return a state and a directory. Unit 2 left at offset 7, before the history begins."""
+    state, directory = replace(activated(fresh(((1, 2),))), closed_until=7), Directory()
+    if is_upgraded:
+        directory.enable(ClusterFeature.RELEASE_0_6)
+    drop = proposal(state, units=(unit(1),), chains_below=(((1,),),), open_chains=((1,),))
+    state = replace(state, active=replace(state.active, min_replicas=1))
+    state = replace(activated(state, drop), closed_until=9)
+    for _ in range(HISTORY_MAX + 2):
+        state = _next_epoch(state, directory)
+    return state, directory
+
+
+def test_older_ranges_are_stored_only_after_the_upgrade() -> None:
+    assert not older_ranges(*_long_after_a_drop(is_upgraded=False))
+    row = _long_after_a_drop()[1].get(Kind.OWN, b"final-ranges")
+    assert row == bytes.fromhex(f"81 81 82 01 86 02 50 {unit(2).incarnation.hex()} 00 07 01 00")
+
+
+def test_older_range_is_removed_when_all_of_it_is_trimmed() -> None:
+    state, directory = _long_after_a_drop()
+    assert older_ranges(_next_epoch(replace(state, trim_mark=6), directory), directory)
+    assert not older_ranges(_next_epoch(replace(state, trim_mark=7), directory), directory)
+
+
+def test_disaster_recovery_voids_older_ranges() -> None:
+    state, directory = _long_after_a_drop()
+    forced = replace(state.active, epoch=next_generation_epoch(state.active.epoch))
+    assert not older_ranges(replace(state, active=forced), directory)
+    loss = ChainLoss(epoch=state.active.epoch, runs=(), resuming=(2,), serving=())
+    assert not older_ranges(apply_command(state, directory, 1, LoseOffsets(loss))[0], directory)

@@ -11,14 +11,23 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 from functools import lru_cache
 from itertools import pairwise
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from corfu.cluster.generations import generation_of
 from corfu.cluster.layout import Layout, Segment, Unit, overlap
 from corfu.cluster.maintenance import detached_units
-from corfu.sequencer.state.machine import join_ranges
-from corfu.sequencer.state.model import Rebuilt, ReplicaState
 from corfu.types import OFFSET_MAX, Epoch, Incarnation, Offset, Range, SyncMode, UnitId
+
+from .machine import join_ranges
+from .model import Rebuilt, ReplicaState
+
+
+class FinalRange(Struct, frozen=True):
+    """A range that was closed while a unit was in its chain, in the layout of `epoch`."""
+
+    epoch: Epoch
+    held: Rebuilt
 
 
 def served_ranges(layout: Layout, unit: Unit) -> list[Rebuilt]:
@@ -33,32 +42,48 @@ def served_ranges(layout: Layout, unit: Unit) -> list[Rebuilt]:
 
 
 def final_ranges(
-    state: ReplicaState, unit: Unit, sealed: Mapping[Incarnation, Epoch] | None = None
+    state: ReplicaState,
+    unit: Unit,
+    older: Iterable[FinalRange] = (),
+    sealed: Mapping[Incarnation, Epoch] | None = None,
 ) -> list[Rebuilt]:
     """Return the ranges in which every value that a unit's folder has is final.
 
-    `sealed` has the folder's incarnations, each with its last sealed epoch. With None, the result
-    is the most that any folder of this unit can have.
+    `older` has the ranges from before the history. `sealed` has the folder's incarnations, each
+    with its last sealed epoch. With None, the result is the most that any folder of this unit can
+    have.
     """
-    found: list[Rebuilt] = []
-    for before, after, closed in _ended_epochs(state):
-        then = next((each for each in before.units if each.id == unit.id), None)
+    return joined(
+        replace(each.held, incarnation=unit.incarnation)
+        for each in (*older, *proven_ranges(state, (*state.history, state.active), unit.id))
+        if each.held.unit == unit.id
         # Rule `retained-by-this-folder`.
-        if then is None or (sealed is not None and sealed.get(then.incarnation, 0) < before.epoch):
-            continue
-        # A unit that stays attached may resume after a power loss as the same incarnation.
-        if before.sync is SyncMode.OS and served_ranges(after, then):
-            continue
-        # Rule `retained-below-closed`.
-        for held in served_ranges(before, then):
-            chain = before.segment_of(held.start).chains[held.chain]
-            end = min(held.end, max(closed.get(id_, Offset(0)) for id_ in chain))
-            if held.start < end:
-                found.append(replace(held, incarnation=unit.incarnation, end=end))
-    return joined(found)
+        and (sealed is None or sealed.get(each.held.incarnation, 0) >= each.epoch)
+    )
 
 
-def _ended_epochs(state: ReplicaState) -> Iterator[tuple[Layout, Layout, Mapping[UnitId, Offset]]]:
+def proven_ranges(
+    state: ReplicaState, layouts: Sequence[Layout], only: UnitId | None = None
+) -> Iterator[FinalRange]:
+    """Yield the final ranges that consecutive layouts prove, for all units or `only` one."""
+    for before, after, closed in _ended_epochs(state, layouts):
+        for unit in before.units:
+            if not closed or only not in (None, unit.id):
+                continue
+            # A unit that stays attached may resume after a power loss as the same incarnation.
+            if before.sync is SyncMode.OS and served_ranges(after, unit):
+                continue
+            # Rule `retained-below-closed`.
+            for held in served_ranges(before, unit):
+                chain = before.segment_of(held.start).chains[held.chain]
+                end = min(held.end, max(closed.get(id_, Offset(0)) for id_ in chain))
+                if held.start < end:
+                    yield FinalRange(before.epoch, replace(held, end=end))
+
+
+def _ended_epochs(
+    state: ReplicaState, layouts: Sequence[Layout]
+) -> Iterator[tuple[Layout, Layout, Mapping[UnitId, Offset]]]:
     """Yield each past layout, its successor, and lower bounds of `closed_until_of` between them.
 
     A unit's bound proves nothing about other chains, because those may have been unsealed. Layouts
@@ -66,7 +91,7 @@ def _ended_epochs(state: ReplicaState) -> Iterator[tuple[Layout, Layout, Mapping
     """
     bounds = {(gone.unit, gone.incarnation): gone.bound for gone in state.left}
     closed: dict[UnitId, Offset] = {}
-    for before, after in pairwise((*state.history, state.active)):
+    for before, after in pairwise(layouts):
         if generation_of(before.epoch) != generation_of(state.active.epoch):
             continue
         left = {(unit.id, unit.incarnation) for unit in before.units}
