@@ -129,14 +129,14 @@ class MaintenanceHandler:
         """Record that running units, such as substitutes, have left the layout."""
         self._released_at |= dict.fromkeys(units, now)
 
+    def released(self, now: float) -> list[UnitId]:
+        """Return the units that were released so recently that they may not be spares yet."""
+        return [id_ for id_, at in self._released_at.items() if now - at < _RELEASED_S]
+
     def counts(self, now: float) -> dict[str, int]:
         """Return the counters for `GetCounts`: the released units that are not spares yet."""
         known = {u.id for u in known_units(self._core.state) if self._tracker.last_reply(u)}
-        return {
-            f"{RELEASED_COUNTER}{id_}": 1
-            for id_, at in self._released_at.items()
-            if id_ not in known and now - at < _RELEASED_S
-        }
+        return {f"{RELEASED_COUNTER}{id_}": 1 for id_ in self.released(now) if id_ not in known}
 
     def is_stopping(self, unit: Unit) -> bool:
         """Return True if a unit has announced a stop, and no later process of it has replied."""

@@ -66,9 +66,7 @@ class GoalHandler:
         if request.request in self._requests:
             return
         if len(self._requests) >= context.settings.waiting_max:
-            epoch = context.state.active.epoch
-            busy = Rejected(request.request, epoch, Rejection.BUSY, "too many wait")
-            context.driver.send(sender, busy)
+            context.driver.send(sender, self._busy(request, "too many wait"))
             return
         task = context.spawn(self._answer(request, sender), "goal")
         self._requests[request.request] = task
@@ -106,7 +104,7 @@ class GoalHandler:
                 return
             await context.driver.sleep(_POLL_S)
 
-    async def _submit(self, request: SetGoal) -> GoalIs:
+    async def _submit(self, request: SetGoal) -> GoalIs | Rejected:
         """Submit a goal, or report the progress of an equal one that was submitted earlier."""
         context, goal = self._context, request.goal
         known = self._known(goal)
@@ -114,6 +112,8 @@ class GoalHandler:
             left = self._drivers[known.goal.kind].steps_left(known.goal)
             return GoalIs(request.request, True, "", left, known)
         preview = await self._drivers[goal.kind].preview_goal(goal)
+        if preview.refusal is not None and preview.is_retriable:
+            return self._busy(request, preview.refusal)
         if preview.refusal is not None or request.dry_run:
             return self._preview_reply(request, preview)
         outcome = await context.decide(AddGoal(goal))
@@ -122,6 +122,10 @@ class GoalHandler:
         context.log(f"an operator asks for the {goal}")
         record = goal_record(context.state, goal.id)
         return GoalIs(request.request, True, "", preview.steps, record)
+
+    def _busy(self, request: SetGoal, detail: str) -> Rejected:
+        """Return the reply after which a client retries until its timeout."""
+        return Rejected(request.request, self._context.state.active.epoch, Rejection.BUSY, detail)
 
     def _preview_reply(self, request: SetGoal, preview: GoalPreview) -> GoalIs:
         accepted = preview.refusal is None

@@ -50,9 +50,14 @@ class CopiesDriver(LayoutGoalDriver):
         assert change is not None
         if refusal := _health_refusal(state, survey, change):
             return GoalPreview(refusal, ())
+        adds_copies = change.copies > change.previous_copies
+        released = self._context.core.maintenance_handler.released(self._context.now())
+        expected = {*released} - {unit.id for unit in (*state.active.units, *survey.spares)}
+        if adds_copies and expected and _spares_refusal(state, survey, change):
+            refusal = f"unit {min(expected)} is about to become a spare"
+            return GoalPreview(refusal, (), is_retriable=True)
         end, steps = self._run_ahead(with_goal, goal)
         record = goal_record(end, goal.id)
-        adds_copies = change.copies > change.previous_copies
         if record is None or record.status is not GoalStatus.DONE:
             refusal = _why_stuck(state, survey, end, change)
         elif adds_copies:

@@ -7,6 +7,7 @@ import pytest
 
 from corfu.cluster.goals import Goal, GoalKind, GoalStatus
 from corfu.cluster.placement import UnitLocation
+from corfu.errors import UnavailableError
 from corfu.sequencer.settings import SequencerSettings
 from corfu.tools.cli.clients.goal_client import newest_status, set_goal, watch
 from corfu.tools.cli.cluster.copies import previous_values
@@ -89,6 +90,22 @@ async def test_copies_from_one_unit_to_three_and_back_keep_all_records(world):
     await asyncio.sleep(3)
     assert sorted(unit.id for unit in world.state.registered) == [2, 3]
     await world.change(3, 2)
+
+
+@copies_test(units_per_chain=3, replicas=1)
+async def test_more_copies_wait_for_the_units_that_fewer_copies_have_released(world):
+    await world.change(1, 1)
+    assert not world.state.registered
+    await world.change(3, 2)
+
+
+@copies_test(units_per_chain=2, replicas=1)
+async def test_more_copies_ask_for_a_spare_if_the_released_unit_has_stopped(world):
+    await world.change(1, 1)
+    world.units[1].kill()
+    with pytest.raises(UnavailableError, match="unit 2 is about to become a spare"):
+        await world.request(2, 2)
+    assert "start 1 more spare" in (await world.request(2, 2)).reason
 
 
 @pytest.mark.parametrize("values", [(3, 3), (1, 1)])
