@@ -284,7 +284,8 @@ class Maintenance:
             limits = limits or await due_streams(inventory, ages, covered, is_forced=False)
             if not limits:
                 return
-            if len(limits) > STATES_PER_MESSAGE_MAX and not await self._is_upgraded():
+            is_large = len(limits) > STATES_PER_MESSAGE_MAX
+            if is_large and not await self._log.archive.is_upgraded(request_deadline(self._log)):
                 # Each commit must then list the streams of its pass.
                 limits = dict(list(limits.items())[:STATES_PER_MESSAGE_MAX])
             await self._eraser.limit_compaction(inventory.view, limits)
@@ -299,10 +300,6 @@ class Maintenance:
             done = {s for s, each in progress.items() if each.until >= min(limits[s], ends[s])}
             covered |= done
             forced |= done
-
-    async def _is_upgraded(self) -> bool:
-        """Return True if `ClusterFeature.RELEASE_0_6` is enabled; see `REQUIRED_COPIES_COUNTER`."""
-        return await self._log.archive.required_copies(request_deadline(self._log)) > 0
 
     async def _merge(self) -> None:
         view = await self._follower.current()

@@ -259,7 +259,7 @@ def _no_grants_problem(answers: Sequence[StatusIs]) -> str:
 
 def _lost_majority(replicas: Sequence[ReplicaHealth]) -> list[str]:
     voters = sum(each.answer is not None and each.answer.votes for each in replicas)
-    text = "most replicas do not vote: if their folders are lost, see corfu recover --help"
+    text = "most replicas do not vote: if their folders are lost, see corfu recover replicas --help"
     return [text] if 2 * voters <= len(replicas) else []
 
 

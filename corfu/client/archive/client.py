@@ -278,6 +278,10 @@ class ArchiveClient:
         """Return the leader's `REQUIRED_COPIES_COUNTER`; 0 in a cluster that lacks it."""
         return await self.leader_counter(REQUIRED_COPIES_COUNTER, deadline)
 
+    async def is_upgraded(self, deadline: float) -> bool:
+        """Return True if `ClusterFeature.RELEASE_0_6` is enabled; see `REQUIRED_COPIES_COUNTER`."""
+        return await self.required_copies(deadline) > 0
+
     async def leader_counter(self, name: str, deadline: float) -> int:
         """Return a counter of the leader; 0 if it reports none of this name."""
         # Every replica reports its counters, so first find the leader.

@@ -9,6 +9,7 @@ from corfu.health import summary
 from corfu.tools.cli.reports import status_archive
 from corfu.tools.lab.sim.checks.status import cluster_health
 from corfu.tools.lab.sim.operators import advice
+from corfu.tools.lab.sim.operators.disasters import with_disasters
 from corfu.tools.lab.sim.operators.operator import Operator
 from corfu.tools.lab.sim.seed import simulate
 from tests.planted.archive import archive_options
@@ -69,6 +70,11 @@ async def test_status_asks_for_one_command_if_several_chains_are_lost(world):
 def test_seed_fails_with_wrong_advice_about_a_lost_chain(monkeypatch, text, rule):
     monkeypatch.setattr(summary, "_unreachable_chains", lambda *_, **__: [text])
     assert rule in simulate(0, LOST_CHAIN).problem
+
+
+def test_seed_fails_without_advice_about_a_lost_majority(monkeypatch):
+    monkeypatch.setattr(summary, "_lost_majority", lambda _: [])
+    assert "corfu recover replicas is needed" in simulate(0, with_disasters(QUIET)).problem
 
 
 @pytest.mark.long

@@ -74,7 +74,7 @@ async def check_readable(world: World, position: Position, data: bytes) -> None:
 async def is_upgraded(world: World) -> bool:
     """Return True if the cluster has enabled the features of this release."""
     async with await open_log(world) as log:
-        return not await log.archive.leader_counter("can_upgrade", log.endpoint.now() + TIMEOUT_S)
+        return await log.archive.is_upgraded(log.endpoint.now() + TIMEOUT_S)
 
 
 class FinalFaults(Faults):
@@ -126,7 +126,6 @@ class FinalFaults(Faults):
         async with await open_log(world) as log:
             position = await log.append(data := rng.randbytes(8), timeout=TIMEOUT_S)
         await asyncio.sleep(_CLOSING_S + 2 * world.options.sequencer.hole_sweep_s)
-        epoch = newest_state(world).active.epoch
         restarted = rng.choice(self._chain_at(position))
         if rng.random() < 0.5:
             await world.units[restarted - 1].stop()
@@ -137,13 +136,7 @@ class FinalFaults(Faults):
         for id_, host in enumerate(world.units, 1):
             if id_ not in failed:
                 host.start()
-        try:
-            await check_readable(world, position, data)
-        except RuleBroken:
-            # Only the history of layouts proves that a copy is final, and a seed may shorten it.
-            if newest_state(world).history[0].epoch <= epoch:
-                raise
-            world.count("copies older than the history")
+        await check_readable(world, position, data)
         world.start()
 
     def _chain_at(self, position: Position) -> tuple[UnitId, ...]:

@@ -20,7 +20,10 @@ RULES = {
 }
 
 ADVICE_S = 30.0
-"""Time within which the status must advise a repair. It counts only while a replica leads."""
+"""Time within which the status must advise a repair.
+
+It counts only while a replica leads, unless the repair is that of a lost majority.
+"""
 
 _POLL_S = 0.1
 
@@ -30,6 +33,7 @@ _REPAIRS = (
     "archive retire",
     "chain abandon",
     "recover chains",
+    "recover replicas",
     "sequencer replace",
 )
 _OTHER_COMMANDS = (
@@ -37,7 +41,6 @@ _OTHER_COMMANDS = (
     "archive start",
     "maintenance end",
     "maintenance ls",
-    "recover --help",
     "retention set",
     "stream drop",
 )
@@ -86,5 +89,5 @@ async def wait_for_advice(
             world.fail(error)
             raise error
         await asyncio.sleep(_POLL_S)
-        waited_s += _POLL_S if world.leaders() else 0
+        waited_s += _POLL_S if world.leaders() or command == "recover replicas" else 0
     return None

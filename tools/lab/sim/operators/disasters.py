@@ -193,6 +193,10 @@ class Disasters:
         old = list(world.replicas)
         survivor = await self._stop_replicas()
         old.remove(survivor)
+        # The status needs a replica that runs, and the recovery needs it stopped.
+        survivor.start()
+        await wait_for_advice(world, "recover replicas", lambda: True)
+        survivor.kill()
         for host in world.archiver_hosts:
             host.kill()
         archives = list(map(operator.folder_of, world.archiver_hosts))
