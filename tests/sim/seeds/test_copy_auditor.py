@@ -56,6 +56,18 @@ def test_audit_finds_the_deletion_of_one_of_three_copies():
         release_live_files_on_one_unit()
 
 
+@scenario(replicas=1, spares=0, audits_copies=True, parallel_persist=True)
+async def test_copy_that_a_restart_makes_tentative_is_not_discarded(world):
+    (auditor := CopyAuditor(world)).begin()
+    await world.append()
+    for host in world.units:
+        host.kill()
+    for host in reversed(world.units):
+        host.start()
+    await asyncio.sleep(5)
+    auditor.finish()
+
+
 def test_audit_finds_a_status_that_overlooks_a_pending_rebuild(monkeypatch):
     options = replace(ABSENCE, change_gap_s=12.0)
     monkeypatch.setattr(summary, "_short_chains", lambda _: [])

@@ -18,7 +18,7 @@ from corfu.sequencer.process import ReplicaProcess
 from corfu.sequencer.state.goal_rules import active_goals
 from corfu.sequencer.units.tracker import known_units
 from corfu.storage_units.process import UnitProcess
-from corfu.storage_units.storage.index import STATE_MASK, cell_location
+from corfu.storage_units.storage.index import STATE_MASK, TENTATIVE, cell_location
 from corfu.storage_units.storage.store import Store
 from corfu.tools.lab.sim.fault.bit_rot import is_intact
 from corfu.tools.lab.sim.machine.disk import SimDisk
@@ -39,6 +39,9 @@ _POLL_S = 0.5
 
 _NOTICE_S = 8.0
 """Time in which the replicas must notice a change, even if their clocks stand still meanwhile."""
+
+_STORED_STATES = State.DATA, TENTATIVE
+"""A restart makes a unit's newest copies tentative again, until the next epoch confirms them."""
 
 _UNREAD = 0
 """Stands for the cell of a copy whose index block is paged out. Loading it would change the run."""
@@ -176,8 +179,9 @@ class CopyAuditor:
                 continue
             if index.is_paged_out(offset):
                 if offset in known or state.chain_position_of(offset) is not None:
-                    cells[offset] = known.get(offset, _UNREAD)
-            elif (cell := index.get(offset)) & STATE_MASK == State.DATA:
+                    cell = known.get(offset, _UNREAD)
+                    cells[offset] = _UNREAD if cell & STATE_MASK == TENTATIVE else cell
+            elif (cell := index.get(offset)) & STATE_MASK in _STORED_STATES:
                 has_file = journal_name(cell_location(cell).serial) in names
                 if has_file and (known.get(offset) == cell or is_intact(host, store, cell)):
                     cells[offset] = cell
@@ -253,7 +257,8 @@ class CopyAuditor:
         holders = Counter[Offset]()
         for id_ in (each.id for each in layout.units):
             cells = self._units[self._world.units[id_ - 1].name].cells
-            holders.update(o for o in cells if id_ in layout.segment_of(o).chain_of(o))
+            held = (offset for offset, cell in cells.items() if cell & STATE_MASK != TENTATIVE)
+            holders.update(o for o in held if id_ in layout.segment_of(o).chain_of(o))
         for offset in sorted(self._acknowledged):
             is_kept = offset >= trim_mark and layout.segment_of(offset).chain_of(offset)
             if is_kept and holders[offset] < state.wanted_replicas:
