@@ -16,6 +16,15 @@ _FILES_IN_FREE_SPACE = 8
 
 _SHRINK_FACTOR_MAX = 64
 
+RESERVE_BYTES = 192 << 20
+"""The disk space that an archiver sets aside for deletions. Cuts need room for over two of a unit's
+journal files: it frees only whole files, and may keep the first as its spare."""
+
+
+def reserve_size(disk_bytes: int, reserve_bytes: int = RESERVE_BYTES) -> int:
+    """Return the size of an archiver's reserve, which takes at most a sixth of its disk."""
+    return min(reserve_bytes, disk_bytes // 6)
+
 
 def fitting_file_bytes(
     file_bytes: int, status: ArchiveStatus, archivers: Iterable[ArchiverInfo]

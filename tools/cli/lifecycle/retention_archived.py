@@ -30,6 +30,7 @@ from corfu.messages import (
     StreamState,
 )
 from corfu.text.display import retention_text, size_text
+from corfu.tools.cli.clients.room_checks import check_deletion_room
 from corfu.tools.cli.clients.stream_policy import (
     PAUSED,
     StreamBytes,
@@ -173,6 +174,8 @@ def change_stream(name: str, policy: StreamPolicy | None, opts: CommonOptions) -
     """Give a stream its own policy, or remove that if `policy` is None."""
 
     async def make_plan(log: LogClient) -> StreamPlan:
+        if policy != KEEP_FOREVER:
+            await check_deletion_room(log)
         old = await read_state(log, checked_name(name))
         if policy is None:
             return await plan_stream(log, name, old, *await _without_own_policy(log, name, old))

@@ -18,6 +18,7 @@ from corfu.gateway.core.tasks import run_until_first
 from corfu.keys import Role
 from corfu.refusals import without_remedy
 from corfu.runtime.key_files import CREDENTIALS_VARIABLE, KEY_VARIABLE, find_credential_key
+from corfu.tools.cli.clients.room_checks import check_mirror_room
 from corfu.tools.cli.common.aliases import AliasedGroup, AliasedOption
 from corfu.tools.cli.common.common_options import CommonOptions, common_options, yes_option
 from corfu.tools.cli.common.compression_options import dictionary_option
@@ -202,6 +203,7 @@ def run_mirror(
             state = await own.open(spec, predecessor, **chosen)
             logs.push_async_callback(_store_cursor, own)
             click.echo(_status_text(MirrorStatus(name, state, time.time())), err=True)
+            await check_mirror_room(other, target, state.spec.streams, state.cursor.offset)
             await run_until_first(own.run(skips=skip), _report_progress(own))
 
     try:

@@ -16,6 +16,7 @@ from corfu.keys import Role
 from corfu.messages import KEEP_FOREVER, PolicyOwner, StreamState
 from corfu.places import trim_end
 from corfu.text.display import size_text
+from corfu.tools.cli.clients.room_checks import check_deletion_room
 from corfu.tools.cli.clients.stream_policy import (
     StreamBytes,
     measure,
@@ -137,6 +138,7 @@ def _delete(name: str, offset: Offset | None, opts: CommonOptions) -> None:
 
 async def _plan(log: LogClient, name: str, offset: Offset | None) -> _Deletion:
     """Plan a trim at `offset`, or the stream's deletion if that is None."""
+    await check_deletion_room(log)
     state = await read_state(log, name)
     status, tail = await log.archive.planned_status(request_deadline(log)), await log.tail()
     before = max(state.start, status.log_start)
