@@ -304,7 +304,7 @@ class ArchiverProcess:
 
     def _reserve_early(self) -> None:
         """Allocate the folder's reserve in the background, so that heartbeats never wait for it."""
-        if self._folder.needs_early_reserve and (self._reserving is None or self._reserving.done()):
+        if self._folder.can_reserve() and (self._reserving is None or self._reserving.done()):
             self._reserving = self._spawn(self._reserve())
 
     async def _reserve(self) -> None:

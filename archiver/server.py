@@ -8,7 +8,9 @@ import gc
 import os
 import signal
 import time
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from msgspec.structs import replace
@@ -35,6 +37,7 @@ from corfu.runtime.serving import (
     new_loop,
     real_ports,
     reporting_drops,
+    start_when_possible,
 )
 from corfu.runtime.udp import BoundDatagrams, bind_udp
 from corfu.types import Address, ClusterId, Incarnation
@@ -79,24 +82,39 @@ def serve(options: ServerOptions, log: ServerLog) -> None:
     folder = options.folder
     if folder.exists() and not folder.is_dir():
         raise StartError(f"cannot use {folder}: it is not a folder")
-    folder.mkdir(parents=True, exist_ok=True)
-    with (
-        locked(folder, StartError(f"{folder} is in use by another process")),
-        contextlib.closing(FileDisk(folder)) as disk,
-        asyncio.Runner(loop_factory=new_loop) as runner,
-    ):
-        warn_if_fast_path_is_missing(log.write_line)
-        runner.run(_serve_until_signal(options, disk, log))
+    with asyncio.Runner(loop_factory=new_loop) as runner:
+        runner.run(_serve_until_signal(options, log))
 
 
-async def _serve_until_signal(options: ServerOptions, disk: FileDisk, log: ServerLog) -> None:
-    serving = asyncio.create_task(_serve(options, disk, log))
+async def _serve_until_signal(options: ServerOptions, log: ServerLog) -> None:
+    serving = asyncio.create_task(_serve_folder(options, log))
     for number in (signal.SIGTERM, signal.SIGINT):
         asyncio.get_running_loop().add_signal_handler(
             number, lambda: serving.cancelling() or serving.cancel()
         )
     with contextlib.suppress(asyncio.CancelledError):
         await serving
+
+
+async def _serve_folder(options: ServerOptions, log: ServerLog) -> None:
+    folder = options.folder
+    with contextlib.ExitStack() as stack:
+
+        def create_and_lock() -> None:
+            folder.mkdir(parents=True, exist_ok=True)
+            stack.enter_context(
+                locked(folder, StartError(f"{folder} is in use by another process"))
+            )
+
+        await _write_when_possible(create_and_lock, folder, log)
+        disk = stack.enter_context(contextlib.closing(FileDisk(folder)))
+        warn_if_fast_path_is_missing(log.write_line)
+        await _serve(options, disk, log)
+
+
+async def _write_when_possible(write: Callable[[], None], folder: Path, log: ServerLog) -> None:
+    """Repeat `write` while the disk is full, until a signal cancels this task."""
+    await start_when_possible(write, folder, log.write_line, asyncio.Event())
 
 
 async def _serve(options: ServerOptions, disk: FileDisk, log: ServerLog) -> None:
@@ -153,7 +171,7 @@ async def _identify(
     cluster = options.keys[0].cluster if options.keys else await _ask_cluster_id(replicas, log)
     if identity is None:
         identity = ArchiverIdentity(cluster, Incarnation(os.urandom(16)))
-        write_identity(disk, identity)
+        await _write_when_possible(partial(write_identity, disk, identity), folder, log)
     elif identity.cluster != cluster:
         raise StartError(
             f"{folder} belongs to cluster {identity.cluster.hex()}, not to {cluster.hex()}: "

@@ -5,6 +5,7 @@ from __future__ import annotations
 from msgspec import Struct, field
 
 from corfu.client.settings import ClientSettings
+from corfu.cluster.archive_room import RESERVE_BYTES
 from corfu.config import LinkSettings
 from corfu.types import Address
 
@@ -53,7 +54,7 @@ class ArchiverSettings(Struct, frozen=True, kw_only=True):
     keys_max: int = 2_000_000
     """The keys that one compaction keeps in memory, at about 130 bytes each."""
 
-    reserve_bytes: int = 192 << 20
+    reserve_bytes: int = RESERVE_BYTES
     """Disk space that is set aside for deletions, but at most a sixth of the disk."""
 
     scrub_rest_s: float = 24 * 3600.0

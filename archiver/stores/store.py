@@ -7,6 +7,7 @@ import errno
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
+from corfu.cluster.archive_room import reserve_size
 from corfu.cluster.capacity import missing_for_copy
 from corfu.errors import CorfuError
 from corfu.journal.planner import replace_file
@@ -14,13 +15,6 @@ from corfu.ports import Allocate, Disk, DiskOperation, DiskWorker, Remove
 from corfu.text.display import size_text
 
 RESERVE_NAME = "reserve"
-
-_EARLY_RESERVE_BYTES = 16 << 30
-"""With less free space, the reserve is allocated before the first file."""
-
-_RESERVE_DIVISOR = 6
-"""Limits the reserve on a small disk. Cuts need room for over two of a unit's journal files: it
-frees only whole files, and may keep the first as its spare."""
 
 _TEMPORARY = ".tmp"
 _SIZES_PER_TURN = 1000
@@ -115,14 +109,14 @@ class FolderStore:
     """An `ArchiveStore` in a folder that only this process uses.
 
     An unused file keeps `reserve_bytes` of the disk, because deleting records means writing files.
-    Records are deleted only once they are archived, so cuts may use two thirds of it. The rest is
-    for the files that free space here.
+    Records are deleted only once they are archived, so cuts may use most of it. The rest is for
+    the files that free space here.
     """
 
     def __init__(self, disk: Disk, worker: DiskWorker, reserve_bytes: int = 0) -> None:
         self._disk = disk
         self._worker = worker
-        self._reserve_bytes = min(reserve_bytes, disk.total_bytes() // _RESERVE_DIVISOR)
+        self._reserve_bytes = reserve_size(disk.total_bytes(), reserve_bytes)
         self._reserving = asyncio.Lock()
         for name in disk.names():
             if name.endswith(_TEMPORARY):
@@ -143,12 +137,8 @@ class FolderStore:
         """The disk's free space, including the reserve."""
         return self._disk.free_bytes() + self.reserved_bytes
 
-    @property
-    def needs_early_reserve(self) -> bool:
-        """Whether the reserve can grow, on a disk that may fill before the next file."""
-        return self._disk.free_bytes() < _EARLY_RESERVE_BYTES and self._can_reserve(0)
-
-    def _can_reserve(self, size: int) -> bool:
+    def can_reserve(self, size: int = 0) -> bool:
+        """Return True if the reserve is incomplete, and fits together with `size` more bytes."""
         return self.reserved_bytes < self._reserve_bytes <= self.free_bytes - size
 
     def require_room_for_copy(self, name: str, size: int) -> None:
@@ -158,18 +148,18 @@ class FolderStore:
     async def reserve(self, size: int = 0) -> OSError | None:
         """Allocate the reserve, if that and `size` more bytes fit. Return the disk's error."""
         async with self._reserving:
-            if not self._can_reserve(size):
+            if not self.can_reserve(size):
                 return None
             return await self._run([Allocate(RESERVE_NAME, self._reserve_bytes, written=False)])
 
     async def put(self, name: str, data: bytes, *, frees_space: bool = False) -> None:
         """See `ArchiveStore`."""
-        kept = 0 if frees_space else self._reserve_bytes // 3
+        kept = 0 if frees_space else await self._kept_for_rewrites(len(data))
         if not frees_space:
             # The process reports a failed allocation, and repeats it before the disk is full.
             await self.reserve(len(data))
             if self.free_bytes < len(data) + kept:
-                raise DiskFullError(f"cannot write {name}: the disk is full")
+                raise self._full_error(f"write {name}", len(data) + kept)
         error = await self._write(name, data)
         if error is not None and error.errno == errno.ENOSPC and self._reserve_bytes:
             async with self._reserving:
@@ -177,7 +167,16 @@ class FolderStore:
                     shrink = Allocate(RESERVE_NAME, kept, written=False)
                     await self._run([shrink if kept else Remove(RESERVE_NAME)])
                 error = await self._write(name, data)
-        self._raise(error, f"write {name}")
+        self._raise(error, f"write {name}", len(data))
+
+    async def _kept_for_rewrites(self, size: int) -> int:
+        """Return the space that a new file of this size must leave free."""
+        kept = self._reserve_bytes // 3
+        if self.free_bytes >= size + kept:
+            return kept
+        # A small archive has little to rewrite, and on a small disk its cuts need that space.
+        stored = await self.sizes(where=lambda name, _: name != RESERVE_NAME)
+        return min(kept, (sum(stored.values()) + size) // 4)
 
     async def _write(self, name: str, data: bytes) -> OSError | None:
         error = await self._run(replace_file(name, data))
@@ -229,9 +228,15 @@ class FolderStore:
         self._worker.background(operations, finished)
         return await done
 
-    @staticmethod
-    def _raise(error: OSError | None, doing: str) -> None:
+    def _full_error(self, doing: str, size: int) -> DiskFullError:
+        # Room for one file would not be enough to finish a deletion.
+        missing = max(size, self._reserve_bytes) - self.free_bytes
+        # A quota or a lack of inodes does not show in the free space.
+        amount = f", and needs {size_text(missing)} more free space" if missing > 0 else ""
+        return DiskFullError(f"cannot {doing}: the disk is full{amount}")
+
+    def _raise(self, error: OSError | None, doing: str, size: int = 0) -> None:
         if error is not None and error.errno in (errno.ENOSPC, errno.EDQUOT):
-            raise DiskFullError(f"cannot {doing}: the disk is full") from error
+            raise self._full_error(doing, size) from error
         if error is not None:
             raise StoreError(f"cannot {doing}: {error.strerror or error}") from error

@@ -54,6 +54,28 @@ def locked(folder: Path, in_use: Exception) -> Iterator[None]:
         os.close(descriptor)
 
 
+async def start_when_possible(
+    start: Callable[[], None], folder: Path, log: Callable[[str], None], ended: asyncio.Event
+) -> None:
+    """Repeat `start` while the disk of `folder` is full. Raise its OSError once `ended` is set."""
+    for attempt in itertools.count():
+        try:
+            start()
+        except OSError as error:
+            if error.errno not in (errno.ENOSPC, errno.EDQUOT):
+                raise
+            if not attempt % _RETRIES_PER_ALARM:
+                log(
+                    f"ALARM: cannot start, because the disk of {folder} is full: make space "
+                    f"there; the start is repeated every {_START_RETRY_S:g} s"
+                )
+            await wait_until_set(ended, _START_RETRY_S)
+            if ended.is_set():
+                raise
+        else:
+            return
+
+
 @contextlib.contextmanager
 def formatting(folder: Path, in_use: Exception) -> Iterator[FileDisk]:
     """Create and lock an empty folder for formatting, and empty it again on a disk error.
@@ -210,29 +232,11 @@ class ServerRun:
         for number in (signal.SIGTERM, signal.SIGINT):
             self.ports["loop"].add_signal_handler(number, self.end)
         try:
-            await self._start_when_possible(process)
+            await start_when_possible(process.start, self._folder, self._log, self._ended)
         except BaseException:
             self.ports["datagrams"].close()
             self.ports["worker"].close()
             raise
-
-    async def _start_when_possible(self, process: ServerProcess) -> None:
-        for attempt in itertools.count():
-            try:
-                process.start()
-            except OSError as error:
-                if error.errno not in (errno.ENOSPC, errno.EDQUOT):
-                    raise
-                if not attempt % _RETRIES_PER_ALARM:
-                    self._log(
-                        f"ALARM: cannot start, because the disk of {self._folder} is full: make "
-                        f"space there; the start is repeated every {_START_RETRY_S:g} s"
-                    )
-                await wait_until_set(self._ended, _START_RETRY_S)
-                if self._ended.is_set():
-                    raise
-            else:
-                return
 
     async def serve(self, process: ServerProcess) -> None:
         """Wait for a signal and drain the process, or kill it and raise its failure."""

@@ -1,11 +1,17 @@
 """A server that needs disk space to start waits for it."""
 
 import errno
+from contextlib import closing
+from pathlib import Path
 from types import SimpleNamespace
 
 import pytest
 
+from corfu.archiver import server
+from corfu.archiver.stores.identity import read_identity
+from corfu.archiver.stores.settings import ArchiverSettings
 from corfu.runtime import serving
+from corfu.runtime.disk import FileDisk
 from corfu.runtime.udp import bind_udp
 
 
@@ -45,6 +51,31 @@ async def test_other_disk_error_ends_the_start(run):
     with pytest.raises(OSError, match="planned") as raised:
         await run.start(Process(errno.ENOSPC, errno.EIO))
     assert raised.value.errno == errno.EIO
+
+
+@pytest.mark.parametrize(("owner", "name"), [(Path, "mkdir"), (server, "write_identity")])
+async def test_new_archiver_waits_for_room(tmp_path, monkeypatch, lines, owner, name):
+    full, write = Process(errno.ENOSPC, errno.ENOSPC), getattr(owner, name)
+
+    def write_unless_full(*arguments, **options):
+        full.start()
+        write(*arguments, **options)
+
+    async def bind(*_):
+        raise server.StartError("planned")
+
+    monkeypatch.setattr(serving, "_START_RETRY_S", 0)
+    monkeypatch.setattr(owner, name, write_unless_full)
+    monkeypatch.setattr(server, "_bind", bind)
+    key = SimpleNamespace(cluster=b"12345678")
+    options = server.ServerOptions(
+        folder=tmp_path / "new", listen=None, keys=(key,), settings=ArchiverSettings()
+    )
+    with pytest.raises(server.StartError, match="planned"):
+        await server._serve_folder(options, SimpleNamespace(write_line=lines.append))
+    assert sum(line.startswith("ALARM: cannot start") for line in lines) == 1
+    with closing(FileDisk(options.folder)) as disk:
+        assert read_identity(disk).cluster == key.cluster
 
 
 async def test_signal_ends_the_wait(run):

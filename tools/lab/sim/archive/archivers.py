@@ -23,6 +23,14 @@ if TYPE_CHECKING:
     from corfu.tools.lab.sim.world import World
 
 
+class _SimArchiver(ArchiverProcess):
+    """An archiver that allocates no early reserve while its simulated disk has no size limit."""
+
+    def _reserve_early(self) -> None:
+        if self._disk.free_bytes() < SimDisk().free_bytes():
+            super()._reserve_early()
+
+
 def archiver_host(
     world: World, number: int, settings: ArchiverSettings, stores: Mapping[str, ArchiveStore]
 ) -> Host:
@@ -48,7 +56,7 @@ def _build(
             raise StoreError(f"there is no store {url}")
         return stores[url]
 
-    return ArchiverProcess(
+    return _SimArchiver(
         identity=identity,
         disk=host.disk,
         worker=worker,
