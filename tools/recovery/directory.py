@@ -56,7 +56,7 @@ from corfu.sequencer.state.directory import (
     DirectoryCommand,
     Kind,
 )
-from corfu.sequencer.state.erasures import record_finished_erasure
+from corfu.sequencer.state.erasures import erasures_of, record_finished_erasure
 from corfu.sequencer.state.gateways import ChangeCell, ChangeShapes, cell_of
 from corfu.sequencer.state.groups import add_group, highest_fence, restart_groups
 from corfu.sequencer.state.guarded_rows import all_guarded, readable_id, store_guarded
@@ -152,12 +152,14 @@ class DirectoryUpdate:
             directory, Position(self._log.end, 0), fence + generations * _NUMBERS_SKIPPED
         )
 
-    def name_revived(self, archive: FoundArchive | None, *, has_old_units: bool) -> None:
+    def name_revived(self, archive: FoundArchive | None, *, has_old_units: bool) -> bool:
         """After `run`, note the streams whose records may return (rule `erased-stays-erased`).
 
         Nothing shows which deletions the directory has missed, or that a manifest is the last one.
         But a deletion or an erasure ends only after an eviction, so it affects only records below
         the trim mark. If the units may have missed an eviction too, any stream is at risk.
+
+        Returns True if it has named a stream.
         """
         directory, trim_mark = self._directory, self._log.start
         log_start = log_start_of(directory, trim_mark)
@@ -175,7 +177,7 @@ class DirectoryUpdate:
             has_old_units |= any(
                 e.passed > trim_mark for e in archive.manifest.compactions.values()
             )
-        if has_old_units:
+        if has_old_units or erasures_of(directory).finished_until > trim_mark:
             streams.update(names)
         if streams:
             listed = sorted(escape_name(names.get(each, f"stream {each}")) for each in streams)
@@ -183,6 +185,7 @@ class DirectoryUpdate:
                 "repeat the recent deletions and erasures. If the given folders have missed any, "
                 f"records may return in {', '.join(listed)}"
             )
+        return bool(streams)
 
     def _execute(self, command: DirectoryCommand) -> None:
         if refusal := self._directory.execute(self._slot, command):

@@ -1,8 +1,10 @@
 """No repair brings erased or deleted records back, unless its plan names their stream."""
 
 import asyncio
+from copy import deepcopy
 
 import pytest
+from click.testing import CliRunner
 
 from corfu.archiver.rebuild import ManifestRebuild
 from corfu.archiver.worker import maintenance
@@ -12,11 +14,14 @@ from corfu.errors import ConflictError, TrimmedError, UnavailableError
 from corfu.messages import Scrub
 from corfu.storage_units.storage.identity import read_identity
 from corfu.storage_units.storage.offline import OfflineStore
+from corfu.tools.backup.files import PREFIX
+from corfu.tools.cli.cluster import recover as recover_cli
 from corfu.tools.cli.lifecycle.archive_rebuild import backup_source
 from corfu.tools.lab.sim.gateway.kafka_transactions import TOPIC
 from corfu.tools.lab.sim.operators.disasters import RecoveryOperator
 from corfu.tools.recovery.directory import DirectoryHints
 from corfu.tools.recovery.salvage import Salvage
+from corfu.tools.recovery.survivor import read_survivor
 from corfu.tools.recovery.unit_folders import UnitFolders
 from corfu.types import SyncMode
 from tests.sim.archive_store import URL, bucket_test, data_of
@@ -351,15 +356,70 @@ async def test_recovery_with_only_a_unit_that_missed_the_eviction_names_the_stre
     assert await returned(world) == named == {"erased", "dropped"}
 
 
+# `corfu recover salvage`
+
+
+def stopped_unit(world, old=None):
+    """Stop all servers. Return the first unit's folder, with an `old` content if one is given."""
+    disk = world.units[0].disk
+    kill(*world.hosts, *world.archivers)
+    if old is not None:
+        disk.restore(old)
+    settings = world._unit_settings()
+    return UnitFolders(
+        [OfflineStore(disk, read_identity(disk), settings, None, has_lost_power=False)]
+    )
+
+
 @bucket_test()
 async def test_salvage_from_an_old_folder_of_a_unit_names_the_streams(world):
     log, disk = await written(world, store=URL, evicts=False), world.units[0].disk
     old = disk.copy()
     await remove_secrets(world, log)
-    kill(*world.hosts, *world.archivers)
-    disk.restore(old)
-    folder = OfflineStore(
-        disk, read_identity(disk), world._unit_settings(), None, has_lost_power=False
-    )
-    job, hints = Salvage(UnitFolders([folder]), None, ignore), DirectoryHints({1: ("erased", None)})
+    units = stopped_unit(world, old)
+    job, hints = Salvage(units, None, ignore), DirectoryHints({1: ("erased", None)})
     assert named_in(await job.run(None, [world.bucket], hints, 1000)) == {"erased", "recovered-2"}
+    # Without the archive, only the directory shows the erasure.
+    known = read_survivor(world.replicas[0].disk, world._sequencer_settings()).directory
+    result = await Salvage(units, None, ignore).run(known, [], DirectoryHints(), 1000)
+    assert "erased" in named_in(result)
+    assert result.shows_erasure
+
+
+@bucket_test()
+async def test_salvage_from_an_old_archive_and_directory_names_the_streams(world):
+    log = await written(world, store=URL)
+    old, known = dict(world.bucket.objects), deepcopy(world.replicas[0].process.core.directory)
+    await remove_secrets(world, log)
+    job, world.bucket.objects = Salvage(stopped_unit(world), None, ignore), old
+    result = await job.run(known, [world.bucket], DirectoryHints(), 1000)
+    assert named_in(result) == {"erased", "dropped"}
+
+
+@pytest.mark.parametrize("erases", [False, True])
+def test_salvage_writes_nothing_before_it_is_confirmed(monkeypatch, tmp_path, erases):
+    @bucket_test()
+    async def lose_replicas(world):
+        log = await written(world, store=URL, evicts=False)
+        old = world.units[0].disk.copy() if erases else None
+        for value in ("compacted", "kept"):
+            await log.table("t").put("k", value)
+        await (remove_secrets(world, log) if erases else world.run_archive(log))
+        units = stopped_unit(world, old)
+        monkeypatch.setattr(recover_cli, "open_units", lambda *_: units)
+        monkeypatch.setattr(recover_cli, "open_store", lambda _: world.bucket)
+
+    def is_written(name, *options, answer=None):
+        monkeypatch.setattr(recover_cli, "on_terminal", lambda: answer is not None)
+        arguments = [str(tmp_path / name), "unit", "--archive", URL, "--stream", "1=erased"]
+        result = CliRunner().invoke(recover_cli.salvage, [*arguments, *options], input=answer)
+        assert "records may return in erased" in result.output, result.exception
+        has_files = any((tmp_path / name).glob(f"{PREFIX}*"))
+        assert has_files == (result.exit_code == 0)
+        return has_files
+
+    lose_replicas()
+    assert is_written("script") != erases
+    assert is_written("forced", "--yes")
+    assert not is_written("declined", answer="n")
+    assert is_written("confirmed", answer="y")

@@ -10,12 +10,13 @@ from pathlib import Path
 
 import click
 
+from corfu.archiver.stores.store import ArchiveStore
 from corfu.cluster.addresses import parse_addresses
 from corfu.messages import OffsetRun
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.archive import config_of
 from corfu.tools.backup.stores import open_store
-from corfu.tools.cli.common.common_options import dry_run_option
+from corfu.tools.cli.common.common_options import dry_run_option, yes_option
 from corfu.tools.cli.common.failure import CommandError, SilentExit, Status
 from corfu.tools.cli.common.options import output_option, replicas_option
 from corfu.tools.cli.common.progress import progress_line
@@ -68,12 +69,12 @@ def _print(report: _Report, output: str, *, dry_run: bool, done: str) -> None:
         click.echo("\n".join([*lines, "dry run: nothing was changed" if dry_run else done]))
 
 
-def _confirm(report: _Report, options: OnlineOptions) -> None:
-    if options.yes:
+def _confirm(report: _Report, *, yes: bool, risk: str = "a recovery cannot be undone") -> None:
+    if yes:
         return
     click.echo("\n".join(report[1]), err=True)
     if not on_terminal():
-        raise CommandError("a recovery cannot be undone: add --yes, or --dry-run", Status.USAGE)
+        raise CommandError(f"{risk}: add --yes, or --dry-run", Status.USAGE)
     confirm_or_fail("Recover?", "nothing was changed")
 
 
@@ -139,7 +140,7 @@ def replicas(folder: Path, sources: DirectoryOptions, options: OnlineOptions) ->
         plan = run(work(None))
         if not options.dry_run:
             progress("")
-            _confirm(_replica_report(plan), options)
+            _confirm(_replica_report(plan), yes=options.yes)
             plan = run(work(plan))
     done = "recovered: start this replica, and restart the archivers, gateways and clients"
     _print(_replica_report(plan), options.output, dry_run=options.dry_run, done=done)
@@ -203,7 +204,7 @@ def chains(cluster: str, options: OnlineOptions) -> None:
             )
         if not options.dry_run:
             progress("")
-            _confirm(_chain_report(plan), options)
+            _confirm(_chain_report(plan), yes=options.yes)
             run(work(plan))
     done = "recovered: the units serve again"
     _print(_chain_report(plan), options.output, dry_run=options.dry_run, done=done)
@@ -232,6 +233,9 @@ Examples:
 Stop the units, and give at least one folder of each chain. The folders are only read. Restore the
 result like any backup, with corfu deploy init --restore or corfu dev --restore.
 
+Without --yes, it reads the folders twice, and asks before it writes records that may have been
+erased or deleted. A script needs --yes only if the folders show an erasure.
+
 The exit status is 1 if offsets are LOST or a chain is missing. That backup can be restored too.
 """
 )
@@ -245,6 +249,7 @@ The exit status is 1 if offsets are LOST or a chain is missing. That backup can 
 @click.option("--skip-lost", is_flag=True, help="Store LOST offsets as junk, which readers skip.")
 @directory_options
 @dry_run_option
+@yes_option
 @output_option
 def salvage(
     url: str,
@@ -253,6 +258,7 @@ def salvage(
     skip_lost: bool,
     sources: DirectoryOptions,
     dry_run: bool,
+    yes: bool,
     output: str,
 ) -> None:
     """Write a backup to URL from the FOLDERS of units, after all replicas were lost."""
@@ -261,13 +267,19 @@ def salvage(
         units = open_units(stack, folders, progress)
         target = None if dry_run else stack.enter_context(writable_store(url, leaves_room=False))
 
-        async def work() -> SalvageResult:
+        async def work(store: ArchiveStore | None) -> SalvageResult:
             known = await read_directory(directory, units.layout.cluster) if directory else None
             stores, time_ms = list(map(open_store, sources.archives)), int(1000 * time.time())
-            job = Salvage(units, target, progress, skips_lost=skip_lost)
+            job = Salvage(units, store, progress, skips_lost=skip_lost)
             return await job.run(known, stores, sources.hints, time_ms)
 
-        result = run(work())
+        if not (dry_run or yes):
+            plan = run(work(None))
+            # Scripts of earlier releases have no --yes, and almost every archive names streams.
+            if plan.may_revive and (plan.shows_erasure or on_terminal()):
+                progress("")
+                _confirm(_salvage_report(plan), yes=False, risk="erased records may return")
+        result = run(work(target))
     _print(_salvage_report(result), output, dry_run=dry_run, done=f"the backup is in {url}")
     if result.lost or units.missing_chains():
         raise SilentExit(Status.NO)
