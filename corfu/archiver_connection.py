@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Iterable
+from typing import Protocol
 
 from corfu.config import PART_BYTES_MAX
 from corfu.errors import WireError
@@ -14,7 +15,8 @@ from corfu.formats.archive_results import (
     decode_result,
 )
 from corfu.messages import ArchivePart, ArchiveQuery, CheckArchiveStore, GetArchiveParts, Message
-from corfu.ports import Network, UnansweredError
+from corfu.messages.overloads import RunTaskStep, named_request
+from corfu.ports import Clock, Network, UnansweredError
 from corfu.types import Address, RequestId
 
 MakeQuery = Callable[[RequestId, int], ArchiveQuery]
@@ -22,6 +24,9 @@ MakeQuery = Callable[[RequestId, int], ArchiveQuery]
 
 _PARTS_BUDGET_S = 1.0
 _STALLS_MAX = 5
+
+_PAUSE_S_MIN, _PAUSE_S_MAX = 0.01, 0.5
+"""The pause before a query is repeated doubles within these bounds."""
 
 
 def no_archiver_text(replicas: Iterable[Address], *, has_keys: bool) -> str:
@@ -33,8 +38,8 @@ def no_archiver_text(replicas: Iterable[Address], *, has_keys: bool) -> str:
     )
 
 
-class ResultExpiredError(UnansweredError):
-    """An archiver has dropped a result before the client had all its parts."""
+class _Endpoint(Network, Clock, Protocol):
+    """The network and the clock of a client or of the leader."""
 
 
 class _Assembly:
@@ -72,7 +77,7 @@ class _Assembly:
 class ArchiverConnection:
     """Queries archivers. The size of a burst doubles while none is lost, and halves otherwise."""
 
-    def __init__(self, network: Network, burst_bytes_max: int, part_gap_s: float) -> None:
+    def __init__(self, network: _Endpoint, burst_bytes_max: int, part_gap_s: float) -> None:
         self._network = network
         self._burst_bytes_max = max(PART_BYTES_MAX, burst_bytes_max)
         self._burst_bytes = min(4 * PART_BYTES_MAX, self._burst_bytes_max)
@@ -81,11 +86,29 @@ class ArchiverConnection:
     async def query(self, to: Address, make: MakeQuery, budget_s: float) -> ArchiveResult:
         """Return the result of a query, whose first part must arrive within `budget_s`.
 
+        A busy archiver may drop a result before it has sent all parts. The query is then repeated
+        within the budget, unless it is a task's step. Other writes have results of one part.
+
         Raises:
             UnansweredError: The archiver did not send a complete and valid result.
         """
+        network, pause_s = self._network, _PAUSE_S_MIN
+        deadline = network.now() + budget_s
+        while True:
+            query = make(network.new_request(), self._burst_bytes)
+            if (result := await self._query_once(to, query, budget_s)) is not None:
+                return result
+            budget_s = deadline - network.now() - pause_s
+            if budget_s <= 0 or isinstance(named_request(query), RunTaskStep):
+                raise UnansweredError("the result has expired")
+            await network.sleep(pause_s)
+            pause_s = min(2 * pause_s, _PAUSE_S_MAX)
+
+    async def _query_once(
+        self, to: Address, query: ArchiveQuery, budget_s: float
+    ) -> ArchiveResult | None:
+        """Like `query`, but return None if the result has expired."""
         network, assembly, stalls = self._network, _Assembly(), 0
-        query = make(network.new_request(), self._burst_bytes)
         await self._receive(to, query, query.burst_bytes, assembly, budget_s)
         while assembly.total and assembly.at < assembly.total and stalls < _STALLS_MAX:
             before, wanted = assembly.at, assembly.missing_bytes(self._burst_bytes)
@@ -93,7 +116,7 @@ class ArchiverConnection:
             await self._receive(to, rest, wanted, assembly, _PARTS_BUDGET_S)
             stalls = 0 if assembly.at > before else stalls + 1
         if assembly.total == 0:
-            raise ResultExpiredError("the result has expired")
+            return None
         if assembly.total is None or assembly.at < assembly.total:
             raise UnansweredError("the parts of the result were lost")
         try:

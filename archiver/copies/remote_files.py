@@ -6,7 +6,7 @@ from functools import partial
 from typing import TypeVar
 
 from corfu.archiver.stores.store import BadFileError
-from corfu.archiver_connection import MakeQuery, ResultExpiredError
+from corfu.archiver_connection import MakeQuery
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError
 from corfu.formats.archive_results import ArchiveProblem, Completed, FileChunk, FileList
@@ -32,7 +32,7 @@ class RemoteFiles:
 
     async def list_files(self) -> FileList:
         """Return the result of a `ListArchiveFiles`."""
-        return await self._read(FileList, ListArchiveFiles)
+        return await self._ask(FileList, ListArchiveFiles, _BUDGET_S)
 
     async def get(self, name: str, position: int, length: int) -> bytes:
         """See `ArchiveStore`."""
@@ -41,7 +41,7 @@ class RemoteFiles:
             make = partial(
                 ReadArchiveFile, name=name, position=at, length=min(CHUNK_BYTES, end - at)
             )
-            parts.append((await self._read(FileChunk, make)).data)
+            parts.append((await self._ask(FileChunk, make, _BUDGET_S)).data)
         return b"".join(parts)
 
     async def put(self, file: StoredFile, data: bytes, replaces: str = "") -> None:
@@ -51,17 +51,6 @@ class RemoteFiles:
             make = partial(WriteArchiveFile, file=file, position=at, data=part, replaces=replaces)
             is_last = at + len(part) == file.size
             await self._ask(Completed, make, _STORE_BUDGET_S if is_last else _BUDGET_S)
-
-    async def _read(self, kind: type[T], make: MakeQuery) -> T:
-        """Like `_ask`, but repeat the query if a busy archiver has dropped its result."""
-        now = self._log.endpoint.now
-        deadline = now() + _BUDGET_S
-        while True:
-            try:
-                return await self._ask(kind, make, _BUDGET_S)
-            except UnavailableError as error:
-                if not isinstance(error.__cause__, ResultExpiredError) or now() >= deadline:
-                    raise
 
     async def _ask(self, kind: type[T], make: MakeQuery, budget_s: float) -> T:
         archiver = f"the archiver at {self._address}"
