@@ -133,8 +133,8 @@ class ArchiveMembers:
         assert config is not None
         if config.store:
             return OFFSET_MAX
-        archivers = handler.archivers(now)
-        return replicated_until(handler.membership(now), archivers, handler.required_copies)
+        archivers, number = handler.archivers(now), progress_of(context.core.directory).number
+        return replicated_until(handler.membership(now), archivers, number, handler.required_copies)
 
     def intact_until(self) -> Offset:
         """Return the limit of every eviction."""

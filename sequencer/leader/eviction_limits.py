@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Sequence
+from functools import partial
 
 from corfu.messages import ArchiveMembership, ArchiverInfo
 from corfu.types import OFFSET_MAX, Incarnation, Offset
@@ -12,7 +13,10 @@ _NOTHING = Offset(0)
 
 
 def replicated_until(
-    membership: ArchiveMembership, archivers: Sequence[ArchiverInfo], required_copies: int
+    membership: ArchiveMembership,
+    archivers: Sequence[ArchiverInfo],
+    manifest_number: int,
+    required_copies: int,
 ) -> Offset:
     """Return the offset up to which the folders have all their copies of the units' entries.
 
@@ -21,7 +25,17 @@ def replicated_until(
     placement = membership.placement
     if len(archivers if placement is None else placement.active) < required_copies:
         return _NOTHING
-    return OFFSET_MAX if placement is None else min(_of_members(membership), default=OFFSET_MAX)
+    if placement is not None:
+        return min(_of_members(membership), default=OFFSET_MAX)
+    if required_copies <= 1:
+        # `intact_until` demands the first copy.
+        return OFFSET_MAX
+    current = _current(archivers)
+    marks = [
+        _complete_until(membership, manifest_number, each) if each in current else _NOTHING
+        for each in archivers
+    ]
+    return min(sorted(marks)[-required_copies:], default=_NOTHING)
 
 
 def intact_until(
@@ -32,26 +46,34 @@ def intact_until(
     is_shared: bool,
 ) -> Offset:
     """Return the offset up to which a running archiver has each file (rule `evict-only-intact`)."""
-    # After a folder is replaced, the last report of its predecessor is still listed for a while.
-    addresses = Counter(each.address for each in archivers)
-    current = [each for each in archivers if addresses[each.address] == 1]
+    current = _current(archivers)
     if (placement := membership.placement) is not None:
         marks = sorted(_of_members(membership, {each.id for each in current}))
         # A file lacks a copy only if all its owners are incomplete.
         return marks[placement.owner_count - 1] if marks else _NOTHING
-
-    def complete_until(archiver: ArchiverInfo) -> Offset:
-        # An archiver of release 0.5 reports an offset only if the files are placed.
-        if not archiver.missing_files and archiver.manifest == manifest_number:
-            return OFFSET_MAX
-        report = membership.report_of(archiver.id)
-        return _NOTHING if report is None else report.complete_until
-
+    complete_until = partial(_complete_until, membership, manifest_number)
     if not is_shared:
         return max(map(complete_until, current), default=_NOTHING)
     # The worker lists a shared store, and a file that any archiver misses there is missing for all.
     checking = (each for each in archivers if each is archivers[0] or each.missing_files)
     return min(map(complete_until, checking), default=_NOTHING)
+
+
+def _current(archivers: Sequence[ArchiverInfo]) -> list[ArchiverInfo]:
+    """Omit the addresses at which the last report of a replaced folder is still listed."""
+    addresses = Counter(each.address for each in archivers)
+    return [each for each in archivers if addresses[each.address] == 1]
+
+
+def _complete_until(
+    membership: ArchiveMembership, manifest_number: int, archiver: ArchiverInfo
+) -> Offset:
+    """Return the offset up to which an archiver has every file, if there is no placement."""
+    # An archiver of release 0.5 reports an offset only if the files are placed.
+    if not archiver.missing_files and archiver.manifest == manifest_number:
+        return OFFSET_MAX
+    report = membership.report_of(archiver.id)
+    return _NOTHING if report is None else report.complete_until
 
 
 def _of_members(

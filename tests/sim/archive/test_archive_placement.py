@@ -7,6 +7,7 @@ from functools import partial
 import pytest
 from msgspec.structs import replace
 
+from corfu.archiver.copies.copies import Copies
 from corfu.archiver.files.placement import FilePlacement
 from corfu.archiver.rebuild import ManifestRebuild
 from corfu.client.archive.placement import (
@@ -397,4 +398,33 @@ async def test_evicted_files_that_vanish_from_an_archiver_are_copied_again_in_a_
         scenario.archivers[1].disk.remove(name)
     assert copy_counts(shares(scenario)) == {1}
     await asyncio.sleep(60)
+    assert copy_counts(shares(scenario)) == {2}
+
+
+@pytest.mark.more
+@pytest.mark.rule("evict-when-replicated")
+@pytest.mark.parametrize("is_placed", [False, True])
+@placed_test(archivers=2, units_per_chain=2, accept_few_archivers=False)
+async def test_commit_with_too_few_copies_is_reported_and_not_evicted(
+    scenario, monkeypatch, is_placed
+):
+    log, read_from = await scenario.archive_on(), Copies._read_from
+
+    async def read_no_data(self, source, file):
+        return None if file.name.endswith(".data") else await read_from(self, source, file)
+
+    if is_placed:
+        await start_placement(log, 10)
+        await wait_until_placed(log, 10)
+    # The worker acts as if it had not heard that `min_copies` has risen.
+    monkeypatch.setattr(Copies, "_require_copies", lambda *_: None)
+    monkeypatch.setattr(Copies, "_read_from", read_no_data)
+    last = (await write(scenario, log, 1))[-1].position.offset
+    await asyncio.sleep(6)
+    status = await log.archive.status(scenario.deadline())
+    assert copy_counts(shares(scenario)) == {1}
+    assert status.trim_mark <= last < status.archived
+    assert any("lacks 1 file" in each for each in (await health_of(scenario, log)).problems)
+    monkeypatch.undo()
+    assert await log.archive.wait_for(lambda s: s.trim_mark > last, scenario.deadline())
     assert copy_counts(shares(scenario)) == {2}

@@ -101,9 +101,7 @@ class RedundancyAuditor:
             return 1
         if (placement := self._files.placement.state) is not None:
             return max(self._required_copies, placement.owner_count)
-        # Without a placement, an eviction waits for enough archivers, but not for their copies.
-        has_enough = len(self._world.archiver_hosts) >= self._required_copies
-        return 1 if has_enough else self._required_copies
+        return self._required_copies
 
     def _check_eviction(self, offsets: range) -> None:
         since = self._world.loop.now - NOTICE_S
