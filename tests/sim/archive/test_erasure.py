@@ -6,6 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from corfu.archiver.worker.erased_records import ErasedRecords
+from corfu.archiver.worker.eraser import Eraser
+from corfu.archiver.worker.rewriter import Rewriter
 from corfu.client.archive.erasures import ErasureClient, Waiter
 from corfu.client.archive.placement import start_placement
 from corfu.client.settings import ClientSettings
@@ -22,6 +24,7 @@ from corfu.tools.lab.sim.options import Options
 from corfu.tools.mirror.state import MirrorSpec
 from tests.planted.archive import archive_options
 from tests.sim.archive.cluster import SETTINGS, archive_test, dictionary_client, fill, read
+from tests.sim.archive_store import bucket_test
 from tests.sim.archived_topics import consume, produce
 from tests.sim.backup import Restored, Source
 from tests.sim.harness import passing_run
@@ -307,3 +310,30 @@ async def test_unit_that_was_declared_wiped_is_not_awaited_by_later_purges(scena
         await log.stream("a").erase_key("ann", purge=True, timeout=25)
     await purge(log, "1")
     await log.stream("a").erase_key("bob", purge=True, timeout=25)
+
+
+@more
+@bucket_test()
+async def test_streams_share_a_rewrite_and_wait_only_for_their_own_files(world, monkeypatch):
+    log, rewrite, rewritten = await world.bucket_on(), Rewriter.rewrite, []
+
+    async def record_rewrite(self, view, files, transform=None):
+        rewritten.extend(files if transform else ())
+        return await rewrite(self, view, files, transform)
+
+    await log.stream("missing").append(SECRET, key="ann")
+    await world.run_archive(log)
+    world.bucket.remove(".data")
+    await world.restart_archivers()
+    streams = [log.stream(name) for name in "abc"]
+    await log.append_many([b"kept", *(each.record(SECRET, key="ann") for each in streams)])
+    with monkeypatch.context() as paused:
+        paused.setattr(Eraser, "run_once", lambda *_: asyncio.sleep(0))
+        for stream in (log.stream("missing"), *streams):
+            with pytest.raises(UnavailableError, match="the erasure is stored"):
+                await stream.erase_key("ann", timeout=2)
+    monkeypatch.setattr(Rewriter, "rewrite", record_rewrite)
+    await world.restart_archivers()
+    await asyncio.sleep(10)
+    assert len((await log.archive.erasures(world.deadline())).pending) == len(rewritten) == 1
+    assert not world.bucket.with_bytes(SECRET)
