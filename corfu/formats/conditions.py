@@ -9,6 +9,7 @@ from __future__ import annotations
 import math
 import struct
 from collections.abc import Awaitable, Callable, Collection, Container, Iterable, Mapping
+from contextlib import AbstractAsyncContextManager, nullcontext
 from typing import NamedTuple
 
 from xxhash import xxh3_64_intdigest
@@ -56,10 +57,11 @@ class Condition:
         reads: The number of leading `hashes` that stand for reads.
         hashes: See `GetTokenIf`.
         check_log: See `CheckLog`.
+        check_timeout: Limits the time of each check, by raising RefusalLimitError.
         checks_left: How often `advance` may still check the log. By default, there is no limit.
     """
 
-    __slots__ = ("check_log", "checks_left", "hashes", "reads", "snapshot")
+    __slots__ = ("check_log", "check_timeout", "checks_left", "hashes", "reads", "snapshot")
 
     def __init__(
         self,
@@ -95,6 +97,7 @@ class Condition:
         self.hashes = struct.pack(f">{len(reads) + len(writes)}Q", *reads, *writes)
         self.checks_left = math.inf
         self.check_log = check_log
+        self.check_timeout: Callable[[], AbstractAsyncContextManager[None]] = nullcontext
 
     @classmethod
     def always(cls, written: Mapping[StreamId, Collection[bytes]]) -> Condition:
@@ -109,7 +112,7 @@ class Condition:
         """Return the condition of another entry that reads and writes the same keys."""
         other = Condition.__new__(Condition)
         other.snapshot, other.reads, other.hashes = snapshot, self.reads, self.hashes
-        other.checks_left = math.inf
+        other.checks_left, other.check_timeout = math.inf, nullcontext
         other.check_log = self.check_log
         return other
 
@@ -119,7 +122,8 @@ class Condition:
             if self.checks_left < 1:
                 raise RefusalLimitError("other writes keep preceding the token request")
             self.checks_left -= 1
-            self.snapshot = await self.check_log(self.snapshot, until, deadline)
+            async with self.check_timeout():
+                self.snapshot = await self.check_log(self.snapshot, until, deadline)
 
 
 def _with_whole_streams(read: Mapping[StreamId, ReadKeys], excess: int) -> dict[StreamId, ReadKeys]:

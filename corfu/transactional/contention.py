@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Awaitable, Callable
-from contextlib import closing, nullcontext, suppress
+from collections.abc import AsyncIterator, Awaitable, Callable
+from contextlib import asynccontextmanager, closing, nullcontext, suppress
 from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
@@ -18,7 +18,7 @@ from typing import TypeVar
 
 from corfu.api.context import LogContext
 from corfu.errors import AppendError, CorfuError, NotAppendedError
-from corfu.formats.conditions import CheckLog, Condition, RefusalLimitError, RowHashes
+from corfu.formats.conditions import Condition, RefusalLimitError, RowHashes
 from corfu.messages import CONDITION_HASHES_MAX
 from corfu.runtime.event_loop import call_soon_if_open, wait_until_done
 from corfu.transactional.lock_queue import LockQueue
@@ -351,32 +351,25 @@ async def append_with_locks(
             return await append_with_locks(locks, append, condition, deadline, own, snapshot_at)
     is_protected = lock is not None and lock.protects(condition)
     condition.checks_left = _LOCKED_CHECKS if is_protected else _UNLOCKED_CHECKS
-    check_log = condition.check_log
     if snapshot_at is not None and not is_protected:
-        condition.check_log = partial(_check_unlocked, locks.log, check_log, snapshot_at)
+        condition.check_timeout = partial(_unlocked_check_timeout, locks.log, snapshot_at)
     with suppress(RefusalLimitError):
         return await append()
-    condition.check_log = check_log
+    condition.check_timeout = nullcontext
     # A nested call may now wait for the outer function's lock, which expires.
     with closing(TransactionLock(locks)) if lock is None else nullcontext(lock) as held:
         return await _append_locked(locks.log, append, condition, deadline, held)
 
 
-async def _check_unlocked(
-    log: LogContext,
-    check_log: CheckLog,
-    snapshot_at: float,
-    start: Offset,
-    until: Offset,
-    deadline: float,
-) -> Offset:
-    """Like `check_log`, but give up once it has taken longer than the writes that it checks.
+@asynccontextmanager
+async def _unlocked_check_timeout(log: LogContext, snapshot_at: float) -> AsyncIterator[None]:
+    """End a check of the log once it has taken longer than the writes that it checks.
 
     The log grows faster than such a check advances, so more would remain to check with the lock.
     """
     try:
         async with asyncio.timeout(max(_UNLOCKED_CHECK_S_MIN, log.now() - snapshot_at)):
-            return await check_log(start, until, deadline)
+            yield
     except TimeoutError:
         raise RefusalLimitError("the log grows faster than this client reads it") from None
 
