@@ -311,10 +311,10 @@ class Publisher:
 def _with_checked_policies(commit: ManifestCommit, view: ArchiveView) -> ManifestCommit:
     """Replace a compaction's list of policies with a view's revision (rule `commit-compares`)."""
     assert commit.based_on.retention is None
-    for stream, version in commit.based_on.streams:
-        state = view.state_of(stream)
-        if state.version != version or not state.policy.compacts:
-            raise OutdatedError(f"the policy of stream {stream} has changed")
+    if problem := commit.based_on.stale_stream(view.state_of):
+        raise OutdatedError(problem)
+    if not all(view.state_of(stream).policy.compacts for stream, _ in commit.based_on.streams):
+        raise OutdatedError("a stream is no longer compacted")
     return replace(commit, based_on=PolicyVersions(), checked_revision=(view.revision,))
 
 

@@ -6,6 +6,7 @@ docs/internals/archive.md describes the design.
 from __future__ import annotations
 
 import enum
+from collections.abc import Callable
 from typing import ClassVar
 
 from msgspec import Struct
@@ -491,6 +492,13 @@ class PolicyVersions(Struct, frozen=True):
 
     retention: int | None = None
     streams: tuple[tuple[StreamId, int], ...] = ()
+
+    def stale_stream(self, state_of: Callable[[StreamId], StreamState]) -> str | None:
+        """Return which stream's policy has changed since; None if none has."""
+        for stream, version in self.streams:
+            if state_of(stream).version != version:
+                return f"the policy of stream {stream} has changed"
+        return None
 
 
 class ManifestCommit(Struct, frozen=True):

@@ -181,10 +181,7 @@ def stale_policy(directory: Directory, based_on: PolicyVersions) -> str | None:
     """Return which of these policies has changed since; None if none has."""
     if based_on.retention not in (None, retention_of(directory).revision):
         return "the log's retention has changed"
-    for stream, version in based_on.streams:
-        if state_of(directory, stream).version != version:
-            return f"the policy of stream {stream} has changed"
-    return None
+    return based_on.stale_stream(lambda stream: state_of(directory, stream))
 
 
 def compaction_revision(directory: Directory) -> int:

@@ -98,7 +98,13 @@ BUGS = (
     Bug(
         name="deletion-under-old-policy",
         broken="The worker's deletion takes effect although the policy has changed meanwhile.",
-        edits=(edit(policies, "stale_policy", ("!= version:", "!= version and not planted():")),),
+        edits=(
+            edit(
+                policies,
+                "stale_policy",
+                ("directory, stream))", "directory, stream)) and planted(None)"),
+            ),
+        ),
         options=archive_options(
             steps=("compact", "limit_size", "keep"), object_store=True, archive_step_gap_s=0.05
         ),

@@ -21,7 +21,7 @@ from corfu.messages import StoredFile
 from corfu.sequencer.handlers.archive import ARCHIVER_DEAD_S
 from corfu.tools.lab.sim.fault.base import Faults
 from corfu.tools.lab.sim.fault.client_processes import open_log, start_task
-from corfu.tools.lab.sim.machine.disk import Crashed, FolderCopy, SimDisk
+from corfu.tools.lab.sim.machine.disk import Crashed, SimDisk
 from corfu.tools.lab.sim.operators.advice import wait_for_advice
 from corfu.tools.lab.sim.world import Host, World
 
@@ -233,19 +233,12 @@ class ArchiveFaults(Faults):
 
     def _replace_file(self, name: str, data: bytes | None, hosts: list[Host]) -> None:
         """Write or remove a file, and restart the archivers, so that no cache has it."""
-        store = self._files.store
         self._auditor.before_removal()
         self._files.ever_hidden.add(name)
         for host in hosts:
             host.kill()
-            files = {**host.disk.copy().files, name: data} if store is None else {}
-            if files:
-                host.disk.restore(FolderCopy({k: v for k, v in files.items() if v is not None}))
+            self._files.replace(name, data, [host])
             host.start()
-        if store is not None and data is not None:
-            store.objects[name] = data
-        elif store is not None:
-            del store.objects[name]
 
     async def store_errors(self, rng: random.Random) -> None:
         """Fail some requests to the object store. Failed writes may take effect later."""

@@ -18,6 +18,7 @@ from corfu.formats.archived_entry import Row, decode_rows
 from corfu.formats.compression import Compression, EntryCodec
 from corfu.formats.labels import NO_STREAM
 from corfu.messages import ARCHIVERS_MAX, ArchivePlacement, StoredFile
+from corfu.tools.lab.sim.machine.disk import FolderCopy
 from corfu.tools.lab.sim.machine.object_store import SimObjectStore
 from corfu.tools.lab.sim.world import Host, World
 from corfu.types import Position, StreamId
@@ -63,7 +64,7 @@ class FileContents(NamedTuple):
 
 
 class ArchiveFiles:
-    """Finds and decodes files, without a request to any server.
+    """Finds, decodes and replaces files, without a request to any server.
 
     Attributes:
         object_store: The run's object store, if it has one.
@@ -92,6 +93,17 @@ class ArchiveFiles:
             self.placement = FilePlacement(state)
         if state is not None and len(state.members) > state.owner_count:
             self.owner_count_min = min(self.owner_count_min, state.owner_count)
+
+    def replace(self, name: str, data: bytes | None, hosts: list[Host]) -> None:
+        """Write or remove a file in the object store, or else at these stopped archivers."""
+        if self.store is None:
+            for host in hosts:
+                files = {**host.disk.copy().files, name: data}
+                host.disk.restore(FolderCopy({k: v for k, v in files.items() if v is not None}))
+        elif data is None:
+            self.store.objects.pop(name, None)
+        else:
+            self.store.objects[name] = data
 
     def owns(self, host: Host, name: str) -> bool:
         """Return True if an archiver must store a file."""

@@ -141,11 +141,7 @@ class FinalArchiveFaults(Faults):
         world.count("unevicted_file_lost")
         world.note("nemesis", f"destroys {file.name}")
         files.hidden[file.name], files.has_lost_disk = data, True
-        if files.store is not None:
-            del files.store.objects[file.name]
-        for host in files.holders(file):
-            others = {k: v for k, v in host.disk.copy().files.items() if k != file.name}
-            host.disk.restore(FolderCopy(others))
+        files.replace(file.name, None, files.holders(file))
 
 
 async def _check_rebuild(
