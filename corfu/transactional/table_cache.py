@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections import OrderedDict
 from collections.abc import Mapping
 from dataclasses import dataclass, field
 
@@ -13,7 +14,6 @@ from corfu.places import OnLost
 from corfu.runtime.event_loop import shared_task, wait_until_done
 from corfu.scans.scanner import Scanner
 from corfu.transactional.row_cache import RowCache
-from corfu.transactional.row_versions import RowVersion
 from corfu.transactional.table_follower import TableFollower
 from corfu.transactional.table_reader import Rows, TableSource
 from corfu.types import Offset
@@ -29,7 +29,7 @@ _ID_VALID_S = 60.0
 """The leader remembers only the latest dropped tables, so writers check an id this often."""
 
 OwnWrites = Mapping[bytes, tuple[Offset, bytes | None]]
-"""The offset and value of this client's last write of each key, or of one that it has read."""
+"""The offset and value of this client's last write of each key."""
 
 
 @dataclass(slots=True)
@@ -40,7 +40,6 @@ class _TableState:
         has_stale_reads: Whether the table was read with `stale`.
         has_lookup_failed: Whether such a read has timed out on a single row.
         own_writes: The writes that the follower may not have applied yet.
-        applied_until: The follower's offset when the applied ones were last removed.
         written_until: This client's writes that `own_writes` lacks are below this offset.
         is_missing: Whether the table did not exist when it was last read.
         confirmed_at: When the last successful read began.
@@ -49,8 +48,7 @@ class _TableState:
         looked_up_at: When the table's id was last known to be current.
     """
 
-    own_writes: dict[bytes, tuple[Offset, bytes | None]] = field(default_factory=dict)
-    applied_until: int = 0
+    own_writes: OrderedDict[bytes, tuple[Offset, bytes | None]] = field(default_factory=OrderedDict)
     has_stale_reads: bool = False
     has_lookup_failed: bool = False
     written_until: int = 0
@@ -85,18 +83,20 @@ class TableCache:
     def is_followed(self, name: str) -> bool:
         """Return True if even single rows of a table are read through its follower.
 
-        Queues, gateways and mirrors need all rows of their tables anyway. After a trim, only a
-        follower that has loaded the table still has all rows.
+        Queues, gateways and mirrors need all rows of their tables anyway. So do stale reads, which
+        must not return older values than the reads before them. After a trim, only a follower that
+        has loaded the table still has all rows.
         """
         if ":" in name:
             return not name.startswith(DONE_PREFIX)
         backend = self._log.backend
         is_loaded = name in self.follower(name).rows
-        return is_loaded and backend.guarded[name].start < backend.known.trim_mark
+        is_trimmed = is_loaded and backend.guarded[name].start < backend.known.trim_mark
+        return is_trimmed or self._state(name).has_stale_reads
 
     async def get(self, name: str, on_lost: OnLost, key: bytes, deadline: float) -> bytes | None:
-        """Return a row's present value, or None. Later stale reads return no older one."""
-        if not (self.is_followed(name) or self._state(name).has_stale_reads):
+        """Return a row's present value, or None."""
+        if not self.is_followed(name):
             try:
                 value = await self.row_cache.get(name, on_lost, key, deadline)
             except TrimmedError:
@@ -164,25 +164,13 @@ class TableCache:
             newer = cached.rows.changed_after(follower.offset).items()
             writes = [(key, (Offset(row.since - 1), row.value)) for key, row in newer]
             writes += state.own_writes.items()
-            state.own_writes = dict(sorted(writes, key=lambda write: write[1][0]))
+            state.own_writes = OrderedDict(sorted(writes, key=lambda write: write[1][0]))
 
     def on_written(self, offset: Offset, writes: Mapping[tuple[str, bytes], bytes | None]) -> None:
         """Record this client's commit of values by table and key."""
+        states: dict[str, _TableState] = {}
         self.internal.written_until = max(self.internal.written_until, Offset(offset + 1))
         self.row_cache.on_written(offset, writes)
-        self._add_writes(offset, writes)
-
-    def on_row_read(self, name: str, key: bytes, row: RowVersion) -> None:
-        """Record a transaction's read of a single row, so that stale reads return no older value.
-
-        Transactions do not wait for the follower, which may be slower than the table's writers.
-        """
-        state = self._tables.get(name)
-        if state is not None and state.has_stale_reads and row.since > self.follower(name).offset:
-            self._add_writes(Offset(row.since - 1), {(name, key): row.value})
-
-    def _add_writes(self, offset: Offset, writes: Mapping[tuple[str, bytes], bytes | None]) -> None:
-        states: dict[str, _TableState] = {}
         for name in dict.fromkeys([name for name, _ in writes if ":" not in name]):
             state, is_loaded = self._state(name), name in self.follower(name).rows
             is_full = len(state.own_writes) > _OWN_WRITES_MAX
@@ -194,10 +182,9 @@ class TableCache:
                 state.is_missing = False
                 state.written_until = max(state.written_until, offset + 1)
         for (name, key), value in writes.items() if states else ():
-            if name in states and offset >= states[name].applied_until:
-                own = states[name].own_writes
-                if key not in own or own[key][0] <= offset:
-                    own[key] = offset, value
+            if name in states and (own := states[name].own_writes).get(key, (0,))[0] <= offset:
+                own[key] = offset, value
+                own.move_to_end(key)
 
     def clear(self) -> None:
         """Forget the rows of all tables, because the log has closed."""
@@ -242,12 +229,9 @@ class TableCache:
         return not state.own_writes and self._log.now() - confirmed_at <= _STALE_S
 
     def _forget_applied(self, name: str, state: _TableState) -> None:
-        follower = self.follower(name)
-        if name in follower.rows and state.applied_until < (until := follower.offset):
-            state.own_writes = {
-                k: write for k, write in state.own_writes.items() if write[0] >= until
-            }
-            state.applied_until = until
+        own, follower = state.own_writes, self.follower(name)
+        while own and name in follower.rows and next(iter(own.values()))[0] < follower.offset:
+            own.popitem(last=False)
 
     def _start_refresh(self, name: str, on_lost: OnLost, state: _TableState) -> asyncio.Task[None]:
         log = self._log

@@ -119,7 +119,6 @@ class TransactionReads:
             if row is None or not row.since <= (self._snapshot or 0) <= row.until:
                 return None
             values[key] = row.value
-            self._log.table_cache.on_row_read(table._name, key, row)
         return values
 
     def _begin_unconfirmed(self, table: Table, key: bytes) -> None:
@@ -208,7 +207,6 @@ class TransactionReads:
         factor = self.scans.factor if is_bulk else 0
         row = await log.row_cache.read(cached, key, self._snapshot, deadline, marks, factor)
         value = row.value
-        log.table_cache.on_row_read(name, key, row)
         await self._advance(Offset(row.since), deadline)
         values[key] = value
         return values

@@ -131,35 +131,3 @@ async def test_retry_loses_its_lock_if_a_read_hangs(scenario, monkeypatch):
     assert log.internals.now() - began == pytest.approx(2.0, abs=0.1)
     transaction.cancel()
     await asyncio.wait([transaction])
-
-
-@cluster_test
-async def test_transaction_commits_although_stale_reads_fall_behind(scenario, monkeypatch):
-    log, other = await two_logs(scenario)
-    table, attempts = log.table("t"), []
-
-    async def extend(tx):
-        attempts.append(await tx.get(table, "0"))
-        tx.put(table, "0", attempts[-1] + b"!")
-        if len(attempts) == 1:
-            await other.table("t").put("0", "2")
-
-    await table.items(stale=True)
-    delay_reads(monkeypatch)
-    async with writing(lambda: other.table("t").put("other", "1"), 1, 4 * WRITE_PAUSE_S):
-        await asyncio.sleep(0.5)
-        await log.transact(extend, timeout=5)
-    assert attempts == [b"1", b"2"]
-    assert await table.get("0", stale=True) == b"2!"
-
-
-@pytest.mark.parametrize("keys", [KEYS[:2], KEYS], ids=["looked up", "scanned"])
-@cluster_test
-async def test_stale_reads_in_an_outage_have_the_rows_that_a_transaction_read(scenario, keys):
-    log, other = await two_logs(scenario)
-    table = log.table("t")
-    await table.items(stale=True)
-    await other.transact(lambda tx: [tx.put(other.table("t"), key, "2") for key in keys])
-    assert await log.transact(total, table, keys) == 2 * len(keys)
-    scenario.replicas[0].kill()
-    assert {await table.get(key, stale=True) for key in keys} == {b"2"}
