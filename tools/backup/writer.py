@@ -358,17 +358,20 @@ class BackupWriter:
     # The store.
 
     async def _check_room(self, offsets: Range, chosen: _ChosenManifest | None) -> None:
-        """Warn if this writer's first point may not fit. It is an estimate, so the point begins."""
+        """Refuse a first point whose archive files do not fit. Warn if its entries may not fit."""
         if self._has_checked_room or not isinstance(self._store, SharedFolder):
             return
-        self._has_checked_room = True
         files = () if chosen is None else (file.stored for file in chosen.manifest.files)
-        size = sum(file.size for file in files if not self._has(copy_of(file)))
+        size = archived = sum(file.size for file in files if not self._has(copy_of(file)))
         if (gap := self._coverage.first_gap(*offsets)) is not None:
             usage = await read_journal_usage(self._log.endpoint, self._log.archive.cluster.layout)
             size += usage.log_bytes * (offsets.end - gap.start) // (offsets.end - offsets.start)
         if missing := self._store.missing_bytes(size):
-            self._warn(f"the backup's disk needs about {size_text(missing)} more free space")
+            text = f"the backup's disk needs about {size_text(missing)} more free space"
+            if archived and self._store.missing_bytes(archived):
+                raise DiskFullError(text)
+            self._warn(text)
+        self._has_checked_room = True
 
     def _has(self, file: StoredFile) -> bool:
         return self._listing.has(file)

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from msgspec.structs import replace
@@ -18,6 +18,7 @@ from corfu.sequencer.state.groups import highest_fence, restart_groups
 from corfu.sequencer.state.machine import LOST_RANGES_MAX, join_ranges
 from corfu.sequencer.state.marks import ARCHIVED, log_start_of
 from corfu.sequencer.state.model import RESTORED_SLOT
+from corfu.text.display import size_text
 from corfu.tools.backup.directory import drop_keys, gateway_era
 from corfu.tools.backup.files import (
     PREFIX,
@@ -32,6 +33,7 @@ from corfu.tools.backup.files import (
 )
 from corfu.tools.backup.listing import index_names
 from corfu.tools.backup.rows import parts_of_row
+from corfu.tools.backup.stores import SharedFolder
 from corfu.types import Offset, Position, Range
 
 from .archive import FoundArchive, find_archive, read_any_copy, unexplained_trim
@@ -73,10 +75,11 @@ class Salvage:
         progress: Progress,
         *,
         skips_lost: bool = False,
+        warn: Callable[[str], None] = lambda _: None,
     ) -> None:
         """Without a `target`, this is a dry run. With `skips_lost`, LOST offsets become junk."""
         self._units, self._target, self._progress = units, target, progress
-        self._skips_lost = skips_lost
+        self._skips_lost, self._warn = skips_lost, warn
         self._cluster = units.layout.cluster
         self._files: list[EntryFile] = []
         self._lost: list[Range] = []
@@ -92,13 +95,14 @@ class Salvage:
         """Salvage the log, with an older directory if one is `known`.
 
         Raises:
-            RecoveryError: The sources are incomplete, or the target has a backup.
+            RecoveryError: The sources are incomplete, or the target has a backup or no room.
             StoreError: A store has failed.
         """
         if self._target is not None and index_names(await self._target.sizes(PREFIX)):
             raise RecoveryError("the target has a backup already: choose a new folder or prefix")
         directory = known or Directory()
         archive = await self._find_archive(directory, archives, hints)
+        await self._check_room(archive)
         archived = Offset(0) if archive is None else archive.manifest.end
         log = self._units.offsets
         if log.end < (end := max(archived, log_start_of(directory, log.start))):
@@ -144,6 +148,19 @@ class Salvage:
         store_progress(directory, ArchiveProgress())
         directory.put_number(Kind.ARCHIVE, ARCHIVED, log_start_of(directory, start))
         return await find_archive((), self._cluster)
+
+    async def _check_room(self, archive: FoundArchive | None) -> None:
+        """Refuse a folder in which the archive's files do not fit. Warn if the entries may not."""
+        if not isinstance(target := self._target, SharedFolder):
+            return
+        # The files of an interrupted salvage are replaced.
+        room = target.free_bytes() + sum((await target.sizes(PREFIX)).values())
+        archived = 0 if archive is None else sum(f.stored.size for f in archive.manifest.files)
+        if (missing := archived + self._units.log_bytes - room) > 0:
+            text = f"the backup's disk needs about {size_text(int(missing))} more free space"
+            if archived > room and not self._skips_lost:
+                raise RecoveryError(text)
+            self._warn(text)
 
     async def _put(self, file: StoredFile, data: bytes) -> StoredFile:
         if self._target is not None:

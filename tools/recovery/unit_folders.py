@@ -4,7 +4,10 @@ from __future__ import annotations
 
 from collections.abc import Iterator, Sequence
 
+from corfu.client.journal_usage import JournalUsage
+from corfu.cluster.capacity import JOURNAL_USED_COUNTER
 from corfu.cluster.generations import generation_of
+from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.storage.offline import OfflineStore
 from corfu.tools.backup.files import EntryRow
 from corfu.types import OFFSET_MAX, Offset, Range, State, UnitId
@@ -46,6 +49,15 @@ class UnitFolders:
         self._closed_until = max(state.closed_until for state in states)
         end = max(folder.store.horizon(is_head=False) for folder in folders)
         self.offsets = Range(max(state.trim_mark for state in states), end)
+
+    @property
+    def log_bytes(self) -> int:
+        """The approximate size of one copy of the entries, with the journal's overhead."""
+        counters = {
+            self.layout.unit(id_).address: {JOURNAL_USED_COUNTER: _journal_bytes(folders[0])}
+            for id_, folders in self._members.items()
+        }
+        return JournalUsage(counters, self.layout).log_bytes
 
     def missing_units(self) -> set[UnitId]:
         """Return the units of the layout whose folders were not given."""
@@ -105,6 +117,11 @@ class UnitFolders:
             for each in complete
         )
         return b"" if is_unwritten and offset >= self._closed_until else None
+
+
+def _journal_bytes(folder: OfflineStore) -> int:
+    journal = folder.store.journal
+    return (journal.file_count - 1) * UnitSettings().journal_file_bytes + journal.tail.end
 
 
 def _is_complete(folder: OfflineStore) -> bool:

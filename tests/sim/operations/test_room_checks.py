@@ -1,6 +1,7 @@
 """Operations that move data say how much space is missing, and leave room for appends."""
 
 import asyncio
+import os
 import re
 import shutil
 from types import SimpleNamespace
@@ -10,10 +11,19 @@ import pytest
 from corfu.archiver.stores.store import DiskFullError
 from corfu.client.archive.placement import start_placement
 from corfu.cluster.goals import GoalKind
+from corfu.storage_units.storage.identity import read_identity
+from corfu.storage_units.storage.offline import OfflineStore
+from corfu.tools.backup.files import PREFIX
+from corfu.tools.backup.stores import SharedFolder
+from corfu.tools.cli.clients import room_checks
 from corfu.tools.cli.clients.goal_client import new_goal, set_goal
 from corfu.tools.cli.lifecycle.archive_settings import ArchiveChange, plan_change
 from corfu.tools.cli.lifecycle.backup import writable_store
 from corfu.tools.mirror.state import MirrorSpec
+from corfu.tools.recovery.directory import DirectoryHints
+from corfu.tools.recovery.salvage import Salvage
+from corfu.tools.recovery.servers import RecoveryError
+from corfu.tools.recovery.unit_folders import UnitFolders
 from tests.sim.archive.cluster import archive_test
 from tests.sim.backup import Source
 from tests.sim.mirrors import contents, mirror_test, running
@@ -87,6 +97,42 @@ async def test_mirror_waits_before_the_writers_of_its_target_must(east, west):
 
 
 @pytest.fixture
+def printed(monkeypatch):
+    monkeypatch.setattr(room_checks, "warn", (warnings := []).append)
+    return warnings
+
+
+@mirror_test(unit_journal_bytes=128 << 10)
+async def test_mirror_and_import_say_first_how_much_is_missing(east, west, printed):
+    source, target = await east.log(), await west.log()
+    await source.stream("small").append(b"x")
+    await append_bytes(east, source, 1_000_000)
+    await room_checks.check_import_room(target, 5_000_000)
+    await leave_free(west.units[0], 500_000)
+    await room_checks.check_mirror_room(source, target, ["small"], 0)
+    await room_checks.check_mirror_room(source, target, ["s"], await source.tail() - 1)
+    assert printed == []
+    await room_checks.check_mirror_room(source, target, ["s"], 0)
+    assert re.search(r"room for about [3-6]\d\d(\.\d)? kB more", printed.pop())
+    await room_checks.check_import_room(target, 5_000_000)
+    assert re.search(r"room for about 4\.\d MB more", printed.pop())
+
+
+@archive_test()
+async def test_export_counts_archived_and_newer_records(scenario, printed, monkeypatch):
+    log = await scenario.archive_on()
+    await append_bytes(scenario, log, 200_000)
+    await scenario.run_archive(log)
+    await append_bytes(scenario, log, 100_000)
+    disk = SimpleNamespace(f_blocks=1000, f_frsize=1000)
+    monkeypatch.setattr(os, "statvfs", lambda _: disk)
+    for disk.f_bavail in (301, 50):
+        await room_checks.check_export_room(log, (), 1)
+    [warning] = printed
+    assert "needs about 250" in warning
+
+
+@pytest.fixture
 def backup_disk(tmp_path, monkeypatch):
     """The command's store on a disk of 4 MB, of which a backup must leave a quarter."""
     disk = SimpleNamespace(foreign_bytes=0)
@@ -115,6 +161,35 @@ def test_backup_says_first_how_much_is_missing_and_continues_with_space(backup_d
         backup_disk.foreign_bytes = 0
         assert (await source.back_up()).end == await log.tail()
         assert source.warnings == []
+
+    Source().play(body)
+
+
+def test_backup_and_salvage_refuse_archive_files_that_cannot_fit(backup_disk, tmp_path_factory):
+    async def body(source):
+        source.store, log = backup_disk.store, await source.archive_on()
+        await append_bytes(source, log, 400_000)
+        await source.run_archive(log)
+        await append_bytes(source, log, 200_000)
+        backup_disk.foreign_bytes = 2_700_000
+        with pytest.raises(DiskFullError, match="needs about"):
+            await source.back_up()
+
+        archive = SharedFolder(tmp_path_factory.mktemp("archive"))
+        for name, data in source.archivers[0].disk.copy().files.items():
+            await archive.put(name, bytes(data))
+        (unit := source.units[0]).kill()
+        identity, settings = read_identity(unit.disk), source._unit_settings()
+        folder = OfflineStore(unit.disk, identity, settings, None, has_lost_power=False)
+        job = Salvage(UnitFolders([folder]), source.store, print, warn=source.warnings.append)
+        backup_disk.foreign_bytes = 3_700_000
+        with pytest.raises(RecoveryError, match="needs about"):
+            await job.run(None, [archive], DirectoryHints(), 1000)
+        assert await source.store.sizes(PREFIX) == {}
+        backup_disk.foreign_bytes = 3_500_000
+        with pytest.raises(DiskFullError):
+            await job.run(None, [archive], DirectoryHints(), 1000)
+        assert "needs about" in source.warnings.pop()
 
     Source().play(body)
 

@@ -18,7 +18,7 @@ from corfu.sequencer.state.archive import config_of
 from corfu.tools.backup.stores import open_store
 from corfu.tools.cli.common.common_options import dry_run_option, yes_option
 from corfu.tools.cli.common.failure import CommandError, SilentExit, Status
-from corfu.tools.cli.common.options import output_option, replicas_option
+from corfu.tools.cli.common.options import output_option, replicas_option, warn
 from corfu.tools.cli.common.progress import progress_line
 from corfu.tools.cli.common.prompts import confirm_or_fail, on_terminal
 from corfu.tools.cli.common.runner import run
@@ -270,7 +270,7 @@ def salvage(
         async def work(store: ArchiveStore | None) -> SalvageResult:
             known = await read_directory(directory, units.layout.cluster) if directory else None
             stores, time_ms = list(map(open_store, sources.archives)), int(1000 * time.time())
-            job = Salvage(units, store, progress, skips_lost=skip_lost)
+            job = Salvage(units, store, progress, skips_lost=skip_lost, warn=warn)
             return await job.run(known, stores, sources.hints, time_ms)
 
         if not (dry_run or yes):
