@@ -6,6 +6,10 @@ machine uses the functions here to decide whether a proposed layout is a valid s
 
 from __future__ import annotations
 
+from bisect import bisect_left, bisect_right
+from collections.abc import Sequence
+from operator import attrgetter
+
 import xxhash
 from msgspec import Struct
 
@@ -22,6 +26,8 @@ from corfu.types import (
     SyncMode,
     UnitId,
 )
+
+_START = attrgetter("start")
 
 
 class Unit(Struct, frozen=True):
@@ -99,11 +105,12 @@ class Layout(Struct, frozen=True):
 
     def segment_of(self, offset: Offset) -> Segment:
         """Return the segment that contains `offset`. Every offset has one."""
-        # Search from the end, because nearly every request is for the open segment.
-        for segment in reversed(self.segments):
-            if segment.start <= offset:
-                return segment
-        raise AssertionError(f"offset {offset} lies below the first segment")
+        # Nearly every request is for the open segment.
+        if (last := self.segments[-1]).start <= offset:
+            return last
+        count = bisect_right(self.segments, offset, key=_START)
+        assert count, f"offset {offset} lies below the first segment"
+        return self.segments[count - 1]
 
     @property
     def open_segment(self) -> Segment:
@@ -167,6 +174,14 @@ def merged(segments: tuple[Segment, ...]) -> tuple[Segment, ...]:
         else:
             result.append(segment)
     return tuple(result)
+
+
+def segments_in(segments: Sequence[Segment], start: Offset, end: Offset) -> Sequence[Segment]:
+    """Return those of some adjacent segments that overlap the non-empty range `[start, end)`."""
+    first = bisect_right(segments, start, key=_START)
+    if first and segments[first - 1].holds(start):
+        first -= 1
+    return segments[first : bisect_left(segments, end, key=_START)]
 
 
 def overlap(segment: Segment, offsets: Range) -> Range:

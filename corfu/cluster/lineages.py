@@ -48,6 +48,8 @@ def locate_outside_chains(
     found: list[OutsideChain] = []
     for number in reversed(range(len(layout.segments) - 1)):
         chains = layout.segments[number].chains
+        if all(chain in known for chain in chains):
+            continue
         for position, match in enumerate(distinct_open_chains(layout, chains, known)):
             if match is not None:
                 continue

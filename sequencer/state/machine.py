@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
 from corfu.cluster.goals import REPLICA_GOAL_KINDS, Goal, GoalKind, GoalRecord, GoalStatus
-from corfu.cluster.layout import Layout, Segment, Unit, merged, problems
+from corfu.cluster.layout import Layout, Segment, Unit, merged, problems, segments_in
 from corfu.cluster.lineages import outside_chains
 from corfu.cluster.retirement import retired_units, retirements
 from corfu.config import WINDOW_OFFSETS_MAX
@@ -229,9 +229,8 @@ def is_rebuilt(state: ReplicaState, key: UnitKey, bounds: Segment, index: int) -
     place = (*key, len(bounds.chains), index)
     return any(
         (done.unit, done.incarnation, done.chains, done.chain) == place
-        and done.start <= bounds.start
-        and bounds.end <= done.end
         for done in state.rebuilt
+        if bounds.end <= done.end and done.start <= bounds.start
     )
 
 
@@ -321,14 +320,10 @@ def _still_needed(state: ReplicaState, layout: Layout) -> tuple[Rebuilt, ...]:
         for done in state.rebuilt
         if (done.unit, done.incarnation) in listed
         and any(
-            done.start < segment.end
-            and segment.start < done.end
-            and (
-                done.unit not in segment.chains[done.chain]
-                if len(segment.chains) == done.chains
-                else is_moving
-            )
-            for segment in layout.segments
+            done.unit not in segment.chains[done.chain]
+            if len(segment.chains) == done.chains
+            else is_moving
+            for segment in segments_in(layout.segments, done.start, done.end)
             if segment.end is not None
         )
     )
@@ -752,7 +747,7 @@ def _record_rebuilt(
         return rejected(state, "there is no such chain")
     place = (*key, command.chains, command.chain)
     done = [r for r in state.rebuilt if (r.unit, r.incarnation, r.chains, r.chain) == place]
-    others = tuple(r for r in state.rebuilt if r not in done)
+    others = tuple(r for r in state.rebuilt if (r.unit, r.incarnation, r.chains, r.chain) != place)
     ranges = [Range(command.start, command.end), *(Range(r.start, r.end) for r in done)]
     joined = tuple(
         Rebuilt(*key, start, end, command.chains, command.chain)

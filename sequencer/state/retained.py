@@ -15,7 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from corfu.cluster.generations import generation_of
-from corfu.cluster.layout import Layout, Segment, Unit, overlap
+from corfu.cluster.layout import Layout, Segment, Unit, overlap, segments_in
 from corfu.cluster.maintenance import detached_units
 from corfu.types import OFFSET_MAX, Epoch, Incarnation, Offset, Range, SyncMode, UnitId
 
@@ -142,9 +142,9 @@ def joined(ranges: Iterable[Rebuilt]) -> list[Rebuilt]:
     ]
 
 
-def parts_in(segments: Iterable[Segment], held: Rebuilt) -> Iterator[tuple[Segment, Rebuilt]]:
+def parts_in(segments: Sequence[Segment], held: Rebuilt) -> Iterator[tuple[Segment, Rebuilt]]:
     """Yield each segment that stores a part of a range, with that part. LOST parts are omitted."""
-    for segment in segments:
+    for segment in segments_in(segments, held.start, held.end):
         start, end = overlap(segment, Range(held.start, held.end))
         if start < end and len(segment.chains) == held.chains and segment.chains[held.chain]:
             yield segment, replace(held, start=start, end=end)

@@ -253,7 +253,7 @@ class OpenChainPlanner:
         """Bring back units that hold old entries but are no longer in the open segment."""
         state, opened = self._state, self._opened
         used = {id_ for chain in opened for id_ in chain}
-        for chains in reversed(self._below[:-1]):
+        for chains in dict.fromkeys(reversed(self._below[:-1])):
             for index, chain in enumerate(chains):
                 rest = [id_ for id_ in chain if id_ not in used and id_ not in self._survey.dead]
                 if not rest:
@@ -396,9 +396,9 @@ class OpenChainPlanner:
     def _closed_segments_will_change(self) -> bool:
         """Return True if a rebuild is unfinished, or a unit can join or leave a closed chain."""
         state = self._state
-        newest = state.active.open_segment.chains
+        changing = _closed_chain_changes(state, state.active.open_segment.chains)
         return any(task.reached < task.end for task in rebuilds(state)) or any(
-            _with_rebuilt_units(state, self._survey, segment, chains, newest, {}) != chains
+            _with_rebuilt_units(state, self._survey, segment, chains, changing, {}) != chains
             for segment, chains in zip(state.active.segments, self._below, strict=True)
         )
 
@@ -551,10 +551,16 @@ def rebuild_targets(state: ReplicaState, survey: UnitSurvey) -> tuple[Chain, ...
 
 def _surviving_chains(state: ReplicaState, survey: UnitSurvey) -> tuple[tuple[Chain, ...], ...]:
     abandoned = abandoned_units(state, survey.answering)
-    return tuple(
-        tuple(_without(chain, survey, abandoned) for chain in segment.chains)
-        for segment in state.active.segments
-    )
+    below = [segment.chains for segment in state.active.segments]
+    return _map_chains(below, lambda chain: _without(chain, survey, abandoned))
+
+
+def _map_chains(
+    below: Sequence[tuple[Chain, ...]], change: Callable[[Chain], Chain]
+) -> tuple[tuple[Chain, ...], ...]:
+    """Change each chain of each segment, only once for segments with equal chains."""
+    changed = {chains: tuple(map(change, chains)) for chains in set(below)}
+    return tuple(changed[chains] for chains in below)
 
 
 def _plan_chains(state: ReplicaState, survey: UnitSurvey, leader: Leader) -> ProposeLayout:
@@ -571,8 +577,9 @@ def _plan_chains(state: ReplicaState, survey: UnitSurvey, leader: Leader) -> Pro
     below = _excluding(below, detaching)
     spares = {unit.id: unit for unit in survey.spares if unit.id in joined}
     listed = {unit.id: unit for unit in active.units}
+    changing = _closed_chain_changes(state, newest)
     below = tuple(
-        _with_rebuilt_units(state, survey, segment, chains, newest, spares)
+        _with_rebuilt_units(state, survey, segment, chains, changing, spares)
         for segment, chains in zip(active.segments, below, strict=True)
     )
     below_ids = {id_ for chains in below for chain in chains for id_ in chain}
@@ -593,10 +600,7 @@ def _plan_chains(state: ReplicaState, survey: UnitSurvey, leader: Leader) -> Pro
 def _excluding(
     below: tuple[tuple[Chain, ...], ...], units: frozenset[UnitId]
 ) -> tuple[tuple[Chain, ...], ...]:
-    return tuple(
-        tuple(tuple(id_ for id_ in chain if id_ not in units) for chain in chains)
-        for chains in below
-    )
+    return _map_chains(below, lambda chain: tuple(id_ for id_ in chain if id_ not in units))
 
 
 def _staying_detached(state: ReplicaState, survey: UnitSurvey) -> set[UnitId]:
@@ -643,15 +647,17 @@ def _with_rebuilt_units(
     survey: UnitSurvey,
     segment: Segment,
     chains: tuple[Chain, ...],
-    opened: tuple[Chain, ...],
+    closed_changes: _ClosedChanges,
     spares: Mapping[UnitId, Unit],
 ) -> tuple[Chain, ...]:
     """Return a segment's chains with the fully rebuilt units appended."""
     if segment.end is None:
         return chains
+    changing = closed_changes[segment.chains]
+    if not any(change.joining or change.leaving for change in changing):
+        return chains
     # A spare has rebuilt nothing yet, although an earlier incarnation with its id may have.
     keys = {unit.id: (unit.id, unit.incarnation) for unit in state.active.units}
-    changing = _chain_changes(state, segment.chains, opened)
     rebuilt = [
         tuple(
             id_
@@ -710,13 +716,24 @@ class _ChainChange(NamedTuple):
     leaving: frozenset[UnitId]
 
 
+_ClosedChanges = Mapping[tuple[Chain, ...], list[_ChainChange]]
+
+
+def _closed_chain_changes(state: ReplicaState, opened: tuple[Chain, ...]) -> _ClosedChanges:
+    """Return the changes of the closed segments, by their chains.
+
+    Outages leave many segments with equal chains, and token requests wait while the leader plans.
+    """
+    distinct = {segment.chains for segment in state.active.segments[:-1]}
+    return {chains: _chain_changes(state, chains, opened) for chains in distinct}
+
+
 def _chain_changes(
     state: ReplicaState, chains: tuple[Chain, ...], opened: tuple[Chain, ...]
 ) -> list[_ChainChange]:
     """Return, for each old chain, the changes that make it equal to its newest chain."""
     drained = frozenset(state.drained)
     if all(chain in opened for chain in chains):
-        # Full chains leave many such segments, and token requests wait while the leader plans.
         return [_ChainChange((), drained)] * len(chains)
     lineages = [
         () if at is None else opened[at] for at in open_chain_indexes(state, chains, opened)
@@ -757,18 +774,18 @@ def rebuilds(state: ReplicaState, targets: tuple[Chain, ...] = ()) -> tuple[Rebu
 
 def _repairs(state: ReplicaState, targets: tuple[Chain, ...]) -> tuple[RebuildTask, ...]:
     layout = state.active
+    changing = _closed_chain_changes(state, targets or layout.open_segment.chains)
     found: list[RebuildTask] = []
     for segment in layout.segments:
         if segment.end is None:
             continue
-        changing = _chain_changes(state, segment.chains, targets or layout.open_segment.chains)
         found += [
             RebuildTask(
                 layout.unit(id_), segment.start, segment.end,
                 _reached(state, layout, id_, segment, index), len(segment.chains), index,
                 segment.chains[index],
             )
-            for index, change in enumerate(changing)
+            for index, change in enumerate(changing[segment.chains])
             for id_ in change.joining
         ]  # fmt: skip
     return tuple(found)
@@ -779,8 +796,8 @@ def _reached(
 ) -> Offset:
     place = (id_, layout.unit(id_).incarnation, len(segment.chains), index)
     for done in state.rebuilt:
-        if (done.unit, done.incarnation, done.chains, done.chain) == place and (
-            done.start <= segment.start < done.end
+        if done.start <= segment.start < done.end and (
+            (done.unit, done.incarnation, done.chains, done.chain) == place
         ):
             assert segment.end is not None
             return min(done.end, segment.end)
