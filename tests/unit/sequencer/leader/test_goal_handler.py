@@ -272,9 +272,8 @@ def test_abandon_is_called_off_when_a_unit_answers_after_all() -> None:
             world.network.isolate(host.address)
         await asyncio.sleep(1.5)
         lead = await leader(world)
-        # Units 1 and 2 are partitioned from everything too, so no layout can be created.
-        for host in world.units[:2]:
-            world.network.isolate(host.address)
+        # The last open chain needs unit 1, so the next layout waits for its seal.
+        world.network.isolate(world.units[0].address)
         reply = await admin.ask(KINDS["abandon"])
         assert reply.accepted
         await asyncio.sleep(0.5)
