@@ -1,7 +1,6 @@
 """Operations that move data say how much space is missing, and leave room for appends."""
 
 import asyncio
-import os
 import re
 import shutil
 from types import SimpleNamespace
@@ -103,33 +102,25 @@ def printed(monkeypatch):
 
 
 @mirror_test(unit_journal_bytes=128 << 10)
-async def test_mirror_and_import_say_first_how_much_is_missing(east, west, printed):
+async def test_mirror_says_first_how_much_is_missing(east, west, printed):
     source, target = await east.log(), await west.log()
     await source.stream("small").append(b"x")
     await append_bytes(east, source, 1_000_000)
-    await room_checks.check_import_room(target, 5_000_000)
     await leave_free(west.units[0], 500_000)
     await room_checks.check_mirror_room(source, target, ["small"], 0)
     await room_checks.check_mirror_room(source, target, ["s"], await source.tail() - 1)
     assert printed == []
     await room_checks.check_mirror_room(source, target, ["s"], 0)
     assert re.search(r"room for about [3-6]\d\d(\.\d)? kB more", printed.pop())
-    await room_checks.check_import_room(target, 5_000_000)
-    assert re.search(r"room for about 4\.\d MB more", printed.pop())
 
 
 @archive_test()
-async def test_export_counts_archived_and_newer_records(scenario, printed, monkeypatch):
+async def test_mirror_estimate_counts_archived_and_newer_records(scenario):
     log = await scenario.archive_on()
     await append_bytes(scenario, log, 200_000)
     await scenario.run_archive(log)
     await append_bytes(scenario, log, 100_000)
-    disk = SimpleNamespace(f_blocks=1000, f_frsize=1000)
-    monkeypatch.setattr(os, "statvfs", lambda _: disk)
-    for disk.f_bavail in (301, 50):
-        await room_checks.check_export_room(log, (), 1)
-    [warning] = printed
-    assert "needs about 250" in warning
+    assert await room_checks._record_bytes(log, (), 0) == 300_000
 
 
 @pytest.fixture

@@ -6,10 +6,8 @@ They refuse nothing, because compression, retention and eviction change how much
 from __future__ import annotations
 
 import asyncio
-import os
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
-from pathlib import Path
 
 from corfu.client.journal_usage import COUNTERS_TIMEOUT_S, read_journal_usage
 from corfu.client.log_client import LogClient
@@ -32,14 +30,11 @@ from .record_counts import RangeTotals
 
 _CHECK_S = 3.0
 
-_IMPORT_BYTES_MIN = 1 << 20
-"""A smaller file is appended in about the time that its check would take."""
-
 
 @asynccontextmanager
 async def _best_effort() -> AsyncIterator[None]:
     """Abandon a check that fails or is slow. The command itself reports what prevents its work."""
-    with suppress(CorfuError, UnansweredError, OSError):
+    with suppress(CorfuError, UnansweredError, TimeoutError):
         async with asyncio.timeout(_CHECK_S):
             yield
 
@@ -50,26 +45,11 @@ async def check_mirror_room(
     """Warn if the target may have no room for the source's records from `cursor` on."""
     async with _best_effort():
         size = await _record_bytes(source, streams, cursor)
-        if size and (room := await _room_in_units(target)) is not None:
-            _warn_of_units(size + kept_from_appends(room) - room)
-
-
-async def check_import_room(log: LogClient, size: int) -> None:
-    """Warn if the cluster may have no room for a file of this size."""
-    async with _best_effort():
-        if size >= _IMPORT_BYTES_MIN and (room := await _room_in_units(log)) is not None:
-            _warn_of_units(size - room)
-
-
-async def check_export_room(log: LogClient, streams: Sequence[str], target: Path | int) -> None:
-    """Warn if the disk of a folder or a file descriptor may have no room for whole streams."""
-    async with _best_effort():
-        disk = os.statvfs(target)
-        missing = await _record_bytes(log, streams, Offset(0)) - disk.f_bavail * disk.f_frsize
-        if disk.f_blocks and missing > 0:
+        room = await _room_in_units(target) if size else None
+        if room is not None and (missing := size + kept_from_appends(room) - room) > 0:
             warn(
-                f"the output's disk needs about {size_text(missing)} more free space for the "
-                "uncompressed records"
+                f"the cluster needs room for about {size_text(missing)} more, unless it "
+                "compresses, archives or deletes records: add space, or delete records"
             )
 
 
@@ -98,14 +78,6 @@ async def _missing_for_deletion(log: LogClient) -> AsyncIterator[tuple[str, int]
         reserve = reserve_size(counters.get("disk_bytes", 0))
         if archiver.free_bytes < reserve // 3:
             yield f"archiver at {archiver.address}", reserve - archiver.free_bytes
-
-
-def _warn_of_units(missing: int) -> None:
-    if missing > 0:
-        warn(
-            f"the cluster needs room for about {size_text(missing)} more, unless it compresses, "
-            "archives or deletes records: add space, or delete records"
-        )
 
 
 async def _room_in_units(log: LogClient) -> int | None:

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
 import sys
 import threading
 import time
@@ -17,10 +16,8 @@ import click
 
 import corfu
 from corfu.client.appends.packing import Submitted
-from corfu.client.log_client import LogClient
 from corfu.errors import AccessError, CorfuError, UsageError
 from corfu.runtime.standard_streams import read_blocking
-from corfu.tools.cli.clients.room_checks import check_import_room
 from corfu.tools.cli.common.failure import CommandError, Status, status_of
 from corfu.tools.cli.common.position_json import position_fields
 from corfu.tools.cli.common.progress import spinner
@@ -93,7 +90,7 @@ class Totals:
 
 
 async def append_records(
-    opener: AbstractAsyncContextManager[LogClient], source: BinaryIO, form: InputFormat[Item]
+    opener: AbstractAsyncContextManager[corfu.Log], source: BinaryIO, form: InputFormat[Item]
 ) -> Totals:
     """Open an ordered log, and append each record that `form` finds in `source`.
 
@@ -103,7 +100,6 @@ async def append_records(
     totals = Totals()
     started_at = time.monotonic()
     async with opener as log:
-        await check_import_room(log, _file_size(source))
         pipeline = AppendPipeline(form.writer(log), totals, form.noun)
         with _terminal_hint() if source.isatty() else _progress(totals, started_at):
             try:
@@ -123,14 +119,6 @@ async def append_records(
                 raise
     totals.seconds = time.monotonic() - started_at
     return totals
-
-
-def _file_size(source: BinaryIO) -> int:
-    """Return the size of the input; 0 if it is not a file."""
-    try:
-        return os.fstat(source.fileno()).st_size
-    except OSError:
-        return 0
 
 
 def appended_text(totals: Totals) -> str:

@@ -3,8 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import os
-import stat
 import sys
 import time
 from collections import deque
@@ -24,7 +22,6 @@ from corfu.messages import GuardedInfo, is_droppable
 from corfu.places import Edge, OnLost, Place, end_of, offset_of, time_us
 from corfu.scans.last_record import find_suffix
 from corfu.scans.scanner import ScanOptions
-from corfu.tools.cli.clients.room_checks import check_export_room
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import warn
 from corfu.tools.cli.common.output import Output
@@ -91,7 +88,6 @@ class ReadOptions:
 async def read_records(cluster: str, options: ReadOptions, timeout_s: float) -> None:
     """Connect to the cluster and print the records that `options` selects."""
     async with corfu.connect(cluster, timeout=timeout_s, dictionary=options.dictionaries) as log:
-        await _check_room(log, options)
         began = time.monotonic()
         try:
             if options.until is not None:
@@ -115,17 +111,6 @@ async def read_records(cluster: str, options: ReadOptions, timeout_s: float) -> 
                     f"offsets ({stats.cache_hit_ratio:.0%}) were in memory",
                     err=True,
                 )
-
-
-async def _check_room(log: LogClient, options: ReadOptions) -> None:
-    """Warn if whole streams may not fit in the output file. The size of a selection is unknown."""
-    limits = options.start, options.since, options.last, options.end, options.until, options.count
-    if options.keys or options.group or any(each is not None for each in limits):
-        return
-    if options.parquet is not None and options.parquet.path is not None:
-        await check_export_room(log, options.streams, options.parquet.path.parent)
-    elif stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode):
-        await check_export_room(log, options.streams, sys.stdout.fileno())
 
 
 def _scan(log: corfu.Log, streams: Sequence[str], options: ScanOptions) -> Batches:
