@@ -13,7 +13,6 @@ from corfu.archiver.stores.store import ArchiveStore, BadFileError
 from corfu.messages import CHECKPOINTS_STREAM, StoredFile
 from corfu.sequencer.state.archive import ArchiveProgress, progress_of, store_progress
 from corfu.sequencer.state.directory import Directory, Kind
-from corfu.sequencer.state.erasures import erasures_of
 from corfu.sequencer.state.groups import highest_fence, restart_groups
 from corfu.sequencer.state.machine import LOST_RANGES_MAX, join_ranges
 from corfu.sequencer.state.marks import ARCHIVED, log_start_of
@@ -52,7 +51,6 @@ class SalvageResult:
 
     Attributes:
         may_revive: Whether a note names streams in which erased or deleted records may return.
-        shows_erasure: Whether the sources show that the cluster has erased records.
     """
 
     offsets: Range
@@ -62,7 +60,6 @@ class SalvageResult:
     streams: list[FoundStream]
     notes: list[str]
     may_revive: bool
-    shows_erasure: bool
 
 
 class Salvage:
@@ -110,7 +107,6 @@ class Salvage:
         contents = LogContents(directory.stream_id(CHECKPOINTS_STREAM))
         await self._copy_entries(log, contents)
         archive_files = () if archive is None else await self._copy_archive(archive, contents)
-        shows_erasure = _shows_erasure(directory, archive, log.start)
         drop_keys(directory)
         update = DirectoryUpdate(directory, RESTORED_SLOT, log, hints)
         update.run(contents, archive, 1)
@@ -129,10 +125,8 @@ class Salvage:
         await self._put(*encode_index(index))
         notes = [*self._notes(has_directory=known is not None), *update.notes]
         counts = self._entries, len(archive_files[:-1])
-        return SalvageResult(
-            Range(log_start, log.end), *counts, join_ranges(self._lost), update.streams, notes,
-            may_revive, shows_erasure,
-        )  # fmt: skip
+        offsets, lost = Range(log_start, log.end), join_ranges(self._lost)
+        return SalvageResult(offsets, *counts, lost, update.streams, notes, may_revive)
 
     async def _find_archive(
         self, directory: Directory, stores: Sequence[ArchiveStore], hints: DirectoryHints
@@ -255,16 +249,3 @@ class Salvage:
                 "backup or replica's folder"
             )
         return notes
-
-
-def _shows_erasure(directory: Directory, archive: FoundArchive | None, trim_mark: Offset) -> bool:
-    """Return True if a directory, before its update, or a manifest has evidence of an erasure.
-
-    A manifest records an erasure like an unfinished compaction. After a later compaction, it shows
-    only whether the units still have records that the archive has removed.
-    """
-    erasures = erasures_of(directory)
-    if erasures.pending or erasures.finished_until:
-        return True
-    compactions = () if archive is None else archive.manifest.compactions.values()
-    return any(each.passed > min(each.until, trim_mark) for each in compactions)

@@ -383,7 +383,6 @@ async def test_salvage_from_an_old_folder_of_a_unit_names_the_streams(world):
     known = read_survivor(world.replicas[0].disk, world._sequencer_settings()).directory
     result = await Salvage(units, None, ignore).run(known, [], DirectoryHints(), 1000)
     assert "erased" in named_in(result)
-    assert result.shows_erasure
 
 
 @bucket_test()
@@ -419,7 +418,7 @@ def test_salvage_writes_nothing_before_it_is_confirmed(monkeypatch, tmp_path, er
         return has_files
 
     lose_replicas()
-    assert is_written("script") != erases
+    assert is_written("script")
     assert is_written("forced", "--yes")
     assert not is_written("declined", answer="n")
     assert is_written("confirmed", answer="y")

@@ -69,12 +69,12 @@ def _print(report: _Report, output: str, *, dry_run: bool, done: str) -> None:
         click.echo("\n".join([*lines, "dry run: nothing was changed" if dry_run else done]))
 
 
-def _confirm(report: _Report, *, yes: bool, risk: str = "a recovery cannot be undone") -> None:
+def _confirm(report: _Report, *, yes: bool) -> None:
     if yes:
         return
     click.echo("\n".join(report[1]), err=True)
     if not on_terminal():
-        raise CommandError(f"{risk}: add --yes, or --dry-run", Status.USAGE)
+        raise CommandError("a recovery cannot be undone: add --yes, or --dry-run", Status.USAGE)
     confirm_or_fail("Recover?", "nothing was changed")
 
 
@@ -233,8 +233,8 @@ Examples:
 Stop the units, and give at least one folder of each chain. The folders are only read. Restore the
 result like any backup, with corfu deploy init --restore or corfu dev --restore.
 
-Without --yes, it reads the folders twice, and asks before it writes records that may have been
-erased or deleted. A script needs --yes only if the folders show an erasure.
+On a terminal and without --yes, it reads the folders twice, and asks before it writes records that
+may have been erased or deleted.
 
 The exit status is 1 if offsets are LOST or a chain is missing. That backup can be restored too.
 """
@@ -273,12 +273,9 @@ def salvage(
             job = Salvage(units, store, progress, skips_lost=skip_lost, warn=warn)
             return await job.run(known, stores, sources.hints, time_ms)
 
-        if not (dry_run or yes):
-            plan = run(work(None))
-            # Scripts of earlier releases have no --yes, and almost every archive names streams.
-            if plan.may_revive and (plan.shows_erasure or on_terminal()):
-                progress("")
-                _confirm(_salvage_report(plan), yes=False, risk="erased records may return")
+        if not (dry_run or yes) and on_terminal() and (plan := run(work(None))).may_revive:
+            progress("")
+            _confirm(_salvage_report(plan), yes=False)
         result = run(work(target))
     _print(_salvage_report(result), output, dry_run=dry_run, done=f"the backup is in {url}")
     if result.lost or units.missing_chains():
