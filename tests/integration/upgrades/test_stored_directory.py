@@ -26,6 +26,7 @@ from corfu.sequencer.state.groups import inputs_of, letter_hold_of
 from corfu.sequencer.state.guarded_rows import internal_ids
 from corfu.sequencer.state.history_bounds import bounds_of
 from corfu.sequencer.state.mixed_writers import with_plain_writers
+from corfu.sequencer.state.older_ranges import older_ranges
 from corfu.sequencer.state.policies import compaction_revision, is_deleted_topic, state_of
 from corfu.sequencer.state.server_ids import ReserveIds, reserved_ids
 from corfu.tools.backup.directory import checkpoint_part
@@ -112,3 +113,10 @@ def test_compaction_of_many_streams_keeps_its_revisions(tmp_path):
     (checked,) = max(each.checked_revision for each in commits)
     directory = read_survivor(disk_of(folder), SequencerSettings()).directory
     assert 520 <= checked < compaction_revision(directory)
+
+
+def test_final_range_of_a_unit_that_left_70_epochs_ago_is_decoded(tmp_path):
+    """The replica ran on a simulated disk."""
+    state, directory, _ = read_replica(unpacked("bfa2e8f3", tmp_path) / "sequencer-1")
+    (final,) = older_ranges(state, directory)
+    assert (final.epoch, final.held.unit, final.held.start, final.held.end) == (1, 3, 0, 40)
