@@ -41,7 +41,7 @@ class UnitFastPath:
     ) -> None:
         store = context.store
         self._context = context
-        self._spares = store.journal.spare_names
+        self._spares = store.journal.spare_pool
         self._unit: Unit = native.Unit(
             store.journal.tail,
             store.index,
@@ -71,9 +71,11 @@ class UnitFastPath:
         if not self._configured:
             self._configured = True
             self._open = self._configure()
-        # The last spare journal file is the reserve. Spare files appear and disappear without an
-        # event at the unit, so they are checked on every call.
-        return self.fast_handler if self._open and self._spares else None
+        # Only Python writes to the reserve; see `Store.has_room`. Spare files appear and disappear
+        # without an event at the unit, so they are checked on every call.
+        spares = self._spares
+        has_room = len(spares.names) > 1 or (spares.names and not spares.is_paused)
+        return self.fast_handler if self._open and has_room else None
 
     def commit_directly(
         self, descriptor: Callable[[str], int] | None, thread: DiskThread | None

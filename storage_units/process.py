@@ -67,6 +67,12 @@ from .storage.index_writer import IndexWriter
 from .storage.offline import OfflineStore
 from .storage.posting_file import POSTINGS_PREFIX
 from .storage.recovery import create_journal, recover_store
+from .storage.reserve_file import (
+    RESERVE_NAME,
+    allocate_reserve,
+    allocation_operations,
+    release_operations,
+)
 from .unit import StorageUnit
 from .waiting import PowerLossHandler, WaitingCore
 
@@ -103,6 +109,7 @@ def format_unit(
     if required:
         execute_all(disk, rules_operations(REQUIRED))
     write_identity(disk, identity, WITH_KEYS_VERSION if required else FORMAT_VERSION)
+    allocate_reserve(disk)
 
 
 _ADDRESS_TRIAL_S = 3.0
@@ -222,6 +229,7 @@ class UnitProcess:
         self._started_at = loop.time()
         self._moved: Address | None = None
         self._indexing = False
+        self._is_reserving = False
         self._free_bytes: int | None = None
         self._registrar: asyncio.Task[None] | None = None
         self._housekeeping: asyncio.Task[None] | None = None
@@ -420,7 +428,7 @@ class UnitProcess:
             # Only a fully synced folder may be started after a reboot.
             for name in self._disk.names():
                 # These files can be rebuilt, and the disk thread may just be removing one.
-                if not name.startswith((POSTINGS_PREFIX, PAGES_PREFIX)):
+                if not name.startswith((POSTINGS_PREFIX, PAGES_PREFIX, RESERVE_NAME)):
                     self._disk.sync(name)
             self._disk.sync_folder()
             write_identity(self._disk, replace(self.identity, clean=True), self._version)
@@ -477,12 +485,22 @@ class UnitProcess:
         # Deletions need new files for a purge, and to close the offsets that they wait for.
         spares.is_paused = is_short and not (spares.replaces_recycled or spares.is_needed)
 
+    def _restore_reserve_file(self) -> None:
+        def done(_error: OSError | None) -> None:
+            self._is_reserving = False
+
+        operations = allocation_operations(self._disk, self._free_bytes or 0)
+        if operations and not self._is_reserving:
+            self._is_reserving = True
+            self._worker.background(operations, done)
+
     async def _run_housekeeping(self) -> None:
         core, settings = self.core, self._settings
         index_writer = IndexWriter(core.stream_index, core, self._worker, self.driver)
         pager = IndexPager(core.store.pages, self._worker, self._log)
         while core.store.pages.damage is None:
             self._check_space(core)
+            self._restore_reserve_file()
             effects = core.maintain(self._loop.time())
             self.driver.run(effects)
             work = None
@@ -635,6 +653,15 @@ class UnitProcess:
             self._log(f"the list of incarnations is not written, so all is verified again: {error}")
 
     async def _write(self, operations: Sequence[DiskOperation]) -> OSError | None:
+        """Replace a small file, in the space of the reserve file if the disk is full."""
+        error = await self._execute(operations)
+        if error is not None and error.errno in (errno.ENOSPC, errno.EDQUOT):
+            error = await self._execute((*release_operations(self._disk), *operations))
+            if allocation := allocation_operations(self._disk, self._disk.free_bytes()):
+                await self._execute(allocation)
+        return error
+
+    async def _execute(self, operations: Sequence[DiskOperation]) -> OSError | None:
         written: asyncio.Future[OSError | None] = self._loop.create_future()
         self._worker.background(operations, written.set_result)
         return await written

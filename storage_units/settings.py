@@ -20,7 +20,7 @@ class UnitSettings(Struct, frozen=True, kw_only=True):
     """Configuration of one storage unit. All limits are per process."""
 
     journal_file_bytes: int = JOURNAL_MB_DEFAULT << 20
-    """Size of a journal file, at most 128 MiB, and of the reserve that writes cannot use."""
+    """Size of a journal file, at most 128 MiB. On a full disk, two files are the reserve."""
 
     spares_wanted: int = 2
     """Empty journal files kept ready. One is the reserve, so writes need at least 2."""

@@ -272,6 +272,8 @@ class StorageUnit:
         """Return the unit's part of the reply to `GetCounts`: location, disk usage, read queues."""
         files = self.journal.file_count
         file_bytes = self._context.settings.journal_file_bytes
+        # A full disk omits its last spare, so the leader refuses tokens before junk reaches it.
+        room = self.journal.room(reserve=not self.journal.spare_pool.has_stopped_growing)
         return {
             **location_counters(self._context.settings.zone, self._context.settings.machine),
             "disk_bytes": self.disk_bytes,
@@ -280,7 +282,7 @@ class StorageUnit:
             "journal_bytes": files * file_bytes,
             FILE_BYTES_COUNTER: file_bytes,
             JOURNAL_USED_COUNTER: (files - 1) * file_bytes + self.journal.tail.end,
-            JOURNAL_ROOM_COUNTER: self.journal.room(reserve=True),
+            JOURNAL_ROOM_COUNTER: room,
             **self.stream_index.counts(),
             "offset_index_memory_bytes": self._store.index.resident_bytes(),
             "offset_index_page_reads": self._store.pages.reads,

@@ -13,7 +13,10 @@ _OLDER_FILE_BYTES = 32 << 20
 """The default of the releases that lack that counter."""
 
 JOURNAL_ROOM_COUNTER = "journal_room_bytes"
-"""Counter of a unit: the unused space in its allocated journal files, including the reserve."""
+"""Counter of a unit: the unused space in its allocated journal files, including the reserve.
+
+The spare that a unit keeps on a full disk does not count.
+"""
 
 JOURNAL_USED_COUNTER = "journal_used_bytes"
 """Counter of a unit: its finished journal files, and the written part of the current one."""

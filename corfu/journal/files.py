@@ -95,8 +95,6 @@ class Spares:
         """Whether the pool grows while commits are large."""
         self.is_paused = False
         """Whether the pool gets no file beyond its first, because the owner needs the space."""
-        self.has_reserve = False
-        """Whether half of the current file is unused, which a paused pool counts as its first."""
         self.is_needed = False
         """Set by the owner while it cannot do without one more spare."""
         self.check_space: Callable[[], None] = lambda: None
@@ -125,6 +123,11 @@ class Spares:
         return self.refused is None and not self.is_paused
 
     @property
+    def has_stopped_growing(self) -> bool:
+        """Whether the pool is paused, and its last allocation has ended."""
+        return self.is_paused and not self._allocating
+
+    @property
     def unused(self) -> list[str]:
         """The spares that were never journal files. The others still hold old records."""
         return [name for name in self.names if name >= spare_name(SPARE_ALLOCATED)]
@@ -150,9 +153,6 @@ class Spares:
     @property
     def enough(self) -> bool:
         """Whether the pool is full, so that a freed file should be removed."""
-        if self.is_paused and self.has_reserve:
-            # With a spare, appends would fill the current file, and take what a deletion frees.
-            return True
         return len(self.names) >= self._count_wanted + _SPARES_EXTRA
 
     def wanted(self) -> tuple[DiskOperation, ...] | None:

@@ -342,11 +342,6 @@ class Journal:
         return len(self._spares)
 
     @property
-    def spare_names(self) -> Sequence[str]:
-        """Names of the spare files, as a view that stays up to date."""
-        return self._spares.names
-
-    @property
     def spare_refused(self) -> OSError | None:
         """The error of the last spare allocation, or None if it succeeded."""
         return self._spares.refused
@@ -510,6 +505,12 @@ class Journal:
         self._unmarked = True
         assert self._mark_fits()
 
+    def repeat_mark(self) -> tuple[DiskOperation, ...]:
+        """Like `mark`, but write one even if the last batch is a mark."""
+        assert self._mark_fits()
+        self._unmarked = True
+        return self.mark()
+
     def recovered_from(self, serial: int, *, empty: bool) -> None:
         """Mark the last file read by recovery as finished, or release it if it is empty.
 
@@ -530,8 +531,6 @@ class Journal:
     def _free(self) -> list[DiskOperation]:
         if any(serial < self._spares.recycles_from for serial in self._releases.pending):
             self._purge_commits = self.tail.commits_begun + 1
-        if self._spares.is_paused:
-            self._spares.has_reserve = 2 * self.tail.end < self._settings.file_bytes
         return self._releases.free(self._settings, self._spares)
 
     def _begin_commit(self) -> None:

@@ -8,7 +8,8 @@ Data that is read may exist only in the page cache. Everything before a mark was
 mark was written. The rest, which is the last batch, is rewritten to a new file and synced there.
 Syncing the old file would not do, because after a failed sync the kernel may treat lost pages as
 clean. If spares are short and the old file is intact, the batch is rewritten in place instead, and
-that file is continued. A start on a full disk thus uses up no file.
+that file is continued. If it cannot be continued, all of it is copied to the last spare, and it
+becomes the spare. A start on a full disk thus uses up no file.
 """
 
 from __future__ import annotations
@@ -42,6 +43,7 @@ from corfu.journal.format import (
     Location,
     RecordHeader,
     journal_name,
+    record_bytes,
 )
 from corfu.journal.planner import Journal, OpeningRecords
 from corfu.journal.scan import FoundRecord, ScannedBatch, scan_file
@@ -53,6 +55,7 @@ from corfu.journal.state import (
     decode_doubt,
     decode_state,
     runs_of,
+    state_bytes,
 )
 from corfu.ports import Disk
 from corfu.types import Incarnation
@@ -61,6 +64,10 @@ T = TypeVar("T")
 
 Replay = Callable[[Location, RecordHeader, bytes], None]
 """Receives each recovered record, oldest first: its final location, header and body."""
+
+_MARKS_AFTER_COPY = READ_BYTES // SECTOR_BYTES + 1
+"""The marks after the copy of a whole file. If one bad block could destroy all of them and the end
+of the copy, that file would look like an incomplete recovery, and be ignored."""
 
 
 class Damage(Struct, frozen=True):
@@ -236,8 +243,6 @@ class _Recovery:
         may_skip = batches[0].whole
         for serial in sorted(state.ends):
             self._replay_finished(serial, state.ends[serial], may_skip=may_skip)
-        for scanned in batches[:-1]:
-            self._replay_marked(base, scanned)
 
         # No recovery uses the files above `base`, so they can be freed at once. The highest stays
         # until a higher name is durable, or its serial could be reused. Files below must wait,
@@ -251,17 +256,25 @@ class _Recovery:
             self._disk.sync(spare)
         is_short = len(self._folder.spares) < self._settings.spares_wanted
         needs_new_file |= highest > base.serial
-        if is_short and not needs_new_file and self._may_continue(base, batches):
-            journal = self._continue_file(base, batches[-1])
+        continues = is_short and not needs_new_file and self._may_continue(base, batches)
+        if highest > base.serial:
+            self._reuse_unfinished(highest)
+        if not continues and self._is_last_spare() and self._may_replace(base, batches):
+            journal = self._replace_file(base, batches, highest)
         else:
-            journal = self._rewrite_last_batch(base, batches[-1], highest)
-        used = {*self._live, base.serial}
+            for scanned in batches[:-1]:
+                self._replay_marked(base, scanned)
+            if continues:
+                journal = self._continue_file(base, batches[-1])
+            else:
+                journal = self._rewrite_last_batch(base, batches[-1], highest)
+        used = {*self._live, journal.serial}
         dead = [serial for serial in self._folder.files if serial not in used]
         spares = self._folder.free(dead)
         self._disk.sync_folder()
         for spare in spares:
             journal.add_spare(spare)
-        if journal.serial != base.serial:
+        if base.serial in self._live:
             journal.recovered_from(base.serial, empty=batches[-1].start == SECTOR_BYTES)
         clean = batches[-1].framed and batches[-1].clean
         return Recovered(
@@ -401,19 +414,47 @@ class _Recovery:
         if self._disk.size(self._folder.files[serial]) == self._settings.file_bytes:
             self._folder.spares.insert(0, self._folder.files.pop(serial))
 
+    def _is_last_spare(self) -> bool:
+        """Return True if there is one spare, and the owner may lack the space for another."""
+        if len(self._folder.spares) != 1:
+            return False
+        # Rule `space-in-order`: a unit leaves up to an eighth of its disk free.
+        return self._disk.free_bytes() < self._disk.total_bytes() // 8 + self._settings.file_bytes
+
+    def _may_replace(self, base: FileOnDisk, batches: list[ScannedBatch]) -> bool:
+        """Return True if a copy of the file would hide no damage, and fits in one new file."""
+        if base.unreadable or not all(each.whole for each in batches[:-1]):
+            return False
+        files = len(self._live) + 1
+        size = sum(record.length for each in batches for record in each.records)
+        size += 4 * record_bytes(state_bytes(files, files)) + _MARKS_AFTER_COPY * SECTOR_BYTES
+        # The rest is for headers, and for opening records that have grown.
+        return size <= 7 * self._settings.file_bytes // 8
+
+    def _replace_file(self, base: FileOnDisk, batches: list[ScannedBatch], highest: int) -> Journal:
+        """Copy all records to a new file whose state omits `base`, which may then be freed."""
+        journal = self._copy_batches(base, batches, highest)
+        for _ in range(_MARKS_AFTER_COPY):
+            execute_all(self._disk, journal.repeat_mark())
+            journal.committed()
+        return journal
+
     def _rewrite_last_batch(self, base: FileOnDisk, last: ScannedBatch, highest: int) -> Journal:
-        """Write the last batch and the doubt records to a new file, and sync it.
+        """Finish `base` before its last batch, and copy that batch to a new file."""
+        self._live[base.serial] = LiveFile(last.start, base.seed, len(base.data))
+        return self._copy_batches(base, [last], highest)
+
+    def _copy_batches(self, base: FileOnDisk, batches: list[ScannedBatch], highest: int) -> Journal:
+        """Write the last batches of `base` and the doubt records to a new file, and sync it.
 
         The state record at the very end makes the new file valid.
         """
         kept = len(self._in_doubt)
-        self._find_doubt(base, last)
-        self._live[base.serial] = LiveFile(last.start, base.seed, len(base.data))
-        if highest > base.serial:
-            self._reuse_unfinished(highest)
-        journal = self._new_journal(max(highest, *self._live) + 1)
+        for scanned in batches:
+            self._find_doubt(base, scanned)
+        journal = self._new_journal(max([highest, *self._live]) + 1)
         self._write_version(journal)
-        for record in last.records:
+        for record in (record for each in batches for record in each.records):
             header = record.header
             if record.sound and header.kind < KIND_OWN_MIN and self._counts(base, header):
                 self._keep(journal, base, record)

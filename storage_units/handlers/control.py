@@ -264,7 +264,7 @@ class ControlHandler:
             unit_state.trim_mark,
             unit_state.closed_until,
             unit_state.window_end,
-            store.journal.room(reserve=False) + context.free_bytes,
+            store.append_room(context.free_bytes),
             unit_state.sync,
             self._silent(now),
         )

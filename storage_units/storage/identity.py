@@ -23,6 +23,8 @@ from corfu.types import (
     UnitId,
 )
 
+from .reserve_file import allocate_reserve, release_operations
+
 IDENTITY_NAME = "identity"
 FORMAT_VERSION = 1
 WITH_KEYS_VERSION = 2
@@ -117,7 +119,9 @@ def write_identity(disk: Disk, identity: UnitIdentity, version: int = FORMAT_VER
         # Overwriting needs no space. It is atomic only within one sector, and at the same length.
         data = _encode(identity, version)
         if len(data) != disk.size(IDENTITY_NAME) or len(data) > SECTOR_BYTES:
-            raise
+            execute_all(disk, release_operations(disk) + identity_operations(identity, version))
+            allocate_reserve(disk)
+            return
         disk.write(IDENTITY_NAME, 0, data)
         disk.sync(IDENTITY_NAME)
         # An earlier process may have ended between renaming this file and syncing the folder.

@@ -208,14 +208,26 @@ class Store:
     def has_room(self, body_bytes: int, *, reserve: bool) -> bool:
         """Return True if a record with a body of this size fits on the disk.
 
-        With `reserve`, the record may use the last journal file.
+        With `reserve`, it may use the last journal file, or on a full disk the last two.
         """
-        return self.journal.fits(record_bytes(body_bytes), reserve=reserve)
+        size, journal = record_bytes(body_bytes), self.journal
+        if not reserve and journal.spare_pool.has_stopped_growing and size > self.append_room(0):
+            return False
+        return journal.fits(size, reserve=reserve)
+
+    def append_room(self, free_bytes: int) -> int:
+        """Return the room for new entries, if the journal can still grow by `free_bytes`.
+
+        A full disk adds a file to the reserve, so that a spare remains for completions and starts.
+        """
+        journal = self.journal
+        room = journal.room(reserve=False) - journal.record_bytes_max()
+        return max(0, free_bytes + (room if journal.spares > 1 else min(0, room)))
 
     def has_completion_room(self, body_bytes: int) -> bool:
         """Return True if a value that the head has already accepted fits on the disk.
 
-        Such a value may use part of the reserve. Heads stop accepting entries one file early. If
+        Such a value may use part of the reserve. Heads stop accepting entries two files early. If
         downstream units stopped at the same point, the head's last entries would stay partly
         written and block every reader.
         """

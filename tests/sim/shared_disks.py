@@ -30,15 +30,18 @@ class Machine:
     def fill(self):
         self.foreign_bytes += self.free_bytes()
 
-    async def restart(self, rng, hosts=None):
+    async def restart(self, rng, hosts=None, *, cuts_power=False):
         hosts = list(hosts or self.hosts)
         for host in hosts:
-            host.kill()
+            if cuts_power:
+                host.cut_power()
+            else:
+                host.kill()
         rng.shuffle(hosts)
         for host in hosts:
             await asyncio.sleep(rng.choice((0, 0.01, 0.4)))
             host.start()
-            assert host.running or host.may_crash
+            assert host.running
 
 
 class SharedDisks(ArchiveScenario):
@@ -57,22 +60,6 @@ class SharedDisks(ArchiveScenario):
         hosts = zip(self.replicas, self.units, self.archivers, strict=True)
         self.disk_bytes = (8 if seed % 2 else 4) << 20
         self.shared = [Machine(self.disk_bytes, *each) for each in hosts]
-
-    def note(self, name, *words):
-        super().note(name, *words)
-        if words == ("is reborn",):
-            self._wait_for_space(next(unit for unit in self.units if unit.name == name))
-
-    def _wait_for_space(self, unit):
-        """A dropped unit needs a new journal file. Like a real server, it repeats its start."""
-        unit.may_crash = True
-
-        def start():
-            unit.start()
-            if not unit.running:
-                self.loop.call_later(2, start, context=self.network.context)
-
-        self.loop.call_later(2, start, context=self.network.context)
 
     def set_sync_time(self, seconds):
         """Set the time of a sync on all disks, also for the servers that start later."""

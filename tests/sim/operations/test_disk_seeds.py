@@ -7,6 +7,7 @@ from contextlib import suppress
 import pytest
 
 from corfu.errors import AppendError, UnavailableError
+from corfu.types import SyncMode
 from tests.sim.shared_disks import SharedDisks
 from tests.size import sized
 
@@ -57,7 +58,8 @@ class Incident:
     async def restart_some(self):
         rng, machines = self.rng, self.world.shared
         if rng.random() < 0.5:
-            await asyncio.gather(*(machine.restart(rng) for machine in machines))
+            cuts_power = self.world.options.sync is SyncMode.ALWAYS and self.world.seed % 3 == 0
+            await asyncio.gather(*(each.restart(rng, cuts_power=cuts_power) for each in machines))
         else:
             machine = rng.choice(machines)
             await machine.restart(rng, rng.sample(machine.hosts, rng.randint(1, 3)))
@@ -66,9 +68,7 @@ class Incident:
     async def check_orders(self):
         if not self.orders:
             return
-        # An append that has failed may stay partly written until there is space.
-        end = max(self.orders).offset + 1
-        scan = self.log.stream("orders").scan(end=end, timeout=120)
+        scan = self.log.stream("orders").scan(timeout=120)
         found = {record.position: record.data async for record in scan}
         assert found.items() >= self.orders.items()
 

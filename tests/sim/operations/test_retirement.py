@@ -167,7 +167,7 @@ async def test_move_is_refused_or_waits_while_space_is_missing(world):
     for _ in range(60):
         await world.append(4 * OLD_RECORD)
     disk = world.units[1].disk
-    scarce = sum(map(disk.size, disk.names())) + (700 << 10)
+    scarce = sum(map(disk.size, disk.names())) + (860 << 10)
     disk.capacity_bytes = scarce
     await asyncio.sleep(6)
     assert "too little for about" in (await request(world, 1, move=True)).reason

@@ -84,7 +84,7 @@ async def test_mirror_waits_before_the_writers_of_its_target_must(east, west):
     source, target, warnings = await east.log(), await west.log(), []
     await append_bytes(east, source, 20_000)
     await append_bytes(west, target, 3_000_000)
-    await leave_free(west.units[0], west.units[0].disk.used_bytes // 7 + 50_000)
+    await leave_free(west.units[0], west.units[0].disk.used_bytes // 7 + 200_000)
     async with running(east, west, MirrorSpec(("s",), (), "east."), warn=warnings.append):
         await asyncio.sleep(4)
         assert "more free disk" in warnings[-1]

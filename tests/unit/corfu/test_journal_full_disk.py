@@ -87,6 +87,74 @@ def test_power_cuts_during_starts_lose_no_record_and_use_up_no_file(folder, is_t
     assert (list(found.records), in_doubt) == (([0], [1]) if is_torn else ([0, 1], []))
 
 
+def commit_torn(folder, journal, offset):
+    (place,) = folder.commit(journal, data_record(offset, size=1000))
+    folder.disk.flip(journal.locate(place)[0], place.position + 500, 0)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_repeated_torn_writes_and_interrupted_starts_use_up_no_file(folder, seed):
+    journal, disk, rng = folder.create(), folder.disk, random.Random(seed)
+    fill(folder, 1)
+    for step in range(30):
+        folder.commit(journal, data_record(step))
+        commit_torn(folder, journal, 100 + step)
+        disk.crash_in = step
+        with contextlib.suppress(Crashed):
+            folder.recover()
+        disk.crash_in = None
+        disk.power_cut(rng)
+        found = folder.recover()
+        journal = found.journal
+        assert found.records == {each: data_record(each) for each in range(step + 1)}
+        assert [header.offset - 100 for header in journal.doubt.named] == list(found.records)
+        assert (found.recovered.damage, found.recovered.missing, journal.spares) == ((), (), 1)
+        for offset, place in found.places.items():
+            assert journal.parse(place, disk.read(*journal.locate(place))) == data_record(offset)
+
+
+def test_new_incarnations_use_up_no_file_and_keep_only_records_below_the_bound(folder):
+    journal, bounds = folder.create(), {}
+    fill(folder, 1)
+    for offset in range(30):
+        folder.commit(journal, data_record(offset), data_record(offset + 1, size=7))
+        folder.mark(journal)
+        bounds[folder.identity.incarnation] = offset + 1
+        folder = folder.as_incarnation(offset.to_bytes(16), bounds)
+        found = folder.recover()
+        journal = found.journal
+        assert found.records == {each: data_record(each) for each in range(offset + 1)}
+
+
+def test_start_in_the_last_spare_hides_no_damage(folder):
+    journal = folder.create()
+    commit_torn(folder, journal, 0)
+    folder.mark(journal)
+    fill(folder, 1)
+    for _ in range(2):
+        assert [each.header.offset for each in folder.recover().recovered.damage] == [0]
+
+
+def test_bad_block_at_the_end_of_a_copied_file_is_reported_as_damage(folder):
+    journal = folder.create()
+    folder.commit(journal, data_record(0), data_record(1, size=3500))
+    commit_torn(folder, journal, 2)
+    fill(folder, 1)
+    folder.disk.write(journal_name(folder.recover().journal.serial), 4096, bytes(4096))
+    found = folder.recover()
+    assert list(found.records) == [0]
+    assert found.recovered.damage[0].header.offset == 1
+
+
+@pytest.mark.parametrize("size", range(20_000, 28_500, 700))
+def test_nearly_full_file_with_a_torn_write_needs_only_one_spare(folder, size):
+    journal = folder.create()
+    folder.commit(journal, data_record(0, size=size))
+    commit_torn(folder, journal, 1)
+    fill(folder, 1)
+    assert list(folder.recover().records) == [0]
+
+
 def test_batches_that_a_power_cut_has_left_in_a_spare_never_become_valid(folder):
     journal, disk = folder.create(), folder.disk
     folder.commit(journal, data_record(0, size=27_000))

@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from corfu.storage_units.storage.identity import UnitIdentity, read_identity, write_identity
+from corfu.storage_units.storage.reserve_file import allocate_reserve
 from corfu.tools.lab.sim.machine.disk import SimDisk
 from corfu.types import SyncMode
 
@@ -26,6 +27,17 @@ def test_stops_and_starts_are_durable():
         disk.unsynced_kept_share = 0
         disk.power_cut(random.Random(1))
         assert read_identity(disk) == identity
+
+
+def test_reserve_lets_the_identity_grow():
+    disk, identity = SimDisk(1 << 20), RUNNING
+    write_identity(disk, identity)
+    allocate_reserve(disk)
+    for number in range(100):
+        disk.capacity_bytes = disk.used_bytes
+        identity = identity.with_new_incarnation(number.to_bytes(16), 1 << 40)
+        write_identity(disk, identity)
+    assert read_identity(disk) == identity
 
 
 @pytest.mark.parametrize(("old", "new"), [("a", "longer"), ("a" * 600, "b" * 600)], ids=len)
