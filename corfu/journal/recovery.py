@@ -41,6 +41,7 @@ from corfu.journal.format import (
     JournalRecord,
     JournalSettings,
     Location,
+    Origin,
     RecordHeader,
     journal_name,
     record_bytes,
@@ -57,6 +58,7 @@ from corfu.journal.state import (
     runs_of,
     state_bytes,
 )
+from corfu.journal.tail import JournalTail
 from corfu.ports import Disk
 from corfu.types import Incarnation
 
@@ -238,6 +240,12 @@ class _Recovery:
         base, batches = newest
         highest = max(self._folder.files)
         state = self._newest_state(base, batches)
+        replaced = [
+            each for each in self._folder.files if each != highest and each not in state.ends
+        ]
+        if replaced and highest == base.serial and self._is_interrupted_copy(base, batches):
+            self._finish_copy(base, batches[0], replaced)
+            return self.run(needs_new_file=needs_new_file)
         self._doubt_unknown = state.doubt_unknown
         self._doubt_serials = state.doubt_serials
         may_skip = batches[0].whole
@@ -438,6 +446,28 @@ class _Recovery:
             execute_all(self._disk, journal.repeat_mark())
             journal.committed()
         return journal
+
+    def _is_interrupted_copy(self, base: FileOnDisk, batches: list[ScannedBatch]) -> bool:
+        """Return True if a recovery has written the last spare, and only its marks follow."""
+        if self._folder.spares or base.origin is not Origin.RECOVERED or base.unreadable:
+            return False
+        has_room = batches[0].end + _MARKS_AFTER_COPY * SECTOR_BYTES <= len(base.data)
+        is_unused = not any(each.records or each.clean for each in batches[1:])
+        return has_room and is_unused and all(each.whole for each in batches)
+
+    def _finish_copy(self, base: FileOnDisk, copy: ScannedBatch, replaced: list[int]) -> None:
+        """Make a copy and all its marks durable, and free its original for this start."""
+        name, marks = journal_name(base.serial), JournalTail()
+        self._disk.write(name, 0, base.data[: copy.end])
+        self._disk.sync(name)
+        self._disk.sync_folder()
+        marks.begin(base.serial, base.seed, b"")
+        marks.position = copy.end
+        for _ in range(_MARKS_AFTER_COPY):
+            self._disk.write(name, *marks.take())
+            self._disk.sync(name)
+        self._folder.spares += self._folder.free(replaced)
+        self._disk.sync_folder()
 
     def _rewrite_last_batch(self, base: FileOnDisk, last: ScannedBatch, highest: int) -> Journal:
         """Finish `base` before its last batch, and copy that batch to a new file."""

@@ -146,6 +146,46 @@ def test_bad_block_at_the_end_of_a_copied_file_is_reported_as_damage(folder):
     assert found.recovered.damage[0].header.offset == 1
 
 
+def interrupted_copy(folder, step):
+    """Return a full folder with eight records, whose new incarnation lost power as it started."""
+    journal = folder.create()
+    for offset, size in enumerate((27_000, 6000, *[400] * 6)):
+        folder.commit(journal, data_record(offset, size))
+    folder.mark(journal)
+    fill(folder, 1)
+    folder = folder.as_incarnation(b"2" * 16, {folder.identity.incarnation: 100})
+    start_until_power_cut(folder, step)
+    return folder
+
+
+def start_until_power_cut(folder, step):
+    folder.disk.crash_in = step
+    with contextlib.suppress(Crashed):
+        folder.recover()
+    folder.disk.crash_in = None
+    folder.disk.power_cut(random.Random(step))
+
+
+@pytest.mark.parametrize("step", range(26))
+def test_new_incarnation_starts_after_an_interrupted_copy(folder, step):
+    folder = interrupted_copy(folder, step)
+    folder = folder.as_incarnation(b"3" * 16, {**folder.identity.incarnations, b"2" * 16: 100})
+    for later_step in range(step % 3, 30, 3):
+        start_until_power_cut(folder, later_step)
+    found = folder.recover()
+    assert (list(found.records), found.recovered.damage) == (list(range(8)), ())
+    assert not found.recovered.doubt
+
+
+@pytest.mark.parametrize("step", range(26))
+def test_bad_block_after_an_interrupted_copy_is_reported_as_damage(folder, step):
+    folder = interrupted_copy(folder, step)
+    folder.disk.write(journal_name(folder.recover().journal.serial), 8192, bytes(4096))
+    found = folder.recover()
+    assert list(found.records) == list(range(5))
+    assert found.recovered.damage
+
+
 @pytest.mark.parametrize("size", range(20_000, 28_500, 700))
 def test_nearly_full_file_with_a_torn_write_needs_only_one_spare(folder, size):
     journal = folder.create()
