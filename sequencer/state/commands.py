@@ -80,5 +80,8 @@ def _lose_offsets(
 ) -> tuple[ReplicaState, ApplyResult]:
     after, outcome = lose_offsets(state, loss)
     if outcome.accepted:
+        # A loss empties the history if that is no proof any more.
+        if after.history and after.active.epoch != state.active.epoch:
+            record_older_ranges(state, after, directory)
         forget_older_ranges(after, directory, loss.resuming)
     return after, outcome

@@ -37,7 +37,7 @@ def older_ranges(state: ReplicaState, directory: Directory) -> list[FinalRange]:
 
 
 def record_older_ranges(before: ReplicaState, after: ReplicaState, directory: Directory) -> None:
-    """Store the ranges of the layouts that an activation has dropped from the history.
+    """Store the ranges of the layouts that a new epoch has dropped from the history.
 
     A range is removed once it is trimmed or LOST, or its unit serves it again.
     """
@@ -64,8 +64,13 @@ def forget_older_ranges(
     _store(directory, [each for each in ranges if each.held.unit not in units])
 
 
+def clear_older_ranges(directory: Directory) -> None:
+    """Remove the ranges of all units."""
+    directory.remove(Kind.OWN, _ROW)
+
+
 def _store(directory: Directory, ranges: Sequence[FinalRange]) -> None:
     if ranges:
         directory.put(Kind.OWN, _ROW, schema.pack(_OlderRanges(tuple(ranges))))
     else:
-        directory.remove(Kind.OWN, _ROW)
+        clear_older_ranges(directory)

@@ -61,6 +61,7 @@ from corfu.sequencer.state.idle_archive import (
 )
 from corfu.sequencer.state.marks import ARCHIVED, EVICT_UNTIL, UNCOUNTED_UNTIL, mark_of
 from corfu.sequencer.state.model import RESTORED_SLOT
+from corfu.sequencer.state.older_ranges import clear_older_ranges
 from corfu.sequencer.state.policies import (
     is_hidden,
     reveal,
@@ -307,6 +308,7 @@ def adapt_to_new_cluster(directory: Directory, end: Offset) -> None:
     restore_erasures(directory, end)
     pause_idle_archive(directory)
     forget_move(directory)
+    clear_older_ranges(directory)
     # Those ranges may reach above the end, where offsets are used again.
     directory.remove(Kind.CELL, EMPTY_RANGES_CELL.encode())
     for stream in list(all_guarded(directory)):

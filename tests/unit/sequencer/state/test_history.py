@@ -108,7 +108,7 @@ def _next_epoch(state, directory):
     return state
 
 
-def _long_after_a_drop(*, is_upgraded=True):
+def _long_after_a_drop(*, is_upgraded=True, epochs=HISTORY_MAX + 2):
     """Return a state and a directory. Unit 2 left at offset 7, before the history begins."""
     state, directory = replace(activated(fresh(((1, 2),))), closed_until=7), Directory()
     if is_upgraded:
@@ -116,7 +116,7 @@ def _long_after_a_drop(*, is_upgraded=True):
     drop = proposal(state, units=(unit(1),), chains_below=(((1,),),), open_chains=((1,),))
     state = replace(state, active=replace(state.active, min_replicas=1))
     state = replace(activated(state, drop), closed_until=9)
-    for _ in range(HISTORY_MAX + 2):
+    for _ in range(epochs):
         state = _next_epoch(state, directory)
     return state, directory
 
@@ -139,3 +139,10 @@ def test_disaster_recovery_voids_older_ranges() -> None:
     assert not older_ranges(replace(state, active=forced), directory)
     loss = ChainLoss(epoch=state.active.epoch, runs=(), resuming=(2,), serving=())
     assert not older_ranges(apply_command(state, directory, 1, LoseOffsets(loss))[0], directory)
+
+
+def test_disaster_recovery_keeps_the_ranges_of_other_units() -> None:
+    state, directory = _long_after_a_drop(epochs=HISTORY_MAX - 1)
+    assert not older_ranges(state, directory)
+    loss = ChainLoss(epoch=state.active.epoch, runs=(), resuming=(1,), serving=())
+    assert older_ranges(apply_command(state, directory, 1, LoseOffsets(loss))[0], directory)
