@@ -7,6 +7,7 @@ from dataclasses import dataclass, replace
 
 from corfu.cluster.capacity import (
     GROWTH_COUNTER,
+    JOURNAL_ROOM_COUNTER,
     KEPT_SPACE_COUNTER,
     REBUILD_SPACE_COUNTER,
     ROOM_COUNTER,
@@ -82,10 +83,13 @@ def with_chain_space(health: Health, counts: Counts) -> Health:
                 f"{size_text(known[low[0]].free)} free: it takes appends again when it has room"
             )
         remarks += _unequal_disks(chain, {id_: each.capacity for id_, each in known.items()})
-    for unit in best.units:
-        if missing := counts.get(unit.address, {}).get(KEPT_SPACE_COUNTER):
-            # It needs a journal file to write to, and a spare. An archiver's reserve may take more.
-            size = size_text(missing + 2 * spaces[unit.unit].file_bytes)
+    for unit in (each for each in best.units if each.unit in spaces):
+        counters, file_bytes = counts[unit.address], spaces[unit.unit].file_bytes
+        missing = counters.get(KEPT_SPACE_COUNTER, 0)
+        room = max(unit.free_bytes, counters.get(JOURNAL_ROOM_COUNTER, file_bytes))
+        if missing or room < file_bytes:
+            # It needs a file to write to, and two as its reserve. An archiver's may take more.
+            size = size_text(missing + 3 * file_bytes)
             remarks.append(
                 f"storage unit {unit.unit} needs at least {size} more free disk to take appends"
             )
