@@ -68,6 +68,22 @@ async def test_copy_that_a_restart_makes_tentative_is_not_discarded(world):
     auditor.finish()
 
 
+@scenario(replicas=1, units_per_chain=1, spares=0, audits_copies=True)
+async def test_entry_that_is_lost_before_its_commit_was_not_acknowledged(world):
+    (auditor := CopyAuditor(world)).begin()
+    (host,), log = world.units, world.writer
+    store, offset = host.process.core.store, await log.tail()
+    append = asyncio.ensure_future(log.append(b"lost"))
+    while not store.memory.pending(offset):  # noqa: ASYNC110
+        await asyncio.sleep(1e-6)
+    host.kill()
+    append.cancel()
+    world.network.isolate(world.client_addresses[0])
+    host.start()
+    await asyncio.sleep(5)
+    auditor.finish()
+
+
 def test_audit_finds_a_status_that_overlooks_a_pending_rebuild(monkeypatch):
     options = replace(ABSENCE, change_gap_s=12.0)
     monkeypatch.setattr(summary, "_short_chains", lambda _: [])

@@ -1,8 +1,8 @@
 """Follows the copies of acknowledged entries on the units' disks, and checks the rules below.
 
-An entry counts as acknowledged once the tail unit of its chain has it, because a reader may then
-get it. The auditor only looks, so a seed runs the same with and without it. `archive/audit.py`
-follows an entry after its eviction.
+An entry counts as acknowledged once the tail unit of its chain has committed it, because a reader
+may then get it. The auditor only looks, so a seed runs the same with and without it.
+`archive/audit.py` follows an entry after its eviction.
 """
 
 from __future__ import annotations
@@ -163,7 +163,8 @@ class CopyAuditor:
         for offset in map(Offset, range(max(unit.scanned_until, state.trim_mark), index.end)):
             if not index.is_paged_out(offset) and index.get(offset) & STATE_MASK == State.DATA:
                 position = state.chain_position_of(offset)
-                if position is not None and position.next is None and state.serving:
+                is_tail = position is not None and position.next is None and state.serving
+                if is_tail and not store.memory.pending(offset):
                     self._found_count += offset not in self._acknowledged
                     self._acknowledged.add(offset)
         unit.scanned_until = state.closed_until
