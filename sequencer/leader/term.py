@@ -495,8 +495,14 @@ class LeaderTerm:
                 f"ALARM: the units {list(outage.missing)} do not answer: "
                 f"{len(outage.chains)} of {outage.chain_count} chains take no appends"
             )
-        elif not unsealed_units(self._context.state):
+        elif not unsealed_units(self._context.state) and self._has_each_chain_a_responsive_unit():
             self._context.log("all chains take appends again")
+
+    def _has_each_chain_a_responsive_unit(self) -> bool:
+        """An outage also ends if followers restart, and cannot yet confirm that a unit is dead."""
+        layout, is_responsive = self._context.state.active, self._context.is_responsive
+        chains = layout.open_segment.chains
+        return all(any(is_responsive(layout.unit(id_)) for id_ in chain) for chain in chains)
 
     def _current_plan_inputs(self) -> tuple[object, ...]:
         state, has_archive = self._context.state, self._context.core.directory.has_archive

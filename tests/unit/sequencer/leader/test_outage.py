@@ -123,3 +123,21 @@ def test_appends_without_any_chain_are_certainly_not_in_the_log() -> None:
 
 async def read_all(log: LogClient, timeout_s: float) -> list[bytes]:
     return [record.data async for record in log.scan(timeout=timeout_s)]
+
+
+@pytest.mark.more
+def test_end_of_an_outage_is_not_logged_when_the_followers_restart() -> None:
+    async def steps(world: World) -> None:
+        host = await leader(world)
+        world.units[0].kill()
+        await until(lambda: logged(host, "take no appends"), 10.0)
+        for follower in (each for each in world.replicas if each is not host):
+            follower.kill()
+            follower.start()
+        await until(lambda: not core(host).outage.chains, 5.0)
+        await until(lambda: bool(core(host).outage.chains), 60.0)
+        assert not logged(host, "take appends again")
+        world.units[0].start()
+        await until(lambda: logged(host, "take appends again"), 5.0)
+
+    run_world(World(1, Options(replicas=3, chains=1, units_per_chain=1)), steps)
