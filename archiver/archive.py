@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from corfu.archiver.copies.copies import Copies
 from corfu.archiver.copies.handover import FileHandover
 from corfu.archiver.copies.key_indexer import KeyIndexer
+from corfu.archiver.copies.lost_files import warn_of_lost_files
 from corfu.archiver.copies.old_folder import OldFolder
 from corfu.archiver.copies.peers import CHUNK_BYTES
 from corfu.archiver.copies.purge import confirm_deleted
@@ -303,6 +304,8 @@ class Archive:
                 self._is_compared, self._list_at = False, None
                 raise
             pause_s = (self._log.endpoint.now() - now) / _LISTING_SHARE
+            if self._list_at is None and not copies.is_shared:
+                await warn_of_lost_files(copies, view, self._problems.warn)
             self._list_at = now + min(max(pause_s, _LISTING_S_MIN), _LISTING_S_MAX)
             await copies.restore_pages(view)
         if maintains_store:

@@ -8,6 +8,8 @@ from msgspec import Struct
 
 from corfu.messages import ARCHIVE_TEXT_MAX
 
+from .store import BadFileError
+
 _REPORTED_FAILURES = 2
 """A single failure is not reported, since a failover or a replaced file explains it."""
 
@@ -19,6 +21,7 @@ class _Failure(Struct):
     count: int
     text: str
     at: float
+    bad_file: str | None
 
 
 class Problems:
@@ -43,7 +46,8 @@ class Problems:
         """Record a failure, and return how many the task has had in a row."""
         before = self._failures.get(task)
         count = 1 if before is None else before.count + 1
-        self._failures[task] = _Failure(count, f"{task}: {error}", self._now())
+        bad_file = error.name if isinstance(error, BadFileError) else None
+        self._failures[task] = _Failure(count, f"{task}: {error}", self._now(), bad_file)
         if count >= _REPORTED_FAILURES:
             self.warn(self._failures[task].text, is_new=count == _REPORTED_FAILURES)
         return count
@@ -53,6 +57,9 @@ class Problems:
         failure = self._failures.pop(task, None)
         if failure is not None and failure.count >= _REPORTED_FAILURES:
             self._log(f"{task}: works again")
+        if failure is not None and (name := failure.bad_file) is not None:
+            # A former worker's tasks do not run again, so they cannot notice the file's repair.
+            self._failures = {k: v for k, v in self._failures.items() if v.bad_file != name}
 
     def forget(self, task: str) -> None:
         """Forget the failures of a task that is no longer needed."""

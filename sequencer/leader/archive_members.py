@@ -9,6 +9,7 @@ from collections.abc import Callable, Container, Iterable, Sequence
 from msgspec.structs import replace
 
 from corfu.cluster.placement import UnitLocation
+from corfu.cluster.stopped_archivers import is_repair_failing
 from corfu.messages import ARCHIVERS_MAX, ArchiveMember, ArchivePlacement
 from corfu.sequencer.handlers.archive import ARCHIVER_DEAD_S
 from corfu.sequencer.state.archive import config_of, progress_of
@@ -85,6 +86,9 @@ class ArchiveMembers:
         ]  # fmt: skip
         self._seen_at = {each.id: self._seen_at.get(each.id, now) for each in old.members}
         self._seen_at |= {each.id: now for each in live}
+        if is_repair_failing(handler.archivers(now), progress_of(context.core.directory).number):
+            # A retiring member may have the only copy, so the status must still be able to name it.
+            self._seen_at |= {each.id: now for each in old.members if each.is_retiring}
         grace_s = max(ARCHIVER_DEAD_S, context.settings.archiver_grace_s)
         expired = {id_ for id_, at in self._seen_at.items() if now - at > grace_s}
         new = replace(old, copies=max(config.copies, context.state.wanted_replicas))

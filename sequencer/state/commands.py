@@ -54,6 +54,9 @@ def apply_command(
         case ForgetServers(units):
             spares = (unit for unit in state.registered if (unit.id, unit.incarnation) not in units)
             state = replace(state, registered=tuple(spares))
+            # A spare can return under the same incarnation, and a purge must then wait for it.
+            left = (folder for folder in units if state.left_unit(*folder) is not None)
+            command = replace(command, units=tuple(left))
         case _:
             pass
     if not isinstance(command, DirectoryCommand):

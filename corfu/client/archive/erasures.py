@@ -104,9 +104,37 @@ class ErasureClient:
             await self._purge_archivers(number, wiped)
         await self._declare_wiped(wiped)
 
-    async def _declare_wiped(self, wiped: Collection[str]) -> None:
+    async def wiped_warnings(self, wiped: Collection[str]) -> list[str]:
+        """Return a warning for each name in `wiped` that is not that of an absent server."""
         if not wiped:
-            return
+            return []
+        status = await self._leader_status()
+        reply = await self._archive.report_members(self._deadline())
+        running = {
+            str(each.unit)
+            for each in status.units
+            if each.heard_ms is not None and each.heard_ms < _UNIT_BUDGET_S * 1000
+        }
+        running |= {str(each.address) for each in reply.archivers}
+        units, archivers = await self._servers_named(wiped)
+        known = {*map(str, units), *map(str, archivers)}
+        if reply.members.placement is None:
+            # The cluster then has no list of its archivers.
+            known |= {name for name in wiped if not name.isdigit()}
+        warnings = []
+        for name in wiped:
+            if name in running:
+                warnings.append(f"--wiped {name} names a running server, so the purge asks it")
+            elif name not in known:
+                warnings.append(f"--wiped {name} names no server that a purge waits for")
+        return warnings
+
+    async def _declare_wiped(self, wiped: Collection[str]) -> None:
+        if wiped:
+            units, archivers = await self._servers_named(wiped)
+            await self._archive.declare_wiped(units, archivers, self._deadline())
+
+    async def _servers_named(self, wiped: Collection[str]) -> tuple[list[UnitId], list[Address]]:
         placement = (await self._archive.report_members(self._deadline())).members.placement
         members = (each.address for each in placement.members) if placement else ()
         departed = (await self._archive.erasures(self._deadline())).departed_archivers
@@ -114,7 +142,7 @@ class ErasureClient:
         status = await self._leader_status()
         known = (*status.gone, *(each.unit for each in status.units))
         units = [UnitId(id_) for id_ in known if str(id_) in wiped]
-        await self._archive.declare_wiped(units, archivers, self._deadline())
+        return units, archivers
 
     async def _tail(self) -> Offset:
         return (await self._cluster.confirmed_tail(self._deadline())).tail

@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from corfu.client.archive.client import NO_ARCHIVER
 from corfu.client.log_client import LogClient
 from corfu.cluster.archive_room import placement_refusal
+from corfu.cluster.stopped_archivers import may_lack_every_copy, only_copy_text, stopped_members
 from corfu.errors import UnavailableError, UsageError
 from corfu.messages import ARCHIVE_IS_OFF, ArchiveIs, ArchivePlacement
 from corfu.messages.overloads import SetArchivePlacement
@@ -64,7 +65,17 @@ def move_progress(reply: ArchiveIs, manifest_min: int = 0) -> MoveProgress:
         left += info.missing_files + report.surplus_files
         if info.problem:
             problems.append(f"the archiver at {info.address} reports: {info.problem}")
+    if problems and (warnings := only_copy_warnings(reply)):
+        return MoveProgress(left, is_known, "; ".join([*warnings, problems[0]]))
     return MoveProgress(left, is_known, next(iter(problems), "" if live else NO_ARCHIVER))
+
+
+def only_copy_warnings(reply: ArchiveIs) -> list[str]:
+    """Name the stopped members in a `report_members`, if the others may lack one of their files."""
+    placement, live = reply.members.placement, reply.archivers
+    if reply.status is None or not may_lack_every_copy(placement, live, reply.status.number):
+        return []
+    return [only_copy_text(each.address) for each in stopped_members(placement, live)]
 
 
 def require_room(reply: ArchiveIs, new: ArchivePlacement) -> None:
@@ -175,14 +186,16 @@ async def stores_files(log: LogClient, timeout_s: float) -> bool:
     return status is not None and not status.config.store
 
 
-async def may_lack_folders(log: LogClient, deadline: float) -> bool:
-    """Return True if an archiver that is not running may have files of the archive."""
+async def absent_folder_warnings(log: LogClient, deadline: float) -> list[str]:
+    """Name the stopped archivers that may have files, before a repair gives up missing ones."""
     reply = await log.archive.report_members(deadline)
     if reply.status is None or reply.status.config.store:
-        return False
-    members = {each.id for each in (reply.members.placement or ArchivePlacement()).members}
-    live = {each.id for each in reply.archivers}
-    return len(live) < reply.status.config.copies or not members <= live
+        return []
+    stopped = [each.address for each in stopped_members(reply.members.placement, reply.archivers)]
+    stopped += (await log.archive.erasures(deadline)).departed_archivers
+    if not stopped and len(reply.archivers) < reply.status.config.copies:
+        return ["an archiver that is not running may have an intact copy: start it first"]
+    return [only_copy_text(address) for address in stopped]
 
 
 async def retire_archivers(

@@ -244,5 +244,7 @@ async def _run(log: LogClient, purge: str | None, wiped: tuple[str, ...]) -> Arc
     )
     if purge is not None:
         with erasure_client(log) as client:
+            for warning in await client.wiped_warnings(wiped):
+                warn(warning)
             await client.purge_erased(stream, wiped)
     return finished

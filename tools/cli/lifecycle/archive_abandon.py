@@ -9,7 +9,7 @@ from corfu.archiver.files.manifest import DataFile, Manifest
 from corfu.archiver.files.manifest_loader import read_manifest
 from corfu.archiver.stores.store import BadFileError, StoreError
 from corfu.client.archive.client import NO_ARCHIVER
-from corfu.client.archive.placement import may_lack_folders
+from corfu.client.archive.placement import absent_folder_warnings
 from corfu.client.log_client import LogClient
 from corfu.keys import Role
 from corfu.messages import StoredFile
@@ -101,8 +101,8 @@ async def _find_lost_file(log: LogClient, name: str) -> DataFile | None:
                 f"the archiver at {archiver} has an intact copy of {name}: nothing was abandoned",
                 Status.NO,
             )
-    if await may_lack_folders(log, request_deadline(log)):
-        warn("an archiver that is not running may have an intact copy")
+    for warning in await absent_folder_warnings(log, request_deadline(log)):
+        warn(warning)
     return file
 
 

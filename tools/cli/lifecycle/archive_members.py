@@ -10,6 +10,7 @@ import click
 from corfu.client.archive.placement import (
     MoveProgress,
     OnProgress,
+    only_copy_warnings,
     retire_archivers,
     set_retiring,
     start_placement,
@@ -19,6 +20,7 @@ from corfu.client.archive.placement import (
 )
 from corfu.client.log_client import LogClient
 from corfu.cluster.addresses import parse_reachable
+from corfu.cluster.stopped_archivers import stopped_members
 from corfu.keys import Role
 from corfu.messages import ARCHIVERS_MAX, ArchiveIs
 from corfu.text.escaping import escape_name
@@ -33,6 +35,7 @@ from corfu.tools.cli.common.options import require_role, warn
 from corfu.tools.cli.common.progress import progress_bars
 from corfu.tools.cli.common.prompts import confirm_or_fail
 from corfu.tools.cli.common.tables import counted
+from corfu.types import Address
 
 _NO_FILES = "the archivers store no files, because the archive is not in use or is in S3"
 
@@ -124,6 +127,9 @@ def retire(
         return
     new = with_retired(reply, addresses, force=force, undo=undo)
     owners = f"{new.owner_count} of {counted(len(new.active), 'archiver')}"
+    if not undo:
+        for warning in retirement_warnings(reply, addresses):
+            warn(warning)
     if opts.dry_run:
         opts.report(report, f"each file would be on {owners}")
     elif undo:
@@ -143,6 +149,16 @@ def retire(
                 )
             )
         opts.report(report | {"retired": True}, f"{names} can be stopped: each file is on {owners}")
+
+
+def retirement_warnings(reply: ArchiveIs, addresses: list[Address]) -> list[str]:
+    """Return the warnings about stopped archivers. None advises wiping what may be needed."""
+    return only_copy_warnings(reply) or [
+        f"archiver {each.address} is down, so its folder keeps its files, and later purges skip "
+        "it: wipe the folder once the retirement has finished"
+        for each in stopped_members(reply.members.placement, reply.archivers)
+        if each.address in addresses
+    ]
 
 
 async def _members(log: LogClient, opts: CommonOptions) -> ArchiveIs | None:

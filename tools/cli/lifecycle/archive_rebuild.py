@@ -8,7 +8,7 @@ import click
 
 from corfu.archiver.rebuild import ManifestRebuild, RebuildPlan, Source
 from corfu.archiver.stores.store import ArchiveStore
-from corfu.client.archive.placement import may_lack_folders
+from corfu.client.archive.placement import absent_folder_warnings
 from corfu.client.log_client import LogClient
 from corfu.errors import UsageError
 from corfu.keys import Role
@@ -58,31 +58,35 @@ def rebuild(url: str | None, opts: CommonOptions, *, assume_complete: bool) -> N
 def rebuild_archive(opts: CommonOptions, url: str | None, *, assumes_complete: bool) -> None:
     """Plan a rebuild, have its risks confirmed, apply it and report it."""
 
-    async def make_plan(log: LogClient) -> tuple[RebuildPlan, list[str], bool]:
+    async def make_plan(log: LogClient) -> tuple[RebuildPlan, list[str], list[str]]:
         backup = None if url is None else await backup_source(open_store(url), log.cluster)
         with progress_line() as progress:
             plan = await ManifestRebuild(log, backup, progress).plan(
                 assumes_complete=assumes_complete
             )
-        return plan, await _names(log, plan), await may_lack_folders(log, request_deadline(log))
+        absent = await absent_folder_warnings(log, request_deadline(log))
+        return plan, await _names(log, plan), absent
 
     async def apply(log: LogClient) -> None:
         backup = None if url is None else await backup_source(open_store(url), log.cluster)
         with progress_line() as progress:
             await ManifestRebuild(log, backup, progress).apply(plan)
 
-    plan, revived, lacks_folders = opts.run(make_plan)
-    risks = list(_risks(plan, revived, lacks_folders=lacks_folders, has_backup=url is not None))
+    plan, revived, absent = opts.run(make_plan)
+    risks = list(_risks(plan, revived, absent, has_backup=url is not None))
     for risk in risks:
         warn(risk)
     if risks and not (opts.dry_run or opts.yes):
         if not on_terminal():
-            raise CommandError("this may lose or revive records: confirm with --yes", Status.USAGE)
+            effect = "replaces the manifest" if _is_on_units(plan) else "may lose or revive records"
+            raise CommandError(f"this {effect}: confirm with --yes", Status.USAGE)
         confirm_or_fail("Rebuild the manifest?", "the archive is unchanged")
     if not opts.dry_run:
         opts.run(apply)
     _report(opts, plan, revived)
     if plan.missing:
+        for warning in absent:
+            warn(warning)
         raise CommandError(
             f"the archive still lacks {counted(len(plan.missing), 'data file')}, such as "
             f"{plan.missing[0]}: give --from a backup that has them, or run corfu archive abandon",
@@ -114,16 +118,23 @@ async def _names(log: LogClient, plan: RebuildPlan) -> list[str]:
     return [names.get(stream, f"stream {stream}") for stream in plan.revived]
 
 
+def _is_on_units(plan: RebuildPlan) -> bool:
+    """Return True if nothing was evicted, and the units supply whatever the files may lack."""
+    return plan.recut is not None and not plan.status.trim_mark and not plan.revived
+
+
 def _risks(
-    plan: RebuildPlan, revived: list[str], *, lacks_folders: bool, has_backup: bool
+    plan: RebuildPlan, revived: list[str], absent: list[str], *, has_backup: bool
 ) -> Iterator[str]:
-    if not plan.is_verified:
+    if _is_on_units(plan):
+        yield "the files are not known to be complete, but the units have evicted nothing"
+    elif not plan.is_verified:
         yield (
             "the files are not known to be those of the lost manifest: some may be missing, and "
             "some may have records that compaction has removed"
         )
-        if lacks_folders:
-            yield "an archiver that is not running may have more files, and would delete them"
+        for warning in absent:
+            yield f"{warning}. If it starts after the rebuild, it deletes those files"
         if plan.unlisted:
             yield f"{counted(len(plan.unlisted), 'older file')} would be deleted as replaced"
     if plan.has_lost_cutoffs:

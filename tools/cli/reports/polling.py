@@ -304,7 +304,7 @@ _CHECKS: tuple[Callable[[Health, ClusterSnapshot], Health], ...] = (
     lambda health, of: with_level(health, of.gateway_level),
     lambda health, of: with_trim_holds(health, of.counts, of.cells),
     lambda health, of: with_archive(health, of.archive),
-    lambda health, of: with_idle_archive(health, of.idle_archivers),
+    lambda health, of: with_idle_archive(health, of.idle_archivers, of.counts),
     lambda health, of: replace(health, remarks=(*health.remarks, *of.consumer_holds)),
     lambda health, of: with_upgrade_note(health, of.counts),
 )

@@ -8,6 +8,12 @@ from dataclasses import dataclass, field, replace
 from corfu.archiver_connection import ArchiverConnection, MakeQuery
 from corfu.client.settings import ClientSettings
 from corfu.cluster.archive_counts import COUNTS_CELL, missing_offsets_warning
+from corfu.cluster.stopped_archivers import (
+    is_repair_failing,
+    may_lack_every_copy,
+    only_copy_text,
+    stopped_members,
+)
 from corfu.formats.archive_results import ArchiveProblem, ArchiveResult, ArchiveUsage, EntryPage
 from corfu.formats.archived_entry import Row, decode_rows
 from corfu.health.summary import Health, lost_texts
@@ -31,7 +37,7 @@ from corfu.messages import (
     Message,
     ReadArchive,
 )
-from corfu.messages.overloads import GetArchiveMembers
+from corfu.messages.overloads import GetArchiveMembers, GetErasures
 from corfu.ports import UnansweredError
 from corfu.text.display import duration_text, size_text
 from corfu.text.escaping import escape_name
@@ -71,6 +77,7 @@ class ArchiveReport:
         members: The placement of files, and the archivers' reports.
         kafka_warning: Names the archived records that Kafka's consumers may miss, if there are any.
         required_copies: See `REQUIRED_COPIES_COUNTER`.
+        departed: See `ErasureStatus.departed_archivers`. They are read only while a repair fails.
     """
 
     status: ArchiveStatus
@@ -79,6 +86,7 @@ class ArchiveReport:
     members: ArchiveMembership = field(default_factory=ArchiveMembership)
     kafka_warning: str | None = None
     required_copies: int = 0
+    departed: tuple[Address, ...] = ()
 
     @property
     def copies(self) -> int | None:
@@ -203,7 +211,23 @@ async def read_archive(client: AdminClient, health: Health, counts: Counts) -> A
         members=reply.members,
         kafka_warning=warning,
         required_copies=counts[asked].get(REQUIRED_COPIES_COUNTER, 0),
+        departed=await _departed(client, asked, reply),
     )
+
+
+async def _departed(
+    client: AdminClient, leader: Address, archive: ArchiveIs
+) -> tuple[Address, ...]:
+    assert archive.status is not None
+    if not (
+        archive.members.placement and is_repair_failing(archive.archivers, archive.status.number)
+    ):
+        return ()
+    request = GetErasures(client.new_request(), confirmed=False).to_wire()
+    reply = await client.ask(leader, request, SERVER_TIMEOUT_S)
+    if isinstance(reply, ArchiveIs) and reply.status is not None and reply.status.erasures:
+        return reply.status.erasures[0].departed_archivers
+    return ()
 
 
 async def _kafka_warning(client: AdminClient, leader: Address, status: ArchiveStatus) -> str | None:
@@ -236,9 +260,15 @@ def idle_archive_line(archivers: tuple[ArchiverInfo, ...]) -> str:
     return f"archive: idle until it is needed; {counted(len(archivers), 'archiver')}: {addresses}"
 
 
-def with_idle_archive(health: Health, archivers: tuple[ArchiverInfo, ...] | None) -> Health:
+def with_idle_archive(
+    health: Health, archivers: tuple[ArchiverInfo, ...] | None, counts: Counts
+) -> Health:
     """Return `health` with the problems of idle archivers as remarks, since they store nothing."""
-    remarks = (_problem_text(each) for each in archivers or () if each.problem)
+    remarks = [_problem_text(each) for each in archivers or () if each.problem]
+    required = max((each.get(REQUIRED_COPIES_COUNTER, 0) for each in counts.values()), default=0)
+    if archivers and len(archivers) < required:
+        text = few_copies_text(len(archivers), required, "on --when-needed")
+        remarks.append(f"once the archive is needed, and unless it is in S3, {text}")
     return replace(health, remarks=(*health.remarks, *remarks))
 
 
@@ -414,11 +444,20 @@ def placement_problems(archive: ArchiveReport) -> Iterator[str]:
     count, required = archive.folder_copies, archive.required_copies
     if count is not None and count < required:
         yield f"the units evict only what they must, because {few_copies_text(count, required)}"
-    for each in archive.down:
-        yield (
-            f"archiver {each.address} is down, so its files lack a copy, and the units evict only "
-            f"what they must: start it, or run corfu archive retire {each.address}"
-        )
+    placement, live = archive.members.placement, archive.archivers
+    if live is None or not may_lack_every_copy(placement, live, archive.status.number):
+        for each in archive.down:
+            yield (
+                f"archiver {each.address} is down, so its files lack a copy, and the units evict "
+                f"only what they must: start it, or run corfu archive retire {each.address}"
+            )
+        return
+    for each in stopped_members(placement, live):
+        text = only_copy_text(each.address)
+        if not each.is_retiring:
+            text += f". If its disk is permanently lost, run corfu archive retire {each.address}"
+        yield text
+    yield from map(only_copy_text, archive.departed)
 
 
 def _problems(archive: ArchiveReport) -> Iterator[str]:
@@ -464,7 +503,7 @@ def _incomplete_text(archive: ArchiveReport, archiver: ArchiverInfo) -> str:
         )
     has_source = archive.copies if archive.members.placement is None else not archiver.problem
     remedy = f"start an archiver that has them{_EVICTION_WAITS}"
-    if has_source:
+    if has_source and len(archive.archivers or ()) > 1:
         remedy = "wait while it copies them"
     return f"archiver {archiver.address} lacks {files} of the archive: {remedy}"
 
@@ -473,7 +512,9 @@ def copies_text(archive: ArchiveReport) -> str:
     """Return how many of their copies the files have."""
     if archive.copies is None:
         return "unknown"
-    placement, text = archive.members.placement, f"{archive.copies} of {archive.copies_wanted}"
+    required = 0 if archive.status.config.store else archive.required_copies
+    placement = archive.members.placement
+    text = f"{archive.copies} of {max(archive.copies_wanted, required)}"
     if placement is None or len(placement.active) <= placement.copies:
         return text
     bound = "at least " if archive.copies < archive.copies_wanted else ""

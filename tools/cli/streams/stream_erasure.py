@@ -9,13 +9,13 @@ import click
 
 from corfu.client.directory.client import checked_name
 from corfu.client.log_client import LogClient
-from corfu.errors import ConflictError, LostError, MissingCodecError
+from corfu.errors import ConflictError, MissingCodecError
 from corfu.keys import Role
 from corfu.messages import ERASURES_MAX, GuardedKind
 from corfu.text.display import counted
 from corfu.tools.cli.clients.stream_policy import read_state, warn_of_few_copies
 from corfu.tools.cli.common.common_options import CommonOptions, change_options, request_deadline
-from corfu.tools.cli.common.options import require_role
+from corfu.tools.cli.common.options import require_role, warn
 from corfu.tools.cli.common.prompts import confirm_or_fail
 from corfu.tools.cli.completion import complete_stream
 from corfu.tools.cli.lifecycle.erasure_progress import erasure_client, wiped_option
@@ -55,6 +55,8 @@ def erase(
             # An empty trim returns once every unit has the trim mark.
             await log.trim(0)
             if purge:
+                for warning in await client.wiped_warnings(wiped):
+                    warn(warning)
                 await client.purge(wiped)
         return max(ends.values())
 
@@ -86,8 +88,8 @@ async def _count_present(log: LogClient, name: str, keys: list[bytes]) -> int:
     found = 0
     for key in keys:
         # The archivers may be able to decode what this client cannot.
-        with suppress(MissingCodecError, ConflictError, LostError):
-            found += await log.stream(name).last(key=key) is not None
+        with suppress(MissingCodecError, ConflictError):
+            found += await log.stream(name).last(key=key, on_lost="skip") is not None
     return found
 
 

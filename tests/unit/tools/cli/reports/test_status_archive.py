@@ -8,7 +8,14 @@ from msgspec import structs
 
 from corfu.cluster.layout import Segment
 from corfu.health.summary import assess
-from corfu.messages import UNKNOWN_STREAM, ArchiveIs
+from corfu.messages import (
+    REQUIRED_COPIES_COUNTER,
+    UNKNOWN_STREAM,
+    ArchiveIs,
+    ArchiveMember,
+    ArchiveMembership,
+    ArchivePlacement,
+)
 from corfu.tools.cli.reports.snapshot_json import snapshot_json
 from corfu.tools.cli.reports.status_archive import (
     LAG_S_MAX,
@@ -17,10 +24,12 @@ from corfu.tools.cli.reports.status_archive import (
     LastBackup,
     archive_json,
     archive_lines,
+    copies_text,
     last_backup,
     read_archive,
     sizes_of,
     with_archive,
+    with_idle_archive,
     without_archived,
 )
 from corfu.tools.cli.reports.version_status import Versions, version_lines
@@ -67,6 +76,25 @@ def test_archive_is_degraded_by_missing_copies_lag_and_problems(archive, copies,
     problems = with_archive(HEALTH, archive).problems
     assert archive.copies == copies
     assert [problem in each for each in problems] == ([True] if problem else [])
+
+
+def test_only_archiver_has_no_peer_to_copy_from_and_counts_the_required_copies():
+    only = archiver(1, missing_files=1)
+    placement = ArchivePlacement(1, 3, (ArchiveMember(only.id, 0, only.address, "", ""),))
+    status = structs.replace(STATUS, config=structs.replace(CONFIG, copies=1))
+    archive = ArchiveReport(
+        status, (only,), members=ArchiveMembership(placement), required_copies=3
+    )
+    assert "start an archiver that has them" in with_archive(HEALTH, archive).problems[-1]
+    assert copies_text(archive) == "0 of 3"
+
+
+def test_idle_archive_with_too_few_archivers_is_a_note():
+    counts = {ASKED[0]: {REQUIRED_COPIES_COUNTER: 3}}
+    assert with_idle_archive(HEALTH, report(3).archivers, counts) == HEALTH
+    health = with_idle_archive(HEALTH, report(1).archivers, counts)
+    assert not health.problems
+    assert "only 1 of the 3 copies" in health.remarks[-1]
 
 
 def test_paused_archive_is_a_note():

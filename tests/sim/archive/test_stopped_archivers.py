@@ -1,0 +1,112 @@
+"""Advice about stopped servers that may still have data, and what happens when they return."""
+
+import asyncio
+
+import pytest
+from msgspec.structs import replace
+
+from corfu.archiver.rebuild import ManifestRebuild
+from corfu.client.archive.erasures import ErasureClient, Waiter
+from corfu.client.archive.placement import absent_folder_warnings, retire_archivers
+from corfu.errors import UnavailableError
+from corfu.tools.cli.lifecycle.archive_members import retirement_warnings
+from corfu.tools.cli.streams.stream_erasure import _count_present
+from corfu.tools.lab.sim.archive.archivers import archiver_host
+from corfu.tools.lab.sim.operators.advice import advised_arguments
+from tests.sim.archive.cluster import SETTINGS, archive_test, read
+from tests.sim.archive.test_archive_placement import (
+    GRACE_S,
+    SMALL_FILES,
+    health_of,
+    placed_archive,
+    placed_test,
+)
+from tests.sim.archive.test_erasure import purge, write_both
+from tests.sim.backup import ignore
+
+pytestmark = pytest.mark.more
+
+
+async def replace_only_archiver(scenario):
+    (old := scenario.archivers[0]).kill()
+    for number in (2, 3):
+        scenario.archivers.append(
+            archiver_host(scenario, number, replace(SETTINGS, **SMALL_FILES), {})
+        )
+        scenario.archivers[-1].start()
+    await asyncio.sleep(8)
+    return old
+
+
+@pytest.mark.parametrize("is_retired", [False, True])
+@placed_test(archivers=1, units_per_chain=2)
+async def test_archiver_with_the_only_copy_is_named_until_it_returns(scenario, is_retired):
+    log, records = await placed_archive(scenario, 1)
+    old = await replace_only_archiver(scenario)
+    advice = f"{old.address} is down, and may have the only copy"
+    problems = (await health_of(scenario, log)).problems
+    assert advice in problems[0]
+    assert advised_arguments(problems, "archive retire") == [[str(old.address)]]
+    if is_retired:
+        reply = await log.archive.report_members(scenario.deadline())
+        assert [advice in each for each in retirement_warnings(reply, [old.address])] == [True]
+        with pytest.raises(UnavailableError, match=advice):
+            await retire_archivers(log, [old.address], 5)
+    await asyncio.sleep(GRACE_S)
+    assert advice in (await health_of(scenario, log)).problems[0]
+    assert advice in (await absent_folder_warnings(log, scenario.deadline()))[0]
+    old.start()
+    await asyncio.sleep(12)
+    assert await read(log, "a") == records
+    assert not (await health_of(scenario, log)).problems
+
+
+@placed_test(archivers=1, units_per_chain=2)
+async def test_archiver_that_returns_after_a_rebuild_names_the_files_that_it_deletes(scenario):
+    log, _ = await placed_archive(scenario, 3)
+    first, *others = sorted(scenario.data_files())
+    old = await replace_only_archiver(scenario)
+    data = old.disk.read(first, 0, old.disk.size(first))
+    await scenario.archivers[1].process.archive.copies.store.put(first, data, frees_space=False)
+    rebuild = ManifestRebuild(log, None, ignore)
+    await rebuild.apply(await rebuild.plan())
+    old.start()
+    await asyncio.sleep(5)
+    warnings = "".join(line for line in old.log if "declared lost" in line)
+    assert others[-1] in warnings
+    assert first not in warnings
+    assert await _count_present(log, "a", [b"k0", b"k2"]) == 1
+
+
+@placed_test(archivers=3, units_per_chain=2)
+async def test_warnings_about_a_retired_folder_and_about_wrong_wiped_names(scenario):
+    log, _ = await placed_archive(scenario, 1)
+    (stopped := scenario.archivers[2]).kill()
+    await asyncio.sleep(7)
+    reply = await log.archive.report_members(scenario.deadline())
+    assert "purges skip it" in retirement_warnings(reply, [stopped.address])[0]
+    assert not retirement_warnings(reply, [scenario.archivers[0].address])
+    client = ErasureClient(log.archive, Waiter(log.endpoint.now, scenario.deadline()))
+    assert await client.wiped_warnings(["1", "99", str(stopped.address)]) == [
+        "--wiped 1 names a running server, so the purge asks it",
+        "--wiped 99 names no server that a purge waits for",
+    ]
+
+
+@pytest.mark.rule("purge-asks-every-folder")
+@pytest.mark.parametrize("unit", [1, 3], ids=["member", "spare"])
+@archive_test(units_per_chain=2, spares=1)
+async def test_purge_waits_for_a_wiped_unit_that_has_returned_and_left_again(scenario, unit):
+    log, host, other = await scenario.archive_on(), scenario.units[unit - 1], scenario.units[1]
+    host.kill()
+    await asyncio.sleep(15)
+    await purge(log, str(unit))
+    host.start()
+    other.kill()
+    await asyncio.sleep(15)
+    await write_both(log)
+    other.start()
+    host.kill()
+    await asyncio.sleep(15)
+    with pytest.raises(UnavailableError, match=f"unit {unit} has left the cluster"):
+        await log.stream("a").erase_key("ann", purge=True, timeout=15)
