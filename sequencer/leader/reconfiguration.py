@@ -12,6 +12,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from corfu.cluster.features import ClusterFeature
 from corfu.cluster.layout import Layout, Leader, Unit
 from corfu.cluster.placement import Chain, Move
 from corfu.cluster.version_skew import is_old_unit, skew_text
@@ -22,6 +23,7 @@ from corfu.sequencer.state.machine import successor
 from corfu.sequencer.state.model import (
     ActivateLayout,
     ActivateLiveChains,
+    ActivateWithBounds,
     Noop,
     ProposeLayout,
     SealedUnit,
@@ -33,6 +35,7 @@ from corfu.sequencer.units.tracker import probe_of
 from corfu.types import Epoch, Incarnation, Offset, UnitId
 
 from .archive import ask_to_use_archive
+from .bounds import raised_bounds
 from .context import RetryBackoff, TermContext
 from .down_chains import why_chains_need_seals, with_down_chains
 from .failure_detector import FailureDetector
@@ -361,8 +364,12 @@ class Reconfigurator:
         is_whole = all(
             unit.id in sealed for unit in units_to_seal(context.state, layout, frozenset())
         )
-        command = ActivateLayout if is_whole else ActivateLiveChains
-        outcome = await context.decide(command(layout.epoch, units, until))
+        kind = ActivateLayout if is_whole else ActivateLiveChains
+        command = kind(layout.epoch, units, until)
+        is_upgraded = context.core.directory.is_enabled(ClusterFeature.RELEASE_0_6)
+        if is_upgraded and (bounds := tuple(raised_bounds(context.state, layout, sealed))):
+            command = ActivateWithBounds(layout.epoch, units, until, bounds)
+        outcome = await context.decide(command)
         if not outcome.accepted:
             context.log(f"the activation was rejected: {outcome.reason}")
         return outcome.accepted

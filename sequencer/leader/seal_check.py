@@ -116,7 +116,7 @@ def _compare(
         later.closed_until,
     )  # fmt: skip
     for theirs in later.blocks:
-        mask = _mask(segment, index, theirs.number, start)
+        mask = chain_mask(segment, index, theirs.number, start)
         if not mask:
             # The block belongs to another segment, where these units may not share a chain.
             continue
@@ -154,7 +154,7 @@ def _named(block: Block | None) -> int:
     return bits
 
 
-def _mask(segment: Segment, index: int, number: int, start: Offset) -> int:
+def chain_mask(segment: Segment, index: int, number: int, start: Offset) -> int:
     """Return a bitmap of the block's offsets that belong to the chain, from `start` on."""
     step = len(segment.chains)
     first = number * BLOCK_OFFSETS

@@ -29,6 +29,7 @@ from .model import (
     ACCEPTED,
     ActivateLayout,
     ActivateLiveChains,
+    ActivateWithBounds,
     AddGoal,
     AddReplica,
     ApplyResult,
@@ -265,7 +266,7 @@ def activate(state: ReplicaState, command: ActivateLayout) -> tuple[ReplicaState
             return rejected(state, f"unit {unit.id} is not sealed")
     if not _first_window_allowed(layout, command.window_until):
         return rejected(state, "the first window does not fit the layout")
-    after = _activated(state, intent, sealed, command.window_until)
+    after = _activated(state, intent, sealed, command)
     return with_updated_retirements(after, state.active), ACCEPTED
 
 
@@ -278,7 +279,7 @@ def _first_window_allowed(layout: Layout, until: Offset) -> bool:
 
 
 def _activated(
-    state: ReplicaState, intent: Intent, sealed: set[UnitKey], until: Offset
+    state: ReplicaState, intent: Intent, sealed: set[UnitKey], command: ActivateLayout
 ) -> ReplicaState:
     layout = intent.layout
     listed = {(unit.id, unit.incarnation) for unit in layout.units}
@@ -290,10 +291,13 @@ def _activated(
         if epoch is not None:
             sealed_for.append(SealedFor(unit.id, unit.incarnation, epoch))
     no_bound = {*intent.abandoned, *intent.conflicted}
+    bounds = {unit.id: state.closed_until_of(unit.id) for unit in state.active.units}
+    if isinstance(command, ActivateWithBounds):
+        bounds.update(command.bounds)
     left = tuple(
-        # At closed offsets, this unit holds the same values as the rest of its chain. Above, it
+        # Below its bound, this unit holds the same values as the rest of its chain. Above, it
         # may hold values that lose. After a Conflict or an abandonment, none of its data counts.
-        LeftUnit(u.id, u.incarnation, None if u.id in no_bound else state.closed_until_of(u.id))
+        LeftUnit(u.id, u.incarnation, None if u.id in no_bound else bounds[u.id])
         for u in state.active.units
         if (u.id, u.incarnation) not in listed
     )
@@ -301,7 +305,7 @@ def _activated(
         state,
         active=layout,
         intent=None,
-        reserved_until=max(state.reserved_until, until),
+        reserved_until=max(state.reserved_until, command.window_until),
         registered=tuple(u for u in state.registered if (u.id, u.incarnation) not in listed),
         sealed_for=tuple(sealed_for),
         left=state.left + left,

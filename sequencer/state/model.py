@@ -399,6 +399,15 @@ class ActivateLiveChains(ActivateLayout, frozen=True):
     """
 
 
+class ActivateWithBounds(ActivateLiveChains, frozen=True):
+    """An activation that gives units which leave the layout a bound above their closed offsets.
+
+    It needs `ClusterFeature.RELEASE_0_6`. The proposer must follow rule `bound-covers-held`.
+    """
+
+    bounds: tuple[tuple[UnitId, Offset], ...]
+
+
 class CloseUntil(Struct, frozen=True):
     """Command recording that all offsets below `until` are decided on their chains in `epoch`."""
 
@@ -614,6 +623,7 @@ KINDS: dict[int, type[Command]] = {
     107: StartArchiveMove,
     108: FinishArchiveMove,
     109: ReserveIds,
+    110: ActivateWithBounds,
     120: RenameDeleted,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}

@@ -19,12 +19,13 @@ from corfu.cluster.layout import Layout, Segment, Unit, overlap, segments_in
 from corfu.cluster.maintenance import detached_units
 from corfu.types import OFFSET_MAX, Epoch, Incarnation, Offset, Range, SyncMode, UnitId
 
+from .closing import open_ranges
 from .machine import join_ranges
 from .model import Rebuilt, ReplicaState
 
 
 class FinalRange(Struct, frozen=True):
-    """A range that was closed while a unit was in its chain, in the layout of `epoch`."""
+    """A closed range that was final while a unit was in its chain, in the layout of `epoch`."""
 
     epoch: Epoch
     held: Rebuilt
@@ -77,14 +78,26 @@ def proven_ranges(
             for held in served_ranges(before, unit):
                 chain = before.segment_of(held.start).chains[held.chain]
                 end = min(held.end, max(closed.get(id_, Offset(0)) for id_ in chain))
+                if end > state.closed_until:
+                    end = min(end, _closed_end(state, held))
                 if held.start < end:
                     yield FinalRange(before.epoch, replace(held, end=end))
+
+
+def _closed_end(state: ReplicaState, held: Rebuilt) -> Offset:
+    """Return where a range stops being closed. A chain may fail before it closes up to a bound."""
+    starts = (
+        each.start
+        for each in open_ranges(state)
+        if (each.stripes, each.stripe) == (held.chains, held.chain) and held.start < each.end
+    )
+    return min(starts, default=held.end)
 
 
 def _ended_epochs(
     state: ReplicaState, layouts: Sequence[Layout]
 ) -> Iterator[tuple[Layout, Layout, Mapping[UnitId, Offset]]]:
-    """Yield each past layout, its successor, and lower bounds of `closed_until_of` between them.
+    """Yield each past layout, its successor, and how far each unit's chains were final by then.
 
     A unit's bound proves nothing about other chains, because those may have been unsealed. Layouts
     from before a forced recovery prove nothing at all.
@@ -97,9 +110,13 @@ def _ended_epochs(
         left = {(unit.id, unit.incarnation) for unit in before.units}
         left -= {(unit.id, unit.incarnation) for unit in after.units}
         known = [(key[0], bounds.get(key) or Offset(0)) for key in left]
-        known += [(held.unit, held.end) for held in _detached_between(before, after)]
+        known += [
+            (held.unit, held.end)
+            for held in _detached_between(before, after)
+            if held.end <= state.closed_until_of(held.unit)
+        ]
         for id_, end in known:
-            if closed.get(id_, 0) < end <= state.closed_until_of(id_):
+            if closed.get(id_, 0) < end:
                 closed[id_] = end
         yield before, after, closed
 

@@ -2,14 +2,21 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterable, Iterator
+from collections.abc import Collection, Iterable, Iterator, Sequence
+from itertools import pairwise
 
 from msgspec.structs import asdict, replace
 
 from corfu.cluster.layout import Layout, Unit, overlap
 from corfu.messages import OffsetRun
 from corfu.sequencer.state.model import ProposeLayout, ProposeWithCopies, Rebuilt, ReplicaState
-from corfu.sequencer.state.retained import joined, parts_in
+from corfu.sequencer.state.retained import (
+    FinalRange,
+    joined,
+    parts_in,
+    proven_ranges,
+    served_ranges,
+)
 from corfu.types import Offset, Range, UnitId
 
 
@@ -68,3 +75,51 @@ def lost_runs(state: ReplicaState, new: Layout) -> Iterator[OffsetRun]:
                     first = Offset(start + (index - start) % step)
                     if first < end:
                         yield OffsetRun(first, end, step)
+
+
+def former_unit_notes(
+    state: ReplicaState,
+    lost: Sequence[OffsetRun],
+    older: Sequence[FinalRange],
+    abandoned: Collection[UnitId],
+    present: Collection[UnitId],
+) -> list[str]:
+    """Describe the units that are not abandoned, but whose folders may have entries of `lost`."""
+    layouts = (*state.history, state.active)
+    final = _first_lost({each.held for each in (*older, *proven_ranges(state, layouts))}, lost)
+    served = {
+        replace(held, end=min(held.end, after.first_offset))
+        for before, after in pairwise(layouts)
+        for unit in before.units
+        for held in served_ranges(before, unit)
+    }
+    # The directory keeps only the final part of an older range, so add the chain's next offset.
+    served |= {replace(each.held, end=each.held.end + each.held.chains) for each in older}
+    notes: list[str] = []
+    for id_, first in sorted((final | _first_lost(served, lost)).items()):
+        if id_ in abandoned:
+            continue
+        if id_ in final and id_ not in present:
+            notes.append(
+                f"unit {id_} does not answer, but had some of these entries: if its folder still "
+                "exists, start it first"
+            )
+        else:
+            notes.append(
+                f"unit {id_} may have stored some of these entries, from offset {first} on, before "
+                "it left the chain: they cannot be proven final, and are given up too"
+            )
+    return notes
+
+
+def _first_lost(ranges: Iterable[Rebuilt], lost: Sequence[OffsetRun]) -> dict[UnitId, Offset]:
+    """Return, for each unit, the first offset of `lost` that lies in one of its ranges."""
+    found: dict[UnitId, Offset] = {}
+    for held in ranges:
+        for run in lost:
+            start = max(held.start, run.start)
+            first = Offset(start + (run.start - start) % run.step)
+            is_same_chain = (held.chains, held.chain) == (run.step, run.start % run.step)
+            if is_same_chain and first < min(held.end, run.end):
+                found[held.unit] = min(first, found.get(held.unit, first))
+    return found

@@ -53,13 +53,13 @@ from corfu.sequencer.state.model import (
     SealedUnit,
 )
 from corfu.sequencer.state.replication_factor import next_min_replicas, open_chain_units_min
-from corfu.sequencer.state.retained import FinalRange, proven_ranges
+from corfu.sequencer.state.retained import FinalRange
 from corfu.sequencer.state.retained import joined as joined_ranges
 from corfu.types import Offset, Range, UnitId
 
 from .assignment import best_assignment
 from .detached import held_chains, returning_spares, substitutes, with_returned
-from .last_copies import lost_runs, with_last_copies
+from .last_copies import former_unit_notes, lost_runs, with_last_copies
 from .lineages import open_chain_indexes
 from .moves import moved_stripes, restriped_chains
 from .read_only import Spaces, chains_to_open, joining_units, size_rank, space_levels, space_refusal
@@ -849,32 +849,9 @@ def preview_goal(
     if is_replacement and (refusal := space_refusal(state, survey.spaces, end.active)):
         return GoalPreview(refusal, ())
     lost = tuple(lost_runs(state, end.active)) if goal.kind is GoalKind.ABANDON_CHAIN else ()
-    absent = _absent_copies(state, survey, goal, lost, older) if lost else []
-    return GoalPreview(None, (*steps, *absent, *_final_steps(state, goal)), lost)
-
-
-def _absent_copies(
-    state: ReplicaState,
-    survey: UnitSurvey,
-    goal: Goal,
-    lost: Sequence[OffsetRun],
-    older: Sequence[FinalRange],
-) -> list[str]:
-    """Describe the units that do not answer, but whose folders may have entries of `lost`."""
-    present = survey.answering.union(goal.units, (unit.id for unit in survey.spares))
-    final = (*older, *proven_ranges(state, (*state.history, state.active)))
-    holders = {
-        held.unit
-        for held in {each.held for each in final if each.held.unit not in present}
-        for run in lost
-        if (held.chains, held.chain) == (run.step, run.start % run.step)
-        and max(held.start, run.start) < min(held.end, run.end)
-    }
-    return [
-        f"unit {id_} does not answer, but had some of these entries: if its folder still exists, "
-        "start it first"
-        for id_ in sorted(holders)
-    ]
+    present = survey.answering.union(unit.id for unit in survey.spares)
+    notes = former_unit_notes(state, lost, older, goal.units, present) if lost else []
+    return GoalPreview(None, (*steps, *notes, *_final_steps(state, goal)), lost)
 
 
 def steps_left(state: ReplicaState, survey: UnitSurvey, leader: Leader) -> tuple[str, ...]:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from . import (
+    bounds,
     chain,
     consumers,
     key_shared,
@@ -40,6 +41,7 @@ def models() -> dict[str, Model]:
         key_shared,
         restriping,
         retained,
+        bounds,
     )
     return {name: model for kind in kinds for name, model in kind.models().items()}
 

@@ -10,6 +10,7 @@ from collections.abc import Callable, Iterator
 from dataclasses import dataclass
 from typing import Any
 
+from .bounds import BOUND_BUGS
 from .explorer import Explorer
 from .fan_out.planted import FAN_OUT_BUGS
 from .key_shared import KEY_SHARED_BUGS
@@ -85,6 +86,7 @@ PLANTED = {
         | RESTRIPING_BUGS
         | OPEN_TOKEN_BUGS
         | RETAINED_BUGS
+        | BOUND_BUGS
         | UNSEALED_CHAIN_BUGS
         | QUEUE_BUGS
         | KEY_SHARED_BUGS

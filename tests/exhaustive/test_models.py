@@ -7,6 +7,7 @@ import pytest
 from tests.size import SIZE, more_unless, sized
 
 from . import (
+    bounds,
     consumers,
     key_shared,
     membership,
@@ -114,7 +115,7 @@ def test_models_are_all_explored_by_more_than_a_million_states() -> None:
     apart |= queues.models() | key_shared.models()
     apart |= membership.models() | replication_factor.models() | stream_removal.models()
     apart |= trimmed.models() | restriping.models()
-    apart |= open_tokens.models() | retained.models() | unsealed_chains.models()
+    apart |= open_tokens.models() | retained.models() | bounds.models() | unsealed_chains.models()
     assert EXHAUSTED.keys() | BOUNDED.keys() == models().keys() - apart.keys()
     assert sum(EXHAUSTED.values()) + sum(BOUNDED.values()) > 1_000_000
 

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 import pytest
 
-from . import retained
+from . import bounds, retained
 from .checks import assert_found, assert_keeps_rules
 from .explorer import STATES_MAX
 
 pytestmark = pytest.mark.long
 
-MODELS = retained.models()
-BUGS = list(retained.RETAINED_BUGS)
+MODELS = retained.models() | bounds.models()
+BUGS = [*retained.RETAINED_BUGS, *bounds.BOUND_BUGS]
 
 
 @pytest.mark.parametrize("name", MODELS)

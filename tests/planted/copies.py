@@ -6,7 +6,7 @@ from corfu.archiver.rebuild import ManifestRebuild
 from corfu.archiver.worker import recut
 from corfu.archiver.worker.rewriter import Rewriter
 from corfu.sequencer.handlers.outdated_state import OutdatedStateGuard
-from corfu.sequencer.leader import eviction_limits
+from corfu.sequencer.leader import bounds, eviction_limits
 from corfu.sequencer.leader.archive import ArchiveManager
 from corfu.sequencer.leader.trim import OffsetCloser
 from corfu.sequencer.settings import SequencerSettings
@@ -57,6 +57,12 @@ BUGS = (
         name="last-copy-unused",
         broken="A unit that has left a dead chain never serves its copies (last-copy-serves).",
         edits=(edit(last_copies, "with_last_copies", ("copies.append(part)", "planted()")),),
+        options=_DEAD_CHAIN,
+    ),
+    Bug(
+        name="bound-ends-at-closed",
+        broken="A dropped unit discards all entries at open offsets (bound-covers-held).",
+        edits=(edit(bounds, "_held_until", ("if reply is None:", "if planted(True):")),),
         options=_DEAD_CHAIN,
     ),
     Bug(

@@ -10,6 +10,7 @@ from corfu.journal.format import journal_name
 from corfu.messages import GetRetained
 from corfu.sequencer.leader import return_grace
 from corfu.sequencer.leader.rebuild import Rebuilder
+from corfu.sequencer.leader.trim import OffsetCloser
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state import model
 from corfu.storage_units.repair.rebuild import RebuildHandler
@@ -284,6 +285,68 @@ async def test_abandonment_keeps_what_the_third_unit_has(world, third):
     reader = await world.log()
     end = max(world.records).offset + 1
     assert {each.position: each.data async for each in reader.scan(0, end, on_lost="skip")} == kept
+
+
+async def drop_before_closing(world, id_):
+    """Kill a unit right after some appends, and wait until it is dropped."""
+    for _ in range(10):
+        await world.append()
+    world.units[id_ - 1].kill()
+    assert newest_state(world).closed_until <= OLD_RECORDS
+    await world.until(lambda: id_ not in world.chains[-1])
+
+
+async def return_after_the_others_fail(world, id_):
+    await asyncio.sleep(1)
+    for other in (others := sorted({1, 2, 3} - {id_})):
+        world.units[other - 1].kill()
+    await asyncio.sleep(3)
+    world.units[id_ - 1].start()
+    await asyncio.sleep(5)
+    return others
+
+
+@pytest.mark.rule("bound-covers-held", "abandoned-by-name")
+@pytest.mark.parametrize("id_", [1, 2, 3])
+@scenario(spares=0, chains=2, replicas=1)
+async def test_abandonment_keeps_the_last_entries_of_a_dropped_unit(world, id_):
+    await drop_before_closing(world, id_)
+    reply = await abandon(world, *await return_after_the_others_fail(world, id_))
+    end = max(world.records).offset + 1
+    # Only a head needs no confirmation, and the others had not journalled their last one.
+    lost = end if id_ == 1 else end - 2
+    note = f"unit {id_} may have stored some of these entries, from offset {lost} on"
+    assert note in str(reply.steps)
+    await world.until(lambda: () in world.chains)
+    found = (await world.log()).scan(0, end, on_lost="skip")
+    kept = {at: data for at, data in world.records.items() if at.offset != lost}
+    assert {each.position: each.data async for each in found} == kept
+
+
+@pytest.mark.rule("retained-below-closed", "abandoned-by-name")
+@scenario(spares=0, chains=2, replicas=1)
+async def test_chain_that_fails_before_it_closes_up_to_a_bound_is_not_abandoned(world, monkeypatch):
+    await world.until(lambda: newest_state(world).closed_until == OLD_RECORDS)
+    monkeypatch.setattr(OffsetCloser, "_close", lambda *_: asyncio.sleep(1))
+    await drop_before_closing(world, 1)
+    reply = await abandon(world, *await return_after_the_others_fail(world, 1))
+    assert f"unit 1 stores entries from offset {OLD_RECORDS} on" in reply.reason
+    assert len([each async for each in (await world.log()).scan(0, OLD_RECORDS)]) == OLD_RECORDS
+
+
+@pytest.mark.rule("bound-covers-held")
+@pytest.mark.parametrize("holders", [1, 2])
+@scenario(spares=0, replicas=1)
+async def test_bound_ends_at_the_first_entry_that_a_survivor_lacks(world, holders):
+    await world.append()
+    hole = OLD_RECORDS + 1
+    for offset, hosts in ((hole, world.units[:holders]), (hole + 1, world.units)):
+        for host in hosts:
+            store = host.process.core.store
+            store.put_data(offset, world.layout.epoch, b"e" * 16, entry_digest(b"e"), b"e")
+    world.units[0].kill()
+    await world.until(lambda: newest_state(world).left)
+    assert newest_state(world).left[0].bound == hole
 
 
 @pytest.mark.rule("last-copy-serves", "retained-by-this-folder")

@@ -355,8 +355,9 @@ def abandon(units: tuple[int, ...], no_wait: bool, opts: CommonOptions) -> None:
     continues on the other chains or on spares. Make sure that the units are off: one that still
     serves a client would not learn that it was abandoned. They must be formatted before they
     rejoin. Entries that the archive or another unit has stay readable, so first start every unit
-    that was once in the chain. If the disks exist, as after a power loss with --sync os, use corfu
-    recover instead.
+    that was once in the chain. Its last entries are given up if they cannot be proven final: the
+    plan names the unit and the offset. If the disks exist, as after a power loss with --sync os,
+    use corfu recover instead.
     """
     ids = " ".join(map(str, units))
 

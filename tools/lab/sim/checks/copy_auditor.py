@@ -60,6 +60,8 @@ class _Unit:
 
     folder: _Folder
     cells: dict[Offset, int] = field(default_factory=dict)
+    unconfirmed: frozenset[Offset] = frozenset()
+    """Tentative entries of chains that the unit does not serve. Nothing can prove them final."""
     store: Store | None = None
     serves_since: float = 0.0
     unreachable_at: float = 0.0
@@ -137,6 +139,11 @@ class CopyAuditor:
         unit.folder, unit.progress = _folder_of(host), progress
         self._find_acknowledged(unit, store)
         unit.found_count = self._found_count
+        unit.unconfirmed = frozenset(
+            offset
+            for offset in store.tentative.offsets()
+            if not state.serving or state.chain_position_of(offset) is None
+        )
         known = unit.cells if is_same_process and not is_damaged else {}
         before, unit.cells = unit.cells, self._intact_cells(host, store, known)
         for offset in sorted(before.keys() - unit.cells.keys()):
@@ -220,7 +227,8 @@ class CopyAuditor:
             for name, unit in self._units.items():
                 # The leader inspects the units before it accepts the goal, and not afterwards.
                 served_s = self._no_abandonment_at - max(unit.serves_since, unit.unreachable_at)
-                if served_s > _NOTICE_S and (stored := abandoned & unit.cells.keys()):
+                stored = (abandoned & unit.cells.keys()) - unit.unconfirmed
+                if served_s > _NOTICE_S and stored:
                     world.fail(RuleBroken(f"abandoned-copy: {name} stores offset {min(stored)}"))
         if not any(active_goals(each, GoalKind.ABANDON_CHAIN) for each in world.states()):
             self._no_abandonment_at = world.loop.now

@@ -27,7 +27,7 @@ from .client_processes import open_log
 
 RULES = {
     "second-cluster": "no stream gets an id while a majority of the replicas is stopped",
-    "surviving-copy": "a record is readable while a unit that has long stored it has its disk",
+    "surviving-copy": "a record is readable while a unit with a provably final copy has its disk",
     "retired": "a retired archiver that starts again owns no file",
     "unnamed": "a rebuild names each stream in which it brings back an erased or deleted record",
 }
@@ -125,9 +125,13 @@ class FinalFaults(Faults):
             await asyncio.sleep(0.25)
         async with await open_log(world) as log:
             position = await log.append(data := rng.randbytes(8), timeout=TIMEOUT_S)
-        await asyncio.sleep(_CLOSING_S + 2 * world.options.sequencer.hole_sweep_s)
+        closing_s = _CLOSING_S + 2 * world.options.sequencer.hole_sweep_s
+        await asyncio.sleep(closing_s)
         restarted = rng.choice(self._chain_at(position))
-        if rng.random() < 0.5:
+        if generator("killed before closing", world.seed).random() < 0.5:
+            position, restarted = await self._append_and_kill_head(data, position)
+            await asyncio.sleep(closing_s)
+        elif rng.random() < 0.5:
             await world.units[restarted - 1].stop()
         self._kill([restarted])
         await asyncio.sleep(rng.uniform(0, 6))
@@ -138,6 +142,19 @@ class FinalFaults(Faults):
                 host.start()
         await check_readable(world, position, data)
         world.start()
+
+    async def _append_and_kill_head(self, data: bytes, closed: Position) -> tuple[Position, UnitId]:
+        """Kill the head of a new record's chain while its offset is open; return both.
+
+        Another unit may not yet have journalled the confirmation, and could not serve the record.
+        """
+        async with await open_log(self._world) as log:
+            position = await log.append(data, timeout=TIMEOUT_S)
+            # A bound ends at the first hole, and a scan fills the holes.
+            async for _ in log.scan(closed.offset, position.offset + 1):
+                pass
+            self._kill([head := self._chain_at(position)[0]])
+        return position, head
 
     def _chain_at(self, position: Position) -> tuple[UnitId, ...]:
         layout = newest_state(self._world).active
