@@ -123,6 +123,12 @@ class ReplicaRemoved(Struct, frozen=True):
     """This replica has been replaced by another, so its process must exit."""
 
 
+class FolderOutdated(Struct, frozen=True):
+    """The cluster has continued without this folder's state, so the process must exit."""
+
+    evidence: str
+
+
 class Alarm(Struct, frozen=True):
     """A problem that an operator must know about."""
 
@@ -153,6 +159,7 @@ ReplicaEvent = (
     | BackupChanged
     | DiskCheckDue
     | ReplicaRemoved
+    | FolderOutdated
     | Alarm
 )
 """All events that the process receives."""

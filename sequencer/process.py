@@ -9,10 +9,13 @@ from __future__ import annotations
 import asyncio
 import random
 from collections.abc import Callable, Coroutine
+from contextlib import suppress
 from types import ModuleType
 from typing import Any
 
 from corfu.errors import UsageError
+from corfu.journal.execute import execute_all
+from corfu.journal.planner import replace_file
 from corfu.keys import ClusterKey
 from corfu.ports import Datagrams, Disk, DiskOperation, DiskWorker
 from corfu.runtime.driver import Driver
@@ -28,6 +31,7 @@ from .events import (
     ArchiveRequested,
     BackupChanged,
     DiskCheckDue,
+    FolderOutdated,
     GoalRequested,
     GroupScanRequested,
     KeysRequested,
@@ -52,9 +56,11 @@ from .leader.term import LeaderTerm
 from .paxos.acceptor import AcceptorDoubt
 from .paxos.storage import (
     ExpelledError,
+    OutdatedFolderError,
     ReplicaIdentity,
     format_folder,
     last_backup_operations,
+    outdated_marker,
     past_operations,
     read_identity,
     read_last_backup,
@@ -275,6 +281,8 @@ class ReplicaProcess:
             disk=self._disk, worker=self._worker, log=self._log,
         )  # fmt: skip
         restored = restore(self._disk, identity, self._settings)
+        if outdated_marker(restored.learner.state) in self._disk.names():
+            raise OutdatedFolderError(restored.learner.state)
         key_manager.apply_rules(rules_of(restored.learner.directory) or key_manager.rules)
         session = Incarnation(self._entropy(16))
         self._core = ReplicaCore(
@@ -434,6 +442,8 @@ class ReplicaProcess:
                 self._backup_changed.set()
             case ReplicaRemoved():
                 self._loop.call_soon(self._failed, ExpelledError())
+            case FolderOutdated(evidence):
+                self._loop.call_soon(self._stop_outdated, evidence)
             case Alarm(text):
                 self._log(f"ALARM: {text}")
 
@@ -477,6 +487,16 @@ class ReplicaProcess:
         if not self._stopped:
             self.kill()
             self._on_fatal(error)
+
+    def _stop_outdated(self, evidence: str) -> None:
+        if self._stopped:
+            return
+        self._log(f"ALARM: this folder predates {evidence}: this replica stops")
+        state = self.core.state
+        # Without the marker, the next process stops when it receives the evidence again.
+        with suppress(OSError):
+            execute_all(self._disk, replace_file(outdated_marker(state), f"{evidence}\n".encode()))
+        self._failed(OutdatedFolderError(state))
 
     def _cancel_tasks(self) -> None:
         if self._key_manager is not None:

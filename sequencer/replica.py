@@ -116,6 +116,7 @@ from .disk_check import DiskCheck
 from .events import (
     Alarm,
     DiskCheckDue,
+    FolderOutdated,
     GoalRequested,
     KeysRequested,
     OrderReceived,
@@ -143,7 +144,7 @@ from .handlers.limits import limit_usage
 from .handlers.maintenance import MaintenanceHandler
 from .handlers.network import NetworkHandler
 from .handlers.open_tokens import OpenGrant
-from .handlers.outdated_state import OutdatedStateGuard
+from .handlers.outdated_state import OutdatedStateGuard, is_from_later_layout
 from .handlers.queue_calls import QueueCallHandler
 from .handlers.relay import RelayHandler
 from .handlers.server_ids import ServerIdHandler
@@ -778,6 +779,10 @@ class ReplicaCore:
             )
             self._out.notify(alarm)
             self._out.notify(ReplicaRemoved())
+        if self.leads and is_from_later_layout(message, self.state):
+            evidence = f"epoch {message.epoch} of unit {message.unit} at {sender}"
+            self._out.notify(FolderOutdated(evidence))
+            return
         newcomer = self._registration_prober.handle_reply(message, sender)
         if newcomer is None:
             self._update_tracker(lambda: self._prober.handle_reply(message, now), now)

@@ -207,6 +207,15 @@ def _silent_replica(replica: ReplicaHealth, unreachable_leader: ReplicaId | None
     )
 
 
+def _is_second_leader(answer: StatusIs, leader: StatusIs) -> bool:
+    """Return True if a replica leads alone, although the leader has long had other members."""
+    is_silent = any(
+        each.replica == answer.replica and (each.heard_ms or 0) > SILENT_MS
+        for each in leader.replicas
+    )
+    return is_silent and _leads(answer) and len(answer.replicas) == 1
+
+
 def _nonvoting_replicas(
     replicas: Sequence[ReplicaHealth], leader: StatusIs | None
 ) -> Iterator[str]:
@@ -218,6 +227,11 @@ def _nonvoting_replicas(
             continue
         if not replica.answer.votes:
             yield f"{name} does not vote yet: its log says what it waits for"
+        elif leader is not None and _is_second_leader(replica.answer, leader):
+            yield (
+                f"{name} acts as the only replica, so its folder was formatted again or restored: "
+                f"stop it, and run corfu sequencer replace {replica.id} NEW-ADDRESS"
+            )
         elif (silent_ms := heard_ms.get(replica.id) or 0) > SILENT_MS:
             yield (
                 f"{name} runs, but has not answered the leader for "

@@ -7,7 +7,9 @@ because they know a later epoch, and refuse to be sealed by such a leader.
 
 from __future__ import annotations
 
-from corfu.messages import DeclareLoss, Message, SetGoal
+from corfu.cluster.generations import generation_of
+from corfu.messages import DeclareLoss, Message, Probed, SetGoal
+from corfu.sequencer.state.model import ReplicaState
 from corfu.sequencer.units.tracker import UnitTracker, known_units
 from corfu.types import Address
 
@@ -15,6 +17,20 @@ from .context import Handler, HandlerContext
 
 _REMEDIES = (SetGoal, DeclareLoss)
 """The requests that a leader may need before it can create an epoch."""
+
+
+def is_from_later_layout(probed: Probed, state: ReplicaState) -> bool:
+    """Return True if a unit has joined the cluster in an epoch that its only replica has forgotten.
+
+    `state` must be a leader's. A unit of its own layout with such an epoch prevents the next one
+    instead. An interrupted recovery can leave a unit in a later generation, which proves nothing.
+    """
+    return (
+        len(state.replicas) == 1
+        and probed.epoch > state.last_epoch
+        and generation_of(probed.epoch) == generation_of(state.last_epoch)
+        and all(unit.incarnation != probed.incarnation for unit in state.active.units)
+    )
 
 
 class OutdatedStateGuard:

@@ -41,6 +41,7 @@ from .down_chains import why_chains_need_seals, with_down_chains
 from .failure_detector import FailureDetector
 from .maintenance import MaintenancePolicy
 from .placement import PlacementRepair, with_move
+from .restored_folder import find_forgotten_state
 from .retained import RetainedTracker
 from .return_grace import ReturnGrace
 from .seal_check import LOST_OWN_STATE, seal_problems
@@ -74,6 +75,8 @@ class Reconfigurator:
         self.return_grace = ReturnGrace(context, retained)
         self.maintenance = MaintenancePolicy(context, detector.is_unusable)
         self._logged: set[str] = set()
+        self._forgotten: str | None = None
+        """What a unit knows and this replica has lost. The unit may not report it again."""
 
     def plan(self) -> tuple[UnitSurvey, ProposeLayout]:
         """Return the current assessment of the units, and the layout to propose for it."""
@@ -187,7 +190,7 @@ class Reconfigurator:
             await context.driver.sleep(_PLAN_POLL_S)
 
     async def _has_lost_state(self, units: tuple[Unit, ...]) -> bool:
-        """Return True, with an alarm, if units know an epoch that the replicas never assigned.
+        """Return True, with an alarm, if units know more than the replicas, such as a later epoch.
 
         Rule `lost-state-touches-nothing`: further intents would reach that epoch, and the intact
         units would then be sealed, and look damaged.
@@ -196,7 +199,10 @@ class Reconfigurator:
         replies = filter(None, map(context.core.tracker.last_reply, units))
         epochs = {reply.probed.unit: reply.probed.epoch for reply in replies}
         if max(epochs.values(), default=0) <= context.state.last_epoch:
-            return False
+            self._forgotten = self._forgotten or await find_forgotten_state(context, units)
+            if self._forgotten is not None:
+                self._log_once(f"ALARM: a unit is ahead ({self._forgotten}): {LOST_OWN_STATE}")
+            return self._forgotten is not None
         # A leader that is merely deposed gets no command chosen.
         await context.decide(Noop())
         if ahead := [id_ for id_, epoch in epochs.items() if epoch > context.state.last_epoch]:

@@ -16,8 +16,9 @@ from corfu.sequencer.state.model import ReplicaState
 from corfu.types import Offset, UnitId
 
 LOST_OWN_STATE = (
-    "the sequencer has lost its own state. Keep the units' folders, which hold the log, and see "
-    "corfu recover --help"
+    "the sequencer has lost its own state. Keep the units' folders, which hold the log. If the "
+    "cluster has added replicas, and a majority is intact, replace this one with corfu sequencer "
+    "replace. Otherwise see corfu recover --help, and try corfu recover replicas first"
 )
 
 

@@ -29,10 +29,10 @@ from corfu.messages import (
     Promise,
     TakeOver,
 )
-from corfu.sequencer.events import PendingEffects, ReplicaRemoved, TermStarted
+from corfu.sequencer.events import FolderOutdated, PendingEffects, ReplicaRemoved, TermStarted
 from corfu.sequencer.settings import SequencerSettings
-from corfu.sequencer.state.membership import is_listed, is_only_replica
-from corfu.sequencer.state.model import Command, ReplicaState, decode
+from corfu.sequencer.state.membership import REMOVED_MAX, is_listed, is_only_replica
+from corfu.sequencer.state.model import Command, ReplicaState, changes_membership, decode
 from corfu.types import Address, Ballot, Incarnation, ReplicaId, RequestId, Slot
 
 from .acceptor import AcceptorDoubt
@@ -448,20 +448,22 @@ class PaxosNode:
             self._alarm_bootstrap(message, sender)
 
     def _check_only_replica(self, message: PaxosMessage, sender: Address) -> None:
-        """Raise an alarm if the cluster has grown, and this folder has forgotten that.
+        """Stop this replica if the cluster has grown, and this folder has forgotten that.
 
         Rule `only-replica-recovers-alone`: every change of a cluster of one needs this replica's
-        vote, so it recovers the change from its own journal before it leads.
+        vote, so an intact folder has the change in its state or among its votes.
         """
-        if (
-            self.leads
-            and isinstance(message, Heartbeat)
-            and message.formatted == self.state.formatted
-        ):
-            self._context.alarm(
-                f"this folder predates the addition of replica {message.replica} at {sender}: "
-                "stop this replica, and replace it with corfu sequencer replace"
-            )
+        state, votes = self.state, self._context.acceptor.accepted
+        # A replica that was never admitted sends neither of these messages.
+        if not isinstance(message, Heartbeat | PreVote) or message.formatted != state.formatted:
+            return
+        may_be_removed = len(state.removed) >= REMOVED_MAX
+        may_be_added = any(
+            slot > self.applied and changes_membership(value) for slot, (_, value) in votes.items()
+        )
+        if not (may_be_removed or may_be_added):
+            evidence = f"the addition of replica {message.replica} at {sender}"
+            self._out.notify(FolderOutdated(evidence))
 
     def _learn_from_unlisted(self, message: PaxosMessage, sender: Address, now: float) -> None:
         context = self._context

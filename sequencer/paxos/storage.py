@@ -65,6 +65,22 @@ class DamagedReplicaError(CorruptionError):
     """A replica's folder has lost votes or state, so the replica must be replaced."""
 
 
+class OutdatedFolderError(DamagedReplicaError):
+    """A replica's folder is older than its cluster (rule `outdated-folder-stops`)."""
+
+    def __init__(self, state: ReplicaState) -> None:
+        super().__init__(
+            outdated_marker(state),
+            "this folder was formatted again or restored, and is older than its cluster: replace "
+            "this replica with corfu sequencer replace",
+        )
+
+
+def outdated_marker(state: ReplicaState) -> str:
+    """Return the name of the file that marks a folder as outdated, until a forced recovery."""
+    return f"outdated-{state.formatted:016x}"
+
+
 class ExpelledError(CorfuError):
     """This replica has been replaced or removed, so its data folder is obsolete."""
 

@@ -267,9 +267,10 @@ async def test_folder_from_before_the_additions_never_votes_in_the_grown_cluster
     await asyncio.sleep(2)
     first.disk = old_folder
     first.start()
-    first.process.core._learner.watch = None
+    world.count("blank_first_replica")
+    core = first.process.core
     await asyncio.sleep(2)
-    assert len(first.process.core.state.replicas) == 1
+    assert (first.process, len(core.state.replicas)) == (None, 1)
     assert any("this folder predates" in line for line in first.log)
 
 

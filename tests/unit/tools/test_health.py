@@ -324,3 +324,10 @@ def test_assess_reports_replicas_that_answer_but_do_not_vote() -> None:
     second, third = assess(ASKED, answers).missing
     assert "replica 2 at 127.0.0.1:9002 runs, but has not answered the leader" in second
     assert "replica 3 at 127.0.0.1:9003 does not vote" in third
+
+
+def test_assess_advises_to_replace_a_replica_that_leads_alone() -> None:
+    unheard = (ReplicaStatus(2, bytes(16), ASKED[1], heard_ms=9000),)
+    alone = replace(HEALTHY[1], role=HEALTHY[0].role, replicas=unheard)
+    (problem,) = assess(ASKED, (replace(HEALTHY[0], replicas=unheard), alone, HEALTHY[2])).missing
+    assert "restored: stop it, and run corfu sequencer replace 2" in problem

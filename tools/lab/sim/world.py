@@ -31,7 +31,7 @@ from corfu.keys import AccessKey, ClusterKey, Role
 from corfu.messages import ProcessName
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint
-from corfu.sequencer.paxos.storage import ExpelledError, ReplicaIdentity
+from corfu.sequencer.paxos.storage import ExpelledError, OutdatedFolderError, ReplicaIdentity
 from corfu.sequencer.process import ReplicaProcess, format_joining, format_replica
 from corfu.sequencer.replica import ReplicaCore
 from corfu.sequencer.settings import SequencerSettings
@@ -738,6 +738,8 @@ class Host:
             return
         if isinstance(error, ExpelledError):
             self.world.retire(self)
+        elif isinstance(error, OutdatedFolderError) and "blank_first_replica" in self.world.faults:
+            self.world.count("outdated replica stops")
         elif not isinstance(error, Crashed | OSError) or not self.may_crash:
             self.world.fail(error)
         # Kill it later, from outside the process's own context.

@@ -100,7 +100,9 @@ class FinalFaults(Faults):
             assert isinstance(first.process, ReplicaProcess)
             # The auditors would take its decisions for those of the cluster.
             first.process.core._learner.watch = None
-            await asyncio.sleep(rng.uniform(0, 3))
+            # The first heartbeat stops it, so most runs pause the others at once.
+            if (delay_s := rng.uniform(-9, 3)) > 0:
+                await asyncio.sleep(delay_s)
             for host in others:
                 host.pause()
             with suppress(UnavailableError):
