@@ -18,6 +18,7 @@ from corfu.archiver.copies.lost_files import warn_of_lost_files
 from corfu.archiver.copies.old_folder import OldFolder
 from corfu.archiver.copies.peers import CHUNK_BYTES
 from corfu.archiver.copies.purge import confirm_deleted
+from corfu.archiver.copies.verification import RangeVerification
 from corfu.archiver.files.catalog import Caches, Catalog
 from corfu.archiver.files.file_readers import BackgroundReader, QueryReader
 from corfu.archiver.files.file_tree import FileTree
@@ -62,6 +63,7 @@ from corfu.messages import (
     ReadPartition,
     SeekArchive,
     SeekPartition,
+    VerifyArchive,
     WriteArchiveFile,
 )
 from corfu.messages.overloads import (
@@ -70,7 +72,7 @@ from corfu.messages.overloads import (
     GetPartitionEnds,
     RunTaskStep,
 )
-from corfu.types import Address, Offset
+from corfu.types import Address, Offset, Range
 
 from .rebuild_handler import ManifestRebuildHandler
 
@@ -143,6 +145,7 @@ class Archive:
         self.handover = FileHandover(copies, log.endpoint.now, problems.warn)
         self._is_compared = False
         self._list_at: float | None = None
+        self._last_verification: VerifyArchive | None = None
         follower.load_manifest = copies.follow_manifest
         follower.on_change = self._on_change
         self._on_change()
@@ -193,6 +196,11 @@ class Archive:
             )
         if isinstance(query, CopyArchiveFiles):
             return await self._copy(query)
+        if isinstance(query, VerifyArchive):
+            return await self._verify(query)
+        return await self._read_current(query, page_bytes)
+
+    async def _read_current(self, query: ArchiveQuery, page_bytes: int) -> ArchiveResult:
         view = await self._follower.current()
         while True:
             try:
@@ -200,8 +208,16 @@ class Archive:
             except BadFileError as error:
                 # Rule `read-confirms`: a rewrite may have replaced the file.
                 view = await self._follower.current()
-                if copies.local.listed(error.name) is not None:
+                if self.copies.local.listed(error.name) is not None:
                     raise
+
+    async def _verify(self, query: VerifyArchive) -> ArchiveResult:
+        # The leader does not wait for a slow archiver, whose requests would otherwise accumulate.
+        self._last_verification = query
+        verification = RangeVerification(
+            self.copies, self._follower, lambda: self._last_verification is not query
+        )
+        return await verification.run(Range(query.start, query.end))
 
     async def _confirm_deleted(self, number: int) -> None:
         view = await self._follower.current()

@@ -18,6 +18,7 @@ from corfu.messages import (
     GetArchiveParts,
     LeaseArchiveFiles,
     ReadArchiveFile,
+    VerifyArchive,
 )
 from corfu.messages.overloads import RunTaskStep, named_request
 from corfu.ports import Network
@@ -27,7 +28,7 @@ _QUERIES_MAX = 2048
 """Further queries are dropped, and their senders retransmit them."""
 
 _READS_MAX = 16
-"""Limit on the reads that run at a time. Copies and tasks do not wait for them."""
+"""Limit on the reads that run at a time. Copies, verifications and tasks do not wait for them."""
 
 _RESULTS_MAX = 4096
 
@@ -72,7 +73,7 @@ class QueryServer:
     async def _run(self, query: ArchiveQuery, sender: Address) -> None:
         try:
             is_copy = isinstance(query, CopyArchiveFiles | LeaseArchiveFiles | ReadArchiveFile)
-            if is_copy or isinstance(query, RunTaskStep):
+            if is_copy or isinstance(query, RunTaskStep | VerifyArchive):
                 result = await self._result_of(query)
             else:
                 async with self._reads:

@@ -323,7 +323,7 @@ class Copies:
             return
         if self.is_shared:
             # An operator may have put the file back.
-            await self._verify(file, is_paced=False)
+            await self.verify(file)
             self.local.on_stored(file.name, file.size)
             return
         async with self._repairing:
@@ -344,7 +344,7 @@ class Copies:
             try:
                 # The lock waits for a deletion that began under an earlier placement.
                 async with self.locked(file.name):
-                    return await self._verify(file, is_paced=False)
+                    return await self.verify(file)
             except BadFileError as error:
                 self.on_damage(error)
                 if is_last:
@@ -425,7 +425,7 @@ class Copies:
     async def _read_back(self, file: StoredFile) -> None:
         """Raise BadFileError unless the store returns what was written (`checked-before-named`)."""
         try:
-            await self._verify(file, is_paced=False, fresh=False)
+            await self.verify(file, fresh=False)
         except BadFileError as error:
             self.on_damage(error)
             raise
@@ -499,15 +499,21 @@ class Copies:
                 if self.is_shared:
                     _check_listed(file, sizes)
                 elif self.local.has(file):
-                    await self._verify(file, is_paced=True)
+                    await self.verify(file, is_paced=True)
             except BadFileError as error:
-                # The worker may have replaced and deleted the file since, or it may have moved.
-                await current()
-                if self.local.listed(file.name) and self.local.owns(file.name):
-                    self._warn(str(error))
-                    self.on_damage(error)
+                await self.report_damage(error, current)
 
-    async def _verify(self, file: StoredFile, *, is_paced: bool, fresh: bool = True) -> None:
+    async def report_damage(
+        self, error: BadFileError, current: Callable[[], Awaitable[ArchiveView]]
+    ) -> None:
+        """Log and record a failed verification, unless the file was replaced or has moved."""
+        await current()
+        if self.local.listed(error.name) and self.local.owns(error.name):
+            self._warn(str(error))
+            self.on_damage(error)
+
+    async def verify(self, file: StoredFile, *, is_paced: bool = False, fresh: bool = True) -> None:
+        """Raise BadFileError unless the store returns a whole file with the right digest."""
         digest = xxh3_64()
         for position in range(0, file.size, CHUNK_BYTES):
             length = min(CHUNK_BYTES, file.size - position)

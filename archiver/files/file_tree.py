@@ -104,6 +104,14 @@ class Node:
             for child in self.children[::step]:
                 yield from child.leaves(wants, step)
 
+    def overlapping_pages(self, start: int, end: int) -> Iterator[StoredFile]:
+        """Yield the pages below this node that lead to the files with offsets in a range."""
+        for child in self.children:
+            if child.start < end and start < child.end:
+                if child.page is not None:
+                    yield child.page
+                yield from child.overlapping_pages(start, end)
+
 
 class FileTree(Sequence[DataFile]):
     """An immutable set of data files, sorted by their start and name."""

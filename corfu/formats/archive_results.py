@@ -136,6 +136,21 @@ class PartitionEnds(_Result, frozen=True, tag=20):
     ends: tuple[tuple[int, int, int], ...]
 
 
+class VerifiedRange(_Result, frozen=True, tag=21):
+    """The result of a `VerifyArchive`.
+
+    Attributes:
+        manifest: The number of the manifest whose files were read.
+        end: The end of the examined offsets. A long range takes several requests.
+        unverified: The needed files of which this archiver has no intact copy, each with the first
+            offset that needs it.
+    """
+
+    manifest: int
+    end: Offset
+    unverified: dict[str, Offset]
+
+
 ArchiveResult = (
     ArchiveProblem
     | EntryPage
@@ -147,6 +162,7 @@ ArchiveResult = (
     | FileChunk
     | Completed
     | FileList
+    | VerifiedRange
 )
 
 _DECODER: msgpack.Decoder[ArchiveResult] = msgpack.Decoder(ArchiveResult)

@@ -832,6 +832,17 @@ class CopyArchiveFiles(ArchiveQuery, frozen=True):
     owner: tuple[tuple[Incarnation, int], ...] = ()
 
 
+@numbered(372, Role.SERVER)
+class VerifyArchive(ArchiveQuery, frozen=True):
+    """Leader to archiver: read the stored files for `[start, end)`, and check their digests.
+
+    The result is a `VerifiedRange`. It needs `ClusterFeature.RELEASE_0_6`.
+    """
+
+    start: Offset
+    end: Offset
+
+
 @numbered(239, Role.ADMIN)
 class CheckArchiveStore(ArchiveQuery, frozen=True):
     """Tool to archiver: write, read, list and delete a file in the store at `url`."""

@@ -33,6 +33,7 @@ from .archive_activation import ArchiveActivator
 from .archive_members import ArchiveMembers
 from .compaction_lags import CompactionLags
 from .context import TermContext
+from .eviction_verifier import EvictionVerifier
 from .group_scanner import prepare_trim
 from .retention import SizeMeasurement
 from .trim_limit import current_holds, request_limit
@@ -40,6 +41,9 @@ from .trim_limit import current_holds, request_limit
 _POLL_S = 1.0
 _FIRST_POLL_S = 0.05
 """An eviction that awaits the archivers' reports is retried after this time, which then doubles."""
+
+_VERIFIED_S = 5.0
+"""A verification is repeated if the scan for consumer groups delays its eviction by this long."""
 
 _CHECK_TRIES = 3
 _REQUESTS_MAX = 16
@@ -68,6 +72,7 @@ class ArchiveManager:
         self._by_size = Offset(0)
         self._lags = CompactionLags()
         self.members = ArchiveMembers(context)
+        self._verifier = EvictionVerifier(context, self.members, self._urgent_mark)
         self._measured: tuple[object, ...] = ()
         self._tasks: dict[RequestId | None, asyncio.Task[None]] = {}
         self.activator = ArchiveActivator(context, self._units_problem, self._lacks_space)
@@ -189,23 +194,38 @@ class ArchiveManager:
             return False
         wanted = min(archived, await self._wanted_mark(config, archived))
         if (allowed := self._allowed_mark(wanted)) > context.state.trim_mark:
-            self.members.on_eviction()
-            await prepare_trim(context, allowed)
-            await context.decide(RaiseTrimMark(self._allowed_mark(allowed)))
+            await self._evict_verified(allowed)
         # The worker requests the other checkpoints. Requesting all would never end, because each
         # checkpoint is a new entry.
         requested = context.core.archive_handler.requested_eviction
         awaited = max(requested, mark_of(context.core.directory, EVICT_UNTIL))
         await request_limit(context, min(wanted, awaited))
-        return wanted > max(context.state.trim_mark, self.members.intact_until())
+        mark = context.state.trim_mark
+        return allowed > mark or wanted > max(mark, self.members.intact_until())
+
+    async def _evict_verified(self, allowed: Offset) -> None:
+        """Evict as far towards `allowed` as one verification reaches (rule `evict-only-intact`)."""
+        context, old_mark = self._context, self._context.state.trim_mark
+        if (mark := await self._verifier.verified_mark(allowed)) <= old_mark:
+            return
+        verified_at = context.now()
+        self.members.on_eviction()
+        await prepare_trim(context, mark)
+        if context.now() - verified_at > _VERIFIED_S:
+            mark = await self._verifier.verified_mark(mark)
+        # A unit may have joined the layout meanwhile.
+        if self.may_evict():
+            await context.decide(RaiseTrimMark(self._allowed_mark(mark)))
+        if old_mark < context.state.trim_mark < allowed:
+            self._wake.set()
 
     def _allowed_mark(self, wanted: Offset) -> Offset:
-        """Rule `evict-only-intact`. The offsets below the log start need no copy."""
+        """Stop at a file that is reported missing. Offsets below the log start need no copy."""
         limit = max(self.members.intact_until(), mark_of(self._context.core.directory, LOG_START))
         return current_holds(self._context).allowed(min(wanted, limit))
 
     async def _wanted_mark(self, config: ArchiveConfig, archived: Offset) -> Offset:
-        context, directory = self._context, self._context.core.directory
+        context = self._context
         if self._lacks_space():
             return archived
         # Measuring asks every chain, so it is repeated only when more can be evicted.
@@ -215,9 +235,15 @@ class ArchiveManager:
             self._by_size = await measurement.start_of_newest(config.hot_bytes)
         ages = context.core.ages_at(context.now())
         cold = max(ages.older_than(config.hot_s), self._by_size) if config.hot_s else archived
+        return max(min(cold, self.members.replicated_until()), self._urgent_mark())
+
+    def _urgent_mark(self) -> Offset:
+        """Return how far a deletion or a lack of space overrides rule `evict-when-replicated`."""
+        context, directory = self._context, self._context.core.directory
+        if self._lacks_space():
+            return mark_of(directory, ARCHIVED)
+        ages = context.core.ages_at(context.now())
         return max(
-            # Only a deletion or a lack of space overrides this (rule `evict-when-replicated`).
-            min(cold, self.members.replicated_until()),
             context.core.archive_handler.requested_eviction,
             eviction_target(directory, ages),
             self._lags.eviction_target(directory, ages),

@@ -1,4 +1,4 @@
-"""How far the archivers' reports allow the units to evict. No I/O."""
+"""How far the archivers' reports and verifications allow the units to evict. No I/O."""
 
 from __future__ import annotations
 
@@ -6,6 +6,7 @@ from collections import Counter
 from collections.abc import Sequence
 from functools import partial
 
+from corfu.formats.archive_results import VerifiedRange
 from corfu.messages import ArchiveMembership, ArchiverInfo
 from corfu.types import OFFSET_MAX, Incarnation, Offset
 
@@ -45,7 +46,7 @@ def intact_until(
     *,
     is_shared: bool,
 ) -> Offset:
-    """Return the offset up to which a running archiver has each file (rule `evict-only-intact`)."""
+    """Return the offset up to which a running archiver reports each file."""
     current = _current(archivers)
     if (placement := membership.placement) is not None:
         marks = sorted(_of_members(membership, {each.id for each in current}))
@@ -57,6 +58,19 @@ def intact_until(
     # The worker lists a shared store, and a file that any archiver misses there is missing for all.
     checking = (each for each in archivers if each is archivers[0] or each.missing_files)
     return min(map(complete_until, checking), default=_NOTHING)
+
+
+def verified_until(results: Sequence[VerifiedRange], copies: int) -> Offset:
+    """Return the offset up to which each file of one manifest has this many verified copies."""
+    assert copies > 0
+    marks = [_NOTHING]
+    for result in results:
+        comparable = [e for e in results if e.manifest == result.manifest and e.end >= result.end]
+        if (spare := len(comparable) - copies) >= 0:
+            lacking = Counter(item for each in comparable for item in each.unverified.items())
+            starts = [start for (_, start), count in lacking.items() if count > spare]
+            marks.append(min([result.end, *starts]))
+    return max(marks)
 
 
 def _current(archivers: Sequence[ArchiverInfo]) -> list[ArchiverInfo]:

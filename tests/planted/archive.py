@@ -189,7 +189,7 @@ BUGS = (
         edits=(
             edit(
                 Archive,
-                "answer",
+                "_read_current",
                 (
                     "view = await self._follower.current()\n    while",
                     "view = planted(self._follower.latest) or await self._follower.current()\n"

@@ -7,7 +7,7 @@ from corfu.archiver.worker import recut
 from corfu.archiver.worker.rewriter import Rewriter
 from corfu.sequencer.handlers.outdated_state import OutdatedStateGuard
 from corfu.sequencer.leader import bounds, eviction_limits
-from corfu.sequencer.leader.archive import ArchiveManager
+from corfu.sequencer.leader.eviction_verifier import EvictionVerifier
 from corfu.sequencer.leader.trim import OffsetCloser
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state import departures
@@ -67,8 +67,8 @@ BUGS = (
     ),
     Bug(
         name="eviction-without-file",
-        broken="A deletion evicts records whose file no archiver reports (evict-only-intact).",
-        edits=(edit(ArchiveManager, "_allowed_mark", ("min(wanted, limit)", "planted(wanted)")),),
+        broken="A deletion evicts records whose file no archiver has read (evict-only-intact).",
+        edits=(edit(EvictionVerifier, "_is_supported", ("not has_old", "planted(False)")),),
         options=_LOST_FILE,
     ),
     Bug(
@@ -89,7 +89,10 @@ BUGS = (
     Bug(
         name="eviction-with-few-archivers",
         broken="`--hot` evicts with fewer archivers than a chain has units (one-number-of-copies).",
-        edits=(edit(eviction_limits, "replicated_until", ("return _NOTHING", "planted()")),),
+        edits=(
+            edit(eviction_limits, "replicated_until", ("return _NOTHING", "planted()")),
+            edit(EvictionVerifier, "_mark_of", ("max(1, copies)", "1")),
+        ),
         options=archive_options(units_per_chain=2, accept_few_archivers=False),
     ),
     Bug(

@@ -28,6 +28,7 @@ from corfu.embedded.manifest import LocalManifest, encode_manifest, read_manifes
 from corfu.embedded.names import StoredNames, encode_names, read_names
 from corfu.embedded.segment import SegmentEncoder
 from corfu.formats import schema
+from corfu.formats.archive_results import VerifiedRange, decode_result, encode_result
 from corfu.formats.archived_entry import NO_DETAILS, Row
 from corfu.formats.batches import check_batch, open_batch
 from corfu.formats.compression import CodecName, Compression, EntryCodec
@@ -59,6 +60,7 @@ CHECKED = {
     *("index", "unit-identity", "replica-identity", "embedded-identity", "commands", "votes"),
     *("snapshot", "entry-zstd", "entry-lz4", "entry-labels", "entry-batches", "embedded-streams"),
     *("embedded-groups", "embedded-manifest", "embedded-segment"),
+    *("verify-archive", "verified-range"),
 }
 """Names of the examples that the tests below check."""
 
@@ -79,7 +81,7 @@ def _frame(message: Message) -> bytes:
     return codec.encode_frame(codec.Frame(*parts))
 
 
-@pytest.mark.parametrize("name", ["written", "get-tail"])
+@pytest.mark.parametrize("name", ["written", "get-tail", "verify-archive"])
 def test_frame_example_decoded_and_encoded_agrees(name: str) -> None:
     message, data = value_of(name), hex_of(name)
     assert _frame(message) == data
@@ -132,6 +134,11 @@ def test_bodies_examples_of_every_data_message_agree() -> None:
         wire = codec.encode(message)
         assert wire.body == body
         assert codec.decode_body(wire.kind, wire.request, wire.epoch, wire.offset, body) == message
+
+
+def test_archiver_result_example_agrees() -> None:
+    result, data = VerifiedRange(**value_of("verified-range")), hex_of("verified-range")
+    assert (encode_result(result), decode_result(data)) == (data, result)
 
 
 def test_entry_example_agrees() -> None:

@@ -204,7 +204,8 @@ async def test_counted_cut_ignores_a_partition_start_that_lies_beyond_it(scenari
     (name,) = scenario.bucket.with_bytes(b"record 0.")
     await scenario.commit(log, replace(manifest, partition_starts={key: 7}))
     scenario.bucket.remove(name)
-    await log.stream("t").trim(positions[7].offset)
+    with pytest.raises(UnavailableError, match="the deletion is stored"):
+        await log.stream("t").trim(positions[7].offset)
     await scenario.restart_archivers()
     await scenario.run_archive(log)
     assert (await scenario.manifest(log)).partition_starts == {key: 7}

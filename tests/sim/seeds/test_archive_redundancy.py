@@ -5,6 +5,7 @@ from dataclasses import replace
 import pytest
 
 from corfu.sequencer.leader.archive_members import ArchiveMembers
+from corfu.sequencer.leader.eviction_verifier import EvictionVerifier
 from corfu.tools.cli.reports import status_archive
 from corfu.tools.lab.sim.archive import redundancy
 from corfu.tools.lab.sim.archive.redundancy import RedundancyAuditor
@@ -30,6 +31,7 @@ def test_audit_only_observes(monkeypatch):
 
 def test_audit_finds_an_eviction_with_too_few_copies(monkeypatch):
     monkeypatch.setattr(ArchiveMembers, "replicated_until", lambda _: OFFSET_MAX)
+    monkeypatch.setattr(EvictionVerifier, "_mark_of", lambda *_: OFFSET_MAX)
     assert "has 1 of 2 copies in the archive" in simulate(0, FEW_ARCHIVERS).problem
 
 

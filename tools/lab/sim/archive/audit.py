@@ -212,6 +212,10 @@ class ArchiveAuditor:
         archived = min(mark_of(directory, ARCHIVED), max(self._manifest_end, self.log_start.last))
         if self.trim_mark.last > archived:
             raise RuleBroken(f"evicted: the trim mark has passed the archive's end at {archived}")
+        for file in self._files.destroyed:
+            is_evicted = max(file.start, self.log_start.last) < min(file.end, self.trim_mark.last)
+            if is_evicted and file.stored in self.files and not self._files.places(file.stored):
+                raise RuleBroken(f"evicted: {file.name} has no intact copy")
         self.after_command(directory, min(each.wanted_replicas for each in states))
 
     # Starts.

@@ -71,6 +71,7 @@ class ArchiveFiles:
         store: That store while the archive is in it, and otherwise None.
         hidden: The content of the files that a fault has removed everywhere for a while.
         ever_hidden: The names of all files that were ever hidden.
+        destroyed: The files of which a fault has destroyed all copies before their eviction.
         placement: The current placement.
         owner_count_min: The fewest owners in any placement under which copies could be deleted.
         has_lost_disk: Whether an archiver was lost permanently.
@@ -83,6 +84,7 @@ class ArchiveFiles:
         self.store = None if world.options.archive_moves else store
         self.hidden: dict[str, bytes] = {}
         self.ever_hidden: set[str] = set()
+        self.destroyed: list[DataFile] = []
         self.placement = FilePlacement()
         self.owner_count_min = ARCHIVERS_MAX
         self.has_lost_disk = False
@@ -137,7 +139,8 @@ class ArchiveFiles:
     def places(self, file: StoredFile) -> list[str]:
         """Return the names of the archivers, or of the store, that have an intact copy."""
         if self.store is not None:
-            return ["the store"] if file.name in self.store.objects else []
+            data = self.store.objects.get(file.name)
+            return ["the store"] if data and xxh3_64_intdigest(data) == file.digest else []
         return [host.name for host in self.holders(file)]
 
     def read(self, file: StoredFile) -> bytes | None:

@@ -41,7 +41,10 @@ class FinalArchiveFaults(Faults):
         self._auditor = auditor
 
     async def unevicted_file_lost(self, rng: random.Random) -> None:
-        """Destroy a file above the trim mark, and delete another stream while no archiver runs."""
+        """Remove or damage the files above the trim mark, and delete another stream.
+
+        Before an upgrade, only the loss of a stopped archiver's files is noticed in time.
+        """
         world, files = self._world, self._files
         async with await open_log(world) as log:
             deadline = log.endpoint.now() + TIMEOUT_S
@@ -51,19 +54,27 @@ class FinalArchiveFaults(Faults):
             position = await log.stream("final-kept").append(data := rng.randbytes(8))
             await log.stream("final-deleted").append(b"deleted")
             await _run_archive(log, purges=False)
-            self._stop_archivers()
+            choices, verifies = random.Random(data), await is_upgraded(world)  # noqa: S311
+            if not verifies or choices.random() < 0.25:
+                self._stop_archivers()
             await asyncio.sleep(ARCHIVER_DEAD_S + rng.uniform(1, 8))
             mark = self._auditor.trim_mark.last
-            lost = [f.stored for f, _ in self._auditor.data_files_from(mark) if f.start >= mark]
+            lost = [f for f, _ in self._auditor.data_files_from(mark) if f.start >= mark]
             for file in lost:
-                self._destroy(file)
+                flips = verifies and choices.random() < 0.5
+                self._destroy(file.stored, choices.randrange(file.stored.size) if flips else None)
+            files.destroyed += lost
             with suppress(UnavailableError):
                 await log.stream("final-deleted").delete(timeout=rng.uniform(1, 4))
             world.start()
             await check_readable(world, position, data)
             await _run_archive(log, purges=True)
+        # The archivers' caches may still have the record.
+        self._stop_archivers()
+        world.start()
         await check_readable(world, position, data)
         files.hidden.clear()
+        files.destroyed.clear()
 
     async def retired_archiver_returns(self, rng: random.Random) -> None:
         """Retire and stop an archiver, and start it again after its grace period."""
@@ -134,14 +145,26 @@ class FinalArchiveFaults(Faults):
             host.disk.restore(folder)
             host.start()
 
-    def _destroy(self, file: StoredFile) -> None:
+    def _destroy(self, file: StoredFile, flipped_byte: int | None) -> None:
+        """Damage a byte in each copy of a file. With None, remove the copies."""
         world, files = self._world, self._files
         data = files.read(file)
         assert data is not None
         world.count("unevicted_file_lost")
         world.note("nemesis", f"destroys {file.name}")
         files.hidden[file.name], files.has_lost_disk = data, True
-        files.replace(file.name, None, files.holders(file))
+        if files.store is None:
+            for host in files.holders(file):
+                if flipped_byte is None:
+                    host.disk.remove(file.name)
+                else:
+                    host.disk.flip(file.name, flipped_byte, 0)
+        elif flipped_byte is None:
+            files.replace(file.name, None, [])
+        else:
+            damaged = bytearray(data)
+            damaged[flipped_byte] ^= 1
+            files.replace(file.name, bytes(damaged), [])
 
 
 async def _check_rebuild(

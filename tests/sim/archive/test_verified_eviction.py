@@ -1,0 +1,165 @@
+"""An eviction waits until the archivers have read its files from the store."""
+
+import asyncio
+
+import pytest
+
+from corfu.archiver import process
+from corfu.archiver.copies import verification
+from corfu.archiver.files import file_tree
+from corfu.errors import UnavailableError
+from corfu.formats.archive_results import VerifiedRange
+from corfu.sequencer.leader.eviction_limits import verified_until
+from tests.sim.archive.test_derived_files import HOT_S, PLACES, cut, remove_files, status_of
+from tests.sim.archive_store import URL, bucket_test, data_of
+
+pytestmark = [pytest.mark.more, pytest.mark.rule("evict-only-intact")]
+
+
+def damage_files(scenario, suffix):
+    for name, data in scenario.bucket.objects.items():
+        if name.endswith(suffix):
+            scenario.bucket.objects[name] = data[:20] + b"XXXXXXXX" + data[28:]
+    for host in scenario.archivers:
+        for name in host.disk.names():
+            if name.endswith(suffix):
+                host.disk.flip(name, 20, 0)
+
+
+async def archived_log(scenario, store, files=1):
+    """Return a log with files that the archivers have reported, and that are not evicted."""
+    log = await scenario.archive_on(hot_s=HOT_S, store=store)
+    for _ in range(files):
+        await log.stream("a").append(b"kept")
+        await log.stream("b").append(b"deleted")
+        await cut(scenario, log)
+    await asyncio.sleep(5)
+    assert (await status_of(scenario, log)).trim_mark == 0
+    return log
+
+
+async def evict(scenario, log, mark=None):
+    mark = mark or (await status_of(scenario, log)).archived
+    await log.archive.request_eviction(mark, scenario.deadline())
+    assert await log.archive.wait_for(lambda s: s.trim_mark >= mark, scenario.deadline())
+
+
+async def stored_records(scenario):
+    await scenario.restart_archivers()
+    return await data_of(await scenario.log(), "a")
+
+
+@PLACES
+@pytest.mark.parametrize("fault", [remove_files, damage_files])
+@bucket_test(archivers=2)
+async def test_file_that_is_lost_just_before_a_deletion_is_cut_again(scenario, store, fault):
+    log = await archived_log(scenario, store)
+    fault(scenario, ".data")
+    await log.stream("b").delete()
+    assert await stored_records(scenario) == [b"kept"]
+
+
+@PLACES
+@pytest.mark.parametrize("suffix", [".manifest", ".page"])
+@bucket_test()
+async def test_damaged_manifest_is_stored_again_first(scenario, store, suffix, monkeypatch):
+    monkeypatch.setattr(file_tree, "NODE_ITEMS_MAX", 3)
+    log = await archived_log(scenario, store, files=4)
+    damage_files(scenario, suffix)
+    await evict(scenario, log)
+    assert await stored_records(scenario) == 4 * [b"kept"]
+
+
+@bucket_test(archivers=2)
+async def test_large_eviction_reads_each_file_once_in_steps(scenario, monkeypatch):
+    monkeypatch.setattr(verification, "_STEP_FILES", 1)
+    log = await archived_log(scenario, URL, files=3)
+    root = (await status_of(scenario, log)).manifest.name
+    names = [file.name for file in (await scenario.manifest(log)).files]
+    scenario.bucket.reads.clear()
+    await evict(scenario, log)
+    assert scenario.bucket.reads == [each for name in names for each in (root, name)]
+
+
+@bucket_test(archiver={"block_bytes": 1})
+async def test_later_steps_within_a_file_verify_only_their_blocks(scenario):
+    log = await scenario.archive_on(hot_s=HOT_S, store=URL)
+    at = [(await log.stream("a").append(b"record %d" % n)).offset for n in range(4)]
+    await cut(scenario, log)
+    await evict(scenario, log, at[1])
+    objects, (name,) = scenario.bucket.objects, scenario.bucket.with_bytes(b"record 0")
+    objects[name] = objects[name].replace(b"record 3", b"XXXXXXXX")
+    await evict(scenario, log, at[3])
+    await log.archive.request_eviction(at[3] + 1, scenario.deadline())
+    await asyncio.sleep(5)
+    assert (await status_of(scenario, log)).trim_mark == at[3]
+
+
+@pytest.mark.parametrize(("store", "seconds_max"), [("", 2), (URL, 9)])
+@bucket_test(archivers=3)
+async def test_eviction_proceeds_with_one_archiver_down(scenario, store, seconds_max):
+    log = await archived_log(scenario, store)
+    next(each for each in scenario.archivers if each.process.archive.is_worker).kill()
+    async with asyncio.timeout(seconds_max):
+        await evict(scenario, log)
+    assert await stored_records(scenario) == [b"kept"]
+
+
+@bucket_test()
+async def test_new_leader_repeats_an_unfinished_verification(scenario):
+    log = await archived_log(scenario, URL)
+    (name,) = scenario.bucket.with_bytes(b"kept")
+    scenario.bucket.faults[name] = "slow"
+    with pytest.raises(UnavailableError, match="the deletion is stored"):
+        await log.stream("b").delete(timeout=2)
+    (leader,) = scenario.leaders()
+    leader.kill()
+    damage_files(scenario, ".data")
+    leader.start()
+    await asyncio.sleep(3)
+    scenario.bucket.faults.clear()
+    assert await log.archive.wait_for(lambda s: s.trim_mark > 0, scenario.deadline())
+    assert await stored_records(scenario) == [b"kept"]
+
+
+@bucket_test()
+async def test_offline_file_is_retried_with_a_backoff(scenario):
+    log = await archived_log(scenario, URL)
+    (name,) = scenario.bucket.with_bytes(b"kept")
+    scenario.bucket.faults[name] = "offline"
+    scenario.bucket.reads.clear()
+    await log.archive.request_eviction(await log.tail(), scenario.deadline())
+    await asyncio.sleep(20)
+    assert (await status_of(scenario, log)).trim_mark == 0
+    assert scenario.bucket.reads.count(name) < 10
+    scenario.bucket.faults.clear()
+    await evict(scenario, log)
+
+
+@bucket_test()
+async def test_archiver_of_release_0_5_is_trusted_only_while_it_reports(scenario, monkeypatch):
+    monkeypatch.setattr(process, "installed_version", lambda: "0.1.0")
+    monkeypatch.delattr(verification.RangeVerification, "run")
+    await scenario.restart_archivers()
+    log = await archived_log(scenario, "")
+    scenario.archivers[0].kill()
+    await asyncio.sleep(6)
+    remove_files(scenario, ".data")
+    with pytest.raises(UnavailableError, match="the deletion is stored"):
+        await log.stream("b").delete(timeout=1)
+    scenario.archivers[0].start()
+    await evict(scenario, log)
+    assert await stored_records(scenario) == [b"kept"]
+
+
+@pytest.mark.parametrize(
+    ("other", "mark"),
+    [
+        (VerifiedRange(1, 30, {"a": 0}), 30),
+        (VerifiedRange(1, 30, {"a": 0, "c": 20}), 20),
+        (VerifiedRange(1, 20, {"a": 0}), 20),
+        (VerifiedRange(2, 30, {"merged": 0}), 10),
+    ],
+)
+def test_results_combine_only_for_the_same_manifest_and_offsets(other, mark):
+    assert verified_until([VerifiedRange(1, 30, {"b": 10, "c": 20}), other], 1) == mark
