@@ -16,6 +16,7 @@ from corfu.gateway.kafka.broker.checkpoints import read_checkpoint
 from corfu.gateway.kafka.state.groups import UNUSED_DIGEST, UNUSED_SINCE
 from corfu.messages import ArchiveMove
 from corfu.sequencer.handlers.limits import limit_usage
+from corfu.sequencer.paxos.storage import outdated_marker
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.archive import ReplaceManifest, config_of
 from corfu.sequencer.state.archive_move import FinishArchiveMove, StartArchiveMove, move_of
@@ -26,6 +27,7 @@ from corfu.sequencer.state.groups import inputs_of, letter_hold_of
 from corfu.sequencer.state.guarded_rows import internal_ids
 from corfu.sequencer.state.history_bounds import bounds_of
 from corfu.sequencer.state.mixed_writers import with_plain_writers
+from corfu.sequencer.state.model import ActivateWithBounds
 from corfu.sequencer.state.older_ranges import older_ranges
 from corfu.sequencer.state.policies import compaction_revision, is_deleted_topic, state_of
 from corfu.sequencer.state.server_ids import ReserveIds, reserved_ids
@@ -116,7 +118,19 @@ def test_compaction_of_many_streams_keeps_its_revisions(tmp_path):
 
 
 def test_final_range_of_a_unit_that_left_70_epochs_ago_is_decoded(tmp_path):
-    """The replica ran on a simulated disk."""
+    """This replica, and those of the next two tests, ran on simulated disks."""
     state, directory, _ = read_replica(unpacked("bfa2e8f3", tmp_path) / "sequencer-1")
     (final,) = older_ranges(state, directory)
     assert (final.epoch, final.held.unit, final.held.start, final.held.end) == (1, 3, 0, 40)
+
+
+def test_bound_above_the_closed_offsets_is_replayed(tmp_path):
+    folder = unpacked("6e4868bc", tmp_path) / "sequencer-1"
+    assert ActivateWithBounds in map(type, read_replica(folder)[2])
+    (left,) = read_survivor(disk_of(folder), SequencerSettings()).state.left
+    assert (left.unit, left.bound) == (1, 50)
+
+
+def test_outdated_folder_keeps_its_marker(tmp_path):
+    folder = unpacked("3f25a63a", tmp_path) / "sequencer-1"
+    assert (folder / outdated_marker(read_replica(folder)[0])).exists()
