@@ -281,8 +281,8 @@ class ReplicaProcess:
             disk=self._disk, worker=self._worker, log=self._log,
         )  # fmt: skip
         restored = restore(self._disk, identity, self._settings)
-        if outdated_marker(restored.learner.state) in self._disk.names():
-            raise OutdatedFolderError(restored.learner.state)
+        if (marker := outdated_marker(restored.learner.state)) in self._disk.names():
+            raise OutdatedFolderError(marker)
         key_manager.apply_rules(rules_of(restored.learner.directory) or key_manager.rules)
         session = Incarnation(self._entropy(16))
         self._core = ReplicaCore(
@@ -492,11 +492,11 @@ class ReplicaProcess:
         if self._stopped:
             return
         self._log(f"ALARM: this folder predates {evidence}: this replica stops")
-        state = self.core.state
+        marker = outdated_marker(self.core.state)
         # Without the marker, the next process stops when it receives the evidence again.
         with suppress(OSError):
-            execute_all(self._disk, replace_file(outdated_marker(state), f"{evidence}\n".encode()))
-        self._failed(OutdatedFolderError(state))
+            execute_all(self._disk, replace_file(marker, f"{evidence}\n".encode()))
+        self._failed(OutdatedFolderError(marker))
 
     def _cancel_tasks(self) -> None:
         if self._key_manager is not None:

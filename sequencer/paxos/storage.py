@@ -68,9 +68,9 @@ class DamagedReplicaError(CorruptionError):
 class OutdatedFolderError(DamagedReplicaError):
     """A replica's folder is older than its cluster (rule `outdated-folder-stops`)."""
 
-    def __init__(self, state: ReplicaState) -> None:
+    def __init__(self, marker: str) -> None:
         super().__init__(
-            outdated_marker(state),
+            marker,
             "this folder was formatted again or restored, and is older than its cluster: replace "
             "this replica with corfu sequencer replace",
         )
@@ -78,7 +78,7 @@ class OutdatedFolderError(DamagedReplicaError):
 
 def outdated_marker(state: ReplicaState) -> str:
     """Return the name of the file that marks a folder as outdated, until a forced recovery."""
-    return f"outdated-{state.formatted:016x}"
+    return f"{OUTDATED_PREFIX}{state.formatted:016x}"
 
 
 class ExpelledError(CorfuError):
@@ -529,6 +529,7 @@ def past_operations(past: EpochHistory) -> tuple[DiskOperation, ...]:
 
 # The last backup, which is also kept only for operators.
 
+OUTDATED_PREFIX = "outdated-"
 BACKUP_NAME = "backup"
 
 

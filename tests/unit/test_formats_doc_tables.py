@@ -265,6 +265,7 @@ def test_files_of_a_folder_have_the_names_of_the_code() -> None:
         f"`{storage.DIRECTORY_NAME}`",
         f"`{storage.PAST_NAME}`",
         f"`{storage.BACKUP_NAME}`",
+        f"`{storage.OUTDATED_PREFIX}<digest>`",
         f"`{WINDOWS_NAME}`",
         f"`{corfu.embedded.names.STREAMS_NAME}`",
         f"`{corfu.embedded.group_file.GROUPS_NAME}`",

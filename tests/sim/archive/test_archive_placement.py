@@ -1,8 +1,6 @@
 """Placement of archive files on a simulated cluster: moves, outages, repairs and restores."""
 
 import asyncio
-from collections import Counter
-from functools import partial
 
 import pytest
 from msgspec.structs import replace
@@ -20,59 +18,25 @@ from corfu.cluster.goals import GoalKind
 from corfu.errors import UnavailableError, UsageError
 from corfu.messages import DEFAULT_ARCHIVE
 from corfu.sequencer.settings import SequencerSettings
-from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.cli.clients.goal_client import new_goal, set_goal
-from corfu.tools.cli.reports.status_archive import find_archive, with_archive
 from corfu.tools.lab.sim.archive.archivers import archiver_host
 from corfu.tools.lab.sim.machine.disk import SimDisk
 from corfu.tools.lab.sim.operators.disasters import RecoveryOperator
 from tests.sim.archive.cluster import SETTINGS, archive_test, read
+from tests.sim.archive.placement import (
+    GRACE_S,
+    SHAPE,
+    SMALL_FILES,
+    copies_of,
+    copy_counts,
+    health_of,
+    placed_archive,
+    placed_test,
+    read_through,
+    shares,
+    write,
+)
 from tests.sim.backup import Restored, Source
-from tests.sim.gateways import OPTIONS
-
-SMALL_FILES = {"file_bytes": 1000, "block_bytes": 1000, "cut_s": 1}
-GRACE_S = 20
-SHAPE = {"archiver": SMALL_FILES, "sequencer": replace(OPTIONS.sequencer, archiver_grace_s=GRACE_S)}
-placed_test = partial(archive_test, **SHAPE)
-
-
-async def write(scenario, log, count):
-    for n in range(count):
-        await log.stream("a").append(scenario.rng.randbytes(1000), key=f"k{n}")
-    return await read(log, "a")
-
-
-async def placed_archive(scenario, count=12):
-    """Return an admin's log, and the evicted records of an archive whose files are placed."""
-    log = await scenario.archive_on()
-    await start_placement(log, 10)
-    await wait_until_placed(log, 10)
-    records = await write(scenario, log, count)
-    await scenario.run_archive(log)
-    return log, records
-
-
-def shares(scenario):
-    return [set(scenario.data_files(n)) for n in range(len(scenario.archivers))]
-
-
-def copy_counts(of):
-    return set(Counter(name for share in of for name in share).values())
-
-
-def copies_of(host):
-    return host.process.archive.copies
-
-
-async def read_through(log, host, **options):
-    log.archive._in_order_of_preference = lambda: [host.address]
-    return [record async for record in log.stream("a").scan(0, **options)]
-
-
-async def health_of(scenario, log):
-    client = AdminClient(log.endpoint)
-    health = await client.health(str(scenario.replicas[0].address), 2.0)
-    return with_archive(health, await find_archive(client, health))
 
 
 @pytest.mark.more

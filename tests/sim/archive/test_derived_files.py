@@ -10,34 +10,12 @@ from corfu.archiver.stores.store import StoreError
 from corfu.errors import LostError, UnavailableError
 from corfu.tools.lab.sim.machine.disk import SimDisk
 from tests.sim.archive.cluster import fill, whole
+from tests.sim.archive.derived_files import HOT_S, PLACES, cut, remove_files, status_of
 from tests.sim.archive_store import URL, bucket_test, data_of
 from tests.sim.archived_topics import consume, produce
 from tests.sim.backup import ignore
 
 pytestmark = [pytest.mark.more, pytest.mark.rule("archive-is-derived")]
-
-HOT_S = 3600
-PLACES = pytest.mark.parametrize("store", ["", URL])
-
-
-async def status_of(scenario, log):
-    return await log.archive.status(scenario.deadline())
-
-
-async def cut(scenario, log):
-    """Wait until the log is archived, which evicts nothing with `HOT_S`."""
-    tail = await log.tail()
-    assert await log.archive.wait_for(lambda s: s.archived >= tail, scenario.deadline())
-    return tail
-
-
-def remove_files(scenario, *suffixes):
-    for suffix in suffixes:
-        scenario.bucket.remove(suffix)
-    for host in scenario.archivers:
-        for name in host.disk.names():
-            if name.endswith(suffixes):
-                host.disk.remove(name)
 
 
 async def rebuilt(scenario):

@@ -8,7 +8,6 @@ from msgspec.structs import replace
 from corfu.archiver.worker.erased_records import ErasedRecords
 from corfu.archiver.worker.eraser import Eraser
 from corfu.archiver.worker.rewriter import Rewriter
-from corfu.client.archive.erasures import ErasureClient, Waiter
 from corfu.client.archive.placement import start_placement
 from corfu.client.settings import ClientSettings
 from corfu.errors import AccessError, ConflictError, TrimmedError, UnavailableError, UsageError
@@ -24,6 +23,7 @@ from corfu.tools.lab.sim.options import Options
 from corfu.tools.mirror.state import MirrorSpec
 from tests.planted.archive import archive_options
 from tests.sim.archive.cluster import SETTINGS, archive_test, dictionary_client, fill, read
+from tests.sim.archive.erasure import SECRET, purge, write_both
 from tests.sim.archive_store import bucket_test
 from tests.sim.archived_topics import consume, produce
 from tests.sim.backup import Restored, Source
@@ -31,7 +31,6 @@ from tests.sim.harness import passing_run
 from tests.sim.kafka_transactions import started
 from tests.sim.mirrors import catch_up, data_of, mirror_test
 
-SECRET = b"personal-data"
 more = pytest.mark.more
 
 
@@ -43,16 +42,6 @@ def holders(scenario):
         for name in host.disk.names()
         if SECRET in host.disk.read(name, 0, host.disk.size(name))
     }
-
-
-async def write_both(log):
-    stream = log.stream("a")
-    await stream.append_many([stream.record(SECRET, key="ann"), stream.record(b"kept", key="bob")])
-
-
-async def purge(log, *wiped):
-    now = log.endpoint.now
-    await ErasureClient(log.archive, Waiter(now, now() + 15)).purge_erased(None, wiped)
 
 
 @pytest.mark.more

@@ -14,14 +14,14 @@ from corfu.tools.cli.streams.stream_erasure import _count_present
 from corfu.tools.lab.sim.archive.archivers import archiver_host
 from corfu.tools.lab.sim.operators.advice import advised_arguments
 from tests.sim.archive.cluster import SETTINGS, archive_test, read
-from tests.sim.archive.test_archive_placement import (
+from tests.sim.archive.erasure import purge, write_both
+from tests.sim.archive.placement import (
     GRACE_S,
     SMALL_FILES,
     health_of,
     placed_archive,
     placed_test,
 )
-from tests.sim.archive.test_erasure import purge, write_both
 from tests.sim.backup import ignore
 
 pytestmark = pytest.mark.more

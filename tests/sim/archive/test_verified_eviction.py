@@ -10,7 +10,7 @@ from corfu.archiver.files import file_tree
 from corfu.errors import UnavailableError
 from corfu.formats.archive_results import VerifiedRange
 from corfu.sequencer.leader.eviction_limits import verified_until
-from tests.sim.archive.test_derived_files import HOT_S, PLACES, cut, remove_files, status_of
+from tests.sim.archive.derived_files import HOT_S, PLACES, cut, remove_files, status_of
 from tests.sim.archive_store import URL, bucket_test, data_of
 
 pytestmark = [pytest.mark.more, pytest.mark.rule("evict-only-intact")]

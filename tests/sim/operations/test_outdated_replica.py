@@ -8,7 +8,7 @@ from corfu.messages import FindStreams, Heartbeat, NotLeader, PreVote
 from corfu.sequencer.paxos.storage import OutdatedFolderError
 from corfu.tools.lab.sim.operators.disasters import RecoveryOperator
 from corfu.types import SyncMode
-from tests.sim.operations.test_replica_changes import Scenario, scenario_test
+from tests.sim.operations.replica_changes import Scenario, scenario_test
 
 pytestmark = pytest.mark.more
 
