@@ -60,6 +60,9 @@ class OfflineStore:
         self.store = recover_store(
             self._overlay, identity, settings, native, has_lost_power=has_lost_power
         )
+        bounds = [each.bound for each in identity.earlier]
+        self.final_until = max([self.store.unit_state.closed_until, *bounds])
+        """The unit's confirmed values below this offset are final, even outside its chains."""
 
     @property
     def requires_keys(self) -> bool:

@@ -99,8 +99,8 @@ class UnitFolders:
             return None
         members = self._folders_of(chain)
         # Rule `head-decides`. A unit outside the chain may hold a value that lost, unless the
-        # offset was closed while it was a member.
-        others = (each for each in self._folders if offset < each.store.unit_state.closed_until)
+        # offset was final while it was a member.
+        others = (each for each in self._folders if offset < each.final_until)
         for folders in (members, others):
             for folder in folders:
                 if (value := folder.read(offset)) is not None:

@@ -17,6 +17,7 @@ from corfu.storage_units.repair.rebuild import RebuildHandler
 from corfu.storage_units.storage.identity import read_identity
 from corfu.storage_units.storage.incarnations import INCARNATIONS_NAME
 from corfu.storage_units.storage.index import SERIAL_AT, entry_digest
+from corfu.storage_units.storage.offline import OfflineStore
 from corfu.storage_units.storage.recovery import Replayer
 from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.lab.sim.checks.recovery import newest_state
@@ -24,6 +25,7 @@ from corfu.tools.lab.sim.machine.network import PathFault
 from corfu.tools.lab.sim.operators.disasters import RecoveryOperator
 from corfu.tools.lab.sim.operators.operator import Operator
 from corfu.tools.recovery.servers import RecoveryError
+from corfu.tools.recovery.unit_folders import UnitFolders
 from corfu.types import SyncMode
 from tests.sim.unit_outages import OLD_BYTES, OLD_RECORDS, scenario
 
@@ -332,6 +334,13 @@ async def test_chain_that_fails_before_it_closes_up_to_a_bound_is_not_abandoned(
     reply = await abandon(world, *await return_after_the_others_fail(world, 1))
     assert f"unit 1 stores entries from offset {OLD_RECORDS} on" in reply.reason
     assert len([each async for each in (await world.log()).scan(0, OLD_RECORDS)]) == OLD_RECORDS
+    folders, settings = [], world._unit_settings()
+    for host in world.units[0], *world.units[3:]:
+        host.kill()
+        identity = read_identity(host.disk)
+        folders.append(OfflineStore(host.disk, identity, settings, None, has_lost_power=False))
+    salvage = UnitFolders(folders)
+    assert all(salvage.entry_at(position.offset) for position in world.records)
 
 
 @pytest.mark.rule("bound-covers-held")
