@@ -44,14 +44,15 @@ class RangeVerification:
         self._intact: set[str] = set()
 
     async def run(self, offsets: Range) -> VerifiedRange:
-        """Verify the beginning of a range. May raise StoreError and UnavailableError."""
-        while True:
-            view = await self._follower.current()
-            offsets = first_step(view.manifest.files, offsets)
-            unverified = await self._unverified(view, offsets)
-            # Otherwise a commit has replaced a file meanwhile.
-            if all(map(self._copies.local.listed, unverified)):
-                return VerifiedRange(view.manifest.number, offsets.end, unverified)
+        """Verify the beginning of a range. May raise StoreError and UnavailableError.
+
+        It keeps to one manifest, because the leader adds up only results about the same one.
+        """
+        view = await self._follower.current()
+        offsets = first_step(view.manifest.files, offsets)
+        return VerifiedRange(
+            view.manifest.number, offsets.end, await self._unverified(view, offsets)
+        )
 
     async def _unverified(self, view: ArchiveView, offsets: Range) -> dict[str, Offset]:
         files, root, unverified = view.manifest.files, view.status.manifest, {}
@@ -60,6 +61,10 @@ class RangeVerification:
         for page in files.root.overlapping_pages(*offsets):
             if not await self._is_intact(page, partial(self._copies.verify, page)):
                 unverified[page.name] = offsets.start
+        # A root or a page that was replaced meanwhile has a successor that was just read back.
+        unverified = {
+            name: at for name, at in unverified.items() if self._copies.local.listed(name)
+        }
         for file in files.overlapping(*offsets):
             if not await self._is_intact(file.stored, partial(self._read, view, file, offsets)):
                 unverified[file.name] = file.start

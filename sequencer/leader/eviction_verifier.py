@@ -67,12 +67,13 @@ class EvictionVerifier:
             # They share the files, so one reads them. After a failure, the next one does.
             archivers = [archivers[self._failures % len(archivers)]]
         mark = await self._verify(archivers, Range(start, wanted))
-        budget_s = _BUDGET_FACTOR * (context.now() - began)
-        self._budget_s = min(max(budget_s, _BUDGET_S_MIN), _BUDGET_S_MAX)
+        budget_s = min(_BUDGET_FACTOR * (context.now() - began), _BUDGET_S_MAX)
         if mark <= start or store != self._store():
+            # One archiver's quick failure must not shorten the attempt of the next.
+            self._budget_s = max(budget_s, self._budget_s)
             self._on_failure(inputs)
             return start
-        self._pause_s = _PAUSE_S_MIN
+        self._budget_s, self._pause_s = max(budget_s, _BUDGET_S_MIN), _PAUSE_S_MIN
         return min(mark, wanted)
 
     def _is_supported(self) -> bool:

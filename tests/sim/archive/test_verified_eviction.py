@@ -7,10 +7,13 @@ import pytest
 from corfu.archiver import process
 from corfu.archiver.copies import verification
 from corfu.archiver.files import file_tree
+from corfu.archiver.stores.store import StoreError
 from corfu.errors import UnavailableError
 from corfu.formats.archive_results import VerifiedRange
+from corfu.sequencer.leader.archive import ArchiveManager
 from corfu.sequencer.leader.eviction_limits import verified_until
 from tests.sim.archive.derived_files import HOT_S, PLACES, cut, remove_files, status_of
+from tests.sim.archive.placement import placed_archive, placed_test
 from tests.sim.archive_store import URL, bucket_test, data_of
 
 pytestmark = [pytest.mark.more, pytest.mark.rule("evict-only-intact")]
@@ -163,3 +166,39 @@ async def test_archiver_of_release_0_5_is_trusted_only_while_it_reports(scenario
 )
 def test_results_combine_only_for_the_same_manifest_and_offsets(other, mark):
     assert verified_until([VerifiedRange(1, 30, {"b": 10, "c": 20}), other], 1) == mark
+
+
+@bucket_test(archivers=2)
+async def test_slow_store_is_verified_although_it_refuses_one_archiver(scenario):
+    async def slow_get(name, *args, **options):
+        await asyncio.sleep(12 if name.endswith(".data") else 0)
+        return await get(name, *args, **options)
+
+    async def refuse(*_, **__):
+        raise StoreError("access denied")
+
+    log, get = await archived_log(scenario, URL), scenario.bucket.get
+    scenario.bucket.get = slow_get
+    archives = (host.process.archive for host in scenario.archivers)
+    next(each for each in archives if not each.is_worker).copies.verify = refuse
+    await evict(scenario, log)
+
+
+@placed_test(archivers=3, units_per_chain=2)
+async def test_eviction_advances_beside_a_slow_archiver_while_manifests_change(
+    scenario, monkeypatch
+):
+    async def slow_get(*args, fresh=False):
+        await asyncio.sleep(3 if fresh else 0)
+        return await get(*args, fresh=fresh)
+
+    monkeypatch.setattr(ArchiveManager, "_lacks_space", lambda _: False)
+    log, _ = await placed_archive(scenario, 4)
+    archives = (host.process.archive for host in scenario.archivers)
+    store = next(each for each in archives if not each.is_worker).copies.store
+    get, store.get, marks = store.get, slow_get, []
+    for _ in range(100):
+        await log.stream("a").append(scenario.rng.randbytes(1000))
+        await asyncio.sleep(0.5)
+        marks.append((await status_of(scenario, log)).trim_mark)
+    assert marks[10] < marks[50] < marks[-1], marks
