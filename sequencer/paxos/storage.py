@@ -53,6 +53,7 @@ from .learner import Learner
 # The identity file.
 
 IDENTITY_NAME = "identity"
+OUTDATED_PREFIX = "outdated-"
 FORMAT_VERSION = 1
 """Format version of a folder in which no feature is enabled; see `identity_version`."""
 FORMAT_VERSION_MAX = FORMAT_VERSION + NEWEST_VERSION
@@ -529,7 +530,6 @@ def past_operations(past: EpochHistory) -> tuple[DiskOperation, ...]:
 
 # The last backup, which is also kept only for operators.
 
-OUTDATED_PREFIX = "outdated-"
 BACKUP_NAME = "backup"
 
 
