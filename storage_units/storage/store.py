@@ -96,6 +96,7 @@ class Store:
     ) -> None:
         implementation = native or memory
         self.journal = journal
+        self._spares = journal.spare_pool
         self.unit_state = unit_state
         self.pages = pages
         index = self.index = pages.index
@@ -210,10 +211,12 @@ class Store:
 
         With `reserve`, it may use the last journal file, or on a full disk the last two.
         """
-        size, journal = record_bytes(body_bytes), self.journal
-        if not reserve and journal.spare_pool.has_stopped_growing and size > self.append_room(0):
+        size, spares = record_bytes(body_bytes), self._spares
+        # Each append passes here, so test the attribute before the property.
+        is_disk_full = spares.is_paused and spares.has_stopped_growing
+        if is_disk_full and not reserve and size > self.append_room(0):
             return False
-        return journal.fits(size, reserve=reserve)
+        return self.journal.fits(size, reserve=reserve)
 
     def append_room(self, free_bytes: int) -> int:
         """Return the room for new entries, if the journal can still grow by `free_bytes`.
