@@ -95,10 +95,7 @@ class LinkSettings(Struct, frozen=True, kw_only=True):
     """
 
     long_bursts: bool = False
-    """Whether a long Write to a near unit is first sent as one burst (rule `long-burst-first`).
-
-    It suits a few gateways. The bursts of many clients would overflow a unit's receive buffer.
-    """
+    """Has no effect: every long message is a transfer."""
 
     asks_max: int = 65536
     """The maximum number of requests awaiting a reply. Further requests are refused."""

@@ -25,7 +25,7 @@ from corfu.client.directory.history_bounds import HistoryBoundsClient
 from corfu.client.directory.tenants import TenantClient
 from corfu.client.heartbeat_runner import HeartbeatRunner
 from corfu.client.process_info import ProcessInfo
-from corfu.client.reads.bursts import OnValue
+from corfu.client.reads.single_entries import OnValue
 from corfu.client.settings import ClientSettings
 from corfu.errors import UnavailableError, UsageError
 from corfu.formats.entry_ids import EntryIds, new_client_id
@@ -299,7 +299,7 @@ class LogClient(Log):
         An offset that only the archive has is TRIMMED.
         """
         deadline, backend = self.internals.deadline(timeout), self._backend
-        value = await backend.read_in_burst(offset)
+        value = await backend.read_once(offset)
         value = value or await self.internals.scanner.read_value(
             offset, deadline, backend.read_stored
         )
@@ -310,7 +310,7 @@ class LogClient(Log):
 
         `on_value` is called in a later turn. A main entry is not `joined`.
         """
-        return self._backend.begin_burst_read(offset, on_value)
+        return self._backend.begin_read_once(offset, on_value)
 
     async def append_large(
         self,

@@ -27,7 +27,7 @@ class Send(Struct, frozen=True):
     message: Message
     ordered: bool = True
     burst: bool = False
-    """The message is a reply that fits in one burst, or whose receiver has asked for one."""
+    """The message is a reply that fits in one burst, which the fast path may send at once."""
 
 
 class SendEncoded(Struct, frozen=True):
@@ -36,7 +36,6 @@ class SendEncoded(Struct, frozen=True):
     to: Address
     reply: EncodedReply
     ordered: bool
-    burst: bool
 
 
 class Persist(Struct, frozen=True):

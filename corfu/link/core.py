@@ -11,7 +11,7 @@ from __future__ import annotations
 import math
 import random
 from collections.abc import Callable, Iterable
-from typing import NamedTuple
+from typing import TYPE_CHECKING, NamedTuple
 
 from corfu import codec
 from corfu.codec import HEADER_BYTES, NO_CLUSTER, Encoded, Frame
@@ -46,6 +46,9 @@ from corfu.link.reply_routes import ROUTED_REPLIES, ReplyRoutes, source_digest
 from corfu.link.sender import Sender
 from corfu.messages import REPLIES, REPLY_KINDS, ROLE_OF_KIND, Message, ReadDelayed
 from corfu.types import Address, ClusterId, Incarnation, RequestId
+
+if TYPE_CHECKING:
+    from corfu.fastpath._native import Endpoint
 
 _DISCOVERY_KINDS = codec.OPEN_KINDS | LINK_KINDS
 
@@ -143,10 +146,17 @@ class Link:
         """The bytes of replies that are waiting for address validation."""
         return self._validator.deferred_bytes
 
+    def use_fast_path(self, endpoint: Endpoint) -> None:
+        """Leave the transfers to a Rust endpoint, through which all datagrams must pass."""
+        self._sender.use_fast_path(endpoint)
+
+    def schedule_fast_path(self, due: float) -> None:
+        """Set the time at which `tick` runs the timers of that endpoint's transfers."""
+        self._sender.schedule_fast_path(due)
+
     def window_usage(self, to: Address, now: float) -> tuple[int, int]:
         """Return the bytes in flight to a peer, and its congestion window in bytes."""
-        peer = self._sender.peer(to, now)
-        return peer.in_flight, peer.window
+        return self._sender.peer(to, now).in_flight, self._sender.window(to, now)
 
     def round_trip(self, to: Address, now: float) -> float | None:
         """Return the smoothed round-trip time to a peer in seconds, or None without a sample."""
@@ -154,6 +164,7 @@ class Link:
 
     def large_reply_at(self, sender: Address, now: float) -> float:
         """Return when a fragment of a large reply last arrived from a peer, or -inf if never."""
+        self._sender.collect_reply_progress()
         return self._sender.peer(sender, now).large_reply_at
 
     def new_request(self, count: int = 1) -> RequestId:
@@ -162,15 +173,14 @@ class Link:
         self._sequence += count
         return RequestId(self._session, first)
 
-    def send(self, to: Address, message: Message, now: float, *, burst: bool = False) -> None:
+    def send(self, to: Address, message: Message, now: float) -> None:
         """Send a message once, without waiting for a reply.
 
         A body above `BURST_BYTES_MAX` becomes a transfer, which is abandoned after `transfer_s_max`
         without progress. While a message (identified by peer, kind, request id, epoch and offset)
         is being transferred, sending it again has no effect. A long reply is deferred until its
-        destination is validated; see `corfu.link.address_validation`. With `burst`, a body of any
-        size is sent as one burst. A message whose fragments could be confused with those of a
-        recent burst always becomes a transfer.
+        destination is validated; see `corfu.link.address_validation`. A message whose fragments
+        could be confused with those of a recent burst always becomes a transfer.
 
         Raises:
             ValueError: The message exceeds the maximum message size.
@@ -179,7 +189,7 @@ class Link:
         if self._routes and type(message) in ROUTED_REPLIES:
             to = self._routes.get(message.request.client, to)
         if type(message) not in REPLIES or self._validator.admit(to, wire, now):
-            self._sender.send(to, wire, now, burst=burst)
+            self._sender.send(to, wire, now)
 
     def send_request(self, to: Address, wire: Encoded, now: float) -> None:
         """Send a request that is already encoded; see `send`."""

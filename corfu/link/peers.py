@@ -12,7 +12,6 @@ import random
 from collections import deque
 
 from corfu.config import LinkSettings
-from corfu.link.long_bursts import LongBursts
 from corfu.link.read_window import ReadWindow
 from corfu.link.transfer import BodyTransfer, PendingRequest
 
@@ -82,7 +81,6 @@ class Peer:
         "in_flight",
         "is_server",
         "large_reply_at",
-        "long_bursts",
         "mean",
         "reads",
         "send_count",
@@ -122,7 +120,6 @@ class Peer:
         """The smoothed round-trip time in seconds; None before the first sample."""
         self.window = settings.window_bytes_initial
         self.in_flight = 0
-        self.long_bursts = LongBursts()
         self.reads = ReadWindow()
         self.send_queue: deque[PendingRequest | BodyTransfer] = deque()
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 import random
+from typing import TYPE_CHECKING
 
 from corfu import codec
 from corfu.cluster.addresses import is_loopback
@@ -13,6 +14,7 @@ from corfu.core.scheduler import REPLICA_INSPECTIONS
 from corfu.link.control import ATTEMPT_MASK, COMPLETE, FLAG_TRANSFER, FragmentAck, gaps_in
 from corfu.link.counters import LinkCounters
 from corfu.link.deadlines import DeadlineHeap
+from corfu.link.native_transfers import NativeTransfers
 from corfu.link.outbox import FrameOutbox, MessageKey
 from corfu.link.peers import Peer
 from corfu.link.read_window import PARKED_HOLD_S, uncounted_max
@@ -20,6 +22,7 @@ from corfu.link.transfer import BodyTransfer, PendingRequest
 from corfu.link.transfer_quota import TransferQuota
 from corfu.messages import (
     KIND_OF,
+    REPLY_KINDS,
     Copy,
     FindGuarded,
     Inspect,
@@ -28,10 +31,12 @@ from corfu.messages import (
     ReadArchive,
     ReadDelayed,
     SeekArchive,
-    Write,
 )
 from corfu.messages.kinds import EXTENDED_KINDS
 from corfu.types import Address, RequestId
+
+if TYPE_CHECKING:
+    from corfu.fastpath._native import Endpoint
 
 PEERS_MAX = 4096
 """The number of tracked peers above which idle ones are evicted."""
@@ -71,9 +76,35 @@ class Sender:
         # Keyed by message, so that a message is never transferred twice concurrently.
         self._transfers: dict[MessageKey, BodyTransfer] = {}
         self._peers: dict[Address, Peer] = {}
-        self.timers: DeadlineHeap[PendingRequest | BodyTransfer] = DeadlineHeap()
+        self._native: NativeTransfers | None = None
+        self.timers: DeadlineHeap[PendingRequest | BodyTransfer | NativeTransfers] = DeadlineHeap()
         self.quota = TransferQuota(settings.transfers_bytes_max)
         """The memory used by large one-way messages."""
+
+    def use_fast_path(self, endpoint: Endpoint) -> None:
+        """See `Link.use_fast_path`."""
+        endpoint.enable_transfers(self._settings, bytes(sorted(REPLY_KINDS)), self._attempts)
+        if self._native is None:
+            self._native = NativeTransfers(endpoint, self._outbox)
+        else:
+            self._native.endpoint = endpoint
+
+    def schedule_fast_path(self, due: float) -> None:
+        """See `Link.schedule_fast_path`."""
+        assert self._native is not None
+        self.timers.set(self._native, due)
+
+    def window(self, to: Address, now: float) -> int:
+        """Return a peer's congestion window, or that of the fast path's transfers if smaller."""
+        window = self.peer(to, now).window
+        native = None if self._native is None else self._native.endpoint.transfer_window(to)
+        return window if native is None else min(window, native)
+
+    def collect_reply_progress(self) -> None:
+        """Record the fragments of large replies that the fast path has received."""
+        if self._native is not None:
+            for request, sender, at in self._native.endpoint.take_reply_progress():
+                self.on_reply_fragment(request, sender, at)
 
     @property
     def pending_count(self) -> int:
@@ -93,9 +124,9 @@ class Sender:
             peer = self._peers[to] = Peer(self._settings, self._rng, now, local=is_loopback(to))
         return peer
 
-    def send(self, to: Address, wire: Encoded, now: float, *, burst: bool = False) -> None:
+    def send(self, to: Address, wire: Encoded, now: float) -> None:
         """Send a message once; see `Link.send`."""
-        frames = self._outbox.burst(to, wire) if burst or wire.size <= BURST_BYTES_MAX else []
+        frames = self._outbox.burst(to, wire) if wire.size <= BURST_BYTES_MAX else []
         if len(frames) == 1:
             self._outbox.put_burst(to, wire, frames)
             return
@@ -104,7 +135,7 @@ class Sender:
         if frames and not self._outbox.would_mix(key, frames):
             self._outbox.put_burst(to, wire, frames)
             return
-        if key in self._transfers:
+        if key in self._transfers or (self._native and self._native.begin(to, wire, None, now)):
             return
         if self.quota.has_room(to, wire):
             self.quota.add(to, wire)
@@ -129,7 +160,7 @@ class Sender:
         park_s = message.wait_ms / 1000 if isinstance(message, Read) else 0.0
         peer = self.peer(to, now)
         peer.is_server = True
-        large = wire.size > BURST_BYTES_MAX and not self._takes_long_burst(message, peer)
+        large = wire.size > BURST_BYTES_MAX
         frames = [] if large else self._outbox.burst(to, wire)
         pending = self._pending[request] = PendingRequest(to, wire, budget_s, park_s, frames)
         pending.expires = now + budget_s
@@ -149,10 +180,6 @@ class Sender:
             if pending.queued:
                 self.timers.set(pending, pending.expires)
         return True
-
-    def _takes_long_burst(self, message: Message, peer: Peer) -> bool:
-        is_allowed = self._settings.long_bursts and type(message) is Write and not peer.is_far
-        return is_allowed and peer.long_bursts.take()
 
     def complete(self, request: RequestId, now: float) -> bool:
         """See `Link.complete`."""
@@ -183,7 +210,11 @@ class Sender:
     def tick(self, now: float) -> list[RequestId]:
         """Send the retransmissions and probes that are due, and return the expired requests."""
         expired: list[RequestId] = []
+        self.collect_reply_progress()
         while (item := self.timers.pop(now)) is not None:
+            if isinstance(item, NativeTransfers):
+                self._tick_native(item, now)
+                continue
             peer = self.peer(item.to, now)
             if isinstance(item, BodyTransfer):
                 self._on_transfer_timer(item, peer, now)
@@ -210,11 +241,14 @@ class Sender:
         return expired
 
     def on_reply_fragment(self, request: RequestId, sender: Address, now: float) -> None:
-        """Record a fragment of a large reply, and postpone the request's retransmission."""
+        """Record a fragment of a large reply, and postpone the request's retransmission.
+
+        `now` is its arrival, which may precede a follower's next Read with the same id.
+        """
         peer = self.peer(sender, now)
         peer.large_reply_at = now
         pending = self._pending.get(request)
-        if pending is not None and not pending.queued:
+        if pending is not None and not pending.queued and now >= pending.sent_at:
             self.timers.set(pending, min(pending.expires, now + peer.interval(pending.retries)))
 
     def on_read_delayed(self, notice: ReadDelayed, sender: Address, now: float) -> None:
@@ -295,12 +329,9 @@ class Sender:
         if peer.is_behind(pending.send_number, now) and not pending.delayed:
             self.timers.set(pending, min(pending.expires, now + peer.interval(0)))
             return
-        is_long = pending.wire.size > BURST_BYTES_MAX
         limit = self._outbox.sizes.limit(pending.to)
-        if pending.frames and (is_long or len(pending.frames[0]) > limit):
-            # Repeating this burst would overflow the same buffer, or exceed the path's size again.
-            if is_long:
-                peer.long_bursts.failed()
+        if pending.frames and len(pending.frames[0]) > limit:
+            # Repeating this burst would exceed the path's size again.
             peer.release(pending.size, answered=False)
             pending.frames, pending.size, pending.send_number = [], 0, 0
             self._begin_request_transfer(pending, now)
@@ -347,6 +378,8 @@ class Sender:
         del self._pending[pending.wire.request]
         if pending.transfer is not None:
             self._end_transfer(pending.transfer, peer, answered=answered)
+        elif not pending.frames and self._native is not None:
+            self._native.endpoint.cancel_transfer(pending.to, pending.wire.request)
         if not pending.queued:
             peer.release(pending.size, answered=answered)
         if pending.in_read_window:
@@ -362,7 +395,20 @@ class Sender:
         # The transfer has its own timer, so suspend the request's timer until it ends.
         pending.expires = math.inf
         self.timers.set(pending, pending.expires)
-        pending.transfer = self._begin_transfer(key, wire, now, pending.budget_s, pending)
+        if not (self._native and self._native.begin(pending.to, wire, pending.budget_s, now)):
+            pending.transfer = self._begin_transfer(key, wire, now, pending.budget_s, pending)
+
+    def _tick_native(self, native: NativeTransfers, now: float) -> None:
+        """Run the fast path's timers, and continue the requests whose transfer has ended."""
+        for request, transfer_s in native.endpoint.tick_transfers(now):
+            pending = self._pending[request]
+            if transfer_s is None:
+                pending.expires = now
+                self.timers.set(pending, now)
+            else:
+                peer = self.peer(pending.to, now)
+                peer.heard_at = now
+                self._await_reply(pending, peer, transfer_s, now)
 
     def _begin_transfer(
         self,

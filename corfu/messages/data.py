@@ -280,7 +280,7 @@ For other entries, the unit may send only `corfu.formats.entry.head_of`, with th
 """
 
 READ_BURST = 2
-"""A `ReadFiltered` flag: the reader can buffer a large entry in one burst, and handles its loss."""
+"""A `ReadFiltered` flag that older gateways send. It has no effect."""
 
 READ_OPEN = 4
 """A `ReadFiltered` flag: the reply may continue after an EMPTY offset whose token matches.

@@ -19,7 +19,7 @@ from msgspec import structs
 
 from corfu.cluster.addresses import is_loopback, is_name
 from corfu.codec import Encoded, encode
-from corfu.config import BURST_BYTES_MAX, COMMIT_WAIT_COUNTER, RECEIVE_BUFFER_COUNTER
+from corfu.config import COMMIT_WAIT_COUNTER, RECEIVE_BUFFER_COUNTER
 from corfu.core.effects import Effect, Fetch, Notify, Persist, Send, SendEncoded
 from corfu.link import Link, LinkCounters
 from corfu.link.access import ROLE_BY_FIELDS, Denial, KeyPolicy
@@ -30,7 +30,6 @@ from corfu.messages import (
     Count,
     CountsAre,
     Entries,
-    Forward,
     GetCounts,
     GetServer,
     GetSpace,
@@ -175,7 +174,6 @@ class Driver:
         """True while datagrams or a timer are being handled, which always ends in a flush."""
         self._needs_flush = False
         """True if the current handling has produced something to send or commit."""
-        self._handles_long_burst = False
         self._flush_fast_path: Callable[[], None] = lambda: self._send_with_fast_path([])
         """Sends the fast path's queued datagrams."""
         self.now: Callable[[], float] = loop.time
@@ -184,6 +182,9 @@ class Driver:
         """Returns a request id never used before, by this process or any other."""
         self._fast_path = fast_path
         self._final_counters: LinkCounters | None = None
+        if fast_path is not None:
+            link.use_fast_path(fast_path)
+            fast_path.clock, fast_path.on_deadline = loop.time, self._on_transfer_deadline
         if fast_path is not None and isinstance(core, FastPathCore):
             fast_path.handler = core.active_handler
             link.watch_validations(fast_path.proven)
@@ -271,6 +272,8 @@ class Driver:
             bytes_out=totals.bytes_out + sent[1],
             frames_out=totals.frames_out + sent[2],
             retransmits=totals.retransmits + sent[3],
+            probes=totals.probes + sent[4],
+            abandoned=totals.abandoned + sent[5],
             drops=totals.drops + Counter(evicted=lost),
         )
 
@@ -324,6 +327,7 @@ class Driver:
             self._final_counters = self.counters()
             self._fast_path = self._datagrams.detach_endpoint()
             self._flush_fast_path = _no_op
+            self.link.use_fast_path(self._fast_path)
             self.link.paths.take_large_sent = self._fast_path.take_large_sent
 
     async def drain(self) -> None:
@@ -575,14 +579,14 @@ class Driver:
             while not parts.ended.done():
                 received, due = parts.received, self._loop.time() + gap_s
                 await wait_until_done(parts.ended, gap_s)
-                silent = parts.received == received and not self._is_receiving_transfer(to, gap_s)
+                silent = parts.received == received and not self.is_receiving_transfer(to, gap_s)
                 if silent and not grace.applies(self._loop.time() - due):
                     break
             return parts.ended.done() and parts.ended.result()
         finally:
             del self._multipart_replies[request]
 
-    def _is_receiving_transfer(self, to: Address, within_s: float) -> bool:
+    def is_receiving_transfer(self, to: Address, within_s: float) -> bool:
         """Return True if a large reply is arriving from `to`: the next part, or one ahead of it."""
         at, now = self.resolve(to), self._loop.time()
         return at is not None and now < self.link.large_reply_at(at, now) + within_s
@@ -651,22 +655,18 @@ class Driver:
         if isinstance(send, SendEncoded):
             self._transmit_parts(at, send, now)
         elif send.burst:
-            self._transmit_reply(at, encode(send.message), now, burst=True)
+            self._transmit_reply(at, encode(send.message), now)
         else:
-            # Rule `long-burst-first`: an entry that arrived in one burst is forwarded in one.
-            burst = self._handles_long_burst and type(send.message) is Forward
-            self.link.send(at, send.message, now, burst=burst)
+            self.link.send(at, send.message, now)
 
     def _transmit_parts(self, at: Address, send: SendEncoded, now: float) -> None:
-        fast_path, reply = self._fast_path, send.reply
-        are_bursts = send.burst or max(reply.sizes) <= BURST_BYTES_MAX
-        flush = self._flush_fast_path
-        if not (are_bursts and fast_path and fast_path.send_parts(at, reply, now, flush)):
-            for wire in reply.messages():
-                self._transmit_reply(at, wire, now, burst=wire.size <= BURST_BYTES_MAX)
+        fast_path = self._fast_path
+        if not (fast_path and fast_path.send_parts(at, send.reply, now, self._flush_fast_path)):
+            for wire in send.reply.messages():
+                self.link.send_reply(at, wire, now)
 
-    def _transmit_reply(self, at: Address, wire: Encoded, now: float, *, burst: bool) -> None:
-        if burst and self._fast_path is not None and self._fast_path.send_reply(at, wire, now):
+    def _transmit_reply(self, at: Address, wire: Encoded, now: float) -> None:
+        if self._fast_path is not None and self._fast_path.send_reply(at, wire, now):
             self._flush_fast_path()
         else:
             self.link.send_reply(at, wire, now)
@@ -728,10 +728,7 @@ class Driver:
                 return not self._stopped
             needed_flush, frames = self._needs_flush, self.link.counters.frames_in
             was_asking, self._needs_flush = self._asked_once in self._asks, True
-            # No datagram is this long, so the fast path has reassembled a burst.
-            self._handles_long_burst = len(declined) > BURST_BYTES_MAX
             self._handle_datagram(declined, sender, now)
-            self._handles_long_burst = False
             is_answered = was_asking and self._asked_once not in self._asks
             if is_answered and self.link.counters.frames_in == frames + 1:
                 # The link keeps nothing for `ask_once`, so its reply alone needs no flush.
@@ -1030,6 +1027,11 @@ class Driver:
         if self.handshaker is not None and self.handshaker.cipher.has_events:
             # Handle the cipher events raised while the direct socket was encrypting.
             self._send_with_fast_path([])
+
+    def _on_transfer_deadline(self, due: float) -> None:
+        if not self._stopped:
+            self.link.schedule_fast_path(due)
+            self._arm_timer()
 
     def _arm_timer(self) -> None:
         """Set the timer for the earliest deadline of the link and the core."""

@@ -20,13 +20,11 @@ from corfu.formats.sparse import ROW_MARKER, is_reduced_in_scan, with_only_keys
 from corfu.formats.stop_entry import stop_entry
 from corfu.journal.format import RECORD_HEADER_BYTES, Location, journal_name
 from corfu.messages import (
-    READ_BURST,
     READ_SPARSE,
     Copy,
     Entries,
     Entry,
     Read,
-    ReadFiltered,
     ReadKeyed,
 )
 from corfu.storage_units.storage.index import JUNK_NAME, EntryName, StoredEntry, cell_location
@@ -119,10 +117,6 @@ def _allows_sparse(message: Read | Copy, offset_count: int) -> bool:
     return is_asked and offset_count <= _SPARSE_OFFSETS_MAX
 
 
-def _asks_for_burst(message: Read | Copy) -> bool:
-    return isinstance(message, ReadFiltered) and bool(message.flags & READ_BURST)
-
-
 def _is_short_by_key(message: Read | Copy, listed: Sequence[Entry]) -> bool:
     if not _allows_sparse(message, len(listed)):
         return False
@@ -191,7 +185,7 @@ class FastSelector:
             context.scheduler.charge(context.reducer.spent_us - before_us)
             if parts is None:
                 return fallback(later)
-            return [SendEncoded(sender, parts, ordered, _asks_for_burst(message))]
+            return [SendEncoded(sender, parts, ordered)]
 
         if not extents:
             return reply((), now)
@@ -409,7 +403,7 @@ class Selector:
         # If a listed record still awaits its fsync, the reply waits for it too.
         ordered = not found.durable
         # A short reply is one burst in any case, and with the flag the fast path sends it at once.
-        burst = _asks_for_burst(message) or _is_short_by_key(message, listed)
+        burst = _is_short_by_key(message, listed)
         return [
             Send(sender, Entries(request, epoch, first, last, mark, tuple(group)), ordered, burst)
             for first, last, group in parts

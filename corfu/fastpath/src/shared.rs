@@ -63,6 +63,10 @@ impl<T: FastPathHandler> FastPathHandler for Shared<T> {
         self.with(|value| value.lost(request, size, now));
     }
 
+    fn transferred(&mut self, request: &Request, duration_s: f64, now: f64) {
+        self.with(|value| value.transferred(request, duration_s, now));
+    }
+
     fn release(&mut self, now: f64, out: &mut Outbox) {
         self.with(|value| value.release(now, out));
     }

@@ -68,7 +68,7 @@ _LOAD_BYTES_MAX = 8 << 20
 """One call of `load` starts no further read once it has this many bytes of entries, or of pages."""
 
 _READS_IN_FLIGHT_MAX = 8
-"""Limit on concurrent reads from the queue. The log client limits the bursts that bypass it."""
+"""Limit on concurrent reads from the queue. The log client limits the reads that bypass it."""
 
 _LISTED_BATCH_BYTES_MAX = 128 << 10
 """Batches up to this size are read by position, many in one request, and without their entries."""
@@ -334,7 +334,7 @@ class ReadCache:
             (_, extent), *near = group.values()
             if not near and isinstance(extent, NativeExtent) and extent.size < _SMALL_BYTES:
                 scattered |= group
-            elif near or isinstance(extent, IndexPage) or not self._begin_burst(extent, group, job):
+            elif near or isinstance(extent, IndexPage) or not self._begin_read(extent, group, job):
                 self._queue_read(self._read_whole, group, job)
         for group in _group_by_count(scattered):
             self._queue_read(self._read_native_entries, group, job)
@@ -463,7 +463,7 @@ class ReadCache:
         self._pending_reads |= dict.fromkeys(misses, asyncio.get_running_loop().create_future())
         self._jobs.put_nowait((read, misses, job))
 
-    def _begin_burst(self, extent: Extent, misses: _Misses, job: _LoadJob) -> bool:
+    def _begin_read(self, extent: Extent, misses: _Misses, job: _LoadJob) -> bool:
         """Request an extent's entry at once, or return False if its read must be queued."""
 
         def on_value(value: Value | None) -> None:

@@ -2,8 +2,8 @@
 
 import pytest
 
-from corfu.client.reads.bursts import BurstReader
 from corfu.client.reads.chain_reader import ChainReader
+from corfu.client.reads.single_entries import SingleEntryReader
 from corfu.fastpath import native
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker import read_cache
@@ -89,6 +89,6 @@ async def test_large_batches_are_queued_only_if_their_bursts_fail(
         read_cache.ReadCache, "_read_whole", lambda *a: queued.append(a) or read(*a)
     )
     if bursts_fail:
-        monkeypatch.setattr(BurstReader, "_decode", lambda *_: None)
+        monkeypatch.setattr(SingleEntryReader, "_decode", lambda *_: None)
     assert [int(each.value) for each in await consume(scenario)] == [0, 1, 2, 3]
     assert len(queued) == 2 * bursts_fail

@@ -250,14 +250,12 @@ class World:
             self.key_at[self.client_addresses[-1]] = key.name
         return self.network.endpoint(self.client_addresses[-1])
 
-    def open_driver(
-        self, module: ModuleType | None, key: AccessKey | None = None, *, long_bursts: bool = False
-    ) -> Driver:
+    def open_driver(self, module: ModuleType | None, key: AccessKey | None = None) -> Driver:
         """Open a socket in the calling process, and return its driver."""
         return open_endpoint(
             self.open_socket(key),
             cluster=None,
-            settings=replace(self.link_settings(), long_bursts=long_bursts),
+            settings=self.link_settings(),
             rng=self.rng,
             entropy=self.entropy,
             loop=self.loop,
@@ -273,13 +271,12 @@ class World:
         heartbeat_runner: HeartbeatRunner | None = None,
         role: Role = Role.ADMIN,
         *,
-        long_bursts: bool = False,
         python_only: bool = False,
     ) -> tuple[LogClient, Driver]:
         """Create an unopened client in the calling process."""
         module = None if python_only else self.native()
         key = self.client_key(role)
-        driver = self.open_driver(module, key, long_bursts=long_bursts)
+        driver = self.open_driver(module, key)
         self.log_drivers.append(driver)
         process, rng = GROUP.get(), self._blocking_rng
         if process is not None and rng.random() < self.options.blocking_share:
@@ -312,9 +309,7 @@ class World:
             process=ProcessInfo(name=None if role is Role.READER else name),
             compiled=None
             if module is None or driver._fast_path is None
-            else FastPathBinding(
-                module, driver, replace(self.link_settings(), long_bursts=long_bursts)
-            ),
+            else FastPathBinding(module, driver, self.link_settings()),
             heartbeat_runner=heartbeat_runner,
             role=Role.ADMIN if key is None else role,
         )

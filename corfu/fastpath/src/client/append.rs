@@ -20,7 +20,7 @@ use crate::link::data_messages::{STORED, WRITE, WRITTEN};
 use crate::link::frame::{Head, Request};
 use crate::link::gather::Piece;
 use crate::link::handler::{FastPathHandler, Message};
-use crate::link::outbox::Outbox;
+use crate::link::outbox::{BURST_BYTES_MAX, Outbox};
 use crate::link::peer::{LinkSettings, Peer};
 use crate::link::token_messages::{
     GRANT, GetToken, Grant, MAY_HAVE_CHANGED, MayHaveChanged, TokenRequest,
@@ -29,9 +29,6 @@ use crate::sequencer::relay::RELAYED;
 use crate::token_streams::union_of;
 
 const OFFSET_MAX: u64 = (1 << 63) - 1;
-
-/// The largest entry whose `Write` fits in one burst (`BURST_BYTES_MAX` in `corfu/config.py`).
-const BURST_ENTRY_BYTES_MAX: usize = (64 << 10) - 24;
 
 /// While a program keeps submitting, at least this many full entries are sent together, because
 /// each iteration of the event loop costs as much as several records.
@@ -166,7 +163,7 @@ impl<C> Step<C> {
     fn size(&self) -> usize {
         match self {
             Step::Token(_) | Step::Relay(_) => 0,
-            Step::Write { entry, .. } => entry.size(),
+            Step::Write { entry, .. } => window_size(entry),
         }
     }
 }
@@ -611,7 +608,8 @@ impl<C> Client<C> {
             || !self.settings.ordered
                 && entries < self.settings.entries_in_flight_max
                 && self.bytes + self.python_load.1 < self.settings.bytes_in_flight_max
-                && self.bytes < WINDOWS_IN_FLIGHT * self.window_bytes()
+                && self.bytes.min(self.entries * BURST_BYTES_MAX)
+                    < WINDOWS_IN_FLIGHT * self.window_bytes()
     }
 
     /// Returns the sum of the heads' congestion windows. Without a known head, one initial window.
@@ -622,8 +620,7 @@ impl<C> Client<C> {
 
     /// Writes each entry at its granted offset. Entries without a token are handed over, which
     /// happens when a chain accepts no appends. If the grant does not match the request, all are
-    /// handed over. So is a packed entry that is too long for a burst, with its token: Python sends
-    /// it as an acknowledged transfer.
+    /// handed over.
     fn on_grant(&mut self, grant: &Grant, now: f64, out: &mut Outbox) {
         let request = grant.request.sequence;
         let Some(pending) = self.requests_in_flight.remove(&request) else { return };
@@ -646,9 +643,7 @@ impl<C> Client<C> {
         }
         for (offset, (request, entry)) in (grant.offset..).zip(entries) {
             let token = Token { offset, window_end: grant.window_end };
-            // For an entry that it has encoded itself, Python has already chosen a burst.
-            let is_burst = entry.size() <= BURST_ENTRY_BYTES_MAX || entry.records.count() == 0;
-            let Some(unit) = self.head_of(pending.epoch, offset).filter(|_| is_burst) else {
+            let Some(unit) = self.head_of(pending.epoch, offset) else {
                 self.hand_over_unsent(pending.epoch, Some(token), vec![entry]);
                 continue;
             };
@@ -692,7 +687,7 @@ impl<C> Client<C> {
             // A missing request has been handed over in the meantime.
             if let Some(pending) = self.requests_in_flight.get_mut(&sequence) {
                 let Step::Write { to, token, entry, .. } = &pending.step else { return };
-                if !peer.fits(entry.size()) {
+                if !peer.fits(window_size(entry)) {
                     return;
                 }
                 let request = Request { client: self.session, sequence };
@@ -702,7 +697,7 @@ impl<C> Client<C> {
                 let window_end = token.window_end.to_be_bytes();
                 let fixed: [Piece<'_>; 2] = [entry.id[..].into(), window_end[..].into()];
                 out.send_pieces(*to, &head, &[fixed[0], fixed[1], entry_head, lengths, data]);
-                pending.number = peer.on_send(entry.size());
+                pending.number = peer.on_send(window_size(entry));
                 let intervals = (1 + entry.size() / INTERVAL_BYTES) as f64;
                 pending.sent_at = now;
                 pending.due = pending.due.min(now + peer.interval() * intervals);
@@ -727,7 +722,7 @@ impl<C> Client<C> {
         self.bytes -= entry.size();
         if let Some(unit) = self.units.iter().position(|unit| unit.address == to) {
             let peer = &mut self.units[unit].peer;
-            peer.answered(pending.number, entry.size(), pending.sent_at, now);
+            peer.answered(pending.number, window_size(&entry), pending.sent_at, now);
             self.send_writes(unit, now, out);
         }
         self.statistics.add(now - granted_at);
@@ -921,6 +916,16 @@ impl<C> FastPathHandler for Client<C> {
         }
     }
 
+    fn transferred(&mut self, request: &Request, duration_s: f64, now: f64) {
+        let pending = self.requests_in_flight.get_mut(&request.sequence);
+        let Some(pending) = pending.filter(|_| request.client == self.session) else { return };
+        if let Some(peer) = peer_of(&mut self.leader, &mut self.units, &pending.step) {
+            // Allow for the same transfer at each further unit of the chain.
+            let due = pending.due.max(now + peer.interval() + 4.0 * duration_s);
+            pending.due = pending.step.expires_at().min(due);
+        }
+    }
+
     fn release(&mut self, now: f64, out: &mut Outbox) {
         if let Some(leader) = self.view.as_ref().and_then(|view| view.leader) {
             for (request, condition, streams) in self.unsent.drain(..) {
@@ -934,6 +939,12 @@ impl<C> FastPathHandler for Client<C> {
         }
         self.send_all_writes(now, out);
     }
+}
+
+/// Returns the bytes of an entry that count against its head's window. A long entry counts as one
+/// burst, because its transfer has a congestion window of its own.
+fn window_size<C>(entry: &Entry<C>) -> usize {
+    entry.size().min(BURST_BYTES_MAX)
 }
 
 /// Returns the peer whose reply this step is waiting for.
@@ -1402,14 +1413,14 @@ mod tests {
     }
 
     #[test]
-    fn entry_too_long_for_a_burst_is_handed_over_with_its_token() {
+    fn entry_too_long_for_a_burst_is_a_transfer() {
         let mut world = World::new(SETTINGS);
-        world.put('a', BURST_ENTRY_BYTES_MAX - 23);
+        world.put('a', BURST_BYTES_MAX);
         world.put('b', 3);
         let sent_requests = world.pump();
         world.take(&sent_requests[0].grant(0));
         assert_eq!(world.sent()[0].head.offset, 1);
-        assert_eq!(world.handed_over().0, [(None, true, "a".into())]);
+        assert!(world.out.transfers.is_ready() && !world.client.has_handed_over());
     }
 
     #[test]

@@ -11,10 +11,9 @@ use std::ops::Range;
 
 use ring::hmac;
 
-use crate::link::endpoint::is_link_kind;
+use crate::link::control::{FRAGMENT_ACK, is_link_kind};
+use crate::link::datagrams::Datagrams;
 use crate::link::frame::{self, Fields, HEADER_BYTES, Head};
-use crate::link::gaps::FRAGMENT_ACK;
-use crate::link::outbox::Datagram;
 use crate::link::sessions::{
     BoundedMap, CIPHER_OVERHEAD_BYTES, CipherHeader, Envelope, HEAD_BYTES, KeyName, ReceiveSession,
     SendSession, SessionCipher, SessionId, TAG_BYTES, derive,
@@ -317,7 +316,7 @@ impl DatagramCipher {
 
     /// Encrypts the frames of each datagram under the appropriate key. Returns the datagrams to
     /// send.
-    pub fn encrypt(&mut self, datagrams: Vec<Datagram>, now: f64) -> Vec<Datagram> {
+    pub fn encrypt(&mut self, datagrams: Vec<Datagrams>, now: f64) -> Vec<Datagrams> {
         let mut outgoing = Vec::with_capacity(datagrams.len());
         if self.closed {
             return outgoing;
@@ -325,12 +324,14 @@ impl DatagramCipher {
         // The salt is drawn after the content is fixed, so clones of this process either encrypt
         // the same bytes or use different nonces.
         let salt = self.keys.random_bytes();
-        for Datagram { to, data, .. } in datagrams {
+        for Datagrams { to, data, count, .. } in datagrams {
             let mut data = data.into_vec();
             while !data.is_empty() {
                 let (name, end) = self.first_run(&data);
                 let rest = data.split_off(end);
-                let run = Datagram::new(to, mem::replace(&mut data, rest));
+                assert!(count == 1 || rest.is_empty(), "the fragments of a message have one key");
+                let mut run = Datagrams::new(to, mem::replace(&mut data, rest));
+                run.count = count;
                 outgoing.extend(match name {
                     Some(name) => self.encrypt_reply(run, name, salt),
                     None => self.encrypt_request(run, salt, now),
@@ -362,10 +363,10 @@ impl DatagramCipher {
 
     fn encrypt_reply(
         &mut self,
-        mut run: Datagram,
+        mut run: Datagrams,
         name: KeyName,
         salt: [u8; 6],
-    ) -> Option<Datagram> {
+    ) -> Option<Datagrams> {
         if !self.keys.is_valid_key(&name) {
             self.reports.drop("revoked");
             return None;
@@ -374,24 +375,26 @@ impl DatagramCipher {
             Some(session) => session,
             None => self.reply_sessions.put(name, self.keys.new_session(TO_CLIENT, name)),
         };
-        run.envelope = Some(self.keys.encrypt(session, 0, salt, run.data.make_contiguous()));
+        run.encrypt(|frames| self.keys.encrypt(session, 0, salt, frames));
         Some(run)
     }
 
-    fn encrypt_request(&mut self, mut run: Datagram, salt: [u8; 6], now: f64) -> Option<Datagram> {
+    fn encrypt_request(
+        &mut self,
+        mut run: Datagrams,
+        salt: [u8; 6],
+        now: f64,
+    ) -> Option<Datagrams> {
         if let Some(route) = self.routes.get(&run.to).filter(|route| now < route.until) {
             if now >= route.renew_at {
                 route.renew_at = now + 1.0;
                 self.reports.emit(EventKind::Renew, run.to, &[], &[]);
             }
-            run.envelope = Some(self.keys.encrypt(
-                &mut route.session,
-                route.cookie,
-                salt,
-                run.data.make_contiguous(),
-            ));
+            run.encrypt(|frames| self.keys.encrypt(&mut route.session, route.cookie, salt, frames));
         } else if self.required {
-            self.reports.emit(EventKind::NoCookie, run.to, &[], run.data.make_contiguous());
+            for frames in run.split() {
+                self.reports.emit(EventKind::NoCookie, run.to, &[], &frames);
+            }
             return None;
         }
         Some(run)

@@ -9,8 +9,6 @@ use crate::link::frame::{Fields, Head, Request};
 use crate::link::gather::Piece;
 use crate::link::handler::Message;
 use crate::link::outbox::Outbox;
-use crate::partial::choice::{ONLY_RANGES, RecordChoice};
-use crate::unit::recent_streams::Filter;
 
 /// Message kind of `Write`.
 pub const WRITE: u8 = 1;
@@ -39,19 +37,14 @@ pub const READ_FILTERED: u8 = 21;
 /// Message kind of `ReadPartial`.
 pub const READ_PARTIAL: u8 = 248;
 
-/// Maximum number of streams in a `ReadFiltered`.
-const FILTER_STREAMS_MAX: usize = 64;
+/// Message kind of `Fill`.
+pub const FILL: u8 = 5;
 
-/// Flag of `ReadFiltered` that asks for entry heads, without the records.
-const READ_HEADS: u32 = 1;
-/// The `ReadFiltered` flag that lets a reply list open offsets.
-const READ_OPEN: u32 = 4;
+/// Message kind of `FillList`.
+pub const FILL_LIST: u8 = 6;
 
-/// The flag of a `ReadFiltered` that stays parked after a reply.
-const READ_PUSH: u32 = 8;
-
-/// A `ReadFiltered` flag that older clients send. It has no effect.
-const READ_SLOTS: u32 = 16;
+/// Message kind of `Filled`.
+pub const FILLED: u8 = 7;
 
 /// Message kind of `Entries`.
 pub const ENTRIES: u8 = 11;
@@ -72,10 +65,6 @@ const DURABLE_ENTRY_BYTES: usize = 24;
 
 /// Maximum number of entries in a `Durable`.
 pub const NOTICE_ENTRIES_MAX: usize = 40;
-
-/// Maximum size of a message that is sent as one unacknowledged burst of fragments. Python sends
-/// larger ones as acknowledged transfers.
-pub const BURST_BYTES_MAX: usize = 64 << 10;
 
 /// Encodes an address: family (4 or 6), port, then 4 or 16 bytes of host.
 pub fn pack_address(address: SocketAddr) -> Vec<u8> {
@@ -152,36 +141,8 @@ impl Read {
         Self::of_parts(message.head, message.body.try_into().ok()?)
     }
 
-    /// Decodes the body of a `ReadFiltered` or `ReadPartial`. Returns None if it is malformed or
-    /// needs Python. The last result is true if the read asks for pushes.
-    pub fn filtered(message: &Message<'_>) -> Option<(Self, Filter, bool)> {
-        let (read, rest) = message.body.split_first_chunk()?;
-        let (fixed, streams) = rest.split_at_checked(14)?;
-        let mut fixed = Fields(fixed);
-        let (flags, slots, count) = (fixed.u32(), fixed.u64(), usize::from(fixed.u16()));
-        let (flags, lists_open) = (flags & !READ_OPEN, flags & READ_OPEN != 0);
-        let (flags, pushes) = (flags & !READ_PUSH, flags & READ_PUSH != 0);
-        let flags = flags & !READ_SLOTS;
-        let (streams, choice) = streams.split_at_checked(4 * count)?;
-        let is_supported = if message.head.kind == READ_PARTIAL {
-            let choice = RecordChoice::decode(choice)?;
-            flags == 0 && choice.is_ordered() && !choice.has(ONLY_RANGES)
-        } else {
-            flags <= READ_HEADS && choice.is_empty()
-        };
-        if !is_supported || count > FILTER_STREAMS_MAX {
-            return None;
-        }
-        let streams = streams.chunks_exact(4).map(|stream| Fields(stream).u32()).collect();
-        let (streams, whole) =
-            if flags == 0 { (streams, None) } else { (Vec::new(), Some(streams)) };
-        let read = Self::of_parts(message.head, read)?;
-        let (keys, choice) = (Vec::new(), choice.to_vec());
-        let only = Filter { streams, slots, whole, lists_open, keys, choice };
-        Some((read, only, pushes && read.end == OFFSET_MAX))
-    }
-
-    fn of_parts(head: &Head, body: &[u8; 16]) -> Option<Self> {
+    /// Decodes the fields that all kinds of reads have.
+    pub fn of_parts(head: &Head, body: &[u8; 16]) -> Option<Self> {
         let Head { request, epoch, offset, .. } = *head;
         let mut fields = Fields(body);
         let (end, bytes_max, wait_ms) = (fields.u64(), fields.u32(), fields.u32());

@@ -5,25 +5,26 @@
 //! caller, and processing pauses until the caller asks for the next one.
 
 use std::borrow::Cow;
-use std::collections::VecDeque;
+use std::collections::{BTreeMap, VecDeque};
 use std::net::SocketAddr;
 use std::ops::Range;
 
 use bytes::{Bytes, BytesMut};
 
 use crate::link::cipher::DatagramCipher;
-use crate::link::frame::{self, Head};
-use crate::link::gaps::{self, FRAGMENT_ACK};
+use crate::link::control::{
+    AckState, FRAGMENT_ACK, FRAGMENT_PROBE, FragmentAck, decode_probe, is_link_kind, is_transfer,
+};
+use crate::link::data_messages::FILL;
+use crate::link::datagrams::Datagrams;
+use crate::link::frame::{self, Frame, Head, Request};
 use crate::link::handler::{FastPathHandler, Message};
 use crate::link::outbox::Outbox;
 use crate::link::reassembly::Reassembler;
 use crate::shared::Shared;
-use crate::unit::fills::FILL;
 
-/// Whether frames of this kind carry no message (`corfu/link/control.py`).
-pub const fn is_link_kind(kind: u8) -> bool {
-    matches!(kind, 240..=242)
-}
+/// Maximum number of peers in `Endpoint::reply_progress`.
+const PEERS_MAX: usize = 4096;
 
 /// Maximum number of receive buffers kept for reuse.
 const SPARE_MAX: usize = 64;
@@ -94,8 +95,11 @@ pub struct Endpoint {
     pub reassembler: Reassembler,
     /// Decrypts all received datagrams; None if this process has no key.
     pub cipher: Option<Shared<DatagramCipher>>,
-    /// Set by a large buffer whose last fragment leaves its burst incomplete. The caller clears it.
+    /// Set by a large buffer whose last fragment leaves a message incomplete. The caller clears it.
     pub expects_fragments: bool,
+    /// For each peer, the latest request whose reply it has been transferring, and when. The caller
+    /// clears it.
+    pub reply_progress: BTreeMap<SocketAddr, (Request, f64)>,
     inbox: VecDeque<(BytesMut, SocketAddr)>,
     current: Option<Received>,
     /// The ranges of decrypted frames that remain in the `current` buffer.
@@ -117,6 +121,7 @@ impl Endpoint {
             reassembler,
             cipher: None,
             expects_fragments: false,
+            reply_progress: BTreeMap::new(),
             inbox: VecDeque::new(),
             current: None,
             decrypted: VecDeque::new(),
@@ -182,6 +187,8 @@ impl Endpoint {
             let remaining = &data[received.remaining.clone()];
             let frame = match frame::take(remaining) {
                 Ok((frame, _)) if self.cluster == Some(frame.head.cluster) => frame,
+                // A client may get a long reply before it knows the cluster id.
+                Ok((frame, _)) if self.cluster.is_some() && is_early_ack(&frame.head) => frame,
                 // Python diagnoses and counts the invalid frame.
                 _ => {
                     received.remaining = 0..0;
@@ -189,21 +196,16 @@ impl Endpoint {
                 }
             };
             received.remaining.start += frame.bytes.len();
-            if let Some((head, payload)) = self.reassembler.superseded(&frame.head, sender) {
-                self.outbox.send(sender, &head, &[&payload]);
+            if let Some((about, ack)) = self.reassembler.superseded(&frame.head, sender) {
+                self.outbox.send_ack(sender, &about, &ack);
             }
-            if frame.head.kind == FRAGMENT_ACK
-                && frame.head.flags == 0
-                && let Some(gaps) = gaps::read(frame.payload)
-                && let Some(size) = self.outbox.send_missing(sender, &frame.head, &gaps)
-            {
-                self.counters.frames += 1;
-                if let Some(handler) = handler.as_mut().filter(|_| size > 0) {
-                    handler.lost(&frame.head.request, size, now);
+            let Head { kind, flags, fragments, .. } = frame.head;
+            if is_link_kind(kind) || flags != 0 && !(is_transfer(flags) && fragments > 1) {
+                let (reassembler, out) = (&self.reassembler, &mut self.outbox);
+                if handle_control(&mut handler, reassembler, &frame, sender, now, out).is_some() {
+                    self.counters.frames += 1;
+                    continue;
                 }
-                continue;
-            }
-            if frame.head.flags != 0 || is_link_kind(frame.head.kind) {
                 return Some(Unhandled { data: data.slice_ref(frame.bytes), head: None, sender });
             }
             if frame.head.fragments > 1 {
@@ -224,8 +226,8 @@ impl Endpoint {
                         return Some(Unhandled { data: body, head, sender });
                     }
                     self.counters.messages += 1;
-                } else if let Some((head, payload)) = self.reassembler.gaps(&frame, sender) {
-                    self.outbox.send(sender, &head, &[&payload]);
+                } else if let Some(ack) = self.reassembler.gaps(&frame.head) {
+                    self.outbox.send_ack(sender, &frame.head, &ack);
                 }
                 continue;
             }
@@ -238,6 +240,24 @@ impl Endpoint {
             self.counters.frames += 1;
             self.counters.messages += 1;
         }
+    }
+
+    /// Removes and returns the outgoing datagrams, including the acks that are due.
+    pub fn take(&mut self, now: f64) -> Vec<Datagrams> {
+        self.reassembler.take_acks(|to, about, ack| {
+            self.outbox.send_ack(to, about, ack);
+            let is_reply = self.outbox.transfers.settings.reply_kinds.contains(&about.kind);
+            if is_reply && self.reply_progress.len() < PEERS_MAX {
+                self.reply_progress.insert(to, (about.request, now));
+            }
+        });
+        self.outbox.transfers.send(now, &mut self.outbox.queue);
+        self.outbox.take()
+    }
+
+    /// Returns true if `take` has acks or fragments of transfers to add to the outbox.
+    pub fn has_transfer_work(&self) -> bool {
+        self.reassembler.has_acks() || self.outbox.transfers.is_ready()
     }
 
     /// Moves on to the next decrypted frames, or to the next buffer. Returns None if there is none.
@@ -263,6 +283,45 @@ impl Endpoint {
     }
 }
 
+fn is_early_ack(head: &Head) -> bool {
+    head.cluster == [0; 8] && head.kind == FRAGMENT_ACK && is_transfer(head.flags)
+}
+
+/// Handles an ack or a probe. Returns None if it concerns Python's link, or is malformed.
+fn handle_control(
+    handler: &mut Option<&mut dyn FastPathHandler>,
+    reassembler: &Reassembler,
+    Frame { head, payload, .. }: &Frame<'_>,
+    sender: SocketAddr,
+    now: f64,
+    out: &mut Outbox,
+) -> Option<()> {
+    match head.kind {
+        FRAGMENT_PROBE if is_transfer(head.flags) => {
+            let (kind, serial) = decode_probe(payload)?;
+            let ack = reassembler.answer_probe(&Head { kind, ..*head }, sender, serial);
+            out.send_ack(sender, head, &ack);
+        }
+        FRAGMENT_ACK if is_transfer(head.flags) => {
+            let ack = FragmentAck::decode(payload)?;
+            let duration_s = out.transfers.on_ack(sender, head, &ack, now);
+            if let (Some(handler), Some(duration_s)) = (handler, duration_s) {
+                handler.transferred(&head.request, duration_s, now);
+            }
+        }
+        FRAGMENT_ACK if head.flags == 0 => {
+            let ack = FragmentAck::decode(payload)
+                .filter(|ack| ack.state == AckState::Partial && ack.serial == 0)?;
+            let size = out.send_missing(sender, head, &ack)?;
+            if let Some(handler) = handler.as_mut().filter(|_| size > 0) {
+                handler.lost(&head.request, size, now);
+            }
+        }
+        _ => return None,
+    }
+    Some(())
+}
+
 fn dispatch(
     handler: &mut Option<&mut dyn FastPathHandler>,
     cipher: Option<&Shared<DatagramCipher>>,
@@ -277,7 +336,7 @@ fn dispatch(
 }
 
 fn single_frame(head: &Head, body: &[u8]) -> Vec<u8> {
-    frame::encode(&Head { fragment: 0, fragments: 1, ..*head }, &[body])
+    frame::encode(&Head { flags: 0, fragment: 0, fragments: 1, ..*head }, &[body])
 }
 
 #[cfg(test)]
@@ -313,7 +372,7 @@ mod tests {
         for kind in kinds {
             outbox.send(peer(), &Head { kind: *kind, ..Head::default() }, &[body]);
         }
-        outbox.take().into_iter().map(|each| each.to_vec()).collect()
+        outbox.take().into_iter().flat_map(|each| each.split()).collect()
     }
 
     fn answered(endpoint: &mut Endpoint) -> usize {
@@ -414,7 +473,7 @@ mod tests {
 
     #[test]
     fn more_fragments_are_expected_only_within_a_burst_of_large_datagrams() {
-        for (size, expected) in [(60_000, [true, true, false]), (1200, [false; 3])] {
+        for (size, expected) in [(32_768, [true, true, false]), (1200, [false; 3])] {
             let mut endpoint = Endpoint::new(Some(CLUSTER), size, Reassembler::new(1 << 20, 1.0));
             for (datagram, expected) in sent(&[1], size, &vec![9; 2 * size]).iter().zip(expected) {
                 endpoint.receive(datagram, peer());
@@ -429,9 +488,10 @@ mod tests {
         let (body, mut sender, mut receiver) = ([9; 100], endpoint(), endpoint());
         sender.outbox = Outbox::new(CLUSTER, HEADER_BYTES + 30);
         sender.outbox.send(peer(), &Head { kind: 1, ..Head::default() }, &[&body]);
-        for (number, datagram) in sender.outbox.take().iter().enumerate() {
+        for (number, datagram) in sender.outbox.take().iter().flat_map(Datagrams::split).enumerate()
+        {
             if number != 2 {
-                receiver.receive(&datagram.to_vec(), peer());
+                receiver.receive(&datagram, peer());
             }
         }
         assert_eq!(receiver.next(Some(&mut Echo), 0.0), None);

@@ -57,6 +57,9 @@ pub trait FastPathHandler {
     /// Reports that `_size` bytes of a request's burst were lost and have just been retransmitted.
     fn lost(&mut self, _request: &Request, _size: usize, _now: f64) {}
 
+    /// Reports that the receiver has the whole of a long message, whose transfer took `_duration_s`.
+    fn transferred(&mut self, _request: &Request, _duration_s: f64, _now: f64) {}
+
     /// Sends the deferred messages that are now ready, such as those whose commit is done.
     fn release(&mut self, _now: f64, _out: &mut Outbox) {}
 }

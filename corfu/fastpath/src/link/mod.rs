@@ -1,10 +1,11 @@
 //! The network layer: sockets, encryption, frames, fragmentation and message encodings.
 
 pub mod cipher;
+pub mod control;
 pub mod data_messages;
+pub mod datagrams;
 pub mod endpoint;
 pub mod frame;
-pub mod gaps;
 pub mod gather;
 pub mod handler;
 pub mod outbox;
@@ -16,3 +17,5 @@ pub mod reply_routes;
 pub mod sessions;
 pub mod socket;
 pub mod token_messages;
+pub mod transfer;
+pub mod transfers;

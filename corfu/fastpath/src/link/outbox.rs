@@ -1,19 +1,20 @@
-//! Packs outgoing messages into datagrams. Mirrors `corfu/link/outbox.py`.
+//! Sends each message as a frame, a burst or a transfer. Mirrors `corfu/link/outbox.py`.
 
 use std::collections::VecDeque;
 use std::net::SocketAddr;
 
-use crate::link::data_messages::BURST_BYTES_MAX;
-use crate::link::frame::{self, HEADER_BYTES, Head};
-use crate::link::gaps::Gaps;
+use crate::link::control::{FRAGMENT_ACK, FragmentAck, control_head};
+use crate::link::datagrams::{DatagramQueue, Datagrams, FragmentedMessage};
+use crate::link::frame::{HEADER_BYTES, Head};
 use crate::link::gather::{GatherBuffer, Piece};
 use crate::link::path_sizes::PathSizes;
 use crate::link::proven::ProvenAddresses;
 use crate::link::reply_routes::ReplyRoutes;
-use crate::link::sessions::Envelope;
+use crate::link::transfers::Transfers;
 
-/// Number of queued datagrams to search for one to the same peer that has room.
-const LOOK_BACK: usize = 64;
+/// Maximum size of a message that is sent as one unacknowledged burst of fragments. Larger ones are
+/// sent as transfers.
+pub const BURST_BYTES_MAX: usize = 64 << 10;
 
 /// Maximum bytes of recent multi-fragment bursts to retain. Lost fragments are retransmitted when
 /// the receiver reports them, which avoids waiting for the whole message to be resent.
@@ -22,58 +23,19 @@ const RETAINED_BYTES_MAX: usize = 4 << 20;
 /// A sent burst. In total, as many fragments may be retransmitted as it has.
 #[derive(Debug)]
 struct RetainedBurst {
-    to: SocketAddr,
-    head: Head,
-    body: GatherBuffer,
-    retransmits_left: u16,
+    message: FragmentedMessage,
+    retransmits_left: usize,
 }
 
-/// An outgoing UDP datagram.
-#[derive(Clone, Debug, PartialEq, Eq)]
-pub struct Datagram {
-    /// The destination.
-    pub to: SocketAddr,
-    /// One or more frames.
-    pub data: GatherBuffer,
-    /// The cipher header and tag, once the frames are encrypted.
-    pub envelope: Option<Envelope>,
-}
-
-impl Datagram {
-    /// Creates an unencrypted datagram.
-    pub fn new(to: SocketAddr, data: impl Into<GatherBuffer>) -> Self {
-        Self { to, data: data.into(), envelope: None }
-    }
-
-    /// Returns the non-empty parts of the datagram in wire order.
-    pub fn parts(&self) -> impl Iterator<Item = Piece<'_>> {
-        let head = self.envelope.iter().map(|(head, _)| head[..].into());
-        let tag = self.envelope.iter().map(|(_, tag)| tag[..].into());
-        head.chain(self.data.pieces()).chain(tag)
-    }
-
-    /// Returns the size on the wire.
-    pub fn size(&self) -> usize {
-        self.data.len() + self.envelope.as_ref().map_or(0, |(head, tag)| head.len() + tag.len())
-    }
-
-    /// Returns the datagram as a contiguous string.
-    pub fn to_vec(&self) -> Vec<u8> {
-        let mut all = Vec::with_capacity(self.size());
-        self.parts().for_each(|part| all.extend_from_slice(&part));
-        all
-    }
-}
-
-/// The queue of outgoing datagrams. It preserves the order of messages to each peer.
+/// The outgoing messages. Those to one peer stay in order, except that transfers may be overtaken.
 #[derive(Debug)]
 pub struct Outbox {
     /// The cluster id to put in every frame.
     pub cluster: [u8; 8],
-    /// Total frames queued.
-    pub frames: u64,
-    /// How many of those frames were retransmissions.
-    pub retransmits: u64,
+    /// The datagrams that are ready to be sent.
+    pub queue: DatagramQueue,
+    /// The messages whose fragments are acknowledged.
+    pub transfers: Transfers,
     /// Total datagrams taken from the queue.
     pub datagrams: u64,
     /// Bytes of those datagrams.
@@ -84,7 +46,6 @@ pub struct Outbox {
     pub reply_routes: ReplyRoutes,
     /// The datagram size for each peer.
     pub sizes: PathSizes,
-    queued: Vec<Datagram>,
     retained: VecDeque<RetainedBurst>,
     retained_bytes: usize,
 }
@@ -95,29 +56,29 @@ impl Outbox {
         assert!(datagram_bytes_max > HEADER_BYTES);
         Self {
             cluster,
-            frames: 0,
-            retransmits: 0,
+            queue: DatagramQueue::default(),
+            transfers: Transfers::default(),
             datagrams: 0,
             bytes: 0,
             proven: ProvenAddresses::default(),
             reply_routes: ReplyRoutes::default(),
             sizes: PathSizes::new(datagram_bytes_max),
-            queued: Vec::new(),
             retained: VecDeque::new(),
             retained_bytes: 0,
         }
     }
 
     /// Reduces the size of datagrams to a peer, or with None restores the configured size.
-    pub fn set_path_size(&mut self, to: SocketAddr, size: Option<usize>) {
+    pub fn set_path_size(&mut self, to: SocketAddr, size: Option<usize>, now: f64) {
         assert!(size.is_none_or(|size| size > HEADER_BYTES));
         match size {
             Some(size) => self.sizes.reduced.insert(to, size),
             None => self.sizes.reduced.remove(&to),
         };
         // The fragment numbers of these bursts refer to the previous size.
-        self.retained.retain(|burst| burst.to != to);
-        self.retained_bytes = self.retained.iter().map(|burst| burst.body.len()).sum();
+        self.retained.retain(|burst| burst.message.to != to);
+        self.retained_bytes = self.retained.iter().map(|burst| burst.message.body.len()).sum();
+        self.transfers.limit_size(to, self.sizes.limit(to), now);
     }
 
     /// Queues a message, fragmented if it exceeds one datagram. Only the kind, request id, epoch
@@ -136,7 +97,7 @@ impl Outbox {
         let to = self.reply_routes.destination(to, head);
         let pieces = parts.iter().map(|part| (*part).into());
         let total: usize = pieces.clone().map(|piece| piece.len()).sum();
-        let mut head = Head {
+        let head = Head {
             total: total as u32,
             cluster: self.cluster,
             flags: 0,
@@ -146,125 +107,91 @@ impl Outbox {
         };
         let limit = self.sizes.limit(to);
         if HEADER_BYTES + total <= limit {
-            self.put(to, &head, parts, total);
-            return;
+            return self.queue.put(to, limit, &head, parts);
         }
-        head.fragments = total.div_ceil(limit - HEADER_BYTES) as u16;
-        self.put_fragments(to, head, pieces.clone(), |_| true);
-        // On loopback only a full socket buffer causes loss, and a long burst is then resent as a
-        // transfer. Retaining it would only delay the reuse of its memory.
-        if total > BURST_BYTES_MAX && to.ip().is_loopback() {
-            return;
+        let message = self.fragment(to, &head, pieces);
+        if total > BURST_BYTES_MAX {
+            return self.transfers.put(message);
         }
+        let fragments = message.head.fragments.into();
+        self.queue.put_fragments(&message, 0..fragments);
+        self.retained_bytes += total;
+        self.retained.push_back(RetainedBurst { message, retransmits_left: fragments });
+        while self.retained_bytes > RETAINED_BYTES_MAX
+            && let Some(oldest) = self.retained.pop_front()
+        {
+            self.retained_bytes -= oldest.message.body.len();
+        }
+    }
+
+    /// Divides a message into fragments for the path to a peer.
+    pub fn fragment<'a>(
+        &self,
+        to: SocketAddr,
+        head: &Head,
+        pieces: impl Iterator<Item = Piece<'a>>,
+    ) -> FragmentedMessage {
         let mut body = GatherBuffer::default();
         pieces.for_each(|piece| body.push(piece));
-        self.retained_bytes += total;
-        self.retained.push_back(RetainedBurst { to, head, body, retransmits_left: head.fragments });
-        while self.retained_bytes > RETAINED_BYTES_MAX {
-            self.retained_bytes -= self.retained.pop_front().map_or(0, |oldest| oldest.body.len());
-        }
+        let head = Head { cluster: self.cluster, ..*head };
+        FragmentedMessage::new(to, &head, body, self.sizes.limit(to))
+    }
+
+    /// Queues an ack of the message with the flags, request id, epoch and offset of `about`.
+    pub fn send_ack(&mut self, to: SocketAddr, about: &Head, ack: &FragmentAck) {
+        let payload = ack.encode();
+        let head = Head { cluster: self.cluster, ..control_head(FRAGMENT_ACK, about, &payload) };
+        self.queue.put(to, self.sizes.limit(to), &head, &[&payload[..]]);
     }
 
     /// Retransmits the missing fragments of the burst with the request id, epoch and offset of
     /// `about`. Returns the bytes queued, or None if the burst is not retained.
-    pub fn send_missing(&mut self, to: SocketAddr, about: &Head, gaps: &Gaps) -> Option<usize> {
-        let matches = |retained: &RetainedBurst| {
-            let Head { kind, request, epoch, offset, .. } = retained.head;
-            let named = (gaps.kind, about.request, about.epoch, about.offset);
-            retained.to == to && (kind, request, epoch, offset) == named
-        };
-        let at = self.retained.iter().rposition(matches)?;
-        let (head, retransmits_left) = (self.retained[at].head, self.retained[at].retransmits_left);
-        let body = std::mem::take(&mut self.retained[at].body);
-        let missing = gaps.missing.iter().filter(|number| **number < head.fragments);
-        let missing: Vec<u16> = missing.take(retransmits_left.into()).copied().collect();
-        let is_missing = |number| missing.binary_search(&number).is_ok();
-        let size = self.put_fragments(to, head, body.pieces(), is_missing);
-        self.retained[at].retransmits_left -= missing.len() as u16;
-        self.retransmits += missing.len() as u64;
-        self.retained[at].body = body;
+    pub fn send_missing(
+        &mut self,
+        to: SocketAddr,
+        about: &Head,
+        ack: &FragmentAck,
+    ) -> Option<usize> {
+        let mut newest_first = self.retained.iter_mut().rev();
+        let RetainedBurst { message, retransmits_left } = newest_first
+            .find(|burst| burst.message.to == to && burst.message.matches(ack.kind, about))?;
+        let missing = ack.missing().filter(|number| *number < message.head.fragments.into());
+        let mut size = 0;
+        for number in missing.take(*retransmits_left) {
+            self.queue.put_fragments(message, number..number + 1);
+            self.queue.retransmits += 1;
+            *retransmits_left -= 1;
+            size += message.frame_size(number);
+        }
         Some(size)
     }
 
     /// Removes and returns the queued datagrams.
-    pub fn take(&mut self) -> Vec<Datagram> {
-        self.datagrams += self.queued.len() as u64;
-        self.bytes += self.size() as u64;
-        for datagram in &self.queued {
-            self.sizes.record(datagram.to, &datagram.data);
+    pub fn take(&mut self) -> Vec<Datagrams> {
+        for datagrams in &self.queue.queued {
+            self.datagrams += datagrams.count as u64;
+            self.bytes += datagrams.data.len() as u64;
+            self.sizes.record(datagrams);
         }
-        std::mem::take(&mut self.queued)
+        std::mem::take(&mut self.queue.queued)
     }
 
-    /// Returns the number of queued bytes.
-    pub fn size(&self) -> usize {
-        self.queued.iter().map(|datagram| datagram.data.len()).sum()
+    /// Returns true if more than one burst may be ready to be sent.
+    pub fn is_large(&self) -> bool {
+        let sizes = self.queue.queued.iter().map(|datagrams| datagrams.data.len());
+        self.transfers.is_ready() || sizes.sum::<usize>() > BURST_BYTES_MAX
     }
 
-    /// Returns true if nothing is queued.
+    /// Returns true if no datagram is queued.
     pub fn is_empty(&self) -> bool {
-        self.queued.is_empty()
-    }
-
-    /// Queues the fragments of a body that `is_wanted` selects. Returns the size of their frames.
-    fn put_fragments<'a>(
-        &mut self,
-        to: SocketAddr,
-        head: Head,
-        body: impl Iterator<Item = Piece<'a>>,
-        is_wanted: impl Fn(u16) -> bool,
-    ) -> usize {
-        let chunk = self.sizes.limit(to) - HEADER_BYTES;
-        let (mut fragment, mut size) = (0, 0);
-        let mut put = |slices: &[Piece<'a>], length| {
-            if is_wanted(fragment) {
-                self.put(to, &Head { fragment, ..head }, slices, length);
-                size += HEADER_BYTES + length;
-            }
-            fragment += 1;
-        };
-        let (mut slices, mut length) = (Vec::new(), 0);
-        for mut piece in body {
-            while let Some((slice, rest)) = piece.split_at(chunk - length) {
-                slices.push(slice);
-                put(&slices, chunk);
-                slices.clear();
-                (piece, length) = (rest, 0);
-            }
-            slices.push(piece);
-            length += piece.len();
-        }
-        if length > 0 {
-            put(&slices, length);
-        }
-        size
-    }
-
-    fn put<'a>(
-        &mut self,
-        to: SocketAddr,
-        head: &Head,
-        parts: &[impl Into<Piece<'a>> + Copy],
-        length: usize,
-    ) {
-        self.frames += 1;
-        let last = self.queued.iter_mut().rev().take(LOOK_BACK).find(|datagram| datagram.to == to);
-        match last {
-            Some(last) if last.data.len() + HEADER_BYTES + length <= self.sizes.limit(to) => {
-                frame::put(&mut last.data, head, parts);
-            }
-            _ => {
-                let mut data = GatherBuffer::default();
-                frame::put(&mut data, head, parts);
-                self.queued.push(Datagram::new(to, data));
-            }
-        }
+        self.queue.queued.is_empty()
     }
 }
 
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::link::frame;
 
     fn peer(port: u16) -> SocketAddr {
         SocketAddr::from(([127, 0, 0, 1], port))
@@ -289,7 +216,7 @@ mod tests {
     fn long_message_is_split_into_fragments_of_equal_length() {
         let mut outbox = Outbox::new([1; 8], HEADER_BYTES + 10);
         outbox.send(peer(1), &Head::default(), &[&[5; 12], &[6; 11]]);
-        let datagrams: Vec<_> = outbox.take().iter().map(Datagram::to_vec).collect();
+        let datagrams: Vec<_> = outbox.take().iter().flat_map(Datagrams::split).collect();
         let frames: Vec<_> = datagrams.iter().map(|each| frame::take(each).unwrap().0).collect();
         let lengths: Vec<_> = frames.iter().map(|each| each.payload.len()).collect();
         assert_eq!(lengths, [10, 10, 3]);
@@ -305,30 +232,30 @@ mod tests {
         let mut outbox = Outbox::new([1; 8], HEADER_BYTES + 10);
         let head = Head { kind: 1, offset: 5, ..Head::default() };
         outbox.send(peer(1), &head, &[&[5; 23]]);
-        let first = outbox.take();
-        let gaps = Gaps { kind: 1, missing: vec![0, 2, 7] };
+        let first: Vec<_> = outbox.take().iter().flat_map(Datagrams::split).collect();
+        let gaps = FragmentAck::partial(1, &[false, true, false, true, false], 0);
         assert_eq!(outbox.send_missing(peer(2), &head, &gaps), None);
         assert_eq!(outbox.send_missing(peer(1), &Head { offset: 6, ..head }, &gaps), None);
         let sizes = [2 * HEADER_BYTES + 13, HEADER_BYTES + 10, 0];
         for size in sizes {
             assert_eq!(outbox.send_missing(peer(1), &head, &gaps), Some(size));
         }
-        assert_eq!(outbox.retransmits, 3);
-        let retransmits = outbox.take();
+        assert_eq!(outbox.queue.retransmits, 3);
+        let retransmits: Vec<_> = outbox.take().iter().flat_map(Datagrams::split).collect();
         assert_eq!(retransmits, [&first[0], &first[2], &first[0]].map(Clone::clone));
     }
 
     #[test]
     fn shared_pieces_make_the_same_datagrams_as_copied_ones() {
         let long = bytes::Bytes::from((0..50_001).map(|n| (n % 251) as u8).collect::<Vec<_>>());
-        let gaps = Gaps { kind: 0, missing: vec![0, 2] };
+        let gaps = FragmentAck::partial(0, &[false, true, false], 0);
         for datagram_bytes_max in [1200, 9000, 20_000, 65_000] {
             let sent = |long: Piece<'_>| {
                 let mut outbox = Outbox::new([1; 8], datagram_bytes_max);
                 outbox.send_pieces(peer(1), &Head::default(), &[b"ab"[..].into(), long]);
                 outbox.send_missing(peer(1), &Head::default(), &gaps);
                 outbox.send(peer(1), &Head::default(), &[b"next"]);
-                outbox.take().iter().map(Datagram::to_vec).collect::<Vec<_>>()
+                outbox.take().iter().flat_map(Datagrams::split).collect::<Vec<_>>()
             };
             assert_eq!(sent((&long).into()), sent(long[..].into()));
         }
@@ -337,7 +264,7 @@ mod tests {
     #[test]
     fn newest_bursts_are_kept() {
         let mut outbox = Outbox::new([1; 8], 1200);
-        let gaps = Gaps { kind: 0, missing: vec![0] };
+        let gaps = FragmentAck::partial(0, &[false], 0);
         for offset in 0..70 {
             outbox.send(peer(1), &Head { offset, ..Head::default() }, &[&[0; 64 << 10]]);
         }
@@ -351,8 +278,8 @@ mod tests {
         let sent = |parts: &[&[u8]]| {
             let mut outbox = Outbox::new([0; 8], HEADER_BYTES + 4);
             outbox.send(SocketAddr::from(([127, 0, 0, 1], 1)), &Head::default(), parts);
-            let payload = |each: &Datagram| frame::take(&each.to_vec()).unwrap().0.payload.to_vec();
-            outbox.take().iter().map(payload).collect::<Vec<_>>()
+            let payload = |each: Vec<u8>| frame::take(&each).unwrap().0.payload.to_vec();
+            outbox.take().iter().flat_map(Datagrams::split).map(payload).collect::<Vec<_>>()
         };
         for body in [&b"abcdefghijkl"[..], b"abcdefghijklm"] {
             for cut in 0..=body.len() {

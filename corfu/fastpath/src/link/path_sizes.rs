@@ -4,8 +4,8 @@
 use std::collections::BTreeMap;
 use std::net::SocketAddr;
 
+use crate::link::datagrams::Datagrams;
 use crate::link::frame::HEADER_BYTES;
-use crate::link::gather::GatherBuffer;
 
 /// Maximum number of peers in `large_sent`.
 const PATHS_MAX: usize = 16_384;
@@ -36,9 +36,9 @@ impl PathSizes {
         self.reduced.get(&to).copied().unwrap_or(self.configured)
     }
 
-    /// Records a datagram that is being sent.
-    pub fn record(&mut self, to: SocketAddr, data: &GatherBuffer) {
-        let size = data.len();
+    /// Records datagrams that are being sent.
+    pub fn record(&mut self, datagrams: &Datagrams) {
+        let (to, size) = (datagrams.to, datagrams.plaintext_size());
         if size <= self.base
             || self.large_sent.len() >= PATHS_MAX
             || self.large_sent.get(&to).is_some_and(|(largest, _)| size <= *largest)
@@ -46,7 +46,7 @@ impl PathSizes {
             return;
         }
         let mut prefix = Vec::with_capacity(PREFIX_BYTES);
-        for piece in data.pieces() {
+        for piece in datagrams.data.pieces() {
             prefix.extend_from_slice(&piece[..piece.len().min(PREFIX_BYTES - prefix.len())]);
         }
         self.large_sent.insert(to, (size, prefix));

@@ -34,7 +34,7 @@ const SPARE_BYTES_MAX: usize = 16 << 10;
 const BACKOFF_MAX: u32 = 8;
 
 /// The timeouts and window sizes of Python's `LinkSettings`.
-#[derive(Clone, Copy, Debug)]
+#[derive(Clone, Copy, Debug, Default)]
 pub struct LinkSettings {
     /// The timeout before the first round trip has been measured.
     pub retransmit_s_initial: f64,
@@ -129,6 +129,13 @@ impl Peer {
     /// Records the reply to the request with send number `number`, which was sent only once.
     pub fn answered(&mut self, number: u64, size: usize, sent_at: f64, now: f64) {
         self.sample(now - sent_at, now);
+        self.on_acked(size);
+        self.answered_at = now;
+        self.answered = self.answered.max(number);
+    }
+
+    /// Removes acknowledged bytes from flight. The window may grow.
+    pub fn on_acked(&mut self, size: usize) {
         self.spare = SPARE_BYTES_MAX.min(self.spare + size / LOST_SHARE);
         // An underused window does not grow (RFC 7661).
         if 2 * self.in_flight > self.window && !self.is_queueing() {
@@ -137,8 +144,6 @@ impl Peer {
             self.window = (self.window + step).min(self.settings.window_bytes_max);
         }
         self.in_flight -= size;
-        self.answered_at = now;
-        self.answered = self.answered.max(number);
     }
 
     fn is_queueing(&self) -> bool {
@@ -166,7 +171,13 @@ impl Peer {
     /// Returns the current timeout, including backoff. A far peer's first timeout causes no
     /// backoff, because it most likely means a lost packet.
     pub fn interval(&self) -> f64 {
-        let doublings = self.backoff.saturating_sub(self.is_far().into());
+        self.interval_after(0)
+    }
+
+    /// Returns the timeout of something that has been retried this many times.
+    pub fn interval_after(&self, retries: u32) -> f64 {
+        let backoff = self.backoff.saturating_sub(self.is_far().into());
+        let doublings = backoff.max(retries).min(BACKOFF_MAX);
         (self.timeout * f64::from(1 << doublings)).min(self.settings.retransmit_s_max)
     }
 
@@ -202,7 +213,8 @@ impl Peer {
         }
     }
 
-    fn sample(&mut self, round_trip_s: f64, now: f64) {
+    /// Updates the timeout from a round-trip sample.
+    pub fn sample(&mut self, round_trip_s: f64, now: f64) {
         if round_trip_s <= self.shortest || now > self.shortest_at + SHORTEST_S {
             (self.shortest, self.shortest_at) = (round_trip_s, now);
         }

@@ -1,11 +1,18 @@
-//! Reassembles the fragments of bursts, with bounded memory and time. Mirrors
-//! `corfu/link/reassembly.py`, except for acknowledged transfers, which only Python handles.
+//! Reassembles the fragments of bursts and transfers, with bounded memory and time, and produces
+//! their acks. Mirrors `corfu/link/reassembly.py`.
 
-use std::collections::{BTreeMap, HashMap, VecDeque};
+use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::net::SocketAddr;
 
+use crate::link::control::FragmentAck;
 use crate::link::frame::{Frame, Head, Request};
-use crate::link::gaps;
+
+/// A transfer's ack is due after this many fragments or bytes, whichever comes first.
+const ACK_FRAGMENTS: usize = 8;
+const ACK_BYTES: usize = 16 << 10;
+
+/// Number of completed transfers to remember, so that late fragments cause no second delivery.
+const COMPLETED_MAX: usize = 1024;
 
 /// Overhead charged for each incomplete body against the memory limit.
 const PARTIAL_BYTES_MIN: usize = 512;
@@ -19,6 +26,7 @@ const JOINED_MAX: usize = 16;
 struct Key {
     sender: SocketAddr,
     kind: u8,
+    flags: u16,
     request: Request,
     epoch: u64,
     offset: u64,
@@ -26,8 +34,13 @@ struct Key {
 
 impl Key {
     fn new(head: &Head, sender: SocketAddr) -> Self {
-        let Head { kind, request, epoch, offset, .. } = *head;
-        Self { sender, kind, request, epoch, offset }
+        let Head { kind, flags, request, epoch, offset, .. } = *head;
+        Self { sender, kind, flags, request, epoch, offset }
+    }
+
+    fn head(&self) -> Head {
+        let Self { kind, flags, request, epoch, offset, .. } = *self;
+        Head { kind, flags, request, epoch, offset, ..Head::default() }
     }
 }
 
@@ -47,6 +60,10 @@ struct Partial {
     gaps_reported: bool,
     // Fragments were reordered before any report, so the missing ones may still be in flight.
     reordered: bool,
+    // A burst has gaps that were not reported yet.
+    has_unreported_gaps: bool,
+    // The fragments of a transfer since its last ack was due.
+    unacked: usize,
     touched_at: f64,
     tick: u64,
 }
@@ -65,6 +82,8 @@ impl Partial {
             fresh: false,
             gaps_reported: false,
             reordered: false,
+            has_unreported_gaps: false,
+            unacked: 0,
             touched_at: 0.0,
             tick: 0,
         }
@@ -77,8 +96,21 @@ impl Partial {
     /// Returns true if the sender has begun to repeat the body with another datagram size.
     fn is_replaced_by(&self, head: &Head) -> bool {
         head.fragment == 0
+            && head.flags == 0
             && head.total as usize == self.total
             && usize::from(head.fragments) != self.received.len()
+    }
+
+    /// Counts a stored fragment of a transfer, and returns true if an ack is due.
+    fn count_unacked(&mut self, number: usize) -> bool {
+        self.unacked += 1;
+        // After the last fragment, or one that fills a gap, no other may arrive to cause an ack.
+        let expects_more = number == self.highest && number + 1 < self.received.len();
+        if expects_more && self.unacked < ACK_FRAGMENTS && self.unacked * self.chunk < ACK_BYTES {
+            return false;
+        }
+        self.unacked = 0;
+        true
     }
 
     /// Stores a fragment. Returns false if it is inconsistent with the others.
@@ -123,6 +155,7 @@ impl Partial {
 }
 
 /// The partly received messages of all senders.
+#[derive(Default)]
 pub struct Reassembler {
     /// Number of fragments dropped because they were inconsistent with others.
     pub inconsistent: u64,
@@ -132,33 +165,26 @@ pub struct Reassembler {
     s_max: f64,
     bytes: usize,
     ticks: u64,
+    // The message of the latest fragment. It is in none of the maps, so that the next fragment
+    // usually needs no lookup.
+    current: Option<(Key, Partial)>,
     partials: HashMap<Key, Partial>,
     // Ordered by the arrival of the latest fragment. The first is the next to be evicted.
     by_age: BTreeMap<u64, Key>,
     // The burst of each sender's latest fragment, if it has gaps that were not reported yet.
     newest: HashMap<SocketAddr, Key>,
     joined: VecDeque<Key>,
+    completed: HashSet<Key>,
+    completed_order: VecDeque<Key>,
+    // The transfers whose ack is due, each with the fragment that caused it.
+    acks_due: Vec<(Key, u16)>,
 }
 
 impl Reassembler {
     /// Creates a reassembler that holds up to `bytes_max` bytes, and keeps each body for `s_max`
     /// seconds after its latest fragment.
     pub fn new(bytes_max: usize, s_max: f64) -> Self {
-        let (partials, by_age) = (HashMap::new(), BTreeMap::new());
-        let (newest, joined) = (HashMap::new(), VecDeque::with_capacity(JOINED_MAX));
-        let (inconsistent, evicted, bytes, ticks) = (0, 0, 0, 0);
-        Self {
-            inconsistent,
-            evicted,
-            bytes_max,
-            s_max,
-            bytes,
-            ticks,
-            partials,
-            by_age,
-            newest,
-            joined,
-        }
+        Self { bytes_max, s_max, ..Self::default() }
     }
 
     /// Returns the memory charged for incomplete bodies.
@@ -168,80 +194,168 @@ impl Reassembler {
 
     /// Adds a fragment. Returns the body if it is now complete.
     pub fn add(&mut self, frame: &Frame<'_>, sender: SocketAddr, now: f64) -> Option<Vec<u8>> {
-        let key = Key::new(&frame.head, sender);
-        let mut partial = match self.remove(&key) {
-            Some(partial) if partial.is_replaced_by(&frame.head) => Partial::new(&frame.head),
-            Some(partial) => partial,
-            // Do not report gaps for late fragments of a completed burst. A retransmission of the
-            // whole burst starts with fragment 0.
-            None => Partial {
-                reordered: frame.head.fragment > 0 && self.joined.contains(&key),
-                ..Partial::new(&frame.head)
-            },
-        };
+        let (head, key) = (&frame.head, Key::new(&frame.head, sender));
+        let is_transfer = head.flags != 0;
+        let continues = |(own, it): &(Key, Partial)| *own == key && !it.is_replaced_by(head);
+        if !self.current.as_ref().is_some_and(continues) {
+            if is_transfer && self.completed.contains(&key) {
+                self.schedule_ack(key, head.fragment);
+                return None;
+            }
+            self.make_current(key, head);
+        }
+        let (_, partial) = self.current.as_mut()?;
         if !partial.take(frame) {
             self.inconsistent += 1;
             // Discard a body that is still empty. Otherwise the earlier fragments win.
             if usize::from(partial.missing) == partial.received.len() {
-                return None;
+                self.take_current();
             }
-        } else if partial.missing == 0 {
-            if self.joined.len() == JOINED_MAX {
-                self.joined.pop_front();
-            }
-            self.joined.push_back(key);
-            return Some(partial.body);
+            return None;
         }
-        self.ticks += 1;
-        (partial.tick, partial.touched_at) = (self.ticks, now);
-        self.bytes += partial.cost();
-        self.by_age.insert(partial.tick, key);
-        self.partials.insert(key, partial);
-        while self.bytes > self.bytes_max && self.evict_first() {}
-        None
+        partial.touched_at = now;
+        let is_complete = partial.missing == 0;
+        if is_transfer && partial.count_unacked(head.fragment.into()) {
+            self.schedule_ack(key, head.fragment);
+        }
+        if !is_complete {
+            return None;
+        }
+        self.remember_completed(key);
+        self.take_current().map(|partial| partial.body)
     }
 
-    /// Returns a gap report for the burst of `frame` if no further fragment is expected to fill its
-    /// gaps.
-    pub fn gaps(&mut self, frame: &Frame<'_>, sender: SocketAddr) -> Option<(Head, Vec<u8>)> {
-        let key = Key::new(&frame.head, sender);
-        let partial = self.partials.get_mut(&key).filter(|partial| !partial.reordered)?;
-        let received = &partial.received;
-        let rest = received.get(usize::from(frame.head.fragment)..)?;
+    /// Returns a gap report for the burst of the fragment that was just added, if no further
+    /// fragment is expected to fill its gaps.
+    pub fn gaps(&mut self, head: &Head) -> Option<FragmentAck> {
+        let current = self.current.as_mut().filter(|_| head.flags == 0);
+        let (_, partial) = current.filter(|(_, partial)| !partial.reordered)?;
+        let rest = partial.received.get(usize::from(head.fragment)..)?;
         // A duplicate means that the whole burst is being retransmitted, so more will follow.
         let follows = !partial.fresh && rest.len() > 1;
-        if follows || rest.contains(&false) {
-            self.newest.insert(sender, key);
+        partial.has_unreported_gaps = follows || rest.contains(&false);
+        if partial.has_unreported_gaps {
             return None;
         }
         partial.gaps_reported = true;
-        Some(gaps::encode(&frame.head, received, frame.head.fragment))
+        Some(FragmentAck::partial(head.kind, &partial.received, head.fragment))
     }
 
     /// Returns a gap report for the sender's previous burst if `head` belongs to another message.
     ///
     /// That message was sent later, so the fragments that are still missing are most likely lost.
-    pub fn superseded(&mut self, head: &Head, sender: SocketAddr) -> Option<(Head, Vec<u8>)> {
+    pub fn superseded(&mut self, head: &Head, sender: SocketAddr) -> Option<(Head, FragmentAck)> {
+        if self.current.as_ref().is_some_and(|(key, _)| *key == Key::new(head, sender)) {
+            return None;
+        }
+        self.store_current();
         if self.newest.is_empty() {
             return None;
         }
         let key = *self.newest.get(&sender).filter(|key| **key != Key::new(head, sender))?;
         self.newest.remove(&sender);
-        let Key { kind, request, epoch, offset, .. } = key;
         let partial = self.partials.get_mut(&key).filter(|partial| !partial.reordered)?;
         partial.gaps_reported = true;
         // The whole burst was sent, so every absent fragment is missing, up to the last.
-        Some(gaps::encode(&Head { kind, request, epoch, offset, ..*head }, &partial.received, 0))
+        Some((key.head(), FragmentAck::partial(key.kind, &partial.received, 0)))
+    }
+
+    /// Returns true if an ack is due.
+    pub fn has_acks(&self) -> bool {
+        !self.acks_due.is_empty()
+    }
+
+    /// Calls `send` with each ack that is due. Fragments that arrived together share one.
+    pub fn take_acks(&mut self, mut send: impl FnMut(SocketAddr, &Head, &FragmentAck)) {
+        for (key, trigger) in &self.acks_due {
+            send(key.sender, &key.head(), &self.ack(key, Some(*trigger)));
+        }
+        self.acks_due.clear();
+    }
+
+    /// Returns the answer to a probe about the transfer of a message.
+    pub fn answer_probe(&self, about: &Head, sender: SocketAddr, serial: u32) -> FragmentAck {
+        let mut ack = self.ack(&Key::new(about, sender), None);
+        ack.serial = serial;
+        ack
     }
 
     /// Evicts the bodies that have received no fragment for too long.
     pub fn expire(&mut self, now: f64) {
+        if self.current.as_ref().is_some_and(|(_, it)| now - it.touched_at > self.s_max) {
+            self.store_current();
+        }
         while let Some((_, key)) = self.by_age.first_key_value() {
             if now - self.partials[key].touched_at <= self.s_max {
                 break;
             }
             self.evict_first();
         }
+    }
+
+    /// Only the answer to a probe, which has no trigger, reports fragments beyond the highest one.
+    fn ack(&self, key: &Key, trigger: Option<u16>) -> FragmentAck {
+        let current = self.current.as_ref().filter(|(own, _)| own == key).map(|(_, it)| it);
+        match (current.or_else(|| self.partials.get(key)), trigger) {
+            (Some(it), Some(at)) => FragmentAck::partial(key.kind, &it.received[..=it.highest], at),
+            (Some(it), None) => FragmentAck::partial(key.kind, &it.received, 0),
+            (None, _) if self.completed.contains(key) => FragmentAck::complete(key.kind),
+            (None, _) => FragmentAck::unknown(key.kind),
+        }
+    }
+
+    fn schedule_ack(&mut self, key: Key, trigger: u16) {
+        self.acks_due.pop_if(|(last, _)| *last == key);
+        self.acks_due.push((key, trigger));
+    }
+
+    fn remember_completed(&mut self, key: Key) {
+        if key.flags == 0 {
+            self.joined.truncate(JOINED_MAX - 1);
+            return self.joined.push_front(key);
+        }
+        self.completed.insert(key);
+        self.completed_order.push_back(key);
+        if self.completed_order.len() > COMPLETED_MAX
+            && let Some(oldest) = self.completed_order.pop_front()
+        {
+            self.completed.remove(&oldest);
+        }
+    }
+
+    fn make_current(&mut self, key: Key, head: &Head) {
+        self.store_current();
+        let partial = match self.remove(&key) {
+            Some(partial) if partial.is_replaced_by(head) => Partial::new(head),
+            Some(partial) => partial,
+            // Do not report gaps for late fragments of a completed burst. A retransmission of the
+            // whole burst starts with fragment 0.
+            None => Partial {
+                reordered: head.fragment > 0 && self.joined.contains(&key),
+                ..Partial::new(head)
+            },
+        };
+        self.bytes += partial.cost();
+        self.current = Some((key, partial));
+        while self.bytes > self.bytes_max && self.evict_first() {}
+    }
+
+    fn take_current(&mut self) -> Option<Partial> {
+        let (_, partial) = self.current.take()?;
+        self.bytes -= partial.cost();
+        Some(partial)
+    }
+
+    /// Moves the current message into the maps.
+    fn store_current(&mut self) {
+        let Some((key, mut partial)) = self.current.take() else { return };
+        if std::mem::take(&mut partial.has_unreported_gaps) {
+            self.newest.insert(key.sender, key);
+        }
+        self.ticks += 1;
+        partial.tick = self.ticks;
+        self.by_age.insert(partial.tick, key);
+        self.partials.insert(key, partial);
     }
 
     fn evict_first(&mut self) -> bool {
@@ -277,7 +391,7 @@ mod tests {
         let mut outbox = Outbox::new([1; 8], HEADER_BYTES + 10);
         let request = Request { client: [1; 16], sequence };
         outbox.send(peer(1), &Head { request, ..Head::default() }, &[body]);
-        outbox.take().into_iter().map(|each| each.to_vec()).collect()
+        outbox.take().into_iter().flat_map(|each| each.split()).collect()
     }
 
     fn add(reassembler: &mut Reassembler, datagram: &[u8], now: f64) -> Option<Vec<u8>> {
@@ -322,18 +436,18 @@ mod tests {
         let mut acks = Vec::new();
         for index in [0, 2, 4] {
             assert_eq!(add(&mut reassembler, &datagrams[index], 0.0), None);
-            acks.extend(reassembler.gaps(&frames[index], peer(2)));
+            acks.extend(reassembler.gaps(&frames[index].head));
         }
-        let missing = |acks: &(Head, Vec<u8>)| gaps::read(&acks.1).unwrap().missing;
+        let missing = |ack: &FragmentAck| ack.missing().collect::<Vec<_>>();
         assert_eq!(acks.iter().map(missing).collect::<Vec<_>>(), [[1, 3]]);
         assert_eq!(reassembler.superseded(&other, peer(2)), None);
         // The last of the retransmitted fragments is lost.
         assert_eq!(add(&mut reassembler, &datagrams[1], 0.0), None);
-        assert_eq!(reassembler.gaps(&frames[1], peer(2)), None);
+        assert_eq!(reassembler.gaps(&frames[1].head), None);
         assert_eq!(reassembler.superseded(&frames[1].head, peer(2)), None);
         assert_eq!(reassembler.superseded(&other, peer(3)), None);
         let acks = reassembler.superseded(&other, peer(2)).unwrap();
-        assert_eq!((missing(&acks), acks.0.request.sequence), (vec![3], 1));
+        assert_eq!((missing(&acks.1), acks.0.request.sequence), (vec![3], 1));
         assert_eq!(reassembler.superseded(&other, peer(2)), None);
         assert!(add(&mut reassembler, &datagrams[3], 0.0).is_some());
     }
@@ -344,9 +458,9 @@ mod tests {
         let datagrams = fragments(&[7; 45], 1);
         for index in [2, 0, 4] {
             assert_eq!(add(&mut reassembler, &datagrams[index], 0.0), None);
-            reassembler.gaps(&take(&datagrams[index]).unwrap().0, peer(2));
+            reassembler.gaps(&take(&datagrams[index]).unwrap().0.head);
         }
-        assert_eq!(reassembler.gaps(&take(&datagrams[4]).unwrap().0, peer(2)), None);
+        assert_eq!(reassembler.gaps(&take(&datagrams[4]).unwrap().0.head), None);
         assert_eq!(reassembler.superseded(&Head { kind: 9, ..Head::default() }, peer(2)), None);
     }
 
@@ -359,7 +473,7 @@ mod tests {
             let frame = take(&datagrams[index]).unwrap().0;
             let whole = reassembler.add(&frame, peer(2), 0.0);
             assert_eq!(whole.is_some(), number == 7);
-            acks += usize::from(whole.is_none() && reassembler.gaps(&frame, peer(2)).is_some());
+            acks += usize::from(whole.is_none() && reassembler.gaps(&frame.head).is_some());
         }
         assert_eq!(acks, 1);
     }
@@ -370,6 +484,7 @@ mod tests {
         for sequence in 0..3 {
             assert_eq!(add(&mut reassembler, &fragments(&[7; 25], sequence)[0], 0.0), None);
         }
+        reassembler.store_current();
         assert_eq!((reassembler.evicted, reassembler.partials.len()), (1, 2));
         reassembler.expire(1.0);
         assert_eq!(reassembler.partials.len(), 2);

@@ -3,9 +3,8 @@
 use std::collections::HashMap;
 use std::net::SocketAddr;
 
-use crate::link::data_messages::{STORED, WRITTEN};
+use crate::link::data_messages::{FILLED, STORED, WRITTEN};
 use crate::link::frame::Head;
-use crate::unit::fills::FILLED;
 
 /// The address at which this server reaches each client that has requested a reply route.
 #[derive(Debug, Default)]

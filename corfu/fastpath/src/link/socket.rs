@@ -12,19 +12,13 @@ use std::os::fd::RawFd;
 
 use bytes::BytesMut;
 
+use crate::link::datagrams::{Datagrams, GSO_BYTES_MAX, GSO_DATAGRAMS_MAX};
 use crate::link::endpoint::{BUFFER_BYTES, Endpoint};
-use crate::link::gather::SHARED_BYTES_MIN;
-use crate::link::outbox::Datagram;
 
-/// The segment count that every kernel with UDP_SEGMENT accepts (UDP_MAX_SEGMENTS before Linux
-/// 6.9).
-const GSO_DATAGRAMS_MAX: usize = 64;
-const GSO_BYTES_MAX: usize = 65_000;
 const DATAGRAM_BYTES_MAX: usize = 65_507;
 
-/// An encrypted datagram has three parts. Each shared piece of a plain one adds up to two.
-const SEND_PARTS_MAX: usize =
-    3 * GSO_DATAGRAMS_MAX + 2 * DATAGRAM_BYTES_MAX.div_ceil(SHARED_BYTES_MIN);
+/// The most buffers that one system call sends.
+const SEND_BUFFERS_MAX: usize = 64;
 
 /// After segmentation fails for an address, this many datagrams are sent singly before it is tried
 /// again, since the path MTU may grow.
@@ -185,54 +179,78 @@ impl Socket {
         (count, bytes)
     }
 
-    /// Sends datagrams in order. Consecutive ones share a system call where possible.
-    pub fn send(&mut self, datagrams: &[Datagram]) {
+    /// Sends datagrams in order, in as few system calls as possible.
+    pub fn send(&mut self, datagrams: &[Datagrams]) {
+        let mut runs = Vec::new();
         let mut rest = datagrams;
-        while !rest.is_empty() {
-            let together = self.segments && !self.must_send_singly(rest[0].to);
-            let count = if together { run(rest) } else { 1 };
-            let (now, later) = rest.split_at(count);
-            self.send_run(now);
+        while let Some(first) = rest.first() {
+            let together = self.segments && !self.must_send_singly(first);
+            let (now, later) = rest.split_at(if together { run(rest) } else { 1 });
             rest = later;
+            if first.size() > DATAGRAM_BYTES_MAX {
+                self.counters.oversize += 1;
+            } else if together || first.count == 1 {
+                runs.push(now);
+            } else {
+                self.send_runs(&mem::take(&mut runs));
+                self.send_singly(now);
+            }
         }
+        self.send_runs(&runs);
     }
 
-    /// Returns true if segmentation is suspended for the address, and counts one datagram.
-    fn must_send_singly(&mut self, to: SocketAddr) -> bool {
+    /// Returns true if segmentation is suspended for the datagrams' address, and counts them.
+    fn must_send_singly(&mut self, datagrams: &Datagrams) -> bool {
         if self.unsegmented.is_empty() {
             return false;
         }
-        let Some(left) = self.unsegmented.get_mut(&to) else { return false };
-        *left -= 1;
+        let Some(left) = self.unsegmented.get_mut(&datagrams.to) else { return false };
+        *left = left.saturating_sub(datagrams.count);
         if *left == 0 {
-            self.unsegmented.remove(&to);
+            self.unsegmented.remove(&datagrams.to);
         }
         true
     }
 
-    fn send_run(&mut self, run: &[Datagram]) {
-        let count = run.len() as u64;
-        if run[0].size() > DATAGRAM_BYTES_MAX {
-            self.counters.oversize += count;
-            return;
-        }
-        let result = send_message(self.descriptor, run);
-        match result {
-            Ok(()) => {
-                self.counters.sent += count;
-                self.counters.calls += 1;
-            }
-            Err(error) if error.kind() == ErrorKind::WouldBlock => self.counters.blocked += count,
-            Err(error) if count > 1 && cannot_segment(&error) => {
-                if self.unsegmented.len() >= UNSEGMENTED_PEERS_MAX {
-                    self.unsegmented.clear();
+    fn send_singly(&mut self, run: &[Datagrams]) {
+        let copies = run.iter().flat_map(Datagrams::split);
+        let singles: Vec<_> = copies.map(|data| Datagrams::new(run[0].to, data)).collect();
+        self.send_runs(&singles.chunks(1).collect::<Vec<_>>());
+    }
+
+    fn send_runs(&mut self, mut runs: &[&[Datagrams]]) {
+        while let Some(first) = runs.first() {
+            match send_messages(self.descriptor, &runs[..runs.len().min(SEND_BUFFERS_MAX)]) {
+                Ok(sent) => {
+                    self.counters.sent += runs[..sent].iter().copied().map(count).sum::<u64>();
+                    self.counters.calls += 1;
+                    runs = &runs[sent..];
                 }
-                self.unsegmented.insert(run[0].to, UNSEGMENTED_DATAGRAMS);
-                run.chunks(1).for_each(|alone| self.send_run(alone));
+                Err(error) => {
+                    self.on_send_error(first, &error);
+                    runs = &runs[1..];
+                }
             }
-            Err(_) => self.counters.errors_out += count,
         }
     }
+
+    fn on_send_error(&mut self, run: &[Datagrams], error: &Error) {
+        if error.kind() == ErrorKind::WouldBlock {
+            self.counters.blocked += count(run);
+        } else if count(run) > 1 && cannot_segment(error) {
+            if self.unsegmented.len() >= UNSEGMENTED_PEERS_MAX {
+                self.unsegmented.clear();
+            }
+            self.unsegmented.insert(run[0].to, UNSEGMENTED_DATAGRAMS);
+            self.send_singly(run);
+        } else {
+            self.counters.errors_out += count(run);
+        }
+    }
+}
+
+fn count(run: &[Datagrams]) -> u64 {
+    run.iter().map(|each| each.count as u64).sum()
 }
 
 /// Returns true if the error means that segmentation failed, usually because the datagrams exceed
@@ -242,65 +260,76 @@ fn cannot_segment(error: &Error) -> bool {
     error.raw_os_error().is_some_and(|code| codes.contains(&code))
 }
 
-/// Returns how many leading datagrams can share a system call. They must have the same address and
-/// length, except that the last may be shorter.
-fn run(datagrams: &[Datagram]) -> usize {
+/// Returns how many leading items the kernel can take as one buffer. Their datagrams must have the
+/// same address and length, except that the last may be shorter.
+fn run(datagrams: &[Datagrams]) -> usize {
     let first = &datagrams[0];
     let segment = first.size();
-    let mut total = segment;
-    let mut count = 1;
+    let (mut items, mut segments) = (1, first.count);
     for next in &datagrams[1..] {
         let size = next.size();
-        let fits = count < GSO_DATAGRAMS_MAX && total + size <= GSO_BYTES_MAX;
-        if next.to != first.to || size == 0 || size > segment || !fits {
+        let fits = segments + next.count <= GSO_DATAGRAMS_MAX
+            && segments * segment + next.count * size <= GSO_BYTES_MAX;
+        let is_last = size < segment && next.count == 1;
+        if next.to != first.to || size == 0 || !(size == segment || is_last) || !fits {
             break;
         }
-        total += size;
-        count += 1;
-        if size < segment {
+        items += 1;
+        segments += next.count;
+        if is_last {
             break;
         }
     }
-    count
+    items
 }
 
 /// Storage for one control message, aligned as the kernel requires.
 #[repr(C, align(8))]
 struct Control([u8; 32]);
 
-fn send_message(descriptor: RawFd, run: &[Datagram]) -> Result<(), Error> {
-    let mut iovecs = [libc::iovec { iov_base: std::ptr::null_mut(), iov_len: 0 }; SEND_PARTS_MAX];
-    let mut count = 0;
-    for part in run.iter().flat_map(Datagram::parts) {
-        iovecs[count].iov_base = part.as_ptr().cast_mut().cast();
-        iovecs[count].iov_len = part.len();
-        count += 1;
-    }
-    let (mut to, length) = raw_address(run[0].to);
-    let mut control = Control([0; 32]);
-    // SAFETY: all zeros is a valid value of this C struct.
-    let mut message: libc::msghdr = unsafe { mem::zeroed() };
-    message.msg_name = (&raw mut to).cast();
-    message.msg_namelen = length;
-    message.msg_iov = iovecs.as_mut_ptr();
-    message.msg_iovlen = count as _;
-    if run.len() > 1 {
-        let segment = run[0].size() as u16;
-        message.msg_control = (&raw mut control).cast();
-        // SAFETY: a control message with 2 bytes of data fits in the 32 bytes of `control`.
-        unsafe {
-            message.msg_controllen = libc::CMSG_SPACE(size_of::<u16>() as u32) as _;
-            let head = libc::CMSG_FIRSTHDR(&raw const message);
-            (*head).cmsg_level = libc::SOL_UDP;
-            (*head).cmsg_type = libc::UDP_SEGMENT;
-            (*head).cmsg_len = libc::CMSG_LEN(size_of::<u16>() as u32) as _;
-            libc::CMSG_DATA(head).cast::<u16>().write_unaligned(segment);
+/// Sends each run as one buffer. Returns how many were sent, or the error of the first.
+fn send_messages(descriptor: RawFd, runs: &[&[Datagrams]]) -> Result<usize, Error> {
+    let mut iovecs = Vec::with_capacity(runs.len());
+    let mut headers = Vec::with_capacity(runs.len());
+    for run in runs {
+        let start = iovecs.len();
+        for datagrams in *run {
+            datagrams.for_each_part(|part| {
+                let iov_base = part.as_ptr().cast_mut().cast();
+                iovecs.push(libc::iovec { iov_base, iov_len: part.len() });
+            });
         }
+        headers.push((start..iovecs.len(), raw_address(run[0].to), Control([0; 32])));
     }
-    // SAFETY: the datagrams, the address and the control message outlive the call, and the kernel
-    // only reads them.
-    let sent = unsafe { libc::sendmsg(descriptor, &raw const message, libc::MSG_DONTWAIT) };
-    if sent < 0 { Err(Error::last_os_error()) } else { Ok(()) }
+    let mut messages = Vec::with_capacity(runs.len());
+    for (run, (parts, (to, length), control)) in runs.iter().zip(&mut headers) {
+        // SAFETY: all zeros is a valid value of this C struct.
+        let mut message: libc::msghdr = unsafe { mem::zeroed() };
+        message.msg_name = (&raw mut *to).cast();
+        message.msg_namelen = *length;
+        message.msg_iov = iovecs[parts.clone()].as_ptr().cast_mut();
+        message.msg_iovlen = parts.len() as _;
+        if count(run) > 1 {
+            message.msg_control = (&raw mut *control).cast();
+            // SAFETY: a control message with 2 bytes of data fits in the 32 bytes of `control`.
+            unsafe {
+                message.msg_controllen = libc::CMSG_SPACE(size_of::<u16>() as u32) as _;
+                let head = libc::CMSG_FIRSTHDR(&raw const message);
+                (*head).cmsg_level = libc::SOL_UDP;
+                (*head).cmsg_type = libc::UDP_SEGMENT;
+                (*head).cmsg_len = libc::CMSG_LEN(size_of::<u16>() as u32) as _;
+                libc::CMSG_DATA(head).cast::<u16>().write_unaligned(run[0].size() as u16);
+            }
+        }
+        messages.push(libc::mmsghdr { msg_hdr: message, msg_len: 0 });
+    }
+    // SAFETY: the datagrams, the addresses and the control messages outlive the call, and the
+    // kernel writes only to `messages`.
+    let sent = unsafe {
+        let flags = libc::MSG_DONTWAIT as _;
+        libc::sendmmsg(descriptor, messages.as_mut_ptr(), messages.len() as _, flags)
+    };
+    if sent > 0 { Ok(sent as usize) } else { Err(Error::last_os_error()) }
 }
 
 fn address(raw: &libc::sockaddr_storage) -> Option<SocketAddr> {
@@ -354,8 +383,8 @@ mod tests {
     use super::*;
     use crate::link::reassembly::Reassembler;
 
-    fn datagram(to: SocketAddr, length: usize) -> Datagram {
-        Datagram::new(to, vec![length as u8; length])
+    fn datagram(to: SocketAddr, length: usize) -> Datagrams {
+        Datagrams::new(to, vec![length as u8; length])
     }
 
     #[test]
@@ -424,18 +453,27 @@ mod tests {
         without_sums(1);
         sender.send(&[20, 20, 20].map(|length| datagram(to, length)));
         without_sums(0);
-        assert_eq!((sender.counters.sent, sender.counters.calls), (3, 3));
+        assert_eq!((sender.counters.sent, sender.counters.calls), (3, 1));
         assert_eq!(sender.counters.errors_out, 0);
         let mut calls = |to, count| {
             let before = sender.counters.calls;
             sender.send(&vec![datagram(to, 20); count]);
             sender.counters.calls - before
         };
-        assert_eq!((calls(elsewhere, 10), calls(to, 10)), (1, 10));
+        assert_eq!((calls(elsewhere, 100), calls(to, 100)), (1, 2));
         // After those datagrams, segmentation is tried again.
-        assert_eq!(
-            (calls(to, UNSEGMENTED_DATAGRAMS - 10), calls(to, 10)),
-            (UNSEGMENTED_DATAGRAMS as u64 - 10, 1)
-        );
+        calls(to, UNSEGMENTED_DATAGRAMS - 100);
+        assert_eq!(calls(to, 100), 1);
+    }
+
+    #[test]
+    fn datagrams_to_several_peers_share_a_system_call_and_an_error_loses_only_one() {
+        let [own, first, second] = [(); 3].map(|()| UdpSocket::bind("127.0.0.1:0").unwrap());
+        let [a, b] = [&first, &second].map(|each| each.local_addr().unwrap());
+        let invalid = SocketAddr::from(([127, 0, 0, 1], 0));
+        let mut sender = Socket::new(own.as_raw_fd(), true);
+        sender.send(&[a, b, invalid, a, b].map(|to| datagram(to, 20)));
+        let Counters { sent, calls, errors_out, .. } = sender.counters;
+        assert_eq!((sent, calls, errors_out), (4, 2, 1));
     }
 }

@@ -11,7 +11,7 @@ use super::address;
 use super::endpoint::{OutgoingDatagram, sent};
 use super::panics::caught;
 use crate::link::cipher::{self, Entropy};
-use crate::link::outbox::Datagram;
+use crate::link::datagrams::Datagrams;
 use crate::link::sessions::KeyName;
 use crate::shared::Shared;
 
@@ -129,7 +129,7 @@ impl DatagramCipher {
         for each in datagrams.try_iter()? {
             let (data, to): OutgoingDatagram<'_> = each?.extract()?;
             plaintext.extend(
-                address::from_python(&to)?.map(|to| Datagram::new(to, data.as_bytes().to_vec())),
+                address::from_python(&to)?.map(|to| Datagrams::new(to, data.as_bytes().to_vec())),
             );
         }
         sent(datagrams.py(), &self.with(|own| own.encrypt(plaintext, now))?)

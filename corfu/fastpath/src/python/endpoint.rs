@@ -13,13 +13,16 @@ use super::cipher::DatagramCipher;
 use super::panics::caught;
 use super::selection::EncodedReply;
 use super::{address, entries};
-use crate::link::data_messages::{BURST_BYTES_MAX, ENTRIES};
+use crate::link::data_messages::ENTRIES;
+use crate::link::datagrams::Datagrams;
 use crate::link::endpoint::{self, Unhandled};
 use crate::link::frame::{Head, Request};
 use crate::link::handler;
-use crate::link::outbox::Datagram;
+use crate::link::outbox::BURST_BYTES_MAX;
+use crate::link::peer::LinkSettings;
 use crate::link::reassembly::Reassembler;
 use crate::link::socket;
+use crate::link::transfers::TransferSettings;
 
 /// A `corfu.codec.Encoded`.
 type Wire = (u8, Request, u64, u64, Vec<PyBackedBytes>, usize);
@@ -55,9 +58,13 @@ impl FastPathHandler {
 pub type OutgoingDatagram<'py> = (Bound<'py, PyBytes>, Bound<'py, PyAny>);
 
 /// Converts datagrams to Python.
-pub fn sent<'py>(py: Python<'py>, datagrams: &[Datagram]) -> PyResult<Vec<OutgoingDatagram<'py>>> {
-    let whole = |each: &Datagram| PyBytes::new(py, &each.to_vec());
-    datagrams.iter().map(|each| Ok((whole(each), address::to_python(py, each.to)?))).collect()
+pub fn sent<'py>(py: Python<'py>, datagrams: &[Datagrams]) -> PyResult<Vec<OutgoingDatagram<'py>>> {
+    let mut all = Vec::new();
+    for each in datagrams {
+        let to = address::to_python(py, each.to)?;
+        all.extend(each.split().iter().map(|data| (PyBytes::new(py, data), to.clone())));
+    }
+    Ok(all)
 }
 
 /// The fast path of one socket; see `corfu/fastpath/src/link/endpoint.rs`.
@@ -68,7 +75,10 @@ pub struct Endpoint {
     /// Called when encrypting outgoing datagrams has produced cipher events.
     #[pyo3(set)]
     on_events: Option<Py<PyAny>>,
-    /// Returns the time, which the cipher needs when a socket sends.
+    /// Called with the time at which `tick_transfers` is due, after a send that has changed it.
+    #[pyo3(set)]
+    on_deadline: Option<Py<PyAny>>,
+    /// Returns the time, which the cipher and the transfers need when a socket sends.
     #[pyo3(set)]
     clock: Option<Py<PyAny>>,
 }
@@ -88,6 +98,7 @@ impl Endpoint {
             endpoint: endpoint::Endpoint::new(cluster, datagram_bytes_max, reassembler),
             selector: None,
             on_events: None,
+            on_deadline: None,
             clock: None,
         }
     }
@@ -136,9 +147,15 @@ impl Endpoint {
     }
 
     /// Reduces the size of datagrams to a peer, or with None restores the configured size.
-    fn set_path_size(&mut self, address: &Bound<'_, PyAny>, size: Option<usize>) -> PyResult<()> {
+    fn set_path_size(
+        &mut self,
+        py: Python<'_>,
+        address: &Bound<'_, PyAny>,
+        size: Option<usize>,
+    ) -> PyResult<()> {
         let Some(address) = address::from_python(address)? else { return Ok(()) };
-        caught(|| self.endpoint.outbox.set_path_size(address, size))
+        let now = self.now(py)?;
+        caught(|| self.endpoint.outbox.set_path_size(address, size, now))
     }
 
     /// True if `take_large_sent` would return anything.
@@ -210,7 +227,7 @@ impl Endpoint {
                     }
                     return Ok(None);
                 }
-                let is_large = slf.borrow().endpoint.outbox.size() > BURST_BYTES_MAX;
+                let is_large = slf.borrow().endpoint.outbox.is_large();
                 if let Some(socket) = socket.filter(|_| is_large) {
                     Socket::send(socket, slf, &PyList::empty(slf.py()))?;
                 }
@@ -269,8 +286,8 @@ impl Endpoint {
         Ok(true)
     }
 
-    /// Queues a reply of any size as one burst. `wire` is the result of `corfu.codec.encode`.
-    /// Returns false, without queueing, if the address is not proven.
+    /// Queues a reply. `wire` is the result of `corfu.codec.encode`. Returns false, without
+    /// queueing, if the address is not proven.
     fn send_reply(&mut self, to: &Bound<'_, PyAny>, wire: Wire, now: f64) -> PyResult<bool> {
         let outbox = &mut self.endpoint.outbox;
         let Some(to) = address::from_python(to)?.filter(|to| outbox.proven.has(*to, now)) else {
@@ -281,7 +298,82 @@ impl Endpoint {
         Ok(true)
     }
 
-    /// Sends each part of a reply as one burst. `flush` is called after each part, so that it is
+    /// Enables transfers, with a `corfu.config.LinkSettings` and the first attempt number.
+    fn enable_transfers(
+        &mut self,
+        settings: &Bound<'_, PyAny>,
+        reply_kinds: Vec<u8>,
+        attempt: u8,
+    ) -> PyResult<()> {
+        let transfers = &mut self.endpoint.outbox.transfers;
+        transfers.attempt = attempt;
+        transfers.settings = TransferSettings {
+            link: LinkSettings {
+                retransmit_s_initial: settings.getattr("retransmit_s_initial")?.extract()?,
+                retransmit_s_min: settings.getattr("retransmit_s_min")?.extract()?,
+                retransmit_s_max: settings.getattr("retransmit_s_max")?.extract()?,
+                window_bytes_initial: settings.getattr("window_bytes_initial")?.extract()?,
+                window_bytes_min: settings.getattr("window_bytes_min")?.extract()?,
+                window_bytes_max: settings.getattr("window_bytes_max")?.extract()?,
+            },
+            s_max: settings.getattr("transfer_s_max")?.extract()?,
+            bytes_max: settings.getattr("transfers_bytes_max")?.extract()?,
+            reply_kinds,
+        };
+        Ok(())
+    }
+
+    /// Starts a transfer. With `budget_s` it is a request, whose end `tick_transfers` reports.
+    /// Returns false, without starting it, if the address is not numeric.
+    fn transfer(
+        &mut self,
+        to: &Bound<'_, PyAny>,
+        wire: Wire,
+        budget_s: Option<f64>,
+        now: f64,
+    ) -> PyResult<bool> {
+        let Some(to) = address::from_python(to)? else { return Ok(false) };
+        let ((head, parts), outbox) = (split_wire(wire), &mut self.endpoint.outbox);
+        caught(|| {
+            let message = outbox.fragment(to, &head, parts.iter().map(Into::into));
+            match budget_s {
+                Some(budget_s) => outbox.transfers.put_request(message, budget_s, now),
+                None => outbox.transfers.put(message),
+            }
+            true
+        })
+    }
+
+    /// Stops the transfer of a request.
+    fn cancel_transfer(&mut self, to: &Bound<'_, PyAny>, request: Request) -> PyResult<()> {
+        let Some(to) = address::from_python(to)? else { return Ok(()) };
+        caught(|| self.endpoint.outbox.transfers.cancel(to, request))
+    }
+
+    /// Runs the timers of the transfers. Returns the requests whose transfer has ended, each with
+    /// its duration, or with None if it has expired.
+    fn tick_transfers(&mut self, now: f64) -> PyResult<Vec<(Request, Option<f64>)>> {
+        let outbox = &mut self.endpoint.outbox;
+        caught(|| outbox.transfers.tick(now, &mut outbox.queue))
+    }
+
+    /// Returns the congestion window of the transfers to a peer, or None if it has had none.
+    fn transfer_window(&self, to: &Bound<'_, PyAny>) -> PyResult<Option<usize>> {
+        Ok(address::from_python(to)?.and_then(|to| self.endpoint.outbox.transfers.window(to)))
+    }
+
+    /// Returns and forgets the request, sender and time of each peer's latest long reply.
+    fn take_reply_progress<'py>(
+        slf: &Bound<'py, Self>,
+    ) -> PyResult<Vec<(Request, Bound<'py, PyAny>, f64)>> {
+        let progress = std::mem::take(&mut slf.borrow_mut().endpoint.reply_progress);
+        progress
+            .into_iter()
+            .map(|(sender, (request, at))| Ok((request, address::to_python(slf.py(), sender)?, at)))
+            .collect()
+    }
+
+    /// Sends each part of a reply. `flush` is called after each part, so that it is
     /// sent while it is in the CPU cache. Returns false, without sending, if the address is not
     /// proven.
     fn send_parts(
@@ -328,12 +420,17 @@ impl Endpoint {
 
     /// Removes and returns the outgoing datagrams, not yet encrypted.
     fn outgoing<'py>(slf: &Bound<'py, Self>) -> PyResult<Vec<OutgoingDatagram<'py>>> {
-        let datagrams = slf.borrow_mut().endpoint.outbox.take();
+        let mut datagrams = Self::take(slf)?;
+        while slf.borrow().endpoint.has_transfer_work() {
+            datagrams.append(&mut Self::take(slf)?);
+        }
+        Self::report_deadline(slf)?;
         sent(slf.py(), &datagrams)
     }
 
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
         visit.call(&self.on_events)?;
+        visit.call(&self.on_deadline)?;
         visit.call(&self.clock)?;
         visit.call(&self.selector)
     }
@@ -344,10 +441,11 @@ impl Endpoint {
     }
 
     /// Returns the counters: datagrams and bytes received; frames and messages consumed without
-    /// Python; reassembly drops; datagrams, bytes and frames sent; frames retransmitted.
-    fn counts(&self) -> (u64, u64, u64, u64, u64, u64, u64, u64, u64) {
+    /// Python; reassembly drops; datagrams, bytes and frames sent; frames retransmitted; probes;
+    /// abandoned transfers.
+    fn counts(&self) -> [u64; 11] {
         let (counted, sent) = (&self.endpoint.counters, &self.endpoint.outbox);
-        (
+        [
             counted.datagrams,
             counted.bytes,
             counted.frames,
@@ -355,26 +453,47 @@ impl Endpoint {
             self.endpoint.reassembler.inconsistent + self.endpoint.reassembler.evicted,
             sent.datagrams,
             sent.bytes,
-            sent.frames,
-            sent.retransmits,
-        )
+            sent.queue.frames,
+            sent.queue.retransmits,
+            sent.transfers.probes,
+            sent.transfers.abandoned,
+        ]
     }
 }
 
 impl Endpoint {
-    /// Removes and returns the outgoing datagrams, encrypted if this process has a key.
-    fn take_encrypted(slf: &Bound<'_, Self>) -> PyResult<Vec<Datagram>> {
-        let (py, datagrams) = (slf.py(), slf.borrow_mut().endpoint.outbox.take());
+    fn now(&self, py: Python<'_>) -> PyResult<f64> {
+        let missing = || PyRuntimeError::new_err("the endpoint needs a `clock`");
+        self.clock.as_ref().ok_or_else(missing)?.call0(py)?.extract(py)
+    }
+
+    /// Removes and returns the next outgoing datagrams. Only transfers need the clock.
+    fn take(slf: &Bound<'_, Self>) -> PyResult<Vec<Datagrams>> {
+        if !slf.borrow().endpoint.has_transfer_work() {
+            return Ok(slf.borrow_mut().endpoint.outbox.take());
+        }
+        let now = slf.borrow().now(slf.py())?;
+        caught(|| slf.borrow_mut().endpoint.take(now))
+    }
+
+    fn report_deadline(slf: &Bound<'_, Self>) -> PyResult<()> {
+        let Some(deadline) = slf.borrow_mut().endpoint.outbox.transfers.take_deadline() else {
+            return Ok(());
+        };
+        let on_deadline = slf.borrow().on_deadline.as_ref().map(|it| it.clone_ref(slf.py()));
+        let missing = || PyRuntimeError::new_err("the endpoint needs `on_deadline`");
+        on_deadline.ok_or_else(missing)?.call1(slf.py(), (deadline,)).map(drop)
+    }
+
+    /// Removes and returns the next outgoing datagrams, encrypted if this process has a key.
+    fn take_encrypted(slf: &Bound<'_, Self>) -> PyResult<Vec<Datagrams>> {
+        let (py, datagrams) = (slf.py(), Self::take(slf)?);
         let own = slf.borrow();
         let Some(cipher) = own.endpoint.cipher.as_ref().filter(|_| !datagrams.is_empty()) else {
             return Ok(datagrams);
         };
-        let (Some(clock), Some(on_events)) = (&own.clock, &own.on_events) else {
-            return Err(PyRuntimeError::new_err(
-                "an endpoint with a cipher needs `clock` and `on_events`",
-            ));
-        };
-        let now = clock.call0(py)?.extract(py)?;
+        let missing = || PyRuntimeError::new_err("the endpoint needs `on_events`");
+        let (now, on_events) = (own.now(py)?, own.on_events.as_ref().ok_or_else(missing)?);
         let encrypted = caught(|| cipher.with(|cipher| cipher.encrypt(datagrams, now)))?;
         if own.endpoint.has_cipher_events() {
             let on_events = on_events.clone_ref(py);
@@ -507,17 +626,19 @@ impl Socket {
         for each in datagrams {
             let (data, to): (Bound<'_, PyBytes>, Bound<'_, PyAny>) = each.extract()?;
             match address::from_python(&to)?.filter(|to| to.is_ipv6() == ipv6) {
-                Some(to) => outgoing.push(Datagram::new(to, data.as_bytes().to_vec())),
+                Some(to) => outgoing.push(Datagrams::new(to, data.as_bytes().to_vec())),
                 None => no_address += 1,
             }
         }
-        caught(|| {
-            let mut own = slf.borrow_mut();
-            own.no_address += no_address;
-            if !own.closed {
-                own.socket.send(&outgoing);
+        slf.borrow_mut().no_address += no_address;
+        while !slf.borrow().closed {
+            caught(move || slf.borrow_mut().socket.send(&outgoing))?;
+            if !endpoint.borrow().endpoint.has_transfer_work() {
+                return Endpoint::report_deadline(endpoint);
             }
-        })
+            outgoing = Endpoint::take_encrypted(endpoint)?;
+        }
+        Ok(())
     }
 
     /// The fields of `corfu.runtime.sockets.UdpCounters`, in their order.

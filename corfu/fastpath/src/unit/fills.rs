@@ -5,21 +5,12 @@
 
 use std::net::SocketAddr;
 
-use crate::link::data_messages::{OFFSET_MAX, pack_address, take_address};
+use crate::link::data_messages::{FILL_LIST, FILLED, OFFSET_MAX, pack_address, take_address};
 use crate::link::frame::{Fields, Head};
 use crate::link::handler::Message;
 use crate::link::outbox::Outbox;
 use crate::unit::index::{DATA, OffsetIndex, STATE_MASK};
 use crate::unit::recent::EntryCache;
-
-/// Message kind of `Fill`.
-pub const FILL: u8 = 5;
-
-/// Message kind of `FillList`.
-pub const FILL_LIST: u8 = 6;
-
-/// Message kind of `Filled`.
-pub const FILLED: u8 = 7;
 
 /// Maximum number of entries in one list.
 const HELD_MAX: u64 = 1024;

@@ -7,9 +7,9 @@ use std::net::SocketAddr;
 
 use crate::entry::ENTRY_BYTES_MAX;
 use crate::link::data_messages::{
-    DELIVER, DURABLE, DurableEntry, FAN_OUT_WRITE, FORWARD, Forward, NOTICE_ENTRIES_MAX, OFFER,
-    OFFSET_MAX, READ, READ_FILTERED, READ_PARTIAL, Read, WRITE, Write, read_durable, send_durable,
-    send_stored, send_written,
+    DELIVER, DURABLE, DurableEntry, FAN_OUT_WRITE, FILL, FILL_LIST, FORWARD, Forward,
+    NOTICE_ENTRIES_MAX, OFFER, OFFSET_MAX, READ, READ_FILTERED, READ_PARTIAL, Read, WRITE, Write,
+    read_durable, send_durable, send_stored, send_written,
 };
 use crate::link::frame::{Head, Request};
 use crate::link::gather::GatherBuffer;
@@ -21,7 +21,8 @@ use crate::unit::chain_position::ChainPosition;
 use crate::unit::confirmations::{Confirmation, Confirmations};
 use crate::unit::deferred_reads::DeferredReads;
 use crate::unit::early_notices::EarlyNotices;
-use crate::unit::fills::{FILL, FILL_LIST, FillList, read_fill};
+use crate::unit::fills::{FillList, read_fill};
+use crate::unit::filtered_read;
 use crate::unit::index::{DATA, STATE_MASK, TENTATIVE};
 use crate::unit::parked::{ParkedRead, ParkedReads};
 use crate::unit::reads::{Found, Replies, follows, is_scan};
@@ -80,8 +81,7 @@ struct IncomingEntry {
 }
 
 impl IncomingEntry {
-    /// Validates a received entry. It arrived in one burst and is forwarded in one, regardless of
-    /// its size: rule `long-burst-first`.
+    /// Validates a received entry.
     fn admit(
         chain_position: &ChainPosition,
         message: &Message<'_>,
@@ -597,7 +597,7 @@ impl Unit {
         }
         let mut searched = read;
         let rest = found.rest(&read, &mut searched);
-        let replies = found.replies(&searched, sender, chain_position.trim_mark)?;
+        let replies = found.replies(&searched, sender, chain_position.trim_mark);
         if !replies.may_send(now, out) {
             return None;
         }
@@ -634,7 +634,7 @@ impl Unit {
         now: f64,
         out: &mut Outbox,
     ) -> Option<()> {
-        let ((read, only, pushes), sender) = (Read::filtered(message)?, message.sender);
+        let ((read, only, pushes), sender) = (filtered_read::decode(message)?, message.sender);
         self.admit_read(chain_position, &read)?;
         let until = now + (f64::from(read.wait_ms) / 1000.0).min(self.settings.park_s_max);
         let parked = ParkedRead { pushes, ..ParkedRead::new(read, sender, until) };
@@ -668,7 +668,7 @@ impl Unit {
         }
         let rest = found.rest_after_push(&read).filter(|_| parked.pushes && now < parked.until);
         let answered = Read { end: rest.map_or(read.end, |rest| rest.offset), ..read };
-        let replies = found.replies(&answered, parked.sender, chain_position.trim_mark)?;
+        let replies = found.replies(&answered, parked.sender, chain_position.trim_mark);
         if !replies.may_send(now, out) {
             return None;
         }
@@ -762,7 +762,7 @@ impl Unit {
             return Some(());
         }
         let rest = found.rest(&read, &mut searched);
-        let replies = found.replies(&searched, parked.sender, chain_position.trim_mark)?;
+        let replies = found.replies(&searched, parked.sender, chain_position.trim_mark);
         if !replies.may_send(now, out) {
             return None;
         }

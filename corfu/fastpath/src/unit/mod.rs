@@ -6,6 +6,7 @@ pub mod deferred_reads;
 pub mod disk_thread;
 pub mod early_notices;
 pub mod fills;
+pub mod filtered_read;
 pub mod handler;
 pub mod index;
 pub mod ordered_map;

@@ -1,15 +1,14 @@
 //! Replies to reads at a tail unit: the common case of `storage_units/handlers/reads.py`.
 //!
-//! Python handles offsets that are not cached, damaged, lost or trimmed, and replies with a part
-//! that does not fit in one burst.
+//! Python handles offsets that are not cached, damaged, lost or trimmed.
 
 use std::net::SocketAddr;
 
 use crate::entry::ENTRY_BYTES_MAX;
-use crate::link::data_messages::{BURST_BYTES_MAX, ENTRIES, OFFSET_MAX, Read};
+use crate::link::data_messages::{ENTRIES, OFFSET_MAX, Read};
 use crate::link::frame::{Head, Request};
 use crate::link::gather::Piece;
-use crate::link::outbox::Outbox;
+use crate::link::outbox::{BURST_BYTES_MAX, Outbox};
 use crate::planted::planted;
 use crate::unit::chain_position::ChainPosition;
 use crate::unit::index::{DATA, JUNK, OffsetIndex, STATE_MASK, TENTATIVE};
@@ -265,12 +264,11 @@ impl Found {
         8 + self.reducing_us + self.listed.len() / 8 + size / 1024
     }
 
-    /// Returns the reply, in one message or in parts; None if one of them exceeds a burst.
-    pub fn replies(self, read: &Read, client: SocketAddr, trim_mark: u64) -> Option<Replies> {
+    /// Returns the reply, in one message or in parts.
+    pub fn replies(self, read: &Read, client: SocketAddr, trim_mark: u64) -> Replies {
         let parts = Self::split(self.listed, read, self.end);
-        let bursts = parts.iter().all(|part| part.size() <= BURST_BYTES_MAX);
         let (request, epoch, durable) = (read.request, read.epoch, self.durable);
-        bursts.then_some(Replies { durable, client, request, epoch, trim_mark, parts })
+        Replies { durable, client, request, epoch, trim_mark, parts }
     }
 
     /// Splits a reply that ends at `end` into parts, if the Read allows more than one.

@@ -71,7 +71,7 @@ class PulsarHost(GatewayMachine):
 
     async def _run(self) -> None:
         world = self.world
-        log, _ = world.open_client(ordered=False, long_bursts=True)
+        log, _ = world.open_client(ordered=False)
         self.address = world.client_addresses[-1]
         await log.open()
         member = int.from_bytes(world.entropy(8)) | 1

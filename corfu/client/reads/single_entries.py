@@ -1,4 +1,4 @@
-"""Reads of single entries, each of which the unit sends as one burst: rule `long-burst-first`.
+"""Reads of single entries, with one request each and without retries.
 
 They use callbacks. Each task would delay a read by turns of the event loop, and a gateway serves
 an entry of its read-ahead in every turn.
@@ -20,26 +20,31 @@ from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import ConflictError
 from corfu.formats.filters import ALL_SLOTS
 from corfu.formats.value import Value
-from corfu.link.long_bursts import LongBursts
-from corfu.messages import READ_BURST, Entries, ReadFiltered
+from corfu.messages import Entries, ReadFiltered
 from corfu.types import Offset, State
 
-_BURST_TIMEOUT_S = 0.2
-"""Time after which an entry that was requested as one burst is considered lost."""
+_TIMEOUT_S = 0.2
+"""Time without a reply, or a part of any large reply, after which a request is considered lost."""
+
+_EXTENSIONS_MAX = 5
+"""Other replies extend a timeout only this often, because the request may have been lost."""
+
+_IN_FLIGHT_MAX = 7
+"""A unit buffers this many of the largest entries for one address (rule `held-answers-bounded`)."""
 
 OnValue = Callable[[Value | None], None]
 """Receives an entry of a stream, or None if it needs an ordinary read, which reports errors."""
 
 
-class BurstReader:
-    """Requests each entry once, and only as many at a time as the socket's buffer can hold."""
+class SingleEntryReader:
+    """Requests each entry once, and only a few at a time."""
 
     def __init__(self, cluster: Cluster, reader: Reader) -> None:
         self._cluster = cluster
         self._reader = reader
-        self._bursts = LongBursts()
         # `ahead_bytes` is at most half of the socket's receive buffer.
-        self._in_flight_max = 2 * cluster.settings.ahead_bytes // ENTRY_BYTES_MAX
+        buffered = 2 * cluster.settings.ahead_bytes // ENTRY_BYTES_MAX
+        self._in_flight_max = min(buffered, _IN_FLIGHT_MAX)
         self._in_flight = 0
         self._waiting: deque[tuple[Offset, OnValue]] = deque()
 
@@ -63,26 +68,30 @@ class BurstReader:
         return has_room and self._send(offset, on_value)
 
     def _send(self, offset: Offset, on_value: OnValue) -> bool:
-        if (span := self._reachable_span(offset)) is None or self._bursts.uses_transfers:
+        if (span := self._reachable_span(offset)) is None:
             return False
-        self._bursts.take()
         endpoint = self._cluster.endpoint
         request = endpoint.new_request()
-        limits = offset, Offset(offset + 1), 1, int(_BURST_TIMEOUT_S * 1000)
-        message = ReadFiltered(request, span.layout.epoch, *limits, READ_BURST, ALL_SLOTS, ())
+        limits = offset, Offset(offset + 1), 1, int(_TIMEOUT_S * 1000)
+        message = ReadFiltered(request, span.layout.epoch, *limits, 0, ALL_SLOTS, ())
         reply = endpoint.ask_once(span.tail_unit.address, encode(message))
-        timer = reply.get_loop().call_later(_BURST_TIMEOUT_S, reply.cancel)
         self._in_flight += 1
+
+        def on_timeout() -> None:
+            nonlocal timer, extensions
+            if extensions and endpoint.is_receiving_transfer(span.tail_unit.address, _TIMEOUT_S):
+                extensions -= 1
+                timer = reply.get_loop().call_later(_TIMEOUT_S, on_timeout)
+            else:
+                reply.cancel()
+
+        timer, extensions = reply.get_loop().call_later(_TIMEOUT_S, on_timeout), _EXTENSIONS_MAX
 
         def on_reply(_: object) -> None:
             timer.cancel()
             endpoint.abandon(request)
             self._in_flight -= 1
-            if reply.cancelled():
-                self._bursts.failed()
-            if self._waiting:
-                # Bursts that time out together must all be counted first, so that they count once.
-                reply.get_loop().call_soon(self._begin_waiting)
+            self._begin_waiting()
             on_value(None if reply.cancelled() else self._decode(span, offset, reply.result()))
 
         reply.add_done_callback(on_reply)
@@ -92,8 +101,6 @@ class BurstReader:
         while self._waiting and self._in_flight < self._in_flight_max:
             offset, on_value = self._waiting.popleft()
             if not self._send(offset, on_value):
-                # The caller uses a transfer, which counts towards the next attempt of a burst.
-                self._bursts.take()
                 on_value(None)
 
     def _reachable_span(self, offset: Offset) -> ChainSpan | None:
