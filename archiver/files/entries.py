@@ -267,18 +267,21 @@ class RecordGroup:
         return max(found, key=lambda each: min(each[1], time_ms))
 
     def kafka_batch(self) -> bytes:
-        """Return the batch for Kafka's consumers, with an arbitrary base offset."""
-        assert self.span is not None
-        offsets = self.span.end - self.span.offset
-        if len(self.indexes) == offsets:
+        """Return the batch for Kafka's consumers. Its base offset is arbitrary.
+
+        It spans only the offsets from its first record to its last, because many clients do not
+        advance over removed records at the end of a batch.
+        """
+        deltas = self.deltas
+        if deltas[-1] - deltas[0] + 1 == len(deltas):
             return self._whole_batch()
-        return self._stamp(batches.make_sparse_batch(self.kafka_records(), self.deltas, offsets))
+        return self._encode(self.kafka_records(), [delta - deltas[0] for delta in deltas])
 
     def _whole_batch(self) -> bytes:
-        return batches.make_batch(self.kafka_records())
+        return self._encode(self.kafka_records())
 
-    def _stamp(self, batch: bytes) -> bytes:
-        return batch
+    def _encode(self, records: Sequence[batches.Row], deltas: Sequence[int] = ()) -> bytes:
+        return batches.make_batch(records, deltas=deltas)
 
 
 class BatchGroup(RecordGroup):
@@ -337,8 +340,9 @@ class BatchGroup(RecordGroup):
     def _whole_batch(self) -> bytes:
         return self.entry.value.records[self.number]
 
-    def _stamp(self, batch: bytes) -> bytes:
-        stamp_ms = self._decoded[1]
+    def _encode(self, records: Sequence[batches.Row], deltas: Sequence[int] = ()) -> bytes:
+        codec, stamp_ms = batches.codec_of(self._whole_batch()), self._decoded[1]
+        batch = batches.make_batch(records, codec=codec, deltas=deltas)
         return batch if stamp_ms is None else batches.stamped(batch, stamp_ms)
 
     def with_only(self, kept: Sequence[int]) -> tuple[bytes, BatchLabel]:
@@ -347,9 +351,7 @@ class BatchGroup(RecordGroup):
             return self._whole_batch(), self.label
         every = self.kafka_records()
         records = [every[number] for number in kept]
-        batch = self._stamp(
-            batches.make_batch(records, codec=batches.codec_of(self._whole_batch()))
-        )
+        batch = self._encode(records)
         if batches.open_batch(batch) != records:
             raise AssertionError(f"a batch at offset {self.entry.row.offset} was rewritten wrongly")
         return batch, replace(self.label, count=len(records), size=len(batch))

@@ -108,11 +108,15 @@ class PartitionReader:
                     break
                 if parts and is_late():
                     break
-                batch = OpenEntry(row, self._codec).group_of(span).kafka_batch()
+                group = OpenEntry(row, self._codec).group_of(span)
+                deltas = group.deltas
+                if (end := span.offset + deltas[-1] + 1) <= query.start:
+                    continue
+                batch = group.kafka_batch()
                 if parts and size + len(batch) > bytes_max:
                     break
-                parts += at_offset(batch, span.offset)
-                size, reached = size + len(batch), span.end
+                parts += at_offset(batch, span.offset + deltas[0])
+                size, reached = size + len(batch), end
         return PartitionPage(start, reached, memoryview(b"".join(parts)))
 
     async def seek(self, query: SeekPartition) -> FoundOffset:

@@ -303,24 +303,19 @@ def make_batch(
     sequence: int = -1,
     is_transactional: bool = False,
     is_control: bool = False,
+    deltas: Sequence[int] = (),
 ) -> bytes:
-    """Encode one or more records as a batch whose first record has `offset`."""
-    raw, newest_ms = _call_native(encode_records, records)
-    data, count = _compress(codec, raw), len(records)
-    attributes = codec | _TRANSACTIONAL * is_transactional | _CONTROL * is_control
-    times = records[0][3], newest_ms
-    after_crc = _AFTER_CRC.pack(attributes, count - 1, *times, producer, epoch, sequence, count)
-    return _with_crc(offset, after_crc, data)
+    """Encode one or more records as a batch whose first record has `offset`.
 
-
-def make_sparse_batch(records: Sequence[Row], deltas: Sequence[int], offsets: int) -> bytes:
-    """Encode a batch that spans `offsets` offsets, as Kafka's compaction leaves it.
-
-    `deltas` has each record's offset relative to the batch. Only Kafka clients can decode it.
+    `deltas` has each record's offset relative to that, if compaction has left gaps between them.
+    Only Kafka clients can decode such a batch.
     """
     raw, newest_ms = _call_native(encode_records, records, deltas)
-    after_crc = _AFTER_CRC.pack(0, offsets - 1, records[0][3], newest_ms, -1, -1, -1, len(records))
-    return _with_crc(0, after_crc, raw)
+    data, count = _compress(codec, raw), len(records)
+    attributes = codec | _TRANSACTIONAL * is_transactional | _CONTROL * is_control
+    last, times = deltas[-1] if deltas else count - 1, (records[0][3], newest_ms)
+    after_crc = _AFTER_CRC.pack(attributes, last, *times, producer, epoch, sequence, count)
+    return _with_crc(offset, after_crc, data)
 
 
 def codec_of(batch: bytes) -> Codec:
@@ -337,9 +332,13 @@ def make_marker(offset: int, producer: int, epoch: int, time_ms: int, *, commits
     )
 
 
-def make_empty() -> bytes:
-    """Encode a batch that spans one offset and has no records, as Kafka's compaction leaves."""
-    return _with_crc(0, _AFTER_CRC.pack(0, 0, -1, -1, -1, -1, -1, 0), b"")
+def make_gap_marker(offset: int) -> bytes:
+    """Encode a marker that moves a consumer past offsets without records, up to `offset`.
+
+    Many clients advance only by records and markers, so a batch without either would not do. The
+    marker has no producer and aborts nothing, so it ends no transaction that a consumer tracks.
+    """
+    return make_marker(offset, producer=-1, epoch=-1, time_ms=-1, commits=True)
 
 
 def stamped(batch: bytes, time_ms: int) -> bytes:

@@ -57,8 +57,10 @@ def batches_in(answer):
 async def consume(asker, offset=0, partition=0, **more):
     records = []
     while found := batches_in(answer := await fetch(asker, offset, partition, **more)):
-        records += [record for each in found for record in each if record.offset >= offset]
-        offset = found[-1].next_offset
+        for each in found:
+            new = [record for record in each if record.offset >= offset]
+            records += [] if each.is_control_batch else new
+            offset = new[-1].offset + 1
     assert offset == answer.high_watermark
     return records
 

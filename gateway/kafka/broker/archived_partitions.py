@@ -35,7 +35,7 @@ class ArchivedPage(NamedTuple):
 
     Attributes:
         start: The partition's offsets below this one are deleted.
-        batches: The batches. If there are none, the partition continues on the units.
+        batches: The batches. If there are none, the offsets up to `reached` have no records.
         reached: The offset at which to continue.
         loaded_at: When the page arrived.
     """
@@ -160,7 +160,8 @@ class ArchivedPartitions:
         # This comes first: the archive has everything that was evicted before it is asked.
         units_start = await request.units_start()
         found = await self._read(request.key, request.offset, request.end, request.bytes_max)
-        reached = found.reached or units_start
+        # Records from `request.end` on may have been evicted while the request was queued.
+        reached = found.reached or min(units_start, request.end)
         return ArchivedPage(found.start, found.batches, reached, self._log.endpoint.now())
 
     async def _read(self, key: PartitionKey, start: int, end: int, bytes_max: int) -> PartitionPage:

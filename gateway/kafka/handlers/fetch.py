@@ -16,7 +16,7 @@ from msgspec import Struct, field
 from corfu.cluster.rights import Operation, ResourceType
 from corfu.core.steps import Steps
 from corfu.errors import UnavailableError
-from corfu.formats.batches import at_offset, copy_at_offset, is_transactional, make_empty
+from corfu.formats.batches import at_offset, copy_at_offset, is_transactional, make_gap_marker
 from corfu.gateway.core.access import Principal
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.read_cache import (
@@ -85,6 +85,7 @@ class _PartitionFetch(Struct, eq=False):
     """The progress of one partition in a Fetch request.
 
     Attributes:
+        start: The requested offset, or the one to which `_skip_archive` has moved the partition.
         offset: The first offset that is not yet in `records`.
         bytes_left: The number of bytes that may still be added to `records`.
         is_full: Whether the next batch did not fit.
@@ -94,6 +95,7 @@ class _PartitionFetch(Struct, eq=False):
 
     cached: CachedPartition
     led: LedPartition
+    start: int
     offset: int
     bytes_left: int
     records: list[Buffer] = field(default_factory=list)
@@ -356,7 +358,7 @@ class FetchHandler:
             if offset == end and cached.reported and cached.reported == self._offsets(found):
                 return None
             if offset <= end:
-                return _PartitionFetch(cached, found, offset, requested.partition_max_bytes)
+                return _PartitionFetch(cached, found, offset, offset, requested.partition_max_bytes)
             is_current = name in fetch.current_topics
             code = Code.OFFSET_OUT_OF_RANGE if is_current else Code.NOT_LEADER_OR_FOLLOWER
         else:
@@ -447,6 +449,8 @@ class FetchHandler:
         bytes_left = min(part.bytes_left, fetch.bytes_left)
         for extent in cache.walk(led, part.offset):
             if extent.at < trim_mark:
+                if self._skip_archive(part, end):
+                    return self._add_cached_batches(fetch, part)
                 self._add_archived_batches(fetch, part)
                 break
             if part.offset >= end or cost_us >= ALLOWANCE_US:
@@ -454,24 +458,24 @@ class FetchHandler:
             if type(extent) is BatchExtent and extent.size > bytes_left and not fetch.is_empty:
                 fetch.mark_full(part)
                 break
-            offset = extent.offset
+            offset, is_lost = extent.offset, False
             if type(extent) is not BatchExtent or (batch := cache.stored_batch(extent)) is None:
                 if isinstance(extent, IndexPage) or not cache.has(extent):
                     return cost_us, extent
                 cost_us += _encoding_cost_us(extent)
                 if (batch := cache.batch(led, extent)) is None:
-                    # Consumers skip an empty batch, as after compaction, and their lag reaches 0.
-                    batch, offset = make_empty(), extent.end - 1
+                    offset, is_lost = extent.end - 1, True
+                    batch = make_gap_marker(offset)
             if (size := len(batch)) > bytes_left and not fetch.is_empty:
                 fetch.mark_full(part)
                 break
             cost_us += _EXTENT_US
             bytes_left -= size
-            if size <= _COPIED_BYTES_MAX:
-                part.records.append(copy_at_offset(batch, offset))
-            else:
-                part.records += at_offset(batch, offset)
-            if fetch.read_committed and is_transactional(batch):
+            is_small = size <= _COPIED_BYTES_MAX
+            part.records += (
+                [copy_at_offset(batch, offset)] if is_small else at_offset(batch, offset)
+            )
+            if fetch.read_committed and is_transactional(batch) and not is_lost:
                 part.has_transactions = fetch.has_transactions = True
             part.offset = extent.end
             part.bytes_left -= size
@@ -479,6 +483,19 @@ class FetchHandler:
             fetch.bytes_needed -= size
             fetch.is_empty = False
         return cost_us, None
+
+    def _skip_archive(self, part: _PartitionFetch, end: int) -> bool:
+        """Skip archived offsets without records and return True, unless they extend to `end`.
+
+        This avoids a gap marker, which kafka-go would pass to the application like any marker.
+        """
+        page = None if part.records else self._cache.archived.page(part.led.key, part.offset)
+        if page is None or page.batches or not page.start <= part.offset < page.reached < end:
+            return False
+        # A transaction that was aborted below this offset must not be listed. Without its marker,
+        # the consumer would also drop the producer's later records.
+        part.start = part.offset = page.reached
+        return True
 
     def _add_archived_batches(self, fetch: _Fetch, part: _PartitionFetch) -> None:
         """Add one page of the archive, or start reading it. It is all that the partition gets."""
@@ -500,10 +517,7 @@ class FetchHandler:
         if page is None or (len(page.batches) > fetch.bytes_left and not fetch.is_empty):
             return
         cache.archived.drop(led.key, offset)
-        # Without batches, an empty one takes the consumer to the first offset on the units.
-        part.records += (
-            [page.batches] if page.batches else at_offset(make_empty(), page.reached - 1)
-        )
+        part.records.append(page.batches or make_gap_marker(page.reached - 1))
         part.offset, fetch.is_empty = page.reached, False
         fetch.bytes_left -= len(page.batches)
         following = next(cache.walk(led, page.reached), None)
@@ -555,10 +569,7 @@ class FetchHandler:
         for extent in extents:
             if not isinstance(extent, MarkerExtent | IndexPage):
                 continue
-            if (
-                extent.end <= part.cached.requested.fetch_offset
-                or extent.aborted_from >= part.offset
-            ):
+            if extent.end <= part.start or extent.aborted_from >= part.offset:
                 continue
             if isinstance(extent, MarkerExtent):
                 found.append(extent)

@@ -36,6 +36,7 @@ from tests.sim.kafka_partitions import (
     restart,
     result,
 )
+from tests.sim.kafka_transactions import consumed, started
 
 PAGED = BrokerSettings(page_extents=3)
 
@@ -431,6 +432,20 @@ async def test_abort_far_behind_its_records_is_listed_and_never_guessed(scenario
     lose(scenario, next(each for each in extents_of(scenario) if each.end > 10).note.offset)
     answer = await fetch(scenario, 1, isolation_level=1, room=1)
     assert (answer.error_code, b"".join(answer.records)) == (Code.KAFKA_STORAGE_ERROR, b"")
+
+
+@pytest.mark.more
+@scenario_test()
+async def test_marker_for_a_lost_batch_does_not_end_its_transaction(scenario):
+    producer = await started(scenario)
+    for commits in (False, True):
+        for data in (b"first", b"lost", b"last"):
+            await producer.write(0, data)
+        await producer.end(commits=commits)
+    extents = broker_of(scenario).state.topic(producer.topic).partitions[0].extents()
+    await restart(scenario)
+    lose(scenario, extents[1].at, extents[5].at)
+    assert await consumed(scenario) == {4: b"first", 6: b"last"}
 
 
 # Offsets.

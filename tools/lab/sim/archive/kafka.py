@@ -18,7 +18,7 @@ from typing import NamedTuple
 
 from corfu.client.log_client import LogClient
 from corfu.errors import AppendError, UnavailableError, UsageError
-from corfu.formats.batches import BATCH_HEAD_BYTES, Codec, Row, make_batch, open_batch
+from corfu.formats.batches import Codec, Row, expand_batch, make_batch, open_batch
 from corfu.formats.batches import _read_bytes as read_bytes
 from corfu.formats.batches import _read_varint as read_varint
 from corfu.gateway.kafka import messages as m
@@ -36,6 +36,7 @@ from corfu.tools.lab.sim.gateway.kafka_clients import (
     Client,
     RetriableError,
     batches_of,
+    is_marker,
     retry,
 )
 from corfu.tools.lab.sim.gateway.kafka_transactions import FencedError, Producer
@@ -58,7 +59,6 @@ _CONFIGS = (
     {"retention.ms": "-1"},
 )
 _PARTITIONS = 2
-_CONTROL = 0x20
 _TIMEOUT_S = 4.0
 
 
@@ -317,7 +317,7 @@ class ArchivedTopic:
                 raise RuleBroken(f"kept: a fetch of {TOPIC} at {offset} gets a batch up to {end}")
             offset, producer = end, int.from_bytes(batch[43:51])
             begun = {each for each in aborted if each[0] < end and each[1] == producer}
-            if batch[22] & _CONTROL:
+            if is_marker(batch):
                 aborted -= begun
                 continue
             for delta, (key, data, headers, _) in () if begun else _records_of(batch):
@@ -328,6 +328,8 @@ class ArchivedTopic:
                     raise RuleBroken(f"aborted: a consumer of {TOPIC} gets {name!r}")
                 self._place(name, partition, first + delta)
                 offsets.add(first + delta)
+            if not begun and end - 1 not in offsets:
+                raise RuleBroken(f"end: a batch of {TOPIC} has no record at its last offset")
         return offset, frozenset(offsets)
 
     # The final checks.
@@ -379,7 +381,8 @@ def _records_of(batch: bytes) -> Iterator[tuple[int, Row]]:
     if count == last + 1:
         yield from enumerate(open_batch(batch))
         return
-    at = BATCH_HEAD_BYTES
+    # Only a batch whose header declares no gaps can be decompressed.
+    batch, at, *_ = expand_batch(batch[:23] + struct.pack(">i", count - 1) + batch[27:])
     for _ in range(count):
         size, start = read_varint(batch, at)
         delta, at = read_varint(batch, read_varint(batch, start + 1, 64)[1])

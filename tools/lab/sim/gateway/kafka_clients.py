@@ -33,6 +33,7 @@ EARLIEST, LATEST = -2, -1
 
 _RESPONSE_TIMEOUT_S = 1.5
 _BACKOFF_S = 0.2
+_CONTROL = 0x20
 _SESSION_MS, _REBALANCE_MS = 6000, 1000
 
 _RETRIED = (
@@ -69,7 +70,7 @@ class Observations:
     Attributes:
         has_jumped: Whether a state rebuild has made offsets jump. After that, a record may have a
             second offset, and commits may be lost.
-        may_have_gaps: Whether the archive may lack offsets. It has no empty batches for lost ones.
+        may_have_gaps: Whether the archive may lack offsets. It has no gap markers for lost ones.
         ends: Highest end offset implied by any response, by partition.
         commits: Offset commits, by their unique metadata string.
         committed_at: Start time of the newest acknowledged commit, by partition.
@@ -225,7 +226,7 @@ class Client:
         """Check a partition's response. Return the same as `fetch`."""
         partition, names = found.partition_index, []
         for first, end, batch in batches_of(b"".join(found.records)):
-            records = open_batch(batch) if len(batch) > BATCH_HEAD_BYTES else []
+            records = [] if is_marker(batch) else open_batch(batch)
             if records and first > offset and not self.observed.may_have_gaps:
                 raise RuleBroken(f"dense: a fetch of {partition} goes from {offset} to {first}")
             for at, record in enumerate(records, first):
@@ -386,9 +387,16 @@ async def retry(work: Callable[[], Awaitable[T]]) -> T:
     return await repeat_on_error(work, RetriableError)
 
 
+def is_marker(batch: bytes) -> bool:
+    """Return True for a control batch."""
+    return bool(batch[22] & _CONTROL)
+
+
 def batches_of(data: bytes) -> Iterator[tuple[int, int, bytes]]:
     """Yield the base offset, end offset and bytes of each batch in a Fetch response."""
     while data:
         first, size = int.from_bytes(data[:8]), 12 + int.from_bytes(data[8:12])
+        if size == BATCH_HEAD_BYTES:
+            raise RuleBroken(f"end: the batch at {first} has neither a record nor a marker")
         yield first, first + int.from_bytes(data[23:27]) + 1, data[:size]
         data = data[size:]

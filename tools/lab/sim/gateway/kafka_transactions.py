@@ -17,13 +17,22 @@ from functools import partial
 from typing import Any, NamedTuple
 
 from corfu.client.log_client import LogClient
-from corfu.formats.batches import BATCH_HEAD_BYTES, Row, make_batch, open_batch
+from corfu.formats.batches import Row, make_batch, open_batch
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.state.errors import Code
 from corfu.tools.lab.history.operations import FinalLog
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
 
-from .kafka_clients import EARLIEST, LATEST, PARTITIONS, Client, Target, batches_of, retry
+from .kafka_clients import (
+    EARLIEST,
+    LATEST,
+    PARTITIONS,
+    Client,
+    Target,
+    batches_of,
+    is_marker,
+    retry,
+)
 from .kafka_hosts import GatewayHost
 
 TOPIC = "counts"
@@ -33,7 +42,6 @@ NAMES = {1: "first", 2: "second"}
 _V1_REQUEST_VERSIONS = {m.ProduceRequest: 9, m.TxnOffsetCommitRequest: 3, m.EndTxnRequest: 3}
 _FENCED_CODES = (Code.PRODUCER_FENCED, Code.INVALID_PRODUCER_EPOCH, Code.INVALID_TXN_STATE)
 _STATE_LOST_CODES = (Code.INVALID_PRODUCER_ID_MAPPING, Code.OUT_OF_ORDER_SEQUENCE_NUMBER)
-_CONTROL = 0x20
 _READ_S = 20.0
 
 
@@ -145,9 +153,9 @@ async def read_committed(client: Client, partition: int, offset: int = 0) -> dic
         for first, end, batch in batches_of(b"".join(response.records)):
             offset, producer = end, int.from_bytes(batch[43:51])
             begun = {each for each in aborted if each[0] < end and each[1] == producer}
-            if batch[22] & _CONTROL:
+            if is_marker(batch):
                 aborted -= begun
-            elif not begun and len(batch) > BATCH_HEAD_BYTES:
+            elif not begun:
                 found |= {at: each.data or b"" for at, each in enumerate(open_batch(batch), first)}
         if offset >= response.last_stable_offset:
             return found
