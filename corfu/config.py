@@ -103,6 +103,12 @@ class LinkSettings(Struct, frozen=True, kw_only=True):
     asks_max: int = 65536
     """The maximum number of requests awaiting a reply. Further requests are refused."""
 
+    raises_datagram_size: bool = False
+    """Whether paths with bulk data may exceed `datagram_bytes_max` (rule `bulk-paths-are-raised`).
+
+    It is set where the user has chosen no size.
+    """
+
     def __post_init__(self) -> None:
         if not 256 <= self.datagram_bytes_max <= 65507:
             raise ValueError("datagram_bytes_max must be in [256, 65507]")

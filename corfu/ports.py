@@ -159,6 +159,13 @@ class Datagrams(Protocol):
         """
         ...
 
+    def unfragmented_bytes_max(self, to: Address) -> int:
+        """Return the largest UDP payload within the kernel's path MTU to a numeric address.
+
+        The kernel sends a larger datagram in IP fragments. Returns 0 if the MTU is unknown.
+        """
+        ...
+
     def has_input(self) -> bool:
         """Return True if a datagram has arrived that has not been passed to `receive` yet."""
         ...

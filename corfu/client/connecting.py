@@ -89,7 +89,9 @@ class ClusterLogOpener(LogOpener[LogClient]):
             self._settings, self._remote_settings = self._remote_settings, None
             if self._link.datagram_bytes_max == LOOPBACK_DATAGRAM_BYTES_MAX:
                 default_bytes = LinkSettings().datagram_bytes_max
-                self._link = replace(self._link, datagram_bytes_max=default_bytes)
+                self._link = replace(
+                    self._link, datagram_bytes_max=default_bytes, raises_datagram_size=True
+                )
             log = await self._open_client()
         log_opened(log.client_id, f"the log of cluster {log.cluster}")
         if self._trace is not None:
@@ -399,7 +401,7 @@ def default_link(sequencers: Sequence[Address]) -> LinkSettings:
     """Return the transport settings that `connect` uses for a cluster unless it is given others."""
     if all(map(is_loopback, sequencers)):
         return LinkSettings(datagram_bytes_max=LOOPBACK_DATAGRAM_BYTES_MAX)
-    return LinkSettings()
+    return LinkSettings(raises_datagram_size=True)
 
 
 def _access_key(key: KeyFile | AccessKey | None) -> AccessKey | None:

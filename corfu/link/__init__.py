@@ -5,7 +5,7 @@ A driver uses `core.Link`, which combines these parts:
 - Sending: `sender` retransmits pending requests and runs transfers, whose state is in `transfer`
   and whose timers are in `deadlines`. `peers` has each peer's round-trip estimate and congestion
   window. `outbox` packs frames into datagrams, and `keepalive` keeps firewalls open.
-  `path_mtu` finds the datagram size of each path, and stores it in `path_sizes`.
+  `path_mtu` and `path_raising` find the datagram size of each path, and store it in `path_sizes`.
 - Receiving: `reassembly` joins fragments, and `foreign_clusters` detects other clusters.
 - Server protection: `address_validation` prevents traffic amplification, and `transfer_quota`
   limits the memory of large replies.

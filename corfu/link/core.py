@@ -110,7 +110,11 @@ class Link:
         """Returns the datagrams to send, and removes them from the outbox."""
         self._sender = Sender(settings, rng, self._outbox, self.counters)
         self.paths = PathProber(
-            self._outbox, self._admit_path_probe, self._sender.servers, RequestId(session, 0)
+            self._outbox,
+            self._admit_path_probe,
+            self._sender.servers,
+            RequestId(session, 0),
+            raises=settings.raises_datagram_size,
         )
         self._keepalives = Keepalives()
         self._validator = AddressValidator(rng, self._outbox)

@@ -21,7 +21,7 @@ from corfu.link.control import (
 )
 from corfu.link.counters import LinkCounters
 from corfu.link.path_sizes import PathSizes
-from corfu.link.transfer import fragment_frame, fragments_of
+from corfu.link.transfer import fragment_frame
 from corfu.types import Address, ClusterId, Epoch, Incarnation, Offset, RequestId
 
 _NO_TRANSFER = Frame(
@@ -85,10 +85,11 @@ class FrameOutbox:
     def burst(self, to: Address, wire: Encoded) -> list[bytes]:
         """Encode a message as one frame, or as a burst of fragments."""
         size = wire.size
-        limit = self.sizes.limit(to) if self.sizes.reduced else self.sizes.configured
+        sizes = self.sizes
+        limit = sizes.limit(to) if sizes.reduced or sizes.raised else sizes.configured
         if HEADER_BYTES + size <= limit:
             return [encode_whole(wire, self.cluster)]
-        layout = fragments_of(size, limit)
+        layout = sizes.burst_layout(size, limit)
         body = memoryview(wire.body)
         cluster = self.cluster
         return [fragment_frame(wire, body, cluster, 0, n, layout) for n in range(layout[0])]
@@ -215,7 +216,8 @@ class FrameOutbox:
         return datagrams
 
     def _packed(self, to: Address, frames: list[bytes]) -> Iterator[bytes]:
-        limit = self.sizes.limit(to) if self.sizes.reduced else self.sizes.configured
+        sizes = self.sizes
+        limit = sizes.limit(to) if sizes.reduced or sizes.raised else sizes.configured
         group: list[bytes] = []
         size = 0
         for frame in frames:

@@ -5,6 +5,8 @@ probes each peer to which it has sent large datagrams, with a datagram as large 
 that probe is lost, it is repeated along with smaller ones. The size is reduced only if the smaller
 ones keep arriving and the large one never does, which ordinary loss rarely causes. A reduced path
 is soon probed with the configured size again. The paths to other servers are probed at once.
+
+The prober also passes samples of the sent datagrams to `corfu.link.path_raising`.
 """
 
 from __future__ import annotations
@@ -16,6 +18,7 @@ from itertools import islice
 from msgspec import Struct
 
 from corfu.link.outbox import FrameOutbox
+from corfu.link.path_raising import PathRaiser
 from corfu.link.path_sizes import PATHS_MAX, LargeSent
 from corfu.types import Address, RequestId
 
@@ -23,7 +26,7 @@ REDUCED_PATHS_COUNTER = "reduced_paths"
 """Counter of a server: the peers to which it sends smaller datagrams than configured."""
 
 CONFIRM_S = 1.0
-"""Delay between a large datagram and its path's probe. Short-lived clients send no probe."""
+"""Delay between a large datagram and its path's probe. Short-lived clients end before it."""
 
 ROUND_S = 0.1
 """Interval between the rounds of a search."""
@@ -43,6 +46,15 @@ RAISE_S_MAX = 60.0
 
 _STARTS_MAX = 16
 """Searches of each kind that start in one round. With more peers, each is probed less often."""
+
+_SAMPLE_S = 0.01
+"""Interval between samples while a path may be about to be raised."""
+
+_STEADY_SAMPLE_S = 0.05
+"""Interval between samples otherwise, for as long as large datagrams are sent."""
+
+_SAMPLE_S_PER_PEER = 0.0005
+"""Lengthens the interval after a sample with many peers, to bound the CPU time."""
 
 
 class _Search(Struct):
@@ -73,7 +85,8 @@ class PathProber:
         deadline: The time at which `tick` is due.
         is_scheduled: False if `schedule` must be called after a large datagram has been sent.
         take_large_sent: Returns and forgets the large datagrams that the fast path has sent.
-        on_change: Called with a peer and its new limit, which is None for the configured size.
+        on_change: Called with a peer and its reduced limit, or None for the configured size.
+        raiser: Probes sizes above the configured one; None if that is an upper limit.
     """
 
     def __init__(
@@ -82,6 +95,8 @@ class PathProber:
         admit: Callable[[Address, bytes, float], RequestId | None],
         servers: Callable[[], list[Address]],
         own_request: RequestId,
+        *,
+        raises: bool,
     ) -> None:
         """Create an idle prober.
 
@@ -91,18 +106,24 @@ class PathProber:
                 whose access key a probe needs, or None if the peer must not be probed.
             servers: Returns the known servers.
             own_request: A request id that selects this process's access key.
+            raises: Whether paths may exceed the configured size.
         """
         self.sizes = outbox.sizes
         self.deadline = math.inf
         self.is_scheduled = False
         self.take_large_sent: Callable[[], LargeSent] = dict
         self.on_change: Callable[[Address, int | None], None] = lambda _to, _size: None
+        self.raiser = PathRaiser(outbox, admit, self._new_serial) if raises else None
         self._outbox = outbox
         self._admit = admit
         self._servers = servers
         self._own_request = own_request
         self._confirm_at = math.inf
+        self._round_at = math.inf
+        self._sample_at = math.inf
         self._serial = 0
+        self._sampled: LargeSent = {}
+        """The datagrams whose paths are probed at `_confirm_at`."""
         self._unconfirmed: LargeSent = {}
         self._searches: dict[Address, _Search] = {}
         self._raise_timers: dict[Address, _RaiseTimer] = {}
@@ -110,13 +131,26 @@ class PathProber:
     def schedule(self, now: float) -> None:
         """Schedule the probes of the paths that get large datagrams from now until then."""
         self.is_scheduled = True
-        self._confirm_at = now + CONFIRM_S
-        self.deadline = min(self.deadline, self._confirm_at)
+        self._schedule_confirmation(now)
+        if self.raiser is not None:
+            self._sample_at = now + _SAMPLE_S
+        self.deadline = min(self.deadline, self._round_at, self._sample_at)
 
     def tick(self, now: float) -> None:
-        """Run one round: continue the searches, and start those that are due."""
+        """Take a sample and send probes, if they are due."""
+        if now >= self._sample_at:
+            self._sample(now)
+        if now >= self._round_at:
+            self._run_round(now)
+        self.deadline = min(self._round_at, self._sample_at)
+        if self.raiser is not None:
+            self.raiser.tick(now)
+            self.deadline = min(self.deadline, self.raiser.deadline)
+
+    def _run_round(self, now: float) -> None:
+        """Continue the searches, and start those that are due."""
         if now >= self._confirm_at:
-            self._collect_large_sent()
+            self._queue_confirmations()
         for to, search in list(self._searches.items()):
             self._continue(to, search, now)
         due = ((to, timer) for to, timer in self._raise_timers.items() if timer.due <= now)
@@ -128,10 +162,12 @@ class PathProber:
             self._confirm(to, *self._unconfirmed.pop(to), now)
         raise_at = min((timer.due for timer in self._raise_timers.values()), default=math.inf)
         next_at = now if self._searches or self._unconfirmed else min(raise_at, self._confirm_at)
-        self.deadline = max(now + ROUND_S, next_at)
+        self._round_at = max(now + ROUND_S, next_at)
 
     def on_ack(self, sender: Address, serial: int, size: int, now: float) -> None:
         """Handle the acknowledgement of a probe of `size` bytes."""
+        if self.raiser is not None:
+            self.raiser.on_ack(sender, serial, size, now)
         search = self._searches.get(sender)
         if search is None or search.serial != serial:
             return
@@ -144,26 +180,51 @@ class PathProber:
             search.is_round_acked = True
             search.heard_at = search.next_at = now
 
-    def _collect_large_sent(self) -> None:
+    def _schedule_confirmation(self, now: float) -> None:
+        self._confirm_at = min(self._confirm_at, now + CONFIRM_S)
+        self._round_at = min(self._round_at, self._confirm_at)
+
+    def _sample(self, now: float) -> None:
+        assert self.raiser is not None
+        sent = self._collect_large_sent()
+        if not sent:
+            self.is_scheduled = False
+            self._sample_at = math.inf
+            return
+        self._schedule_confirmation(now)
+        interval_s = _SAMPLE_S if self.raiser.on_sample(sent, now) else _STEADY_SAMPLE_S
+        self._sample_at = now + min(max(interval_s, len(sent) * _SAMPLE_S_PER_PEER), CONFIRM_S)
+
+    def _collect_large_sent(self) -> LargeSent:
+        """Add the large datagrams since the last call to `_sampled`, and return them."""
         for to, (size, prefix) in self.take_large_sent().items():
             self.sizes.record(to, size, prefix)
-        for to, sent in self.sizes.large_sent.items():
-            if len(self._unconfirmed) < PATHS_MAX:
-                self._unconfirmed[to] = max(sent, self._unconfirmed.get(to, sent))
-        self.sizes.large_sent.clear()
-        self.is_scheduled = False
+        sent, self.sizes.large_sent = self.sizes.large_sent, {}
+        _merge_largest(self._sampled, sent)
+        return sent
+
+    def _queue_confirmations(self) -> None:
+        if self.raiser is None:
+            self._collect_large_sent()
+            self.is_scheduled = False
+        _merge_largest(self._unconfirmed, self._sampled)
+        self._sampled.clear()
         self._confirm_at = math.inf
 
     def _confirm(self, to: Address, size: int, prefix: bytes, now: float) -> None:
-        target = min(size, self.sizes.limit(to))
+        target = min(size, self.sizes.limit(to), self.sizes.configured)
         is_needed = target > self.sizes.base and to not in self._searches
         if is_needed and (request := self._admit(to, prefix, now)) is not None:
             self._start(to, request, target, now)
 
-    def _start(self, to: Address, request: RequestId, target: int, now: float) -> None:
+    def _new_serial(self) -> int:
         self._serial = self._serial % 0xFFFF_FFFF + 1
-        self._searches[to] = _Search(self._serial, request, target, now, now)
-        self._outbox.put_path_probe(to, self._serial, target, request)
+        return self._serial
+
+    def _start(self, to: Address, request: RequestId, target: int, now: float) -> None:
+        serial = self._new_serial()
+        self._searches[to] = _Search(serial, request, target, now, now)
+        self._outbox.put_path_probe(to, serial, target, request)
 
     def _continue(self, to: Address, search: _Search, now: float) -> None:
         search.losses += search.is_round_acked
@@ -186,6 +247,8 @@ class PathProber:
     def _reduce(self, to: Address, search: _Search, now: float) -> None:
         size = search.largest_acked
         assert self.sizes.base <= size < self.sizes.configured
+        if self.raiser is not None:
+            self.raiser.lower(to)
         if size == self.sizes.limit(to):
             timer = self._raise_timers[to]
             timer.interval_s = min(2 * timer.interval_s, RAISE_S_MAX)
@@ -208,3 +271,9 @@ class PathProber:
         if self._raise_timers.pop(to, None) is not None:
             del self.sizes.reduced[to]
             self.on_change(to, None)
+
+
+def _merge_largest(largest: LargeSent, more: LargeSent) -> None:
+    for to, sent in more.items():
+        if len(largest) < PATHS_MAX:
+            largest[to] = max(sent, largest.get(to, sent))

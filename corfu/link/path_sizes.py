@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from corfu.codec import HEADER_BYTES
+from corfu.link.transfer import fragments_of
 from corfu.types import Address
 
 FALLBACK_SIZES = (1200, 512)
@@ -32,15 +33,24 @@ class PathSizes:
     """The size limit for each peer, and the peers that were recently sent large datagrams.
 
     Attributes:
-        configured: The limit for a peer that is not in `reduced`.
+        configured: The limit for a peer that is in neither `reduced` nor `raised`.
         overhead_bytes: What encryption adds to each of these sizes.
-        usable: The possible limits, ascending.
+        usable: The possible limits up to the configured one, ascending.
         base: The lowest limit. A datagram above it is large.
         reduced: The limits that are below the configured one.
+        raised: The limits that are above it.
         large_sent: The large datagrams that the prober has not taken yet.
     """
 
-    __slots__ = ("base", "configured", "large_sent", "overhead_bytes", "reduced", "usable")
+    __slots__ = (
+        "base",
+        "configured",
+        "large_sent",
+        "overhead_bytes",
+        "raised",
+        "reduced",
+        "usable",
+    )
 
     def __init__(self, configured: int, overhead_bytes: int) -> None:
         self.configured = configured
@@ -48,11 +58,21 @@ class PathSizes:
         self.usable = usable_sizes(configured, overhead_bytes)
         self.base = self.usable[0]
         self.reduced: dict[Address, int] = {}
+        self.raised: dict[Address, int] = {}
         self.large_sent: LargeSent = {}
 
     def limit(self, to: Address) -> int:
         """Return the size limit of datagrams to a peer."""
-        return self.reduced.get(to, self.configured)
+        return self.raised.get(to) or self.reduced.get(to, self.configured)
+
+    def burst_layout(self, size: int, limit: int) -> tuple[int, int]:
+        """Return the number and the length of the fragments of a burst with `size` bytes.
+
+        Rule `count-determines-length`: limits that give the same number give the same length.
+        """
+        count, _ = fragments_of(size, limit)
+        unraised = fragments_of(size, min(limit, self.configured))
+        return unraised if count == unraised[0] else (count, -(-size // count))
 
     def record(self, to: Address, size: int, datagram: bytes) -> None:
         """Record a large datagram. Its first header and payload byte suffice."""

@@ -21,6 +21,7 @@ from corfu.runtime.sockets import (
     is_readable,
     probe_closed_port,
     recv_buffer_bytes,
+    unfragmented_bytes_max,
 )
 from corfu.types import Address
 
@@ -77,6 +78,10 @@ class DirectDatagrams:
     async def is_port_closed(self, to: Address) -> bool:
         """See `Datagrams`."""
         return await probe_closed_port(to)
+
+    def unfragmented_bytes_max(self, to: Address) -> int:
+        """See `Datagrams`."""
+        return unfragmented_bytes_max(self.address, to)
 
     def has_input(self) -> bool:
         """See `Datagrams`."""

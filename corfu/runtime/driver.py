@@ -287,6 +287,8 @@ class Driver:
         self._started = True
         paths = self.link.paths
         paths.on_change = self._on_path_size
+        if paths.raiser is not None:
+            paths.raiser.unfragmented_bytes_max = self._datagrams.unfragmented_bytes_max
         if self._fast_path is not None:
             self._fast_path.set_base_size(paths.sizes.base)
             paths.take_large_sent = self._fast_path.take_large_sent

@@ -211,7 +211,7 @@ async def open_client_endpoint(
     driver = open_endpoint(
         datagrams,
         cluster=cluster,
-        settings=settings or LinkSettings(),
+        settings=settings or LinkSettings(raises_datagram_size=True),
         rng=random.Random(os.urandom(16)),  # noqa: S311 - jitter
         entropy=os.urandom,
         loop=asyncio.get_running_loop(),

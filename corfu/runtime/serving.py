@@ -140,7 +140,7 @@ def link_settings(bound: Address, datagram_bytes: int | None) -> LinkSettings:
         return LinkSettings(datagram_bytes_max=datagram_bytes)
     if is_loopback(bound):
         return LinkSettings(datagram_bytes_max=LOOPBACK_DATAGRAM_BYTES_MAX)
-    return LinkSettings()
+    return LinkSettings(raises_datagram_size=True)
 
 
 class ServerPorts(TypedDict):

@@ -28,6 +28,11 @@ _BUFFER_BYTES_MIN = 1 << 16
 _ICMP_WAIT_S = 0.1
 """How long to wait for a host to report a closed port."""
 
+_IP_MTU, _IPV6_MTU = 14, 24
+"""From linux/in.h and linux/in6.h."""
+
+_IPV4_UDP_HEADER_BYTES, _IPV6_UDP_HEADER_BYTES = 28, 48
+
 _SO_MEMINFO = 55
 _MEMINFO = struct.Struct("9I")
 """Result of SO_MEMINFO (asm-generic/socket.h, linux/sock_diag.h); the last field counts drops."""
@@ -122,6 +127,22 @@ def source_towards(to: Address) -> str | None:
             return None
         host: str = sock.getsockname()[0]
         return host
+
+
+def unfragmented_bytes_max(source: Address, to: Address) -> int:
+    """See `Datagrams`. Only Linux reports the MTU, for a connected socket. No datagram is sent."""
+    if not is_linux():
+        return 0
+    try:
+        with socket.socket(family_of(to), socket.SOCK_DGRAM) as sock:
+            # The route may depend on the source address.
+            sock.bind((source.host, 0))
+            sock.connect((to.host, to.port))
+            if sock.family == socket.AF_INET6:
+                return sock.getsockopt(socket.IPPROTO_IPV6, _IPV6_MTU) - _IPV6_UDP_HEADER_BYTES
+            return sock.getsockopt(socket.IPPROTO_IP, _IP_MTU) - _IPV4_UDP_HEADER_BYTES
+    except OSError:
+        return 0
 
 
 def granted_bytes(reported: int) -> int:

@@ -89,3 +89,30 @@ def test_released_client_gets_smaller_datagrams(commit):
 
     with released_clients(commit):
         run(steps, keys="on", replicas=1, native_share=1)
+
+
+@pytest.mark.rule("bulk-paths-are-raised")
+@pytest.mark.parametrize(
+    ("route", "keys", "native_share"), [(1472, "on", 1), (8972, "on", 0), (8972, "off", 1)]
+)
+def test_raised_paths_return_to_the_default_size_in_a_black_hole(route, keys, native_share):
+    async def steps(world):
+        writer, reader = await world.log(), await world.log()
+        units = [each.process.driver.link.paths.sizes for each in world.units]
+
+        async def append_and_read():
+            for record in (*[RECORDS[0]] * 10, *RECORDS):
+                assert (await reader.read(await writer.append(record))).data == record
+                await asyncio.sleep(0.02)
+
+        await append_and_read()
+        for sizes in units:
+            assert {size + sizes.overhead_bytes for size in sizes.raised.values()} == {route}
+        limit_paths(world, world.units, 1200)
+        async with asyncio.timeout(3):
+            await append_and_read()
+        await asyncio.sleep(0.5)
+        assert not any(sizes.raised or sizes.reduced for sizes in units)
+        assert world.leader.process.core.state.active.epoch == 1
+
+    run(steps, route_bytes_max=route, keys=keys, native_share=native_share, replicas=1)

@@ -7,10 +7,12 @@ import pytest
 
 from corfu.codec import encode
 from corfu.config import CIPHER_OVERHEAD_BYTES, LinkSettings
-from corfu.link.path_sizes import usable_sizes
+from corfu.link import path_raising
+from corfu.link.path_sizes import PathSizes, usable_sizes
 from corfu.link.transfer import fragment_frame, fragments_of
 from corfu.messages import Pong
-from tests.unit.corfu.link_world import CLUSTER, A, B, Faults, World, answer, write
+from corfu.runtime.serving import link_settings
+from tests.unit.corfu.link_world import CLUSTER, A, B, C, Faults, World, answer, write
 
 JUMBO = LinkSettings(datagram_bytes_max=8900)
 
@@ -19,6 +21,7 @@ class LimitedWorld(World):
     """Drops datagrams above `limit`, and schedules the probes as a driver does."""
 
     limit = 65_000
+    dropped_share = 1.0
 
     def flush(self, host):
         super().flush(host)
@@ -26,8 +29,11 @@ class LimitedWorld(World):
             host.link.paths.schedule(self.now)
 
     def transmit(self, datagram, sender, to):
-        if len(datagram) <= self.limit:
+        if len(datagram) <= self.limit or self._is_spared():
             super().transmit(datagram, sender, to)
+
+    def _is_spared(self):
+        return self.dropped_share < 1 and self.rng.random() >= self.dropped_share
 
 
 @pytest.mark.rule("large-datagrams-are-probed")
@@ -110,3 +116,158 @@ def test_fragments_of_two_sizes_are_never_combined(second_size, deliveries):
     frames = [fragments(1200)[-1], *2 * fragments(second_size)]
     received = [each.message for frame in frames for each in host.link.receive(frame, A, 0)]
     assert received == [message] * deliveries
+
+
+class RaisingWorld(LimitedWorld):
+    """Host A has a server's settings, and a kernel that reports the limit `route`."""
+
+    def __init__(self, route=8972, faults=None, datagram_bytes=None):
+        super().__init__(1, faults)
+        self.route = route
+        self.a, self.b = self.host(A, link_settings(A, datagram_bytes)), self.host(B)
+        paths = self.a.link.paths
+        self.sizes, self.changes, self.warnings = paths.sizes, [], []
+        paths.on_change = lambda _to, size: self.warnings.append(size)
+        if paths.raiser is not None:
+            paths.raiser.unfragmented_bytes_max = lambda _to: self.route
+            paths.raiser.on_change = lambda _to, size: self.changes.append(size)
+
+    def send_for(self, seconds, *, size=3000, gap_s=0.02, to=B):
+        for _ in range(round(seconds / gap_s)):
+            self.a.send(to, write(self.a, bytes(size), 0))
+            self.run_for(gap_s)
+
+    def raise_path(self):
+        self.send_for(0.04, gap_s=0.005)
+        assert B in self.sizes.raised
+
+
+@pytest.mark.rule("bulk-paths-are-raised")
+@pytest.mark.parametrize(("route", "size"), [(1422, 1422), (8972, 8972), (65_507, 8972)])
+def test_bulk_path_is_raised_promptly_and_needs_no_timer_when_idle(route, size):
+    world = RaisingWorld(route)
+    world.raise_path()
+    world.send_for(2)
+    world.run_for(3)
+    assert (world.changes, world.warnings, world.a.link.deadline) == ([size], [], None)
+    before, world.b.received = world.a.link.counters.datagrams_out, []
+    world.a.send(B, message := write(world.a, random.Random(1).randbytes(6 * size), 0))
+    assert world.a.link.counters.datagrams_out - before == 7
+    world.run_for(1)
+    assert (world.b.received, world.longest) == ([message], size)
+
+
+@pytest.mark.parametrize(
+    ("host", "traffic"),
+    [
+        ({"datagram_bytes": 1200}, {}),
+        ({"route": 0}, {}),
+        ({}, {"size": 1000}),
+        ({}, {"gap_s": 0.5}),
+    ],
+    ids=["explicit size", "unknown MTU", "small messages", "rare messages"],
+)
+def test_other_paths_get_no_larger_probe(host, traffic):
+    world = RaisingWorld(**host)
+    world.send_for(3, **traffic)
+    assert world.longest <= 1200
+
+
+def test_unvalidated_address_gets_no_larger_probe():
+    world = RaisingWorld()
+    reply = encode(Pong(world.a.link.new_request(), 1))
+    for _ in range(20):
+        world.sizes.record(B, 1200, world.a.link._outbox.burst(B, reply)[0])
+        world.flush(world.a)
+        world.run_for(0.01)
+    assert world.datagrams == 0
+
+
+def test_acknowledged_probe_above_the_kernels_path_mtu_proves_nothing():
+    world = RaisingWorld()
+
+    def report_smaller_mtu(datagram, _sender, _to):
+        if len(datagram) > 1472:
+            world.route = 1472
+
+    world.tap = report_smaller_mtu
+    world.send_for(3)
+    assert world.changes == [1472]
+    world.route = 1372
+    world.send_for(0.3)
+    assert world.changes == [1472, None]
+
+
+@pytest.mark.parametrize(
+    ("limit", "share", "within_s"), [(1472, 1, 0.5), (1472, 0.5, 3), (0, 1, 1.3)]
+)
+def test_raised_path_that_drops_datagrams_is_lowered_silently(limit, share, within_s):
+    world = RaisingWorld()
+    world.raise_path()
+    world.limit, world.dropped_share = limit, share
+    world.send_for(within_s)
+    assert world.changes[:2] == [8972, None]
+    world.send_for(5)
+    assert world.warnings == []
+
+
+def test_raised_path_can_be_reduced_and_raised_again():
+    world = RaisingWorld()
+    world.raise_path()
+    world.limit = 1072
+    world.send_for(3)
+    assert world.sizes.limit(B) == 512
+    world.limit = 9000
+    world.send_for(3)
+    assert (world.changes, world.warnings) == ([8972, None, 8972], [512, None])
+
+
+def test_failed_raise_is_retried_with_backoff():
+    world, sizes = RaisingWorld(), []
+    world.limit = 1472
+    world.tap = lambda datagram, _sender, _to: sizes.append(len(datagram))
+    world.send_for(28, gap_s=0.1)
+    assert [size for size in sizes if size > 1200] == [8972] * 2 * 4
+    assert world.changes == world.warnings == []
+
+
+def test_distant_path_stays_raised():
+    world = RaisingWorld(faults=Faults(delay_s=(0.17, 0.17)))
+    world.send_for(10, gap_s=0.1)
+    assert world.changes == [8972]
+
+
+def test_idle_path_makes_room_for_another(monkeypatch):
+    monkeypatch.setattr(path_raising, "RAISED_PATHS_MAX", 1)
+    world = RaisingWorld()
+    world.host(C)
+    world.raise_path()
+    world.send_for(1, to=C)
+    assert list(world.sizes.raised) == [B]
+    world.send_for(15, gap_s=0.1, to=C)
+    assert list(world.sizes.raised) == [C]
+
+
+@pytest.mark.rule("count-determines-length")
+@pytest.mark.parametrize("overhead", [0, CIPHER_OVERHEAD_BYTES])
+def test_bursts_with_the_same_fragment_count_have_the_same_fragments(overhead):
+    sizes = PathSizes(1200 - overhead, overhead)
+    for size in (*range(1, 6000), *range(6000, 70_000, 37)):
+        lengths = {}
+        for limit in (512, 1200, 1232, 1452, 1472, 8868, 8972):
+            count, length = sizes.burst_layout(size, limit - overhead)
+            assert length <= fragments_of(size, limit - overhead)[1]
+            assert 0 < size - (count - 1) * length <= length
+            assert count == 1 or lengths.setdefault(count, length) == length
+
+
+@pytest.mark.parametrize(("size", "limits"), [(1500, (1472, 1200)), (10_000, (8972, 8868))])
+def test_burst_that_is_repeated_with_another_limit_is_completed(size, limits):
+    world, bursts = RaisingWorld(), []
+    message = write(world.a, random.Random(1).randbytes(size), 0)
+    for limit in limits:
+        world.sizes.raised[B] = limit
+        bursts.append(world.a.link._outbox.burst(B, encode(message)))
+    frames = [bursts[0][-1], *reversed(bursts[1])]
+    received = [each.message for frame in frames for each in world.b.link.receive(frame, A, 0)]
+    assert received == [message]

@@ -22,6 +22,7 @@ from corfu.link import KeyPolicy, Link
 from corfu.messages import Message, Ping, Pong, Write, Written
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint
+from corfu.runtime.portability import is_linux
 from corfu.runtime.serving import reporting_drops
 from corfu.runtime.udp import DATAGRAM_BYTES_MAX, BoundDatagrams
 from corfu.runtime.udp import bind_udp as bind
@@ -206,6 +207,23 @@ def test_refusal_by_a_closed_port_is_no_error(run: Run, bind_udp: Bind) -> None:
             await asyncio.sleep(0)
         await inbox.wait_for(5)
         await closed(a, b)
+
+    run(main())
+
+
+@pytest.mark.parametrize(("host", "other"), [(HOST, "::1"), ("::1", HOST)])
+def test_socket_reports_the_payload_that_fits_the_path_mtu(
+    run: Run, bind_udp: Bind, host: str, other: str
+) -> None:
+    async def main() -> None:
+        try:
+            a = await bind_udp(host, 0)
+        except OSError:
+            pytest.skip(f"cannot bind {host}")
+        on_linux = {HOST: 65_535 - 28, "::1": 65_536 - 48}[host]
+        assert a.unfragmented_bytes_max(a.address) == (on_linux if is_linux() else 0)
+        assert a.unfragmented_bytes_max(a.address._replace(host=other)) == 0
+        await closed(a)
 
     run(main())
 

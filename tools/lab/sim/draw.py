@@ -350,6 +350,7 @@ def draw_base(seed: int) -> Options:
         replica_journal_bytes=rng.choice((64 << 10, 256 << 10)),
         entry_bytes_target=rng.choice((1, 400, 4096, 60_000)),
         datagram_bytes_max=rng.choice((1200, 1200, 32 << 10)),
+        route_bytes_max=generator("routes", seed).choice((0, 0, 1472, 8972)),
         window_offsets_min=rng.choice((4, 32, 256)),
         snapshot_slots=rng.choice((8, 64, 1000)),
         change_gap_s=rng.choice((0.5, 3.0, 10.0)),

@@ -518,6 +518,9 @@ class Options:
     replica_journal_bytes: int = 64 << 10
     entry_bytes_target: int = 4096
     datagram_bytes_max: int = 1200
+    route_bytes_max: int = 0
+    """The size to which paths with bulk data are raised, if it exceeds `datagram_bytes_max`."""
+
     window_offsets_min: int = 32
     snapshot_slots: int = 64
 

@@ -82,6 +82,7 @@ class World:
         self._blocking_rng = generator("blocking", seed)
         self._fan_out_rng = generator("ways", seed)
         self.network = SimNetwork(self.loop, generator("network", seed), RELIABLE_NETWORK)
+        self.network.route_bytes_max = options.route_bytes_max
         self.name_server = SimNameServer(self.loop, generator("names", seed))
         self._nat_rng = generator("nat", seed)
         self.failure: BaseException | None = None
@@ -210,7 +211,9 @@ class World:
 
     def link_settings(self) -> LinkSettings:
         """Return the link settings of this run."""
-        return replace(self.options.link, datagram_bytes_max=self.options.datagram_bytes_max)
+        size = self.options.datagram_bytes_max
+        raises = self.options.route_bytes_max > size
+        return replace(self.options.link, datagram_bytes_max=size, raises_datagram_size=raises)
 
     def client_key(self, role: Role) -> AccessKey | None:
         """Return the access key for a new client, or None. Some clients share a key."""

@@ -109,7 +109,8 @@ def _is_tolerable(kind: str, options: Options) -> bool:
     """Return True if a cluster must stay available during a fault of this kind."""
     match kind:
         case "small_mtu":
-            return options.datagram_bytes_max > ETHERNET_DATAGRAM_BYTES
+            size = max(options.datagram_bytes_max, options.route_bytes_max)
+            return size > ETHERNET_DATAGRAM_BYTES
         case "unreachable_tail":
             return options.units_per_chain > 1
         case "dead_chain_election":

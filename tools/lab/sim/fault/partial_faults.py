@@ -33,7 +33,10 @@ class PartialFaults(Faults):
     async def small_mtu(self, rng: random.Random) -> None:
         """Drop the large datagrams that a machine receives, and possibly those that it sends."""
         machine = self._world.machine_addresses(self._machines(rng)[0])
-        size = min(ETHERNET_DATAGRAM_BYTES, self._world.options.datagram_bytes_max - 100)
+        options = self._world.options
+        size = min(ETHERNET_DATAGRAM_BYTES, options.datagram_bytes_max - 100)
+        if options.route_bytes_max > options.datagram_bytes_max and rng.random() < 0.5:
+            size = options.datagram_bytes_max  # affects only raised paths
         await self._inject(PathFault(machine, above_bytes=size, outbound=rng.random() < 0.5), rng)
 
     async def unreachable_tail(self, rng: random.Random) -> None:

@@ -218,6 +218,10 @@ class SimDatagrams:
         self._context = contextvars.copy_context()
         self._empty_buffer()
 
+    def unfragmented_bytes_max(self, to: Address) -> int:
+        """Return the limit of every route. A `PathFault` does not lower it."""
+        return self._network.route_bytes_max
+
     def has_input(self) -> bool:
         """Return True if datagrams wait in the receive buffer."""
         return bool(self._buffer)
@@ -292,6 +296,8 @@ class SimNetwork:
         settings: Settings for datagrams sent from now on. Assign to change them.
         counters: Faults and deliveries so far.
         path_faults: Current faults of single paths. Append or remove them at any time.
+        route_bytes_max: The UDP payload that kernels report as fitting their path MTU, or 0.
+            Larger datagrams arrive too, as they would in IP fragments.
         tap: Optional traffic observer. Set it before any endpoint listens.
     """
 
@@ -300,6 +306,7 @@ class SimNetwork:
         self.settings = settings
         self.counters = NetworkCounters()
         self.path_faults: list[PathFault] = []
+        self.route_bytes_max = 0
         self.tap: Tap | None = None
         self.nat = SimNat()
         self.context = contextvars.Context()
