@@ -36,8 +36,7 @@ from corfu.tools.cli.clients.sequencer_client import transfer_leadership, transf
 from corfu.tools.cli.common.common_options import CommonOptions
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import TIMEOUT_S
-from corfu.tools.cli.common.tables import offset_range_text
-from corfu.tools.cli.reports.status_archive import lost_ranges
+from corfu.tools.cli.reports.scrub_result import ALL_INTACT, scrub_result
 from corfu.tools.cli.reports.trim_text import (
     plan_sentence,
     prefix_sentence,
@@ -265,12 +264,11 @@ class ActionRunner:
                 action.message = ", ".join(map(scrub_text, trackers))
                 await asyncio.sleep(_SCRUB_POLL_S)
                 await asyncio.gather(*(each.poll(client) for each in left))
-            lost = await lost_ranges(client, await client.health(self._monitor.cluster, TIMEOUT_S))
-        damaged = [scrub_text(each) for each in trackers if each.silent or not each.intact]
-        damaged += [f"lost: {offset_range_text(each.start, each.end)}" for each in lost]
-        if damaged:
-            raise CommandError(f"damage remains: {', '.join(damaged)}", Status.NO)
-        return "all data is intact"
+            result = await scrub_result(client, replicas, trackers)
+        if result.status is not Status.OK:
+            problems = *map(scrub_text, result.failed), *result.cluster_problems
+            raise CommandError(f"damage remains: {', '.join(problems)}", Status.NO)
+        return ALL_INTACT
 
     async def _units(self, request: Scrub) -> list[int]:
         known = [each.unit for each in (await self._monitor.snapshots())[-1].health.best.units]

@@ -208,6 +208,26 @@ async def test_deleted_journal_file_is_reported_and_its_entries_are_restored(
 
 
 @pytest.mark.more
+async def test_scrub_fails_until_a_dropped_unit_is_rebuilt(tmp_path: Path) -> None:
+    async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=2) as cluster:
+        known = await written(cluster)
+        await restarted_whole(cluster)
+        process = cluster.process("storage", 1)
+        await process.kill()
+        place_of(process.program.data, 20)[0].unlink()
+        await status_of(cluster, lambda status: 1 in status.gone)
+        result = await scrubbed(cluster)
+        assert (result.returncode, json.loads(result.stdout)["sound"]) == (1, False)
+        console = ActionRunner(ClusterMonitor(cluster.cluster), print)
+        with pytest.raises(CommandError, match="chain 2 have only 1 of 2 copies"):
+            await console._scrub([2], Action(1, "scrub", 0))
+        await cluster.restart(process)
+        await healed(cluster)
+        assert all(holds(process.program.data, number) for number in range(RECORDS))
+        assert await contents(cluster) == known
+
+
+@pytest.mark.more
 async def test_unit_that_lost_its_journal_refuses_to_start_until_reformatted(
     tmp_path: Path,
 ) -> None:

@@ -7,6 +7,7 @@ import json
 import sys
 import time
 from collections.abc import Sequence
+from dataclasses import replace
 
 import click
 from rich.live import Live
@@ -14,16 +15,15 @@ from rich.progress_bar import ProgressBar
 from rich.table import Table
 
 from corfu.cluster.addresses import parse_addresses
-from corfu.health.summary import assess
 from corfu.messages import ScrubIs
 from corfu.tools.cli.clients.admin_client import AdminClient, connect_admin
-from corfu.tools.cli.clients.scrub_client import ScrubProgress, best_status, scrub_text, start_scrub
+from corfu.tools.cli.clients.scrub_client import ScrubProgress, scrub_text, start_scrub
 from corfu.tools.cli.common.common_options import CommonOptions, common_options
 from corfu.tools.cli.common.failure import Status
 from corfu.tools.cli.common.runner import run
-from corfu.tools.cli.common.tables import new_console, offset_range_text, plain_table
-from corfu.tools.cli.reports.status_archive import lost_ranges
-from corfu.types import Address, Range
+from corfu.tools.cli.common.tables import new_console, plain_table
+from corfu.tools.cli.reports.scrub_result import ALL_INTACT, ScrubResult, scrub_result
+from corfu.types import Address
 
 _POLL_S = 0.25
 _TEXT_LINE_S = 5.0
@@ -43,8 +43,8 @@ Units also scrub continuously in the background, at a slow rate. Damage is repai
 units of the chain. An entry with no intact copy is declared lost. Ctrl-C stops the progress
 display, not the scrub. The archive is not checked: each archiver scrubs its own files once a day.
 
-Exit status: 0 all data is intact or was repaired, 1 damage remains or records are lost, 2 invalid
-usage, 3 no replica responds, or a unit does not.
+Exit status: 0 all data is intact or was repaired, 1 damage remains, records are lost, or a chain
+lacks a copy when the scrub ends, 2 invalid usage, 3 no replica responds, or a unit does not.
 """
 )
 @click.argument("units", nargs=-1, type=click.IntRange(min=1), metavar="[UNIT]...")
@@ -54,29 +54,29 @@ def scrub(units: tuple[int, ...], no_wait: bool, opts: CommonOptions) -> None:
     """Make the units verify their stored data and repair any damage."""
     asked = parse_addresses(opts.cluster)
     try:
-        trackers, lost = run(_scrub(asked, units, opts.timeout, wait=not no_wait))
+        result = run(_scrub(asked, units, opts.timeout, wait=not no_wait))
     except KeyboardInterrupt:
         click.echo("corfu: the units continue the scrub; `corfu scrub` shows it", err=True)
         raise
     if opts.as_json:
-        click.echo(json.dumps(as_json(trackers, lost), indent=2))
+        click.echo(json.dumps(as_json(result), indent=2))
     else:
-        _print(trackers, lost, begun=no_wait)
-    sys.exit(_status(trackers, lost))
+        _print(result, begun=no_wait)
+    sys.exit(result.status)
 
 
 async def _scrub(
     replicas: tuple[Address, ...], wanted: Sequence[int], timeout_s: float, *, wait: bool
-) -> tuple[list[ScrubProgress], tuple[Range, ...]]:
+) -> ScrubResult:
     async with connect_admin(replicas) as client:
         trackers = await start_scrub(client, replicas, wanted, timeout_s)
         if wait:
             await _watch(client, trackers)
-        else:
-            for tracker in trackers:
-                tracker.silent = tracker.reply is None
-        health = assess(replicas, [await best_status(client, replicas)])
-        return trackers, await lost_ranges(client, health)
+            return await scrub_result(client, replicas, trackers)
+        for tracker in trackers:
+            tracker.silent = tracker.reply is None
+        # Only the start was requested, and a short chain does not prevent that.
+        return replace(await scrub_result(client, replicas, trackers), missing_copies=())
 
 
 async def _watch(client: AdminClient, trackers: list[ScrubProgress]) -> None:
@@ -113,15 +113,16 @@ def _progress_table(trackers: Sequence[ScrubProgress]) -> Table:
     return table
 
 
-def as_json(trackers: Sequence[ScrubProgress], lost: Sequence[Range]) -> dict[str, object]:
+def as_json(result: ScrubResult) -> dict[str, object]:
     """Return what `-o json` prints."""
     return {
-        "sound": _status(trackers, lost) is Status.OK,
+        "sound": result.status is Status.OK,
         "units": [
             {"id": tracker.unit.unit, "address": str(tracker.unit.address), **_counts(tracker)}
-            for tracker in trackers
+            for tracker in result.trackers
         ],
-        "lost": [list(each) for each in lost],
+        "lost": [list(each) for each in result.lost],
+        "missing_copies": list(result.missing_copies),
     }
 
 
@@ -141,10 +142,10 @@ def _counts(tracker: ScrubProgress) -> dict[str, object]:
     }
 
 
-def _print(trackers: Sequence[ScrubProgress], lost: Sequence[Range], *, begun: bool) -> None:
+def _print(result: ScrubResult, *, begun: bool) -> None:
     console = new_console(highlight=False)
     table = plain_table("unit", "checked", "damaged", "repaired", "still damaged")
-    for tracker in trackers:
+    for tracker in result.trackers:
         reply, number = tracker.reply, str(tracker.unit.unit)
         if reply is None or tracker.silent:
             table.add_row(number, "does not answer", "", "", "")
@@ -154,10 +155,10 @@ def _print(trackers: Sequence[ScrubProgress], lost: Sequence[Range], *, begun: b
         left = f"{reply.left:,}{_listed(reply)}" + (" and damage at unknown offsets" * reply.doubt)
         table.add_row(number, checked, f"{reply.damaged:,}", f"{reply.repaired:,}", left)
     console.print(table)
-    for each in lost:
-        console.print(f"lost: {offset_range_text(each.start, each.end)}", style="red")
-    if not begun and _status(trackers, lost) is Status.OK:
-        console.print("all data is intact", style="green")
+    for problem in result.cluster_problems:
+        console.print(problem, style="red")
+    if not begun and result.status is Status.OK:
+        console.print(ALL_INTACT, style="green")
 
 
 def _listed(reply: ScrubIs) -> str:
@@ -165,10 +166,3 @@ def _listed(reply: ScrubIs) -> str:
         return ""
     shown = ", ".join(map(str, reply.offsets[:5]))
     return f" (offsets {shown}{', ...' if reply.left > 5 else ''})"
-
-
-def _status(trackers: Sequence[ScrubProgress], lost: Sequence[Range]) -> Status:
-    if any(tracker.silent for tracker in trackers):
-        return Status.UNAVAILABLE
-    damaged = any(not tracker.intact for tracker in trackers)
-    return Status.NO if damaged or lost else Status.OK
