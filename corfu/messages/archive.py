@@ -270,6 +270,7 @@ class ArchiveStatus(Struct, frozen=True):
         has_gateways: Whether a Kafka gateway has ever run.
         losses: A digest that changes whenever offsets are declared lost; 0 if none are.
         erasures: One item in the reply to `GetErasures`. Older programs cannot decode it.
+            If purges skip removed archivers, a second item has them as `departed_archivers`.
     """
 
     omits_empty_last_field: ClassVar[bool] = True

@@ -88,7 +88,7 @@ from corfu.sequencer.state.archive_placement import (
 from corfu.sequencer.state.credentials import revision_of
 from corfu.sequencer.state.deleted_streams import PurgeStreams, RenameDeleted, deleted_state
 from corfu.sequencer.state.directory import STREAMS_REVISION, DirectoryCommand, Kind
-from corfu.sequencer.state.erasures import AddErasures, FinishErasures, erasures_of
+from corfu.sequencer.state.erasures import AddErasures, FinishErasures, erasures_reply
 from corfu.sequencer.state.groups import accepted_revision
 from corfu.sequencer.state.idle_archive import idle_config_of
 from corfu.sequencer.state.machine import losses_of
@@ -275,7 +275,7 @@ class ArchiveHandler:
                 case GetIdleArchive():
                     return replace(reply, status=self._status(now, idle_config_of(directory)))
                 case GetErasures():
-                    erasures = (erasures_of(directory),)
+                    erasures = erasures_reply(directory, {each.id for each in reply.archivers})
                     status = reply.status and replace(reply.status, erasures=erasures)
                     return replace(reply, status=status)
                 case GetArchiveMembers():

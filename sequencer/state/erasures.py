@@ -5,11 +5,13 @@ The commands tolerate being applied late or twice, since a repeated erasure remo
 
 from __future__ import annotations
 
+from collections.abc import Container
+
 from msgspec.structs import replace
 
 from corfu.formats import schema
 from corfu.messages import ARCHIVE_IS_OFF, ERASURES_MAX, ErasedKey, Erasure, ErasureStatus
-from corfu.types import Offset
+from corfu.types import Incarnation, Offset
 
 from .departures import departed_archivers, forget_departures
 from .directory import STREAMS_REVISION, Directory, DirectoryCommand, Kind
@@ -24,6 +26,14 @@ def erasures_of(directory: Directory) -> ErasureStatus:
     finished = directory.number(Kind.ARCHIVE, _FINISHED)
     departed = tuple(e.address for e in departed_archivers(directory) if not e.is_retiring)
     return ErasureStatus(pending, finished, mark_of(directory, ERASED_UNTIL), departed)
+
+
+def erasures_reply(directory: Directory, live: Container[Incarnation]) -> tuple[ErasureStatus, ...]:
+    """Return the value of `ArchiveStatus.erasures`. `live` has the running archivers."""
+    removed = (e for e in departed_archivers(directory) if e.is_retiring and e.id not in live)
+    if skipped := tuple(dict.fromkeys(each.address for each in removed)):
+        return erasures_of(directory), ErasureStatus(departed_archivers=skipped)
+    return (erasures_of(directory),)
 
 
 def restore_erasures(directory: Directory, end: Offset) -> None:

@@ -324,6 +324,12 @@ class ArchiveClient:
         status = (await self._report_as(GetErasures, deadline)).status
         return status.erasures[0] if status and status.erasures else ErasureStatus()
 
+    async def removed_archivers(self, deadline: float) -> list[Address]:
+        """Return the stopped archivers that are permanently gone. Purges skip them."""
+        status = (await self._report_as(GetErasures, deadline)).status
+        items = status.erasures[1:] if status else ()
+        return [address for each in items for address in each.departed_archivers]
+
     async def add_erasures(self, erasures: tuple[Erasure, ...], deadline: float) -> None:
         """Store erasures, which the worker then carries out."""
         message = EraseKeys(self._endpoint.new_request(), erasures).to_wire()

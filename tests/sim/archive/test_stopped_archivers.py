@@ -9,7 +9,8 @@ from corfu.archiver.rebuild import ManifestRebuild
 from corfu.client.archive.erasures import ErasureClient, Waiter
 from corfu.client.archive.placement import absent_folder_warnings, retire_archivers
 from corfu.errors import UnavailableError
-from corfu.tools.cli.lifecycle.archive_members import retirement_warnings
+from corfu.tools.cli.lifecycle.archive_members import retirement_warnings, unconfirmed_warnings
+from corfu.tools.cli.lifecycle.erasure_progress import warn_of_skipped_archivers
 from corfu.tools.cli.streams.stream_erasure import _count_present
 from corfu.tools.lab.sim.archive.archivers import archiver_host
 from corfu.tools.lab.sim.operators.advice import advised_arguments
@@ -91,6 +92,25 @@ async def test_warnings_about_a_retired_folder_and_about_wrong_wiped_names(scena
         "--wiped 1 names a running server, so the purge asks it",
         "--wiped 99 names no server that a purge waits for",
     ]
+
+
+@placed_test(archivers=4, units_per_chain=2)
+async def test_archiver_that_stops_during_its_retirement_is_named(scenario, capsys):
+    log, _ = await placed_archive(scenario, 1)
+    addresses = [each.address for each in scenario.archivers[2:]]
+    (stopped := scenario.archivers[3]).kill()
+    name = str(stopped.address)
+    await retire_archivers(log, addresses, 10)
+    reply = await log.archive.report_members(scenario.deadline())
+    assert [name in each for each in unconfirmed_warnings(reply, addresses)] == [True]
+    await asyncio.sleep(GRACE_S + 5)
+    await log.stream("a").erase_key("k0", purge=True, timeout=60)
+    assert await warn_of_skipped_archivers(log, ()) == [name]
+    assert f"removed archivers: {name}" in capsys.readouterr().err
+    assert not await warn_of_skipped_archivers(log, [name])
+    stopped.start()
+    await asyncio.sleep(3)
+    assert not await warn_of_skipped_archivers(log, ())
 
 
 @pytest.mark.rule("purge-asks-every-folder")

@@ -44,7 +44,7 @@ from .archive_settings import (
 )
 from .archive_show import show
 from .archive_start import start
-from .erasure_progress import erasure_client, wiped_option
+from .erasure_progress import erasure_client, warn_of_skipped_archivers, wiped_option
 
 _EVERY_STREAM = "*"
 
@@ -247,4 +247,5 @@ async def _run(log: LogClient, purge: str | None, wiped: tuple[str, ...]) -> Arc
             for warning in await client.wiped_warnings(wiped):
                 warn(warning)
             await client.purge_erased(stream, wiped)
+        await warn_of_skipped_archivers(log, wiped)
     return finished

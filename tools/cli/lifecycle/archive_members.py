@@ -140,6 +140,7 @@ def retire(
             confirm_or_fail(f"Keep each file on only {owners}?", "nothing was retired")
         if no_wait:
             opts.run(lambda log: set_retiring(log, addresses, opts.timeout, force=force))
+            warn(f"the files of {names} are not deleted yet: repeat this without --no-wait")
             opts.report(report, f"files are moving off {names}: see corfu status")
             return
         with _progress() as show:
@@ -148,6 +149,9 @@ def retire(
                     log, addresses, opts.timeout, force=force, on_progress=show
                 )
             )
+        after = opts.run(lambda log: log.archive.report_members(request_deadline(log)))
+        for warning in unconfirmed_warnings(after, addresses):
+            warn(warning)
         opts.report(report | {"retired": True}, f"{names} can be stopped: each file is on {owners}")
 
 
@@ -158,6 +162,18 @@ def retirement_warnings(reply: ArchiveIs, addresses: list[Address]) -> list[str]
         "it: wipe the folder once the retirement has finished"
         for each in stopped_members(reply.members.placement, reply.archivers)
         if each.address in addresses
+    ]
+
+
+def unconfirmed_warnings(reply: ArchiveIs, addresses: list[Address]) -> list[str]:
+    """Name the archivers that do not report an empty folder after their retirement has finished."""
+    reports = ((each.address, reply.members.report_of(each.id)) for each in reply.archivers)
+    empty = {address for address, report in reports if report and not report.surplus_files}
+    return [
+        f"archiver {address} has not confirmed that it deleted its files, and later purges skip "
+        "it: wipe its folder"
+        for address in addresses
+        if address not in empty
     ]
 
 

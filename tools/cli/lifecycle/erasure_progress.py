@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from typing import TYPE_CHECKING
 
@@ -12,6 +12,7 @@ from corfu.client.archive.erasures import ErasureClient, Waiter
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError
 from corfu.tools.cli.common.common_options import request_deadline
+from corfu.tools.cli.common.options import warn
 from corfu.tools.cli.common.progress import progress_bars
 
 if TYPE_CHECKING:
@@ -51,3 +52,14 @@ def erasure_client(log: LogClient) -> Iterator[ErasureClient]:
     """Provide a client that shows what it is waiting for."""
     with progress_bars() as progress:
         yield ErasureClient(log.archive, _ProgressWaiter(log, progress))
+
+
+async def warn_of_skipped_archivers(log: LogClient, wiped: Collection[str]) -> list[str]:
+    """Name and return the removed archivers that a purge has not asked, except those in `wiped`."""
+    removed = map(str, await log.archive.removed_archivers(request_deadline(log)))
+    if skipped := [each for each in removed if each not in wiped]:
+        warn(
+            f"the purge did not reach the disks of these removed archivers: {', '.join(skipped)}. "
+            "Wipe each folder that still has files, because it may hold the purged records"
+        )
+    return skipped

@@ -18,7 +18,11 @@ from corfu.tools.cli.common.common_options import CommonOptions, change_options,
 from corfu.tools.cli.common.options import require_role, warn
 from corfu.tools.cli.common.prompts import confirm_or_fail
 from corfu.tools.cli.completion import complete_stream
-from corfu.tools.cli.lifecycle.erasure_progress import erasure_client, wiped_option
+from corfu.tools.cli.lifecycle.erasure_progress import (
+    erasure_client,
+    warn_of_skipped_archivers,
+    wiped_option,
+)
 from corfu.types import Offset
 
 
@@ -47,7 +51,7 @@ def erase(
 ) -> None:
     """Permanently remove all records of some keys from a stream or a table."""
 
-    async def apply(log: LogClient) -> Offset:
+    async def apply(log: LogClient) -> tuple[Offset, list[str]]:
         await log.archive.activate(request_deadline(log))
         stream, ends = (await read_state(log, name)).stream, await _ends(log, name, encoded)
         with erasure_client(log) as client:
@@ -58,7 +62,7 @@ def erase(
                 for warning in await client.wiped_warnings(wiped):
                     warn(warning)
                 await client.purge(wiped)
-        return max(ends.values())
+        return max(ends.values()), await warn_of_skipped_archivers(log, wiped) if purge else []
 
     encoded = list(dict.fromkeys(map(os.fsencode, keys)))
     if len(encoded) > ERASURES_MAX:
@@ -71,14 +75,16 @@ def erase(
     what = f"{counted(len(encoded), 'key')} in {name} ({found} with readable records)"
     if opts.must_confirm:
         confirm_or_fail(f"This permanently erases {what}.\nErase them?", "nothing was erased")
-    until = None if opts.dry_run else opts.run(apply)
+    until, skipped = (None, []) if opts.dry_run else opts.run(apply)
     purged = purge and not opts.dry_run
     counts = {"keys": len(encoded), "keys_found": found}
     verb = "would erase" if opts.dry_run else "erased and purged" if purge else "erased"
-    opts.report(
-        {"dry_run": opts.dry_run, "stream": name, **counts, "until": until, "purged": purged},
-        f"{verb} {what}",
-    )
+    report = {"dry_run": opts.dry_run, "stream": name, **counts, "until": until, "purged": purged}
+    text = f"{verb} {what}"
+    if skipped:
+        report["skipped_archivers"] = skipped
+        text += f", except on {counted(len(skipped), 'removed archiver')}"
+    opts.report(report, text)
 
 
 async def _count_present(log: LogClient, name: str, keys: list[bytes]) -> int:
