@@ -87,6 +87,9 @@ _LISTING_SHARE = 0.05
 
 _FAILURES = StoreError, UnavailableError, ConflictError
 
+_EVICTION = "eviction"
+"""The task under which failed verifications are reported."""
+
 
 class Archive:
     """The tasks and the query handlers of one archiver."""
@@ -217,7 +220,19 @@ class Archive:
         verification = RangeVerification(
             self.copies, self._follower, lambda: self._last_verification is not query
         )
-        return await verification.run(Range(query.start, query.end))
+        try:
+            result = await verification.run(Range(query.start, query.end))
+        except StoreError as error:
+            if self._last_verification is query:
+                self._problems.failed(_EVICTION, error)
+            raise
+        self._problems.succeeded(_EVICTION)
+        return result
+
+    def on_trim_mark(self, trim_mark: Offset) -> None:
+        """Stop reporting a failed verification, if another archiver's has allowed the eviction."""
+        if self._last_verification is not None and self._last_verification.start < trim_mark:
+            self._problems.forget(_EVICTION)
 
     async def _confirm_deleted(self, number: int) -> None:
         view = await self._follower.current()

@@ -289,6 +289,7 @@ class ArchiverProcess:
             self._close_archive()
         if self.archive is None:
             self.archive = self._open_archive(status.config.store)
+        self.archive.on_trim_mark(status.trim_mark)
         is_worker = bool(reply.archivers) and reply.archivers[0].id == self.identity.id
         if is_worker != self.archive.is_worker:
             self.archive.is_worker = is_worker

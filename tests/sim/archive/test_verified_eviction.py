@@ -13,7 +13,7 @@ from corfu.formats.archive_results import VerifiedRange
 from corfu.sequencer.leader.archive import ArchiveManager
 from corfu.sequencer.leader.eviction_limits import verified_until
 from tests.sim.archive.derived_files import HOT_S, PLACES, cut, remove_files, status_of
-from tests.sim.archive.placement import placed_archive, placed_test
+from tests.sim.archive.placement import health_of, placed_archive, placed_test
 from tests.sim.archive_store import URL, bucket_test, data_of
 
 pytestmark = [pytest.mark.more, pytest.mark.rule("evict-only-intact")]
@@ -96,6 +96,7 @@ async def test_later_steps_within_a_file_verify_only_their_blocks(scenario):
     await log.archive.request_eviction(at[3] + 1, scenario.deadline())
     await asyncio.sleep(5)
     assert (await status_of(scenario, log)).trim_mark == at[3]
+    assert (await health_of(scenario, log)).problems
 
 
 @pytest.mark.parametrize(("store", "seconds_max"), [("", 2), (URL, 9)])
@@ -137,6 +138,21 @@ async def test_offline_file_is_retried_with_a_backoff(scenario):
     assert scenario.bucket.reads.count(name) < 10
     scenario.bucket.faults.clear()
     await evict(scenario, log)
+
+
+@bucket_test(archivers=2)
+async def test_status_names_an_unreadable_file_while_an_eviction_waits(scenario):
+    log = await archived_log(scenario, URL)
+    (name,) = scenario.bucket.with_bytes(b"kept")
+    scenario.bucket.faults[name] = "offline"
+    await log.archive.request_eviction(await log.tail(), scenario.deadline())
+    await asyncio.sleep(10)
+    problems = (await health_of(scenario, log)).problems
+    assert ["eviction: " in each and name in each for each in problems] == [True, True]
+    scenario.bucket.faults.clear()
+    await evict(scenario, log)
+    await asyncio.sleep(4)
+    assert not (await health_of(scenario, log)).problems
 
 
 @bucket_test()
