@@ -115,16 +115,21 @@ class DiskSpace(NamedTuple):
         room = min(each.room for each in sources) - 2 * self.file_bytes
         return max(0, min(kept_from_appends(self.capacity), room) - left)
 
+    def missing_for_move(self, size: int) -> int:
+        """Return how much the unit lacks to store `size` more bytes, and not be low on space."""
+        return max(0, size + self.file_bytes + self._low_room(is_open=False) + 1 - self.free)
+
     def level(self, *, is_open: bool) -> SpaceLevel:
         """Return the level, with higher thresholds if the unit's chain is read-only."""
-        full = 0.0
+        if self.room <= (0 if is_open else _FULL_HYSTERESIS * self.capacity):
+            return SpaceLevel.FULL
+        return SpaceLevel.LOW if self.room <= self._low_room(is_open=is_open) else SpaceLevel.NORMAL
+
+    def _low_room(self, *, is_open: bool) -> int:
         low = max(_LOW_SHARE * self.capacity, self.file_bytes)
         if not is_open:
-            full += _FULL_HYSTERESIS * self.capacity
             low += max(_LOW_HYSTERESIS * self.capacity, 2 * self.file_bytes)
-        if self.room <= full:
-            return SpaceLevel.FULL
-        return SpaceLevel.LOW if self.room <= low else SpaceLevel.NORMAL
+        return int(low)
 
 
 def disk_space(counters: Mapping[str, int], free_bytes: int) -> DiskSpace:

@@ -20,6 +20,7 @@ from corfu.api.context import LogContext
 from corfu.errors import AppendError, CorfuError, NotAppendedError
 from corfu.formats.conditions import Condition, RefusalLimitError, RowHashes
 from corfu.messages import CONDITION_HASHES_MAX
+from corfu.refusals import reports_full_disk
 from corfu.runtime.event_loop import call_soon_if_open, wait_until_done
 from corfu.transactional.lock_queue import LockQueue
 from corfu.types import Offset
@@ -393,6 +394,9 @@ async def _append_locked(
     except NotAppendedError as error:
         checks += _LOCKED_CHECKS - condition.checks_left
         if type(error) is not NotAppendedError or log.now() < deadline or checks < _STARVED_CHECKS:
+            raise
+        if reports_full_disk(error):
+            # The tokens of its own failed writes have caused the checks.
             raise
         raise NotAppendedError(
             f"{error}. The log was checked {checks:.0f} times without a conflict, but other keys "

@@ -96,12 +96,9 @@ def retirement_step(state: ReplicaState, proposal: ProposeLayout) -> str | None:
     return next((f"retired units {sorted(ids)} {step}" for step, ids in steps.items() if ids), None)
 
 
-def lacks_room(space: DiskSpace | None, size: int = 0) -> bool:
-    """Return True if a unit would be close to read-only with `size` more bytes."""
-    if space is None:
-        return False
-    after = space._replace(free=max(0, space.free - size))
-    return after.level(is_open=False) is not SpaceLevel.NORMAL
+def lacks_room(space: DiskSpace | None) -> bool:
+    """Return True if a unit is close to read-only."""
+    return space is not None and space.missing_for_move(0) > 0
 
 
 def known_retirement(state: ReplicaState, goal: Goal) -> GoalRecord | None:
@@ -162,10 +159,10 @@ def _move_refusal(state: ReplicaState, survey: UnitSurvey) -> str | None:
         space = survey.spaces.get(id_)
         if space is None or id_ in survey.dead:
             return f"unit {id_} does not answer: start it"
-        if lacks_room(space, size):
+        if missing := space.missing_for_move(size):
             return (
                 f"unit {id_} has {size_text(space.free)} of free disk, too little for about "
                 f"{size_text(size)} of moved entries and a reserve for appends: trim the log, add "
-                "a chain, or omit --move"
+                f"a chain, or omit --move. About {size_text(missing)} is missing"
             )
     return None

@@ -210,6 +210,18 @@ async def test_full_cluster_refuses_appends_clearly_until_it_gets_space(world, r
             await world.append(RECORD)
 
 
+@disks(1, chains=1, copies=1, replicas=1)
+async def test_conditional_append_on_a_full_disk_gets_no_advice_about_conflicts(world):
+    async def command(tx):
+        await tx.scan("s", key="k")
+        tx.append("s", RECORD, key="k")
+
+    await world.writer.stream("s").create()
+    await world.fill_all()
+    with pytest.raises(NotAppendedError, match=r"in time: the disk of unit 1 is full$"):
+        await world.writer.transact(command, timeout=1)
+
+
 @disks(1, 9, 999, 999, replicas=1)
 async def test_status_is_healthy_and_names_the_read_only_chain_and_its_unusable_space(world):
     await world.fill_first_chain()

@@ -1,6 +1,7 @@
 """Retired chains and moves of their entries, in a simulated cluster."""
 
 import asyncio
+import re
 
 import pytest
 
@@ -170,7 +171,8 @@ async def test_move_is_refused_or_waits_while_space_is_missing(world):
     scarce = sum(map(disk.size, disk.names())) + (860 << 10)
     disk.capacity_bytes = scarce
     await asyncio.sleep(6)
-    assert "too little for about" in (await request(world, 1, move=True)).reason
+    reason = (await request(world, 1, move=True)).reason
+    assert re.search(r"too little for about .* About [1-9][\d.]* \w+ is missing$", reason), reason
     disk.capacity_bytes = None
     await asyncio.sleep(6)
     await retire(world, 1)
