@@ -178,7 +178,7 @@ def add_start_arguments(command: argparse.ArgumentParser, cluster_help: str) -> 
         "--datagram-bytes",
         metavar="BYTES",
         type=int,
-        help="set the largest UDP payload (default: 1200, or 65000 on loopback)",
+        help="set the largest UDP payload (default: 1200 to 8972 by path, or 65000 on loopback)",
     )
 
 
