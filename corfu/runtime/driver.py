@@ -292,6 +292,7 @@ class Driver:
         paths.on_change = self._on_path_size
         if paths.raiser is not None:
             paths.raiser.unfragmented_bytes_max = self._datagrams.unfragmented_bytes_max
+            paths.raiser.on_change = self._set_fast_path_size
         if self._fast_path is not None:
             self._fast_path.set_base_size(paths.sizes.base)
             paths.take_large_sent = self._fast_path.take_large_sent
@@ -399,6 +400,10 @@ class Driver:
             assert self._fast_path is not None
             self._fast_path.release(handler, self._loop.time())
             self._flush_fast_path()
+            paths = self.link.paths
+            if paths.raiser and not paths.is_scheduled and self._fast_path.has_large_sent:
+                # A client that only appends may not flush for seconds.
+                self._arm_timer()
 
     def resolve(self, to: Address) -> Address | None:
         """Return the numeric form of an address, or None if its host name is not resolved (yet).
@@ -761,9 +766,12 @@ class Driver:
                     "--cluster-id, or was given an address of the other cluster"
                 )
 
-    def _on_path_size(self, to: Address, size: int | None) -> None:
+    def _set_fast_path_size(self, to: Address, size: int | None) -> None:
         if self._fast_path is not None:
             self._fast_path.set_path_size(to, size)
+
+    def _on_path_size(self, to: Address, size: int | None) -> None:
+        self._set_fast_path_size(to, size)
         sizes = self.link.paths.sizes
         wire_bytes = sizes.limit(to) + sizes.overhead_bytes
         log = self._log or (LOG.info if size is None else LOG.warning)

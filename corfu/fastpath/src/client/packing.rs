@@ -86,7 +86,7 @@ impl EntrySize {
 pub struct Records {
     lengths: Vec<u8>,
     data: Vec<u8>,
-    /// Replaces `data` in a complete entry, so that its datagrams need no copy of it.
+    /// Replaces `data` for one long record, and in a complete entry, to avoid copies.
     shared_data: Option<Bytes>,
     /// The labels up to the last record that belongs to a stream.
     labels: Labels,
@@ -98,6 +98,13 @@ impl Records {
     /// their place in the queue, and is handed over when it reaches the front.
     pub fn placeholder(packed: usize) -> Self {
         Self { size: EntrySize { packed, ..EntrySize::default() }, ..Self::default() }
+    }
+
+    /// Returns one record, without copying it.
+    pub fn shared(record: Bytes, label: Option<&Label<'_>>) -> Self {
+        let mut records = Self::default();
+        records.push_fields(record.len(), label, records.size.with(&record, label));
+        Self { shared_data: Some(record), ..records }
     }
 
     /// Returns true if this is the result of `placeholder`.
@@ -142,14 +149,27 @@ impl Records {
 
     #[inline]
     fn push_counted(&mut self, record: &[u8], label: Option<&Label<'_>>, size: EntrySize) {
+        self.push_fields(record.len(), label, size);
+        self.extend_data(record);
+        prefetch::after(&self.data[self.data.len() - record.len()..]);
+    }
+
+    #[inline]
+    fn push_fields(&mut self, length: usize, label: Option<&Label<'_>>, size: EntrySize) {
         if let Some(label) = label {
             self.labels.fill(self.count());
             self.labels.push(label);
         }
         self.size = size;
-        self.lengths.extend_from_slice(&(record.len() as u32).to_be_bytes());
-        self.data.extend_from_slice(record);
-        prefetch::after(&self.data[self.data.len() - record.len()..]);
+        self.lengths.extend_from_slice(&(length as u32).to_be_bytes());
+    }
+
+    #[inline]
+    fn extend_data(&mut self, data: &[u8]) {
+        if let Some(shared) = self.shared_data.take() {
+            self.data.extend_from_slice(&shared);
+        }
+        self.data.extend_from_slice(data);
     }
 
     /// Returns the number of records.
@@ -199,7 +219,7 @@ impl Records {
         }
         self.size = self.size.join(others.size);
         self.lengths.extend_from_slice(&others.lengths);
-        self.data.extend_from_slice(&others.data);
+        self.extend_data(others.data());
     }
 }
 
@@ -283,7 +303,7 @@ impl<C> Entry<C> {
             head[4..6].copy_from_slice(&length.to_be_bytes());
         }
         let record_bytes = records.bytes();
-        if record_bytes >= SHARED_BYTES_MIN {
+        if records.data.len() >= SHARED_BYTES_MIN {
             records.shared_data = Some(std::mem::take(&mut records.data).into());
         }
         Self {

@@ -68,12 +68,12 @@ impl Outbox {
         }
     }
 
-    /// Reduces the size of datagrams to a peer, or with None restores the configured size.
+    /// Sets the size of datagrams to a peer, or with None restores the configured size.
     pub fn set_path_size(&mut self, to: SocketAddr, size: Option<usize>, now: f64) {
         assert!(size.is_none_or(|size| size > HEADER_BYTES));
         match size {
-            Some(size) => self.sizes.reduced.insert(to, size),
-            None => self.sizes.reduced.remove(&to),
+            Some(size) => self.sizes.limits.insert(to, size),
+            None => self.sizes.limits.remove(&to),
         };
         // The fragment numbers of these bursts refer to the previous size.
         self.retained.retain(|burst| burst.message.to != to);
@@ -109,10 +109,11 @@ impl Outbox {
         if HEADER_BYTES + total <= limit {
             return self.queue.put(to, limit, &head, parts);
         }
-        let message = self.fragment(to, &head, pieces);
+        let mut message = self.fragment(to, &head, pieces);
         if total > BURST_BYTES_MAX {
             return self.transfers.put(message);
         }
+        message.datagram_size = HEADER_BYTES + self.sizes.burst_fragment_bytes(to, total);
         let fragments = message.head.fragments.into();
         self.queue.put_fragments(&message, 0..fragments);
         self.retained_bytes += total;

@@ -18,8 +18,8 @@ const PREFIX_BYTES: usize = HEADER_BYTES + 1;
 pub struct PathSizes {
     /// The size that every path is assumed to carry. Datagrams above it are large.
     pub base: usize,
-    /// The limits that are below the configured one.
-    pub reduced: BTreeMap<SocketAddr, usize>,
+    /// The limits that differ from the configured one.
+    pub limits: BTreeMap<SocketAddr, usize>,
     /// The size and the prefix of the largest datagram to each peer, if that is large.
     pub large_sent: BTreeMap<SocketAddr, (usize, Vec<u8>)>,
     configured: usize,
@@ -28,12 +28,20 @@ pub struct PathSizes {
 impl PathSizes {
     /// Starts with the configured size for every peer.
     pub fn new(configured: usize) -> Self {
-        Self { base: configured, reduced: BTreeMap::new(), large_sent: BTreeMap::new(), configured }
+        Self { base: configured, limits: BTreeMap::new(), large_sent: BTreeMap::new(), configured }
     }
 
     /// Returns the size limit of datagrams to a peer.
     pub fn limit(&self, to: SocketAddr) -> usize {
-        self.reduced.get(&to).copied().unwrap_or(self.configured)
+        self.limits.get(&to).copied().unwrap_or(self.configured)
+    }
+
+    /// Returns the fragment length for a burst of `total` bytes: rule `count-determines-length`.
+    pub fn burst_fragment_bytes(&self, to: SocketAddr, total: usize) -> usize {
+        let limit = self.limit(to);
+        let count = total.div_ceil(limit - HEADER_BYTES);
+        let unraised = limit.min(self.configured) - HEADER_BYTES;
+        if count == total.div_ceil(unraised) { unraised } else { total.div_ceil(count) }
     }
 
     /// Records datagrams that are being sent.

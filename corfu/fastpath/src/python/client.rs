@@ -32,6 +32,7 @@ use crate::client::relay::RelayRoute;
 use crate::client::stats::ThroughputCounter;
 use crate::entry::ENTRY_BYTES_MAX;
 use crate::labels::Label;
+use crate::link::outbox::BURST_BYTES_MAX;
 use crate::link::peer::LinkSettings;
 use crate::shared::Shared;
 
@@ -244,7 +245,7 @@ impl Client {
         let label = (label.stream != 0).then_some(&label);
         match self.join_call(py, data, label, has_id, deadline)? {
             Some(submitted) => Ok(submitted),
-            None => self.start_call(py, data, label, self.now(py)?, deadline),
+            None => self.start_call(py, one, self.now(py)?, deadline),
         }
     }
 
@@ -654,7 +655,7 @@ impl Client {
             return Ok(Some(submitted));
         }
         let now = if cached.is_some() { self.now(py)? } else { now };
-        self.start_call(py, record, label, now, now + timeout_s).map(Some)
+        self.start_call(py, one_record(record, label), now, now + timeout_s).map(Some)
     }
 
     /// Adds a record to a collecting call and returns its `Submitted`, or None if no call accepts it.
@@ -682,15 +683,14 @@ impl Client {
     fn start_call<'py>(
         &self,
         py: Python<'py>,
-        record: &[u8],
-        label: Option<&Label<'_>>,
+        records: Records,
         now: f64,
         deadline: f64,
     ) -> PyResult<Bound<'py, PyAny>> {
         let (submitted, wait_s) = self.with(|appender| {
             let (before, caller) = (appender.queue.packed(), Waiting::new(&self.calls, now));
             let submitted = caller.submitted(0);
-            appender.queue.put(single_record_call(caller, deadline, true, record, label));
+            appender.queue.put(Call { caller, deadline, collecting: true, records });
             (submitted, self.on_queued(appender, before))
         })?;
         self.wake_in(py, wait_s)?;
@@ -722,7 +722,10 @@ impl Client {
         let future = self.calls.create_future.bind(py).call0()?;
         let caller = self.waiting(py, future.clone().unbind(), now);
         let label = label.map(|(label, _)| label);
-        self.put(py, single_record_call(caller, deadline, false, record, label))?;
+        self.put(
+            py,
+            Call { caller, deadline, collecting: false, records: one_record(record, label) },
+        )?;
         Ok(Some(future))
     }
 
@@ -921,17 +924,10 @@ impl StreamWriter {
     }
 }
 
-/// Returns a call with one record.
-fn single_record_call(
-    caller: Waiting,
-    deadline: f64,
-    collecting: bool,
-    record: &[u8],
-    label: Option<&Label<'_>>,
-) -> Call<Waiting> {
+fn one_record(record: &[u8], label: Option<&Label<'_>>) -> Records {
     let mut records = Records::default();
     records.push(record, label);
-    Call { caller, deadline, collecting, records }
+    records
 }
 
 /// Appends bytes or a `NewRecord` to `records`. `stream` returns the local number of a stream's name.
@@ -941,16 +937,25 @@ fn push_record<'py>(
     record: &Bound<'py, PyAny>,
     stream: impl FnOnce(&Bound<'py, PyAny>) -> PyResult<u32>,
 ) -> PyResult<bool> {
-    let mut push = |data: &[u8], label: Option<&Label<'_>>| {
-        let fits = records.size().with(data, label).fits(ENTRY_BYTES_MAX);
-        fits.then(|| records.push(data, label)).is_some()
+    let mut push = |data: &Bound<'py, PyBytes>, label: Option<&Label<'_>>| {
+        if !records.size().with(data.as_bytes(), label).fits(ENTRY_BYTES_MAX) {
+            return false;
+        }
+        let is_long = data.as_bytes().len() >= BURST_BYTES_MAX;
+        // A subclass could run Python code when the client drops it.
+        if is_long && records.count() == 0 && data.is_exact_instance_of::<PyBytes>() {
+            *records = Records::shared(Bytes::from_owner(PyBackedBytes::from(data.clone())), label);
+        } else {
+            records.push(data.as_bytes(), label);
+        }
+        true
     };
     if let Ok(data) = record.cast::<PyBytes>() {
-        return Ok(push(data.as_bytes(), None));
+        return Ok(push(data, None));
     }
     let py = record.py();
     let (data, key) = (record.getattr(intern!(py, "data"))?, record.getattr(intern!(py, "key"))?);
-    let data: Option<&[u8]> = data.extract()?;
+    let data: Option<Bound<'py, PyBytes>> = data.extract()?;
     // The headers are valid, so only their length can be refused.
     let Some(headers) = headers_of(Some(&record.getattr(intern!(py, "headers"))?)) else {
         return Ok(false);
@@ -962,7 +967,7 @@ fn push_record<'py>(
         time_us: record.getattr(intern!(py, "time_us"))?.extract()?,
         is_null: data.is_none(),
     };
-    Ok(push(data.unwrap_or_default(), Some(&label)))
+    Ok(push(&data.unwrap_or_else(|| PyBytes::new(py, b"")), Some(&label)))
 }
 
 /// Returns the bytes of an entry.

@@ -146,7 +146,7 @@ impl Endpoint {
         self.endpoint.outbox.sizes.base = size;
     }
 
-    /// Reduces the size of datagrams to a peer, or with None restores the configured size.
+    /// Sets the size of datagrams to a peer, or with None restores the configured size.
     fn set_path_size(
         &mut self,
         py: Python<'_>,
