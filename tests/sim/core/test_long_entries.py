@@ -1,4 +1,4 @@
-"""Prebuilt entries that are longer than a normal burst of datagrams."""
+"""Prebuilt entries that are longer than a burst of datagrams."""
 
 from __future__ import annotations
 
@@ -7,11 +7,16 @@ import random
 
 import pytest
 
+from corfu import codec
+from corfu.config import LinkSettings
 from corfu.errors import AppendError
 from corfu.fastpath import native
 from corfu.formats.entry import encode_entry, headers_of
-from corfu.link.long_bursts import LongBursts
-from corfu.link.sender import Sender
+from corfu.formats.filters import ALL_SLOTS
+from corfu.link.control import is_transfer
+from corfu.link.reassembly import Reassembly
+from corfu.link.transfer import BodyTransfer
+from corfu.messages import KIND_OF, READ_BURST, ReadFiltered, Write
 from corfu.storage_units.settings import UnitSettings
 from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from corfu.tools.lab.sim.machine.network import NetworkSettings
@@ -22,97 +27,142 @@ from tests.size import sized
 pytestmark = pytest.mark.sized
 
 LONG = entry_of(1, size=100_000)
+FAR = {"delay_s_min": 0.01, "delay_s_max": 0.01}
+SMALL_WINDOW = LinkSettings(window_bytes_initial=5000, window_bytes_min=5000, window_bytes_max=5000)
+NO_STALLS = DiskLatency(stall_probability=0.0)
+
+needs_fast_path = pytest.mark.skipif(native() is None, reason="needs the compiled path")
 
 
-@pytest.mark.rule("long-burst-first")
-@pytest.mark.skipif(native() is None, reason="needs the compiled path")
+async def measure_round_trip(world, log, **network):
+    await asyncio.sleep(1)
+    world.network.settings = NetworkSettings(**{"delay_s_max": 50e-6, **network})
+    for _ in range(2):
+        await log.append(b"measures the round trip")
+
+
+def record_write_fragments(world):
+    """Return a list that gets each fragment of a long Write that is sent from now on."""
+
+    def record(datagram):
+        frames = codec.decode_untrusted(datagram).frames
+        sent.extend(it for it in frames if it.kind == KIND_OF[Write] and is_transfer(it.flags))
+
+    sent = []
+    world.network.capture(record, 1)
+    return sent
+
+
+@pytest.mark.parametrize("native_share", [0.0, pytest.param(1.0, marks=needs_fast_path)])
 @pytest.mark.parametrize(
-    ("network", "bursts"),
-    [
-        ({}, 4),
-        ({"buffer_datagrams_max": 40}, 1),
-        ({"delay_s_min": 0.01, "delay_s_max": 0.01}, 0),
-    ],
-    ids=["near", "small buffers", "far"],
+    "network", [{}, {"buffer_datagrams_max": 40}, FAR], ids=["near", "small buffers", "far"]
 )
-def test_long_entries_are_sent_in_bursts_only_while_those_get_through(network, bursts):
+def test_long_entries_are_sent_as_transfers_on_every_network(network, native_share):
     async def steps(world, writer, reader):
-        await asyncio.sleep(1)
-        world.network.settings = NetworkSettings(**{"delay_s_max": 50e-6, **network})
-        for _ in range(2):
-            await writer.append(b"measures the way")
-        offsets, compiled = [], 0
-        for _ in range(4):
+        await measure_round_trip(world, writer, **network)
+        sent, offsets = record_write_fragments(world), []
+        for _ in range(3):
             appending = asyncio.create_task(writer.append_entry(LONG))
             await asyncio.sleep(0)
-            compiled += writer.internals.backend.appender.fast_path.load.entries
+            assert not native_share or writer.internals.backend.appender.fast_path.load.entries
             offsets.append(await appending)
-        assert compiled == bursts
+        assert sorted({each.offset for each in sent}) == offsets
         heads = reader.heads(0, offsets[-1] + 1)
         assert [each.offset async for some in heads for each in some if each.headers] == offsets
 
-    # After a disk stall, a burst would count as lost.
-    run(steps, native_share=1.0, chains=1, latency=DiskLatency(stall_probability=0.0))
+    run(steps, native_share=native_share, chains=1, latency=NO_STALLS)
 
 
-@pytest.mark.rule("long-burst-first")
-@pytest.mark.skipif(native() is None, reason="needs the compiled path")
-def test_new_journal_files_and_refusals_do_not_turn_long_bursts_into_transfers(monkeypatch):
-    async def steps(world, writer, _reader):
-        await asyncio.sleep(1)
-        world.network.settings = NetworkSettings(delay_s_max=50e-6)
-        for _ in range(2):
-            await writer.append(b"measures the round trip")
-        transfers, begin = [], Sender._begin_transfer
-        monkeypatch.setattr(
-            Sender, "_begin_transfer", lambda *args: transfers.append(args[1]) or begin(*args)
-        )
+@needs_fast_path
+@pytest.mark.parametrize("keys", ["off", "on"])
+def test_python_handles_no_fragment_despite_new_journal_files_and_refusals(keys, monkeypatch):
+    async def steps(world, writer, reader):
+        await measure_round_trip(world, writer)
+        monkeypatch.delattr(BodyTransfer, "next_frame")
+        monkeypatch.delattr(Reassembly, "add")
+        offsets = []
         for _ in range(world.options.unit_journal_bytes // len(LONG) + 1):
-            await writer.append_entry(LONG)
+            offsets.append(await writer.append_entry(LONG))
             await asyncio.sleep(0.2)
-        assert transfers == []
-        # The head refuses the second entry as busy, and it is sent again as a transfer.
-        await asyncio.gather(writer.append_entry(LONG), writer.append_entry(LONG))
-        assert transfers
+        # The head refuses the second entry as busy, and Python repeats it.
+        before = writer.stats.entries_slow_path
+        offsets += await asyncio.gather(writer.append_entry(LONG), writer.append_entry(LONG))
+        assert writer.stats.entries_slow_path > before
+        for offset in offsets:
+            assert list((await reader.entry_at(offset)).records) == [bytes(100_000)]
+        monkeypatch.undo()
+
+    unit = UnitSettings(backlog_bytes_max=len(LONG))
+    run(steps, native_share=1.0, chains=1, keys=keys, unit=unit)
+
+
+@needs_fast_path
+def test_transfer_continues_when_its_write_is_handed_over_to_python():
+    async def steps(world, writer, _reader):
+        await measure_round_trip(world, writer, **FAR)
+        sent, fast_path = record_write_fragments(world), writer.internals.backend.appender.fast_path
+        appending = asyncio.create_task(writer.append_entry(LONG))
+        await asyncio.sleep(0.05)
+        assert sent
+        assert fast_path.load.entries == 1
+        fast_path.client.hand_over_all()
+        fast_path._hand_over()
+        await asyncio.sleep(0.3)
+        assert len(sent) < sent[0].fragments
+        assert await appending == sent[0].offset
+        assert [each.fragment for each in sent] == list(range(sent[0].fragments))
+
+    run(steps, native_share=1.0, chains=1, link=SMALL_WINDOW, latency=NO_STALLS)
+
+
+@pytest.mark.parametrize("native_share", [0.0, 1.0])
+def test_transfer_ends_when_its_append_has_timed_out(native_share):
+    async def steps(world, writer, _reader):
+        await measure_round_trip(world, writer, **FAR)
+        sent = record_write_fragments(world)
+        with pytest.raises(AppendError):
+            await writer.append_entry(LONG, timeout=0.05)
         await asyncio.sleep(1)
-        transfers.clear()
-        await writer.append_entry(LONG)
-        assert transfers == []
+        assert len(sent) < sent[0].fragments / 2
 
-    run(steps, native_share=1.0, chains=1, unit=UnitSettings(backlog_bytes_max=len(LONG)))
+    run(steps, native_share=native_share, chains=1, link=SMALL_WINDOW, latency=NO_STALLS)
 
 
-@pytest.mark.rule("long-burst-first")
-@pytest.mark.skipif(native() is None, reason="needs the compiled path")
+@needs_fast_path
 @pytest.mark.parametrize("buffer", [4096, 20])
-def test_long_entries_are_read_in_bursts_only_while_those_get_through(buffer, monkeypatch):
-    failures, failed = [], LongBursts.failed
-
+def test_long_entry_is_read_with_one_request_even_through_a_small_buffer(buffer):
     async def steps(world, log, _reader):
-        await asyncio.sleep(1)
-        offsets = [await log.append_entry(entry) for entry in (entry_of(), entry_of(), LONG, LONG)]
-        assert list((await log.entry_at(offsets[0])).records) == [bytes(1)]
+        await measure_round_trip(world, log)
+        offset = await log.append_entry(LONG)
+        await log.entry_at(offset)
         world.network.settings = NetworkSettings(delay_s_max=50e-6, buffer_datagrams_max=buffer)
-        monkeypatch.setattr(LongBursts, "failed", lambda own: failures.append(failed(own)))
-        before = log.endpoint.counters().frames_out
-        for offset in offsets[2:]:
-            assert list((await log.entry_at(offset)).records) == [bytes(100_000)]
-        counted = log.endpoint.counters()
-        is_transferred = counted.frames_out - before > 10
-        assert (is_transferred, len(failures)) == ((True, 1) if buffer == 20 else (False, 0))
+        assert list((await log.internals.backend.read_once(offset)).records) == [bytes(100_000)]
+        assert bool(world.network.counters.overflowed) == (buffer == 20)
 
     run(steps, native_share=1.0, chains=1)
 
 
-@pytest.mark.skipif(native() is None, reason="needs the compiled path")
-def test_burst_reads_are_bounded_and_recover_from_loss_and_cancellation():
+@pytest.mark.parametrize("native_share", [0.0, 1.0])
+def test_read_that_allows_a_long_burst_gets_a_transfer(native_share):
+    async def steps(world, log, _reader):
+        offset, endpoint = await log.append_entry(LONG), log.endpoint
+        limits, tail = (offset, offset + 1, 1, 200), world.units[1].address
+        read = ReadFiltered(endpoint.new_request(), 1, *limits, READ_BURST, ALL_SLOTS, ())
+        assert (await endpoint.ask(tail, read, 1)).entries[0].entry == LONG
+        assert endpoint.is_receiving_transfer(tail, 0.01)
+
+    run(steps, native_share=native_share, chains=1)
+
+
+@needs_fast_path
+def test_single_entry_reads_are_bounded_and_recover_from_loss_and_cancellation():
     async def steps(world, log, _reader):
         await asyncio.sleep(1)
         *_, offset = [await log.append_entry(entry_of(1)) for _ in range(3)]
         expected, values = await log.entry_at(offset), []
         usual, world.network.settings = world.network.settings, NetworkSettings(loss=1.0)
         count = sum(log.begin_entry_read(offset, values.append) for _ in range(100))
-        assert count == 2 * log.settings.ahead_bytes >> 20
+        assert count == min(7, 2 * log.settings.ahead_bytes >> 20)
         cancelled, *waiting = [asyncio.create_task(log.entry_at(offset)) for _ in range(20)]
         await asyncio.sleep(0.01)
         world.network.settings = usual
@@ -161,34 +211,3 @@ def test_long_entries_are_stored_once_and_intact_on_a_bad_network(seed):
         assert found == sorted(offsets)
 
     run(steps, seed, native_share=0.8, units_per_chain=3)
-
-
-@pytest.mark.rule("long-burst-first")
-@pytest.mark.parametrize(
-    ("long_bursts", "network", "transfers"),
-    [
-        (True, {}, 0),
-        (True, {"buffer_datagrams_max": 40}, 3),
-        (True, {"delay_s_min": 0.01, "delay_s_max": 0.01}, 3),
-        (False, {}, 3),
-    ],
-    ids=["near", "small buffers", "far", "not a gateway"],
-)
-def test_python_path_of_a_gateway_sends_long_bursts_too(long_bursts, network, transfers):
-    async def steps(world, _writer, reader):
-        await asyncio.sleep(1)
-        world.network.settings = NetworkSettings(**{"delay_s_max": 50e-6, **network})
-        log, driver = world.open_client(ordered=False, long_bursts=long_bursts)
-        sender, begun = driver.link._sender, set()
-        begin = sender._begin_transfer
-        sender._begin_transfer = lambda key, *more: begun.add(key) or begin(key, *more)
-        async with await log.open():
-            await log.append(b"measures the round trip")
-            await asyncio.sleep(1)
-            offsets = [await log.append_entry(LONG) for _ in range(3)]
-            assert len(begun) == transfers
-            assert not any(peer.in_flight for peer in sender._peers.values())
-        heads = reader.heads(0, offsets[-1] + 1)
-        assert [each.offset async for some in heads for each in some if each.headers] == offsets
-
-    run(steps, native_share=0.0, chains=1)

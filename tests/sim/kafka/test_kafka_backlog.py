@@ -73,10 +73,10 @@ async def test_index_pages_are_read_together(scenario, monkeypatch):
 
 @pytest.mark.more
 @pytest.mark.skipif(native() is None, reason="needs the compiled path")
-@pytest.mark.parametrize("bursts_fail", [False, True])
+@pytest.mark.parametrize("reads_fail", [False, True])
 @scenario_test(chains=1, native_share=1.0)
-async def test_large_batches_are_queued_only_if_their_bursts_fail(
-    scenario, monkeypatch, bursts_fail
+async def test_large_batches_are_queued_only_if_their_first_reads_fail(
+    scenario, monkeypatch, reads_fail
 ):
     await scenario.create("t")
     await produce(scenario, batch(0), batch(1))
@@ -88,7 +88,7 @@ async def test_large_batches_are_queued_only_if_their_bursts_fail(
     monkeypatch.setattr(
         read_cache.ReadCache, "_read_whole", lambda *a: queued.append(a) or read(*a)
     )
-    if bursts_fail:
+    if reads_fail:
         monkeypatch.setattr(SingleEntryReader, "_decode", lambda *_: None)
     assert [int(each.value) for each in await consume(scenario)] == [0, 1, 2, 3]
-    assert len(queued) == 2 * bursts_fail
+    assert len(queued) == 2 * reads_fail

@@ -85,15 +85,13 @@ def test_append_without_a_token_by_its_deadline_is_not_appended():
 
 
 @pytest.mark.more
-@pytest.mark.rule("long-burst-first")
-@pytest.mark.parametrize("long_bursts", [False, True])
-def test_long_entry_uses_the_fast_path_only_with_long_bursts(long_bursts):
+def test_long_entry_uses_the_fast_path():
     async def steps(world, _writer, _reader):
-        log, _ = world.open_client(ordered=False, long_bursts=long_bursts)
+        log, _ = world.open_client(ordered=False)
         async with await log.open():
             orders = await open_orders(world, log)
             before = slow_entries(log)
             await orders.append(bytes(100_000), key="a", unchanged_since=await log.tail())
-            assert slow_entries(log) == before + (not long_bursts)
+            assert slow_entries(log) == before
 
     run(steps, native_share=1.0, spread_share=0.0)

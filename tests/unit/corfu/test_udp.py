@@ -20,6 +20,7 @@ from corfu.fastpath import native
 from corfu.keys import ClusterKey, Role
 from corfu.link import KeyPolicy, Link
 from corfu.messages import Message, Ping, Pong, Write, Written
+from corfu.runtime.direct_udp import DirectDatagrams
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint
 from corfu.runtime.portability import is_linux
@@ -186,10 +187,15 @@ def test_failed_gso_batch_is_sent_one_by_one_and_does_not_affect_other_addresses
         a.send([(bytes(1000), b.address)] * 3)
         a.sock.setsockopt(socket.SOL_SOCKET, SO_NO_CHECK, 0)
         await inbox.wait_for_bytes(3000)
-        assert (a.counters.calls, a.counters.errors_out) == (3, 0)
+        assert (a.counters.sent, a.counters.errors_out) == (3, 0)
+        # The fast path passes separate datagrams to one system call.
+        calls = 1 if isinstance(a, DirectDatagrams) else 3
+        assert a.counters.calls == calls
         a.send([(bytes(1000), c.address)] * 3)
         await other.wait_for_bytes(3000)
-        assert a.counters.calls == 4
+        assert a.counters.calls == calls + 1
+        # Only a segmented buffer arrives in one piece.
+        assert (b.counters.received, c.counters.received) == (3, 1)
         await closed(a, b, c)
 
     run(main())

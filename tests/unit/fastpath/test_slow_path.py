@@ -145,7 +145,8 @@ def test_busy_producer_returns_to_the_fast_path_after_an_event(name, codec, orde
         assert sorted(written) == [record(number) for number in range(1200)]
         assert not ordered or positions == sorted(positions)
         # Only the entries in flight, and the one that finds the leader, may take the slow path.
-        assert 1 <= log.stats.entries_slow_path <= (2 if ordered else 5)
+        least, most = (0, 0) if name == "large record" else (1, 2 if ordered else 5)
+        assert least <= log.stats.entries_slow_path <= most
         assert log.stats.entries_appended > 15
 
     run(test, entries_in_flight_max=4, **settings(codec, ordered))

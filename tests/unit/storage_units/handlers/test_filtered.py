@@ -276,6 +276,8 @@ def test_reads_beyond_the_parking_limit_are_answered_at_once():
 def test_large_entries_of_other_streams_are_sent_as_heads(where):
     large = [entry_of(*streams, size=2000) for streams in ([1], [2, 1], [2, 3] * 33, [2], [])]
     sends = unit_with(OTHER, *large, where=where).give(filtered_read(flags=READ_HEADS))
+    # A short part overtakes one that is sent as a transfer.
+    sends.sort(key=lambda send: send.message.offset)
     sent = [each.entry for send in sends for each in send.message.entries]
     assert sent == [OTHER, *large[:3], head_of(large[3])]
 

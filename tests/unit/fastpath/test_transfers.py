@@ -1,0 +1,375 @@
+"""Transfers behave alike, whether Python or Rust sends them and receives them."""
+
+from __future__ import annotations
+
+import asyncio
+import functools
+
+import pytest
+
+from corfu import codec
+from corfu.keys import ClusterKey, Role
+from corfu.link.access import KeyPolicy
+from corfu.link.control import (
+    COMPLETE,
+    FLAG_TRANSFER,
+    FRAGMENT_ACK,
+    FRAGMENT_PROBE,
+    PARTIAL,
+    UNKNOWN,
+    FragmentAck,
+    encode_ack,
+)
+from corfu.link.transfer import fragment_frame, fragments_of
+from corfu.messages import KIND_OF, Write, Written
+from corfu.ports import UnansweredError
+from corfu.tools.lab.sim.machine.network import NetworkSettings, PathFault
+from corfu.types import Address
+from tests.unit.corfu.link_world import CLUSTER, A, B, C
+from tests.unit.fastpath.transfer_pair import (
+    BODY,
+    FRAGMENTS,
+    TransferPair,
+    forward,
+    in_order,
+    is_fragment,
+    is_last_ack,
+    read,
+    write,
+)
+
+SMALL_WINDOW = dict.fromkeys(
+    ("window_bytes_initial", "window_bytes_min", "window_bytes_max"), 20 * 1200
+)
+CLUSTER_KEY = ClusterKey.of(CLUSTER, bytes(range(32)))
+POLICY = KeyPolicy((CLUSTER_KEY,), required=True)
+
+
+@pytest.fixture(params=["python-python", "python-rust", "rust-python", "rust-rust"])
+def pair(request):
+    names = request.param.split("-")
+    modules = [request.getfixturevalue("fast_path") if name == "rust" else None for name in names]
+    pair = TransferPair(*modules)
+    yield pair
+    pair.loop.finish()
+
+
+def simulated(test):
+    """Run an async test in virtual time, and check that it leaves no request or timer behind."""
+
+    @functools.wraps(test)
+    def run(pair, **parameters):
+        pair.loop.run(asyncio.wait_for(test(pair, **parameters), 60))
+        pair.loop.run(asyncio.sleep(300))
+        for driver in pair.drivers:
+            assert (driver.link.pending_count, driver.link._sender.timers.deadline) == (0, None)
+
+    return run
+
+
+def ack_of(fragment, payload, **changes):
+    fields = {"kind": FRAGMENT_ACK, "fragment": 0, "fragments": 1, "total": len(payload)}
+    return codec.encode_frame(fragment._replace(**fields, payload=payload, **changes))
+
+
+@simulated
+async def test_each_fragment_is_sent_once_and_the_fast_path_hides_it_from_python(pair):
+    sender, receiver = pair.sender(), pair.receiver()
+    message = write(sender)
+    await sender.ask(B, message, 1)
+    assert pair.handled == [message]
+    assert [each.fragment for each in pair.fragments] == list(range(FRAGMENTS))
+    assert sender.link.counters.frames_out == (0 if sender._fast_path else FRAGMENTS)
+    assert receiver.link.counters.frames_in == (1 if receiver._fast_path else FRAGMENTS)
+    assert (sender.link.counters.frames_in == 1) == bool(sender._fast_path)
+
+
+@pytest.mark.parametrize(
+    "network",
+    [
+        in_order(loss=0.2),
+        in_order(duplicate=0.5),
+        NetworkSettings(delay_s_max=0.01),
+        in_order(buffer_datagrams_max=20),
+        NetworkSettings(loss=0.05, duplicate=0.1, corrupt=0.1, delay_s_min=0.1, delay_s_max=0.12),
+    ],
+    ids=["loss", "duplication", "reordering", "small buffers", "far and faulty"],
+)
+@simulated
+async def test_messages_requests_and_replies_arrive_intact(pair, network):
+    sender, receiver, pair.settings = pair.sender(), pair.receiver(), network
+    one_way, request = forward(sender), write(sender)
+    sender.send(B, one_way)
+    _, reply = await asyncio.gather(sender.ask(B, request, 5), receiver.ask(A, read(receiver), 5))
+    await asyncio.sleep(5)
+    assert reply.entries[0].entry == BODY
+    assert pair.handled.count(one_way) == 1
+    assert request in pair.handled
+
+
+@pytest.mark.rule("overtaken-is-lost")
+@pytest.mark.parametrize(("lost", "probes"), [([0], 0), ([3, 4, 50], 0), ([FRAGMENTS - 1], 1)])
+@simulated
+async def test_only_lost_fragments_are_resent_and_only_the_last_needs_a_probe(pair, lost, probes):
+    sender, _ = pair.sender(), pair.receiver()
+    pair.drop_first(lambda frame: is_fragment(frame) and frame.fragment in lost, len(lost))
+    await sender.ask(B, write(sender), 1)
+    assert [each.fragment for each in pair.fragments[FRAGMENTS:]] == lost
+    assert (sender.counters().retransmits, sender.counters().probes) == (len(lost), probes)
+
+
+@simulated
+async def test_loss_beyond_the_bitmap_of_an_ack_is_repaired(pair):
+    sender, _ = pair.sender(datagram_bytes_max=256), pair.receiver()
+    pair.drop_first(lambda frame: is_fragment(frame) and frame.fragment in (0, 1500), 4)
+    message = write(sender, 3 * BODY)
+    await sender.ask(B, message, 1)
+    assert (pair.handled, sender.counters().retransmits) == ([message], 4)
+
+
+@simulated
+async def test_lost_last_ack_costs_one_probe(pair):
+    sender, _ = pair.sender(), pair.receiver()
+    pair.drop_first(is_last_ack)
+    sender.send(B, message := forward(sender))
+    await asyncio.sleep(10)
+    counters = sender.counters()
+    assert (counters.probes, counters.retransmits, counters.abandoned) == (1, 0, 0)
+    assert pair.handled == [message]
+
+
+@simulated
+async def test_request_is_transferred_again_soon_after_each_lost_reply(pair):
+    sender, _ = pair.sender(), pair.receiver()
+    for _ in range(6):
+        pair.drop_first(lambda frame: frame.kind == KIND_OF[Written])
+        await sender.ask(B, message := write(sender), 0.25)
+        assert pair.handled.count(message) == 2
+
+
+@pytest.mark.parametrize("limit", [{"reassembly_bytes_max": 150_000}, {"reassembly_s_max": 0.01}])
+@simulated
+async def test_acknowledged_fragments_are_resent_after_an_eviction(pair, limit):
+    sender, receiver = pair.sender(), pair.receiver(**limit)
+    pair.drop_first(lambda frame: frame.fragment == FRAGMENTS - 1)
+    first, second = write(sender), write(sender)
+    await asyncio.gather(sender.ask(B, first, 1), sender.ask(B, second, 1))
+    assert pair.handled == [second, first]
+    assert (receiver.counters().drops["evicted"], sender.counters().retransmits) == (1, FRAGMENTS)
+
+
+@simulated
+async def test_silent_peer_gets_one_window_and_a_few_probes(pair):
+    sender, began = pair.sender(**SMALL_WINDOW), pair.loop.now
+    sender.send(B, forward(sender))
+    await asyncio.sleep(0)
+    with pytest.raises(UnansweredError):
+        await sender.ask(B, write(sender), 1)
+    assert pair.loop.now - began == pytest.approx(1, abs=0.01)
+    await asyncio.sleep(3.9)
+    assert sender.counters().abandoned == 0
+    await asyncio.sleep(0.2)
+    assert (sender.counters().abandoned, len(pair.fragments)) == (1, 20)
+    assert 3 <= sender.counters().probes <= 7
+    pair.receiver()
+    await sender.ask(B, write(sender), 0.01)
+
+
+@simulated
+async def test_request_expires_if_only_its_probes_arrive(pair):
+    sender, _ = pair.sender(**SMALL_WINDOW), pair.receiver()
+    pair.drops = is_fragment
+    with pytest.raises(UnansweredError):
+        await asyncio.wait_for(sender.ask(B, write(sender), 0.5), 0.6)
+
+
+@pytest.mark.rule("time-from-leaving")
+@simulated
+async def test_queued_requests_outlast_their_timeout_on_a_slow_link(pair):
+    sender, _, pair.bytes_per_s = pair.sender(**SMALL_WINDOW), pair.receiver(), 200_000
+    messages = [write(sender) for _ in range(3)]
+    await asyncio.gather(*(sender.ask(B, each, 0.25) for each in messages))
+    assert (pair.handled, len(pair.fragments)) == (messages, 3 * FRAGMENTS)
+
+
+@pytest.mark.parametrize("bytes_per_s", [100_000, 16_000])
+@simulated
+async def test_read_does_not_expire_while_fragments_of_its_reply_arrive(pair, bytes_per_s):
+    _, receiver, pair.bytes_per_s = pair.sender(), pair.receiver(), bytes_per_s
+    assert (await receiver.ask(A, read(receiver), 0.5)).entries[0].entry == BODY
+
+
+@simulated
+async def test_reported_window_grows_with_transfers_to_a_far_peer(pair):
+    sender, _ = pair.sender(window_bytes_initial=64 << 10), pair.receiver()
+    pair.settings = in_order(0.02)
+    await asyncio.gather(*(sender.ask(B, write(sender), 1) for _ in range(4)))
+    assert sender.window_bytes(B) > 128 << 10
+
+
+@simulated
+async def test_quota_counts_a_message_once_and_does_not_limit_requests(pair):
+    sender, _ = pair.sender(transfers_bytes_max=250_000), pair.receiver()
+    for dropped in (1, 2):
+        pair.handled.clear()
+        first, second, third = (forward(sender) for _ in range(3))
+        for message in (first, first, second, third):
+            sender.send(B, message)
+        await asyncio.sleep(0)
+        await sender.ask(B, request := write(sender), 1)
+        assert (pair.handled, sender.counters().abandoned) == ([first, second, request], dropped)
+
+
+@pytest.mark.rule("held-answers-bounded")
+@simulated
+async def test_silent_readers_leave_room_for_other_readers_and_for_forwards(pair):
+    sender, _ = pair.sender(transfers_bytes_max=700_000), pair.receiver()
+    pair.drops = lambda frame: frame.kind == FRAGMENT_ACK and frame.flags
+    for port, admitted in enumerate([1, 1, 1, 0], 1):
+        reader = pair.receiver(address=Address(C.host, port))
+        replies = [reader.ask_once(A, codec.encode(read(reader))) for _ in range(2)]
+        await asyncio.sleep(0.01)
+        assert sum(reply.done() for reply in replies) == admitted
+    sender.send(B, message := forward(sender))
+    await asyncio.sleep(6)
+    assert message in pair.handled
+    await reader.ask(A, read(reader), 0.01)
+
+
+@pytest.mark.rule("three-times-at-most")
+@simulated
+async def test_unvalidated_address_gets_no_fragment(pair):
+    _, receiver = pair.sender(), pair.receiver()
+    pair.block([A], [B])
+    receiver.send(A, message := read(receiver))
+    await asyncio.sleep(10)
+    assert (pair.handled, pair.fragments) == ([message], [])
+
+
+@simulated
+async def test_cancelled_request_leaves_the_window_to_the_next(pair):
+    sender, _, pair.settings = pair.sender(**SMALL_WINDOW), pair.receiver(), in_order(0.002)
+    first, second = write(sender), write(sender)
+    cancelled, waiting = (asyncio.create_task(sender.ask(B, each, 1)) for each in (first, second))
+    await asyncio.sleep(0.001)
+    cancelled.cancel()
+    await waiting
+    await asyncio.sleep(1)
+    assert (pair.handled, len(pair.fragments)) == ([second], 20 + FRAGMENTS)
+    assert sender.counters().probes == 0
+
+
+@pytest.mark.rule("large-datagrams-are-probed")
+@simulated
+async def test_transfers_restart_when_the_path_size_is_reduced(pair):
+    sender, _ = pair.sender(datagram_bytes_max=8900, **SMALL_WINDOW), pair.receiver()
+    pair.settings = in_order(0.002)
+    pair.loop.call_later(0.005, pair.path_faults.append, PathFault([A], above_bytes=1472))
+    sender.send(B, one_way := forward(sender))
+    await sender.ask(B, request := write(sender), 5)
+    await asyncio.sleep(1)
+    assert sender.link.paths.sizes.reduced == {B: 1200}
+    assert (pair.handled.count(one_way), pair.handled.count(request)) == (1, 1)
+
+
+@simulated
+async def test_reduced_path_size_applies_to_a_message_of_the_same_turn(pair):
+    sender, _ = pair.sender(datagram_bytes_max=8900), pair.receiver()
+    pair.settings = in_order(datagram_bytes_max=1200)
+    sender.send(B, message := forward(sender))
+    sender.link.paths.sizes.reduced[B] = 1200
+    sender.link.paths.on_change(B, 1200)
+    await asyncio.sleep(0.5)
+    assert pair.handled == [message]
+
+
+@pytest.mark.parametrize("role", [Role.WRITER, Role.READER, Role.SERVER])
+@simulated
+async def test_fragments_acks_and_probes_are_encrypted_with_the_right_key(pair, role):
+    sender = pair.sender(CLUSTER_KEY.key(role, 2) if role is Role.WRITER else POLICY)
+    receiver = pair.receiver(CLUSTER_KEY.key(role, 2) if role is Role.READER else POLICY)
+    client = pair.receiver(CLUSTER_KEY.key(Role.WRITER, 3), C)
+    # The end of each window is dropped, which only a probe detects.
+    pair.settings = in_order(buffer_datagrams_max=40, datagram_bytes_max=1200)
+    if role is Role.READER:
+        assert (await receiver.ask(A, read(receiver), 1)).entries[0].entry == BODY
+    else:
+        # A Forward has the request id of its client.
+        sender.send(B, message := write(sender) if role is Role.WRITER else forward(client))
+        await asyncio.sleep(1)
+        assert pair.handled.count(message) == 1
+    await asyncio.sleep(6)
+    assert sender.counters().probes > 0
+    assert (sender.counters().abandoned, pair.counters.oversize) == (0, 0)
+    assert not any(frame.flags for frame in pair.frames)
+
+
+@pytest.mark.parametrize("field", ["sender", "kind", "flags", "epoch", "offset"])
+@simulated
+async def test_ack_of_another_transfer_is_ignored(pair, field):
+    sender = pair.sender(**SMALL_WINDOW)
+    sender.send(B, message := forward(sender))
+    await asyncio.sleep(0.001)
+    first = pair.fragments[0]
+    ack = FragmentAck(first.kind ^ (field == "kind"), COMPLETE, 0, 0xFFFF, 0, 0xFFFF, 0)
+    changes = {} if field in ("sender", "kind") else {field: getattr(first, field) ^ 1}
+    pair.inject(C if field == "sender" else B, A, ack_of(first, encode_ack(ack), **changes))
+    pair.receiver()
+    await asyncio.sleep(1)
+    assert pair.handled == [message]
+
+
+@simulated
+async def test_random_acks_neither_stall_transfers_nor_leak_the_window(pair):
+    sender, rng = pair.sender(**SMALL_WINDOW), pair.rng
+    messages = [write(sender) for _ in range(3)]
+    asking = asyncio.gather(*(sender.ask(B, each, 20) for each in messages))
+    for _ in range(300):
+        await asyncio.sleep(rng.choice((0.001, 0.001, 0.05)))
+        about = rng.choice([each for each in pair.frames[-50:] if each.flags])
+        base, trigger = (rng.choice((0, rng.randrange(100), 0xFFFF)) for _ in range(2))
+        is_probe = about.kind == FRAGMENT_PROBE
+        serial = int.from_bytes(about.payload[1:]) if is_probe else rng.choice((0, 1, 2**32 - 1))
+        state, covered = rng.choice((UNKNOWN, PARTIAL, PARTIAL, 3)), rng.choice((0, 9, 90, 5000))
+        bits = rng.getrandbits(covered)
+        ack = encode_ack(FragmentAck(KIND_OF[Write], state, serial, base, covered, trigger, bits))
+        pair.inject(B, A, ack_of(about, ack[: rng.choice((None, None, None, 5, -1))]))
+    assert sender.counters().retransmits > 0
+    pair.receiver()
+    await asking
+    assert sorted(pair.handled, key=lambda each: each.request) == messages
+    pair.frames.clear()
+    pair.block([A], [B])
+    sender.send(B, forward(sender))
+    await asyncio.sleep(0.001)
+    assert len(pair.fragments) == 20
+
+
+@pytest.mark.rule("any-bytes", "three-times-at-most")
+@simulated
+async def test_random_fragments_get_only_short_acks(pair):
+    sender, _, rng = pair.sender(), pair.receiver(), pair.rng
+    request, longest = sender.new_request(), 0
+    for _ in range(300):
+        count = rng.choice((2, 3, 2000, 0xFFFF))
+        number, total = rng.choice((0, 1, count - 1)), count * rng.choice((1, 2))
+        head = KIND_OF[Write], FLAG_TRANSFER | rng.randrange(30), number, count, total, CLUSTER
+        datagram = codec.encode_frame(codec.Frame(*head, request, 1, 7, bytes(rng.randrange(3))))
+        before = pair.counters.bytes_sent
+        pair.inject(C, B, datagram)
+        await asyncio.sleep(0.001)
+        longest = max(longest, pair.counters.bytes_sent - before)
+    assert longest == 3 * codec.HEADER_BYTES
+    await sender.ask(B, message := write(sender), 1)
+    assert pair.handled == [message]
+
+
+@simulated
+async def test_long_burst_of_an_older_sender_is_received(pair):
+    message, _ = forward(pair.sender()), pair.receiver()
+    wire = codec.encode(message)
+    layout = fragments_of(wire.size, 1200)
+    for number in range(layout[0]):
+        pair.inject(A, B, fragment_frame(wire, memoryview(wire.body), CLUSTER, 0, number, layout))
+    await asyncio.sleep(0.001)
+    assert pair.handled == [message]
