@@ -101,3 +101,16 @@ def test_heavy_reported_loss_shrinks_the_window_of_the_fast_path(
     assert world.endpoint.next(world.handler, 0.01) is None
     assert world.endpoint.outgoing()
     assert bool(write(8)) == sends_more
+
+
+@pytest.mark.rule("count-determines-length")
+@pytest.mark.parametrize("limit", [DATAGRAM_BYTES_MAX, 350, 1000])
+def test_both_senders_split_a_burst_alike(fast_path: ModuleType, link: Link, limit: int) -> None:
+    sender = endpoint(fast_path)
+    sender.set_path_size(HEAD, limit)
+    link.paths.sizes.raised[HEAD] = limit
+    for size in range(1, 3000, 7):
+        write = Write(link.new_request(), Epoch(1), Offset(7), bytes(16), Offset(9), bytes(size))
+        sender.send_request(HEAD, codec.encode(write))
+        link.send(HEAD, write, 0.0)
+        assert sender.outgoing() == link.outgoing()
