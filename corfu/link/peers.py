@@ -77,6 +77,7 @@ class Peer:
         "_slow_start_threshold",
         "_timeout",
         "_variance",
+        "has_long_writes",
         "heard_at",
         "in_flight",
         "is_server",
@@ -97,6 +98,8 @@ class Peer:
         self._timeout = settings.retransmit_s_initial
         self.is_server = False
         """Whether it has been sent a request."""
+        self.has_long_writes = False
+        """Whether the latest Write to it was a transfer."""
         self._variance = 0.0
         self._backoff = 0
         self.send_count = 0

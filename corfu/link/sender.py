@@ -31,6 +31,7 @@ from corfu.messages import (
     ReadArchive,
     ReadDelayed,
     SeekArchive,
+    Write,
 )
 from corfu.messages.kinds import EXTENDED_KINDS
 from corfu.types import Address, RequestId
@@ -95,10 +96,11 @@ class Sender:
         self.timers.set(self._native, due)
 
     def window(self, to: Address, now: float) -> int:
-        """Return a peer's congestion window, or that of the fast path's transfers if smaller."""
-        window = self.peer(to, now).window
-        native = None if self._native is None else self._native.endpoint.transfer_window(to)
-        return window if native is None else min(window, native)
+        """Return the congestion window that applied to the latest Write to a peer."""
+        peer = self.peer(to, now)
+        if self._native is not None and peer.has_long_writes:
+            return self._native.endpoint.transfer_window(to) or peer.window
+        return peer.window
 
     def collect_reply_progress(self) -> None:
         """Record the fragments of large replies that the fast path has received."""
@@ -161,6 +163,8 @@ class Sender:
         peer = self.peer(to, now)
         peer.is_server = True
         large = wire.size > BURST_BYTES_MAX
+        if type(message) is Write:
+            peer.has_long_writes = large
         frames = [] if large else self._outbox.burst(to, wire)
         pending = self._pending[request] = PendingRequest(to, wire, budget_s, park_s, frames)
         pending.expires = now + budget_s
@@ -379,7 +383,7 @@ class Sender:
         if pending.transfer is not None:
             self._end_transfer(pending.transfer, peer, answered=answered)
         elif not pending.frames and self._native is not None:
-            self._native.endpoint.cancel_transfer(pending.to, pending.wire.request)
+            self._native.endpoint.cancel_transfer(pending.wire.request)
         if not pending.queued:
             peer.release(pending.size, answered=answered)
         if pending.in_read_window:
@@ -408,6 +412,8 @@ class Sender:
             else:
                 peer = self.peer(pending.to, now)
                 peer.heard_at = now
+                if (round_trip := native.endpoint.transfer_round_trip(pending.to)) is not None:
+                    peer.sample(round_trip, now)
                 self._await_reply(pending, peer, transfer_s, now)
 
     def _begin_transfer(

@@ -553,6 +553,12 @@ class Driver:
         """Stop expecting a reply to `ask_once`."""
         self._asks.pop(request, None)
 
+    def cancel_transfer(self, request: RequestId) -> None:
+        """Stop sending a long request that the fast path has handed over."""
+        if self._fast_path is not None and not self._stopped:
+            self._fast_path.cancel_transfer(request)
+            self._schedule_flush()
+
     async def _wait_resolved(self, to: Address, budget_s: float) -> Address:
         """Wait until the host name is resolved, and return the numeric address.
 

@@ -278,7 +278,11 @@ class Writer:
         token = granted.token
         began = self._endpoint.now()
         self._before_send(entry)
+        handed_over = entry.request
         outcome = await self._write(entry, granted)
+        if handed_over is not None and len(entry.body) > BURST_BYTES_MAX:
+            # After a deadline or an epoch change, `_write` has not taken over the transfer.
+            self._endpoint.cancel_transfer(handed_over)
         if entry.unsettled is None:
             # No Write was sent with this token, and none will be.
             self._tokens.give_back(granted)

@@ -1,4 +1,4 @@
-"""Reads of single entries, with one request each and without retries.
+"""Reads of single entries, which leave all failures to the ordinary reader.
 
 They use callbacks. Each task would delay a read by turns of the event loop, and a gateway serves
 an entry of its read-ahead in every turn.
@@ -26,8 +26,8 @@ from corfu.types import Offset, State
 _TIMEOUT_S = 0.2
 """Time without a reply, or a part of any large reply, after which a request is considered lost."""
 
-_EXTENSIONS_MAX = 5
-"""Other replies extend a timeout only this often, because the request may have been lost."""
+_EXTENSIONS_MAX = 50
+"""The most times that a timeout restarts because large replies are arriving."""
 
 _IN_FLIGHT_MAX = 7
 """A unit buffers this many of the largest entries for one address (rule `held-answers-bounded`)."""
@@ -81,6 +81,8 @@ class SingleEntryReader:
             nonlocal timer, extensions
             if extensions and endpoint.is_receiving_transfer(span.tail_unit.address, _TIMEOUT_S):
                 extensions -= 1
+                # The request may have been lost. Otherwise its transfer just continues.
+                endpoint.send(span.tail_unit.address, message)
                 timer = reply.get_loop().call_later(_TIMEOUT_S, on_timeout)
             else:
                 reply.cancel()

@@ -107,6 +107,7 @@ def test_heavy_reported_loss_shrinks_the_window_of_the_fast_path(
 @pytest.mark.parametrize("limit", [DATAGRAM_BYTES_MAX, 350, 1000])
 def test_both_senders_split_a_burst_alike(fast_path: ModuleType, link: Link, limit: int) -> None:
     sender = endpoint(fast_path)
+    sender.clock = lambda: 0.0
     sender.set_path_size(HEAD, limit)
     link.paths.sizes.raised[HEAD] = limit
     for size in range(1, 3000, 7):

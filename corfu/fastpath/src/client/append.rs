@@ -163,7 +163,7 @@ impl<C> Step<C> {
     fn size(&self) -> usize {
         match self {
             Step::Token(_) | Step::Relay(_) => 0,
-            Step::Write { entry, .. } => window_size(entry),
+            Step::Write { entry, .. } => entry.size(),
         }
     }
 }
@@ -608,8 +608,14 @@ impl<C> Client<C> {
             || !self.settings.ordered
                 && entries < self.settings.entries_in_flight_max
                 && self.bytes + self.python_load.1 < self.settings.bytes_in_flight_max
-                && self.bytes.min(self.entries * BURST_BYTES_MAX)
+                && self.bytes + self.python_transfer_bytes()
                     < WINDOWS_IN_FLIGHT * self.window_bytes()
+    }
+
+    /// Returns the bytes of Python's entries if they are long. Their transfers delay later ones.
+    fn python_transfer_bytes(&self) -> usize {
+        let (entries, bytes) = self.python_load;
+        if bytes > entries * BURST_BYTES_MAX { bytes } else { 0 }
     }
 
     /// Returns the sum of the heads' congestion windows. Without a known head, one initial window.
@@ -687,7 +693,8 @@ impl<C> Client<C> {
             // A missing request has been handed over in the meantime.
             if let Some(pending) = self.requests_in_flight.get_mut(&sequence) {
                 let Step::Write { to, token, entry, .. } = &pending.step else { return };
-                if !peer.fits(window_size(entry)) {
+                // A long entry may exceed the window, because its transfer has one of its own.
+                if !peer.fits(entry.size().min(BURST_BYTES_MAX)) {
                     return;
                 }
                 let request = Request { client: self.session, sequence };
@@ -697,7 +704,7 @@ impl<C> Client<C> {
                 let window_end = token.window_end.to_be_bytes();
                 let fixed: [Piece<'_>; 2] = [entry.id[..].into(), window_end[..].into()];
                 out.send_pieces(*to, &head, &[fixed[0], fixed[1], entry_head, lengths, data]);
-                pending.number = peer.on_send(window_size(entry));
+                pending.number = peer.on_send(entry.size());
                 let intervals = (1 + entry.size() / INTERVAL_BYTES) as f64;
                 pending.sent_at = now;
                 pending.due = pending.due.min(now + peer.interval() * intervals);
@@ -722,7 +729,7 @@ impl<C> Client<C> {
         self.bytes -= entry.size();
         if let Some(unit) = self.units.iter().position(|unit| unit.address == to) {
             let peer = &mut self.units[unit].peer;
-            peer.answered(pending.number, window_size(&entry), pending.sent_at, now);
+            peer.answered(pending.number, entry.size(), pending.sent_at, now);
             self.send_writes(unit, now, out);
         }
         self.statistics.add(now - granted_at);
@@ -939,12 +946,6 @@ impl<C> FastPathHandler for Client<C> {
         }
         self.send_all_writes(now, out);
     }
-}
-
-/// Returns the bytes of an entry that count against its head's window. A long entry counts as one
-/// burst, because its transfer has a congestion window of its own.
-fn window_size<C>(entry: &Entry<C>) -> usize {
-    entry.size().min(BURST_BYTES_MAX)
 }
 
 /// Returns the peer whose reply this step is waiting for.

@@ -211,6 +211,14 @@ impl Endpoint {
             if frame.head.fragments > 1 {
                 self.counters.frames += 1;
                 let body = self.reassembler.add(&frame, sender, now);
+                let ends_buffer = received.remaining.is_empty() && self.decrypted.is_empty();
+                if flags != 0
+                    && (ends_buffer || body.is_some())
+                    && self.outbox.transfers.settings.reply_kinds.contains(&kind)
+                    && self.reply_progress.len() < PEERS_MAX
+                {
+                    self.reply_progress.insert(sender, (frame.head.request, now));
+                }
                 self.expects_fragments = body.is_none() && data.len() >= BUFFER_BYTES / 2;
                 if let Some(body) = body.map(Bytes::from) {
                     let (head, owner) = (&frame.head, Some(&body));
@@ -244,13 +252,7 @@ impl Endpoint {
 
     /// Removes and returns the outgoing datagrams, including the acks that are due.
     pub fn take(&mut self, now: f64) -> Vec<Datagrams> {
-        self.reassembler.take_acks(|to, about, ack| {
-            self.outbox.send_ack(to, about, ack);
-            let is_reply = self.outbox.transfers.settings.reply_kinds.contains(&about.kind);
-            if is_reply && self.reply_progress.len() < PEERS_MAX {
-                self.reply_progress.insert(to, (about.request, now));
-            }
-        });
+        self.reassembler.take_acks(|to, about, ack| self.outbox.send_ack(to, about, ack));
         self.outbox.transfers.send(now, &mut self.outbox.queue);
         self.outbox.take()
     }

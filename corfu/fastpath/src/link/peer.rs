@@ -114,6 +114,11 @@ impl Peer {
         self.window
     }
 
+    /// Returns the smoothed round-trip time, or None before the first sample.
+    pub fn round_trip_s(&self) -> Option<f64> {
+        self.mean
+    }
+
     /// Returns true if the window has room for `size` more bytes. An empty window admits any size.
     pub fn fits(&self, size: usize) -> bool {
         self.in_flight == 0 || self.in_flight + size <= self.window

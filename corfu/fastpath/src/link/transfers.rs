@@ -122,20 +122,22 @@ impl Transfers {
         self.wake_at(now + budget_s);
     }
 
-    /// Stops sending a request of Python, and does not report its end.
-    pub fn cancel(&mut self, to: SocketAddr, request: Request) {
+    /// Stops sending one of this process's requests, and does not report its end.
+    pub fn cancel(&mut self, request: Request) {
         self.ended.retain(|(ended, _)| *ended != request);
-        let is_request =
-            |each: &Scheduled| each.is_awaited && each.transfer.message.head.request == request;
-        let destination = self.destinations.get(&to);
-        if let Some(at) = destination.and_then(|it| it.transfers.iter().position(is_request)) {
+        self.new.retain(|message| message.head.request != request);
+        let is_request = |each: &Scheduled| each.transfer.message.head.request == request;
+        let found = self.destinations.iter().find_map(|(to, destination)| {
+            Some((*to, destination.transfers.iter().position(is_request)?))
+        });
+        if let Some((to, at)) = found {
             self.remove(to, at);
         }
     }
 
-    /// Returns the congestion window for a peer that has had a transfer.
-    pub fn window(&self, to: SocketAddr) -> Option<usize> {
-        self.destinations.get(&to).map(|destination| destination.peer.window())
+    /// Returns the congestion state of a peer that has had a transfer.
+    pub fn peer(&self, to: SocketAddr) -> Option<&Peer> {
+        self.destinations.get(&to).map(|destination| &destination.peer)
     }
 
     /// Returns true if `send` may have something to send.
@@ -146,16 +148,7 @@ impl Transfers {
     /// Queues one buffer of fragments for each peer whose window has room. The caller sends them
     /// while they are in the CPU's cache, and repeats this while `is_ready`.
     pub fn send(&mut self, now: f64, out: &mut DatagramQueue) {
-        for message in std::mem::take(&mut self.new) {
-            if self.find(message.to, message.head.kind, &message.head).is_some() {
-                continue;
-            }
-            if self.has_room(&message) {
-                self.begin(message, now);
-            } else {
-                self.abandoned += 1;
-            }
-        }
+        self.begin_new(now);
         for to in std::mem::take(&mut self.ready) {
             if let Some(due) = self.destinations.get_mut(&to).and_then(|it| it.send(now, out)) {
                 self.ready.insert(to);
@@ -180,7 +173,8 @@ impl Transfers {
         }
         *heard_at = now;
         if let Some(round_trip_s) = scheduled.transfer.round_trip(ack, now) {
-            peer.sample(round_trip_s, now);
+            // `now` is the start of the turn, during which the fragment may have been sent.
+            peer.sample(round_trip_s.max(0.0), now);
         }
         if ack.state == AckState::Complete {
             peer.on_acked(std::mem::take(&mut scheduled.transfer.in_flight));
@@ -208,6 +202,7 @@ impl Transfers {
 
     /// Restarts the transfers to a peer whose datagrams exceed its path's new size.
     pub fn limit_size(&mut self, to: SocketAddr, size: usize, now: f64) {
+        self.begin_new(now);
         let is_too_large = |each: &Scheduled| each.transfer.message.datagram_size > size;
         while let Some(destination) = self.destinations.get(&to)
             && let Some(at) = destination.transfers.iter().position(is_too_large)
@@ -269,6 +264,19 @@ impl Transfers {
         self.deadline = None;
         self.wake_at(due);
         std::mem::take(&mut self.ended)
+    }
+
+    fn begin_new(&mut self, now: f64) {
+        for message in std::mem::take(&mut self.new) {
+            if self.find(message.to, message.head.kind, &message.head).is_some() {
+                continue;
+            }
+            if self.has_room(&message) {
+                self.begin(message, now);
+            } else {
+                self.abandoned += 1;
+            }
+        }
     }
 
     fn wake_at(&mut self, due: f64) {

@@ -19,7 +19,7 @@ use crate::link::endpoint::{self, Unhandled};
 use crate::link::frame::{Head, Request};
 use crate::link::handler;
 use crate::link::outbox::BURST_BYTES_MAX;
-use crate::link::peer::LinkSettings;
+use crate::link::peer::{LinkSettings, Peer};
 use crate::link::reassembly::Reassembler;
 use crate::link::socket;
 use crate::link::transfers::TransferSettings;
@@ -345,9 +345,8 @@ impl Endpoint {
     }
 
     /// Stops the transfer of a request.
-    fn cancel_transfer(&mut self, to: &Bound<'_, PyAny>, request: Request) -> PyResult<()> {
-        let Some(to) = address::from_python(to)? else { return Ok(()) };
-        caught(|| self.endpoint.outbox.transfers.cancel(to, request))
+    fn cancel_transfer(&mut self, request: Request) -> PyResult<()> {
+        caught(|| self.endpoint.outbox.transfers.cancel(request))
     }
 
     /// Runs the timers of the transfers. Returns the requests whose transfer has ended, each with
@@ -359,7 +358,12 @@ impl Endpoint {
 
     /// Returns the congestion window of the transfers to a peer, or None if it has had none.
     fn transfer_window(&self, to: &Bound<'_, PyAny>) -> PyResult<Option<usize>> {
-        Ok(address::from_python(to)?.and_then(|to| self.endpoint.outbox.transfers.window(to)))
+        Ok(self.transfer_peer(to)?.map(Peer::window))
+    }
+
+    /// Returns the smoothed round-trip time of the transfers to a peer, or None without a sample.
+    fn transfer_round_trip(&self, to: &Bound<'_, PyAny>) -> PyResult<Option<f64>> {
+        Ok(self.transfer_peer(to)?.and_then(Peer::round_trip_s))
     }
 
     /// Returns and forgets the request, sender and time of each peer's latest long reply.
@@ -462,6 +466,10 @@ impl Endpoint {
 }
 
 impl Endpoint {
+    fn transfer_peer(&self, to: &Bound<'_, PyAny>) -> PyResult<Option<&Peer>> {
+        Ok(address::from_python(to)?.and_then(|to| self.endpoint.outbox.transfers.peer(to)))
+    }
+
     fn now(&self, py: Python<'_>) -> PyResult<f64> {
         let missing = || PyRuntimeError::new_err("the endpoint needs a `clock`");
         self.clock.as_ref().ok_or_else(missing)?.call0(py)?.extract(py)
