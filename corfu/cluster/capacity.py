@@ -119,6 +119,14 @@ class DiskSpace(NamedTuple):
         """Return how much the unit lacks to store `size` more bytes, and not be low on space."""
         return max(0, size + self.file_bytes + self._low_room(is_open=False) + 1 - self.free)
 
+    @property
+    def move_step(self) -> int:
+        """The bytes that a move may copy before the space must be measured again.
+
+        The rest of the room is for its last batch, the journal's overhead and concurrent appends.
+        """
+        return max(0, self.room - self._low_room(is_open=True)) // 4
+
     def level(self, *, is_open: bool) -> SpaceLevel:
         """Return the level, with higher thresholds if the unit's chain is read-only."""
         if self.room <= (0 if is_open else _FULL_HYSTERESIS * self.capacity):

@@ -9,6 +9,7 @@ chain can still change, and the copy could miss a value.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections import deque
 from collections.abc import Callable
 from functools import partial
@@ -23,6 +24,7 @@ from corfu.types import Offset, UnitId
 
 from .chain_listing import ChainLister, RebuildBatch
 from .context import RetryBackoff, TermContext
+from .space_monitor import SpaceMonitor
 
 _RECORD_OFFSETS = 16 * BLOCK_OFFSETS
 _RECORD_BYTES = 64 << 20
@@ -111,12 +113,14 @@ class Rebuilder:
         self,
         context: TermContext,
         layout: Layout,
+        space: SpaceMonitor,
         is_paused: Callable[[RebuildTask], bool] = lambda _: False,
     ) -> None:
         """`is_paused` is True while a rebuild may turn out to be unnecessary."""
         self._is_paused = is_paused
         self._context = context
         self._layout = layout
+        self._space = space
         self._logged: set[tuple[UnitId, Offset]] = set()
         self._refused: Reason | None = None
         self._lister = ChainLister(context, layout)
@@ -195,15 +199,16 @@ class Rebuilder:
         return True if outcome.accepted else None
 
     async def _copy_range(self, task: RebuildTask, start: Offset, end: Offset) -> Offset:
-        """Copy a range until `_RECORD_BYTES` or the first failure; return the offset reached."""
+        """Copy a range until a size limit or the first failure; return the offset reached."""
         pipeline = _Pipeline(self._context, start)
         listed: deque[RebuildBatch] = deque()
         at = start
         size = 0
+        budget = self._space.move_budget(task.unit) if task.moved_from else math.inf
         try:
-            while at < end and size < _RECORD_BYTES and not self._is_paused(task):
+            while at < end and size < min(budget, _RECORD_BYTES) and not self._is_paused(task):
                 if not listed:
-                    listed += await self._lister.list_batches(task, at, end)
+                    listed += await self._lister.list_batches(task, at, end, budget)
                 await pipeline.wait(self._window - 1)
                 if not listed or pipeline.has_failed:
                     break
@@ -214,6 +219,8 @@ class Rebuilder:
             await pipeline.wait(0)
         finally:
             pipeline.cancel()
+            if task.moved_from and size:
+                self._space.record_moved(task.unit, size)
         return pipeline.reached
 
     async def _copy_batch(self, task: RebuildTask, batch: RebuildBatch) -> int | None:

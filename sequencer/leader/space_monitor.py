@@ -68,6 +68,8 @@ class SpaceMonitor:
         """The space that units lack to finish their rebuilds."""
         self._small_spares: dict[UnitId, int | None] = {}
         """The space that spares lack to join a short chain; None while it is unknown."""
+        self._moved: dict[UnitId, tuple[float, int]] = {}
+        """When a move last copied to each unit, and the bytes that earlier probes may not show."""
 
     def spaces(self, dead: frozenset[UnitId] = frozenset()) -> dict[UnitId, DiskSpace | None]:
         """Return the space of each unit, omitting the dead ones that have not reported any."""
@@ -85,9 +87,23 @@ class SpaceMonitor:
         """Return True if a rebuild would take space that appends need (rule `rebuild-must-fit`)."""
         spaces = self.spaces()
         if task.moved_from:
-            return lacks_room(spaces.get(task.unit.id))
+            return lacks_room(spaces.get(task.unit.id)) or not self.move_budget(task.unit)
         is_open = any(task.unit.id in c for c in self._context.state.active.open_segment.chains)
         return is_open and missing_space(spaces, task.unit.id, task.sources) > 0
+
+    def move_budget(self, unit: Unit) -> int:
+        """Return the bytes that a move may copy to a unit now (rule `move-yields`)."""
+        space = self._space(unit)
+        return 0 if space is None else max(0, space.move_step - self._unreported_bytes(unit))
+
+    def record_moved(self, unit: Unit, size: int) -> None:
+        """Deduct copied bytes from a unit's `move_budget`, until it answers a later probe."""
+        self._moved[unit.id] = self._context.now(), self._unreported_bytes(unit) + size
+
+    def _unreported_bytes(self, unit: Unit) -> int:
+        moved_at, size = self._moved.get(unit.id, (0.0, 0))
+        reply = self._context.core.tracker.last_reply(unit)
+        return 0 if reply is not None and reply.asked_at > moved_at else size
 
     def without_small_spares(self, survey: UnitSurvey) -> UnitSurvey:
         """Leave out the spares that would fill up and stop the only chain (`rebuild-must-fit`)."""

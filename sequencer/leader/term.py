@@ -164,7 +164,9 @@ class EpochRunner:
         if self._rebuilder is not None:
             self._rebuilder.cancel()
             self._tasks.remove(self._rebuilder)
-        rebuilder = Rebuilder(self._context, self.layout, self._is_rebuild_paused)
+        rebuilder = Rebuilder(
+            self._context, self.layout, self._reconfigurator.space, self._is_rebuild_paused
+        )
         self._rebuilder = self._start(rebuilder.run(), "rebuild")
 
     def _update_targets(self, survey: UnitSurvey) -> None:

@@ -160,10 +160,7 @@ async def test_unit_indexes_its_new_stripe_before_it_serves_it(world):
 
 
 @pytest.mark.rule("move-yields")
-# With some seeds, such as 1, the move fills the disk before it pauses. That fault is not fixed.
-@scenario(
-    chains=2, units_per_chain=1, spares=0, sequencer=SLOW, unit_journal_bytes=128 << 10, seed=2
-)
+@scenario(chains=2, units_per_chain=1, spares=0, sequencer=SLOW, unit_journal_bytes=128 << 10)
 async def test_move_is_refused_or_waits_while_space_is_missing(world):
     for _ in range(60):
         await world.append(4 * OLD_RECORD)
@@ -184,6 +181,28 @@ async def test_move_is_refused_or_waits_while_space_is_missing(world):
     await asyncio.sleep(10)
     assert "unit 2 is low on disk space" in (await request(world, 1, move=True)).steps[0]
     await world.append(OLD_RECORD)
+    disk.capacity_bytes = None
+    await complete(world, reply)
+    await world.check_records()
+
+
+@pytest.mark.rule("move-yields")
+@scenario(chains=2, units_per_chain=1, spares=0, unit_journal_bytes=128 << 10)
+async def test_move_that_no_longer_fits_pauses_before_the_disk_is_full(world):
+    for _ in range(80):
+        await world.append(4 * OLD_RECORD)
+    await retire(world, 1)
+    reply = await request(world, 1, move=True)
+    switch_off(world, 1)
+    disk = world.units[1].disk
+    disk.capacity_bytes = sum(map(disk.size, disk.names())) + (900 << 10)
+    await asyncio.sleep(6)
+    world.units[0].start()
+    await asyncio.sleep(10)
+    assert "unit 2 is low on disk space" in (await request(world, 1, move=True)).steps[0]
+    for _ in range(5):
+        await world.append(4 * OLD_RECORD)
+    assert world.copied
     disk.capacity_bytes = None
     await complete(world, reply)
     await world.check_records()
