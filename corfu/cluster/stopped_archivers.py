@@ -16,6 +16,13 @@ def stopped_members(
     return [each for each in placement.members if each.id not in ids] if placement else []
 
 
+def stopped_retired(
+    placement: ArchivePlacement | None, live: Iterable[ArchiverInfo]
+) -> list[Address]:
+    """Return the addresses of the retiring members that are not running."""
+    return [each.address for each in stopped_members(placement, live) if each.is_retiring]
+
+
 def is_repair_failing(live: Iterable[ArchiverInfo], number: int) -> bool:
     """Return True if an archiver reports a problem, and lacks files or the manifest `number`."""
     return any(each.problem and (each.missing_files or each.manifest < number) for each in live)

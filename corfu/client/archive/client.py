@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from corfu.archiver_connection import ArchiverConnection, MakeQuery, no_archiver_text
 from corfu.client.cluster import Cluster
 from corfu.client.directory.client import DirectoryClient
+from corfu.cluster.stopped_archivers import stopped_retired
 from corfu.errors import ArchiveFileError, UnavailableError, UsageError
 from corfu.formats.archive_results import ArchiveProblem, ArchiveResult, ArchiveUsage
 from corfu.messages import (
@@ -326,9 +327,13 @@ class ArchiveClient:
 
     async def removed_archivers(self, deadline: float) -> list[Address]:
         """Return the stopped archivers that are permanently gone. Purges skip them."""
+        # Members are read first, so that one that leaves the placement meanwhile is not missed.
+        reply = await self.report_members(deadline)
+        retired = stopped_retired(reply.members.placement, reply.archivers)
         status = (await self._report_as(GetErasures, deadline)).status
         items = status.erasures[1:] if status else ()
-        return [address for each in items for address in each.departed_archivers]
+        departed = (address for each in items for address in each.departed_archivers)
+        return list(dict.fromkeys((*departed, *retired)))
 
     async def add_erasures(self, erasures: tuple[Erasure, ...], deadline: float) -> None:
         """Store erasures, which the worker then carries out."""

@@ -7,6 +7,7 @@ from collections.abc import Callable, Collection, Iterator, Mapping
 from contextlib import contextmanager
 
 from corfu.client.archive.client import NO_ARCHIVER, ArchiveClient, archivers_problem
+from corfu.cluster.stopped_archivers import stopped_retired
 from corfu.errors import ConflictError, UnavailableError, UsageError
 from corfu.formats.archive_results import ArchiveProblem, Completed
 from corfu.messages import (
@@ -25,7 +26,7 @@ from corfu.ports import UnansweredError, ask_or_none
 from corfu.types import Address, Incarnation, Offset, RequestId, StreamId, UnitId
 
 _POLL_S = 0.25
-_UNIT_BUDGET_S, _ARCHIVER_BUDGET_S = 1.0, 10.0
+_UNIT_BUDGET_S, _ARCHIVER_BUDGET_S, _RETIRED_BUDGET_S = 1.0, 10.0, 1.0
 _WIPE = "start it, or wipe its folder and name it with --wiped"
 
 
@@ -211,23 +212,34 @@ class ErasureClient:
             asked = [each for each in reply.archivers if each.id not in purged]
             found = await asyncio.gather(*(self._ask_archiver(e.address, number) for e in asked))
             purged |= {each.id for each, problem in zip(asked, found, strict=True) if not problem}
+            # A retired archiver may be running, although a new leader has not heard from it yet.
+            retired = stopped_retired(reply.members.placement, reply.archivers)
+            found += await asyncio.gather(
+                *(self._ask_archiver(each, number, is_retired=True) for each in retired)
+            )
             if not (problems := [*filter(None, found), *_absent_archivers(reply, departed, wiped)]):
                 return
             await self._pause("deleting the archive's replaced files", "; ".join(problems))
 
-    async def _ask_archiver(self, address: Address, number: int) -> str:
-        """Return why an archiver may still have a replaced file; "" if it has none."""
+    async def _ask_archiver(
+        self, address: Address, number: int, *, is_retired: bool = False
+    ) -> str:
+        """Return why an archiver may still have a replaced file; "" if it has none.
+
+        A retired one need not answer (rule `gone-stays-gone`).
+        """
 
         def make(request: RequestId, burst_bytes: int) -> ArchiveQuery:
             return ConfirmFilesDeleted(request, burst_bytes, number).to_wire()
 
+        budget_s = _RETIRED_BUDGET_S if is_retired else _ARCHIVER_BUDGET_S
         try:
-            result = await self._archive.connection.query(address, make, _ARCHIVER_BUDGET_S)
+            result = await self._archive.connection.query(address, make, budget_s)
         except UnansweredError:
             result = None
         if isinstance(result, ArchiveProblem):
             return f"the archiver at {address} reports: {result.text}"
-        if isinstance(result, Completed):
+        if isinstance(result, Completed) or is_retired:
             return ""
         return f"the archiver at {address} does not answer: start it"
 
@@ -248,14 +260,14 @@ def _unit_problems(
 def _absent_archivers(
     reply: ArchiveIs, departed: Collection[Address], wiped: Collection[str]
 ) -> Iterator[str]:
-    """Describe the archivers that may have files, and are not running."""
+    """Describe the archivers that may have files, and are neither running nor retired."""
     assert reply.status is not None
     config, live = reply.status.config, {each.id for each in reply.archivers}
     if not live:
         yield NO_ARCHIVER
     elif (placement := reply.members.placement) is not None or config.store:
         # With a store, the departed archivers have not emptied their folders since a move.
-        down = [e.address for e in placement.members if e.id not in live] if placement else []
+        down = [e.address for e in placement.active if e.id not in live] if placement else []
         running = {each.address for each in reply.archivers} if config.store else set()
         for address in (*down, *departed):
             if str(address) not in wiped and address not in running:

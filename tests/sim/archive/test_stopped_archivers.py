@@ -6,8 +6,9 @@ import pytest
 from msgspec.structs import replace
 
 from corfu.archiver.rebuild import ManifestRebuild
+from corfu.archiver.stores.store import StoreError
 from corfu.client.archive.erasures import ErasureClient, Waiter
-from corfu.client.archive.placement import absent_folder_warnings, retire_archivers
+from corfu.client.archive.placement import absent_folder_warnings, retire_archivers, set_retiring
 from corfu.errors import UnavailableError
 from corfu.tools.cli.lifecycle.archive_members import retirement_warnings, unconfirmed_warnings
 from corfu.tools.cli.lifecycle.erasure_progress import warn_of_skipped_archivers
@@ -19,6 +20,7 @@ from tests.sim.archive.erasure import purge, write_both
 from tests.sim.archive.placement import (
     GRACE_S,
     SMALL_FILES,
+    copies_of,
     health_of,
     placed_archive,
     placed_test,
@@ -111,6 +113,46 @@ async def test_archiver_that_stops_during_its_retirement_is_named(scenario, caps
     stopped.start()
     await asyncio.sleep(3)
     assert not await warn_of_skipped_archivers(log, ())
+
+
+@pytest.mark.rule("gone-stays-gone")
+@pytest.mark.parametrize("is_dead", [False, True], ids=["stopped afterwards", "dead before"])
+@archive_test(archivers=3, units_per_chain=2)
+async def test_purge_skips_and_names_an_archiver_that_was_just_retired(scenario, is_dead):
+    log, _ = await placed_archive(scenario, 1)
+    host = scenario.archivers[2]
+    if is_dead:
+        host.kill()
+    await retire_archivers(log, [host.address], 10)
+    if not is_dead:
+        assert not await warn_of_skipped_archivers(log, ())
+        host.kill()
+    await log.stream("a").erase_key("k0", purge=True, timeout=25)
+    assert await warn_of_skipped_archivers(log, ()) == [str(host.address)]
+    await set_retiring(log, [host.address], 10, undo=True)
+    with pytest.raises(UnavailableError, match=f"{host.address} is down"):
+        await purge(log)
+
+
+@pytest.mark.rule("purge-asks-every-folder")
+@archive_test(archivers=3, units_per_chain=2)
+async def test_purge_asks_a_retired_archiver_that_the_leader_has_not_heard(scenario, monkeypatch):
+    log, _ = await placed_archive(scenario, 1)
+    host, report_members = scenario.archivers[2], log.archive.report_members
+    await retire_archivers(log, [host.address], 10)
+
+    async def report_others(deadline):
+        reply = await report_members(deadline)
+        others = tuple(each for each in reply.archivers if each.address != host.address)
+        return replace(reply, archivers=others)
+
+    async def fail_to_list():
+        raise StoreError("the folder is unreadable")
+
+    monkeypatch.setattr(log.archive, "report_members", report_others)
+    monkeypatch.setattr(copies_of(host), "list_files", fail_to_list)
+    with pytest.raises(UnavailableError, match=f"{host.address} reports: .*unreadable"):
+        await log.stream("a").erase_key("k0", purge=True, timeout=12)
 
 
 @pytest.mark.rule("purge-asks-every-folder")

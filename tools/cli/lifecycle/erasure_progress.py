@@ -60,6 +60,6 @@ async def warn_of_skipped_archivers(log: LogClient, wiped: Collection[str]) -> l
     if skipped := [each for each in removed if each not in wiped]:
         warn(
             f"the purge did not reach the disks of these removed archivers: {', '.join(skipped)}. "
-            "Wipe each folder that still has files, because it may hold the purged records"
+            "Their folders may hold the purged records: wipe each once its retirement has finished"
         )
     return skipped
