@@ -104,7 +104,7 @@ class PathRaiser:
         for to, (size, prefix) in sent.items():
             if size < self._sizes.configured or to in self._sizes.reduced:
                 continue
-            path = self._paths[to] = self._paths.pop(to, None) or _Path(now)
+            path = self._paths[to] = self._paths.pop(to, _Path(now))
             path.samples = path.samples + 1 if now - path.used_at <= BULK_GAP_S else 1
             path.used_at = now
             if to in self._probes or now < path.probe_at:

@@ -15,7 +15,7 @@ from corfu.client.appends.deadlines import CallDeadlines
 from corfu.client.appends.fast_path import FastPathAppender, PendingLoad
 from corfu.client.appends.packing import EARLIER_APPEND_FAILED, Call, OutgoingEntry, Queue
 from corfu.client.cluster import Cluster
-from corfu.config import BURST_BYTES_MAX, ENTRY_BYTES_MAX
+from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import NotAppendedError
 
 _WINDOWS_IN_FLIGHT = 2
@@ -152,7 +152,7 @@ class PendingAppends:
         return (
             entries < settings.entries_in_flight_max
             and size + load.bytes < settings.bytes_in_flight_max
-            and self._fits_windows(entries - load.entries, size)
+            and self._fits_windows(size)
         )
 
     def waits_for_large(self) -> bool:
@@ -192,10 +192,8 @@ class PendingAppends:
         """Number and total bytes of Python's entries that count against the in-flight limits."""
         return len(self.entries) - len(self._stalled), self._bytes - self._bytes_stalled
 
-    def _fits_windows(self, entries: int, size: int) -> bool:
-        """Return True if these entries in flight leave room in the heads' congestion windows."""
-        # A long entry counts as one burst, since it leaves the window once the head has it.
-        size = min(size, entries * BURST_BYTES_MAX)
+    def _fits_windows(self, size: int) -> bool:
+        """Return True if these bytes in flight leave room in the heads' congestion windows."""
         layout = self._cluster.layout
         heads = (layout.unit(chain[0]).address for chain in layout.open_segment.chains if chain)
         windows = accumulate(map(self._cluster.endpoint.window_bytes, heads))

@@ -76,18 +76,18 @@ class SingleEntryReader:
         message = ReadFiltered(request, span.layout.epoch, *limits, 0, ALL_SLOTS, ())
         reply = endpoint.ask_once(span.tail_unit.address, encode(message))
         self._in_flight += 1
+        timer: asyncio.TimerHandle
 
-        def on_timeout() -> None:
-            nonlocal timer, extensions
+        def on_timeout(extensions: int) -> None:
+            nonlocal timer
             if extensions and endpoint.is_receiving_transfer(span.tail_unit.address, _TIMEOUT_S):
-                extensions -= 1
                 # The request may have been lost. Otherwise its transfer just continues.
                 endpoint.send(span.tail_unit.address, message)
-                timer = reply.get_loop().call_later(_TIMEOUT_S, on_timeout)
+                timer = reply.get_loop().call_later(_TIMEOUT_S, on_timeout, extensions - 1)
             else:
                 reply.cancel()
 
-        timer, extensions = reply.get_loop().call_later(_TIMEOUT_S, on_timeout), _EXTENSIONS_MAX
+        timer = reply.get_loop().call_later(_TIMEOUT_S, on_timeout, _EXTENSIONS_MAX)
 
         def on_reply(_: object) -> None:
             timer.cancel()

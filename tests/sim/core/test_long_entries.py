@@ -211,3 +211,24 @@ def test_long_entries_are_stored_once_and_intact_on_a_bad_network(seed):
         assert found == sorted(offsets)
 
     run(steps, seed, native_share=0.8, units_per_chain=3)
+
+
+@pytest.mark.parametrize("native_share", [0.0, 1.0])
+def test_long_entries_on_a_slow_link_take_no_tokens_that_they_cannot_use_in_time(native_share):
+    async def steps(world, writer, _reader):
+        await measure_round_trip(world, writer, receive_s=0)
+        network, send, free_at = world.network, world.network._send, 0.0
+
+        def send_slowly(sender, to, datagram):
+            nonlocal free_at
+            if sender != writer.endpoint.address:
+                send(sender, to, datagram)
+            elif free_at < world.loop.now + 0.2:
+                free_at = max(free_at, world.loop.now) + len(datagram) / 1e6
+                world.loop.call_at(free_at, send, sender, to, datagram, context=network.context)
+
+        network._send = send_slowly
+        await asyncio.gather(*(writer.append(bytes(10**6), timeout=15) for _ in range(10)))
+
+    sizes = {"datagram_bytes_max": 8900, "unit_journal_bytes": 8 << 20}
+    run(steps, native_share=native_share, chains=1, latency=NO_STALLS, **sizes)

@@ -79,7 +79,13 @@ def erase(
     purged = purge and not opts.dry_run
     counts = {"keys": len(encoded), "keys_found": found}
     verb = "would erase" if opts.dry_run else "erased and purged" if purge else "erased"
-    report = {"dry_run": opts.dry_run, "stream": name, **counts, "until": until, "purged": purged}
+    report: dict[str, object] = {
+        "dry_run": opts.dry_run,
+        "stream": name,
+        **counts,
+        "until": until,
+        "purged": purged,
+    }
     text = f"{verb} {what}"
     if skipped:
         report["skipped_archivers"] = skipped
