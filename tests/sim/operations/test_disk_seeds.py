@@ -19,12 +19,20 @@ FAST_S = 0.001
 ORDERS_SHARE_MAX = 0.35
 """With more of a disk, the orders alone would fill what the reserves and other files leave."""
 
+SMALL_DISK_BYTES, SMALL_DISK_ORDERS_SHARE_MAX = 4 << 20, 0.30
+"""The limit on small disks, if other files also take the space that a full unit has left free.
+
+Those files take up to 16 %, the archiver's reserve 17 %, the journals 19 % and the resumed appends
+5 %, and the unit again leaves 12.5 % free.
+"""
+
 
 class Incident:
     def __init__(self, world, log):
         self.world, self.log = world, log
         self.rng = random.Random(world.seed)
         self.orders = {}
+        self.orders_share_max = ORDERS_SHARE_MAX
         self.order_share = self.rng.choice((0.05, 0.15, 0.3))
 
     async def append(self, stream, wait_s):
@@ -35,13 +43,17 @@ class Incident:
 
     async def append_mixed(self, size):
         for _ in range(size // RECORD_BYTES):
-            has_room = len(self.orders) * RECORD_BYTES < ORDERS_SHARE_MAX * self.world.disk_bytes
+            has_room = (
+                len(self.orders) * RECORD_BYTES < self.orders_share_max * self.world.disk_bytes
+            )
             is_order = self.rng.random() < self.order_share and has_room
             await self.append("orders" if is_order else "clicks", 5)
 
     async def fill(self):
         """Fill the disks with the log, with other files, or with both."""
         rng, machines, disk_bytes = self.rng, self.world.shared, self.world.disk_bytes
+        if disk_bytes == SMALL_DISK_BYTES:
+            self.orders_share_max = SMALL_DISK_ORDERS_SHARE_MAX
         # The archive must take these records before it can free any space.
         for _ in range(disk_bytes * rng.choice((0, 6, 30)) // 100 // RECORD_BYTES):
             await self.append("orders", 5)
@@ -124,6 +136,11 @@ async def run_incident(world):
 @pytest.mark.parametrize("seed", range(sized(2, 10, 300)))
 def test_operator_gets_appends_back_and_keeps_the_other_stream(seed):
     SharedDisks(seed).play(run_incident)
+
+
+@pytest.mark.long(cpu_s=12)
+def test_appends_resume_on_small_disks_with_the_most_orders_and_other_files():
+    SharedDisks(3208).play(run_incident)
 
 
 def test_writer_that_retries_does_not_take_the_space_that_evictions_free():
