@@ -28,7 +28,8 @@ from .space_monitor import SpaceMonitor
 
 _RECORD_OFFSETS = 16 * BLOCK_OFFSETS
 _RECORD_BYTES = 64 << 20
-"""A rebuild's progress is recorded after this many offsets or bytes."""
+_RECORD_S = 10.0
+"""A rebuild's progress is recorded after this many offsets, bytes or seconds."""
 
 _WINDOW_MAX = 4
 """Most batches in flight."""
@@ -199,18 +200,20 @@ class Rebuilder:
         return True if outcome.accepted else None
 
     async def _copy_range(self, task: RebuildTask, start: Offset, end: Offset) -> Offset:
-        """Copy a range until a size limit or the first failure; return the offset reached."""
+        """Copy a range until a limit or the first failure; return the offset reached."""
         pipeline = _Pipeline(self._context, start)
         listed: deque[RebuildBatch] = deque()
         at = start
         size = 0
+        record_at = self._context.now() + _RECORD_S
         budget = self._space.move_budget(task.unit) if task.moved_from else math.inf
         try:
             while at < end and size < min(budget, _RECORD_BYTES) and not self._is_paused(task):
                 if not listed:
                     listed += await self._lister.list_batches(task, at, end, budget)
                 await pipeline.wait(self._window - 1)
-                if not listed or pipeline.has_failed:
+                is_record_due = at > start and self._context.now() >= record_at
+                if not listed or pipeline.has_failed or is_record_due:
                     break
                 batch = listed.popleft()
                 pipeline.add(batch.end, asyncio.ensure_future(self._copy_batch(task, batch)))
