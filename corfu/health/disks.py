@@ -21,6 +21,9 @@ CHECK_ERROR_COUNTER = "disk_check_errno"
 SLOW_COUNTER, PEERS_COUNTER = "slow_commit_us_", "peer_commit_us_"
 """Prefixes of the leader's counters for the mean commit times of a degraded unit and its peers."""
 
+MEAN_COUNTER = "mean_commit_us_"
+"""Prefix of the leader's counters for a unit's last sampled commit time, if over `SLOW_DISK_S`."""
+
 SLOW_GOAL_PREFIX = b"slowdisk"
 """Start of the id of a drain that a leader has submitted for a degraded unit."""
 
@@ -34,6 +37,19 @@ def is_check_pending(counters: Mapping[str, int]) -> bool:
 
 def _wait_s(counters: Mapping[str, int]) -> float:
     return max(counters.get(CHECK_WAIT_COUNTER, 0), counters.get(COMMIT_WAIT_COUNTER, 0)) / 1e6
+
+
+def sampled_commit_s(health: Health, counts: Counts) -> dict[Address, float]:
+    """Return the commit times of the units whose disks were slow in the leader's last sample.
+
+    A unit's own moving average lags by many commits, and may cover only those of its fast path.
+    """
+    leader = health.leader_counts(counts)
+    return {
+        unit.address: mean_us / 1e6
+        for unit in health.best.units
+        if (mean_us := leader.get(f"{MEAN_COUNTER}{unit.unit}"))
+    }
 
 
 def with_replica_disks(health: Health, counts: Counts) -> Health:

@@ -60,6 +60,7 @@ class Health:
         remarks: Other things that the operator should know.
         lost: Descriptions of lost offsets. These problems last until the offsets are trimmed.
         overloaded: The servers that are alive but late; see `with_overload`.
+        slow_disks: Those of `overloaded` that are late because of their disks.
         trim_holds: Descriptions of what holds back trims or retention. They are also remarks.
         locations: The machine and zone of each unit that reported its counters.
         misplaced: Descriptions of the chains that could be spread better. They are also problems.
@@ -75,6 +76,7 @@ class Health:
     remarks: tuple[str, ...] = ()
     lost: tuple[str, ...] = ()
     overloaded: frozenset[Address] = frozenset()
+    slow_disks: frozenset[Address] = frozenset()
     trim_holds: tuple[str, ...] = ()
     locations: Mapping[UnitId, UnitLocation] = field(default_factory=dict)
     misplaced: tuple[str, ...] = ()
@@ -386,10 +388,13 @@ OVERLOAD_S = 0.5
 """A server is overloaded if its event loop, its reads or its probe replies are this late."""
 
 
-def with_overload(health: Health, counts: Mapping[Address, Mapping[str, int]]) -> Health:
+def with_overload(
+    health: Health, counts: Mapping[Address, Mapping[str, int]], commit_s: Mapping[Address, float]
+) -> Health:
     """Report each server that is alive but late as overloaded, and no longer as silent.
 
-    `counts` has the counters of each server that returned them.
+    `counts` has the counters of each server that returned them. Probe replies wait for commits,
+    so late ones alone do not show a lack of CPU.
     """
     leader = health.leader_counts(counts)
     silent = {unit.address: unit for unit in health.best.units if not is_up(unit)}
@@ -398,6 +403,7 @@ def with_overload(health: Health, counts: Mapping[Address, Mapping[str, int]]) -
         for each in health.best.units
     ]
     problems, remarks, overloaded = list(health.problems), list(health.remarks), set()
+    slow_disks: set[Address] = set()
     for name, address, late_us in servers:
         own = counts.get(address, {})
         delays_us = {
@@ -413,8 +419,15 @@ def with_overload(health: Health, counts: Mapping[Address, Mapping[str, int]]) -
         if not symptoms:
             continue
         overloaded.add(address)
+        state, remedy = "is overloaded", "Give it more CPU"
+        if own and own.get("loop_delay_us", 0) < OVERLOAD_S * 1e6:
+            if commit_s.get(address, 0) > SLOW_DISK_S:
+                slow_disks.add(address)
+                state, remedy = "has a slow disk", "Check the disk"
+            elif own.get("read_wait_us", 0) < OVERLOAD_S * 1e6:
+                remedy = "Check its disk and network"
         text = (
-            f"{name} at {address} is overloaded: {', '.join(symptoms)}. Give it more CPU, or "
+            f"{name} at {address} {state}: {', '.join(symptoms)}. {remedy}, or "
             "reduce its load (corfu top shows it)"
         )
         if address in silent:
@@ -423,7 +436,11 @@ def with_overload(health: Health, counts: Mapping[Address, Mapping[str, int]]) -
         else:
             remarks.append(text)
     return replace(
-        health, problems=tuple(problems), remarks=tuple(remarks), overloaded=frozenset(overloaded)
+        health,
+        problems=tuple(problems),
+        remarks=tuple(remarks),
+        overloaded=frozenset(overloaded),
+        slow_disks=frozenset(slow_disks),
     )
 
 

@@ -3,10 +3,11 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 
 from corfu.cluster.goals import Goal, GoalKind
-from corfu.health.disks import PEERS_COUNTER, SLOW_COUNTER, SLOW_GOAL_PREFIX
+from corfu.health.disks import MEAN_COUNTER, PEERS_COUNTER, SLOW_COUNTER, SLOW_GOAL_PREFIX
+from corfu.health.summary import SLOW_DISK_S
 from corfu.sequencer.state.model import AddGoal
 from corfu.sequencer.units.planner import UnitSurvey, plan, preview_goal, rebuilds
 from corfu.sequencer.units.slow_disks import SAMPLES, Counters, SlowDiskDetector
@@ -32,24 +33,30 @@ class SlowDiskMonitor:
                 await context.driver.sleep_coalesced(context.settings.slow_disk_s / SAMPLES)
                 if tail != context.core.tail:
                     tail = context.core.tail
-                    self._add_sample(await self._collect())
+                    await self._sample()
                 if context.settings.replace_slow_units:
                     await self._replace_one()
         finally:
             context.core.slow_disk_counts = {}
 
-    async def _collect(self) -> dict[UnitId, Counters]:
+    async def _sample(self) -> None:
         context, layout = self._context, self._context.state.active
-        # A rebuild loads the disks of its source and its target, but not those of their peers.
         copying = {id_ for task in rebuilds(context.state) for id_ in (task.unit.id, *task.sources)}
-        units = [u for u in layout.chain_units(layout.first_offset) if u.id not in copying]
+        # The commit time of a copying unit is only needed to explain late replies.
+        skipped = () if context.core.tracker.slowness(context.now()) > 1 else copying
+        units = [u for u in layout.chain_units(layout.first_offset) if u.id not in skipped]
         replies = await asyncio.gather(*(server_counters(context, unit.address) for unit in units))
-        return {unit.id: each for unit, each in zip(units, replies, strict=True) if each}
+        counters = {unit.id: each for unit, each in zip(units, replies, strict=True) if each}
+        self._add_sample(counters, copying)
 
-    def _add_sample(self, counters: dict[UnitId, Counters]) -> None:
+    def _add_sample(self, counters: Mapping[UnitId, Counters], copying: set[UnitId]) -> None:
         context, known = self._context, set(self._detector.degraded)
-        self._detector.add_sample(context.state.active.open_segment.chains, counters)
-        counts: dict[str, int] = {}
+        self._detector.add_sample(context.state.active.open_segment.chains, counters, copying)
+        counts = {
+            f"{MEAN_COUNTER}{id_}": mean_us
+            for id_, mean_us in self._detector.means_us.items()
+            if mean_us > SLOW_DISK_S * 1e6
+        }
         for id_, (own_us, peers_us) in self._detector.degraded.items():
             counts |= {f"{SLOW_COUNTER}{id_}": own_us, f"{PEERS_COUNTER}{id_}": peers_us}
             if id_ not in known:

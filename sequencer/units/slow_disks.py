@@ -6,7 +6,7 @@ lasting difference between them points to a disk.
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Container, Mapping, Sequence
 from statistics import median_low
 from typing import NamedTuple
 
@@ -37,6 +37,8 @@ class SlowDiskDetector:
     """Compares periodic samples of the counters of the units that take new entries."""
 
     def __init__(self) -> None:
+        self.means_us: Mapping[UnitId, int] = {}
+        """The latest mean commit time of each unit in the last sample; 0 if it is unknown."""
         self._before: Mapping[UnitId, Counters] = {}
         self._tracker: OutlierTracker[UnitId, CommitTimes] = OutlierTracker(SAMPLES)
 
@@ -49,8 +51,16 @@ class SlowDiskDetector:
         """Return True if all of a unit's last `SAMPLES` samples were slow."""
         return self._tracker.is_still_abnormal(id_)
 
-    def add_sample(self, chains: Sequence[Chain], counters: Mapping[UnitId, Counters]) -> None:
-        """Update `degraded`. A unit without counters, commits or peers keeps its state."""
+    def add_sample(
+        self,
+        chains: Sequence[Chain],
+        counters: Mapping[UnitId, Counters],
+        copying: Container[UnitId] = (),
+    ) -> None:
+        """Update `degraded`. A unit without counters, commits or peers keeps its state.
+
+        So do the `copying` units: a rebuild loads their disks, but not those of their peers.
+        """
         before, self._before = self._before, counters
         members = [id_ for chain in chains for id_ in chain]
         self._tracker.retain(members.__contains__)
@@ -59,6 +69,8 @@ class SlowDiskDetector:
             for id_ in counters.keys() & before.keys()
             if (mean := _mean_us(before[id_], counters[id_])) is not None
         }
+        self.means_us = {id_: means.get(id_, self.means_us.get(id_, 0)) for id_ in counters}
+        means = {id_: mean for id_, mean in means.items() if id_ not in copying}
         for chain in chains:
             group = [id_ for id_ in (chain if len(chain) > 1 else members) if id_ in means]
             for id_ in chain:

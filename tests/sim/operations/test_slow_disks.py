@@ -1,10 +1,14 @@
 """A cluster whose disks are all slow elects leaders, changes epochs and appends."""
 
 import asyncio
+from unittest.mock import patch
 
 import pytest
 
+from corfu.runtime.driver import Driver
 from corfu.sequencer.settings import SequencerSettings
+from corfu.tools.cli.clients.admin_client import AdminClient
+from corfu.tools.cli.reports.polling import take_snapshot
 from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from tests.sim.cluster import cluster_test
 
@@ -49,6 +53,43 @@ async def test_replica_with_a_fast_disk_waits_for_the_promises_of_slow_ones(worl
     async with asyncio.timeout(15):
         while not world.leaders():  # noqa: ASYNC110 - virtual time
             await asyncio.sleep(0.1)
+
+
+async def health_after_appends(world, log, seconds):
+    end = world.within(seconds)
+    while world.loop.time() < end:
+        await log.append(b"x")
+    client = AdminClient(world.open_driver(None))
+    # The fast path's average stays low for as long as the disk worker executes the commits.
+    with patch.object(Driver, "_commit_us", return_value=1000):
+        return (await take_snapshot(client, ",".join(map(str, world.sequencers)), 1, None)).health
+
+
+def assert_blames_disks(health, units):
+    (remark,) = (each for each in health.remarks if each.startswith("the disks of"))
+    assert all(f"unit {id_} (" in remark for id_ in units), remark
+    assert health.slow_disks == health.overloaded != frozenset()
+    assert not any("CPU" in each for each in (*health.problems, *health.remarks))
+
+
+@cluster_test(**CLUSTER)
+async def test_status_names_all_slow_disks_promptly_and_does_not_blame_the_cpu(world):
+    log = await slowed_log(world)
+    assert_blames_disks(await health_after_appends(world, log, 12), (1, 2, 3))
+
+
+@pytest.mark.rule("rebuilt-in-order")
+@cluster_test(**CLUSTER | {"window_offsets_min": 2048})
+async def test_rebuild_shows_progress_and_completes(world):
+    log = await slowed_log(world)
+    world.units[1].kill()
+    health = await health_after_appends(world, log, 33)
+    (rebuild,) = health.best.rebuilds
+    assert rebuild.start < rebuild.reached < rebuild.end
+    assert_blames_disks(health, (1, 3, 4))
+    async with asyncio.timeout(60):
+        while set(world.leader.process.core.state.active.chains_from(0)) != {(1, 3, 4)}:
+            await log.append(b"x")
 
 
 @pytest.mark.rule("eviction-cannot-cascade")

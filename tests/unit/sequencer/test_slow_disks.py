@@ -9,7 +9,7 @@ pytestmark = pytest.mark.rule("slow-among-peers")
 SLOW, NORMAL = (2, 2, 100), (2, 2, 2)
 
 
-def degraded(samples_ms, chains=((1, 2, 3),), **extra):
+def degraded(samples_ms, chains=((1, 2, 3),), copying=(), **extra):
     """Return the degraded units, given the mean commit times of units 1 to 3 in each sample."""
     detector, totals = SlowDiskDetector(), [0, 0, 0]
     for number, sample in enumerate([NORMAL, *samples_ms]):
@@ -18,7 +18,7 @@ def degraded(samples_ms, chains=((1, 2, 3),), **extra):
             id_: {"commit_within_us_inf": 10 * number, "commit_total_us": total, **extra}
             for id_, total in enumerate(totals, 1)
         }
-        detector.add_sample(chains, counters)
+        detector.add_sample(chains, counters, copying)
     return sorted(detector.degraded)
 
 
@@ -42,6 +42,10 @@ def test_only_a_lasting_large_difference_degrades_a_unit(samples_ms, expected):
 def test_unit_without_peers_in_its_chain_is_compared_with_other_chains():
     assert degraded([SLOW] * 6, chains=((1,), (2,), (3,))) == [3]
     assert degraded([SLOW] * 6, chains=((3,),)) == []
+
+
+def test_unit_that_takes_part_in_a_rebuild_is_not_degraded():
+    assert degraded([SLOW] * 20, copying={3}) == []
 
 
 def test_unit_that_is_busy_with_reads_or_lacks_cpu_is_not_degraded():

@@ -301,7 +301,7 @@ def test_server_with_a_late_event_loop_or_queued_reads_is_overloaded_but_healthy
         one: {"loop_delay_us": 4000, "reads_queued": 1200, "read_wait_us": 2_000_000},
         two: {"loop_delay_us": 4000, "reads_queued": 3, "read_wait_us": 10_000},
     }
-    found = with_overload(health, counts)
+    found = with_overload(health, counts, {})
     assert (found.problems, found.overloaded) == ((), {ASKED[0], one})
     assert "is overloaded: its event loop runs up to 0.7 s late" in found.remarks[0]
     assert f"unit 1 at {one} is overloaded: 1,200 reads are queued for 2.0 s" in found.remarks[1]
@@ -310,12 +310,27 @@ def test_server_with_a_late_event_loop_or_queued_reads_is_overloaded_but_healthy
 def test_unit_that_answers_probes_late_is_overloaded_and_not_silent():
     silent = replace(HEALTHY[0].units[0], heard_ms=3000)
     health = assess(ASKED, [replace(HEALTHY[0], units=(silent, HEALTHY[0].units[1])), *HEALTHY[1:]])
-    assert any("has been silent" in each for each in with_overload(health, {}).problems)
-    found = with_overload(health, {health.leader_address: {"late_reply_us_1": 3_000_000}})
+    assert any("has been silent" in each for each in with_overload(health, {}, {}).problems)
+    found = with_overload(health, {health.leader_address: {"late_reply_us_1": 3_000_000}}, {})
     assert not any("silent" in each for each in found.problems)
     assert any(
         "is overloaded: it answers probes up to 3.0 s late" in each for each in found.problems
     )
+
+
+def test_late_probe_replies_are_blamed_on_the_cpu_only_if_the_event_loop_is_late():
+    health, one = assess(ASKED, HEALTHY), UNITS[0].address
+
+    def remark(loop_delay_us, commit_s):
+        counts = {
+            health.leader_address: {"late_reply_us_1": 4_000_000},
+            one: {"loop_delay_us": loop_delay_us},
+        }
+        return with_overload(health, counts, {one: commit_s}).remarks[0]
+
+    assert "has a slow disk: it answers probes up to 4.0 s late. Check the" in remark(4000, 2.0)
+    assert "Check its disk and network" in remark(4000, 0.001)
+    assert "Give it more CPU" in remark(2_000_000, 2.0)
 
 
 def test_assess_reports_replicas_that_answer_but_do_not_vote() -> None:

@@ -20,7 +20,7 @@ from corfu.client.log_client import LogClient
 from corfu.cluster.addresses import parse_addresses
 from corfu.errors import CorfuError
 from corfu.health.capacity import with_chain_space
-from corfu.health.disks import with_degraded_units
+from corfu.health.disks import sampled_commit_s, with_degraded_units
 from corfu.health.summary import (
     Health,
     awaits_probe,
@@ -227,7 +227,8 @@ class ClusterSnapshot:
     @property
     def commit_s(self) -> dict[Address, float]:
         """The recent mean commit time of each server that has committed."""
-        return {each.address: each.commit_s for each in self.servers if each.commit_s}
+        own = {each.address: each.commit_s for each in self.servers if each.commit_s}
+        return own | sampled_commit_s(self.health, self.counts)
 
     @property
     def archivers(self) -> tuple[ArchiverInfo, ...]:
@@ -290,7 +291,7 @@ _CHECKS: tuple[Callable[[Health, ClusterSnapshot], Health], ...] = (
     lambda health, of: with_unsupported_servers(health, of.running, of.probes.unsupported),
     lambda health, of: with_degraded_units(health, of.counts),
     lambda health, of: with_disk_usage(health, of.counts, of.folder_archivers),
-    lambda health, of: with_overload(health, of.counts),
+    lambda health, of: with_overload(health, of.counts, of.commit_s),
     lambda health, of: with_chain_space(health, of.counts),
     lambda health, of: with_reduced_paths(health, of.counts),
     lambda health, of: with_limits(health, of.counts),
