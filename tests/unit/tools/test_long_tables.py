@@ -17,3 +17,10 @@ def test_long_table_has_the_lines_of_a_short_one_without_its_layout(capsys, monk
     heading, *rows = lines(1)
     monkeypatch.delattr(Table, "__rich_console__")
     assert lines(300) == [heading, *rows * 300]
+
+
+def test_ipv6_address_is_not_taken_for_markup(capsys):
+    table = plain_table("address")
+    table.add_row("[fd00::2]:9710")
+    table_console().print(table, "note: unit 2, at [fd00::2]:9710, left the layout")
+    assert capsys.readouterr().out.count("[fd00::2]:9710") == 2

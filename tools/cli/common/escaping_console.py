@@ -32,16 +32,12 @@ class EscapingConsole(Console):
     def _plain_lines(self, table: Table) -> Iterable[str]:
         columns = []
         for column in table.columns:
-            cells = [self._plain_text(cell) for cell in (column.header, *column.cells)]
+            cells = [escape_text(str(cell)) for cell in (column.header, *column.cells)]
             # One very long name must not widen all other rows.
             width = min(max(map(cell_len, cells)), self.width // 2)
             pad = str.rjust if column.justify == "right" else str.ljust
             columns.append([pad(cell, width + len(cell) - cell_len(cell)) for cell in cells])
         return ("  ".join(row).rstrip() for row in zip(*columns, strict=True))
-
-    def _plain_text(self, cell: RenderableType) -> str:
-        has_markup = isinstance(cell, str) and "[" in cell
-        return self.render_str(str(cell)).plain if has_markup else escape_text(str(cell))
 
     def render_str(self, text: str, **options: Any) -> Text:
         """Escape a string before it is measured, so that the columns of a table stay aligned."""

@@ -25,8 +25,9 @@ def new_console(*, stderr: bool = False, **options: Any) -> Console:
     from .escaping_console import EscapingConsole
 
     terminal = getattr(sys.stderr if stderr else sys.stdout, "unescaped", None)
-    # Otherwise rich replaces parts of names, such as `:notes:` in `kafka:notes: 1 record`.
-    return EscapingConsole(file=terminal, stderr=stderr, emoji=False, **options)
+    # Otherwise rich replaces parts of names, such as `:notes:` in `kafka:notes: 1 record`,
+    # and omits the host of `[fd00::1]:9710`.
+    return EscapingConsole(file=terminal, stderr=stderr, emoji=False, markup=False, **options)
 
 
 def table_console() -> Console:

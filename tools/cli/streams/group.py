@@ -260,8 +260,6 @@ def _slots_text(first: int, end: int) -> str:
 
 
 def _print_group(info: GroupIs, passed: Mapping[str, PassedStart], records: RecordLag) -> None:
-    from rich.markup import escape
-
     summary = info.summary
     click.echo(
         f"group {summary.name} reads {', '.join(summary.streams)}; "
@@ -275,7 +273,7 @@ def _print_group(info: GroupIs, passed: Mapping[str, PassedStart], records: Reco
     in_progress = plain_table("record in progress", "for", "slot", "member")
     names: dict[MemberId, str] = {}
     for each in info.members:
-        label = escape("".join(filter(str.isprintable, each.label)))
+        label = "".join(filter(str.isprintable, each.label))
         name = names[each.member] = f"{label} ({each.member >> 40:06x})".lstrip()
         members.add_row(name, _slots_text(*each.target), f"{each.silent_ms / 1000:.1f} s ago")
         for slot, position, for_ms in each.in_progress:
