@@ -4,6 +4,8 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from corfu.cluster.features import ClusterFeature
+from corfu.cluster.goals import Goal
 from corfu.messages import ChainLoss
 from corfu.types import Slot
 
@@ -12,10 +14,11 @@ from .chain_loss import lose_offsets
 from .directory import CreateStreams, Directory, DirectoryCommand
 from .guarded import AddGuarded
 from .history_bounds import record_creations
-from .machine import apply, losses_of
+from .machine import apply, drains_departed_unit, losses_of
 from .model import (
     ACCEPTED,
     ActivateLayout,
+    AddGoal,
     ApplyResult,
     Command,
     LoseOffsets,
@@ -38,6 +41,8 @@ def apply_command(
             return _lose_offsets(state, directory, loss)
         case ActivateLayout():
             return _activate(state, directory, command)
+        case AddGoal(goal) if reason := drain_refusal(state, directory, goal):
+            return rejected(state, reason)
         case RaiseTrimMark(mark):
             command = RaiseTrimMark(capped_trim_mark(directory, mark))
         case RaiseLogStart(mark):
@@ -61,12 +66,25 @@ def apply_command(
             pass
     if not isinstance(command, DirectoryCommand):
         return apply(state, command)
+    return _execute(state, directory, slot, command)
+
+
+def _execute(
+    state: ReplicaState, directory: Directory, slot: Slot, command: DirectoryCommand
+) -> tuple[ReplicaState, ApplyResult]:
     last_id = directory.last_id
     refusal = directory.execute(slot, command)
     record_creations(directory, last_id, state.closed_until)
     if isinstance(command, OpenChains):
         exempt_earlier_deletions(directory)
     return (state, ACCEPTED) if refusal is None else rejected(state, refusal)
+
+
+def drain_refusal(state: ReplicaState, directory: Directory, goal: Goal) -> str | None:
+    """Refuse the drain of a departed unit while older replicas, which reject it, may run."""
+    if directory.is_enabled(ClusterFeature.RELEASE_0_6) or not drains_departed_unit(state, goal):
+        return None
+    return f"unit {goal.units[0]} left the layout: to drain it, first run corfu sequencer upgrade"
 
 
 def _activate(

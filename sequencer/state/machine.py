@@ -410,7 +410,7 @@ def _goal_problem(state: ReplicaState, goal: Goal) -> str | None:
     listed = {unit.id for unit in state.active.units}
     registered = {unit.id for unit in state.registered}
     unknown = [id_ for id_ in goal.units if id_ not in listed | registered]
-    if unknown:
+    if unknown and not drains_departed_unit(state, goal):
         gone = unknown[0] in {unit.unit for unit in state.left}
         return f"unit {unknown[0]} {'left the layout' if gone else 'is not known'}"
     match goal.kind:
@@ -425,6 +425,13 @@ def _goal_problem(state: ReplicaState, goal: Goal) -> str | None:
             return _abandon_problem(state, goal.units)
         case _:
             return None
+
+
+def drains_departed_unit(state: ReplicaState, goal: Goal) -> bool:
+    """Return True for the drain of a unit that has left the layout, and has not returned."""
+    present = {unit.id for unit in (*state.active.units, *state.registered)}
+    departed = {gone.unit for gone in state.left} - present
+    return goal.kind is GoalKind.DRAIN_UNIT and not departed.isdisjoint(goal.units)
 
 
 def _spares_problem(state: ReplicaState, incoming: tuple[UnitId, ...]) -> str | None:

@@ -159,6 +159,26 @@ def with_retired(
     return new
 
 
+async def former_members(
+    log: LogClient, reply: ArchiveIs, addresses: Collection[Address], deadline: float
+) -> list[Address]:
+    """Return those of some archivers that have left the placement, and can still be retired.
+
+    Raises:
+        UsageError: One may have the only copy of a file, so the status must keep naming it.
+    """
+    placement = reply.members.placement
+    if placement is None or reply.status is None:
+        return []
+    others = set(addresses).difference(each.address for each in placement.members)
+    if not others or not await log.archive.required_copies(deadline):
+        return []
+    departed = others.intersection((await log.archive.erasures(deadline)).departed_archivers)
+    if departed and may_lack_every_copy(placement, reply.archivers, reply.status.number):
+        raise UsageError(only_copy_text(min(departed)))
+    return sorted(departed | others.intersection(await log.archive.removed_archivers(deadline)))
+
+
 async def set_retiring(
     log: LogClient,
     addresses: Collection[Address],

@@ -108,7 +108,7 @@ class MachineAssigner:
         process = self.process(server)
         return process.folder(self.data) if process.has_folder else ""
 
-    def _host_of(self, member: Member) -> str:
+    def _host_of(self, _name: str, member: Member) -> str:
         own = parse_address(member.address).host
         return next((e for e in self.plan.machines if address_of(e, 1).host == own), own)
 

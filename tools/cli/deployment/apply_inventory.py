@@ -116,14 +116,14 @@ class Request(NamedTuple):
 
 
 def with_members(
-    inventory: Inventory, status: ClusterStatus, host_of: Callable[[Member], str]
+    inventory: Inventory, status: ClusterStatus, host_of: Callable[[str, Member], str]
 ) -> Inventory:
     """Add the replicas and units that an operator has set up, and skip the cluster's ids."""
     omitted = {each.name for each in inventory.servers}
     omitted |= {f"storage-{id_}" for id_ in status.drained - status.used}
     inventory = inventory.with_added(
         *(
-            Server(name, host_of(member), member.address, zone=member.zone)
+            Server(name, host_of(name, member), member.address, zone=member.zone)
             for name, member in status.members.items()
             if name not in omitted
         )

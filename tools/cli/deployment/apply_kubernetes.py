@@ -126,7 +126,7 @@ class KubernetesDeployment:
         inventory = inventory.with_added(
             *(e for e in self._listed_servers() if e.name not in known)
         )
-        inventory = with_members(inventory, status, _workload_of)
+        inventory = with_members(inventory, status, self._workload_of)
         servers, missing = match(
             sorted(inventory.servers, key=lambda each: (ROLES.index(each.role), each.id)),
             list(self._requests()),
@@ -142,6 +142,13 @@ class KubernetesDeployment:
             inventory = inventory.with_added(self._new_server(request, inventory))
         self._check(inventory)
         return inventory
+
+    def _workload_of(self, name: str, member: Member) -> str:
+        """Ask Kubernetes for a server's workload, because a unit's address is numeric."""
+        for service in self.platform.services():
+            if service.name == name:
+                return service.location.removeprefix("pod/").rpartition("-")[0]
+        return member.address.partition(".")[0].rpartition("-")[0]
 
     def _new_server(self, request: Request, inventory: Inventory) -> Server:
         kind, zone, _ = request
@@ -273,10 +280,6 @@ def _documents(text: str) -> _Documents:
 
 def _joined(documents: Mapping[tuple[str, str], str]) -> str:
     return "---\n".join(documents.values())
-
-
-def _workload_of(member: Member) -> str:
-    return member.address.partition(".")[0].rpartition("-")[0]
 
 
 def _scaled(text: str, servers: Sequence[Server]) -> str:

@@ -166,6 +166,7 @@ def next_step(plan: ClusterPlan, servers: Sequence[Server], status: ClusterStatu
         or _ChainPlanner(plan, servers, status).next_step()
         or _wait_for_idle_archivers(staying, status)
         or _change_archive(servers, status)
+        or _retire_departed_archivers(leaving, status)
         or _stop(leaving, status)
         or _restart(staying, status)
     )
@@ -355,6 +356,20 @@ def _retire_archivers(
     return Step(Action.WAIT, text, replace(status, archive=archive))
 
 
+def _retire_departed_archivers(leaving: Sequence[Server], status: ClusterStatus) -> Step | None:
+    """Retire the leaving archivers that have left the placement, or they could rejoin it."""
+    addresses = status.departed_archivers
+    departed = [each for each in leaving if each.role == "archiver" and each.address in addresses]
+    if not departed or not status.can_retire_departed:
+        return None
+    retired = [each.address for each in departed]
+    return _command(
+        f"stop using the failed {_listed(departed)}",
+        f"archive retire {' '.join(retired)} --yes",
+        replace(status, departed_archivers=addresses.difference(retired)),
+    )
+
+
 class _ChainPlanner:
     """Chooses the next change of the chains, while no other change is in progress."""
 
@@ -375,7 +390,7 @@ class _ChainPlanner:
         return (
             self._wait_for_spares()
             or self._reuse_unit()
-            or self._drain_spare()
+            or self._drain_unused()
             or self._retire_chains()
             or self._lower_copies()
             or self._wait_for_repair()
@@ -426,13 +441,14 @@ class _ChainPlanner:
                 return _command(text, f"unit drain {id_} --undo", predicted, unit)
         return None
 
-    def _drain_spare(self) -> Step | None:
-        """Drain a leaving spare, so that the leader does not choose it in a later step."""
+    def _drain_unused(self) -> Step | None:
+        """Drain a leaving spare or departed unit, so that the leader never chooses it again."""
         status = self._status
         registered = {each.id for each in status.units}
-        for id_ in sorted((self._leaving & registered) - status.used - status.drained):
+        known = registered.union(status.departed_units if status.can_retire_departed else ())
+        for id_ in sorted((self._leaving & known) - status.used - status.drained):
             predicted = replace(status, drained=status.drained | {id_})
-            text = f"stop using the spare {id_}"
+            text = f"stop using the {'spare' if id_ in registered else 'failed unit'} {id_}"
             return _command(text, f"unit drain {id_}", predicted, self._units[id_])
         return None
 

@@ -108,6 +108,8 @@ class ClusterStatus(Struct, frozen=True):
         can_upgrade: None if the leader is too old to change the size of a cluster.
         released: The units that have just left a chain, and are about to register as spares.
         left: The units that have failed, and are no longer in the layout.
+        departed_units: The ids of all such units, also if the layout history no longer has them.
+        departed_archivers: The archivers that have failed and left the placement, unless retired.
         last_ids: The highest id that replicas and units have used or reserved, by role. It is empty
             until `corfu sequencer upgrade` has enabled reservations.
     """
@@ -124,6 +126,8 @@ class ClusterStatus(Struct, frozen=True):
     drained: frozenset[UnitId] = frozenset()
     released: frozenset[UnitId] = frozenset()
     left: tuple[Member, ...] = ()
+    departed_units: frozenset[UnitId] = frozenset()
+    departed_archivers: frozenset[str] = frozenset()
     rebuilds: tuple[Rebuild, ...] = ()
     goals: tuple[ActiveGoal, ...] = ()
     keys: Keys | None = None
@@ -137,6 +141,11 @@ class ClusterStatus(Struct, frozen=True):
     def is_complete(self) -> bool:
         """Whether a leader has responded. A lost reply must not suggest that the archive is off."""
         return self.leader is not None and (self.archive is not None or self.has_archive is False)
+
+    @property
+    def can_retire_departed(self) -> bool:
+        """Whether departed servers can be drained or retired. See `last_ids`."""
+        return bool(self.last_ids)
 
     @property
     def members(self) -> dict[str, Member]:

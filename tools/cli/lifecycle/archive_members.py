@@ -10,6 +10,7 @@ import click
 from corfu.client.archive.placement import (
     MoveProgress,
     OnProgress,
+    former_members,
     only_copy_warnings,
     retire_archivers,
     set_retiring,
@@ -125,7 +126,11 @@ def retire(
     if (reply := opts.run(lambda log: _members(log, opts))) is None:
         opts.report(report, f"nothing needs to move: {_NO_FILES}")
         return
-    new = with_retired(reply, addresses, force=force, undo=undo)
+    former: list[Address] = []
+    if not undo:
+        former = opts.run(lambda log: former_members(log, reply, addresses, request_deadline(log)))
+    members = [each for each in addresses if each not in former]
+    new = with_retired(reply, members, force=force, undo=undo)
     owners = f"{new.owner_count} of {counted(len(new.active), 'archiver')}"
     if not undo:
         for warning in retirement_warnings(reply, addresses):
@@ -138,15 +143,17 @@ def retire(
     else:
         if opts.must_confirm and new.owner_count < new.copies:
             confirm_or_fail(f"Keep each file on only {owners}?", "nothing was retired")
+        if former:
+            opts.run(lambda log: log.archive.declare_wiped((), former, request_deadline(log)))
         if no_wait:
-            opts.run(lambda log: set_retiring(log, addresses, opts.timeout, force=force))
+            opts.run(lambda log: set_retiring(log, members, opts.timeout, force=force))
             warn(f"the files of {names} are not deleted yet: repeat this without --no-wait")
             opts.report(report, f"files are moving off {names}: see corfu status")
             return
         with _progress() as show:
             opts.run(
                 lambda log: retire_archivers(
-                    log, addresses, opts.timeout, force=force, on_progress=show
+                    log, members, opts.timeout, force=force, on_progress=show
                 )
             )
         after = opts.run(lambda log: log.archive.report_members(request_deadline(log)))

@@ -223,6 +223,11 @@ async def _departed(
         archive.members.placement and is_repair_failing(archive.archivers, archive.status.number)
     ):
         return ()
+    return await read_departed(client, leader)
+
+
+async def read_departed(client: AdminClient, leader: Address) -> tuple[Address, ...]:
+    """Return the archivers that left the placement while they were down, and are not retired."""
     request = GetErasures(client.new_request(), confirmed=False).to_wire()
     reply = await client.ask(leader, request, SERVER_TIMEOUT_S)
     if isinstance(reply, ArchiveIs) and reply.status is not None and reply.status.erasures:

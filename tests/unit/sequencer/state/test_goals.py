@@ -65,7 +65,7 @@ def test_goal_that_the_state_does_not_allow_is_rejected(
 
 def test_departed_unit_is_distinguished_from_an_unknown_one() -> None:
     state = replace(spare_cluster(), left=(LeftUnit(5, bytes(16), None),))
-    bad(state, AddGoal(goal(1, GoalKind.DRAIN_UNIT, 5)), "unit 5 left the layout")
+    bad(state, AddGoal(goal(1, GoalKind.REPLACE_UNIT, 1, 5)), "unit 5 left the layout")
 
 
 def test_unit_is_in_at_most_one_active_goal() -> None:

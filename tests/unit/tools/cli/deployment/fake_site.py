@@ -35,7 +35,7 @@ class FakeCluster:
         self.copies = len(self.chains[0])
         self.min_replicas = min(2, self.copies)
         self.running, self.units = {}, {}
-        self.drained = set()
+        self.drained, self.departed_units, self.departed_archivers = set(), set(), set()
         self.commands = []
         self.last_ids = {"sequencer": 0, "storage": 0}
         self.can_upgrade = self.is_idle = True
@@ -100,7 +100,7 @@ class FakeCluster:
                         self.replicas[int(name.removeprefix("sequencer-"))] = each
             case ["unit", "drain", id_, "--undo"]:
                 self.drained.remove(id_)
-            case ["unit", "drain", id_] if id_ in spares:
+            case ["unit", "drain", id_] if id_ in (*spares, *self.departed_units):
                 self.drained.add(id_)
             case ["unit", "replace", old, new] if new in spares:
                 self.chains = [[new if e == old else e for e in chain] for chain in self.chains]
@@ -126,6 +126,7 @@ class FakeCluster:
                 self.archive["copies_wanted"] = copies
             case ["archive", "retire", address, "--yes"]:
                 self.retiring.add(address)
+                self.departed_archivers.discard(address)
                 self.copying = dict.fromkeys(self.copying, 6)
             case _:
                 raise AssertionError(self.goal)
@@ -169,6 +170,8 @@ class FakeCluster:
                 "min_replicas": self.min_replicas,
             },
             "drained": sorted(self.drained),
+            "departed_units": sorted(self.departed_units),
+            "departed_archivers": sorted(self.departed_archivers),
             "goals": [{"kind": self.goal[1]}] if self.queries_left == 1 else [],
             "keys": {"required": self.has_keys},
             "last_ids": self.last_ids,

@@ -327,3 +327,33 @@ def test_id_that_another_operator_reserves_first_is_not_used(start, monkeypatch,
     assert not site.changes
     site.apply(text)
     assert sorted(site.cluster.units) == [1, 2, 3, taken + 1]
+
+
+@both_platforms
+@pytest.mark.parametrize("is_upgraded", [False, True])
+def test_servers_that_the_cluster_has_dropped_are_drained_and_retired(start, how, is_upgraded):
+    site = start(three(d="units = 1, archiver = true", e="archiver = true"), how)
+    cluster = site.cluster
+    archiver = cluster.running[max(e for e in cluster.running if e.startswith("archiver"))]
+    del cluster.units[4]
+    cluster.departed_units, cluster.departed_archivers = {4}, {archiver}
+    if not is_upgraded:
+        cluster.last_ids = {}
+    steps = json.dumps(site.apply(three(d="archiver = true"), "--dry-run")["steps"])
+    assert ("failed unit 4" in steps, "failed archiver" in steps) == (is_upgraded, is_upgraded)
+    if is_upgraded:
+        cluster.copying.clear()
+        cluster.is_idle = False
+        site.apply(three(d="archiver = true"))
+        assert cluster.commands == ["unit drain 4", f"archive retire {archiver} --yes"]
+
+
+@pytest.mark.parametrize("address", ["10.0.0.7:9710", "[fd00::7]:9710"])
+def test_workload_of_a_unit_that_the_folder_lacks_is_found(start, address):
+    site = start(three(), "kubernetes")
+    manifests = (site.folder / "kubernetes.yaml").read_text()
+    site.apply(three(d="units = 1"))
+    (site.folder / "kubernetes.yaml").write_text(manifests)
+    (site.folder / "servers.json").unlink()
+    site.cluster.units[1001] = address
+    assert "storage-1001 (shop-spare-n1001)" in str(site.apply(three(), "--dry-run")["steps"])

@@ -1,0 +1,64 @@
+"""Servers that an operator removes after the cluster has dropped them get no data again."""
+
+import asyncio
+
+import pytest
+
+from corfu.client.archive.placement import former_members
+from corfu.cluster.goals import GoalKind
+from corfu.sequencer.settings import SequencerSettings
+from corfu.sequencer.state.commands import apply_command
+from corfu.sequencer.state.model import AddGoal
+from corfu.tools.cli.clients.admin_client import AdminClient
+from corfu.tools.cli.clients.goal_client import new_goal, set_goal
+from corfu.tools.cli.cluster import status
+from tests.sim.archive.placement import GRACE_S, placed_archive, placed_test
+from tests.sim.cluster import cluster_test
+from tests.unit.sequencer.leader.term_harness import until
+
+pytestmark = [pytest.mark.more, pytest.mark.rule("gone-stays-gone")]
+
+
+async def status_json(world):
+    client, cluster = AdminClient(world.open_driver(None)), ",".join(map(str, world.sequencers))
+    return status.as_json(await status.report_of(client, cluster, 2))
+
+
+@cluster_test(replicas=1, units_per_chain=3, sequencer=SequencerSettings(enable_all_features=False))
+async def test_unit_is_drained_after_it_has_left_the_layout(world):
+    log = await world.log()
+    await log.append(b"x")
+    core, cluster = world.leader.process.core, log.directory._cluster
+    world.units[2].kill()
+    await until(lambda: core.state.left, 10)
+    assert (await status_json(world))["departed_units"] == [3]
+    goal = new_goal(GoalKind.DRAIN_UNIT, 3)
+    assert "sequencer upgrade" in (await set_goal(cluster, goal, 5, dry_run=True)).reason
+    assert not apply_command(core.state, core.directory, 0, AddGoal(goal))[1].accepted
+    await log.directory.enable_features(world.within())
+    assert (await set_goal(cluster, goal, 5)).accepted
+    await asyncio.sleep(2)
+    found = await status_json(world)
+    assert (found["left"], found["goals"]) == ([], [])
+    world.units[2].start()
+    await asyncio.sleep(15)
+    assert [unit.id for unit in core.state.registered] == [3]
+    assert [unit.id for unit in core.state.active.units] == [1, 2]
+
+
+@placed_test(archivers=3, units_per_chain=2)
+async def test_archiver_is_retired_after_it_has_left_the_placement(scenario):
+    log, _ = await placed_archive(scenario, 3)
+    (host := scenario.archivers[2]).kill()
+    await asyncio.sleep(GRACE_S + 10)
+    assert (await status_json(scenario))["departed_archivers"] == [str(host.address)]
+    reply = await log.archive.report_members(scenario.deadline())
+    addresses = [each.address for each in (*scenario.archivers, *scenario.units)]
+    for _ in range(2):
+        former = await former_members(log, reply, addresses, scenario.deadline())
+        assert former == [host.address]
+        await log.archive.declare_wiped((), former, scenario.deadline())
+    assert not (await status_json(scenario))["departed_archivers"]
+    host.start()
+    await asyncio.sleep(8)
+    assert not scenario.data_files(2)
