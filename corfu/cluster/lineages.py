@@ -56,11 +56,19 @@ def locate_outside_chains(
             if units := tuple(id_ for id_ in chains[position] if all(id_ not in c for c in known)):
                 known.append(units)
                 found.append(OutsideChain(units, number, position))
+    # The last unit of a chain may have failed, while former units have continued the chain.
+    likely = sorted(found, key=lambda each: _is_short_during_outage(layout, each, wanted_chains))
     # A chain whose units were all replaced at once shares none with its successor.
-    likely = sorted(found, key=lambda c: (_was_replaced(layout, c), {*c.units} <= {*drained}))
+    likely.sort(key=lambda c: (_was_replaced(layout, c), {*c.units} <= {*drained}))
     # A retired chain is known to have no successor.
     likely.sort(key=lambda each: retired.isdisjoint(each.units))
     return [each for each in found if each in likely[:missing]]
+
+
+def _is_short_during_outage(layout: Layout, chain: OutsideChain, wanted_chains: int) -> bool:
+    """Return True if a chain is too short for appends, and its segment lacks another chain."""
+    is_short = len(chain.units) < layout.min_replicas
+    return is_short and len(layout.segments[chain.segment].chains) < wanted_chains
 
 
 def _was_replaced(layout: Layout, chain: OutsideChain) -> bool:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from corfu.cluster.layout import Layout
-from corfu.cluster.lineages import distinct_open_chains
+from corfu.cluster.lineages import connected_units, distinct_open_chains, outside_chains
 from corfu.cluster.placement import Chain
 from corfu.cluster.retirement import retired_units
 from corfu.sequencer.state.model import (
@@ -24,9 +24,10 @@ def open_chain_indexes(
     free = [number for number in range(len(opened)) if number not in found]
     alone = [index for index, number in enumerate(found) if number is None and chains[index]]
     for index in sorted(alone, key=lambda each: each not in free):
-        if len(opened) < max(len(chains), state.wanted_chains) or not free:
-            # While an open chain is missing, this chain may belong to the missing one.
+        if len(opened) < len(chains) or not free:
             break
+        if len(opened) < state.wanted_chains and _may_be_missing_chain(state, chains[index]):
+            continue
         likely = free
         if len(chains) < len(opened):
             # The segment lacks some lineages, so its indexes are not those of the open chains.
@@ -38,6 +39,16 @@ def open_chain_indexes(
         found[index] = number = index if index in likely else likely[0]
         free.remove(number)
     return found
+
+
+def _may_be_missing_chain(state: ReplicaState, chain: Chain) -> bool:
+    """Return False if a chain is too short for appends, and every wanted lineage is another one."""
+    layout = state.active
+    if len(chain) >= layout.min_replicas:
+        return True
+    outside = outside_chains(layout, state.wanted_chains, state.drained, retired_units(state.goals))
+    connected = connected_units(layout, chain)
+    return not all(map(connected.isdisjoint, layout.open_segment.chains + outside))
 
 
 def _parallel_units(layout: Layout, chain: Chain) -> set[UnitId]:

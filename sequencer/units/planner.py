@@ -26,7 +26,7 @@ from msgspec.structs import replace
 from corfu.cluster.capacity import SpaceLevel
 from corfu.cluster.goals import Goal, GoalKind, GoalStatus
 from corfu.cluster.layout import Layout, Leader, Segment, Unit
-from corfu.cluster.lineages import connected_units, distinct_open_chains, locate_outside_chains
+from corfu.cluster.lineages import connected_units, locate_outside_chains
 from corfu.cluster.maintenance import detached_units
 from corfu.cluster.placement import Chain, Overlap, UnitLocation, location_of, overlap_of
 from corfu.cluster.retirement import retired_units, retirements
@@ -36,6 +36,7 @@ from corfu.sequencer.state.machine import (
     abandoned_units,
     active_goals,
     apply,
+    drains_departed_unit,
     goal_record,
     is_rebuilt,
     reached,
@@ -259,8 +260,7 @@ class OpenChainPlanner:
                 if not rest:
                     continue
                 lineage = open_chain_indexes(state, chains, opened)[index]
-                has_own = distinct_open_chains(state.active, chains, opened)[index] is not None
-                if not has_own and len(opened) < state.wanted_chains:
+                if lineage is None and len(opened) < state.wanted_chains:
                     at = index if len(chains) == state.wanted_chains else len(opened)
                     opened.insert(at, rest)
                 elif lineage is not None:
@@ -1027,6 +1027,8 @@ def _final_steps(state: ReplicaState, goal: Goal) -> tuple[str, ...]:
         case GoalKind.DRAIN_UNIT | GoalKind.REPLACE_UNIT:
             outgoing = goal.units[0]
             step = f"unit {outgoing} is not used any more, and can be switched off"
+            if drains_departed_unit(state, goal):
+                return (f"unit {outgoing} has left the layout: it is not used if it returns",)
             if outgoing not in {unit.id for unit in state.active.units}:
                 return (f"unit {outgoing} is a spare: it is not used any more",)
             return (step,)

@@ -400,3 +400,36 @@ async def test_each_outage_adds_two_segments_until_a_trim_merges_them(world):
         assert len(state(world).active.segments) == 1 + 2 * count
     await log.trim(await log.tail())
     await until(lambda: len(state(world).active.segments) == 1, 30)
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("spares", [0, pytest.param(1, marks=pytest.mark.long)])
+@cluster_test(**(TWO_CHAINS | {"units_per_chain": 3}), replicas=1, spares=1)
+async def test_only_copy_is_rebuilt_after_its_chain_has_continued_without_it(world, spares):
+    first, second, third, *others, spare = world.units
+    spare.kill()
+    log = await started(world)
+    for host in others:
+        host.kill()
+    await asyncio.sleep(4)
+    for host in (first, second):
+        position = await log.append(b"x", timeout=5)
+        await asyncio.sleep(3 if host is first else 0)
+        host.kill()
+        await asyncio.sleep(4)
+    third.kill()
+    for host in [first, second, *[spare] * spares]:
+        host.start()
+    await asyncio.sleep(25)
+
+    def holders(offset):
+        return state(world).active.segment_of(offset).chain_of(offset)
+
+    unused = position.offset + 1
+    assert (len(holders(0)), holders(unused)) == (2 + spares, (3,))
+    third.start()
+    await until(lambda: len(holders(unused)) == 3, 30)
+    await log.append(b"y", timeout=5)
+    third.kill()
+    await asyncio.sleep(2)
+    assert await records(log, position) == [b"x", b"y"]
