@@ -513,14 +513,14 @@ class StorageUnit:
             LoadDictionary: self._filtered.load_dictionary,
             ReadLast: partial(read_last, self._context),
             GetTotals: partial(report_totals, self._context),
-            Fill: self._fills.fill,
+            Fill: self._fills.submit,
             Measure: self._measure,
             GetLayout: partial(send_layout, self._context),
             UseArchive: self._use_archive,
             **dict.fromkeys(
                 (SetKeyRules, GetKeyUses), lambda message, sender, _now: [Notify((message, sender))]
             ),
-            FillList: self._fills.fill_list,
+            FillList: self._fills.submit,
             Copy: self._reads.copy,
             Inspect: self._inspect,
             InspectHeaders: self._inspect,

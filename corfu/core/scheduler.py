@@ -50,6 +50,9 @@ _JOB_US = 50
 CLIENT_REQUESTS_MAX = 64
 """Most queued requests of one kind from one client. Clients size their read windows by it."""
 
+_CLIENT_FILLS_MAX = 4
+"""The same for fills. They get no `ReadDelayed`, so in a longer queue they would all time out."""
+
 REPLICA_INSPECTIONS: frozenset[type[Message]] = frozenset(
     {
         *(GetStatus, GetHistory, GetState, GetHoles, ListStreams, ListGroups, GetGroup),
@@ -94,6 +97,7 @@ class WorkKind(enum.Enum):
     REPAIR = enum.auto()
     INSPECTION = enum.auto()
     SCRUB = enum.auto()
+    FILLS = enum.auto()
 
 
 _SCANS = (WorkKind.SCANS, WorkKind.FILTERED_SCANS)
@@ -264,7 +268,7 @@ class Scheduler:
     def suspend(self) -> Suspended:
         """Record that the running work waits for the disk, until `release`.
 
-        A write or fill, which this scheduler did not start, counts as repair.
+        A write or short fill, which this scheduler did not start, counts as repair.
         """
         work = self._running or Suspended(self._queues[WorkKind.REPAIR], None)
         work.queue.suspended += 1
@@ -386,7 +390,8 @@ class Scheduler:
         """
         if not own:
             return len(queue.clients) < self._limits.queued_max
-        return own < CLIENT_REQUESTS_MAX and queue.requests < self._limits.queued_max
+        own_max = _CLIENT_FILLS_MAX if queue.kind is WorkKind.FILLS else CLIENT_REQUESTS_MAX
+        return own < own_max and queue.requests < self._limits.queued_max
 
 
 def _reissued(requests: dict[RequestId, _Request], new: Message, now: float) -> _Request | None:

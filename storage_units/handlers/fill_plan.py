@@ -5,6 +5,8 @@ These functions read the store and change nothing.
 
 from __future__ import annotations
 
+from bisect import bisect_left
+
 from msgspec import Struct, field
 
 from corfu.config import HELD_MAX
@@ -80,8 +82,9 @@ def plan_at_head(
     trimmed_below = store.unit_state.trim_mark
     horizon = store.horizon(is_head=True)
     chain_offsets = position.offsets(max(start, trimmed_below), end)
-    for examined, number in enumerate(chain_offsets):
-        offset = Offset(number)
+    examined = 0
+    while examined < len(chain_offsets):
+        offset = Offset(chain_offsets[examined])
         if offset >= horizon and examined < offsets_max and len(held) + len(unnamed) < HELD_MAX:
             # Everything from here on is EMPTY, typically the long unused rest of a window.
             rest = chain_offsets[examined:offsets_max]
@@ -97,7 +100,10 @@ def plan_at_head(
                 junk.add(offset)
                 empty.add(offset)
             case State.JUNK:
-                junk.add(offset)
+                stored = store.junk_run(chain_offsets[examined:offsets_max])
+                junk.add_all(stored)
+                examined += len(stored)
+                continue
             case State.DATA:
                 name = store.entry_name(offset)
                 if name is None:
@@ -112,6 +118,7 @@ def plan_at_head(
                 return FillPlan(offset, junk.ranges(), empty.ranges(), tuple(held), tuple(unnamed))
             case State.TRIMMED:
                 raise AssertionError("the walk begins at the trim mark")
+        examined += 1
     return FillPlan(end, junk.ranges(), empty.ranges(), tuple(held), tuple(unnamed))
 
 
@@ -142,8 +149,8 @@ def compare_fill_list(store: Store, position: ChainPosition, message: FillList) 
         _compare_held(store, held, message.epoch, work)
     empty = RangeBuilder(position.step)
     for run in message.junk:
-        for number in range(run.start, run.end, position.step):
-            offset = Offset(number)
+        offset = run.start
+        while offset < run.end:
             match store.state(offset):
                 case State.EMPTY | State.DAMAGED:
                     # The head's junk repairs damage too. Rule `tentative-gives-way`: the head has
@@ -154,8 +161,11 @@ def compare_fill_list(store: Store, position: ChainPosition, message: FillList) 
                     empty.add(offset)
                 case State.DATA:
                     work.conflict = f"{offset} holds an entry, the head decided for junk"
-                case State.JUNK | State.TRIMMED | State.LOST:
+                case State.JUNK:
+                    offset = Offset(store.junk_run(range(offset, run.end, position.step))[-1])
+                case State.TRIMMED | State.LOST:
                     pass
+            offset = Offset(offset + position.step)
     work.empty = empty.ranges()
     return work
 
@@ -217,5 +227,7 @@ def is_valid_fill_list(position: ChainPosition, message: FillList) -> bool:
         at, count = run.end, count + (run.end - run.start - 1) // position.step + 1
     if at > message.end or count > LIST_OFFSETS_MAX:
         return False
-    in_junk = {o for run in message.junk for o in range(run.start, run.end, position.step)}
-    return in_junk.isdisjoint([held.offset for held in message.held])
+    listed = [held.offset for held in message.held]
+    return all(
+        bisect_left(listed, run.start) == bisect_left(listed, run.end) for run in message.junk
+    )

@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
+from functools import partial
 
 from corfu.core.effects import Effect, Send
+from corfu.core.scheduler import WorkKind
 from corfu.messages import Fill, Filled, FillList, NotWritten, Reason
 from corfu.storage_units.storage.index import EntryName
 from corfu.storage_units.storage.state import ChainPosition
@@ -14,6 +16,13 @@ from .context import UnitContext
 from .copies import EntryCopier, WantedEntry
 from .fill_plan import FillListWork, FillPlan, compare_fill_list, is_valid_fill_list, plan_at_head
 from .notices import NoticeHandler
+
+_SHORT_OFFSETS_MAX = 16
+"""A fill of up to this many offsets costs about as much as a write, and is handled on arrival."""
+
+_JUNK_US = 1
+_HELD_US = 4
+"""Estimated cost of each junk offset of a fill list, and of each other offset."""
 
 
 class FillHandler:
@@ -25,6 +34,25 @@ class FillHandler:
         self._notices = notices
         self._loading: set[RequestId] = set()
         """The requests that wait for the disk. Their retransmissions are ignored."""
+
+    def submit(self, message: Fill | FillList, sender: Address, now: float) -> list[Effect]:
+        """Handle a short fill now, and schedule a longer one: rule `bulk-work-yields`."""
+        job = partial(self._handle, message, sender)
+        if _is_short(message):
+            return job(now)
+        return self._context.scheduler.submit(WorkKind.FILLS, message, sender, job, now)
+
+    def _handle(self, message: Fill | FillList, sender: Address, now: float) -> list[Effect]:
+        if isinstance(message, Fill):
+            return self.fill(message, sender, now)
+        return self.fill_list(message, sender, now)
+
+    def _charge(
+        self, message: Fill | FillList, position: ChainPosition, junk: Sequence[Range], held: int
+    ) -> None:
+        if not _is_short(message):
+            junk_offsets = sum(len(position.offsets(run.start, run.end)) for run in junk)
+            self._context.scheduler.charge(_JUNK_US * junk_offsets + _HELD_US * held)
 
     def fill(self, message: Fill, sender: Address, now: float) -> list[Effect]:
         """Handle a Fill at the head: build the fill list, store its junk and forward it."""
@@ -69,6 +97,7 @@ class FillHandler:
             return [Send(sender, reply)]
         offsets_max = context.settings.fill_offsets_max
         plan = plan_at_head(store, position, message.offset, message.end, offsets_max)
+        self._charge(message, position, plan.junk, len(plan.held) + len(plan.unnamed))
         if plan.unnamed:
             return self._load_first(message, plan.unnamed, sender, sender)
         if plan.end < message.end and plan.end <= position.first(message.offset):
@@ -97,6 +126,7 @@ class FillHandler:
             return context.refuse(message, Reason.WRONG_UNIT, client)
         if not is_valid_fill_list(position, message):
             return context.refuse(message, Reason.MALFORMED, client)
+        self._charge(message, position, message.junk, len(message.held))
         context.raise_window_end(message.end)
         if message.end > context.unit_state.window_end:
             return context.refuse(message, Reason.ABOVE_WINDOW, client)
@@ -132,7 +162,7 @@ class FillHandler:
                 message.epoch,
                 wanted,
                 # Repeat all checks, including the epoch: the unit may have been sealed meanwhile.
-                lambda later: self.fill_list(message, sender, later),
+                partial(self.submit, message, sender),
                 now,
                 reserve=False,
                 no_room=lambda _: self._refuse_completion(message),
@@ -179,15 +209,17 @@ class FillHandler:
             self._loading.discard(message.request)
             for offset, name in names.items():
                 context.store.memory.remember(offset, name)
-            if isinstance(message, Fill):
-                return self.fill(message, sender, later)
-            return self.fill_list(message, sender, later)
+            return self._handle(message, sender, later)
 
         self._loading.add(message.request)
         # A short fill also verifies the bodies, so that it repairs damage.
         return context.loads.start_names(
             offsets, resume, headers_only=not context.loads.fits(offsets)
         )
+
+
+def _is_short(message: Fill | FillList) -> bool:
+    return message.end - message.offset <= _SHORT_OFFSETS_MAX
 
 
 def _forward_list_or_reply(

@@ -7,6 +7,7 @@ until then.
 
 from __future__ import annotations
 
+import itertools
 from collections.abc import Iterable, Sequence
 from types import ModuleType
 
@@ -160,6 +161,17 @@ class Store:
         if state is State.EMPTY and self.damage.may_be_at(offset):
             return State.DAMAGED
         return state
+
+    def junk_run(self, offsets: range) -> range:
+        """Return a prefix of `offsets` that is all JUNK, given that the first offset is.
+
+        The offsets of one junk record have equal cells, so this is much faster than `state`.
+        """
+        if self.unit_state.lost:
+            return offsets[:1]
+        cell, equal_cells = next(itertools.groupby(map(self.index.get, offsets)))
+        assert cell & STATE_MASK == State.JUNK
+        return offsets[: len(list(equal_cells))]
 
     def entry_name(self, offset: Offset) -> EntryName | None:
         """Return the id, digest and length of the entry at an offset.

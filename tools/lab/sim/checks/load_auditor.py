@@ -25,7 +25,7 @@ RULES = {
     "each has one record or stays within its limit of bytes",
 }
 
-_BACKGROUND = (WorkKind.REPAIR, WorkKind.INSPECTION, WorkKind.SCRUB)
+_BACKGROUND = (WorkKind.REPAIR, WorkKind.INSPECTION, WorkKind.SCRUB, WorkKind.FILLS)
 
 
 @contextmanager
