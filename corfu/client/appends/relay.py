@@ -18,9 +18,10 @@ from collections.abc import Callable, Iterator
 
 from corfu.client.appends.packing import GrantedToken, OutgoingEntry, RelayRequest
 from corfu.client.appends.round_trips import RoundTrips
+from corfu.client.appends.shared_fills import SharedFills
 from corfu.client.appends.stalls import TAIL_AGE_S, StallMonitor
 from corfu.client.appends.tokens import TokenFetcher
-from corfu.client.appends.write import Inconclusive, describe_reply, offset_state_in
+from corfu.client.appends.write import Inconclusive, offset_state_in
 from corfu.client.cluster import Cluster
 from corfu.cluster.layout import Layout, Unit, overlap
 from corfu.errors import AppendUnknownError, UnavailableError
@@ -28,8 +29,6 @@ from corfu.messages import (
     RELAY_BYTES_MAX,
     AlreadyWritten,
     AnyRelayAppend,
-    Fill,
-    Filled,
     Grant,
     MayHaveChanged,
     Message,
@@ -169,6 +168,7 @@ class RelayWriter:
         self._round_trips = round_trips
         self._stalls = stalls
         self._budget = _RelayBudget()
+        self._fills = SharedFills(cluster)
         self._epoch = Epoch(0)
         self._silent_relays = 0
         # Smoothed delay between the leader's reply and the last unit's, and its variation.
@@ -290,7 +290,8 @@ class RelayWriter:
                         cluster.leader, message, budget_s, gap_s, replies.handle
                     )
             if replies.silent:
-                await self._resolve_token(entry, message, replies)
+                with self._fills.searching():
+                    await self._resolve_token(entry, message, replies)
         finally:
             self._tokens.answered(message.request)
         granted = replies.granted
@@ -375,8 +376,7 @@ class RelayWriter:
         Returns the offset that may hold the entry, None if none does, or `Inconclusive` if a fill
         failed. The result of a fill is final, so the next attempt continues from `searched`.
         """
-        cluster, layout = self._cluster, self._cluster.layout
-        budget_s = cluster.settings.unit_budget_s
+        layout = self._cluster.layout
         end = Offset(min(relay_end(message), layout.first_offset))
         for start, stop, head in _chain_ranges(layout, message.offset, end):
             if head is None:
@@ -385,25 +385,16 @@ class RelayWriter:
             chains = len(layout.segment_of(start).chains)
             at = searched.get((start, chains), start)
             while at < stop:
-                fill = Fill(self._endpoint.new_request(), layout.epoch, at, stop, False)
-                try:
-                    reply = await self._endpoint.ask(head.address, fill, budget_s)
-                except UnansweredError:
-                    return Inconclusive(
-                        f"unit {head.id} did not answer a fill of {at}", silent=True
-                    )
-                if not (
-                    isinstance(reply, Filled) and reply.epoch == layout.epoch and at < reply.end
-                ):
-                    return Inconclusive(
-                        describe_reply(reply, head.id, after=len(layout.chain_of(at)) > 1)
-                    )
+                reply = await self._fills.fill(layout, head, at, stop)
+                if isinstance(reply, Inconclusive):
+                    return reply
                 for held in reply.held:
-                    if held.entry_id == entry.id or held.state is State.LOST:
+                    may_be_entry = held.entry_id == entry.id or held.state is State.LOST
+                    if may_be_entry and at <= held.offset < stop:
                         return held.offset
                 # Trimmed offsets form a prefix, so checking the first offset is enough.
                 first = offset_state_in(reply, Offset(at + (start - at) % chains))
-                if first is not None and first.state is State.TRIMMED:
+                if first is not None and first.offset < stop and first.state is State.TRIMMED:
                     return first.offset
                 at = searched[start, chains] = reply.end
         return None

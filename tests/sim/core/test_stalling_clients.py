@@ -8,7 +8,7 @@ import pytest
 
 from corfu.client.appends.stalls import TAIL_AGE_S
 from corfu.client.settings import ClientSettings
-from corfu.messages import RELAY_OFFSETS_MAX, GetToken
+from corfu.messages import RELAY_OFFSETS_MAX, Filled, GetToken
 from corfu.sequencer.handlers.relay import RelayHandler
 from tests.sim.stalls import STALL_S, Stalls, append, put, stalls_test
 
@@ -129,6 +129,32 @@ async def test_unanswered_relays_are_appended_once_after_a_failover(world):
     await asyncio.sleep(6)
     assert await world.longest_wait_s() < STALL_S / 3
     await world.finish()
+    keys = Counter([each.key async for each in world.prompt.stream("rows").scan()])
+    assert keys == Counter([b"sum", *(b"%d" % each for each in world.acknowledged)])
+
+
+@pytest.mark.rule("ungranted-is-unsettled")
+@stalls_test()
+async def test_unanswered_relays_share_their_fills(world):
+    await world.start_writer(put, 12)
+    world.stall()
+    await asyncio.sleep(1.02)
+    writer = world.log_drivers[-1]
+    ask, searched = writer.ask, Counter()
+
+    async def counting(to, message, budget_s):
+        reply = await ask(to, message, budget_s)
+        if isinstance(reply, Filled) and message.end > message.offset + 1:
+            searched.update((to, offset) for offset in range(reply.offset, reply.end))
+        return reply
+
+    writer.ask = counting
+    world.network.block([host.address for host in world.hosts], [writer.address])
+    await asyncio.sleep(2 * STALL_S)
+    world.leader.kill()
+    world.network.heal()
+    await world.finish()
+    assert set(searched.values()) == {1}
     keys = Counter([each.key async for each in world.prompt.stream("rows").scan()])
     assert keys == Counter([b"sum", *(b"%d" % each for each in world.acknowledged)])
 

@@ -8,6 +8,8 @@ from types import ModuleType
 import pytest
 
 from corfu.client.appends.relay import RelayWriter
+from corfu.client.appends.shared_fills import SharedFills
+from corfu.client.appends.write import Inconclusive
 from corfu.client.log_client import LogClient
 from corfu.errors import AppendUnknownError
 from corfu.messages import (
@@ -273,6 +275,24 @@ def test_entry_without_any_reply_has_an_unknown_outcome() -> None:
         cluster.script = cut_off
         with pytest.raises(AppendUnknownError, match="leader"):
             await log.append(b"a")
+
+    run(test, carrying(), **FAR)
+
+
+def test_concurrent_searches_time_out_together():
+    async def test(cluster, log):
+        async def silent(_to, message):
+            return DROP if isinstance(message, Fill) else None
+
+        await ready(cluster, log)
+        cluster.script = silent
+        fills, layout = SharedFills(log.internals.backend.cluster), cluster.layout
+        head, began = layout.chain_of(0)[0], cluster.now()
+        with fills.searching():
+            results = await asyncio.gather(*(fills.fill(layout, head, 0, 2) for _ in range(20)))
+        assert {type(each) for each in results} == {Inconclusive}
+        assert len({each.request for _, each in cluster.asked if isinstance(each, Fill)}) == 1
+        assert cluster.now() - began < 2 * log.internals.backend.cluster.settings.unit_budget_s
 
     run(test, carrying(), **FAR)
 
