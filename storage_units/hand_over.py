@@ -29,7 +29,8 @@ class HandOver:
         self._driver = driver
         self._announcement = announcement
         self._reply: StopAnnounced | None = None
-        self._replied_at = driver.now()
+        self._silent_s = 0.0
+        """Time slept since the last reply. It omits delays in which this process read no reply."""
 
     async def run(self, replicas: Sequence[Address]) -> str | None:
         """Hand over. Return None once no chain has the unit, or else why that is not possible."""
@@ -43,11 +44,12 @@ class HandOver:
                     return self._reply.refusal
                 if all(task.done() and task.result() for task in tasks):
                     return "no replica is running"
-                if driver.now() - self._replied_at >= _LEADER_S:
+                if self._silent_s >= _LEADER_S:
                     return "no leader answers, or its version has no maintenance"
                 if driver.now() >= deadline:
                     return f"the leader did not finish within {HAND_OVER_S_MAX:g} s"
                 await driver.sleep(_POLL_S / 2)
+                self._silent_s += _POLL_S / 2
                 # A spare may have been chosen just before its announcement arrived.
                 if self._reply is None or not self._reply.done:
                     needed_at = driver.now()
@@ -70,5 +72,5 @@ class HandOver:
                 budget_s = _LEADER_S
             else:
                 if isinstance(reply, StopAnnounced):
-                    self._reply, self._replied_at = reply, driver.now()
+                    self._reply, self._silent_s = reply, 0.0
             await driver.sleep(_POLL_S)

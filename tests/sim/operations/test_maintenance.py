@@ -150,6 +150,18 @@ async def test_unit_that_lost_its_page_cache_is_dropped_before_the_expiry(world)
     await world.recovered()
 
 
+@scenario()
+async def test_unit_that_stalls_during_its_hand_over_does_not_report_a_silent_leader(world):
+    host = world.units[0]
+    stop = asyncio.ensure_future(host.stop())
+    await asyncio.sleep(0.02)
+    host.pause()
+    await asyncio.sleep(1.2)
+    host.resume()
+    await stop
+    assert not [line for line in host.log if "no leader answers" in line]
+
+
 @pytest.mark.rule("maintenance-yields")
 @scenario(spares=0)
 async def test_maintenance_never_takes_a_chain_below_the_minimum(world):
