@@ -24,7 +24,7 @@ use crate::link::reassembly::Reassembler;
 use crate::shared::Shared;
 
 /// Maximum number of peers in `Endpoint::reply_progress`.
-const PEERS_MAX: usize = 4096;
+const REPLY_SENDERS_MAX: usize = 4096;
 
 /// Maximum number of receive buffers kept for reuse.
 const SPARE_MAX: usize = 64;
@@ -215,7 +215,7 @@ impl Endpoint {
                 if flags != 0
                     && (ends_buffer || body.is_some())
                     && self.outbox.transfers.settings.reply_kinds.contains(&kind)
-                    && self.reply_progress.len() < PEERS_MAX
+                    && self.reply_progress.len() < REPLY_SENDERS_MAX
                 {
                     self.reply_progress.insert(sender, (frame.head.request, now));
                 }

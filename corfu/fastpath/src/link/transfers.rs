@@ -11,7 +11,7 @@ use crate::link::peer::{LinkSettings, Peer};
 use crate::link::transfer::Transfer;
 
 /// The number of peers above which idle ones are forgotten.
-const PEERS_MAX: usize = 4096;
+const DESTINATIONS_MAX: usize = 4096;
 
 /// The settings of transfers, from `corfu.config.LinkSettings`.
 #[derive(Clone, Debug, Default)]
@@ -291,7 +291,7 @@ impl Transfers {
     }
 
     fn destination(&mut self, to: SocketAddr) -> &mut Destination {
-        if self.destinations.len() >= PEERS_MAX && !self.destinations.contains_key(&to) {
+        if self.destinations.len() >= DESTINATIONS_MAX && !self.destinations.contains_key(&to) {
             self.destinations.retain(|_, destination| !destination.transfers.is_empty());
         }
         self.destinations.entry(to).or_insert_with(|| {
