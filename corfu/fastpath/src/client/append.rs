@@ -44,8 +44,8 @@ const WINDOWS_IN_FLIGHT: usize = 2;
 /// After this many consecutive single-record entries, the next record is sent without batching.
 const SINGLE_RECORDS_MIN: u8 = 3;
 
-/// A write gets one extra timeout interval per this many bytes, because the round trip may have
-/// been measured with smaller ones.
+/// A write gets one extra timeout interval for each multiple of this by which it exceeds the
+/// writes with which the round trip was measured.
 const INTERVAL_BYTES: usize = 256 << 10;
 
 /// The fields of `ClientSettings` that the fast path uses.
@@ -186,6 +186,8 @@ struct Unit {
     address: SocketAddr,
     peer: Peer,
     waiting: VecDeque<u64>,
+    /// The mean size of its answered writes, smoothed like their round-trip time.
+    measured_bytes: usize,
 }
 
 /// The fast path for one client's appends. `C` identifies the caller that waits for a result.
@@ -354,7 +356,12 @@ impl<C> Client<C> {
                 if !self.units.iter().any(|unit| unit.address == *address) {
                     let mut peer = Peer::new(self.link);
                     peer.set_address(*address);
-                    self.units.push(Unit { address: *address, peer, waiting: VecDeque::new() });
+                    self.units.push(Unit {
+                        address: *address,
+                        peer,
+                        waiting: VecDeque::new(),
+                        measured_bytes: 0,
+                    });
                 }
             }
         }
@@ -688,7 +695,7 @@ impl<C> Client<C> {
 
     /// Sends a unit's waiting writes while its window has room.
     fn send_writes(&mut self, unit: usize, now: f64, out: &mut Outbox) {
-        let Unit { peer, waiting, .. } = &mut self.units[unit];
+        let Unit { peer, waiting, measured_bytes, .. } = &mut self.units[unit];
         while let Some(sequence) = waiting.front().copied() {
             // A missing request has been handed over in the meantime.
             if let Some(pending) = self.requests_in_flight.get_mut(&sequence) {
@@ -705,7 +712,8 @@ impl<C> Client<C> {
                 let fixed: [Piece<'_>; 2] = [entry.id[..].into(), window_end[..].into()];
                 out.send_pieces(*to, &head, &[fixed[0], fixed[1], entry_head, lengths, data]);
                 pending.number = peer.on_send(entry.size());
-                let intervals = (1 + entry.size() / INTERVAL_BYTES) as f64;
+                let excess = entry.size().saturating_sub(*measured_bytes);
+                let intervals = (1 + excess / INTERVAL_BYTES) as f64;
                 pending.sent_at = now;
                 pending.due = pending.due.min(now + peer.interval() * intervals);
                 self.due = self.due.min(pending.due);
@@ -728,7 +736,11 @@ impl<C> Client<C> {
         self.entries -= 1;
         self.bytes -= entry.size();
         if let Some(unit) = self.units.iter().position(|unit| unit.address == to) {
-            let peer = &mut self.units[unit].peer;
+            let Unit { peer, measured_bytes, .. } = &mut self.units[unit];
+            *measured_bytes = match *measured_bytes {
+                0 => entry.size(),
+                mean => (7 * mean + entry.size()) / 8,
+            };
             peer.answered(pending.number, entry.size(), pending.sent_at, now);
             self.send_writes(unit, now, out);
         }
@@ -928,7 +940,7 @@ impl<C> FastPathHandler for Client<C> {
         let Some(pending) = pending.filter(|_| request.client == self.session) else { return };
         if let Some(peer) = peer_of(&mut self.leader, &mut self.units, &pending.step) {
             // Allow for the same transfer at each further unit of the chain.
-            let due = pending.due.max(now + peer.interval() + 4.0 * duration_s);
+            let due = pending.due.max(now + peer.interval().max(4.0 * duration_s));
             pending.due = pending.step.expires_at().min(due);
         }
     }
@@ -1422,6 +1434,19 @@ mod tests {
         world.take(&sent_requests[0].grant(0));
         assert_eq!(world.sent()[0].head.offset, 1);
         assert!(world.out.transfers.is_ready() && !world.client.has_handed_over());
+    }
+
+    #[test]
+    fn long_write_gets_extra_time_only_until_such_writes_were_measured() {
+        let mut world = World::new(SETTINGS);
+        for (offset, intervals) in [(0, 3.0), (2, 1.0)] {
+            world.put('a', 2 * INTERVAL_BYTES);
+            let sent_requests = world.pump();
+            world.take(&sent_requests[0].grant(offset));
+            let (&request, write) = world.client.requests_in_flight.first_key_value().unwrap();
+            assert_eq!(write.due, world.now + intervals * world.client.units[0].peer.interval());
+            world.client.on_written(request, world.now, &mut world.out);
+        }
     }
 
     #[test]
