@@ -435,9 +435,10 @@ def with_overload(
             problems = [text if each in as_silent else each for each in problems]
         else:
             remarks.append(text)
+    running = {unit.unit for at, unit in silent.items() if at in overloaded and counts.get(at)}
     return replace(
         health,
-        problems=tuple(problems),
+        problems=_without_running_chains(health, problems, running),
         remarks=tuple(remarks),
         overloaded=frozenset(overloaded),
         slow_disks=frozenset(slow_disks),
@@ -696,6 +697,18 @@ def _unreachable_chains(best: StatusIs, reached: frozenset[UnitId], *, granting:
             remedy = f"After a power loss, run corfu recover chains. {remedy}"
         found.append(f"{gone}: {consequence}. {remedy}: {abandon}")
     return found
+
+
+def _without_running_chains(
+    health: Health, problems: Sequence[str], running: Collection[UnitId]
+) -> tuple[str, ...]:
+    """Remove the advice to abandon a chain if one of its units is only late."""
+    best, granting = health.best, health.leader is not None
+    if not running or not _leads(best):
+        return tuple(problems)
+    reported = _unreachable_chains(best, health.reached, granting=granting)
+    remaining = _unreachable_chains(best, health.reached.union(running), granting=granting)
+    return (*remaining, *(each for each in problems if each not in reported))
 
 
 def with_excluded_units(health: Health, units: Collection[UnitId], remedy: str) -> Health:

@@ -333,6 +333,16 @@ def test_late_probe_replies_are_blamed_on_the_cpu_only_if_the_event_loop_is_late
     assert "Give it more CPU" in remark(2_000_000, 2.0)
 
 
+def test_chain_of_late_units_is_not_offered_for_abandonment():
+    units = tuple(replace(unit_status(each), heard_ms=5000) for each in UNITS)
+    health = assess(ASKED, [replace(HEALTHY[0], units=units), *HEALTHY[1:]])
+    counts = {health.leader_address: {f"late_reply_us_{each.id}": 4_000_000 for each in UNITS}}
+    assert "chain abandon" in str(with_overload(health, counts, {}).problems)
+    counts |= {each.address: {"loop_delay_us": 4000} for each in UNITS}
+    problems = with_overload(health, counts, {each.address: 2.0 for each in UNITS}).problems
+    assert ["has a slow disk" in each for each in problems] == [True] * len(UNITS)
+
+
 def test_assess_reports_replicas_that_answer_but_do_not_vote() -> None:
     unheard = ReplicaStatus(2, bytes(16), ASKED[1], heard_ms=9000)
     answers = replace(HEALTHY[0], replicas=(unheard,)), HEALTHY[1], replace(HEALTHY[2], votes=False)
