@@ -13,6 +13,7 @@ from corfu.core.effects import Send
 from corfu.fastpath import native
 from corfu.formats.partial import ONLY_RANGES
 from corfu.link import Link
+from corfu.link.control import FRAGMENT_ACK, FRAGMENT_PROBE, is_transfer
 from corfu.messages import (
     AlreadyWritten,
     DataMessage,
@@ -175,6 +176,10 @@ class UnitTarget:
         frames, _ = codec.decode_untrusted(datagram)
         if not datagram or any(frame.fragments > 1 for frame in frames):
             # Skip empty datagrams, and fragments, which the fast path may still reassemble.
+            return
+        control_kinds = FRAGMENT_ACK, FRAGMENT_PROBE
+        if any(frame.kind in control_kinds and is_transfer(frame.flags) for frame in frames):
+            # Both links consume the acks and probes of transfers, which deliver no message.
             return
         if not fast_path.arrive(self.bench.unit, datagram, sender, self._now):
             raise BrokenRuleError("the fast path accepted an invalid datagram")
