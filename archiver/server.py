@@ -34,7 +34,7 @@ from corfu.runtime.serving import (
     announce_ready,
     link_settings,
     locked,
-    new_loop,
+    new_server_loop,
     real_ports,
     reporting_drops,
     start_when_possible,
@@ -82,7 +82,7 @@ def serve(options: ServerOptions, log: ServerLog) -> None:
     folder = options.folder
     if folder.exists() and not folder.is_dir():
         raise StartError(f"cannot use {folder}: it is not a folder")
-    with asyncio.Runner(loop_factory=new_loop) as runner:
+    with asyncio.Runner(loop_factory=new_server_loop) as runner:
         runner.run(_serve_until_signal(options, log))
 
 

@@ -22,7 +22,7 @@ from corfu.messages import REPORT_INTERVAL_S, ReportCertificate
 from corfu.runtime.fast_path_notice import warn_if_fast_path_is_missing
 from corfu.runtime.portability import enable_keepalive, raise_open_files_limit
 from corfu.runtime.server_log import LogHandler, ServerLog
-from corfu.runtime.serving import new_loop
+from corfu.runtime.serving import new_server_loop
 from corfu.types import Address
 from corfu.version import installed_version
 
@@ -87,7 +87,7 @@ class GatewayProcess:
         """Run `main` on a new event loop, until it ends or a signal has stopped it."""
         # Each connection is an open file, and the usual soft limit is 1024.
         raise_open_files_limit()
-        with self._lines, asyncio.Runner(loop_factory=new_loop) as runner:
+        with self._lines, asyncio.Runner(loop_factory=new_server_loop) as runner:
             handler = LogHandler(self._lines)
             handler.setLevel(logging.INFO)
             LOG.setLevel(logging.INFO)

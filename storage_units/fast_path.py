@@ -8,6 +8,7 @@ handlers track separately.
 from __future__ import annotations
 
 from collections.abc import Callable
+from contextlib import suppress
 from types import ModuleType
 from typing import TYPE_CHECKING
 
@@ -24,6 +25,9 @@ from .handlers.selection import FastSelector
 
 if TYPE_CHECKING:
     from corfu.fastpath._native import DiskThread, FastPathHandler, Unit
+
+_READABLE_FILES_MAX = 4
+"""Most descriptors that the fast path holds for scans."""
 
 
 class UnitFastPath:
@@ -56,13 +60,16 @@ class UnitFastPath:
             context.settings,
             session,
         )
-        reads.fast_selector = filtered.fast_selector = FastSelector(context, self._unit)
+        selector = FastSelector(context, self._unit, self._open_for_reads)
+        reads.fast_selector = filtered.fast_selector = selector
         self.fast_handler = self._unit.handler
         """The Rust message handler. It may hold back replies until their commit."""
         self._may_commit = False
         self._descriptor: Callable[[str], int] | None = None
         self._thread: DiskThread | None = None
         self._file: int | None = None
+        self._readable: list[int] = []
+        """Serials of the journal files that the fast path may read, oldest first."""
         self._configured = False
         self._open = False
 
@@ -114,7 +121,27 @@ class UnitFastPath:
         for serial, block in blocks:
             store.files.put_block(serial, block)
 
+    def _open_for_reads(self, serial: int) -> None:
+        """Let the fast path serve the following Reads of a journal file."""
+        seed = self._context.store.journal.seed_of(serial)
+        if self._descriptor is None or seed is None or serial in self._readable:
+            return
+        if len(self._readable) == _READABLE_FILES_MAX:
+            self._unit.close_file(self._readable.pop(0))
+        # Without a descriptor, Python continues to serve them.
+        with suppress(OSError):
+            self._unit.open_file(serial, seed, self._descriptor(journal_name(serial)))
+            self._readable.append(serial)
+
+    def _close_released_files(self) -> None:
+        """Close released files, whose space would otherwise remain in use after their removal."""
+        for serial in tuple(self._readable):
+            if self._context.store.journal.seed_of(serial) is None:
+                self._unit.close_file(serial)
+                self._readable.remove(serial)
+
     def _configure(self) -> bool:
+        self._close_released_files()
         context = self._context
         unit_state, store, damage = context.unit_state, context.store, context.store.damage
         position = unit_state.chain_positions[-1] if unit_state.chain_positions else None

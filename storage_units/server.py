@@ -47,7 +47,7 @@ from corfu.runtime.serving import (
     formatting,
     link_settings,
     locked,
-    new_loop,
+    new_server_loop,
 )
 from corfu.runtime.sockets import source_towards
 from corfu.runtime.standard_streams import occupy_standard_streams
@@ -305,7 +305,7 @@ def _start(options: argparse.Namespace, log: ServerLog) -> None:
         raise FolderError("no storage unit was formatted in this folder")
     keys = find_cluster_keys(options.key, log.write_line)
     boot_id = read_boot_id()
-    with _locked(folder), asyncio.Runner(loop_factory=new_loop) as runner:
+    with _locked(folder), asyncio.Runner(loop_factory=new_server_loop) as runner:
         warn_if_fast_path_is_missing(log.write_line)
         runner.run(_prepare(options, keys, log))
         # A unit that was dropped from the layout restarts in this process, as a new incarnation.

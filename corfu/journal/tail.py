@@ -17,6 +17,9 @@ from corfu.journal.format import (
     record_bytes,
 )
 
+_PAGE_BYTES = 4096
+_LARGE_BATCH_BYTES = 4 * _PAGE_BYTES
+
 
 class JournalTail:
     """Records waiting for the next commit, each at its final position, and commit counters.
@@ -86,7 +89,12 @@ class JournalTail:
         batch = BatchHeader(self.position, self._length, self.count, clean)
         length = align_sector(self._length)
         header = encode_batch_header(batch, self.serial, self.seed)
-        data = b"".join((self._head, header, *self._chunks, bytes(length - self._length)))
+        end = self.position + length
+        # Rule `large-commits-fill-pages`.
+        page_end = end + -end % _PAGE_BYTES
+        if length >= _LARGE_BATCH_BYTES and page_end <= self.limit:
+            end = page_end
+        data = b"".join((self._head, header, *self._chunks, bytes(end - self.end)))
         position = self.position - len(self._head)
         self.position += length
         self.count = 0

@@ -50,8 +50,8 @@ _STARTS_MAX = 16
 _SAMPLE_S = 0.01
 """Interval between samples while a path may be about to be raised."""
 
-_STEADY_SAMPLE_S = 0.05
-"""Interval between samples otherwise, for as long as large datagrams are sent."""
+_STEADY_SAMPLE_S = 0.21
+"""Interval between samples otherwise: one for each probe of a raised path."""
 
 _SAMPLE_S_PER_PEER = 0.0005
 """Lengthens the interval after a sample with many peers, to bound the CPU time."""

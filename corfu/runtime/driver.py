@@ -71,7 +71,7 @@ from corfu.types import Address, RequestId
 from corfu.version import VERSION_COUNTER_PREFIX, installed_version
 
 if TYPE_CHECKING:
-    from corfu.fastpath._native import DiskThread, Endpoint, FastPathHandler
+    from corfu.fastpath._native import DiskThread, Endpoint, FastPathHandler, RangeStream
     from corfu.link.handshake import Handshaker
     from corfu.runtime.socket_filter import SocketFilter
 
@@ -553,6 +553,18 @@ class Driver:
         """Stop expecting a reply to `ask_once`."""
         self._asks.pop(request, None)
 
+    @property
+    def can_stream(self) -> bool:
+        """True if this endpoint has the fast path, and no stream is attached to it."""
+        return self._fast_path is not None and self._fast_path.stream is None
+
+    def run_stream(self, stream: RangeStream | None) -> None:
+        """Attach a stream and send its Reads that are due. None detaches it."""
+        assert self._fast_path is not None
+        self._fast_path.run_stream(stream)
+        if stream is not None and not self._stopped:
+            self._flush_fast_path()
+
     def cancel_transfer(self, request: RequestId) -> None:
         """Stop sending a long request that the fast path has handed over."""
         if self._fast_path is not None and not self._stopped:
@@ -673,8 +685,9 @@ class Driver:
             self.link.send(at, send.message, now)
 
     def _transmit_parts(self, at: Address, send: SendEncoded, now: float) -> None:
-        fast_path = self._fast_path
-        if not (fast_path and fast_path.send_parts(at, send.reply, now, self._flush_fast_path)):
+        if self._fast_path is not None and self._fast_path.send_parts(at, send.reply, now):
+            self._flush_fast_path()
+        else:
             for wire in send.reply.messages():
                 self.link.send_reply(at, wire, now)
 

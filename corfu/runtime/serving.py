@@ -95,6 +95,13 @@ def formatting(folder: Path, in_use: Exception) -> Iterator[FileDisk]:
             raise
 
 
+def new_server_loop() -> asyncio.AbstractEventLoop:
+    """Like `new_loop`, for a server of large messages. It also configures the allocator."""
+    if (module := native()) is not None:
+        module.keep_freed_memory()
+    return new_loop()
+
+
 def new_loop() -> asyncio.AbstractEventLoop:
     """Return a uvloop event loop if uvloop is installed, or else a standard one."""
     try:

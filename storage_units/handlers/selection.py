@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import TYPE_CHECKING
 
 import xxhash
@@ -126,7 +126,11 @@ def _is_short_by_key(message: Read | Copy, listed: Sequence[Entry]) -> bool:
 class FastSelector:
     """Builds replies on the fast path, also from entries that are only in the journal files."""
 
-    def __init__(self, context: UnitContext, unit: _native.Unit) -> None:
+    def __init__(
+        self, context: UnitContext, unit: _native.Unit, on_cached: Callable[[int], None]
+    ) -> None:
+        """`on_cached` gets the serial of a journal file that a Read has found in the page cache."""
+        self._on_cached = on_cached
         self._context = context
         self._unit = unit
 
@@ -191,6 +195,8 @@ class FastSelector:
             return reply((), now)
         ranges = [(journal_name(serial), at, length, False) for serial, at, length in extents]
         if (cached := context.loads.read_at_once(ranges)) is not None:
+            if type(message) is Read:
+                self._on_cached(extents[-1][0])
             return reply(cached, now)
         return context.loads.read_ranges(ranges, reply)
 

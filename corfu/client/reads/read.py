@@ -10,10 +10,12 @@ import asyncio
 import math
 from collections import deque
 from collections.abc import AsyncGenerator, Coroutine, Sequence
+from contextlib import aclosing
 
 from msgspec import Struct, field
 
 from corfu.client.cluster import Backoff, Cluster, Spawn
+from corfu.client.reads.backlog import stream_range
 from corfu.client.reads.cache import ValueCache
 from corfu.client.reads.chain_reader import ChainReader, HoleTimeout, ReadResult, Retry
 from corfu.client.reads.read_ahead import ReadAhead
@@ -160,8 +162,13 @@ class Reader:
             # The start of a long scan is not worth the memory, whose first use costs page faults.
             fills_cache = read_ahead.may_fit(end - start, self._settings.cache_bytes)
             while requested_until < end and read_ahead.has_room:
-                offsets = read_ahead.window_offsets(self._chain_count(requested_until))
-                stop = Offset(min(end, requested_until + offsets))
+                chains = self._chain_count(requested_until)
+                if (
+                    read_ahead.should_stream(end - requested_until, chains)
+                    and self._endpoint.can_stream
+                ):
+                    break
+                stop = Offset(min(end, requested_until + read_ahead.window_offsets(chains)))
                 pending.append(self._start_window(requested_until, stop, wait, fills_cache))
                 read_ahead.on_requested(stop - requested_until)
                 requested_until = stop
@@ -174,6 +181,16 @@ class Reader:
                 if request_ahead():
                     await until_requests_sent()
                 yield values
+                if not pending and requested_until < end:
+                    stream = stream_range(
+                        self._cluster, self.chains, requested_until, end, read_ahead
+                    )
+                    async with aclosing(stream):
+                        async for values in stream:
+                            requested_until = Offset(values[-1].offset + 1)
+                            yield values
+                    read_ahead.on_stream_ended()
+                    request_ahead()
         finally:
             tasks = [window.task for window in pending]
             for task in tasks:

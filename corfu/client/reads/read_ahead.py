@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import math
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from corfu.client.settings import ClientSettings
 from corfu.config import HELD_MAX
@@ -45,6 +46,21 @@ _TRANSFER_S = 0.06
 _REPLY_GROWTH = 4
 """A reply may be this many times as large as one that has arrived in time."""
 
+_PROMPT_S = 0.015
+"""A scan becomes a stream only after windows that took at most this long."""
+
+_STREAM_BACKOFF, _PROMPT_WINDOWS_MAX = 16, 1024
+"""After each stream, the next one needs this many times as many such windows, up to a limit."""
+
+
+class StreamLimits(NamedTuple):
+    """The bytes of a stream's replies, of all in flight, of a window, and expected per offset."""
+
+    reply_bytes: int
+    ahead_bytes: int
+    window_bytes: int
+    offset_bytes: int
+
 
 class ReplyLimit:
     """The largest reply that a client's scans request, derived from the speed of its link.
@@ -82,6 +98,7 @@ class ReadAhead:
         self._full = False
         self._windows_max = _WINDOWS_MIN
         self._fastest_s = math.inf
+        self._prompt_windows, self._prompt_windows_min = 0, 1
 
     @property
     def has_room(self) -> bool:
@@ -104,12 +121,40 @@ class ReadAhead:
 
     def window_offsets(self, chains: int) -> int:
         """Return the number of offsets in the next window, for a segment with `chains` chains."""
+        reply = min(self._reply_bytes_max(chains), self._reply_bytes, self._limit.bytes)
+        per_chain = int(reply / (self._mean_entry_bytes + _OFFSET_OVERHEAD_BYTES))
+        return chains * max(1, min(per_chain, HELD_MAX))
+
+    def _reply_bytes_max(self, chains: int) -> int:
         settings = self._settings
         # Two windows are always in flight, so each may use at most half of the budget.
         bytes_max = min(settings.window_bytes, settings.ahead_bytes // _WINDOWS_MIN) // chains
-        reply = min(settings.read_bytes, bytes_max, self._reply_bytes, self._limit.bytes)
-        per_chain = int(reply / (self._mean_entry_bytes + _OFFSET_OVERHEAD_BYTES))
-        return chains * max(1, min(per_chain, HELD_MAX))
+        return max(1, min(settings.read_bytes, bytes_max))
+
+    def should_stream(self, offsets: int, chains: int) -> bool:
+        """Return True if the link is fast and this many offsets would not fit in the cache."""
+        settings = self._settings
+        return (
+            self._prompt_windows >= self._prompt_windows_min
+            and _REPLY_GROWTH * self._limit.bytes >= self._reply_bytes_max(chains)
+            and not self.may_fit(offsets, max(settings.cache_bytes, 2 * settings.window_bytes))
+        )
+
+    def stream_limits(self, chains: int) -> StreamLimits:
+        """Return the limits of a stream from `chains` chains."""
+        return StreamLimits(
+            self._reply_bytes_max(chains),
+            self._settings.ahead_bytes,
+            self._settings.window_bytes,
+            math.ceil(self._mean_entry_bytes) + _OFFSET_OVERHEAD_BYTES,
+        )
+
+    def on_stream_ended(self) -> None:
+        """Delay the next stream, since whatever ended this one may happen again."""
+        self._prompt_windows = 0
+        self._prompt_windows_min = min(
+            _STREAM_BACKOFF * self._prompt_windows_min, _PROMPT_WINDOWS_MAX
+        )
 
     def on_requested(self, offsets: int) -> None:
         """Record that a window of `offsets` offsets was requested."""
@@ -134,6 +179,7 @@ class ReadAhead:
         lengthens the queues that all readers share.
         """
         self._fastest_s = min(self._fastest_s, seconds)
+        self._prompt_windows = self._prompt_windows + 1 if seconds <= _PROMPT_S else 0
         if seconds <= self._fastest_s + _UNDELAYED_S:
             self._windows_max = min(_WINDOWS_MAX, self._windows_max + 1)
         elif seconds > self._fastest_s + _QUEUED_S:

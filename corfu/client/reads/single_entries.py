@@ -18,9 +18,8 @@ from corfu.cluster.chain_span import ChainSpan
 from corfu.codec import encode
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import ConflictError
-from corfu.formats.filters import ALL_SLOTS
 from corfu.formats.value import Value
-from corfu.messages import Entries, ReadFiltered
+from corfu.messages import Entries, Read
 from corfu.types import Offset, State
 
 _TIMEOUT_S = 0.2
@@ -33,7 +32,7 @@ _IN_FLIGHT_MAX = 7
 """A unit buffers this many of the largest entries for one address (rule `held-answers-bounded`)."""
 
 OnValue = Callable[[Value | None], None]
-"""Receives an entry of a stream, or None if it needs an ordinary read, which reports errors."""
+"""Receives an entry, or None if it needs an ordinary read, which reports errors."""
 
 
 class SingleEntryReader:
@@ -73,7 +72,7 @@ class SingleEntryReader:
         endpoint = self._cluster.endpoint
         request = endpoint.new_request()
         limits = offset, Offset(offset + 1), 1, int(_TIMEOUT_S * 1000)
-        message = ReadFiltered(request, span.layout.epoch, *limits, 0, ALL_SLOTS, ())
+        message = Read(request, span.layout.epoch, *limits)
         reply = endpoint.ask_once(span.tail_unit.address, encode(message))
         self._in_flight += 1
         timer: asyncio.TimerHandle
@@ -116,6 +115,6 @@ class SingleEntryReader:
         if isinstance(reply, Entries) and reply.epoch == span.layout.epoch:
             # The ordinary read repeats the request, and then handles or raises these errors.
             with suppress(Retry, EvictedError, ConflictError):
-                self._reader.chains.add_filtered_reply(span, reply, found)
+                self._reader.chains.add_entries(reply, found)
         value = found.values.get(offset)
         return value if value is not None and value.state is State.DATA else None

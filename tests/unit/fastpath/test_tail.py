@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from types import ModuleType
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -37,6 +38,21 @@ def test_tail_is_the_same_in_both(
         assert answer(one, *call) == answer(other, *call)
         assert one.fits(size) == other.fits(size)
         assert contents(one) == contents(other)
+
+
+@pytest.mark.rule("large-commits-fill-pages")
+@pytest.mark.parametrize(
+    ("size", "limit", "next_batch", "end"),
+    [(1000, 65536, 2048, 2048), (20_000, 65536, 20992, 24576), (20_000, 24000, 20992, 20992)],
+)
+def test_large_batch_is_written_up_to_the_end_of_its_page(fast_path, size, limit, next_batch, end):
+    for tail in JournalTail(), fast_path.JournalTail():
+        tail.begin(1, 2, b"h" * 512)
+        tail.limit = limit
+        tail.put(JournalRecord(1, 0, 0, 0, bytes(16), b"x" * size, None))
+        position, data = tail.take()
+        assert (position, tail.position) == (0, next_batch)
+        assert data[next_batch:] == bytes(end - next_batch)
 
 
 def answer(tail: JournalTail, name: str, *arguments: object) -> object:

@@ -1,7 +1,8 @@
-//! The client's append path: batching records, requesting tokens and writing entries.
+//! The client's path: batching records, requesting tokens, writing entries and reading backlogs.
 
 pub mod append;
 pub mod packing;
+pub mod range_stream;
 pub mod relay;
 pub mod stats;
 pub mod token_requester;

@@ -89,7 +89,8 @@ impl FragmentAck {
         let state = *states.get(usize::from(fields.u8()))?;
         let (serial, base, covered) = (fields.u32(), fields.u16(), fields.u16());
         let trigger = fields.u16();
-        let is_whole = bits.len() == usize::from(covered).div_ceil(8);
+        let has_stray_bits = covered % 8 > 0 && bits.last()? >> (covered % 8) > 0;
+        let is_whole = bits.len() == usize::from(covered).div_ceil(8) && !has_stray_bits;
         is_whole.then(|| Self { kind, state, serial, trigger, base, covered, bits: bits.to_vec() })
     }
 

@@ -8,7 +8,10 @@ use bytes::Bytes;
 use crate::link::frame::{Fields, Head, Request};
 use crate::link::gather::Piece;
 use crate::link::handler::Message;
-use crate::link::outbox::Outbox;
+use crate::link::outbox::{BURST_BYTES_MAX, Outbox};
+
+/// Maximum size of one part of a reply, without its header.
+pub const PART_BYTES_MAX: usize = BURST_BYTES_MAX - 256;
 
 /// Message kind of `Write`.
 pub const WRITE: u8 = 1;
@@ -139,6 +142,17 @@ impl Read {
     /// Decodes the body of a `Read`, or returns None if it is malformed.
     pub fn of(message: &Message<'_>) -> Option<Self> {
         Self::of_parts(message.head, message.body.try_into().ok()?)
+    }
+
+    /// Queues this as a `Read`.
+    pub fn send(&self, to: SocketAddr, out: &mut Outbox) {
+        let Self { request, epoch, offset, end, bytes_max, wait_ms } = *self;
+        let head = Head { kind: READ, request, epoch, offset, ..Head::default() };
+        out.send(
+            to,
+            &head,
+            &[&end.to_be_bytes(), &bytes_max.to_be_bytes(), &wait_ms.to_be_bytes()],
+        );
     }
 
     /// Decodes the fields that all kinds of reads have.

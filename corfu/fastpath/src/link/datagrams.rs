@@ -6,6 +6,7 @@ use std::ops::Range;
 use crate::link::frame::{self, HEADER_BYTES, Head};
 use crate::link::gather::{GatherBuffer, Piece, SHARED_BYTES_MIN};
 use crate::link::sessions::{CIPHER_OVERHEAD_BYTES, Envelope};
+use crate::prefetch;
 
 /// The segment count that every kernel with UDP_SEGMENT accepts (UDP_MAX_SEGMENTS before Linux
 /// 6.9).
@@ -170,7 +171,10 @@ impl DatagramQueue {
             let copied_size = if chunk < SHARED_BYTES_MIN { size } else { HEADER_BYTES };
             let mut data = GatherBuffer::from(Vec::with_capacity(count * copied_size));
             for number in first..first + count {
-                frame::put(&mut data, &head(number), reader.read(chunk));
+                let payload = reader.read(chunk);
+                // A cached entry is rarely in the CPU's cache.
+                payload.last().inspect(|piece| prefetch::after(piece));
+                frame::put(&mut data, &head(number), payload);
             }
             self.frames += count as u64;
             self.queued.push(Datagrams { count, ..Datagrams::new(to, data) });

@@ -52,9 +52,15 @@ pub struct Unhandled {
     pub head: Option<Head>,
     /// The sender's address.
     pub sender: SocketAddr,
+    /// True for an `Entries` message whose entries are known to match their digests.
+    pub has_verified_entries: bool,
 }
 
 impl Unhandled {
+    fn new(data: Bytes, head: Option<Head>, sender: SocketAddr) -> Self {
+        Self { data, head, sender, has_verified_entries: false }
+    }
+
     /// Returns the header and body if this is one complete message.
     pub fn message(&self) -> Option<(Head, Bytes)> {
         let start = |head: Head| if head.fragments > 1 { 0 } else { frame::HEADER_BYTES };
@@ -192,7 +198,7 @@ impl Endpoint {
                 // Python diagnoses and counts the invalid frame.
                 _ => {
                     received.remaining = 0..0;
-                    return Some(Unhandled { data: data.slice_ref(remaining), head: None, sender });
+                    return Some(Unhandled::new(data.slice_ref(remaining), None, sender));
                 }
             };
             received.remaining.start += frame.bytes.len();
@@ -206,7 +212,7 @@ impl Endpoint {
                     self.counters.frames += 1;
                     continue;
                 }
-                return Some(Unhandled { data: data.slice_ref(frame.bytes), head: None, sender });
+                return Some(Unhandled::new(data.slice_ref(frame.bytes), None, sender));
             }
             if frame.head.fragments > 1 {
                 self.counters.frames += 1;
@@ -231,19 +237,29 @@ impl Endpoint {
                         &mut self.outbox,
                     ) {
                         let head = Some(frame.head);
-                        return Some(Unhandled { data: body, head, sender });
+                        let has_verified_entries = self.reassembler.has_verified_entries;
+                        return Some(Unhandled { data: body, head, sender, has_verified_entries });
                     }
                     self.counters.messages += 1;
                 } else if let Some(ack) = self.reassembler.gaps(&frame.head) {
                     self.outbox.send_ack(sender, &frame.head, &ack);
+                } else if received.remaining.is_empty() {
+                    let frames = self.decrypted.iter().map(|range| &data[range.clone()]);
+                    let count = self.reassembler.add_successors(&frame, sender, frames);
+                    self.decrypted.drain(..count);
+                    self.counters.frames += count as u64;
+                } else {
+                    let frames = data[received.remaining.clone()].chunks(frame.bytes.len());
+                    let count = self.reassembler.add_successors(&frame, sender, frames);
+                    received.remaining.start += count * frame.bytes.len();
+                    self.counters.frames += count as u64;
                 }
                 continue;
             }
             let owner = (frame.payload.len() >= KEPT_BYTES_MIN).then_some(data);
             let message = Message { head: &frame.head, body: frame.payload, sender, owner };
             if !dispatch(&mut handler, self.cipher.as_ref(), &message, now, &mut self.outbox) {
-                let head = Some(frame.head);
-                return Some(Unhandled { data: data.slice_ref(frame.bytes), head, sender });
+                return Some(Unhandled::new(data.slice_ref(frame.bytes), Some(frame.head), sender));
             }
             self.counters.frames += 1;
             self.counters.messages += 1;
@@ -253,13 +269,14 @@ impl Endpoint {
     /// Removes and returns the outgoing datagrams, including the acks that are due.
     pub fn take(&mut self, now: f64) -> Vec<Datagrams> {
         self.reassembler.take_acks(|to, about, ack| self.outbox.send_ack(to, about, ack));
+        self.outbox.resume_replies();
         self.outbox.transfers.send(now, &mut self.outbox.queue);
         self.outbox.take()
     }
 
-    /// Returns true if `take` has acks or fragments of transfers to add to the outbox.
-    pub fn has_transfer_work(&self) -> bool {
-        self.reassembler.has_acks() || self.outbox.transfers.is_ready()
+    /// Returns true if `take` has acks, parts of replies or fragments of transfers to add to the outbox.
+    pub fn has_more_to_send(&self) -> bool {
+        self.reassembler.has_acks() || self.outbox.has_more()
     }
 
     /// Moves on to the next decrypted frames, or to the next buffer. Returns None if there is none.

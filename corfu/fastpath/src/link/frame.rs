@@ -1,6 +1,7 @@
 //! Frames: a fixed header, a digest and a payload. Mirrors `corfu/codec.py`.
 
 use std::hash::Hasher;
+use std::ops::Range;
 
 use twox_hash::XxHash3_64;
 
@@ -12,6 +13,9 @@ const VERSION: u8 = 2;
 
 /// Size of a header without its digest.
 const HEAD_BYTES: usize = 68;
+
+/// The place of `Head::fragment` in a header.
+const FRAGMENT_FIELD: Range<usize> = 6..8;
 
 /// Size of a header, including its digest.
 pub const HEADER_BYTES: usize = HEAD_BYTES + 8;
@@ -113,7 +117,7 @@ pub fn take(datagram: &[u8]) -> Result<(Frame<'_>, &[u8]), Fault> {
         epoch: head.u64(),
         offset: head.u64(),
     };
-    if digest(&datagram[..HEAD_BYTES], payload) != head.u64() {
+    if !is_intact(&datagram[..end]) {
         return Err(Fault::Digest);
     }
     Ok((Frame { head: found, payload, bytes: &datagram[..end] }, &datagram[end..]))
@@ -127,23 +131,48 @@ pub fn put<'a>(buffer: &mut GatherBuffer, head: &Head, parts: &[impl Into<Piece<
     let out = buffer.copied();
     let start = out.len();
     out.reserve(HEADER_BYTES + length - shared);
-    out.extend_from_slice(&MAGIC.to_be_bytes());
-    out.extend_from_slice(&[VERSION, head.kind]);
-    for field in [head.flags, head.fragment, head.fragments, 0] {
-        out.extend_from_slice(&field.to_be_bytes());
-    }
-    out.extend_from_slice(&(length as u32).to_be_bytes());
-    out.extend_from_slice(&head.total.to_be_bytes());
-    out.extend_from_slice(&head.cluster);
-    out.extend_from_slice(&head.request.client);
-    for field in [head.request.sequence, head.epoch, head.offset, 0] {
-        out.extend_from_slice(&field.to_be_bytes());
-    }
+    out.extend_from_slice(&header(head, length));
     parts.clone().for_each(|part| buffer.push(part));
     let (header, payload) = buffer.copied()[start..].split_at_mut(HEADER_BYTES);
     let (fields, last) = header.split_at_mut(HEAD_BYTES);
     let digest = if shared == 0 { digest(fields, payload) } else { digest_of_parts(fields, parts) };
     last.copy_from_slice(&digest.to_be_bytes());
+}
+
+/// Returns the header of a frame with a payload of `length` bytes, and zeros for its digest.
+#[inline]
+fn header(head: &Head, length: usize) -> [u8; HEADER_BYTES] {
+    let mut header = [0; HEADER_BYTES];
+    let mut fields = FieldWriter(&mut header);
+    fields.put(MAGIC.to_be_bytes());
+    fields.put([VERSION, head.kind]);
+    for field in [head.flags, head.fragment, head.fragments, 0] {
+        fields.put(field.to_be_bytes());
+    }
+    fields.put((length as u32).to_be_bytes());
+    fields.put(head.total.to_be_bytes());
+    fields.put(head.cluster);
+    fields.put(head.request.client);
+    for field in [head.request.sequence, head.epoch, head.offset] {
+        fields.put(field.to_be_bytes());
+    }
+    header
+}
+
+/// Returns true if `bytes` is exactly one frame that has the header of `first`, except for its
+/// fragment `number` and its digest.
+#[inline]
+pub fn is_fragment_like(first: &Frame<'_>, number: u16, bytes: &[u8]) -> bool {
+    let (before, after) = (..FRAGMENT_FIELD.start, FRAGMENT_FIELD.end..HEAD_BYTES);
+    bytes.len() == first.bytes.len()
+        && bytes[FRAGMENT_FIELD] == number.to_be_bytes()
+        && bytes[before] == first.bytes[before]
+        && bytes[after.clone()] == first.bytes[after]
+}
+
+/// Returns true if the bytes of one frame match its digest.
+pub fn is_intact(bytes: &[u8]) -> bool {
+    digest(&bytes[..HEAD_BYTES], &bytes[HEADER_BYTES..]) == Fields(&bytes[HEAD_BYTES..]).u64()
 }
 
 /// Returns a frame as a contiguous string.
@@ -194,6 +223,18 @@ impl Fields<'_> {
     /// Reads a 64-bit integer.
     pub fn u64(&mut self) -> u64 {
         u64::from_be_bytes(self.array())
+    }
+}
+
+/// A cursor that writes consecutive fields.
+pub struct FieldWriter<'a>(pub &'a mut [u8]);
+
+impl FieldWriter<'_> {
+    /// Writes `N` bytes.
+    pub fn put<const N: usize>(&mut self, field: [u8; N]) {
+        let (place, rest) = std::mem::take(&mut self.0).split_at_mut(N);
+        place.copy_from_slice(&field);
+        self.0 = rest;
     }
 }
 

@@ -133,6 +133,14 @@ impl From<Vec<u8>> for GatherBuffer {
     }
 }
 
+impl<'a> FromIterator<Piece<'a>> for GatherBuffer {
+    fn from_iter<I: IntoIterator<Item = Piece<'a>>>(pieces: I) -> Self {
+        let mut buffer = Self::default();
+        pieces.into_iter().for_each(|piece| buffer.push(piece));
+        buffer
+    }
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -5,6 +5,7 @@ pub mod control;
 pub mod data_messages;
 pub mod datagrams;
 pub mod endpoint;
+pub mod entry_digests;
 pub mod frame;
 pub mod gather;
 pub mod handler;

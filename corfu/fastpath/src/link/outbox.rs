@@ -20,6 +20,9 @@ pub const BURST_BYTES_MAX: usize = 64 << 10;
 /// the receiver reports them, which avoids waiting for the whole message to be resent.
 const RETAINED_BYTES_MAX: usize = 4 << 20;
 
+/// The size from which a part of a reply is sent and received on its own.
+pub const LARGE_PART_BYTES: usize = BURST_BYTES_MAX / 2;
+
 /// A sent burst. In total, as many fragments may be retransmitted as it has.
 #[derive(Debug)]
 struct RetainedBurst {
@@ -48,6 +51,8 @@ pub struct Outbox {
     pub sizes: PathSizes,
     retained: VecDeque<RetainedBurst>,
     retained_bytes: usize,
+    /// The parts of replies that have no frames yet, in order.
+    replies: VecDeque<(SocketAddr, Head, GatherBuffer)>,
 }
 
 impl Outbox {
@@ -65,6 +70,7 @@ impl Outbox {
             sizes: PathSizes::new(datagram_bytes_max),
             retained: VecDeque::new(),
             retained_bytes: 0,
+            replies: VecDeque::new(),
         }
     }
 
@@ -125,6 +131,32 @@ impl Outbox {
         }
     }
 
+    /// Like `send_pieces`, for a part of a reply. Large parts wait for `resume_replies`, so that
+    /// the frames of each are sent while they are in the CPU's cache.
+    pub fn send_part(&mut self, to: SocketAddr, head: &Head, pieces: &[Piece<'_>]) {
+        let size: usize = pieces.iter().map(|piece| piece.len()).sum();
+        if self.replies.is_empty() && size < LARGE_PART_BYTES {
+            self.send_pieces(to, head, pieces);
+        } else {
+            self.replies.push_back((to, *head, pieces.iter().copied().collect()));
+        }
+    }
+
+    /// Queues the waiting parts of replies, up to the first large one.
+    pub fn resume_replies(&mut self) {
+        while let Some((to, head, body)) = self.replies.pop_front() {
+            self.send_pieces(to, &head, &body.pieces().collect::<Vec<_>>());
+            if body.len() >= LARGE_PART_BYTES {
+                return;
+            }
+        }
+    }
+
+    /// Returns true if parts of replies or fragments of transfers may be ready to be queued.
+    pub fn has_more(&self) -> bool {
+        !self.replies.is_empty() || self.transfers.is_ready()
+    }
+
     /// Divides a message into fragments for the path to a peer.
     pub fn fragment<'a>(
         &self,
@@ -132,10 +164,8 @@ impl Outbox {
         head: &Head,
         pieces: impl Iterator<Item = Piece<'a>>,
     ) -> FragmentedMessage {
-        let mut body = GatherBuffer::default();
-        pieces.for_each(|piece| body.push(piece));
         let head = Head { cluster: self.cluster, ..*head };
-        FragmentedMessage::new(to, &head, body, self.sizes.limit(to))
+        FragmentedMessage::new(to, &head, pieces.collect(), self.sizes.limit(to))
     }
 
     /// Queues an ack of the message with the flags, request id, epoch and offset of `about`.
@@ -180,7 +210,7 @@ impl Outbox {
     /// Returns true if more than one burst may be ready to be sent.
     pub fn is_large(&self) -> bool {
         let sizes = self.queue.queued.iter().map(|datagrams| datagrams.data.len());
-        self.transfers.is_ready() || sizes.sum::<usize>() > BURST_BYTES_MAX
+        self.has_more() || sizes.sum::<usize>() > BURST_BYTES_MAX
     }
 
     /// Returns true if no datagram is queued.

@@ -5,7 +5,10 @@ use std::collections::{BTreeMap, HashMap, HashSet, VecDeque};
 use std::net::SocketAddr;
 
 use crate::link::control::FragmentAck;
-use crate::link::frame::{Frame, Head, Request};
+use crate::link::data_messages::ENTRIES;
+use crate::link::entry_digests::{self, EntryVerifier};
+use crate::link::frame::{self, Frame, HEADER_BYTES, Head, Request};
+use crate::prefetch;
 
 /// A transfer's ack is due after this many fragments or bytes, whichever comes first.
 const ACK_FRAGMENTS: usize = 8;
@@ -64,6 +67,8 @@ struct Partial {
     has_unreported_gaps: bool,
     // The fragments of a transfer since its last ack was due.
     unacked: usize,
+    // Set if some bytes are covered only by the digests of the entries in the body.
+    verifier: Option<Box<EntryVerifier>>,
     touched_at: f64,
     tick: u64,
 }
@@ -84,6 +89,7 @@ impl Partial {
             reordered: false,
             has_unreported_gaps: false,
             unacked: 0,
+            verifier: None,
             touched_at: 0.0,
             tick: 0,
         }
@@ -111,6 +117,25 @@ impl Partial {
         }
         self.unacked = 0;
         true
+    }
+
+    /// Returns true if a fragment and all before it have arrived, and none after it.
+    fn ends_with(&self, frame: &Frame<'_>) -> bool {
+        let Head { fragment, fragments, total, .. } = frame.head;
+        (self.total, self.received.len(), self.chunk)
+            == (total as usize, fragments.into(), frame.payload.len())
+            && (self.highest, self.missing) == (fragment.into(), fragments - fragment - 1)
+    }
+
+    /// Stores the fragment after the highest one. It must not be the last.
+    fn append(&mut self, payload: &[u8]) {
+        assert!(payload.len() == self.chunk && self.missing > 1);
+        self.body.extend_from_slice(payload);
+        prefetch::after(&self.body[self.body.len() - self.chunk..]);
+        self.highest += 1;
+        self.received[self.highest] = true;
+        self.missing -= 1;
+        self.unacked += 1;
     }
 
     /// Stores a fragment. Returns false if it is inconsistent with the others.
@@ -161,6 +186,10 @@ pub struct Reassembler {
     pub inconsistent: u64,
     /// Number of bodies evicted by the memory or time limit.
     pub evicted: u64,
+    /// True if the entries in the body that `add` has returned last match their digests.
+    pub has_verified_entries: bool,
+    // An entry has failed its digest. Verifying every fragment then limits what is sent again.
+    has_seen_corruption: bool,
     bytes_max: usize,
     s_max: f64,
     bytes: usize,
@@ -221,8 +250,48 @@ impl Reassembler {
         if !is_complete {
             return None;
         }
+        let Partial { body, verifier, .. } = self.take_current()?;
+        self.has_verified_entries = verifier.is_some();
+        if verifier.is_some_and(|mut verifier| !verifier.advance(&body)) {
+            self.inconsistent += 1;
+            self.has_seen_corruption = true;
+            return None;
+        }
         self.remember_completed(key);
-        self.take_current().map(|partial| partial.body)
+        Some(body)
+    }
+
+    /// Adds the leading `frames` that continue the fragment `first`, which was just added, without
+    /// decoding them. Returns their number. The last such frame is left to `add`, which sends acks.
+    pub fn add_successors<'a>(
+        &mut self,
+        first: &Frame<'_>,
+        sender: SocketAddr,
+        frames: impl Iterator<Item = &'a [u8]>,
+    ) -> usize {
+        let current =
+            self.current.as_mut().filter(|(key, _)| *key == Key::new(&first.head, sender));
+        let Some((_, partial)) = current.filter(|(_, it)| it.ends_with(first)) else {
+            return 0;
+        };
+        let is_covered = first.head.kind == ENTRIES
+            && !self.has_seen_corruption
+            && entry_digests::cover_rest(&partial.body);
+        let mut successors = (first.head.fragment + 1..first.head.fragments)
+            .zip(frames)
+            .take_while(|(number, bytes)| frame::is_fragment_like(first, *number, bytes))
+            .peekable();
+        while let Some((_, bytes)) = successors.next()
+            && successors.peek().is_some()
+            && (is_covered || frame::is_intact(bytes))
+        {
+            partial.append(&bytes[HEADER_BYTES..]);
+        }
+        let count = partial.highest - usize::from(first.head.fragment);
+        if is_covered && count > 0 {
+            partial.verifier.get_or_insert_default().advance(&partial.body);
+        }
+        count
     }
 
     /// Returns a gap report for the burst of the fragment that was just added, if no further
@@ -380,7 +449,7 @@ impl Reassembler {
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::link::frame::{HEADER_BYTES, take};
+    use crate::link::frame::take;
     use crate::link::outbox::Outbox;
 
     fn peer(port: u16) -> SocketAddr {

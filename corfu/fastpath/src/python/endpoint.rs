@@ -11,6 +11,7 @@ use pyo3::{PyTraverseError, PyVisit};
 
 use super::cipher::DatagramCipher;
 use super::panics::caught;
+use super::range_stream::RangeStream;
 use super::selection::EncodedReply;
 use super::{address, entries};
 use crate::link::data_messages::ENTRIES;
@@ -18,7 +19,7 @@ use crate::link::datagrams::Datagrams;
 use crate::link::endpoint::{self, Unhandled};
 use crate::link::frame::{Head, Request};
 use crate::link::handler;
-use crate::link::outbox::BURST_BYTES_MAX;
+use crate::link::outbox::LARGE_PART_BYTES;
 use crate::link::peer::{LinkSettings, Peer};
 use crate::link::reassembly::Reassembler;
 use crate::link::socket;
@@ -31,9 +32,6 @@ fn split_wire((kind, request, epoch, offset, parts, _): Wire) -> (Head, Vec<Byte
     let head = Head { kind, request, epoch, offset, ..Head::default() };
     (head, parts.into_iter().map(Bytes::from_owner).collect())
 }
-
-/// After a part of a reply of at least this size, the socket is checked for the next part.
-const LARGE_PART_BYTES: usize = BURST_BYTES_MAX / 2;
 
 /// The socket is no longer checked after this many messages or buffers of fragments, so that timers
 /// are not starved. A reply of 1 MiB has about 18.
@@ -72,6 +70,9 @@ pub fn sent<'py>(py: Python<'py>, datagrams: &[Datagrams]) -> PyResult<Vec<Outgo
 pub struct Endpoint {
     endpoint: endpoint::Endpoint,
     selector: Option<Py<PyAny>>,
+    /// The attached stream, which gets the replies to its Reads.
+    #[pyo3(get)]
+    stream: Option<Py<RangeStream>>,
     /// Called when encrypting outgoing datagrams has produced cipher events.
     #[pyo3(set)]
     on_events: Option<Py<PyAny>>,
@@ -97,6 +98,7 @@ impl Endpoint {
         Self {
             endpoint: endpoint::Endpoint::new(cluster, datagram_bytes_max, reassembler),
             selector: None,
+            stream: None,
             on_events: None,
             on_deadline: None,
             clock: None,
@@ -208,8 +210,11 @@ impl Endpoint {
             }
             None => Ok(true),
         };
+        let mut handler = Self::handler(slf)?;
         loop {
-            let handler = Self::handler(slf)?;
+            if touched {
+                handler = Self::handler(slf)?;
+            }
             let Some(unhandled) = Self::next_unhandled(slf, handler.as_ref(), now)? else {
                 if std::mem::take(&mut slf.borrow_mut().endpoint.expects_fragments) {
                     parts += 1;
@@ -237,8 +242,15 @@ impl Endpoint {
                     needs_python? || touched || slf.borrow().endpoint.has_cipher_events(),
                 ));
             };
+            let mut decoded = Self::decoded(slf, &unhandled)?;
+            let size = unhandled.head.map_or(0, |head| head.total as usize);
+            parts += 1;
+            expects_more = decoded.is_some() && size >= LARGE_PART_BYTES && parts < PARTS_MAX;
+            if Self::pass_to_stream(slf, &mut decoded)? {
+                continue;
+            }
             touched = true;
-            let continues = match (Self::decoded(slf, &unhandled)?, &mut reply) {
+            let continues = match (decoded, &mut reply) {
                 (Some(next), Some(first)) => {
                     deliver_reply(first.extend(next).map(|next| std::mem::replace(first, next)))?
                 }
@@ -254,9 +266,6 @@ impl Endpoint {
             if !continues {
                 return Ok(None);
             }
-            let size = unhandled.message().map_or(0, |(_, body)| body.len());
-            parts += 1;
-            expects_more = reply.is_some() && size >= LARGE_PART_BYTES && parts < PARTS_MAX;
         }
     }
 
@@ -296,6 +305,12 @@ impl Endpoint {
         let (head, parts) = split_wire(wire);
         outbox.send_pieces(to, &head, &parts.iter().collect::<Vec<_>>());
         Ok(true)
+    }
+
+    /// Attaches a stream and queues its Reads that are due. None detaches it.
+    fn run_stream(&mut self, stream: Option<Bound<'_, RangeStream>>) -> PyResult<()> {
+        self.stream = stream.clone().map(Bound::unbind);
+        stream.map_or(Ok(()), |stream| stream.borrow_mut().send_reads(&mut self.endpoint.outbox))
     }
 
     /// Enables transfers, with a `corfu.config.LinkSettings` and the first attempt number.
@@ -377,27 +392,19 @@ impl Endpoint {
             .collect()
     }
 
-    /// Sends each part of a reply. `flush` is called after each part, so that it is
-    /// sent while it is in the CPU cache. Returns false, without sending, if the address is not
-    /// proven.
+    /// Queues all parts of a reply. Returns false, without queueing, if the address is not proven.
     fn send_parts(
-        slf: &Bound<'_, Self>,
+        &mut self,
         to: &Bound<'_, PyAny>,
         reply: &EncodedReply,
         now: f64,
-        flush: &Bound<'_, PyAny>,
     ) -> PyResult<bool> {
-        let is_proven = |to: &_| slf.borrow().endpoint.outbox.proven.has(*to, now);
-        let Some(to) = address::from_python(to)?.filter(is_proven) else { return Ok(false) };
+        let outbox = &mut self.endpoint.outbox;
+        let Some(to) = address::from_python(to)?.filter(|to| outbox.proven.has(*to, now)) else {
+            return Ok(false);
+        };
         for part in &reply.parts {
-            let (read, trim_mark) = (&reply.read, reply.trim_mark);
-            part.send(
-                to,
-                (read.request, read.epoch),
-                trim_mark,
-                &mut slf.borrow_mut().endpoint.outbox,
-            );
-            flush.call0()?;
+            part.send(to, (reply.read.request, reply.read.epoch), reply.trim_mark, outbox);
         }
         Ok(true)
     }
@@ -425,7 +432,7 @@ impl Endpoint {
     /// Removes and returns the outgoing datagrams, not yet encrypted.
     fn outgoing<'py>(slf: &Bound<'py, Self>) -> PyResult<Vec<OutgoingDatagram<'py>>> {
         let mut datagrams = Self::take(slf)?;
-        while slf.borrow().endpoint.has_transfer_work() {
+        while slf.borrow().endpoint.has_more_to_send() {
             datagrams.append(&mut Self::take(slf)?);
         }
         Self::report_deadline(slf)?;
@@ -477,7 +484,7 @@ impl Endpoint {
 
     /// Removes and returns the next outgoing datagrams. Only transfers need the clock.
     fn take(slf: &Bound<'_, Self>) -> PyResult<Vec<Datagrams>> {
-        if !slf.borrow().endpoint.has_transfer_work() {
+        if !slf.borrow().endpoint.has_more_to_send() {
             return Ok(slf.borrow_mut().endpoint.outbox.take());
         }
         let now = slf.borrow().now(slf.py())?;
@@ -535,13 +542,38 @@ impl Endpoint {
         else {
             return Ok(None);
         };
-        let message = entries::decode(slf.py(), head, &body, unhandled.sender)?;
+        let message = entries::decode(
+            slf.py(),
+            head,
+            &body,
+            unhandled.sender,
+            unhandled.has_verified_entries,
+        )?;
         if message.is_some() {
             let counters = &mut slf.borrow_mut().endpoint.counters;
             counters.frames += 1;
             counters.messages += 1;
         }
         Ok(message)
+    }
+
+    /// Takes a reply if it belongs to the attached stream, and returns true if so.
+    fn pass_to_stream(
+        slf: &Bound<'_, Self>,
+        reply: &mut Option<entries::Entries>,
+    ) -> PyResult<bool> {
+        let Some(stream) = slf.borrow().stream.as_ref().map(|it| it.bind(slf.py()).clone()) else {
+            return Ok(false);
+        };
+        let Some(reply) = reply.take_if(|reply| stream.borrow().awaits(reply)) else {
+            return Ok(false);
+        };
+        let on_ready =
+            stream.borrow_mut().on_reply(reply, &mut slf.borrow_mut().endpoint.outbox)?;
+        if let Some(on_ready) = on_ready {
+            on_ready.call0(slf.py())?;
+        }
+        Ok(true)
     }
 
     /// Completes the handler's commit, and lets the active handler start the next one.
@@ -641,7 +673,7 @@ impl Socket {
         slf.borrow_mut().no_address += no_address;
         while !slf.borrow().closed {
             caught(move || slf.borrow_mut().socket.send(&outgoing))?;
-            if !endpoint.borrow().endpoint.has_transfer_work() {
+            if !endpoint.borrow().endpoint.has_more_to_send() {
                 return Endpoint::report_deadline(endpoint);
             }
             outgoing = Endpoint::take_encrypted(endpoint)?;

@@ -13,9 +13,9 @@ use twox_hash::XxHash3_64;
 use super::entry_bytes::EntryBytes;
 use super::tuples::named;
 use crate::link::data_messages::OFFSET_MAX;
+use crate::link::entry_digests::{HEAD_BYTES, ROW_BYTES};
 use crate::link::frame::{Fields, Head};
 use crate::unit::index::DATA;
-use crate::unit::reads::{HEAD_BYTES, ROW_BYTES};
 
 static ENTRIES: PyOnceLock<Py<PyType>> = PyOnceLock::new();
 static ENTRY: PyOnceLock<Py<PyType>> = PyOnceLock::new();
@@ -36,6 +36,7 @@ pub struct Entry {
     pub entry_id: [u8; 16],
     pub digest: u64,
     pub entry: EntryBytes,
+    pub length: usize,
     /// True if the bytes match the digest. It is checked on arrival, while they are in the CPU's
     /// cache.
     pub is_intact: bool,
@@ -51,6 +52,11 @@ pub struct EntryList {
 }
 
 impl EntryList {
+    /// Wraps entries for Python.
+    pub fn new(entries: Vec<Entry>) -> Self {
+        Self { entries, tuple: PyOnceLock::new() }
+    }
+
     fn tuple<'py>(&self, py: Python<'py>) -> PyResult<&Bound<'py, PyAny>> {
         let tuple = self.tuple.get_or_try_init(py, || {
             let (class, states) = (ENTRY.import(py, "corfu.messages", "Entry")?, states(py)?);
@@ -99,10 +105,10 @@ impl EntryList {
 pub struct Entries {
     /// The sender's address.
     pub sender: SocketAddr,
-    head: Head,
-    end: u64,
-    trim_mark: u64,
-    entries: Vec<Entry>,
+    pub head: Head,
+    pub end: u64,
+    pub trim_mark: u64,
+    pub entries: Vec<Entry>,
 }
 
 impl Entries {
@@ -124,7 +130,7 @@ impl Entries {
     /// Returns the Python message.
     pub fn into_message(self, py: Python<'_>) -> PyResult<Bound<'_, PyAny>> {
         let head = self.head;
-        let entries = EntryList { entries: self.entries, tuple: PyOnceLock::new() };
+        let entries = EntryList::new(self.entries);
         let fields = (head.request, head.epoch, head.offset, self.end, self.trim_mark, entries);
         ENTRIES.import(py, "corfu.messages", "Entries")?.call1(fields)
     }
@@ -136,6 +142,7 @@ pub fn decode(
     head: Head,
     body: &Bytes,
     sender: SocketAddr,
+    has_verified_entries: bool,
 ) -> PyResult<Option<Entries>> {
     let Some((front, rest)) = body.split_at_checked(HEAD_BYTES) else { return Ok(None) };
     let mut front = Fields(front);
@@ -158,9 +165,9 @@ pub fn decode(
             return Ok(None);
         }
         data = after;
-        let is_intact = XxHash3_64::oneshot(entry) == digest;
+        let is_intact = has_verified_entries && length > 0 || XxHash3_64::oneshot(entry) == digest;
         let entry = EntryBytes::new(py, body, entry);
-        entries.push(Entry { offset, state, entry_id, digest, entry, is_intact });
+        entries.push(Entry { offset, state, entry_id, digest, entry, length, is_intact });
     }
     if !data.is_empty() {
         return Ok(None);

@@ -1,6 +1,7 @@
 //! The PyO3 bindings that make up the module `corfu.fastpath._native`.
 
 mod address;
+mod allocator;
 mod batch_iterator;
 mod batch_labels;
 mod batch_search;
@@ -28,6 +29,7 @@ mod parked;
 mod partitions;
 mod postings;
 mod produce;
+mod range_stream;
 mod ready;
 mod recent;
 mod records;
@@ -114,6 +116,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_function(wrap_pyfunction!(batches::longest_record, module)?)?;
     module.add_function(wrap_pyfunction!(batch_search::find_time, module)?)?;
     module.add_function(wrap_pyfunction!(batch_search::find_invalid_records, module)?)?;
+    module.add_function(wrap_pyfunction!(allocator::keep_freed_memory, module)?)?;
     module.add_function(wrap_pyfunction!(page_cache::read_cached, module)?)?;
     module.add("Submitted", submitted::Submitted::class(module.py())?)?;
     module.add_class::<disk_thread::DiskThread>()?;
@@ -122,6 +125,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<endpoint::ReadCallback>()?;
     module.add_class::<endpoint::FastPathHandler>()?;
     module.add_class::<endpoint::Socket>()?;
+    module.add_class::<range_stream::RangeStream>()?;
     module.add_class::<cipher::DatagramCipher>()?;
     module.add_function(wrap_pyfunction!(client::forked, module)?)?;
     module.add_class::<index::OffsetIndex>()?;

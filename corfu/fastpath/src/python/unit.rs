@@ -184,6 +184,18 @@ impl Unit {
         self.0.with(|unit| unit.file = serial.map(|serial| JournalFile { serial, begin }));
     }
 
+    /// Lets the handler serve Reads from a journal file. It takes ownership of `descriptor`.
+    fn open_file(&self, serial: u64, seed: u64, descriptor: i32) {
+        // SAFETY: the caller transfers ownership of the descriptor.
+        let file = unsafe { OwnedFd::from_raw_fd(descriptor) };
+        self.0.with(|unit| unit.readable_files.0.insert(serial, (file, seed)));
+    }
+
+    /// Reverts `open_file`.
+    fn close_file(&self, serial: u64) {
+        self.0.with(|unit| unit.readable_files.0.remove(&serial));
+    }
+
     /// Returns the batch, if any, whose commit has started and that Python must write: the journal
     /// file's serial, the position and the bytes.
     fn take_batch<'py>(&self, py: Python<'py>) -> Option<(u64, u64, Bound<'py, PyBytes>)> {

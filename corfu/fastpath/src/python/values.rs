@@ -106,6 +106,7 @@ pub fn decode_values<'py>(
 fn extract(listed: &Bound<'_, PyAny>) -> PyResult<Entry> {
     let (offset, state, entry_id, digest, entry) = listed.extract()?;
     let entry = EntryBytes::Object(entry);
-    let is_intact = XxHash3_64::oneshot(entry.as_bytes(listed.py())) == digest;
-    Ok(Entry { offset, state, entry_id, digest, entry, is_intact })
+    let bytes = entry.as_bytes(listed.py());
+    let (length, is_intact) = (bytes.len(), XxHash3_64::oneshot(bytes) == digest);
+    Ok(Entry { offset, state, entry_id, digest, entry, length, is_intact })
 }

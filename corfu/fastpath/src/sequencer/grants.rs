@@ -70,10 +70,9 @@ impl Clients {
     /// Returns a client and marks it as most recently used. Adding one beyond `most` evicts the
     /// least recently used.
     fn get(&mut self, incarnation: [u8; 16], most: usize) -> &mut Client {
-        let last_used = self.known.get(&incarnation).map(|client| client.last_used);
-        if last_used != Some(self.last_used) {
-            if let Some(last_used) = last_used {
-                self.by_last_use.remove(&last_used);
+        if self.by_last_use.last_key_value().is_none_or(|(_, last)| *last != incarnation) {
+            if let Some(client) = self.known.get(&incarnation) {
+                self.by_last_use.remove(&client.last_used);
             } else if self.known.len() >= most
                 // An evicted client may get two grants for one request. The second has its own
                 // offsets, so it leaves a hole, but never gives one offset two owners.

@@ -24,6 +24,7 @@ use crate::unit::early_notices::EarlyNotices;
 use crate::unit::fills::{FillList, read_fill};
 use crate::unit::filtered_read;
 use crate::unit::index::{DATA, STATE_MASK, TENTATIVE};
+use crate::unit::page_cache::ReadableFiles;
 use crate::unit::parked::{ParkedRead, ParkedReads};
 use crate::unit::reads::{Found, Replies, follows, is_scan};
 use crate::unit::recent::StoredEntry;
@@ -192,6 +193,8 @@ pub struct Unit {
     /// A batch whose commit has started and that Python must write: file serial, position and
     /// bytes.
     pub python_batch: Option<(u64, u64, GatherBuffer)>,
+    /// The journal files from which this handler serves Reads.
+    pub readable_files: ReadableFiles,
     /// Scans wait in Python's queue, so new ones must queue too.
     pub scans_queued: bool,
     deferred_reads: DeferredReads,
@@ -299,6 +302,7 @@ impl Unit {
             store,
             file: None,
             python_batch: None,
+            readable_files: ReadableFiles::default(),
             scans_queued: false,
             deferred_reads: DeferredReads::default(),
             waking: false,
@@ -588,8 +592,10 @@ impl Unit {
     ) -> Option<()> {
         let (read, sender) = (Read::of(message)?, message.sender);
         self.admit_read(chain_position, &read)?;
+        // As in Python, a follower that needs the files does not stay parked.
+        let files = Some(&self.readable_files).filter(|_| !follows(&read));
         let mut found =
-            Found::find(&self.store, chain_position, &read, self.settings.read_offsets_max)?;
+            Found::find(&self.store, chain_position, &read, self.settings.read_offsets_max, files)?;
         self.spent_us += found.cost_us();
         let until = now + (f64::from(read.wait_ms) / 1000.0).min(self.settings.park_s_max);
         if read.wait_ms > 0 && found.is_empty() && found.end == read.end {
@@ -754,8 +760,13 @@ impl Unit {
         if follows(&read) {
             (searched.offset, searched.end) = (read.offset.max(start), read.end.min(end));
         }
-        let mut found =
-            Found::find(&self.store, chain_position, &searched, self.settings.read_offsets_max)?;
+        let mut found = Found::find(
+            &self.store,
+            chain_position,
+            &searched,
+            self.settings.read_offsets_max,
+            None,
+        )?;
         self.spent_us += found.cost_us();
         if found.is_empty() {
             self.parked.with(ParkedReads::sleep);

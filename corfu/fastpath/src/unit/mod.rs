@@ -10,6 +10,7 @@ pub mod filtered_read;
 pub mod handler;
 pub mod index;
 pub mod ordered_map;
+pub mod page_cache;
 pub mod parked;
 pub mod partial_reads;
 pub mod postings;

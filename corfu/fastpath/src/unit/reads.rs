@@ -1,20 +1,23 @@
 //! Replies to reads at a tail unit: the common case of `storage_units/handlers/reads.py`.
 //!
-//! Python handles offsets that are not cached, damaged, lost or trimmed.
+//! Python handles offsets that need the disk, or are damaged, lost or trimmed.
 
 use std::net::SocketAddr;
 
 use crate::entry::ENTRY_BYTES_MAX;
-use crate::link::data_messages::{ENTRIES, OFFSET_MAX, Read};
+use crate::link::data_messages::{ENTRIES, OFFSET_MAX, PART_BYTES_MAX, Read};
+use crate::link::entry_digests::{HEAD_BYTES, ROW_BYTES};
 use crate::link::frame::{Head, Request};
 use crate::link::gather::Piece;
-use crate::link::outbox::{BURST_BYTES_MAX, Outbox};
+use crate::link::outbox::Outbox;
 use crate::planted::planted;
 use crate::unit::chain_position::ChainPosition;
 use crate::unit::index::{DATA, JUNK, OffsetIndex, STATE_MASK, TENTATIVE};
+use crate::unit::page_cache::ReadableFiles;
 use crate::unit::partial_reads::{has_no_records, reduce};
 use crate::unit::recent::{EntryCache, StoredEntry};
 use crate::unit::recent_streams::Filter;
+use crate::unit::selection::{Limits, Selection};
 use crate::unit::store::{self, Store};
 
 /// An upper bound for the bytes that a listed offset adds to a reply, beyond its entry.
@@ -32,20 +35,11 @@ const RECENT_REACH: u64 = 16;
 /// A parked `ReadPartial` is answered after this many entries without a chosen record.
 const UNREPORTED_MAX: usize = 64;
 
-/// Maximum size of one part of a reply, without its header.
-const PART_BYTES_MAX: usize = BURST_BYTES_MAX - 256;
-
 /// What a push costs beyond its entries: about the memory of a datagram in the reader's socket.
 const PUSH_OVERHEAD_BYTES: usize = 2048;
 
 /// A Read is a scan if it starts more than this many offsets of the chain below the local tail.
 const SCAN_OFFSETS_MIN: u64 = 64;
-
-/// Size of the fixed fields of an `Entries` message: end, trim mark and count.
-pub const HEAD_BYTES: usize = 20;
-
-/// Size of one row of an `Entries` message: offset, state, id, digest and length.
-pub const ROW_BYTES: usize = 37;
 
 /// One offset in a reply. It is junk if it has no entry.
 #[derive(Clone, Debug)]
@@ -89,36 +83,51 @@ pub struct Found {
     pub end: u64,
     durable: bool,
     listed: Vec<Listed>,
-    reducing_us: usize,
+    /// The estimated time for reading files and for building partial entries.
+    extra_us: usize,
 }
 
 impl Found {
     /// Selects as many values as fit, from the start of the read's range. Returns None if any of
-    /// the offsets needs Python.
+    /// the offsets needs Python. Entries that are not cached are looked for in `files`.
     pub fn find(
         store: &Store,
         chain_position: &ChainPosition,
         read: &Read,
         offsets_max: u64,
+        files: Option<&ReadableFiles>,
     ) -> Option<Self> {
         if read.offset < chain_position.readable_from && !planted("shown-below-a-mark") {
             return None;
         }
         let done = store.tail.with(|tail| tail.commits_done);
         let durable = chain_position.other_commit < done as i64;
-        store.index.with(|index| {
-            // Above this nothing is stored or in doubt, so every offset is EMPTY.
-            let horizon = read.end.min(index.end.max(chain_position.closed_until));
-            let first = chain_position.first(read.offset);
-            let scan_end = first.saturating_add(chain_position.step.saturating_mul(offsets_max));
-            let end = if scan_end < horizon { scan_end } else { read.end };
-            let mut found = Self { end, durable, listed: Vec::new(), reducing_us: 0 };
-            let offsets = (first..scan_end.min(horizon)).step_by(chain_position.step as usize);
-            let bytes_max = ENTRY_BYTES_MAX.min(read.bytes_max as usize);
+        // Above this nothing is stored or in doubt, so every offset is EMPTY.
+        let stored_end = store.index.with(|index| index.end);
+        let horizon = read.end.min(stored_end.max(chain_position.closed_until));
+        let first = chain_position.first(read.offset);
+        let scan_end = first.saturating_add(chain_position.step.saturating_mul(offsets_max));
+        let end = if scan_end < horizon { scan_end } else { read.end };
+        let mut found = Self { end, durable, listed: Vec::new(), extra_us: 0 };
+        let offsets = (first..scan_end.min(horizon)).step_by(chain_position.step as usize);
+        let bytes_max = ENTRY_BYTES_MAX.min(read.bytes_max as usize);
+        let cached = store.index.with(|index| {
             store.memory.with(|memory| {
-                found.list(index, memory, chain_position, offsets, bytes_max, None)
-            })?;
-            Some(found)
+                found.list(index, memory, chain_position, offsets.clone(), bytes_max, None)
+            })
+        });
+        if cached.is_some() {
+            return Some(found);
+        }
+        let files = files.filter(|files| !files.0.is_empty())?;
+        let limits =
+            Limits { end, bytes_max, empty_from: chain_position.closed_until, filter: None };
+        let selection = Selection::new(store, offsets, limits)?;
+        Some(Self {
+            end: selection.end,
+            durable: durable && selection.durable,
+            listed: selection.listed(store, &files.read(&selection.extents)?)?,
+            extra_us: selection.reading_us(),
         })
     }
 
@@ -162,7 +171,7 @@ impl Found {
         }
         let durable =
             chain_position.other_commit < store.tail.with(|tail| tail.commits_done) as i64;
-        let mut found = Self { end, durable, listed: Vec::new(), reducing_us: 0 };
+        let mut found = Self { end, durable, listed: Vec::new(), extra_us: 0 };
         let is_partial = !only.choice.is_empty();
         let bytes_max =
             if is_partial { usize::MAX } else { ENTRY_BYTES_MAX.min(read.bytes_max as usize) };
@@ -182,7 +191,7 @@ impl Found {
             let spent_us = || store.reducer.with(|reducer| reducer.spent_us);
             let (count, before_us) = (found.listed.len(), spent_us());
             reduce(store, read, only, &mut found.listed, &mut found.end);
-            found.reducing_us = spent_us() - before_us;
+            found.extra_us = spent_us() - before_us;
             let has_nothing = found.end == end && found.listed.iter().any(has_no_records);
             if has_nothing && count < UNREPORTED_MAX && !is_blocked() {
                 found.listed.clear();
@@ -261,7 +270,7 @@ impl Found {
     /// Returns the estimated microseconds that it takes to send this reply.
     pub fn cost_us(&self) -> usize {
         let size: usize = self.listed.iter().map(Listed::size).sum();
-        8 + self.reducing_us + self.listed.len() / 8 + size / 1024
+        8 + self.extra_us + self.listed.len() / 8 + size / 1024
     }
 
     /// Returns the reply, in one message or in parts.
@@ -350,7 +359,7 @@ impl Part {
     pub fn send(&self, to: SocketAddr, of: (Request, u64), trim_mark: u64, out: &mut Outbox) {
         let (request, epoch) = of;
         let head = Head { kind: ENTRIES, request, epoch, offset: self.start, ..Head::default() };
-        self.with_body(trim_mark, |body| out.send_pieces(to, &head, body));
+        self.with_body(trim_mark, |body| out.send_part(to, &head, body));
     }
 }
 

@@ -1,7 +1,7 @@
 //! Replies to Reads whose entries may be in the journal files: the fast path of `Selector` in
 //! `storage_units/handlers/selection.py`.
 //!
-//! Python's scheduler decides when a selection is made, and its disk thread reads the extents.
+//! Extents that are not in the page cache are read by Python's scheduler and its disk thread.
 //! Anything unusual, such as a damaged record, yields None, and Python serves the Read instead.
 
 use bytes::Bytes;
@@ -198,6 +198,20 @@ impl Selection {
     ///
     /// Returns None if a record fails a digest, or an offset has changed since it was selected.
     pub fn parts(&self, store: &Store, read: &Read, files: &[(Bytes, u64)]) -> Option<Vec<Part>> {
+        let (mut listed, mut end) = (self.listed(store, files)?, self.end);
+        if let Some(only) = &self.filter {
+            reduce(store, read, only, &mut listed, &mut end);
+        }
+        Some(Found::split(listed, read, end))
+    }
+
+    /// Returns the estimated microseconds for reading the extents from the page cache.
+    pub fn reading_us(&self) -> usize {
+        2 * self.extents.len() + self.read_bytes as usize / 4096
+    }
+
+    /// Like `parts`, but returns the values.
+    pub fn listed(&self, store: &Store, files: &[(Bytes, u64)]) -> Option<Vec<Listed>> {
         let unchanged = store
             .index
             .with(|index| self.selected.iter().all(|each| index.get(each.offset) == each.cell));
@@ -229,10 +243,6 @@ impl Selection {
             };
             listed.push(Listed { offset: *offset, stored });
         }
-        let mut end = self.end;
-        if let Some(only) = only {
-            reduce(store, read, only, &mut listed, &mut end);
-        }
-        Some(Found::split(listed, read, end))
+        Some(listed)
     }
 }

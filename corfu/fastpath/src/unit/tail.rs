@@ -5,10 +5,13 @@ use std::mem::replace;
 
 use twox_hash::XxHash3_64;
 
+use crate::link::frame::FieldWriter;
 use crate::link::gather::{GatherBuffer, Piece};
 
 const SECTOR_BYTES: usize = 512;
-const PADDING: [u8; SECTOR_BYTES] = [0; SECTOR_BYTES];
+const PAGE_BYTES: usize = 4096;
+const LARGE_BATCH_BYTES: usize = 4 * PAGE_BYTES;
+const PADDING: [u8; PAGE_BYTES] = [0; PAGE_BYTES];
 const BATCH_MAGIC: [u8; 4] = *b"\xb7CJB";
 const BATCH_HEADER_BYTES: usize = 40;
 const FLAG_CLEAN: u16 = 1;
@@ -135,7 +138,7 @@ impl JournalTail {
         let position = self.end();
         let own = if opening { FLAG_OPENING } else { 0 };
         let mut header = [0; RECORD_HEADER_BYTES];
-        let mut fields = Fields(&mut header);
+        let mut fields = FieldWriter(&mut header);
         fields.put(RECORD_MAGIC);
         fields.put([record.kind, record.flags]);
         fields.put(own.to_le_bytes());
@@ -159,7 +162,7 @@ impl JournalTail {
         let length = self.data.len() - self.head_bytes;
         let flags = if clean { FLAG_CLEAN } else { 0 };
         let mut header = [0; BATCH_HEADER_BYTES];
-        let mut fields = Fields(&mut header);
+        let mut fields = FieldWriter(&mut header);
         fields.put(BATCH_MAGIC);
         fields.put(flags.to_le_bytes());
         fields.put([0; 2]);
@@ -177,6 +180,11 @@ impl JournalTail {
         data.push(&PADDING[..padded - length]);
         let position = self.position - self.head_bytes as u64;
         self.position += padded as u64;
+        // Rule `large-commits-fill-pages`.
+        let page_end = self.position.next_multiple_of(PAGE_BYTES as u64);
+        if padded >= LARGE_BATCH_BYTES && page_end <= self.limit {
+            data.push(&PADDING[..(page_end - self.position) as usize]);
+        }
         self.count = 0;
         self.head_bytes = 0;
         (position, data)
@@ -192,17 +200,6 @@ impl JournalTail {
     pub fn end_commit(&mut self) {
         assert_eq!(self.commits_begun, self.commits_done + 1);
         self.commits_done += 1;
-    }
-}
-
-/// A cursor that writes consecutive fields.
-struct Fields<'a>(&'a mut [u8]);
-
-impl Fields<'_> {
-    fn put<const N: usize>(&mut self, field: [u8; N]) {
-        let (place, rest) = std::mem::take(&mut self.0).split_at_mut(N);
-        place.copy_from_slice(&field);
-        self.0 = rest;
     }
 }
 
