@@ -24,6 +24,7 @@ from corfu.formats.archived_entry import (
     KafkaSpan,
     Row,
     encode_joined,
+    is_marker_span,
     joined_head,
 )
 from corfu.formats.batch_search import find_expanded_time
@@ -228,6 +229,11 @@ class RecordGroup:
         self.partition = None if span is None else (span.generation, span.partition)
 
     @property
+    def is_marker(self) -> bool:
+        """Whether the group is a transaction marker."""
+        return is_marker_span(self.span)
+
+    @property
     def keys(self) -> Sequence[bytes | None]:
         """The key of each record. This and the following may raise UnreadableError."""
         return list(map(self.entry.columns.keys.__getitem__, self.indexes))
@@ -319,8 +325,8 @@ class BatchGroup(RecordGroup):
 
     @property
     def keys(self) -> Sequence[bytes | None]:
-        """See `RecordGroup`."""
-        return self._decoded[0][0]
+        """See `RecordGroup`. The type of a marker does not count as a key."""
+        return [None] if self.is_marker else self._decoded[0][0]
 
     @property
     def nulls(self) -> Sequence[int]:
@@ -341,8 +347,16 @@ class BatchGroup(RecordGroup):
         return self.entry.value.records[self.number]
 
     def _encode(self, records: Sequence[batches.Row], deltas: Sequence[int] = ()) -> bytes:
-        codec, stamp_ms = batches.codec_of(self._whole_batch()), self._decoded[1]
-        batch = batches.make_batch(records, codec=codec, deltas=deltas)
+        whole, stamp_ms = self._whole_batch(), self._decoded[1]
+        # Consumers recognize an aborted batch by its producer and its transactional flag.
+        batch = batches.make_batch(
+            records,
+            codec=batches.codec_of(whole),
+            producer=self.label.producer,
+            epoch=self.label.epoch,
+            is_transactional=batches.is_transactional(whole),
+            deltas=deltas,
+        )
         return batch if stamp_ms is None else batches.stamped(batch, stamp_ms)
 
     def with_only(self, kept: Sequence[int]) -> tuple[bytes, BatchLabel]:
@@ -504,10 +518,8 @@ class OpenEntry:
         spans: list[KafkaSpan],
         deltas: list[int],
     ) -> Row:
-        old, timestamp_us = self.row, self.value.timestamp_us
-        size = ENTRY_HEAD_BYTES + len(headers) + sum(map(packed_bytes, records))
-        is_joined = len(headers) > HEADERS_BYTES_MAX or size > ENTRY_BYTES_MAX
-        entry = (encode_joined if is_joined else encode_entry)(records, timestamp_us, headers)
+        old = self.row
+        entry, is_joined = encode_row_entry(records, self.value.timestamp_us, headers)
         if not (is_joined or old.details.is_joined or self._labels) and old.entry[1] != CODEC_NONE:
             entry = _compressor(is_lz4=old.entry[1] == CODEC_LZ4).compress(entry)
         details = EntryDetails(
@@ -518,6 +530,15 @@ class OpenEntry:
             old.details.tombstones,
         )
         return Row(old.offset, details, entry)
+
+
+def encode_row_entry(
+    records: Sequence[bytes], timestamp_us: int, headers: bytes
+) -> tuple[bytes, bool]:
+    """Return the entry of a row, and whether its size needs the joined form."""
+    size = ENTRY_HEAD_BYTES + len(headers) + sum(map(packed_bytes, records))
+    is_joined = len(headers) > HEADERS_BYTES_MAX or size > ENTRY_BYTES_MAX
+    return (encode_joined if is_joined else encode_entry)(records, timestamp_us, headers), is_joined
 
 
 @cache

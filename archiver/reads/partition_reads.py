@@ -17,15 +17,13 @@ from corfu.archiver.stores.store import BadFileError, OfflineFileError
 from corfu.formats.archive_results import FoundOffset, PartitionPage
 from corfu.formats.archived_entry import KafkaSpan, Row
 from corfu.formats.batch_search import TIME_MAX
-from corfu.formats.batches import at_offset
 from corfu.formats.compression import EntryCodec
 from corfu.formats.generations import stream_of
 from corfu.messages import ReadPartition, SeekPartition
 from corfu.types import OFFSET_MAX, Offset
 
+from .partition_page import PageBuilder
 from .reads import page_timer
-
-_BATCHES_MAX = 4096
 
 Wanted = Callable[[KafkaSpan | PartitionRange], bool]
 
@@ -96,28 +94,18 @@ class PartitionReader:
     async def read(self, query: ReadPartition, bytes_max: int) -> PartitionPage:
         """Return whole batches, from the one that has the query's start on."""
         self._ahead_bytes = 2 * bytes_max
-        start, reached, size = await self.start(), 0, 0
-        parts: list[bytes | memoryview] = []
+        start, page = await self.start(), PageBuilder(query.start, bytes_max)
         is_late = page_timer()
         if not bytes_max or query.start < start:
-            return PartitionPage(start, 0, memoryview(b""))
+            return page.finish(start)
         files = await self._files_from(query.start)
         async with aclosing(self._kept_spans(files, lambda each: each.end > query.start)) as spans:
             async for row, span in spans:
-                if span.end > query.end or size >= bytes_max or len(parts) >= 2 * _BATCHES_MAX:
+                if span.end > query.end or (page.size and is_late()):
                     break
-                if parts and is_late():
+                if not page.add(OpenEntry(row, self._codec).group_of(span)):
                     break
-                group = OpenEntry(row, self._codec).group_of(span)
-                deltas = group.deltas
-                if (end := span.offset + deltas[-1] + 1) <= query.start:
-                    continue
-                batch = group.kafka_batch()
-                if parts and size + len(batch) > bytes_max:
-                    break
-                parts += at_offset(batch, span.offset + deltas[0])
-                size, reached = size + len(batch), end
-        return PartitionPage(start, reached, memoryview(b"".join(parts)))
+        return page.finish(start)
 
     async def seek(self, query: SeekPartition) -> FoundOffset:
         """Return the first record with at least a timestamp, or with the highest one."""

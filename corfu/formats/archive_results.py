@@ -64,18 +64,52 @@ class FoundOffset(_Result, frozen=True, tag=4):
     time: int = 0
 
 
+class AbortedBatch(Struct, frozen=True, array_like=True):
+    """A batch or the marker of an aborted transaction.
+
+    Attributes:
+        position: The byte of `PartitionPage.batches` before which it belongs.
+        producer: The transaction's producer id.
+        first_offset: The transaction's first Kafka offset.
+        data: The batch.
+    """
+
+    position: int
+    producer: int
+    first_offset: int
+    data: memoryview
+
+
 class PartitionPage(_Result, frozen=True, tag=5):
     """Kafka batches, ready for a consumer.
 
     Attributes:
         start: Retention has deleted the partition's offsets below this one.
         reached: The Kafka offset after the last batch. It is 0 if there are no batches.
-        batches: The concatenated batches.
+        batches: The concatenated batches, except those of aborted transactions.
+        aborted: Those batches. They are separate, because earlier gateways would not list their
+            transactions as aborted.
     """
 
     start: int
     reached: int
     batches: memoryview
+    aborted: tuple[AbortedBatch, ...] = ()
+
+    def all_batches(self) -> memoryview:
+        """Return the concatenated batches, including the aborted ones."""
+        if not self.aborted:
+            return self.batches
+        parts: list[memoryview] = []
+        position = 0
+        for each in self.aborted:
+            parts += self.batches[position : each.position], each.data
+            position = each.position
+        return memoryview(b"".join([*parts, self.batches[position:]]))
+
+    def aborted_transactions(self) -> list[tuple[int, int]]:
+        """Return the producer id and first offset of each aborted transaction in the page."""
+        return list(dict.fromkeys((each.producer, each.first_offset) for each in self.aborted))
 
 
 class StreamUsage(Struct, frozen=True, array_like=True):

@@ -7,7 +7,7 @@ A *row* is one entry with its offset. All integers are big-endian:
 The details are MessagePack, and empty for most entries. An entry is stored as it was appended, with
 three exceptions. A large append is joined, or followed by its parts if the archiver cannot
 decompress them. A *sparse* entry, from which records were removed, is encoded again. A lost offset
-has an empty entry.
+has an empty entry. A gateway's command that ends transactions is replaced by their markers.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from itertools import accumulate, pairwise
 from typing import NamedTuple
 
 from msgspec import DecodeError, Struct, msgpack
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from corfu.errors import WireError
 from corfu.formats.compression import EntryCodec
@@ -57,6 +57,23 @@ class KafkaSpan(Struct, frozen=True, array_like=True, gc=False):
     partitions: int = 0
 
 
+class TransactionSpan(KafkaSpan, frozen=True, array_like=True, gc=False):
+    """The span of a transaction marker or of an aborted batch.
+
+    Attributes:
+        is_marker: Whether the batch is a marker.
+        aborted_from: The first Kafka offset of its transaction, if that has aborted records.
+    """
+
+    is_marker: bool = False
+    aborted_from: int | None = None
+
+
+def is_marker_span(span: KafkaSpan | None) -> bool:
+    """Return True for the span of a transaction marker."""
+    return isinstance(span, TransactionSpan) and span.is_marker
+
+
 class EntryDetails(Struct, frozen=True, array_like=True, gc=False):
     """What the archive knows about an entry, beyond its bytes.
 
@@ -86,12 +103,46 @@ class ReducedDetails(EntryDetails, frozen=True, array_like=True, gc=False):
     whole_bytes: int = 0
 
 
+class _TransactionDetails(ReducedDetails, frozen=True, array_like=True, gc=False):
+    """The stored form of details with a `TransactionSpan`.
+
+    Earlier versions ignore the last field. They would otherwise serve aborted records as committed,
+    and let a marker replace the records that have the same key.
+    """
+
+    transaction_spans: tuple[TransactionSpan, ...] = ()
+
+
 NO_DETAILS = EntryDetails()
 
 _DETAILS = msgpack.Decoder(EntryDetails)
 _REDUCED_DETAILS = msgpack.Decoder(ReducedDetails)
 _REDUCED_PREFIX = msgpack.encode(ReducedDetails())[:1]
 """The first byte of the encoded details, which has their number of fields."""
+
+_TRANSACTION_DETAILS = msgpack.Decoder(_TransactionDetails)
+_TRANSACTION_PREFIX = msgpack.encode(_TransactionDetails())[:1]
+
+
+def _encode_details(details: EntryDetails) -> bytes:
+    if TransactionSpan not in map(type, details.spans):
+        return msgpack.encode(details)
+    stored = replace(
+        _TransactionDetails(*astuple(details)),
+        spans=tuple(each for each in details.spans if not isinstance(each, TransactionSpan)),
+        transaction_spans=tuple(e for e in details.spans if isinstance(e, TransactionSpan)),
+    )
+    return msgpack.encode(stored)
+
+
+def _decode_details(encoded: bytes | memoryview) -> EntryDetails:
+    if (prefix := encoded[:1]) == _REDUCED_PREFIX:
+        return _REDUCED_DETAILS.decode(encoded)
+    details = _DETAILS.decode(encoded)
+    if prefix != _TRANSACTION_PREFIX:
+        return details
+    spans = details.spans + _TRANSACTION_DETAILS.decode(encoded).transaction_spans
+    return replace(details, spans=tuple(sorted(spans, key=astuple)))
 
 
 class Row(NamedTuple):
@@ -107,7 +158,7 @@ class Row(NamedTuple):
 
     def encode_prefix(self) -> bytes:
         """Return the row's bytes before the entry."""
-        details = b"" if self.details == NO_DETAILS else msgpack.encode(self.details)
+        details = b"" if self.details == NO_DETAILS else _encode_details(self.details)
         return ROW_HEAD.pack(self.offset, len(details), len(self.entry)) + details
 
     def value(self, codec: EntryCodec, decode: Decode = data_value) -> Value:
@@ -136,9 +187,7 @@ def decode_rows(data: bytes | memoryview) -> Iterator[Row]:
             entry_at = at + ROW_HEAD.size + details_bytes
             details = NO_DETAILS
             if details_bytes:
-                encoded = data[at + ROW_HEAD.size : entry_at]
-                decoder = _REDUCED_DETAILS if encoded[:1] == _REDUCED_PREFIX else _DETAILS
-                details = decoder.decode(encoded)
+                details = _decode_details(data[at + ROW_HEAD.size : entry_at])
             at = entry_at + entry_bytes
             if at > size:
                 raise WireError(f"the row of offset {offset} is cut short")

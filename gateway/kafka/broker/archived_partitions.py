@@ -38,12 +38,14 @@ class ArchivedPage(NamedTuple):
         batches: The batches. If there are none, the offsets up to `reached` have no records.
         reached: The offset at which to continue.
         loaded_at: When the page arrived.
+        aborted: The producer id and first offset of each aborted transaction among the batches.
     """
 
     start: int
     batches: memoryview
     reached: int
     loaded_at: float
+    aborted: list[tuple[int, int]]
 
 
 class PageRequest(NamedTuple):
@@ -162,7 +164,8 @@ class ArchivedPartitions:
         found = await self._read(request.key, request.offset, request.end, request.bytes_max)
         # Records from `request.end` on may have been evicted while the request was queued.
         reached = found.reached or min(units_start, request.end)
-        return ArchivedPage(found.start, found.batches, reached, self._log.endpoint.now())
+        now, aborted = self._log.endpoint.now(), found.aborted_transactions()
+        return ArchivedPage(found.start, found.all_batches(), reached, now, aborted)
 
     async def _read(self, key: PartitionKey, start: int, end: int, bytes_max: int) -> PartitionPage:
         page = await self._log.archive.expect(

@@ -511,13 +511,13 @@ class FetchHandler:
             cache.archived.drop(led.key, offset)
             self._await_read(fetch, part, cache.load_archived(led, offset, bytes_max))
             return
-        # The archive has no aborted batches or markers, so it must not share a response's list of
-        # aborted transactions with the units.
+        # A page may lack an abort marker, so its aborted transactions must apply to nothing else.
         part.is_full, fetch.bytes_needed = True, 0
         if page is None or (len(page.batches) > fetch.bytes_left and not fetch.is_empty):
             return
         cache.archived.drop(led.key, offset)
         part.records.append(page.batches or make_gap_marker(page.reached - 1))
+        part.aborted = [FetchResponse.Aborted(*each) for each in page.aborted]
         part.offset, fetch.is_empty = page.reached, False
         fetch.bytes_left -= len(page.batches)
         following = next(cache.walk(led, page.reached), None)
