@@ -344,7 +344,7 @@ class FetchHandler:
             fetch.session.idle.discard(cached.topic, requested)
         name = self._topic_name(cached.topic) if led is None else led.topic.name
         if not name and fetch.session.version >= FETCH_BY_ID_SINCE:
-            code = Code.UNKNOWN_TOPIC_ID
+            code = self._sessions.unknown_id_error(fetch.session, cached)
         elif fetch.tenant and not fetch.may_read(fetch.tenant, name):
             fetch.denied_count += 1
             return Code.TOPIC_AUTHORIZATION_FAILED

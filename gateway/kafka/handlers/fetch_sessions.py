@@ -1,14 +1,16 @@
 """Fetch sessions (KIP-227): the partitions that each connection fetches, and which have changed.
 
-A session belongs to its connection, because clients start a new one when they reconnect. A client
-that does not ask for a session gets one without an id. Its full requests are compared with the
-session, so that the handler visits only changed partitions in either case.
+A connection has at most one session. Between two requests, a client may move its session to another
+connection. A client that does not ask for a session gets one without an id. Its full requests are
+compared with the session, so that the handler visits only changed partitions in either case.
 """
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Iterable, Sequence
 
+import xxhash
 from msgspec import Struct
 
 from corfu.core.steps import Steps
@@ -33,6 +35,9 @@ SESSIONS_BYTES_MAX = 128 << 20
 INITIAL_EPOCH, FINAL_EPOCH = 0, -1
 """The epochs of full requests: with and without a new session."""
 
+DETACHED_S, _DETACHED_MAX = 120.0, 1000
+"""How long a session outlasts its connection, and how many sessions may do so at a time."""
+
 _EPOCH_MAX = 2**31 - 1
 
 _PARTITION_BYTES, _CHARACTER_BYTES = 900, 4
@@ -49,6 +54,7 @@ class CachedPartition(Struct, eq=False, gc=False):
         led: The partition, while this gateway leads it and reports its changes to the session.
         reported: The high watermark, last stable offset and start offset that the client has.
         read_ahead: The fetch offsets for which enough has been read ahead.
+        name: The topic's name, once this gateway has led the partition.
     """
 
     topic: TopicReference
@@ -56,10 +62,11 @@ class CachedPartition(Struct, eq=False, gc=False):
     led: LedPartition | None = None
     reported: tuple[int, int, int] | None = None
     read_ahead: range = range(0)
+    name: str = ""
 
 
 class FetchSession:
-    """The partitions of one connection, which has at most one Fetch in progress.
+    """The partitions of one client, which has at most one Fetch in progress.
 
     Attributes:
         id: The session id, or 0 if the client sends only full requests.
@@ -68,6 +75,7 @@ class FetchSession:
             response of each other one is known: to the client, or else to `idle`.
         conditions: Everything besides a partition's state on which those responses depend.
         fetch: The request in progress.
+        owner: The user and the client id that may continue the session on another connection.
     """
 
     def __init__(self, cache: FetchSessionCache, context: RequestContext, id_: int) -> None:
@@ -77,9 +85,49 @@ class FetchSession:
         self.conditions: object = None
         self.idle: IdlePartitions | None = None
         self.fetch: WaitingFetch | None = None
+        self.owner = context.session.user, context.client_id
         self._cache, self._client = cache, context.session
+        self._expiry: asyncio.TimerHandle | None = None
+        """Set while the session has no connection."""
         self._bytes = self._reserved_bytes = 0
-        self._client.on_closed.append(self.close)
+        self._attach()
+        if id_:
+            cache.by_id[id_] = self
+
+    def move_to(self, client: ClientSession) -> None:
+        """Continue the session on another connection."""
+        assert self.fetch is None
+        self._unlink()
+        if (previous := self._cache.by_client.get(client)) is not None:
+            previous.detach()
+        self._client = client
+        self._attach()
+
+    def detach(self) -> None:
+        """Keep the session without a connection, if it can continue and there is room."""
+        cache = self._cache
+        has_room = cache.detached_count < _DETACHED_MAX and cache.bytes <= SESSIONS_BYTES_MAX // 2
+        if self.id and self.fetch is None and has_room:
+            self._unlink()
+            self._expiry = asyncio.get_running_loop().call_later(DETACHED_S, self.close)
+            cache.detached_count += 1
+        else:
+            self.close()
+
+    def _attach(self) -> None:
+        self._cache.by_client[self._client] = self
+        self._client.on_closed.append(self.detach)
+
+    def _unlink(self) -> None:
+        """Undo `_attach` or `detach`, whichever came last."""
+        if self._expiry is not None:
+            self._expiry.cancel()
+            self._expiry = None
+            self._cache.detached_count -= 1
+            return
+        if self.detach in self._client.on_closed:
+            self._client.on_closed.remove(self.detach)
+        del self._cache.by_client[self._client]
 
     def advance_epoch(self) -> None:
         """Expect the next incremental request."""
@@ -149,9 +197,8 @@ class FetchSession:
         """End the session, and cancel its request if one is in progress."""
         if self.fetch is not None:
             self.fetch.cancel()
-        if self.close in self._client.on_closed:
-            self._client.on_closed.remove(self.close)
-        del self._cache.by_client[self._client]
+        self._unlink()
+        self._cache.by_id.pop(self.id, None)
         self._cache.bytes -= self._reserved_bytes
         for cached in self.partitions.values():
             self._cache.unwatch(cached)
@@ -177,12 +224,13 @@ class FetchSessionCache:
     """The sessions of one gateway. It reports each partition's changes to those that fetch it."""
 
     def __init__(self, broker: Broker) -> None:
-        self.bytes = 0
+        self.bytes = self.detached_count = 0
+        self.by_id: dict[int, FetchSession] = {}
         self.by_client: dict[ClientSession, FetchSession] = {}
         self._broker = broker
         self._watchers: dict[int, dict[int, _Watchers]] = {}
         """The sessions of each partition, by topic generation and partition number."""
-        self._last_id = 0
+        self._id_count = 0
         self._topics_revision = -1
         broker.on_applied.append(self._on_applied)
         broker.on_slots.append(lambda _gained, _lost: self._check_leadership(list(self._watchers)))
@@ -190,6 +238,8 @@ class FetchSessionCache:
     def find(self, request: FetchRequest, context: RequestContext) -> FetchSession | Code:
         """Return the session that a request continues or starts, or the error for the client."""
         session, epoch = self.by_client.get(context.session), request.session_epoch
+        if request.session_id and (session is None or session.id != request.session_id):
+            session = self._take_over(request.session_id, context) or session
         if epoch not in (INITIAL_EPOCH, FINAL_EPOCH):
             if session is None or not session.id or session.id != request.session_id:
                 return Code.FETCH_SESSION_ID_NOT_FOUND
@@ -203,14 +253,27 @@ class FetchSessionCache:
             if epoch == FINAL_EPOCH and not session.id and session.version == context.version:
                 return session
             session.close()
-        self._last_id = self._last_id % _EPOCH_MAX + 1
-        id_ = self._last_id if epoch == INITIAL_EPOCH else 0
-        session = self.by_client[context.session] = FetchSession(self, context, id_)
+        return FetchSession(self, context, self._new_id() if epoch == INITIAL_EPOCH else 0)
+
+    def _take_over(self, id_: int, context: RequestContext) -> FetchSession | None:
+        """Move a session to a connection and return it, unless it is in use or another client's."""
+        session, owner = self.by_id.get(id_), (context.session.user, context.client_id)
+        if session is None or session.fetch is not None or session.owner != owner:
+            return None
+        session.move_to(context.session)
         return session
+
+    def _new_id(self) -> int:
+        """Return an unused id. It is a hash, because clients still send ids after a restart."""
+        while True:
+            self._id_count += 1
+            text = f"{self._broker.node} {self._broker.wall_ms()} {self._id_count}"
+            if (id_ := xxhash.xxh32_intdigest(text.encode()) >> 1) and id_ not in self.by_id:
+                return id_
 
     def watch(self, session: FetchSession, cached: CachedPartition, led: LedPartition) -> None:
         """Set `cached.led`, and report the partition's changes to the session."""
-        cached.led, (generation, number) = led, led.key
+        cached.led, cached.name, (generation, number) = led, led.topic.name, led.key
         self._watchers.setdefault(generation, {}).setdefault(number, {})[cached] = session
 
     def unwatch(self, cached: CachedPartition) -> None:
@@ -224,6 +287,14 @@ class FetchSessionCache:
             del partitions[number]
         if not partitions:
             del self._watchers[generation]
+
+    def unknown_id_error(self, session: FetchSession, cached: CachedPartition) -> Code:
+        """Return the error for an id without a topic. Kafka's sessions remember its name."""
+        if not (session.id and cached.name):
+            return Code.UNKNOWN_TOPIC_ID
+        if self._broker.state.topic(cached.name) is None:
+            return Code.UNKNOWN_TOPIC_OR_PARTITION
+        return Code.INCONSISTENT_TOPIC_ID
 
     def _on_applied(self, applied: AppliedEntry) -> None:
         if not self._watchers:

@@ -64,7 +64,7 @@ async def test_request_that_does_not_continue_a_session_gets_kafkas_error(scenar
     session = new_session(scenario)
     await session.fetch({0: 0})
     for asker, id_, epoch, version, code in [
-        (scenario, session.id, 1, 18, Code.FETCH_SESSION_ID_NOT_FOUND),
+        (scenario, session.id, 2, 18, Code.INVALID_FETCH_SESSION_EPOCH),
         (session.connection, session.id + 1, 1, 18, Code.FETCH_SESSION_ID_NOT_FOUND),
         (session.connection, session.id, 2, 18, Code.INVALID_FETCH_SESSION_EPOCH),
         (session.connection, session.id, -2, 18, Code.INVALID_FETCH_SESSION_EPOCH),
@@ -79,15 +79,55 @@ async def test_request_that_does_not_continue_a_session_gets_kafkas_error(scenar
 
 
 @scenario_test()
+async def test_session_continues_on_a_new_connection_until_it_expires(scenario, monkeypatch):
+    monkeypatch.setattr(fetch_sessions, "DETACHED_S", 2)
+    await scenario.create("t", 2)
+    session, cache = new_session(scenario), sessions_of(scenario)
+    await session.fetch({0: 0, 1: 0})
+    for end in range(3):
+        await produce(scenario, batch(end), partition=1)
+        session.connection = scenario.gateways[0].connect()
+        assert list(await session.fetch({0: 0, 1: end})) == [1]
+        session.connection.close()
+        await asyncio.sleep(1.5)
+    await asyncio.sleep(1)
+    assert (cache.bytes, cache.detached_count, cache.by_id, cache._watchers) == (0, 0, {}, {})
+
+
+@scenario_test()
+async def test_session_is_not_found_by_another_user_while_in_use_or_after_a_restart(scenario):
+    async def is_found(user):
+        line = scenario.gateways[0].connect()
+        line.connection.session.user = user
+        response = await line.ask(m.FetchRequest(session_id=session.id, session_epoch=1))
+        return response.error_code is not Code.FETCH_SESSION_ID_NOT_FOUND
+
+    await scenario.create("t")
+    session = new_session(scenario)
+    await session.fetch({0: 0})
+    assert not await is_found("other")
+    waiting = asyncio.ensure_future(session.fetch({0: 0}, max_wait_ms=500))
+    await asyncio.sleep(0.1)
+    assert not await is_found("")
+    await waiting
+    assert await is_found("")
+    await restart(scenario)
+    await new_session(scenario).fetch({0: 0})
+    assert not await is_found("")
+
+
+@scenario_test()
 async def test_id_of_a_deleted_topic_never_reads_its_successor(scenario):
     await scenario.create("t")
     session = new_session(scenario)
     await session.fetch({0: 0})
     waiting = asyncio.ensure_future(session.fetch({0: 0}, max_wait_ms=FOREVER_MS))
     await scenario.ask(m.DeleteTopicsRequest(topic_names=["t"]))
-    assert (await asyncio.wait_for(waiting, 1))[0].error_code is Code.UNKNOWN_TOPIC_ID
+    assert (await asyncio.wait_for(waiting, 1))[0].error_code is Code.UNKNOWN_TOPIC_OR_PARTITION
     await scenario.create("t")
     await produce(scenario, batch(0))
+    assert (await session.fetch({0: 0}))[0].error_code is Code.INCONSISTENT_TOPIC_ID
+    session.id = session.epoch = 0
     assert (await session.fetch({0: 0}))[0].error_code is Code.UNKNOWN_TOPIC_ID
     assert batches_in((await new_session(scenario).fetch({0: 0}))[0])
 
