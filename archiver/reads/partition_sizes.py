@@ -11,7 +11,7 @@ from corfu.archiver.files.data_file import MeasurePartitions, PartitionBytes, St
 from corfu.archiver.files.entries import OpenEntry, UnreadableError, head_of_row
 from corfu.archiver.files.manifest import PartitionKey
 from corfu.errors import WireError
-from corfu.formats.archived_entry import Row
+from corfu.formats.archived_entry import Row, is_marker_span
 from corfu.formats.compression import EntryCodec
 from corfu.formats.generations import stream_of
 from corfu.formats.labels import BATCH_COPY, BatchLabel, batch_labels
@@ -42,14 +42,16 @@ def partition_sizes(row: Row, sizes: StreamSizes, codec: EntryCodec) -> list[_Pa
 
 
 def _batch_sizes(row: Row, sizes: dict[StreamId, int], labels: list[BatchLabel]) -> Iterator[_Part]:
-    with_offsets, totals = {span.batch for span in row.details.spans}, Counter[StreamId]()
+    spans, totals = {span.batch: span for span in row.details.spans}, Counter[StreamId]()
     for label in labels:
         totals[label.topic] += 1 + label.size
     for number, label in enumerate(labels):
         is_copy = bool(label.flags & BATCH_COPY)
-        if is_copy or number in with_offsets:
+        if is_copy or number in spans:
             size = max(1, sizes.get(label.topic, 0) * (1 + label.size) // totals[label.topic])
-            counted, copied = (0, size) if is_copy else (label.size, 0)
+            # Gateways do not count the markers of the records on the units either.
+            counted = 0 if is_copy or is_marker_span(spans[number]) else label.size
+            copied = size if is_copy else 0
             key = label.generation, label.partition
             yield key, PartitionBytes(row.offset, row.offset, size, counted, copied)
 

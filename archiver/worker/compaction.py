@@ -26,7 +26,7 @@ from corfu.archiver.files.manifest import CompactionProgress, DataFile, Partitio
 from corfu.archiver.files.outline import Outline
 from corfu.archiver.files.view import ArchiveView
 from corfu.archiver.stores.pacer import Pacer
-from corfu.formats.archived_entry import Row
+from corfu.formats.archived_entry import Row, TransactionSpan
 from corfu.formats.compression import EntryCodec
 from corfu.messages import (
     STATES_PER_MESSAGE_MAX,
@@ -38,6 +38,7 @@ from corfu.messages import (
 from corfu.types import OFFSET_MAX, Offset, StreamId
 
 from .inventory import Inventory
+from .marker_compaction import MarkerCompaction
 
 Scope = StreamId | PartitionKey
 """The records among which keys are compared: a stream's, or a partition's."""
@@ -130,6 +131,7 @@ class Compaction:
         self._has_new = False
         self._earlier: dict[tuple[Scope, bytes | None], bool] = {}
         """The keys with a record before their last tombstone; True if such a record stays."""
+        self._markers = MarkerCompaction()
         self._unreadable_at = dict.fromkeys(limits, OFFSET_MAX)
         self._due_ms: dict[StreamId, int] = {}
         self.dropped: dict[StreamId, Offset] = {}
@@ -193,6 +195,8 @@ class Compaction:
         return self._view.start_of(stream) <= offset < self._limits.get(stream, 0)
 
     def _scopes(self, group: RecordGroup) -> list[Scope]:
+        if isinstance(group.span, TransactionSpan):
+            return []
         scopes: list[Scope] = [group.stream] if group.is_native else []
         # Before the first gateway, both views have the same records.
         if group.span is None or (scopes and not self._view.status.has_gateways):
@@ -252,6 +256,8 @@ class Compaction:
             self._hold_tombstones(row, covered, str(error))
 
     def _note_group(self, group: RecordGroup, *, only_tombstones: bool) -> None:
+        if not only_tombstones:
+            self._markers.note_new(group)
         pairs = list(zip(_short_keys(group), _places(group), strict=True))
         pairs = [pairs[number] for number in group.nulls] if only_tombstones else pairs
         for scope in self._scopes(group):
@@ -284,11 +290,13 @@ class Compaction:
 
     async def _find_earlier(self) -> None:
         """Find the records before each tombstone in advance, by a trial of the second phase."""
+        self._markers.is_trial = True
         async with aclosing(self._catalog.runs(self.files, self._covers)) as runs:
             async for run in runs:
                 for row in run.rows():
                     self.compact(row)
                 await asyncio.sleep(0)
+        self._markers.is_trial = False
         self._due_ms.clear()
 
     # The second phase removes records.
@@ -304,7 +312,11 @@ class Compaction:
         def keep(group: RecordGroup) -> Sequence[int]:
             if group.stream not in streams or self._view.is_deleted(group):
                 return range(len(group.indexes))
-            return self._kept(group, old.get(group.stream, 0), stamps[group.stream])
+            if group.is_marker:
+                return [0] if self._markers.keeps(group) else []
+            if numbers := self._kept(group, old.get(group.stream, 0), stamps[group.stream]):
+                self._markers.note_kept(group)
+            return numbers
 
         try:
             kept = OpenEntry(row, self._codec).with_only(keep)
@@ -329,7 +341,7 @@ class Compaction:
         """Return the records of a group that stay, and add the stamps of their tombstones."""
         scopes = self._scopes(group)
         if not scopes:
-            # An aborted batch that shares its entry with a committed one.
+            # An aborted or rejected batch replaces no record, and is always removed.
             return []
         keys, places = _short_keys(group), _places(group)
         stays = [False] * len(keys)

@@ -29,10 +29,11 @@ from corfu.formats.large import is_main, is_part
 from corfu.formats.value import Value
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.messages import ArchiveStatus
-from corfu.types import Offset, State
+from corfu.types import Offset, State, StreamId
 
 from .kafka_offsets import CheckpointReader, KafkaOffsets, decided_until
 from .large_rows import large_row
+from .marker_rows import marker_row, may_end_transaction
 from .native_offsets import RangeCounts, count_rows, with_counts
 from .publisher import ManifestEdit, OutdatedError
 from .rewriter import without_deleted
@@ -183,10 +184,10 @@ class Cutter:
     ) -> Offset:
         """Return the end of the buffered offsets whose Kafka offsets are final; the start to wait.
 
-        The gateways' own entries need none. Waiting for them would request checkpoints forever.
+        Most of the gateways' entries need none. Waiting for them would request checkpoints forever.
         """
         rows = self._rows[bisect_left(self._rows, counted, key=attrgetter("offset")) :]
-        waiting = [row.offset for row in rows if not self._is_internal(row, state)]
+        waiting = [row.offset for row in rows if self._awaits_checkpoint(row, state)]
         if not waiting:
             return self._end if state is not None else self._start
         is_first_request = not self._has_requested
@@ -198,11 +199,21 @@ class Cutter:
         # After the first request, the next attempt usually finds the whole buffer counted.
         return self._start if is_first_request or is_stuck else waiting[0]
 
-    def _is_internal(self, row: Row, state: GatewayState | None) -> bool:
+    def _awaits_checkpoint(self, row: Row, state: GatewayState | None) -> bool:
         if state is None:
-            return False
-        own = state.streams.notes, state.streams.checkpoints
-        return all(stream in own for stream, _ in describe(row, self._codec)[0])
+            return True
+        if self._is_within(row, state.streams.notes):
+            return row.offset >= state.at and may_end_transaction(row, self._codec)
+        return not self._is_within(row, state.streams.notes, state.streams.checkpoints)
+
+    def _is_within(self, row: Row, *streams: StreamId) -> bool:
+        return all(stream in streams for stream, _ in describe(row, self._codec)[0])
+
+    def _for_kafka(self, row: Row, state: GatewayState, offsets: KafkaOffsets) -> Row | None:
+        markers = offsets.markers.get(row.offset)
+        if markers and self._is_within(row, state.streams.notes):
+            return marker_row(row, markers, state.streams.pending)
+        return _with_offsets(row, offsets)
 
     async def _files(
         self,
@@ -225,10 +236,15 @@ class Cutter:
         for stored in self._rows:
             if stored.offset >= end:
                 break
-            row = (with_counts if state is None else _with_offsets)(stored, offsets)
+            row = (
+                with_counts(stored, offsets)
+                if state is None
+                else self._for_kafka(stored, state, offsets)
+            )
             if row is not None and row.offset < view.deleted_until:
+                deleted_bytes += len(row.entry)
                 row = without_deleted(view, row, self._codec, starts)
-                deleted_bytes += len(stored.entry) - (0 if row is None else len(row.entry))
+                deleted_bytes -= 0 if row is None else len(row.entry)
                 if pacer.is_due(len(stored.entry), 1):
                     await asyncio.sleep(0)
             if row is None:
@@ -253,7 +269,7 @@ def _memory_bytes(row: Row) -> int:
 
 
 def _with_offsets(row: Row, offsets: KafkaOffsets) -> Row | None:
-    """Return a row with its Kafka offsets; None if it has only aborted or rejected transactions."""
+    """Return a row with its Kafka offsets; None if it has only rejected transactional batches."""
     labels: list[BatchLabel] = []
     with suppress(WireError):
         # The gateways have skipped an entry with malformed labels, so it has no offsets.

@@ -9,15 +9,19 @@ from __future__ import annotations
 
 import asyncio
 import math
+from bisect import bisect_right
 from collections import defaultdict
 from collections.abc import Callable, Iterable, Iterator, Sequence
+from operator import attrgetter
+
+from msgspec.structs import astuple, replace
 
 from corfu.archiver.files.follower import request_deadline
 from corfu.archiver.files.manifest import PartitionKey
 from corfu.client.log_client import LogClient
 from corfu.cluster.trim_holds import LIMIT_CELL, REQUEST_CELL, is_released
 from corfu.errors import UnavailableError
-from corfu.formats.archived_entry import NATIVE_SPAN, KafkaSpan
+from corfu.formats.archived_entry import NATIVE_SPAN, KafkaSpan, TransactionSpan
 from corfu.formats.compression import EntryCodec
 from corfu.formats.labels import BATCH_TRANSACTIONAL, BatchLabel
 from corfu.gateway.kafka.broker.checkpoints import CheckpointPointer, CheckpointStore
@@ -38,6 +42,7 @@ from corfu.messages import Cell
 from corfu.types import Offset
 
 from .counts_cell import enable_counts
+from .marker_rows import Marker
 
 _PARTITIONS_PER_TURN = 1000
 
@@ -56,24 +61,27 @@ class KafkaOffsets:
     def __init__(self) -> None:
         self.first_offsets: dict[PartitionKey, int] = {}
         self.spans: defaultdict[Offset, list[KafkaSpan]] = defaultdict(list)
+        self.markers: defaultdict[Offset, list[Marker]] = defaultdict(list)
         self.aborts: defaultdict[tuple[PartitionKey, int], list[range]] = defaultdict(list)
         """The aborted Kafka offsets, by partition and producer."""
 
     def spans_of(self, offset: Offset, labels: Sequence[BatchLabel]) -> tuple[KafkaSpan, ...]:
-        """Return the Kafka offsets of an entry with these batches, except the aborted ones."""
-        spans = self.spans.get(offset, ())
-        return tuple(span for span in spans if not self._is_aborted(span, labels))
+        """Return the Kafka offsets of an entry with these batches."""
+        spans = (self._with_outcome(span, labels) for span in self.spans.get(offset, ()))
+        return tuple(filter(None, spans))
 
-    def _is_aborted(self, span: KafkaSpan, labels: Sequence[BatchLabel]) -> bool:
+    def _with_outcome(self, span: KafkaSpan, labels: Sequence[BatchLabel]) -> KafkaSpan | None:
+        """Mark the span of an aborted batch. Return None if its transaction's outcome is lost."""
         if span.batch == NATIVE_SPAN or not labels[span.batch].flags & BATCH_TRANSACTIONAL:
-            return False
-        key, producers = (
-            (span.generation, span.partition),
-            (labels[span.batch].producer, ANY_PRODUCER),
-        )
-        return any(
-            span.offset in each for id_ in producers for each in self.aborts.get((key, id_), ())
-        )
+            return span
+        key = span.generation, span.partition
+        if any(span.offset in each for each in self.aborts.get((key, ANY_PRODUCER), ())):
+            return None
+        aborts = self.aborts.get((key, labels[span.batch].producer), [])
+        index = bisect_right(aborts, span.offset, key=attrgetter("stop"))
+        if index < len(aborts) and span.offset in aborts[index]:
+            return replace(TransactionSpan(*astuple(span)), aborted_from=aborts[index].start)
+        return span
 
 
 class CheckpointReader:
@@ -188,6 +196,8 @@ def _add_extent(
         # Such a page is lost, and with it the knowledge of whose records were aborted.
         producer = extent.producer if isinstance(extent, MarkerExtent) else ANY_PRODUCER
         found.aborts[key, producer].append(range(extent.aborted_from, extent.end))
+    if isinstance(extent, MarkerExtent) and extent.at < end:
+        found.markers[extent.at].append((topic, number, extent))
     if isinstance(extent, BatchExtent | NativeExtent) and extent.at < end:
         is_batch = isinstance(extent, BatchExtent)
         batch = extent.index if isinstance(extent, BatchExtent) else NATIVE_SPAN

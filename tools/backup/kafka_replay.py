@@ -11,14 +11,14 @@ from collections import deque
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
-from corfu.archiver.files.entries import describe
+from corfu.archiver.files.entries import describe, head_of_row
 from corfu.archiver.files.manifest import PartitionKey
 from corfu.archiver.stores.store import ArchiveStore
 from corfu.errors import MissingCodecError
-from corfu.formats.archived_entry import NO_DETAILS, Row
+from corfu.formats.archived_entry import NO_DETAILS, Row, TransactionSpan
 from corfu.formats.compression import Compression, EntryCodec
 from corfu.formats.generations import stream_of
-from corfu.formats.labels import BATCH_COPY, BATCH_TRANSACTIONAL
+from corfu.formats.labels import BATCH_COPY, BATCH_TRANSACTIONAL, batch_labels
 from corfu.formats.value import Value
 from corfu.gateway.kafka.broker.checkpoints import read_checkpoint
 from corfu.gateway.kafka.state.commands import apply_entry
@@ -60,7 +60,8 @@ async def _later_rows(
     async for row in (await ArchiveReader.open(store, plan.later)).rows(*plan.evicted):
         while parts and parts[0].offset < row.offset:
             yield parts.popleft()
-        yield row
+        if not _has_no_committed_records(row):
+            yield row
     for part in parts:
         yield part
     directory, codec = await read_image(store, plan.later.image), EntryCodec(Compression())
@@ -69,6 +70,13 @@ async def _later_rows(
         row = _as_row(each)
         if describe(row, codec)[0][0][0] not in (streams.notes, streams.checkpoints):
             yield row
+
+
+def _has_no_committed_records(row: Row) -> bool:
+    """Return True for a row of markers or aborted batches, which a restore can do without."""
+    if set(map(type, row.details.spans)) != {TransactionSpan}:
+        return False
+    return all(label.stream != label.topic for label in batch_labels(head_of_row(row)[1] or b""))
 
 
 def _as_row(row: EntryRow) -> Row:

@@ -10,12 +10,19 @@ import corfu
 from corfu.formats.batches import Codec, make_batch
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
-from corfu.gateway.kafka.handlers.offsets import EARLIEST, LATEST, MAX_TIMESTAMP
+from corfu.gateway.kafka.handlers.offsets import (
+    EARLIEST,
+    EARLIEST_LOCAL,
+    LATEST,
+    LATEST_TIERED,
+    MAX_TIMESTAMP,
+)
 from corfu.gateway.pulsar.protocol.compression import CompressionType
 from corfu.gateway.pulsar.protocol.wire import Command, SubType
+from corfu.tools.lab.sim.archive.same_answers import fetched_batches
 from corfu.tools.lab.sim.gateway.kafka_transactions import Producer
 from tests.sim.archive.cluster import archive_test
-from tests.sim.kafka_partitions import batches_in, fetch, produce, restart
+from tests.sim.kafka_partitions import fetch, produce, restart
 from tests.sim.kafka_transactions import client
 from tests.sim.kinesis.site import kinesis_test
 from tests.sim.pulsar_clients import gateway_test, id_fields
@@ -24,7 +31,6 @@ SEEDS = [1, *[pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 7)
 pytestmark = [pytest.mark.more, pytest.mark.parametrize("seed", SEEDS)]
 
 KEYS = b"a", b"b", b"c", b"d"
-ABORT_KEY = bytes(4)
 
 
 async def compare(scenario, write, read):
@@ -77,6 +83,15 @@ def kafka_batch(rng):
     return make_batch(kafka_rows(rng), codec=rng.choice(list(Codec)))
 
 
+async def transact(scenario, rng, topic):
+    """Commit one Kafka transaction, and abort another."""
+    producer = Producer(client(scenario), "p", 2, topic)
+    await producer.start()
+    for commits in (True, False):
+        await producer.write_rows(0, kafka_rows(rng))
+        await producer.end(commits=commits)
+
+
 # The native protocol.
 
 
@@ -110,6 +125,7 @@ async def test_native_reads(scenario, seed):
     await scenario.create("t")
 
     async def write(log):
+        await transact(scenario, rng, "t")
         for _ in range(5):
             await log.append(payload(rng))
             await produce(scenario, kafka_batch(rng))
@@ -124,6 +140,9 @@ async def test_native_reads(scenario, seed):
         log = await scenario.log()
         stream, found = log.stream("t"), {"streams": await log.streams()}
         found["scan"] = await listed(log.scan())
+        # A raw scan also has the gateways' commands and checkpoints, which are not archived.
+        offsets, raw = {e.position.offset for e in found["scan"]}, log.scan(raw=True)
+        found["raw scan"] = [each async for each in raw if each.position.offset in offsets]
         found["follow"] = await listed(log.follow(corfu.EARLIEST, streams=["u"], idle_timeout=1))
         batches = await listed(log.scan_batches(streams=["t", "u"]))
         found["batches"] = list(itertools.chain(*batches))
@@ -169,49 +188,43 @@ async def test_table_reads(scenario, seed):
 
 
 async def fetch_to_end(line, partition, offset, **options):
-    """Return the records and offsets that a consumer gets, which advances only by records."""
-    records = []
+    """Return the bytes of all batches and markers, which of them are aborted, and the offsets."""
+    batches = []
     while not (response := await fetch(line, offset, partition, **options)).error_code:
-        if offset == response.high_watermark:
-            return records, response.log_start_offset, response.last_stable_offset, offset
-        first = offset
-        aborted = {(e.producer_id, e.first_offset) for e in response.aborted_transactions or ()}
-        for batch in batches_in(response):
-            begun = {e for e in aborted if e[0] == batch.producer_id and e[1] < batch.next_offset}
-            for each in batch:
-                if batch.is_control_batch:
-                    aborted -= begun if each.key == ABORT_KEY else set()
-                elif each.offset >= offset and not begun:
-                    contents = each.key, each.value, each.headers, each.timestamp
-                    records.append((each.offset, *contents, batch.compression_type))
-                offset = max(offset, each.offset + 1)
-        assert offset > first, f"the consumer of partition {partition} is stuck"
+        limits = response.high_watermark, response.last_stable_offset
+        if offset == limits[options["isolation_level"]]:
+            return batches, response.log_start_offset, limits
+        assert response.records, f"the consumer of partition {partition} is stuck"
+        batches += fetched_batches(response)
+        offset = batches[-1].end
     return response.error_code
 
 
-async def list_offset(line, partition, time_ms):
+async def list_offset(line, partition, time_ms, isolation_level=1):
     kind = m.ListOffsetsRequest
-    reply = await line.ask(kind(1, [kind.Topic("t", [kind.Partition(partition, -1, time_ms)])]))
+    topics = [kind.Topic("t", [kind.Partition(partition, -1, time_ms)])]
+    reply = await line.ask(kind(isolation_level, topics))
     return reply.topics[0].partitions[0]
 
 
 @archive_test(gateways=1, settings=BrokerSettings(page_extents=4))
 async def test_kafka_reads(scenario, seed):
-    """Only partition 1 has transactions. The archive drops their markers and aborted records."""
-    rng = random.Random(seed)
+    rng, times_ms = random.Random(seed), [*range(0, 10_000, 1500), 2**60]
     await scenario.create("t", 2)
     producers = [Producer(client(scenario), f"p{version}", version, "t") for version in (1, 2)]
 
     async def write(log):
         for producer in producers:
             await producer.start()
-        for _ in range(3):
+        for outcomes in rng.sample([(True, False), (False, False), (False, True)], 3):
             await log.append_many(native_records(rng, log.stream("t")))
             for producer in rng.sample(producers, 2):
-                await producer.write_rows(1, kafka_rows(rng))
-                await produce(scenario, kafka_batch(rng), partition=rng.choice((0, 0, 1)))
-            for producer in producers:
-                await producer.end(commits=rng.random() < 0.5)
+                for partition in rng.choices((0, 1), k=2):
+                    await producer.write_rows(partition, kafka_rows(rng))
+                await produce(scenario, kafka_batch(rng), partition=rng.randrange(2))
+            times_ms.append(int(scenario.loop.now * 1000))
+            for producer, commits in zip(producers, outcomes, strict=True):
+                await producer.end(commits=commits)
         kind, partition = m.DeleteRecordsRequest, rng.randrange(2)
         offset = rng.randint(0, (await list_offset(scenario, partition, LATEST)).offset // 2)
         await scenario.ask(kind([kind.Topic("t", [kind.Partition(partition, offset)])]))
@@ -219,20 +232,24 @@ async def test_kafka_reads(scenario, seed):
     async def read():
         await restart(scenario)
         line, found = scenario.gateways[0].connect(), {}
-        for time_ms in (MAX_TIMESTAMP, *range(0, 10_000, 1000), 2**60):
-            found["time", time_ms] = await list_offset(line, 0, time_ms)
-        for partition in (0, 1):
+        for partition, level in itertools.product((0, 1), (0, 1)):
+            for time_ms in (MAX_TIMESTAMP, EARLIEST_LOCAL, LATEST_TIERED, *times_ms[level::2]):
+                found["time", partition, level, time_ms] = await list_offset(
+                    line, partition, time_ms, level
+                )
             start, end = [
-                (await list_offset(line, partition, e)).offset for e in (EARLIEST, LATEST)
+                (await list_offset(line, partition, e, level)).offset for e in (EARLIEST, LATEST)
             ]
-            found["range", partition] = start, end
-            for offset in (start - 1, *range(start, end, 4), *range(end - 2, end + 2)):
+            found["range", partition, level] = start, end
+            for offset in (start - 1, *range(start, end, 7), *range(end - 2, end + 2)):
                 room = 1 if offset == start else 1 << 20
-                found["fetch", partition, offset] = await fetch_to_end(
-                    line, partition, offset, room=room, isolation_level=partition
+                found["fetch", partition, level, offset] = await fetch_to_end(
+                    line, partition, offset, room=room, isolation_level=level
                 )
         kind = m.DescribeProducersRequest
         found["producers"] = await line.ask(kind([kind.Topic("t", [0, 1])]))
+        kind = m.OffsetForLeaderEpochRequest
+        found["epoch"] = await line.ask(kind(topics=[kind.Topic("t", [kind.Partition(0)])]))
         return found
 
     await compare(scenario, write, read)

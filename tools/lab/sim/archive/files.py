@@ -14,7 +14,7 @@ from corfu.archiver.files.manifest import DataFile, PartitionKey, number_in
 from corfu.archiver.files.placement import FilePlacement
 from corfu.archiver.reads.partition_sizes import partition_sizes
 from corfu.archiver.stores.identity import read_identity
-from corfu.formats.archived_entry import Row, decode_rows
+from corfu.formats.archived_entry import Row, TransactionSpan, decode_rows
 from corfu.formats.compression import Compression, EntryCodec
 from corfu.formats.labels import NO_STREAM
 from corfu.messages import ARCHIVERS_MAX, ArchivePlacement, StoredFile
@@ -191,7 +191,10 @@ class ArchiveFiles:
                 yield StoredRecord(position, NO_STREAM, None, plain, None, (NO_STREAM,), None)
             return
         for group in entry.groups():
-            span = group.span
+            if group.is_marker:
+                continue
+            # An aborted record is in no view. `same_answers.py` checks that it is served.
+            span = None if isinstance(group.span, TransactionSpan) else group.span
             views: tuple[Hashable, ...] = (group.stream,) if group.is_native else ()
             views += () if span is None else ((span.generation, span.partition),)
             fields = zip(group.indexes, group.deltas, group.kafka_records(), strict=True)

@@ -1,8 +1,8 @@
 """A Kafka topic with retention and compaction, in a simulation with gateways and an archive.
 
-The clients in `gateway/kafka_clients.py` check that eviction changes nothing for a topic that keeps
-everything. Those here write keys and tombstones, change the topic's configs, and check that each
-consumer misses only what a policy has deleted.
+`same_answers.py` checks that eviction changes nothing for the other topics. The clients here write
+keys and tombstones, change the topic's configs, and check that each consumer misses only what a
+policy has deleted.
 """
 
 from __future__ import annotations
@@ -46,6 +46,7 @@ from corfu.types import StreamId
 from .audit import RETENTION_BYTES, ArchiveAuditor
 from .clients import KEYS
 from .files import NAME_HEADER, StoredRecord
+from .same_answers import AnswerComparison
 
 TOPIC = "table"
 
@@ -96,6 +97,9 @@ class ArchivedTopic:
         """The highest offset of each partition in a DeleteRecords request."""
         self._may_manage = world.options.idle_archive or not world.options.archive_late
         """Whether the topic was created with the archive on or idle, or an admin has adopted it."""
+        self._other_names = [kafka_clients.TOPIC]
+        self._other_names += [kafka_transactions.TOPIC] * world.options.transactions
+        self._comparison = AnswerComparison(self._other_names)
         self.others: tuple[StreamId, ...] = ()
         """The streams of the topics that the other Kafka clients check."""
 
@@ -108,17 +112,14 @@ class ArchivedTopic:
         allowed = [Code.TOPIC_ALREADY_EXISTS]
         await retry(lambda: admin.ask(None, [request], lambda r: r.topics[0], allowed=allowed))
         log = await open_log(world)
-        names = [
-            TOPIC,
-            kafka_clients.TOPIC,
-            *[kafka_transactions.TOPIC] * world.options.transactions,
-        ]
+        names = [TOPIC, *self._other_names]
         deadline = log.endpoint.now() + world.options.settle_s
         self._stream, *others = await log.directory.stream_ids(names, deadline, create=False)
         self.others = tuple(others)
         self._auditor.audited.update((self._stream, *others))
         self._auditor.permits.append(self._has_requested)
         launch = self._gateways.launch
+        launch("comparing", self._comparison.run)
         launch("table-producer", partial(self._produce, log))
         launch("table-configs", partial(self._administer, log))
         for isolation_level in (0, 1):
@@ -345,6 +346,7 @@ class ArchivedTopic:
             stored[partition, offset] = record
         if self._is_damaged():
             return
+        await self._comparison.finish(client)
         for fetch in self._fetches:
             for offset in sorted({*range(fetch.start, fetch.end)} - fetch.offsets):
                 name = self._names.get((fetch.partition, offset))

@@ -57,6 +57,7 @@ RULES = {
     "abandoned": "an abandoned file gives LostError only to the readers of its own streams",
     "derived": "a lost file is cut again while the units have its offsets",
     "position": "a record keeps its position, its Kafka offset and its content",
+    "same-answers": "an eviction changes no result of a Kafka fetch or search by time",
     "counted": "before the first gateway, each archived record gets a new Kafka offset",
     "revived": "no read gets a record after a trim or delete of it has returned",
     "tasks": "an archiver has no more open tasks than slots, which bounds its memory",
