@@ -406,11 +406,11 @@ def _revived(
     view: ArchiveView, files: Sequence[DataFile], *, is_verified: bool, has_cutoffs: bool
 ) -> list[StreamId]:
     """Return the streams of which the files may have records that the lost manifest had deleted."""
-    topics = PolicyOwner.TOPIC, PolicyOwner.UNADOPTED
     at_risk = [
         stream
         for stream, state in sorted(view.states.items())
         if (not is_verified and (state.policy.compacts or stream in view.manifest.compactions))
-        or (has_cutoffs and state.owner in topics and state.policy.size_bytes)
+        or (has_cutoffs and state.owner is PolicyOwner.TOPIC)
+        or (has_cutoffs and state.owner is PolicyOwner.UNADOPTED and state.policy.size_bytes)
     ]
     return [s for s in at_risk if any(f.outline and f.outline.has(s) for f in files)]

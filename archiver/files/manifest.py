@@ -59,7 +59,7 @@ class CompactionProgress(Struct, frozen=True):
 
 
 class PartitionCutoff(Struct, frozen=True, array_like=True):
-    """The log offset below which `retention.bytes` has deleted a partition's records.
+    """The log offset below which `retention.bytes` or DeleteRecords has deleted a partition.
 
     Attributes:
         offset: The offset after the last deleted record.

@@ -9,6 +9,7 @@ from __future__ import annotations
 from typing import NamedTuple
 
 from corfu.archiver.files.follower import request_deadline
+from corfu.archiver.files.manifest import PartitionKey
 from corfu.archiver.files.view import ArchiveView
 from corfu.client.backlog_queries import list_groups
 from corfu.client.log_client import LogClient
@@ -25,13 +26,25 @@ class ConsumerCursors(NamedTuple):
     of_all: dict[StreamId, Offset]
     of_queues: dict[StreamId, Offset]
 
+    def limit_cutoffs(
+        self, view: ArchiveView, stream: StreamId, cutoffs: dict[PartitionKey, Offset]
+    ) -> dict[PartitionKey, Offset]:
+        """Lower new cutoffs of a stream's partitions to its first unfinished job."""
+        hold = self.of_queues.get(stream, OFFSET_MAX)
+        return {key: min(at, hold) for key, at in cutoffs.items() if hold > view.cutoff_of(key)}
+
 
 async def read_consumer_cursors(
-    log: LogClient, view: ArchiveView, ages: AgesAre, readers: ReaderHolds
+    log: LogClient,
+    view: ArchiveView,
+    ages: AgesAre,
+    readers: ReaderHolds,
+    *,
+    is_needed: bool = False,
 ) -> ConsumerCursors:
-    """Return the cursors, or none if no policy needs them. Raises UnavailableError."""
+    """Return the cursors, if `is_needed` or a policy needs them. Raises UnavailableError."""
     found, states = ConsumerCursors({}, {}), view.states.values()
-    if not any(each.policy.deletes_finished or limits_partitions(each) for each in states):
+    if not (is_needed or any(e.policy.deletes_finished or limits_partitions(e) for e in states)):
         return found
     request = log.endpoint.new_request
     groups = await list_groups(log.directory, request, lambda: request_deadline(log))

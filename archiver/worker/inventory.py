@@ -38,6 +38,7 @@ from corfu.types import OFFSET_MAX, Offset, StreamId
 from .consumers import ConsumerCursors
 from .kafka_offsets import CheckpointReader
 from .partition_retention import PartitionRetention, limits_partitions
+from .partition_search import PartitionSearch, Visit
 
 _FINISHED_AGE_S_MIN = 10
 """Younger records stay even if they are finished, since their eviction affects all readers."""
@@ -48,13 +49,6 @@ class Cutoffs(NamedTuple):
 
     streams: dict[StreamId, Offset]
     partitions: dict[StreamId, dict[PartitionKey, Offset]]
-
-
-def _without_copies(contents: Contents, stream: StreamId) -> StreamRange:
-    """Return a stream's range, with a size that counts each record of a transaction once."""
-    found, sizes = contents.streams[stream], contents.partition_bytes or {}
-    copied = sum(e.copied for key, e in sizes.items() if e.copied and stream_of(key[0]) == stream)
-    return StreamRange(found.first, found.last, max(1, found.size - copied))
 
 
 _RangeOf = Callable[[Contents, StreamId], StreamRange]
@@ -93,7 +87,7 @@ class Inventory:
         self.failures = failures
         failures.update(index.unreadable)
         self._cursor = IndexCursor(indexer, failures)
-        self._partitions = PartitionRetention(self._cursor, codec, view, failures)
+        self._partitions = PartitionRetention(self._cursor, codec, view, self._root, failures)
 
     @classmethod
     async def of(
@@ -153,6 +147,19 @@ class Inventory:
     async def _block_ranges(self, file: DataFile, stream: StreamId) -> list[StreamRange]:
         found = (block.contents.streams.get(stream) for block in await self._blocks(file))
         return [each for each in found if each is not None]
+
+    def partitions_of(self, stream: StreamId) -> set[PartitionKey]:
+        """Return a stream's partitions in all files whose summaries are known."""
+        return self._partitions.keys_of(stream)
+
+    async def search_partitions(
+        self, keys: set[PartitionKey], visit: Visit, *, newest_first: bool = False
+    ) -> None:
+        """Run a `PartitionSearch` in all files."""
+        search = PartitionSearch(
+            self._cursor, self._codec, self.failures, visit, newest_first=newest_first
+        )
+        await search.run(self._root, keys)
 
     def failure_of(self, stream: StreamId | None) -> FileError | None:
         """Return the failure of a file that may have a stream's records, or of any file."""
@@ -292,7 +299,7 @@ class Inventory:
             total = self._total_of(stream, kept)
             streams.append(StreamUsage(stream, kept, due, start, generations.get(stream, 0), total))
         dead = (await self._dead_summary(self._root)).dead
-        sizes = await self._partitions.kept_sizes(self._root)
+        sizes = await self._partitions.kept_sizes()
         partitions = tuple((*key, size) for key, size in sizes.items() if size)
         stored, end = files.size, self.view.status.archived
         return ArchiveUsage(len(files), stored, dead, tuple(streams), end, partitions)
@@ -322,17 +329,14 @@ class Inventory:
             if not policy.inherits:
                 by_time = older_than(ages, policy.time_s) if policy.time_s else Offset(0)
                 by_size = await self._start_of_newest(
-                    [state.stream], policy.size_bytes, _without_copies
+                    [state.stream], policy.size_bytes, self._without_copies
                 )
                 if limits_partitions(state):
                     bound = limit if state.owner is PolicyOwner.TOPIC else min(limit, shared)
                     by_size, own = await self._partitions.cutoffs(
-                        state, self._root, checkpoint, by_total=by_size, limit=bound
+                        state, checkpoint, by_total=by_size, limit=bound
                     )
-                    hold = consumers.of_queues.get(state.stream, OFFSET_MAX)
-                    partitions[state.stream] = {
-                        key: min(at, hold) for key, at in own.items() if hold > view.cutoff_of(key)
-                    }
+                    partitions[state.stream] = consumers.limit_cutoffs(view, state.stream, own)
                     if self.failure_of(state.stream):
                         # The unreadable file may have the only records of a quiet partition.
                         by_size = Offset(0)
@@ -349,6 +353,12 @@ class Inventory:
         if UNKNOWN_STREAM in self.ranges:
             found[UNKNOWN_STREAM] = min(shared, limit, self._lowest_own_cutoff(ages))
         return Cutoffs(found, partitions)
+
+    def _without_copies(self, contents: Contents, stream: StreamId) -> StreamRange:
+        """Return a stream's range, with a size that counts each record of a transaction once."""
+        found, sizes = contents.streams[stream], contents.partition_bytes or {}
+        copied = sum(sizes[key].copied for key in sizes.keys() & self.partitions_of(stream))
+        return StreamRange(found.first, found.last, max(1, found.size - copied))
 
     def _lowest_own_cutoff(self, ages: AgesAre) -> Offset:
         """Return an offset below which every stream with its own policy would keep nothing."""

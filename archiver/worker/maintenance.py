@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Mapping
-from contextlib import aclosing, suppress
+from contextlib import suppress
 from functools import partial
 
 from corfu.archiver.files.ages import older_than
@@ -18,7 +18,6 @@ from corfu.archiver.stores.store import FileError
 from corfu.client.log_client import LogClient
 from corfu.cluster.archive_room import fitting_file_bytes
 from corfu.formats.compression import EntryCodec
-from corfu.formats.generations import stream_of
 from corfu.gateway.kafka.state.topics import Topic
 from corfu.messages import (
     STATES_PER_MESSAGE_MAX,
@@ -32,7 +31,8 @@ from corfu.messages import (
 from corfu.types import Offset, StreamId
 
 from .compaction import due_streams
-from .consumers import read_consumer_cursors
+from .consumers import ConsumerCursors, read_consumer_cursors
+from .deleted_records import DeletedRecords
 from .eraser import Eraser
 from .eviction import eviction_target
 from .inventory import Cutoffs, Inventory
@@ -87,6 +87,7 @@ class Maintenance:
         self._rewriter = Rewriter(indexer.catalog, codec, settings)
         self._eraser = Eraser(log, codec, follower, indexer.catalog, publisher, settings, warn=warn)
         self._merges = MergePlanner(settings.file_bytes, settings.merge_files)
+        self._deleted = DeletedRecords()
         self._samples = TailSamples()
         self._failures: dict[DataFile, FileError] = {}
         """The files that this pass has needed and could not read."""
@@ -148,10 +149,11 @@ class Maintenance:
 
     # Retention only raises starts. Rewrites then remove what is below them.
 
-    async def _evicted_cutoffs(self, inventory: Inventory, ages: AgesAre) -> Cutoffs:
+    async def _evicted_cutoffs(
+        self, inventory: Inventory, ages: AgesAre, consumers: ConsumerCursors
+    ) -> Cutoffs:
         """Return the cutoffs up to the trim mark, and have the other due records evicted."""
         status = inventory.view.status
-        consumers = await read_consumer_cursors(self._log, inventory.view, ages, self._readers)
         due = await inventory.cutoffs(ages, status.archived, self._checkpoints, consumers)
         if (target := await eviction_target(inventory, due, ages)) <= status.trim_mark:
             streams = {stream: min(at, status.trim_mark) for stream, at in due.streams.items()}
@@ -161,14 +163,17 @@ class Maintenance:
 
     async def _raise_starts(self, inventory: Inventory, ages: AgesAre) -> None:
         view = inventory.view
-        cutoffs, partitions = await self._evicted_cutoffs(inventory, ages)
-        for topic in await self._topics_with_deleted_records(inventory):
-            try:
-                first_kept = await self._first_kept(inventory, topic)
-            except FileError as error:
-                self._on_failure(view, error)
-            else:
-                cutoffs[topic.stream] = max(cutoffs[topic.stream], first_kept)
+        topics = await self._topics_with_deleted_records(inventory)
+        deleted = await self._deleted.cutoffs(inventory, topics)
+        consumers = await read_consumer_cursors(
+            self._log, view, ages, self._readers, is_needed=bool(deleted.partitions)
+        )
+        cutoffs, partitions = await self._evicted_cutoffs(inventory, ages, consumers)
+        cutoffs |= {stream: max(at, cutoffs[stream]) for stream, at in deleted.streams.items()}
+        for stream, new in deleted.partitions.items():
+            own = partitions.setdefault(stream, {})
+            for key, at in consumers.limit_cutoffs(view, stream, new).items():
+                own[key] = max(at, own.get(key, at))
         starts = [
             (stream, start)
             for stream, cutoff in cutoffs.items()
@@ -226,35 +231,6 @@ class Maintenance:
         state = await self._checkpoints.refresh() if managed else None
         topics = [] if state is None else filter(None, map(state.topic_of, managed))
         return [topic for topic in topics if any(each.start for each in topic.partitions)]
-
-    async def _first_kept(self, inventory: Inventory, topic: Topic) -> Offset:
-        """Return the offset of the oldest record that any of a topic's partitions keeps."""
-        view, generation = inventory.view, topic.generation
-
-        def is_kept(key: tuple[int, int], end: int) -> bool:
-            is_known = key[0] == generation and key[1] < len(topic.partitions)
-            return end > topic.partitions[key[1]].start if is_known else key[0] >= generation
-
-        def wants(contents: Contents) -> bool:
-            own = (
-                each
-                for each in contents.partitions.items()
-                if stream_of(each[0][0]) == topic.stream
-            )
-            return topic.stream in contents.streams and any(is_kept(k, r.end) for k, r in own)
-
-        start, end = view.start_of(topic.stream), view.status.trim_mark
-        files = self._catalog.files_of(view.manifest, (topic.stream,))
-        needs = partial(view.needs, [topic.stream])
-        async with aclosing(self._catalog.runs(files, wants, start, end, needs=needs)) as runs:
-            async for run in runs:
-                for row in run.rows():
-                    spans = (
-                        s for s in row.details.spans if stream_of(s.generation) == topic.stream
-                    )
-                    if any(is_kept((s.generation, s.partition), s.end) for s in spans):
-                        return row.offset
-        return end
 
     async def _remove_deleted(self, run: ArchiveRun | None, ages: AgesAre) -> None:
         inventory = await self._inventory()

@@ -10,6 +10,7 @@ import asyncio
 from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from contextlib import aclosing
+from functools import cached_property
 from typing import NamedTuple
 
 from corfu.archiver.files.data_file import Contents, PartitionBytes
@@ -67,19 +68,31 @@ class PartitionRetention:
         cursor: IndexCursor,
         codec: EntryCodec,
         view: ArchiveView,
+        root: FileGroup,
         failures: dict[DataFile, FileError],
     ) -> None:
         self._cursor, self._catalog = cursor, cursor.catalog
         self._codec = codec
         self._view = view
+        self._root = root
         self._failures = failures
         self._pacer = Pacer()
         self._measured: dict[tuple[FileGroup, StreamId], dict[PartitionKey, PartitionBytes]] = {}
 
+    @cached_property
+    def _keys(self) -> Mapping[StreamId, set[PartitionKey]]:
+        found, contents = dict[StreamId, set[PartitionKey]](), self._root.contents
+        for key in {*contents.partitions, *(contents.partition_bytes or ())}:
+            found.setdefault(stream_of(key[0]), set()).add(key)
+        return found
+
+    def keys_of(self, stream: StreamId) -> set[PartitionKey]:
+        """Return a stream's partitions."""
+        return self._keys.get(stream, set())
+
     async def cutoffs(
         self,
         state: StreamState,
-        root: FileGroup,
         checkpoint: GatewayState | None,
         *,
         by_total: Offset,
@@ -90,7 +103,7 @@ class PartitionRetention:
         Records that were archived while no gateway ran are in no partition. They are deleted below
         `by_total`, from which the stream has the size of all partitions' limits together.
         """
-        sizes = await self._group_sizes(root, state.stream)
+        sizes = await self._group_sizes(root := self._root, state.stream)
         found = {key: e for key, e in sizes.items() if e.last >= self._view.cutoff_of(key)}
         if all(whole.last < by_total for whole in found.values()):
             return TopicCutoffs(by_total, {})
@@ -162,9 +175,9 @@ class PartitionRetention:
                     )
         return size
 
-    async def kept_sizes(self, root: FileGroup) -> dict[PartitionKey, int]:
+    async def kept_sizes(self) -> dict[PartitionKey, int]:
         """Return the size of each partition's undeleted records, as Kafka counts it."""
-        sizes, stack = defaultdict[PartitionKey, int](int), [root]
+        sizes, stack = defaultdict[PartitionKey, int](int), [self._root]
         while stack:
             summary = (group := stack.pop()).contents
             await self._pace(len(summary.partitions))
@@ -208,8 +221,14 @@ class PartitionRetention:
     async def _group_sizes(
         self, group: FileGroup, stream: StreamId
     ) -> dict[PartitionKey, PartitionBytes]:
-        await self._pace(len(sizes := await self._all_sizes(group, stream)))
-        return {key: each for key, each in sizes.items() if stream_of(key[0]) == stream}
+        sizes = await self._all_sizes(group, stream)
+        if self._root.contents.partition_bytes is None:
+            # The index then lacks the partitions of which only copies are left.
+            keys = list(sizes)
+        else:
+            keys = sorted(sizes.keys() & self.keys_of(stream))
+        await self._pace(len(keys))
+        return {key: sizes[key] for key in keys if stream_of(key[0]) == stream}
 
     async def _all_sizes(
         self, group: FileGroup, stream: StreamId

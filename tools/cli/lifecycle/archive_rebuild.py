@@ -138,7 +138,10 @@ def _risks(
         if plan.unlisted:
             yield f"{counted(len(plan.unlisted), 'older file')} would be deleted as replaced"
     if plan.has_lost_cutoffs:
-        yield "records that a topic's retention.bytes has deleted may return until it applies again"
+        yield (
+            "records that a topic's retention.bytes or DeleteRecords has deleted may return until "
+            "it applies again"
+        )
     if plan.may_lack_starts:
         yield "Kafka's consumers may skip records that were already deleted, without an error"
     if revived:

@@ -87,6 +87,7 @@ class ArchiveAuditor:
     Attributes:
         is_on: Whether the archive is on.
         permits: The deletions that users have asked for.
+        partition_permits: The same for single partitions, whose number is the last argument.
         audited: The streams whose starts are checked.
         states: The current state of each stream that has one.
         files: The current manifest's own file, and those that it lists, except placeholders.
@@ -110,6 +111,7 @@ class ArchiveAuditor:
         self.after_command: Callable[[Directory, int], None] = lambda _directory, _copies: None
         """Gets the directory after each audited command, and the chains' number of copies."""
         self.permits: list[Permit] = []
+        self.partition_permits: list[Callable[[StreamId, int, int], bool]] = []
         self.audited: set[StreamId] = {NO_STREAM}
         self.states: dict[StreamId, StreamState] = {}
         self.files: list[StoredFile] = []
@@ -259,11 +261,14 @@ class ArchiveAuditor:
 
     def _on_cutoff(self, key: PartitionKey, offset: int) -> None:
         state = self.state_of(stream_of(key[0]))
-        is_allowed = state.policy.size_bytes and self._is_partition_full(key, offset)
-        if not is_allowed or offset > self.trim_mark.last:
+        is_full = state.policy.size_bytes and self._is_partition_full(key, offset)
+        permits = (permit(state.stream, offset, key[1]) for permit in self.partition_permits)
+        if not (is_full or any(permits)) or offset > self.trim_mark.last:
             raise RuleBroken(f"deletion: partition {key} was deleted below {offset}, under {state}")
         self._cutoffs[key].raise_to(self._world.loop.now, offset)
-        self._world.count("deletions by partition size")
+        self._world.count(
+            "deletions by partition size" if is_full else "deletions by partition start"
+        )
 
     def _exceeds(self, streams: set[StreamId], start: int, time_s: int, size_bytes: int) -> bool:
         """Return True if a limit allows the deletion of these streams' records below `start`."""

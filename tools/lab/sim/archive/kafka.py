@@ -118,6 +118,7 @@ class ArchivedTopic:
         self.others = tuple(others)
         self._auditor.audited.update((self._stream, *others))
         self._auditor.permits.append(self._has_requested)
+        self._auditor.partition_permits.append(self._has_requested)
         launch = self._gateways.launch
         launch("comparing", self._comparison.run)
         launch("table-producer", partial(self._produce, log))
@@ -256,14 +257,18 @@ class ArchivedTopic:
                 await log.archive.change_stream(change, log.endpoint.now() + _TIMEOUT_S)
                 self._world.count("topic adopted")
 
-    def _has_requested(self, stream: StreamId, start: int) -> bool:
-        """Return True if DeleteRecords covers all that Kafka's consumers get below `start`."""
+    def _has_requested(self, stream: StreamId, start: int, number: int | None = None) -> bool:
+        """Return True if DeleteRecords covers all that Kafka's consumers get below `start`.
+
+        With `number`, only that partition is checked.
+        """
         if stream != self._stream or not (self._deleted_below and self._may_manage):
             return False
         return self._is_damaged() or all(
             offset < self._deleted_below[partition]
             for record, partition, offset in self._stored()
             if record.position.offset < start
+            and number in (None, partition)
             and not self._auditor.is_deleted(record)
             and record not in self._auditor.compacted_at
         )

@@ -1,0 +1,108 @@
+"""Deleted records of one partition free their space, whatever the other partitions hold."""
+
+import asyncio
+import random
+
+import pytest
+
+from corfu.archiver.files.data_file import Contents
+from corfu.errors import TrimmedError
+from corfu.gateway.kafka import messages as m
+from corfu.tools.lab.sim.gateway.kafka_transactions import TOPIC
+from tests.sim.archive.cluster import archive_test, read
+from tests.sim.archived_topics import consume, produce
+from tests.sim.kafka_transactions import started
+
+pytestmark = pytest.mark.more
+
+
+async def delete_records(scenario, offset, topic="t"):
+    kind = m.DeleteRecordsRequest
+    reply = await scenario.ask(kind([kind.Topic(topic, [kind.Partition(0, offset)])]))
+    assert not reply.topics[0].partitions[0].error_code
+
+
+async def values(log, topic="t", **options):
+    return [record.data for record in await read(log, topic, **options)]
+
+
+@pytest.mark.parametrize("purges", [True, False], ids=["purge", "ordinary eviction"])
+@archive_test(gateways=1, archiver={"file_bytes": 64 << 20, "block_bytes": 256 << 10})
+async def test_emptied_partition_frees_its_space_beside_an_older_record(scenario, purges):
+    log, rng = await scenario.archive_on(hot_s=3600 * purges), random.Random(0)
+    await scenario.create("t", 2)
+    await produce(scenario, (None, b"waiting", 0), partition=1)
+    for _ in range(4):
+        await produce(scenario, *[(None, rng.randbytes(2000), 0) for _ in range(250)])
+    await delete_records(scenario, -1)
+    await (scenario.run_archive(log) if purges else asyncio.sleep(20))
+    assert 0 < len(scenario.stored_bytes()) < 1000
+    await produce(scenario, (None, b"new", 0))
+    assert await consume(scenario, partition=1) == {0: (None, b"waiting")}
+    assert await consume(scenario, 1000) == {1000: (None, b"new")}
+
+
+@pytest.mark.parametrize(("policy", "has_sizes"), [("compact,delete", True), ("delete", False)])
+@archive_test(gateways=1)
+async def test_only_whole_batches_below_the_start_go(scenario, monkeypatch, policy, has_sizes):
+    log, written = await scenario.archive_on(), [b"%03d." % n * 100 for n in range(40)]
+    await scenario.create("t", 2, {"cleanup.policy": policy})
+    with monkeypatch.context() as patch:
+        if not has_sizes:
+            patch.setattr(Contents, "add_sizes", lambda *_: None)
+        await produce(scenario, (b"k", b"waiting", 0), partition=1)
+        for at in range(0, 40, 2):
+            await produce(scenario, *[(data[:3], data, 0) for data in written[at : at + 2]])
+            await log.append(b"between")
+            if at % 20 == 18:
+                await scenario.run_archive(log)
+    offsets = [record.position.offset for record in await read(log, "t")][1:]
+    for start, first in ((7, 6), (32, 32)):
+        await delete_records(scenario, start)
+        await scenario.run_archive(log)
+        stored = scenario.stored_bytes()
+        assert [data for data in written if data in stored] == written[first:]
+        assert list(await consume(scenario, start)) == list(range(start, 40))
+        assert await values(log) == [b"waiting", *written[first:]]
+        assert await values(log, start=offsets[first - 1] + 1) == written[first:]
+        with pytest.raises(TrimmedError):
+            await values(log, start=offsets[first - 1])
+
+
+@archive_test(gateways=1)
+async def test_copies_of_transactions_go_with_their_originals(scenario):
+    log, producer = await scenario.archive_on(), await started(scenario)
+    for partition, data in ((1, b"waiting"), (0, b"first"), (0, b"second")):
+        await producer.write(partition, data)
+        await producer.end(commits=True)
+        await asyncio.sleep(1)
+    for start, gone, kept in ((2, b"first", [b"second"]), (-1, b"second", [])):
+        await delete_records(scenario, start, TOPIC)
+        await scenario.run_archive(log)
+        assert gone not in scenario.stored_bytes()
+        assert await values(log, TOPIC) == [b"waiting", *kept]
+
+
+@pytest.mark.rule("jobs-hold-retention")
+@archive_test(gateways=1)
+async def test_unfinished_jobs_stay(scenario):
+    log = await scenario.archive_on()
+    await scenario.create("t", 2)
+    await produce(scenario, (None, b"waiting", 0), partition=1)
+    await produce(scenario, (None, b"job", 0))
+    async with log.queue("workers", streams=["t"]):
+        pass
+    await delete_records(scenario, -1)
+    await scenario.run_archive(log)
+    assert await values(log) == [b"waiting", b"job"]
+
+
+@archive_test(gateways=1)
+async def test_tombstones_empty_a_partition_beside_an_older_record_of_their_key(scenario):
+    log = await scenario.archive_on()
+    await scenario.create("t", 2, {"cleanup.policy": "compact", "delete.retention.ms": "1000"})
+    await produce(scenario, (b"k", b"waiting", 0), partition=1)
+    await produce(scenario, (b"k", b"deleted", 0), (b"k", None, 0))
+    await scenario.run_archive(log)
+    assert b"deleted" not in scenario.stored_bytes()
+    assert await consume(scenario, partition=1) == {0: (b"k", b"waiting")}
