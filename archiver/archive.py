@@ -61,8 +61,10 @@ from corfu.messages import (
     ReadArchive,
     ReadArchiveFile,
     ReadPartition,
+    ReadPartitions,
     SeekArchive,
     SeekPartition,
+    SeekPartitions,
     VerifyArchive,
     WriteArchiveFile,
 )
@@ -270,12 +272,8 @@ class Archive:
             case GetPartitionEnds():
                 ends = (await partition_ends(catalog, view.manifest)).items()
                 return PartitionEnds(view.status.archived, tuple((*key, end) for key, end in ends))
-            case ReadPartition():
-                reader = PartitionReader(catalog, codec, view, (query.generation, query.partition))
-                return await reader.read(query, min(query.bytes_max, page_bytes))
-            case SeekPartition():
-                key = query.generation, query.partition
-                return await PartitionReader(catalog, codec, view, key).seek(query)
+            case ReadPartition() | ReadPartitions() | SeekPartition() | SeekPartitions():
+                return await PartitionReader(catalog, codec, view).answer(query, page_bytes)
             case GetArchiveUsage():
                 return await self._usage(view, query)
             case _:

@@ -93,8 +93,8 @@ class _WantedBlock(Struct, gc=False):
     wanted: Sequence[DataBlock]
     number: int
     key: tuple[str, int]
-    offsets: Collection[Offset] | None
-    footer_index: int
+    offsets: Collection[Offset] | None = None
+    footer_index: int = 0
 
     @property
     def block(self) -> DataBlock:
@@ -261,6 +261,15 @@ class Catalog:
                 found = decode_footer(file, await self._get(file, file.footer_at, length))
             self._footers.put(file.name, found, FOOTER_COST * length)
         return found
+
+    async def block_rows(
+        self, file: DataFile, wanted: Sequence[DataBlock], number: int, ahead_bytes: int
+    ) -> BlockRows:
+        """Return the rows of the block `wanted[number]`, reading the following ones ahead."""
+        key = file.name, wanted[number].position
+        if isinstance(rows := self._blocks.get(key), BlockRows):
+            return rows
+        return await self._load(_WantedBlock(file, wanted, number, key), ahead_bytes)
 
     async def _load(self, item: _WantedBlock, ahead_bytes: int) -> BlockRows:
         """Verify and cache the rows of a block, reading the following ones ahead."""

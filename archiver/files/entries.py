@@ -60,7 +60,7 @@ from corfu.formats.labels import (
 from corfu.formats.large import is_main
 from corfu.formats.origins import BatchOrigin, encode_origins, origins_of, thin_origins
 from corfu.formats.value import Value
-from corfu.gateway.kafka.state.partitions import native_slices, time_ms_of
+from corfu.gateway.kafka.state.partitions import NativeSlice, native_slices, time_ms_of
 from corfu.messages import UNKNOWN_STREAM
 from corfu.stream_records import batches_in, expand_counted
 from corfu.types import StreamId
@@ -382,6 +382,7 @@ class OpenEntry:
         self.row = row
         self.value = _decoded(row, codec)
         self._codec = codec
+        self._slices: dict[StreamId, dict[int, NativeSlice]] = {}
         try:
             self._labels = batch_labels(self.value.headers)
             self._batches = list(batches_in(self.value, self._labels)) if self._labels else []
@@ -443,8 +444,9 @@ class OpenEntry:
             _, label, indexes = self._batches[span.batch]
             return BatchGroup(self, span.batch, label, indexes, span)
         stream = stream_of(span.generation)
-        slices = native_slices(self.value, self.columns, stream, span.partitions)
-        return RecordGroup(self, stream, slices[span.partition].indexes, span)
+        if stream not in self._slices:
+            self._slices[stream] = native_slices(self.value, self.columns, stream, span.partitions)
+        return RecordGroup(self, stream, self._slices[stream][span.partition].indexes, span)
 
     def with_only(self, keep: Keep) -> Row | None:
         """Return the row with only the records to keep: the same object if that is all of them."""
@@ -539,6 +541,32 @@ def encode_row_entry(
     size = ENTRY_HEAD_BYTES + len(headers) + sum(map(packed_bytes, records))
     is_joined = len(headers) > HEADERS_BYTES_MAX or size > ENTRY_BYTES_MAX
     return (encode_joined if is_joined else encode_entry)(records, timestamp_us, headers), is_joined
+
+
+class KafkaEntry:
+    """A row that is decoded on demand, once for all its spans. Calls may raise UnreadableError."""
+
+    def __init__(self, row: Row, codec: EntryCodec) -> None:
+        self.row = row
+        self._codec = codec
+        self._records: Sequence[bytes] = ()
+        self._open: OpenEntry | None = None
+
+    def group_of(self, span: KafkaSpan) -> RecordGroup:
+        """See `OpenEntry`."""
+        self._open = self._open or OpenEntry(self.row, self._codec)
+        return self._open.group_of(span)
+
+    def batch_of(self, span: KafkaSpan) -> tuple[int, int, bytes]:
+        """Return the first Kafka offset, the end, and the `kafka_batch` of a span's records."""
+        if span.batch != NATIVE_SPAN and self.row.details.deltas is None:
+            # An unchanged batch needs no labels, which cost more to decode than the entry does.
+            self._records = self._records or _decoded(self.row, self._codec).records
+            if span.batch < len(self._records):
+                return span.offset, span.end, self._records[span.batch]
+        group = self.group_of(span)
+        deltas = group.deltas
+        return span.offset + deltas[0], span.offset + deltas[-1] + 1, group.kafka_batch()
 
 
 @cache

@@ -31,6 +31,8 @@ class ArchiveView:
         self.manifest = manifest
         self.states = states
         self.revision = revision
+        self.found_starts: dict[PartitionKey, int] = {}
+        """The Kafka offsets of the partitions' cutoffs, as far as queries have looked them up."""
 
     def state_of(self, stream: StreamId) -> StreamState:
         """Return a stream's state."""

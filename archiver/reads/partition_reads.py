@@ -1,184 +1,293 @@
-"""Answers Kafka gateways: the batches of a partition, its start, and searches by time."""
+"""Answers Kafka gateways: the batches of partitions, their starts, and searches by time.
+
+All partitions of a query share one scan, because an entry may have a batch for each of them.
+"""
 
 from __future__ import annotations
 
-import math
-from bisect import bisect_left
-from collections.abc import AsyncGenerator, Callable, Sequence
-from contextlib import aclosing
+import asyncio
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
+from typing import TypeVar
 
-from corfu.archiver.files.catalog import READ_BYTES, Catalog
-from corfu.archiver.files.data_file import Contents, PartitionRange
-from corfu.archiver.files.entries import OpenEntry
+from corfu.archiver.files.catalog import Catalog
+from corfu.archiver.files.data_file import BlockRows, Contents, PartitionRange
+from corfu.archiver.files.entries import KafkaEntry, UnreadableError
 from corfu.archiver.files.manifest import DataFile, PartitionKey
-from corfu.archiver.files.outline import Outline
 from corfu.archiver.files.view import ArchiveView
-from corfu.archiver.stores.store import BadFileError, OfflineFileError
-from corfu.formats.archive_results import FoundOffset, PartitionPage
-from corfu.formats.archived_entry import KafkaSpan, Row
-from corfu.formats.batch_search import TIME_MAX
+from corfu.archiver.stores.pacer import Pacer
+from corfu.archiver.stores.store import FileError, StoreError
+from corfu.errors import CorfuError
+from corfu.formats.archive_results import (
+    ArchiveProblem,
+    ArchiveResult,
+    PartitionPage,
+    PartitionResult,
+    PartitionResults,
+)
+from corfu.formats.archived_entry import decode_rows
 from corfu.formats.compression import EntryCodec
 from corfu.formats.generations import stream_of
-from corfu.messages import ReadPartition, SeekPartition
-from corfu.types import OFFSET_MAX, Offset
+from corfu.messages import (
+    PARTITIONS_PER_QUERY_MAX,
+    PartitionRead,
+    PartitionSeek,
+    ReadPartition,
+    ReadPartitions,
+    SeekPartition,
+    SeekPartitions,
+)
+from corfu.types import StreamId
 
-from .partition_page import PageBuilder
+from .partition_cursors import PageCursor, PartitionCursor, SeekCursor, StartCursor
 from .reads import page_timer
 
-Wanted = Callable[[KafkaSpan | PartitionRange], bool]
+_Cursor = TypeVar("_Cursor", bound=PartitionCursor)
+
+_Cursors = Mapping[PartitionKey, PartitionCursor]
+
+_AHEAD_BYTES = 32 << 10
+"""The read-ahead of a search for each of its partitions, whose small blocks are adjacent."""
+
+_NO_BATCHES = memoryview(b"")
 
 
 class PartitionReader:
-    """Reads one partition in one view. Every call may raise StoreError and UnreadableError."""
+    """Answers one query in one view.
 
-    def __init__(
-        self, catalog: Catalog, codec: EntryCodec, view: ArchiveView, key: PartitionKey
-    ) -> None:
+    A partition that cannot be read gets an `ArchiveProblem`. If none can, the call raises
+    StoreError or UnreadableError, so that the gateway asks another archiver.
+    """
+
+    def __init__(self, catalog: Catalog, codec: EntryCodec, view: ArchiveView) -> None:
         self._catalog = catalog
         self._codec = codec
         self._view = view
-        self._key = key
-        self._ahead_bytes = READ_BYTES
-        self._stream = stream_of(key[0])
-        self._stream_start = view.cutoff_of(key)
-        self._files = catalog.files_of(view.manifest, (self._stream,))
+        self._pacer = Pacer()
+        self._ahead_bytes = 0
+        self._on_growth: Callable[[int], None] = lambda _: None
 
-    async def start(self) -> int:
-        """Return the Kafka offset after the partition's last deleted record; 0 if there is none."""
-        start = self._view.manifest.partition_starts.get(self._key, 0)
-        # Kafka offsets rise with log offsets, so only the last deleted block needs to be read.
-        after = Offset(0)
-        for file in self._files.starting_below(self._stream_start):
-            if file.end > after and await self._range_in(file) is not None:
-                for block in await self._catalog.blocks(file):
-                    found = block.contents.partitions.get(self._key)
-                    if found is not None and block.contents.last < self._stream_start:
-                        start, after = max(start, found.end), max(after, block.contents.first)
-        known = start
-        spans = self._spans(self._files, lambda each: each.end > known, after, self._stream_start)
-        async with aclosing(spans):
-            async for _, span in spans:
-                start = max(start, span.end)
-        return start
+    async def answer(
+        self, query: ReadPartition | ReadPartitions | SeekPartition | SeekPartitions, bytes_max: int
+    ) -> ArchiveResult:
+        """Return a query's result, with about `bytes_max` of batches at most."""
+        if isinstance(query, ReadPartitions):
+            return PartitionResults(await self._read(query.reads, bytes_max))
+        if isinstance(query, SeekPartitions):
+            return PartitionResults(await self._seek(query.seeks))
+        key = query.generation, query.partition
+        if isinstance(query, ReadPartition):
+            read = PartitionRead(*key, query.start, query.end, query.bytes_max)
+            (result,) = await self._read([read], bytes_max)
+        else:
+            (result,) = await self._seek([PartitionSeek(*key, query.start, query.time_ms)])
+        assert result is not None
+        return result
 
-    async def _range_in(self, file: DataFile) -> PartitionRange | None:
-        if not (await self._catalog.outline(file)).has(self._stream):
-            return None
-        return (await self._catalog.summary(file)).partitions.get(self._key)
+    async def _read(self, reads: Sequence[PartitionRead], bytes_max: int) -> list[PartitionResult]:
+        """Return each partition's page, or None if the others have used up the bytes or time."""
+        keys = _keys_of(reads)
+        starts = await self._starts(keys)
+        cursors = {
+            key: PageCursor(read, self._view.cutoff_of(key), bytes_max)
+            for key, read, start in zip(keys, reads, starts, strict=True)
+            if read.bytes_max and isinstance(start, int) and start <= read.start
+        }
+        self._ahead_bytes = 2 * min(bytes_max, sum(read.bytes_max for read in reads))
+        await self._fill_pages(list(cursors.values()), bytes_max)
+        results: list[PartitionResult | CorfuError] = []
+        size = 0
+        for key, start in zip(keys, starts, strict=True):
+            if not isinstance(start, int):
+                results.append(start)
+            elif (cursor := cursors.get(key)) is None:
+                results.append(PartitionPage(start, 0, _NO_BATCHES))
+            elif cursor.error is not None:
+                results.append(cursor.error)
+            else:
+                # A closed cursor may still have replaced its batches by a much larger one.
+                results.append(page := cursor.page(start) if size < 2 * bytes_max else None)
+                size += len(page.all_batches()) if page else 0
+        return _with_problems(results)
 
-    async def _files_from(self, offset: int) -> list[DataFile]:
-        """Return the files that may have Kafka offsets from `offset` on, by a binary search."""
-        files = [file for file in self._files if file.end > self._stream_start]
-        low, high, after = 0, len(files), Offset(0)
-        while low < high:
+    async def _seek(self, seeks: Sequence[PartitionSeek]) -> list[PartitionResult]:
+        """Return each partition's first record with at least a timestamp, or with the highest."""
+        cursors = list(map(SeekCursor, seeks, map(self._view.cutoff_of, _keys_of(seeks))))
+        highest = [each for each, seek in zip(cursors, seeks, strict=True) if seek.time_ms is None]
+        self._ahead_bytes = _AHEAD_BYTES * len(cursors)
+        await self._expect_newest(highest)
+        await self._scan(cursors)
+        # A summary's timestamp is only a bound, because its record may have been removed.
+        missed = [each for each in highest if each.found.time < each.time_ms_min]
+        for cursor in missed:
+            cursor.time_ms_min = 0
+        await self._scan(missed, is_backward=True)
+        return _with_problems([each.error or each.found for each in cursors])
+
+    async def _starts(self, keys: Sequence[PartitionKey]) -> list[int | CorfuError]:
+        """Return the Kafka offset after each partition's last deleted record, or else 0."""
+        view, stored = self._view, self._view.manifest.partition_starts
+        cursors = [
+            StartCursor(key, cutoff, stored.get(key, 0))
+            for key in keys
+            if key not in view.found_starts and (cutoff := view.cutoff_of(key))
+        ]
+        self._ahead_bytes = _AHEAD_BYTES * len(cursors)
+        await self._scan(cursors, is_backward=True)
+        errors = {each.key: each.error for each in cursors if each.error}
+        view.found_starts |= {e.key: e.start for e in cursors if e.start and not e.error}
+        return [errors.get(key) or view.found_starts.get(key) or stored.get(key, 0) for key in keys]
+
+    async def _fill_pages(self, cursors: Sequence[PageCursor], bytes_left: int) -> None:
+        is_late, unclosed = page_timer(), list(cursors)
+
+        def on_growth(size: int) -> None:
+            nonlocal bytes_left
+            bytes_left -= size
+            if bytes_left <= 0 or is_late():
+                while unclosed:
+                    unclosed.pop().close()
+
+        self._on_growth = on_growth
+        for stream, own in _by_stream(cursors).items():
+            await self._skip_earlier_files(stream, own)
+        await self._scan(cursors)
+
+    # Choosing the files.
+
+    def _files_for(self, stream: StreamId, cursors: Sequence[PartitionCursor]) -> list[DataFile]:
+        low, high = min(each.low for each in cursors), max(each.high for each in cursors)
+        return list(self._catalog.files_of(self._view.manifest, (stream,)).overlapping(low, high))
+
+    async def _ranges_in(self, file: DataFile) -> Mapping[PartitionKey, PartitionRange]:
+        # If the scan needs an unreadable file, it fails there.
+        with suppress(FileError):
+            return (await self._catalog.summary(file)).partitions
+        return {}
+
+    async def _skip_earlier_files(self, stream: StreamId, cursors: list[PageCursor]) -> None:
+        """Advance cursors to the files with their offsets, by a binary search that they share."""
+        files = self._files_for(stream, cursors)
+        searches = [(0, len(files), cursors)]
+        while searches:
+            low, high, absent = searches.pop()
             at = middle = (low + high) // 2
-            while at < high and (found := await self._probe(files[at])) is None:
+            earlier: list[PageCursor] = []
+            while absent and at < high:
+                ranges, later = await self._ranges_in(files[at]), []
+                probed, absent = absent, []
+                for cursor in probed:
+                    if (found := ranges.get(cursor.key)) is None:
+                        absent.append(cursor)
+                    elif found.offset > cursor.offset:
+                        earlier.append(cursor)
+                    else:
+                        cursor.low = max(cursor.low, files[at].start)
+                        later.append(cursor)
                 at += 1
-            if found is not None and found.offset <= offset:
-                low, after = at + 1, files[at].start
-            else:
-                high = middle
-        return [file for file in files if file.end > after]
+                searches.append((at, high, later))
+                await self._pace(len(probed))
+            if low < middle and (earlier or absent):
+                searches.append((low, middle, earlier + absent))
 
-    async def _probe(self, file: DataFile) -> PartitionRange | None:
+    async def _expect_newest(self, cursors: Sequence[SeekCursor]) -> None:
+        """Have searches for the highest timestamp skip all but the blocks that claim it."""
+        for stream, own in _by_stream(cursors).items():
+            for file in reversed(self._files_for(stream, own)):
+                outline = self._catalog.known_outline(file)
+                if outline is None or any(each.time_ms_min < outline.newest_ms for each in own):
+                    ranges = await self._ranges_in(file)
+                    for cursor in own:
+                        if (found := ranges.get(cursor.key)) is not None:
+                            cursor.time_ms_min = max(cursor.time_ms_min, found.newest_ms)
+                await self._pace(len(own))
+
+    # The scan.
+
+    async def _scan(self, cursors: Sequence[PartitionCursor], *, is_backward: bool = False) -> None:
+        """Give each cursor the spans that it wants. No block is read twice."""
+        by_stream = _by_stream(cursors)
+        files: dict[str, tuple[DataFile, list[StreamId]]] = {}
+        for stream, own in by_stream.items():
+            for file in self._files_for(stream, own):
+                files.setdefault(file.name, (file, []))[1].append(stream)
+        for file, streams in sorted(files.values(), key=lambda e: e[0].start, reverse=is_backward):
+            outline, readers = self._catalog.known_outline(file), {}
+            for stream in streams if outline is None else filter(outline.has, streams):
+                unfinished = [each for each in by_stream[stream] if file.start < each.high]
+                if not is_backward:
+                    by_stream[stream] = unfinished
+                for each in unfinished:
+                    if each.low < file.end and (not outline or each.wants_time(outline.newest_ms)):
+                        readers[each.key] = each
+                await self._pace(len(unfinished))
+            if readers:
+                await self._scan_file(file, readers)
+
+    async def _scan_file(self, file: DataFile, cursors: _Cursors) -> None:
+        catalog = self._catalog
         try:
-            return await self._range_in(file)
-        except (BadFileError, OfflineFileError):
-            # The search uses the next file. If the read needs this one, it fails there.
-            return None
+            cursors = {each.key: each for each in _needing(cursors, await catalog.summary(file))}
+            listed = await catalog.blocks(file) if cursors else []
+            blocks = [block for block in listed if any(_needing(cursors, block.contents))]
+            for number, block in enumerate(blocks):
+                if own := {each.key: each for each in _needing(cursors, block.contents)}:
+                    rows = await catalog.block_rows(file, blocks, number, self._ahead_bytes)
+                    await self._scan_block(rows, own)
+        except FileError as error:
+            for cursor in cursors.values():
+                cursor.fail(error)
 
-    def _newest_ms(self, file: DataFile) -> float:
-        outline = self._catalog.known_outline(file)
-        return math.inf if outline is None else outline.newest_ms
+    async def _scan_block(
+        self, block: BlockRows, cursors: dict[PartitionKey, PartitionCursor]
+    ) -> None:
+        for row in decode_rows(block.data):
+            entry, growth = KafkaEntry(row, self._codec), 0
+            for span in row.details.spans:
+                if (cursor := cursors.get((span.generation, span.partition))) is None:
+                    continue
+                if row.offset >= cursor.high:
+                    del cursors[cursor.key]
+                elif cursor.low <= row.offset and cursor.wants(span):
+                    try:
+                        growth += cursor.add(entry, span)
+                    except UnreadableError as error:
+                        cursor.fail(error)
+            if growth:
+                self._on_growth(growth)
+            if self._pacer.is_due(len(row.entry), len(row.details.spans)):
+                await asyncio.sleep(0)
+            if not cursors:
+                return
 
-    async def read(self, query: ReadPartition, bytes_max: int) -> PartitionPage:
-        """Return whole batches, from the one that has the query's start on."""
-        self._ahead_bytes = 2 * bytes_max
-        start, page = await self.start(), PageBuilder(query.start, bytes_max)
-        is_late = page_timer()
-        if not bytes_max or query.start < start:
-            return page.finish(start)
-        files = await self._files_from(query.start)
-        async with aclosing(self._kept_spans(files, lambda each: each.end > query.start)) as spans:
-            async for row, span in spans:
-                if span.end > query.end or (page.size and is_late()):
-                    break
-                if not page.add(OpenEntry(row, self._codec).group_of(span)):
-                    break
-        return page.finish(start)
+    async def _pace(self, items: int) -> None:
+        if self._pacer.is_due(0, items):
+            await asyncio.sleep(0)
 
-    async def seek(self, query: SeekPartition) -> FoundOffset:
-        """Return the first record with at least a timestamp, or with the highest one."""
-        found = FoundOffset(None, -1 if query.time_ms is None else query.time_ms - 1)
 
-        def may_improve(each: KafkaSpan | PartitionRange) -> bool:
-            return each.end > query.start and each.newest_ms > found.time
+def _keys_of(queries: Sequence[PartitionRead | PartitionSeek]) -> list[PartitionKey]:
+    keys = [(each.generation, each.partition) for each in queries]
+    if len(keys) > PARTITIONS_PER_QUERY_MAX or len(set(keys)) < len(keys):
+        raise StoreError(f"a query may name {PARTITIONS_PER_QUERY_MAX} partitions, each only once")
+    return keys
 
-        if query.time_ms is None:
-            found = await self._newest_of_best_block(query.start)
-            if found.offset is None:
-                found = FoundOffset(None, -1)
-            else:
-                # An earlier record may have the same timestamp, or a higher one.
-                found = FoundOffset(None, found.time - 1)
-        files = [file for file in self._files if self._newest_ms(file) > found.time]
-        async with aclosing(self._kept_spans(files, may_improve)) as spans:
-            async for row, span in spans:
-                best = self._search(row, span, query.start, query.time_ms)
-                if best is not None and best.time > found.time:
-                    found = best
-                    if query.time_ms is not None:
-                        break
-        return found
 
-    async def _newest_of_best_block(self, start: int) -> FoundOffset:
-        """Return a record with a high timestamp, so that a search can skip nearly all blocks."""
-        bound = -1
-        for file in sorted(self._files, key=self._newest_ms, reverse=True):
-            if self._newest_ms(file) > bound and (found := await self._range_in(file)) is not None:
-                bound = max(bound, found.newest_ms)
-        files = [file for file in self._files if self._newest_ms(file) >= bound]
-        spans = self._kept_spans(files, lambda each: each.end > start and each.newest_ms >= bound)
-        async with aclosing(spans):
-            async for row, span in spans:
-                if (best := self._search(row, span, start, None)) is not None:
-                    return best
-        return FoundOffset(None)
+def _by_stream(cursors: Iterable[_Cursor]) -> dict[StreamId, list[_Cursor]]:
+    found: dict[StreamId, list[_Cursor]] = {}
+    for cursor in cursors:
+        found.setdefault(stream_of(cursor.key[0]), []).append(cursor)
+    return found
 
-    def _search(
-        self, row: Row, span: KafkaSpan, start: int, time_ms: int | None
-    ) -> FoundOffset | None:
-        """Like `seek`, within a span. Returns None if the span has no such record."""
-        group = OpenEntry(row, self._codec).group_of(span)
-        deltas = group.deltas
-        if (first := bisect_left(deltas, start - span.offset)) == len(deltas):
-            return None
-        number, found_ms = group.find_time(first, TIME_MAX if time_ms is None else time_ms)
-        if time_ms is not None and found_ms < time_ms:
-            return None
-        return FoundOffset(span.offset + deltas[number], found_ms)
 
-    def _kept_spans(
-        self, files: Sequence[DataFile], is_wanted: Wanted
-    ) -> AsyncGenerator[tuple[Row, KafkaSpan], None]:
-        return self._spans(files, is_wanted, self._stream_start, OFFSET_MAX)
+def _needing(cursors: _Cursors, contents: Contents) -> Iterator[PartitionCursor]:
+    """Yield the cursors that need a file or block."""
+    for key in cursors.keys() & contents.partitions.keys():
+        if (cursor := cursors[key]).needs(contents):
+            yield cursor
 
-    async def _spans(
-        self, files: Sequence[DataFile], is_wanted: Wanted, start: Offset, end: Offset
-    ) -> AsyncGenerator[tuple[Row, KafkaSpan], None]:
-        def wants(contents: Contents) -> bool:
-            found = contents.partitions.get(self._key)
-            return found is not None and is_wanted(found)
 
-        def needs(_: DataFile, outline: Outline) -> bool:
-            return outline.has(self._stream)
-
-        runs = self._catalog.runs(
-            files, wants, start, end, needs=needs, ahead_bytes=self._ahead_bytes
-        )
-        async with aclosing(runs):
-            async for run in runs:
-                for row in run.rows():
-                    for span in row.details.spans:
-                        if (span.generation, span.partition) == self._key and is_wanted(span):
-                            yield row, span
+def _with_problems(results: Sequence[PartitionResult | CorfuError]) -> list[PartitionResult]:
+    errors = [each for each in results if isinstance(each, CorfuError)]
+    if errors and len(errors) == len(results):
+        raise errors[0]
+    return [ArchiveProblem(str(e)) if isinstance(e, CorfuError) else e for e in results]

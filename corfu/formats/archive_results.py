@@ -112,6 +112,16 @@ class PartitionPage(_Result, frozen=True, tag=5):
         return list(dict.fromkeys((each.producer, each.first_offset) for each in self.aborted))
 
 
+PartitionResult = PartitionPage | FoundOffset | ArchiveProblem | None
+"""None means that the other partitions of the query have used up its bytes or time."""
+
+
+class PartitionResults(_Result, frozen=True, tag=22):
+    """The result for each partition of a query, in the query's order."""
+
+    results: list[PartitionResult]
+
+
 class StreamUsage(Struct, frozen=True, array_like=True):
     """A stream's kept bytes in the archive, and those that its policy would delete now.
 
@@ -191,6 +201,7 @@ ArchiveResult = (
     | StartPassed
     | FoundOffset
     | PartitionPage
+    | PartitionResults
     | PartitionEnds
     | ArchiveUsage
     | FileChunk

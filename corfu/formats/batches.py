@@ -371,6 +371,11 @@ def at_offset(batch: bytes | memoryview, offset: int) -> tuple[bytes, memoryview
     ]
 
 
+def producer_of(batch: bytes | memoryview) -> int:
+    """Return the producer id of a valid batch; -1 if it has none."""
+    return int(_HEAD.unpack_from(batch)[9])
+
+
 def is_compressed(batch: bytes | memoryview) -> bool:
     """Return True if a batch, whose header must be complete, names a codec."""
     return bool(batch[_THROUGH_CRC.size + 1] & _CODEC)

@@ -22,6 +22,7 @@ from corfu.messages.units import UnitMessage
 from corfu.types import Address, Epoch, Incarnation, Offset, StreamId, UnitId
 
 STATES_PER_MESSAGE_MAX = 500
+PARTITIONS_PER_QUERY_MAX = 4096
 ARCHIVERS_MAX = 16
 ARCHIVE_TEXT_MAX = 1000
 """The maximum length of a store's URL, a file name or a problem's description."""
@@ -783,6 +784,42 @@ class SeekPartition(ArchiveQuery, frozen=True):
     partition: int
     start: int
     time_ms: int | None
+
+
+class PartitionRead(Struct, frozen=True, gc=False):
+    """The arguments of a `ReadPartition`."""
+
+    generation: int
+    partition: int
+    start: int
+    end: int
+    bytes_max: int
+
+
+class PartitionSeek(Struct, frozen=True, gc=False):
+    """The arguments of a `SeekPartition`."""
+
+    generation: int
+    partition: int
+    start: int
+    time_ms: int | None
+
+
+@numbered(373, Role.READER)
+class ReadPartitions(ArchiveQuery, frozen=True):
+    """Like `ReadPartition`, for distinct partitions. The result is a `PartitionResults`.
+
+    It is not sent to archivers whose version `precedes_0_6`.
+    """
+
+    reads: tuple[PartitionRead, ...]
+
+
+@numbered(374, Role.READER)
+class SeekPartitions(ArchiveQuery, frozen=True):
+    """Like `ReadPartitions`, for `SeekPartition`."""
+
+    seeks: tuple[PartitionSeek, ...]
 
 
 @numbered(236, Role.READER)

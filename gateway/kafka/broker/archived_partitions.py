@@ -7,24 +7,23 @@ partition's index is not needed for them.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError
-from corfu.formats.archive_results import FoundOffset, PartitionPage
-from corfu.gateway.core.tasks import run_until_first
+from corfu.formats.archive_results import ArchiveProblem, FoundOffset, PartitionPage
 from corfu.gateway.kafka.state.errors import RefusedError
 from corfu.gateway.kafka.state.partitions import PartitionKey
 from corfu.gateway.kafka.state.topics import PARTITIONS_MAX
-from corfu.messages import ReadPartition, SeekPartition
+from corfu.messages import PartitionRead, PartitionSeek
 
-from .checkpoints import request_deadline
+from .partition_queries import query_all, query_once
 
 _READS_IN_FLIGHT_MAX = 8
 
-_SLOW_S = 1.0
-"""A topic whose last read took this long is read separately, so that it delays no other."""
+_SLOW_S, _SLOW_TOPICS_MAX = 1.0, 1000
+"""Topics whose last read took this long are read separately, so that they delay no others."""
 
 _KEPT_BYTES_MAX, _KEPT_S = 64 << 20, 2.0
 """Limits on the pages that wait for their consumer. A deletion is noticed after that time."""
@@ -49,18 +48,29 @@ class ArchivedPage(NamedTuple):
 
 
 class PageRequest(NamedTuple):
-    """A read of about `bytes_max` from the Kafka offsets `[offset, end)` of a partition.
-
-    `units_start` returns the partition's first offset that the units had when it was called.
-    `on_error` gets the reason if the read fails.
-    """
+    """A read of about `bytes_max` from the Kafka offsets `[offset, end)` of a partition."""
 
     key: PartitionKey
     offset: int
     end: int
     bytes_max: int
-    units_start: Callable[[], Awaitable[int]]
-    on_error: Callable[[object], object]
+
+
+class PageRequests(NamedTuple):
+    """The reads of one Fetch request, which become one query.
+
+    `units_starts` returns each partition's first offset that the units had when it was called.
+    `on_error` gets the reason if a partition's read fails.
+    """
+
+    requests: list[PageRequest]
+    units_starts: Callable[[], Awaitable[dict[PartitionKey, int | RefusedError]]]
+    on_error: Callable[[PartitionKey, object], object]
+
+    @property
+    def topics(self) -> frozenset[int]:
+        """The generations of the topics."""
+        return frozenset([each.key[0] for each in self.requests])
 
 
 class ArchivedPartitions:
@@ -68,9 +78,9 @@ class ArchivedPartitions:
 
     def __init__(self, log: LogClient) -> None:
         self._log = log
-        self._queue: asyncio.Queue[PageRequest] = asyncio.Queue()
-        self._slow_queue: asyncio.Queue[PageRequest] = asyncio.Queue()
-        self._slow_topics: set[int] = set()
+        self._queue: asyncio.Queue[PageRequests] = asyncio.Queue()
+        self._slow_queue: asyncio.Queue[PageRequests] = asyncio.Queue()
+        self._slow_topics: set[frozenset[int]] = set()
         self._pending: dict[tuple[PartitionKey, int], asyncio.Future[bool]] = {}
         self._pages: dict[tuple[PartitionKey, int], ArchivedPage] = {}
         self._bytes = 0
@@ -78,25 +88,27 @@ class ArchivedPartitions:
 
     async def run(self) -> None:
         """Execute the reads that `load` queues, until cancelled."""
-        loops = [self._read_loop, self._slow_read_loop] * _READS_IN_FLIGHT_MAX
-        await run_until_first(*[loop() for loop in loops])
+        async with asyncio.TaskGroup() as tasks:
+            for _ in range(_READS_IN_FLIGHT_MAX):
+                tasks.create_task(self._read_loop(tasks))
+                tasks.create_task(self._slow_read_loop())
 
     def known_start(self, key: PartitionKey) -> int:
         """Return a lower bound on the offset below which the archive has deleted a partition."""
         return self._starts.get(key, 0)
 
-    async def read_start(self, key: PartitionKey) -> int:
-        """Return the offset below which the archive has deleted a partition."""
-        return (await self._read(key, 0, 0, 0)).start
+    async def read_starts(self, keys: Sequence[PartitionKey]) -> list[int | CorfuError]:
+        """Return the offsets below which the archive has deleted some distinct partitions."""
+        reads = [PartitionRead(*key, 0, 0, 0) for key in keys]
+        pages = await query_all(self._log, PartitionPage, reads)
+        return [
+            page if isinstance(page, CorfuError) else self._learn_start(key, page.start)
+            for key, page in zip(keys, pages, strict=True)
+        ]
 
-    async def seek(self, key: PartitionKey, start: int, time_ms: int | None) -> FoundOffset:
-        """Return the result of a `SeekPartition`."""
-        return await self._log.archive.expect(
-            FoundOffset,
-            lambda request, burst: SeekPartition(request, burst, *key, start, time_ms),
-            request_deadline(self._log),
-            "search the archive",
-        )
+    async def seek(self, seeks: Sequence[PartitionSeek]) -> list[FoundOffset | CorfuError]:
+        """Search some distinct partitions by time."""
+        return await query_all(self._log, FoundOffset, seeks)
 
     def page(self, key: PartitionKey, offset: int) -> ArchivedPage | None:
         """Return the page from an offset on, if it was loaded recently."""
@@ -108,13 +120,16 @@ class ArchivedPartitions:
         if (page := self._pages.pop((key, offset), None)) is not None:
             self._bytes -= len(page.batches)
 
-    def load(self, request: PageRequest) -> asyncio.Future[bool]:
-        """Start a read unless it is in progress. The shared result is False if it has failed."""
-        name = request.key, request.offset
-        if name not in self._pending:
-            self._pending[name] = asyncio.get_running_loop().create_future()
-            self._queue.put_nowait(request)
-        return self._pending[name]
+    def load(self, batch: PageRequests) -> list[asyncio.Future[bool]]:
+        """Start the reads that are not in progress. Each shared result is False after a failure.
+
+        A read ends without a page if the other partitions have filled the archiver's result.
+        """
+        pending, loop = self._pending, asyncio.get_running_loop()
+        if new := [each for each in batch.requests if (each.key, each.offset) not in pending]:
+            pending |= {(each.key, each.offset): loop.create_future() for each in new}
+            self._queue.put_nowait(batch._replace(requests=new))
+        return [pending[each.key, each.offset] for each in batch.requests]
 
     def _expire(self) -> None:
         since = self._log.endpoint.now() - _KEPT_S
@@ -125,57 +140,61 @@ class ArchivedPartitions:
                 return
             self.drop(*name)
 
-    async def _read_loop(self) -> None:
+    async def _read_loop(self, tasks: asyncio.TaskGroup) -> None:
         while True:
-            request = await self._queue.get()
-            if (topic := request.key[0]) not in self._slow_topics:
-                try:
-                    async with asyncio.timeout(_SLOW_S):
-                        await self._execute(request)
-                    continue
-                except TimeoutError:
-                    self._slow_topics.add(topic)
-            self._slow_queue.put_nowait(request)
+            batch = await self._queue.get()
+            if batch.topics in self._slow_topics:
+                self._slow_queue.put_nowait(batch)
+                continue
+            reading = tasks.create_task(self._read_pages(batch))
+            await asyncio.wait([reading], timeout=_SLOW_S)
+            if not reading.done():
+                if len(self._slow_topics) >= _SLOW_TOPICS_MAX:
+                    self._slow_topics.clear()
+                self._slow_topics.add(batch.topics)
 
     async def _slow_read_loop(self) -> None:
         while True:
-            request, began = await self._slow_queue.get(), self._log.endpoint.now()
-            await self._execute(request)
+            batch, began = await self._slow_queue.get(), self._log.endpoint.now()
+            await self._read_pages(batch)
             if self._log.endpoint.now() - began < _SLOW_S:
-                self._slow_topics.discard(request.key[0])
+                self._slow_topics.discard(batch.topics)
 
-    async def _execute(self, request: PageRequest) -> None:
-        name, is_valid = (request.key, request.offset), True
-        try:
-            page = await self._read_page(request)
-        except (CorfuError, RefusedError) as error:
-            request.on_error(error)
-            is_valid = False
-        else:
-            self.drop(*name)
-            self._pages[name] = page
-            self._bytes += len(page.batches)
-            self._expire()
-        self._pending.pop(name).set_result(is_valid)
-
-    async def _read_page(self, request: PageRequest) -> ArchivedPage:
+    async def _read_pages(self, batch: PageRequests) -> None:
         # This comes first: the archive has everything that was evicted before it is asked.
-        units_start = await request.units_start()
-        found = await self._read(request.key, request.offset, request.end, request.bytes_max)
+        units_starts = await batch.units_starts()
+        reads = [PartitionRead(*e.key, e.offset, e.end, e.bytes_max) for e in batch.requests]
+        outcomes, failed = await query_once(self._log, PartitionPage, reads), []
+        for request, found in zip(batch.requests, outcomes, strict=True):
+            units_start, error = units_starts[request.key], None
+            if isinstance(found, ArchiveProblem):
+                failed.append(request)
+                continue
+            if isinstance(found, CorfuError) or isinstance(units_start, RefusedError):
+                error = found if isinstance(found, CorfuError) else units_start
+                batch.on_error(request.key, error)
+            elif isinstance(found, PartitionPage):
+                self._keep(request, found, units_start)
+            self._pending.pop((request.key, request.offset)).set_result(error is None)
+        self._expire()
+        if failed:
+            # Without the others, the whole query fails, and so goes to the next archiver.
+            self._slow_queue.put_nowait(batch._replace(requests=failed))
+
+    def _keep(self, request: PageRequest, found: PartitionPage, units_start: int) -> None:
         # Records from `request.end` on may have been evicted while the request was queued.
         reached = found.reached or min(units_start, request.end)
         now, aborted = self._log.endpoint.now(), found.aborted_transactions()
-        return ArchivedPage(found.start, found.all_batches(), reached, now, aborted)
+        start = self._learn_start(request.key, found.start)
+        page = ArchivedPage(start, found.all_batches(), reached, now, aborted)
+        self.drop(request.key, request.offset)
+        self._pages[request.key, request.offset] = page
+        self._bytes += len(page.batches)
 
-    async def _read(self, key: PartitionKey, start: int, end: int, bytes_max: int) -> PartitionPage:
-        page = await self._log.archive.expect(
-            PartitionPage,
-            lambda request, burst: ReadPartition(request, burst, *key, start, end, bytes_max),
-            request_deadline(self._log),
-            "read the archive",
-        )
-        if len(self._starts) >= 2 * PARTITIONS_MAX:
-            # Most of them belong to deleted topics.
-            self._starts.clear()
-        self._starts[key] = max(page.start, self.known_start(key))
-        return page
+    def _learn_start(self, key: PartitionKey, start: int) -> int:
+        if start > self._starts.get(key, 0):
+            if len(self._starts) >= 2 * PARTITIONS_MAX:
+                # Most of them belong to deleted topics.
+                self._starts.clear()
+            self._starts[key] = start
+        return start

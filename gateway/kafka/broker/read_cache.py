@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left, bisect_right
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterable, Iterator, Sequence
+from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 from itertools import islice
@@ -51,7 +51,7 @@ from corfu.runtime.event_loop import shielded
 from corfu.scans.positions import read_stored_records
 from corfu.types import Offset, State
 
-from .archived_partitions import ArchivedPartitions, PageRequest
+from .archived_partitions import ArchivedPartitions, PageRequest, PageRequests
 from .broker import Broker
 from .index_pages import READ_TIMEOUT_S, listed_extents, read_index_page
 
@@ -110,6 +110,9 @@ def find_led_partition(broker: Broker, name: str, number: int) -> LedPartition |
 
 CacheMiss = tuple[LedPartition, Extent]
 """An extent whose batch is not cached, or an index page whose extents are not cached."""
+
+Starts = dict[PartitionKey, int | RefusedError]
+"""The first offsets of partitions, or why they cannot be read."""
 
 _Position = tuple[Offset, int]
 
@@ -278,38 +281,82 @@ class ReadCache:
         return self._find_start(led)[0]
 
     def exact_start(self, led: LedPartition) -> int | None:
-        """Return the result of `read_start`, or None if that may need a read."""
+        """Return the result of `read_starts`, or None if that may need a read."""
         start, page = self._find_start(led)
         return start if page is None and not self._broker.has_evicted else None
 
-    async def read_start(self, led: LedPartition) -> int:
-        """Return the first offset that is neither deleted nor trimmed. May raise RefusedError."""
-        units_start = await self.read_units_start(led)
-        if not self._broker.has_evicted or units_start == led.partition.start:
-            return units_start
-        try:
-            return max(led.partition.start, await self.archived.read_start(led.key))
-        except CorfuError as error:
-            raise self.storage_error(led, error) from error
+    async def read_starts(self, leds: Collection[LedPartition]) -> Starts:
+        """Return each partition's first offset that is neither deleted nor trimmed."""
+        starts = await self.read_units_starts(leds)
+        if not self._broker.has_evicted:
+            return starts
+        evicted = {
+            led.key: led
+            for led in leds
+            if isinstance(start := starts[led.key], int) and start != led.partition.start
+        }
+        results = await self.archived.read_starts(list(evicted))
+        for led, found in zip(evicted.values(), results, strict=True):
+            if isinstance(found, int):
+                starts[led.key] = max(led.partition.start, found)
+            else:
+                starts[led.key] = self.storage_error(led, found)
+        return starts
 
-    def load_archived(self, led: LedPartition, offset: int, bytes_max: int) -> PendingRead:
-        """Start reading the page of the archive that `archived.page` then returns."""
-        units_start, on_error = (
-            partial(self.read_units_start, led),
-            partial(self.storage_error, led),
+    def load_archived(self, reads: Sequence[tuple[LedPartition, int, int]]) -> list[PendingRead]:
+        """Start reading pages for `archived.page`, given their partitions, offsets and sizes."""
+        leds = {led.key: led for led, _, _ in reads}
+        assert len(leds) == len(reads)
+        batch = PageRequests(
+            [PageRequest(led.key, offset, led.partition.end, size) for led, offset, size in reads],
+            partial(self.read_units_starts, leds.values()),
+            lambda key, reason: self.storage_error(leds[key], reason),
         )
-        end = led.partition.end
-        return self.archived.load(
-            PageRequest(led.key, offset, end, bytes_max, units_start, on_error)
-        )
+        return self.archived.load(batch)
 
-    async def read_units_start(self, led: LedPartition) -> int:
-        """Return the first undeleted offset that the units have. May raise RefusedError."""
+    async def read_units_starts(self, leds: Collection[LedPartition]) -> Starts:
+        """Return each partition's first undeleted offset that the units have."""
+        starts: Starts = {}
+        inexact = []
+        for led in leds:
+            starts[led.key], page = self._find_start(led)
+            if page is not None:
+                inexact.append(led)
+        await self.prefetch(inexact, lambda led: self._find_start(led)[1])
+        for led in inexact:
+            try:
+                starts[led.key] = await self._read_units_start(led)
+            except RefusedError as error:
+                starts[led.key] = error
+        return starts
+
+    async def _read_units_start(self, led: LedPartition) -> int:
         while True:
             start, page = self._find_start(led)
             if page is None:
                 return start
             await self.read_page(led, page)
+
+    async def prefetch(
+        self, leds: Collection[LedPartition], needed: Callable[[LedPartition], Extent | None]
+    ) -> None:
+        """Load one extent of each partition, with the index pages above it, in shared reads.
+
+        What fails or exceeds the budget of `load` is left for the caller's own reads.
+        """
+        tried: set[_CacheKey] = set()
+        while misses := {
+            name: (led, extent)
+            for led in leds
+            if (extent := needed(led)) is not None
+            and not self.has(extent)
+            and (name := _cache_key(led.key, extent)) not in tried
+        }:
+            tried.update(misses)
+            self.load(list(misses.values()))
+            leds = [led for led, extent in misses.values() if isinstance(extent, IndexPage)]
+            for pending_read in dict.fromkeys([self._pending_reads[name] for name in misses]):
+                await shielded(pending_read)
 
     def load(self, misses: Sequence[CacheMiss]) -> None:
         """Start loading extents: always at least one, and the others within a byte budget."""

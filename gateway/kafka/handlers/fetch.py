@@ -119,6 +119,7 @@ class _Fetch(Struct, eq=False):
         active_count: The most partitions that were visited together. They share the read-ahead.
         watched: The pending reads that will wake this request, with their callbacks.
         full: The partitions to read ahead for, once the response has been sent.
+        archive_reads: The partitions whose next page of the archive is yet to be requested.
     """
 
     session: FetchSession
@@ -136,6 +137,7 @@ class _Fetch(Struct, eq=False):
     has_transactions: bool = False
     watched: list[tuple[PendingRead, partial[None]]] = field(default_factory=list)
     full: list[_PartitionFetch] = field(default_factory=list)
+    archive_reads: list[_PartitionFetch] = field(default_factory=list)
 
     def fail(self, part: _PartitionFetch, code: Code) -> None:
         """Stop waiting. A partition with records returns them; its next fetch gets the error."""
@@ -388,8 +390,22 @@ class FetchHandler:
                     extent := (yield from self._fill(fetch, part))
                 ):
                     missing[part] = extent
+        if fetch.archive_reads:
+            self._read_archive(fetch)
         if missing:
             yield from self._read_missing(fetch, missing)
+
+    def _read_archive(self, fetch: _Fetch) -> None:
+        """Request the pages of all partitions together. Those with records only read ahead."""
+        parts, fetch.archive_reads = dict.fromkeys(fetch.archive_reads), []
+        share = max(_ARCHIVE_BYTES_MIN, _AHEAD_BYTES // fetch.active_count)
+        reads = [
+            (part.led, part.offset, max(1, min(share, part.cached.requested.partition_max_bytes)))
+            for part in parts
+        ]
+        for part, pending_read in zip(parts, self._cache.load_archived(reads), strict=True):
+            if not part.records:
+                self._await_read(fetch, part, pending_read)
 
     def _read_missing(self, fetch: _Fetch, missing: dict[_PartitionFetch, Extent]) -> Steps[None]:
         """Start reading each partition's next extent, and mark it as changed when that ends."""
@@ -502,14 +518,12 @@ class FetchHandler:
         if not self._broker.has_evicted:
             raise RefusedError(Code.OFFSET_OUT_OF_RANGE)
         led, cache, offset = part.led, self._cache, part.offset
-        share = max(_ARCHIVE_BYTES_MIN, _AHEAD_BYTES // fetch.active_count)
-        bytes_max = max(1, min(share, part.cached.requested.partition_max_bytes))
         page = None if part.records else cache.archived.page(led.key, offset)
         if page is not None and offset < page.start:
             raise RefusedError(Code.OFFSET_OUT_OF_RANGE)
         if not part.records and (page is None or page.reached <= offset):
             cache.archived.drop(led.key, offset)
-            self._await_read(fetch, part, cache.load_archived(led, offset, bytes_max))
+            fetch.archive_reads.append(part)
             return
         # A page may lack an abort marker, so its aborted transactions must apply to nothing else.
         part.is_full, fetch.bytes_needed = True, 0
@@ -522,7 +536,7 @@ class FetchHandler:
         fetch.bytes_left -= len(page.batches)
         following = next(cache.walk(led, page.reached), None)
         if following is not None and following.at < self._broker.trim_mark:
-            cache.load_archived(led, page.reached, bytes_max)
+            fetch.archive_reads.append(part)
 
     def _await_read(self, fetch: _Fetch, part: _PartitionFetch, pending_read: PendingRead) -> None:
         part.pending_read = pending_read

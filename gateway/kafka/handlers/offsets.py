@@ -8,7 +8,9 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable, Sequence
 
-from corfu.errors import UnavailableError
+from msgspec import Struct
+
+from corfu.errors import CorfuError, UnavailableError
 from corfu.formats.batch_search import TIME_MAX, find_time
 from corfu.formats.batches import BadBatchError
 from corfu.gateway.kafka.broker.broker import Broker
@@ -28,6 +30,7 @@ from corfu.gateway.kafka.messages import (
 from corfu.gateway.kafka.state.commands import DeleteRecords
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.partitions import NO_TIME, Extent, IndexPage, LeafExtent
+from corfu.messages import PartitionSeek
 
 READ_COMMITTED = 1
 
@@ -44,6 +47,32 @@ _NOT_FOUND = NO_TIME, -1
 _PARTITION_US = 10
 """Estimated cost of answering for one partition, apart from reading its records."""
 
+_DELETION_US = 50
+"""Estimated cost of starting the write of one partition's deletion."""
+
+
+class _Lookup(Struct, eq=False):
+    """One partition of a ListOffsets request.
+
+    Attributes:
+        end: The end of the offsets that the client may see.
+        start: The partition's first offset, once it has been read.
+        units_start: The first of those offsets that the units have.
+        archived: The result of the search in the archive.
+    """
+
+    led: LedPartition
+    time_ms: int
+    end: int
+    response: ListOffsetsResponse.Partition
+    start: int = 0
+    units_start: int = 0
+    archived: _TimestampAndOffset | None = None
+
+    def fail(self, error: RefusedError) -> None:
+        response = self.response
+        response.error_code, response.timestamp, response.offset = error.code, *_NOT_FOUND
+
 
 class OffsetHandler:
     """Handles ListOffsets, DeleteRecords, DescribeProducers and OffsetForLeaderEpoch."""
@@ -57,7 +86,7 @@ class OffsetHandler:
     ) -> ListOffsetsResponse:
         """Handle ListOffsets: find the start, the end, a timestamp, or the maximum timestamp."""
         await self._catch_up(each.name for each in request.topics)
-        budget, topics = context.budget, []
+        budget, topics, lookups = context.budget, [], list[_Lookup]()
         answered: dict[tuple[str, int], ListOffsetsResponse.Partition] = {}
         for topic in request.topics:
             await budget.spend(_PARTITION_US)
@@ -73,12 +102,18 @@ class OffsetHandler:
                 else:
                     try:
                         led = self._require_led(topic.name, number)
-                        found = await self._look_up(led, time_ms, request, budget)
-                        part = ListOffsetsResponse.Partition(number, Code.NONE, *found)
+                        part = ListOffsetsResponse.Partition(number, Code.NONE, *_NOT_FOUND)
+                        end = _visible_end(led, request)
+                        if time_ms == LATEST and end == led.partition.end:
+                            part.offset = end
+                        elif time_ms != LATEST_TIERED:
+                            lookups.append(_Lookup(led, time_ms, end, part))
                     except RefusedError as error:
                         part = ListOffsetsResponse.Partition(number, error.code)
                 parts.append(answered.setdefault((topic.name, number), part))
             topics.append(ListOffsetsResponse.Topic(topic.name, parts))
+        if lookups := _without_errors(lookups):
+            await self._look_up(lookups, budget)
         return ListOffsetsResponse(topics)
 
     async def delete_records(
@@ -86,13 +121,22 @@ class OffsetHandler:
     ) -> DeleteRecordsResponse:
         """Handle DeleteRecords: hide records from Kafka clients. The archive frees their space."""
         await self._catch_up(each.name for each in request.topics)
-        topics = []
+        topics, deletions = [], []
         async for topic in context.budget.paced(request.topics, _PARTITION_US):
-            parts = [
-                await self._delete(topic.name, requested)
-                async for requested in context.budget.paced(topic.partitions, _PARTITION_US)
-            ]
+            parts = []
+            async for each in context.budget.paced(topic.partitions, _PARTITION_US):
+                parts.append(DeleteRecordsResponse.Partition(each.partition_index))
+                deletions.append((topic.name, each.offset, parts[-1]))
             topics.append(DeleteRecordsResponse.Topic(topic.name, parts))
+        leds = await context.budget.gather(lambda e: self._delete(*e), deletions, _DELETION_US)
+        starts = await self._cache.read_starts(list(filter(None, leds)))
+        for led, (_, _, response) in zip(leds, deletions, strict=True):
+            if led is None:
+                continue
+            if isinstance(start := starts[led.key], RefusedError):
+                response.error_code = start.code
+            else:
+                response.low_watermark = start
         return DeleteRecordsResponse(topics)
 
     async def describe_producers(
@@ -142,56 +186,77 @@ class OffsetHandler:
             raise RefusedError(led)
         return led
 
-    async def _look_up(
-        self, led: LedPartition, time_ms: int, request: ListOffsetsRequest, budget: WorkBudget
-    ) -> _TimestampAndOffset:
-        partition = led.partition
-        if time_ms == LATEST_TIERED:
-            return _NOT_FOUND
-        end = (
-            partition.last_stable_offset
-            if request.isolation_level == READ_COMMITTED
-            else partition.end
-        )
-        if time_ms == LATEST and end == partition.end:
-            return NO_TIME, end
-        start = await self._cache.read_start(led)
-        if time_ms == LATEST:
-            return NO_TIME, max(start, end)
-        if time_ms in (EARLIEST, EARLIEST_LOCAL):
-            return NO_TIME, start
-        while True:
+    async def _look_up(self, lookups: Sequence[_Lookup], budget: WorkBudget) -> None:
+        """Complete the responses. All partitions share each request to the archive or the units."""
+        starts, searches = await self._cache.read_starts([each.led for each in lookups]), []
+        for lookup in lookups:
+            if isinstance(start := starts[lookup.led.key], RefusedError):
+                lookup.fail(start)
+            elif lookup.time_ms == LATEST:
+                lookup.response.offset = max(start, lookup.end)
+            elif lookup.time_ms in (EARLIEST, EARLIEST_LOCAL):
+                lookup.response.offset = start
+            else:
+                lookup.start = start
+                searches.append(lookup)
+        while searches:
             trim_mark = self._broker.trim_mark
-            found = await self._search(led, start, time_ms, budget)
-            # A search of the units misses the records that are evicted meanwhile.
-            if trim_mark == self._broker.trim_mark or not self._broker.has_evicted:
-                return found if found and found[1] < end else _NOT_FOUND
+            await self._search_archive(searches)
+            await self._prefetch(searches := _without_errors(searches))
+            for number, lookup in enumerate(searches):
+                await self._finish_search(lookup, budget)
+                # A search of the units misses the records that are evicted meanwhile.
+                if trim_mark != self._broker.trim_mark and self._broker.has_evicted:
+                    searches = _without_errors(searches[number:])
+                    break
+            else:
+                return
 
-    async def _search(
-        self, led: LedPartition, start: int, time_ms: int, budget: WorkBudget
-    ) -> _TimestampAndOffset | None:
-        """Find a timestamp or the maximum timestamp, in the archive and then on the units."""
-        units_start = max(start, await self._cache.read_units_start(led))
-        has_archived = self._broker.has_evicted and start < units_start
-        if time_ms == MAX_TIMESTAMP:
-            time_ms = max(
-                0, await self._newest_ms(led, led.partition.extents(), units_start, budget)
-            )
-            if has_archived and (newest := await self._search_archive(led, start, None)):
-                time_ms = max(time_ms, newest[0])
-        if has_archived and (found := await self._search_archive(led, start, time_ms)):
-            return found
-        extents = led.partition.extents()
-        return await self._first_at_or_after(led, extents, units_start, time_ms, budget)
+    async def _search_archive(self, lookups: Sequence[_Lookup]) -> None:
+        starts, seeks = await self._cache.read_units_starts([each.led for each in lookups]), {}
+        for lookup in lookups:
+            if isinstance(start := starts[lookup.led.key], RefusedError):
+                lookup.fail(start)
+                continue
+            lookup.units_start, lookup.archived = max(lookup.start, start), None
+            if self._broker.has_evicted and lookup.start < start:
+                time_ms = None if lookup.time_ms == MAX_TIMESTAMP else lookup.time_ms
+                seeks[lookup] = PartitionSeek(*lookup.led.key, lookup.start, time_ms)
+        results = await self._cache.archived.seek(list(seeks.values()))
+        for lookup, found in zip(seeks, results, strict=True):
+            if isinstance(found, CorfuError):
+                lookup.fail(self._cache.storage_error(lookup.led, found))
+            elif found.offset is not None:
+                lookup.archived = found.time, found.offset
 
-    async def _search_archive(
-        self, led: LedPartition, start: int, time_ms: int | None
-    ) -> _TimestampAndOffset | None:
+    async def _prefetch(self, lookups: Sequence[_Lookup]) -> None:
+        """Load the first batch that each search on the units will need."""
+        by_key = {e.led.key: e for e in lookups if not e.archived or e.time_ms == MAX_TIMESTAMP}
+
+        def first_needed(led: LedPartition) -> Extent | None:
+            start, time_ms = by_key[led.key].units_start, by_key[led.key].time_ms
+            if time_ms == MAX_TIMESTAMP:
+                time_ms = max((e.newest_ms for e in led.partition.extents_from(start)), default=0)
+            return next((e for e in self._cache.walk(led, start) if e.newest_ms >= time_ms), None)
+
+        if len(by_key) > 1:
+            await self._cache.prefetch([each.led for each in by_key.values()], first_needed)
+
+    async def _finish_search(self, lookup: _Lookup, budget: WorkBudget) -> None:
+        """Respond with the archive's result, unless the units have a better one."""
+        led, start, time_ms, found = lookup.led, lookup.units_start, lookup.time_ms, lookup.archived
+        await budget.spend(_PARTITION_US)
         try:
-            found = await self._cache.archived.seek(led.key, start, time_ms)
-        except UnavailableError as error:
-            raise self._cache.storage_error(led, error) from error
-        return None if found.offset is None else (found.time, found.offset)
+            if time_ms == MAX_TIMESTAMP:
+                time_ms = max(0, await self._newest_ms(led, led.partition.extents(), start, budget))
+            if found is None or found[0] < time_ms:
+                extents = led.partition.extents()
+                found = await self._first_at_or_after(led, extents, start, time_ms, budget)
+        except RefusedError as error:
+            lookup.fail(error)
+        else:
+            visible = found if found and found[1] < lookup.end else _NOT_FOUND
+            lookup.response.timestamp, lookup.response.offset = visible
 
     async def _first_at_or_after(
         self,
@@ -243,25 +308,23 @@ class OffsetHandler:
         return found_ms, extent.offset + index
 
     async def _delete(
-        self, name: str, requested: DeleteRecordsRequest.Partition
-    ) -> DeleteRecordsResponse.Partition:
-        response = DeleteRecordsResponse.Partition(requested.partition_index)
+        self, name: str, offset: int, response: DeleteRecordsResponse.Partition
+    ) -> LedPartition | None:
+        """Delete records and return their partition, or else set the response's error."""
         try:
-            led = self._require_led(name, requested.partition_index)
+            led = self._require_led(name, response.partition_index)
             policy = led.topic.configs.get("cleanup.policy", "delete")
             if led.topic.is_read_only or "delete" not in policy:
                 response.error_code = Code.POLICY_VIOLATION
             else:
-                response.error_code = await self._broker.write(
-                    DeleteRecords(*led.key, requested.offset)
-                )
+                response.error_code = await self._broker.write(DeleteRecords(*led.key, offset))
             if response.error_code is Code.NONE:
-                response.low_watermark = await self._cache.read_start(led)
+                return led
         except RefusedError as error:
             response.error_code = error.code
         except UnavailableError:
             response.error_code = Code.NOT_LEADER_OR_FOLLOWER
-        return response
+        return None
 
     def _producers(self, name: str, number: int) -> DescribeProducersResponse.Partition:
         if isinstance(led := find_led_partition(self._broker, name, number), Code):
@@ -277,3 +340,12 @@ class OffsetHandler:
             for id_, producer in led.partition.producers.items()
         ]
         return DescribeProducersResponse.Partition(number, active_producers=producers)
+
+
+def _visible_end(led: LedPartition, request: ListOffsetsRequest) -> int:
+    is_read_committed = request.isolation_level == READ_COMMITTED
+    return led.partition.last_stable_offset if is_read_committed else led.partition.end
+
+
+def _without_errors(lookups: Iterable[_Lookup]) -> list[_Lookup]:
+    return [each for each in lookups if each.response.error_code is Code.NONE]

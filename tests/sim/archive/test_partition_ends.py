@@ -33,7 +33,7 @@ async def test_end_is_reached_when_only_a_marker_is_left_below_it(scenario):
     await scenario.run_archive(log)
     assert await consume(scenario, topic=TOPIC) == {0: (None, b"committed")}
     assert await consume(scenario, 1, topic=TOPIC, partition=1) == {}
-    assert await consume(scenario, topic=TOPIC, partition=2) == {}
+    assert await consume(scenario, topic=TOPIC, partition=2) == {0: (None, b"aborted")}
 
     assert not await alter(scenario.gateways[0].connect(), TOPIC, ("retention.ms", SET, "1000"))
     await asyncio.sleep(70)
@@ -76,14 +76,14 @@ async def test_records_that_are_evicted_while_a_read_is_queued_are_not_skipped(s
     await producer.write(0, b"first")
     await producer.end(commits=True)
     await scenario.run_archive(log)
-    may_read, read_page = asyncio.Event(), ArchivedPartitions._read_page
+    may_read, read_page = asyncio.Event(), ArchivedPartitions._read_pages
 
     async def read_late(*arguments):
         await may_read.wait()
         return await read_page(*arguments)
 
     with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(ArchivedPartitions, "_read_page", read_late)
+        patch.setattr(ArchivedPartitions, "_read_pages", read_late)
         consuming = asyncio.create_task(consume(scenario, 1, topic=TOPIC))
         await asyncio.sleep(0.5)
         await produce(scenario, (None, b"second", 0), topic=TOPIC)

@@ -198,7 +198,7 @@ _MOVED = {
     "archiver.kafka_offsets": "archiver.worker.kafka_offsets",
     "archiver.key_index_file": "archiver.files.key_index_file",
     "archiver.pacer": "archiver.stores.pacer",
-    "archiver.partition_reads": "archiver.reads.partition_reads",
+    "archiver.partition_reads": "archiver.reads.partition_cursors",
     "capacity": "cluster.capacity",
     "client.reads.shared_follows.BUFFER_BYTES_MAX": "client.reads.shared_scan",
     "client.reads.shared_follows.OWN_SCANS_MAX": "client.reads.followers",
