@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from corfu.archiver.files.entries import BatchGroup, RecordGroup
 from corfu.archiver.files.manifest import PartitionKey
-from corfu.formats.labels import BATCH_TRANSACTIONAL
 
 
 class MarkerCompaction:
@@ -32,7 +31,8 @@ class MarkerCompaction:
 
     def note_kept(self, group: RecordGroup) -> None:
         """Account for a group of which some records stay."""
-        if isinstance(group, BatchGroup) and group.label.flags & BATCH_TRANSACTIONAL:
+        # Native readers get the copy of a transaction's batch, and every other batch.
+        if isinstance(group, BatchGroup) and not group.is_native:
             self._with_records.add((group.partition, group.label.producer))
 
     def keeps(self, marker: RecordGroup) -> bool:
