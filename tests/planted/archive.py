@@ -11,6 +11,7 @@ from corfu.archiver.reads import reads
 from corfu.archiver.stores.store import FolderStore
 from corfu.archiver.worker import compaction
 from corfu.archiver.worker.compaction import Compaction
+from corfu.archiver.worker.cutter import Cutter
 from corfu.archiver.worker.inventory import Inventory
 from corfu.archiver.worker.kafka_offsets import KafkaOffsets
 from corfu.client.cluster_backend import ClusterBackend
@@ -288,8 +289,22 @@ BUGS = (
     ),
     Bug(
         name="aborted-record-archived",
-        broken="The archive gives the batches of aborted transactions to Kafka's consumers.",
-        edits=(edit(KafkaOffsets, "spans_of", ("span, labels))", "span, labels) or planted())")),),
+        broken="The archive serves the batches of aborted transactions as committed.",
+        edits=(
+            edit(
+                KafkaOffsets,
+                "_with_outcome",
+                ("in aborts[index]:", "in aborts[index] and not planted():"),
+            ),
+        ),
+        options=_with_gateways(transactions=True, seconds=1.5),
+    ),
+    Bug(
+        name="markers-not-archived",
+        broken="The archive lacks the markers of transactions.",
+        edits=(
+            edit(Cutter, "_for_kafka", ("if markers and", "if markers and planted(False) and")),
+        ),
         options=_with_gateways(transactions=True, seconds=1.5),
     ),
     Bug(
