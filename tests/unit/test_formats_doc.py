@@ -28,8 +28,21 @@ from corfu.embedded.manifest import LocalManifest, encode_manifest, read_manifes
 from corfu.embedded.names import StoredNames, encode_names, read_names
 from corfu.embedded.segment import SegmentEncoder
 from corfu.formats import schema
-from corfu.formats.archive_results import VerifiedRange, decode_result, encode_result
-from corfu.formats.archived_entry import NO_DETAILS, Row
+from corfu.formats.archive_results import (
+    AbortedBatch,
+    PartitionPage,
+    VerifiedRange,
+    decode_result,
+    encode_result,
+)
+from corfu.formats.archived_entry import (
+    NO_DETAILS,
+    EntryDetails,
+    KafkaSpan,
+    Row,
+    TransactionSpan,
+    decode_rows,
+)
 from corfu.formats.batches import check_batch, open_batch
 from corfu.formats.compression import CodecName, Compression, EntryCodec
 from corfu.formats.labels import batch_labels
@@ -58,6 +71,7 @@ from tests.unit.formats_document import (
 CHECKED = {
     *("written", "get-tail", "fragments", "probe", "ack", "bodies", "layout", "entry", "journal"),
     *("index", "unit-identity", "replica-identity", "embedded-identity", "commands", "votes"),
+    *("aborted-row", "aborted-page"),
     *("snapshot", "entry-zstd", "entry-lz4", "entry-labels", "entry-batches", "embedded-streams"),
     *("embedded-groups", "embedded-manifest", "embedded-segment"),
     *("verify-archive", "verified-range"),
@@ -139,6 +153,15 @@ def test_bodies_examples_of_every_data_message_agree() -> None:
 def test_archiver_result_example_agrees() -> None:
     result, data = VerifiedRange(**value_of("verified-range")), hex_of("verified-range")
     assert (encode_result(result), decode_result(data)) == (data, result)
+
+
+def test_aborted_batch_examples_agree() -> None:
+    (aborted, other), data = value_of("aborted-row"), hex_of("aborted-row")
+    row = Row(9, EntryDetails(spans=(TransactionSpan(*aborted), KafkaSpan(*other))), b"entry")
+    assert (row.encode(), list(decode_rows(data))) == (data, [row])
+    page = PartitionPage(0, 6, b"ac", (AbortedBatch(**value_of("aborted-page")),))
+    assert encode_result(page) == hex_of("aborted-page")
+    assert decode_result(hex_of("aborted-page")).all_batches() == b"abc"
 
 
 def test_entry_example_agrees() -> None:
