@@ -49,6 +49,10 @@ def read_environment() -> S3Environment:
         from .s3_credentials import CredentialChain
     except ImportError as error:
         raise StoreError("S3 needs the package botocore: pip install 'corfu-log[s3]'") from error
+    for name in (*_ENDPOINT_VARIABLES, *_REGION_VARIABLES):
+        if os.environ.get(name) == "":
+            # Empty means unset, as in boto3. obstore reads the environment too, and would use it.
+            del os.environ[name]
     credentials = CredentialChain()
     profile = credentials.settings
     name, endpoint = _setting(_ENDPOINT_VARIABLES, profile, "endpoint_url")
@@ -72,7 +76,7 @@ def _setting(variables: tuple[str, ...], profile: dict[str, str], key: str) -> t
     for name in variables:
         if name in os.environ:
             return name, os.environ[name]
-    if key in profile:
+    if profile.get(key):
         return f"{key} in the AWS profile", str(profile[key])
     return "", ""
 

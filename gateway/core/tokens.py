@@ -83,6 +83,9 @@ class TokenVerifier:
                         "verify_nbf": False,
                         "verify_iat": False,
                         "verify_aud": False,
+                        # Some issuers send numbers. Only the claim with the name must be text.
+                        "verify_jti": False,
+                        "verify_sub": False,
                     },
                     issuer=self.issuer,
                 )

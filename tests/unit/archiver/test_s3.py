@@ -1,5 +1,6 @@
 """The checks of `open_s3`, which sends no request."""
 
+import os
 import sys
 
 import pytest
@@ -51,6 +52,13 @@ def test_invalid_variable_is_named_and_not_repeated(monkeypatch, name, value):
     with pytest.raises(StoreError, match=name) as caught:
         open_s3("s3://shop")
     assert "hidden" not in str(caught.value)
+
+
+@pytest.mark.parametrize("name", ["AWS_REGION", "AWS_ENDPOINT_URL_S3"])
+def test_empty_variable_is_ignored_and_hidden_from_obstore(monkeypatch, name):
+    monkeypatch.setenv(name, "")
+    open_s3("s3://shop")
+    assert name not in os.environ
 
 
 def test_missing_credentials_are_an_error_unless_the_instance_role_is_allowed(monkeypatch):

@@ -157,3 +157,8 @@ async def test_audience_can_be_in_another_claim(issuer):
     for value in (None, "another"):
         with pytest.raises(LoginError):
             await verify(issuer, issuer.token("shop", client_id=value), audience_claim="client_id")
+
+
+async def test_claims_other_than_the_name_may_be_numbers(issuer):
+    token = issuer.token("x", jti=7, sub=8, azp="shop")
+    assert (await verify(issuer, token, "azp")).names == ("shop",)
