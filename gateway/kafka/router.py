@@ -65,8 +65,9 @@ class RequestRouter:
         """
         cache = ReadCache(broker)
         self._add_records(cache)
-        self._add_groups(cache)
-        self._add_transactions()
+        groups = KafkaGroupHandler(broker)
+        self._add_groups(groups, cache)
+        self._add_transactions(groups)
         self._add_topics(defaults)
         self._add_logins(sasl)
         self._add_rights()
@@ -115,8 +116,9 @@ class RequestRouter:
             m.DeleteRecordsRequest: (offsets.delete_records, Role.ADMIN),
         }
 
-    def _add_transactions(self) -> None:
+    def _add_transactions(self, groups: KafkaGroupHandler) -> None:
         handler = TransactionHandler(self.broker, lambda: self.connections.accepted, self._sessions)
+        handler.on_offsets.append(groups.restart_expiry)
         self._background_tasks += [handler.run, CommitCopier(self.broker).run]
         self._routes |= {
             m.InitProducerIdRequest: (handler.init_producer_id, Role.WRITER),
@@ -128,8 +130,7 @@ class RequestRouter:
             m.ListTransactionsRequest: (handler.list_all, Role.READER),
         }
 
-    def _add_groups(self, cache: ReadCache) -> None:
-        handler = KafkaGroupHandler(self.broker)
+    def _add_groups(self, handler: KafkaGroupHandler, cache: ReadCache) -> None:
         admin = GroupAdminHandler(self.broker, handler, cache)
         self._background_tasks += [handler.run, admin.run]
         if retention_s := self.broker.settings.offsets_retention_s:

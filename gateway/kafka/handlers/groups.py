@@ -73,7 +73,7 @@ class KafkaGroupHandler:
     def __init__(self, broker: Broker) -> None:
         self._broker = broker
         self.on_commit: list[Callable[[str], None]] = []
-        """Callbacks that receive the group's name at each OffsetCommit."""
+        """Callbacks that receive the group's name at each commit, also in a transaction."""
         self._open: dict[str, ActiveKafkaGroup] = {}
         self._has_groups = asyncio.Event()
         self._topics: Mapping[str, TopicInfo] = {}
@@ -145,7 +145,7 @@ class KafkaGroupHandler:
             await group.flush(session)
         finally:
             group.requests -= 1
-            # One request can name 200,000 groups that do not exist.
+            # One request can name 100,000 groups that do not exist.
             if not group.exists and group.is_unused and self._open.get(name) is group:
                 del self._open[name]
 
@@ -222,6 +222,8 @@ class KafkaGroupHandler:
         async with self.use_group(require_group_id(request.group_id), context.session) as group:
             async with group.change():
                 group.rebalancer.protocol.sync(request, response.put_nowait, group.now())
+            # No memory is reserved for a request that waits for the leader.
+            request.assignments = ()
             return await response.get()
 
     async def heartbeat(
@@ -326,6 +328,12 @@ class KafkaGroupHandler:
             if group.closed or not self._broker.state.groups.has_commits(group.name, commits):
                 # The client retries. Writing now could overwrite a commit that arrived later.
                 raise RefusedError(Code.COORDINATOR_LOAD_IN_PROGRESS)
+
+    async def restart_expiry(self, name: str) -> None:
+        """Count a transaction's commit as a use of its group, or raise RefusedError."""
+        for callback in self.on_commit:
+            callback(name)
+        await self.clear_unused_time(name)
 
     async def clear_unused_time(self, name: str) -> None:
         """Remove the time from which a group's commits expire, or raise RefusedError."""
@@ -432,6 +440,7 @@ def _committed_offsets(
     topics, read_at, unstable = [], -1, set[PartitionKey]()
     # The check of a tenant's rights needs the partitions as objects.
     may_encode = context.session.tenant is None
+    listed: dict[int, set[int]] = {}
     for each in wanted:
         numbers, responses = each.partition_indexes, list[OffsetFetchResponse.Partition]()
         for start in range(0, len(numbers), _PARTITIONS_PER_STEP):
@@ -444,9 +453,13 @@ def _committed_offsets(
                 responses = _without_commits(context.version, *numbers)
                 break
             step = numbers[start : start + _PARTITIONS_PER_STEP]
+            # A commit is described only once, because its metadata may have 4 KiB.
+            seen = listed.setdefault(generation, set())
+            new = [n for n in dict.fromkeys(step) if n not in seen] if commits else step
+            seen.update(new)
             responses += [
                 _describe_commit(n, commits.get(n), is_stable=(generation, n) not in unstable)
-                for n in step
+                for n in new
             ]
             yield len(step)
         topics.append(OffsetFetchResponse.Topic(each.name, responses))

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Container, Iterable
+from collections.abc import Awaitable, Callable, Collection, Container, Iterable
 from contextlib import suppress
 from functools import partial
 from itertools import count
@@ -172,6 +172,8 @@ class TransactionHandler:
     ) -> None:
         """`accepted` returns the number of the newest connection, and `sessions` the open ones."""
         self._broker = broker
+        self.on_offsets: list[Callable[[str], Awaitable[None]]] = []
+        """Callbacks that receive a group's name once a transaction has offsets for it."""
         self._accepted = accepted
         self._sessions = sessions
         self._stale_requests = StaleRequestDetector()
@@ -400,7 +402,10 @@ class TransactionHandler:
             self._reject_if_stale(name, by, context.session, group)
         member = request.member_id, request.group_instance_id, request.generation_id
         command = AddTransactionOffsets(name, by, group, commits, joins, *member)
-        return _code_for_version(await self._write(command, slot), knows_fenced=False)
+        if not (code := await self._write(command, slot)):
+            for callback in self.on_offsets:
+                await callback(group)
+        return _code_for_version(code, knows_fenced=False)
 
     def _describe_one(self, name: str) -> DescribeTransactionsResponse.Transaction:
         response, transactions = DescribeTransactionsResponse, self._broker.state.transactions

@@ -608,7 +608,9 @@ async def test_unused_group_expires_on_time_despite_a_failover(scenario):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("use", ["same commit", "member", "commit of an old gateway"])
+@pytest.mark.parametrize(
+    "use", ["same commit", "transaction", "member", "commit of an old gateway"]
+)
 @scenario_test(settings=BrokerSettings(offsets_retention_s=10))
 async def test_use_of_a_group_restarts_its_expiry(scenario, use):
     await scenario.create("t")
@@ -617,6 +619,19 @@ async def test_use_of_a_group_restarts_its_expiry(scenario, use):
     await asyncio.sleep(8)
     if use == "same commit":
         await a.commit(5)
+    elif use == "transaction":
+        given, kind = (
+            await scenario.ask(m.InitProducerIdRequest("x", 60_000)),
+            m.TxnOffsetCommitRequest,
+        )
+        by, topics = (
+            (given.producer_id, given.producer_epoch),
+            [kind.Topic("t", [kind.Partition(0, 5)])],
+        )
+        before = repr(broker.state.groups.named["g"].commits)
+        await scenario.ask(kind("x", "g", *by, topics=topics))
+        assert not (await scenario.ask(m.EndTxnRequest("x", *by, True))).error_code
+        assert repr(broker.state.groups.named["g"].commits) == before
     elif use == "member":
         await a.join()
         await a.sync()
