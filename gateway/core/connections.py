@@ -7,6 +7,7 @@ from typing import Generic, Protocol, TypeVar
 
 from corfu.errors import CorfuError
 
+from .memory import STALLED_S, share_bytes
 from .tasks import LOG
 
 CONNECTIONS_MAX = 10_000
@@ -17,11 +18,20 @@ SMALL_BYTES_MAX = 64 << 10
 RESERVED_BYTES_MAX = 128 << 20
 """The limit on the memory that all connections have reserved for other requests."""
 
+TRANSFER_S = 30.0
+"""The time that a client has to send the rest of a large request."""
+
 _WARNING_INTERVAL_S = 1.0
 
 
 class QueuedConnection(Protocol):
     """A connection that may wait for memory."""
+
+    missing_bytes: int
+    """The part of a large request that has not arrived yet."""
+
+    def fail_transfer(self, reason: str) -> None:
+        """Close the connection, because a large request arrives too slowly."""
 
     def advance_soon(self) -> None:
         """Try to start the next request in the next turn of the event loop."""
@@ -36,7 +46,7 @@ class ConnectionSet(Generic[C]):
     Attributes:
         unsent_bytes: The size of the responses that clients have not read.
         scratch: A shared receive buffer for small requests. Data is copied out immediately.
-        awaiting_reserve: The connections that wait for memory, in order of arrival.
+        awaiting_reserve: The connections that wait for memory, in order of arrival, with the size.
     """
 
     def __init__(self, *client_errors: type[Exception]) -> None:
@@ -44,23 +54,37 @@ class ConnectionSet(Generic[C]):
         self.open: dict[C, None] = {}
         self.reserved_bytes = self.unsent_bytes = 0
         self.scratch = memoryview(bytearray(SMALL_BYTES_MAX))
-        self.awaiting_reserve: dict[C, None] = {}
+        self.awaiting_reserve: dict[C, int] = {}
+        self._transfers: dict[C, tuple[int, asyncio.TimerHandle]] = {}
+        """The reserved size and the next check of each request that is still being received."""
+        self._transfer_bytes = 0
         self._expected_errors: tuple[type[Exception], ...] = (CorfuError, *client_errors)
         self._quiet_until = 0.0
 
     def reserve(self, connection: C, size: int) -> bool:
         """Reserve memory and return True, or queue the connection and return False.
 
-        The first queued connection is resumed whenever memory may be available. A request reserves
-        all its memory at once, so partly received requests cannot deadlock.
+        A queued connection is resumed when memory may be available for it. A request reserves all
+        its memory at once, so partly received requests cannot deadlock.
         """
-        is_next = next(iter(self.awaiting_reserve), connection) is connection
+        is_next = True
+        if self.awaiting_reserve or self._transfers:
+            self.awaiting_reserve[connection] = size
+            is_next = self._next_in_queue() is connection
         if is_next and self.reserved_bytes + size <= RESERVED_BYTES_MAX:
             self.reserved_bytes += size
             self.leave_queue(connection)
             return True
-        self.awaiting_reserve[connection] = None
+        self.awaiting_reserve[connection] = size
         return False
+
+    def _next_in_queue(self) -> C | None:
+        """Return the first queued connection that need not wait for another client's transfer."""
+        size_max = share_bytes(self._transfer_bytes, RESERVED_BYTES_MAX)
+        for connection, size in self.awaiting_reserve.items():
+            if size <= size_max:
+                return connection
+        return None
 
     def leave_queue(self, connection: C) -> None:
         """Remove a connection from the memory queue, if it is queued."""
@@ -69,10 +93,45 @@ class ConnectionSet(Generic[C]):
             self.release(0)
 
     def release(self, size: int) -> None:
-        """Release reserved memory, and resume the first queued connection."""
+        """Release reserved memory, and resume the next queued connection."""
         self.reserved_bytes -= size
-        if self.awaiting_reserve:
-            next(iter(self.awaiting_reserve)).advance_soon()
+        if self.awaiting_reserve and (connection := self._next_in_queue()) is not None:
+            connection.advance_soon()
+
+    def begin_transfer(self, connection: C, size: int) -> None:
+        """Limit the time for the rest of a request that has reserved `size` bytes."""
+        assert connection not in self._transfers
+        self._transfer_bytes += size
+        self._schedule_check(connection, size, STALLED_S)
+        self.release(0)
+
+    def end_transfer(self, connection: C) -> None:
+        """Undo `begin_transfer`, if it was called. The memory stays reserved."""
+        if connection in self._transfers:
+            size, timer = self._transfers.pop(connection)
+            timer.cancel()
+            self._transfer_bytes -= size
+            self.release(0)
+
+    def _schedule_check(self, connection: C, size: int, age_s: float) -> None:
+        timer = asyncio.get_running_loop().call_later(
+            STALLED_S, self._check_transfer, connection, size, age_s, connection.missing_bytes
+        )
+        self._transfers[connection] = size, timer
+
+    def _check_transfer(self, connection: C, size: int, age_s: float, missing_before: int) -> None:
+        if not connection.missing_bytes:
+            return
+        received = missing_before - connection.missing_bytes
+        if age_s >= TRANSFER_S:
+            connection.fail_transfer(f"it did not finish a request within {TRANSFER_S:.0f} s")
+        elif self.awaiting_reserve and received < SMALL_BYTES_MAX:
+            connection.fail_transfer(
+                f"it sent only {received:,} bytes of a large request in {STALLED_S:.0f} s, "
+                "while other requests waited for its memory"
+            )
+        else:
+            self._schedule_check(connection, size, age_s + STALLED_S)
 
     def log_close(self, client: str, error: BaseException) -> None:
         """Log why a connection was closed: always for bugs, otherwise at most once a second."""

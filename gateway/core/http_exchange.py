@@ -5,9 +5,13 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Mapping
 from http import HTTPStatus
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, TypeVar
 
 from corfu.errors import PortableError
+
+from .memory import STALLED_S, share_bytes
+
+T = TypeVar("T")
 
 AsgiMessage = Mapping[str, Any]
 Receive = Callable[[], Awaitable[AsgiMessage]]
@@ -52,13 +56,31 @@ class BufferBudget:
     def __init__(self, bytes_max: int) -> None:
         self.held_bytes = 0
         self._bytes_max = bytes_max
+        self._waits: dict[asyncio.Timeout, float] = {}
+        """The waits for clients, each with its deadline if memory is short."""
 
-    def take(self, size_bytes: int) -> None:
-        """Count a buffer. Raises HttpError if there is no room for it."""
-        if self.held_bytes + size_bytes > self._bytes_max:
+    def take(self, size_bytes: int, own_bytes: int = 0) -> None:
+        """Add to a buffer of `own_bytes`. Raises HttpError if there is no room.
+
+        A refusal also ends the transfers that have stalled, so that a retry finds room.
+        """
+        if own_bytes + size_bytes > share_bytes(self.held_bytes - own_bytes, self._bytes_max):
+            while self._waits:
+                timeout, deadline = self._waits.popitem()
+                if not timeout.expired():
+                    timeout.reschedule(deadline)
             text = "the gateway's buffers are full: try again, or add a gateway"
             raise HttpError(HTTPStatus.SERVICE_UNAVAILABLE, text)
         self.held_bytes += size_bytes
+
+    async def wait(self, transfer: Awaitable[T], deadline: float) -> T:
+        """Wait for a client to send or to read a piece of a body. Raises TimeoutError."""
+        async with asyncio.timeout_at(deadline) as timeout:
+            self._waits[timeout] = min(deadline, asyncio.get_running_loop().time() + STALLED_S)
+            try:
+                return await transfer
+            finally:
+                self._waits.pop(timeout, None)
 
 
 class HttpExchange:
@@ -99,7 +121,7 @@ class HttpExchange:
             if not self._has_more:
                 return b"".join(pieces)
             pieces.append(await self._next_piece(deadline))
-            self._requests.take(len(pieces[-1]))
+            self._requests.take(len(pieces[-1]), self._held_bytes)
             self._held_bytes += len(pieces[-1])
             if self._is_http1 and self._held_bytes == self._announced_bytes > 0:
                 # Asking the server for the empty last piece would cost a switch of threads.
@@ -158,21 +180,19 @@ class HttpExchange:
         raise ClientGoneError
 
     async def _send_piece(self, data: bytes, *, has_more: bool) -> None:
+        message = {"type": "http.response.body", "body": data, "more_body": has_more}
+        deadline = asyncio.get_running_loop().time() + STALL_S
         try:
-            async with asyncio.timeout(STALL_S):
-                await self._send(
-                    {"type": "http.response.body", "body": data, "more_body": has_more}
-                )
+            await self._responses.wait(self._send(message), deadline)
         except OSError as error:
             raise ClientGoneError from error
 
     async def _next_piece(self, deadline: float) -> bytes:
         try:
-            async with asyncio.timeout_at(deadline):
-                message = await self._receive()
+            message = await self._requests.wait(self._receive(), deadline)
         except TimeoutError:
             self._has_more = False
-            text = f"the body did not arrive within {BODY_S:g} seconds"
+            text = f"the body did not arrive within {BODY_S:g} seconds, or it has stalled"
             raise HttpError(HTTPStatus.REQUEST_TIMEOUT, text) from None
         if message["type"] != "http.request":
             raise ClientGoneError

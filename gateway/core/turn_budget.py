@@ -9,6 +9,11 @@ from __future__ import annotations
 import asyncio
 from collections import OrderedDict
 from collections.abc import Callable, Hashable
+from typing import TypeVar
+
+from corfu.core.steps import Steps
+
+T = TypeVar("T")
 
 ADMISSION_US = 100
 """Estimated cost of starting or resuming a client's work, in addition to what that work charges."""
@@ -57,6 +62,20 @@ class TurnBudget:
             admitted = asyncio.Event()
             self.defer(kind, admitted.set)
             await admitted.wait()
+
+    async def run(self, kind: Hashable, steps: Steps[T]) -> T:
+        """Run a computation of work that was admitted, and suspend it whenever a turn is full."""
+        admitted_us = ADMISSION_US
+        try:
+            while True:
+                self.spent_us += (cost_us := next(steps))
+                admitted_us -= cost_us
+                if admitted_us < 0 and self.spent_us >= self._limit_us:
+                    await self.wait(kind)
+                    admitted_us = ADMISSION_US
+        except StopIteration as end:
+            result: T = end.value
+            return result
 
     def _try_admit(self) -> bool:
         if self._queues or self.spent_us >= self._limit_us:

@@ -23,6 +23,7 @@ from msgspec import Struct
 from corfu.core.steps import Steps
 from corfu.gateway.core.access import Principal
 from corfu.gateway.core.connections import CONNECTIONS_MAX, SMALL_BYTES_MAX, ConnectionSet
+from corfu.gateway.core.memory import STALLED_S
 from corfu.gateway.core.quotas import REQUEST_BYTES_MIN, TokenBucket
 from corfu.gateway.kafka.broker.scheduler import SliceScheduler, WorkBudget
 from corfu.gateway.kafka.state.errors import Code, RefusedError
@@ -35,6 +36,7 @@ from .messages import (
     ClientSession,
     FetchRequest,
     FetchResponse,
+    JoinGroupRequest,
     ListOffsetsRequest,
     ProduceRequest,
     ProduceResponse,
@@ -44,16 +46,15 @@ from .messages import (
     SaslAuthenticateRequest,
     SaslAuthenticateResponse,
     SaslHandshakeRequest,
+    SyncGroupRequest,
 )
 
-REQUEST_BYTES_MAX = 100 << 20
-"""The default of Kafka's `socket.request.max.bytes`. It must fit in `RESERVED_BYTES_MAX`."""
 PIPELINED_BYTES_MAX = 16 << 20
 """A connection that has reserved this much memory starts no further Produce request."""
 UNSENT_BYTES_MAX = 256 << 20
 """As unread responses approach this total, Fetch responses shrink, down to a single batch."""
 CLIENT_TIMEOUT_S = 30.0
-"""Time that a client has to log in, or to send the rest of a large request."""
+"""Time that a client has to log in, or to read its responses once the connection closes."""
 
 _BATCH_ERRORS = frozenset(
     {
@@ -68,6 +69,9 @@ _BATCH_ERRORS = frozenset(
 
 _STORAGE_ERROR_SINCE: dict[type[Response], int] = {ProduceResponse: 4, FetchResponse: 6}
 """The versions from which clients know KAFKA_STORAGE_ERROR."""
+
+_REBALANCE_REQUESTS = (JoinGroupRequest, SyncGroupRequest)
+"""These wait for other clients. Their data belongs to the group meanwhile."""
 
 _SIZE_BYTES = 4
 _API_KEY_INDEX = _SIZE_BYTES + 1
@@ -102,7 +106,7 @@ class CloseConnectionError(Exception):
 
 
 class ConnectionManager(ConnectionSet["ClientConnection"]):
-    """All connections of a Kafka gateway. A request keeps its memory until its response."""
+    """All connections of a Kafka gateway. Most requests keep their memory until the response."""
 
     def __init__(
         self,
@@ -169,7 +173,7 @@ class ClientConnection(asyncio.BufferedProtocol):
         self._unread = memoryview(b"")
         self._large: memoryview | None = None
         """The dedicated buffer into which a large request is being received."""
-        self._missing_bytes = 0
+        self.missing_bytes = 0
         self._budget = WorkBudget(manager.scheduler)
         self._decoding: _DecodingRequest | None = None
         self._in_flight: deque[_InFlightRequest] = deque()
@@ -200,7 +204,7 @@ class ClientConnection(asyncio.BufferedProtocol):
                 CloseConnectionError(f"there are {CONNECTIONS_MAX} connections already")
             )
         elif self.session.role is None:
-            self._set_deadline()
+            self._deadline = self._loop.call_later(CLIENT_TIMEOUT_S, self._check_login)
 
     def connection_lost(self, exc: Exception | None) -> None:
         """Stop sending, but still process complete Produce requests: acks=0 clients do not wait."""
@@ -212,7 +216,7 @@ class ClientConnection(asyncio.BufferedProtocol):
         self.session.is_lost = True
         while self.session.on_closed:
             self.session.on_closed.pop()()
-        if self._missing_bytes:
+        if self.missing_bytes:
             self.close()
         self.resume_writing()
 
@@ -231,8 +235,8 @@ class ClientConnection(asyncio.BufferedProtocol):
 
     def get_buffer(self, sizehint: int) -> memoryview:
         """Return the rest of a large request's buffer, or else the shared buffer."""
-        if self._large is not None and self._missing_bytes:
-            return self._large[-self._missing_bytes :]
+        if self._large is not None and self.missing_bytes:
+            return self._large[-self.missing_bytes :]
         return self._manager.scratch
 
     def buffer_updated(self, nbytes: int) -> None:
@@ -247,8 +251,8 @@ class ClientConnection(asyncio.BufferedProtocol):
             self._in_flight.append(self._placeholders[api_key])
             return
         self._budget.refill()
-        if self._missing_bytes:
-            self._missing_bytes -= nbytes
+        if self.missing_bytes:
+            self.missing_bytes -= nbytes
         elif not self._closing:
             self._unread = memoryview(b"".join((self._unread, manager.scratch[:nbytes])))
         self.advance()
@@ -260,8 +264,9 @@ class ClientConnection(asyncio.BufferedProtocol):
         if self._throttled_by is not None:
             self._throttled_by.leave(self._advance)
         if self._large is not None:
+            self._manager.end_transfer(self)
             self._release(len(self._large) + _OVERHEAD_BYTES)
-        self._unread, self._large, self._missing_bytes = memoryview(b""), None, 0
+        self._unread, self._large, self.missing_bytes = memoryview(b""), None, 0
         self.advance_soon()
 
     def abort(self) -> None:
@@ -318,10 +323,10 @@ class ClientConnection(asyncio.BufferedProtocol):
     def _start_next(self) -> bool:
         """Make progress on the next request. Return False if it has to wait."""
         if self._large is not None:
-            if self._missing_bytes:
+            if self.missing_bytes:
                 return False
             frame, self._large = self._large, None
-            self._clear_deadline()
+            self._manager.end_transfer(self)
             self._start(frame, len(frame) + _OVERHEAD_BYTES)
             return True
         size = self._next_size()
@@ -345,8 +350,8 @@ class ClientConnection(asyncio.BufferedProtocol):
         else:
             self._large = memoryview(bytearray(size))
             self._large[: len(frame)] = frame
-            self._missing_bytes = size - len(frame)
-            self._set_deadline()
+            self.missing_bytes = size - len(frame)
+            self._manager.begin_transfer(self, reserved)
         return True
 
     def _next_size(self) -> int | None:
@@ -363,13 +368,8 @@ class ClientConnection(asyncio.BufferedProtocol):
         if self.session.certificate is not None and self._awaits_certificate_login():
             return None
         size = int.from_bytes(unread[:_SIZE_BYTES])
-        limit = SMALL_BYTES_MAX if self.session.role is None else REQUEST_BYTES_MAX
-        if size > limit:
-            raise CloseConnectionError(
-                "it speaks TLS, and this port does not"
-                if unread[:2] == _TLS_HELLO
-                else f"it announced a request of {size} bytes, and the limit is {limit}"
-            )
+        if size > SMALL_BYTES_MAX:
+            self._check_size(size)
         # A client that only announces a large request gets no memory for it.
         enough = size if self._transport is None else min(size, SMALL_BYTES_MAX // 2)
         return (
@@ -377,6 +377,19 @@ class ClientConnection(asyncio.BufferedProtocol):
             if len(unread) - _SIZE_BYTES >= (enough if size > SMALL_BYTES_MAX else size)
             else None
         )
+
+    def _check_size(self, size: int) -> None:
+        """Raise CloseConnectionError if the next request is too large for its kind."""
+        api_key = self._unread[_SIZE_BYTES : _SIZE_BYTES + 2]
+        kind = self._manager.offered.get(int.from_bytes(api_key)) if len(api_key) == 2 else None
+        limit = SMALL_BYTES_MAX if self.session.role is None else (kind or ProduceRequest).bytes_max
+        if size > limit:
+            name = f" for {kind.__name__}" if kind and self.session.role is not None else ""
+            raise CloseConnectionError(
+                "it speaks TLS, and this port does not"
+                if self._unread[:2] == _TLS_HELLO
+                else f"it announced a request of {size} bytes, and the limit is {limit}{name}"
+            )
 
     def _awaits_certificate_login(self) -> bool:
         """Return True if the next request must wait for the login, which then calls `advance`.
@@ -469,7 +482,13 @@ class ClientConnection(asyncio.BufferedProtocol):
         return True
 
     def _handle(self, header: wire.RequestHeader, request: Request, reserved: int) -> None:
+        # A client must not choose for how long its request holds shared memory.
+        if reserved and type(request) is FetchRequest:
+            request.max_wait_ms = min(request.max_wait_ms, int(STALLED_S * 1000))
         response = self._dispatch(request, header)
+        if reserved and type(request) in _REBALANCE_REQUESTS:
+            self._release(reserved)
+            reserved = 0
         if not self._in_flight and (self._unread or not response.done()):
             # Responses are sent in order, so only the first request in flight has a callback.
             # `_advance` itself sends one that is complete.
@@ -642,20 +661,19 @@ class ClientConnection(asyncio.BufferedProtocol):
             self._reserved_bytes -= size
             self._manager.release(size)
 
-    def _set_deadline(self) -> None:
-        self._clear_deadline()
-        self._deadline = self._loop.call_later(CLIENT_TIMEOUT_S, self._deadline_passed)
+    def fail_transfer(self, reason: str) -> None:
+        """See `QueuedConnection`."""
+        self._close_with_error(CloseConnectionError(reason))
 
     def _clear_deadline(self) -> None:
         if self._deadline is not None:
             self._deadline.cancel()
             self._deadline = None
 
-    def _deadline_passed(self) -> None:
-        if self._missing_bytes or self.session.role is None:
-            what = "finish a request" if self._missing_bytes else "log in"
+    def _check_login(self) -> None:
+        if self.session.role is None:
             self._close_with_error(
-                CloseConnectionError(f"it did not {what} within {CLIENT_TIMEOUT_S:.0f} s")
+                CloseConnectionError(f"it did not log in within {CLIENT_TIMEOUT_S:.0f} s")
             )
 
     def _close_with_error(self, error: Exception) -> None:

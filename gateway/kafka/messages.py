@@ -105,6 +105,10 @@ class Request(Struct):
     api_key: ClassVar[int]
     versions: ClassVar[tuple[int, int]]
     """The oldest and newest supported API versions."""
+    bytes_max: ClassVar[int] = 8 << 20
+    """Limit on the encoded size. All topics and partitions of a full cluster take up to 6 MB."""
+    items_max: ClassVar[int] = 125_000
+    """Limit on the items of all lists. One byte on the wire can become a 100-byte object."""
 
 
 class Response(Struct):
@@ -113,6 +117,8 @@ class Response(Struct):
 
 class ProduceRequest(Request):
     api_key, versions = 0, (3, 12)
+    bytes_max = 100 << 20
+    """The default of Kafka's `socket.request.max.bytes`. It must fit in `RESERVED_BYTES_MAX`."""
 
     class Partition(Struct):
         index: int = 0
@@ -324,6 +330,8 @@ class OffsetCommitResponse(Response):
 
 class OffsetFetchRequest(Request):
     api_key, versions = 9, (1, 9)
+    items_max = 200_000
+    """Each of several groups may list all partitions."""
 
     class Topic(Struct):
         name: str = ""

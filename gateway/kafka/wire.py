@@ -54,9 +54,6 @@ from .messages import (
 if TYPE_CHECKING:
     from corfu.fastpath._native import FetchCodec, ProduceCodec
 
-ITEMS_MAX = 200_000
-"""Limit on all list items in one message. One byte on the wire can become a 100-byte object."""
-
 _ITEMS_PER_STEP, _STEP_US = 128, 128
 _ROWS_MIN = 4
 """Shorter lists are not worth reading in bulk."""
@@ -357,7 +354,7 @@ class _CodeGenerator:
     def __init__(self, kind: type[Request], version: int, *, response: bool) -> None:
         load = load_response_schema if response else load_request_schema
         self.schema = load(kind.api_key, version)
-        self.response = response
+        self.kind, self.response = kind, response
         self.flexible = self.schema.__flexible__
         # A client must be able to read ApiVersions before it knows which versions are supported.
         self.header_has_tags = self.flexible and not (response and kind is ApiVersionsRequest)
@@ -410,7 +407,7 @@ def _reader(
 ) -> Callable[[memoryview, int], Steps[Any]]:
     source = _ReaderGenerator(kind, version, response=into is not kind)
     with source.generator("def read(data, at):"):
-        source.add("items = 0")
+        source.add("items = text_bytes = 0")
         if source.header_has_tags:
             source.tags()
         message = source.part(source.schema, into)
@@ -430,8 +427,16 @@ class _ReaderGenerator(_CodeGenerator):
         self.add(f"if {condition}: raise ValueError({reason!r})")
 
     def count(self, items: str) -> None:
-        self.add(f"items += {items}")
-        self.fail_if(f"items > {ITEMS_MAX}", f"it lists more than {ITEMS_MAX} things")
+        if not self.response:
+            limit = self.kind.items_max
+            self.add(f"items += {items}")
+            self.fail_if(f"items > {limit}", f"it lists more than the limit of {limit:,} items")
+
+    def count_text(self, length: str) -> None:
+        """Keep the larger limit of a request for its records, because responses repeat names."""
+        if not self.response and self.kind.bytes_max > (limit := Request.bytes_max):
+            self.add(f"text_bytes += {length}")
+            self.fail_if(f"text_bytes > {limit}", f"its names exceed the limit of {limit:,} bytes")
 
     def tags(self) -> None:
         self.add("if not data[at]: at += 1")
@@ -543,6 +548,7 @@ class _ReaderGenerator(_CodeGenerator):
         with self.unless_null(length, field.name, nullable) as value:
             if field.form == "string":
                 self.fail_if(f"{length} > {_STRING_BYTES_MAX}", f"{field.name} is too long")
+                self.count_text(length)
                 view = f"str({view}, 'utf-8', 'replace')"
             elif field.form == "bytes":
                 view = f"bytes({view})"

@@ -12,6 +12,8 @@ import hashlib
 from collections.abc import Iterator
 from typing import NamedTuple
 
+from corfu.core.steps import Steps
+
 from .shards import parse_hash_key
 
 MAGIC = b"\xf3\x89\x9a\xc2"
@@ -19,6 +21,8 @@ MAGIC = b"\xf3\x89\x9a\xc2"
 _DIGEST_BYTES = 16
 _VARINT, _LENGTH_DELIMITED = 0, 2
 _PARTITION_KEY_CHARACTERS_MAX = 256
+_FIELD_US = 2
+"""Estimated cost of decoding or checking one field."""
 
 
 class UserRecord(NamedTuple):
@@ -37,7 +41,7 @@ class AggregateReader:
         self._fields_left = fields_max
         self._key_bytes_left = key_bytes_max
 
-    def unpack(self, data: bytes) -> list[UserRecord] | None:
+    def unpack(self, data: bytes) -> Steps[list[UserRecord] | None]:
         """Return an aggregate's records; None if it is no valid aggregate, or exceeds a limit."""
         message, digest = data[len(MAGIC) : -_DIGEST_BYTES], data[-_DIGEST_BYTES:]
         if not data.startswith(MAGIC):
@@ -45,7 +49,7 @@ class AggregateReader:
         if hashlib.md5(message, usedforsecurity=False).digest() != digest:
             return None
         try:
-            records = self._records(message)
+            records = yield from self._records(message)
         except (ValueError, LookupError):
             return None
         key_bytes = sum(len(each.key) + len(each.explicit_hash_key or b"") for each in records)
@@ -54,19 +58,23 @@ class AggregateReader:
         self._key_bytes_left -= key_bytes
         return records
 
-    def _records(self, message: bytes) -> list[UserRecord]:
+    def _records(self, message: bytes) -> Steps[list[UserRecord]]:
         repeated: dict[int, list[bytes]] = {1: [], 2: [], 3: []}
         for number, value in self._fields(message):
+            yield _FIELD_US
             if number in repeated and isinstance(value, bytes):
                 repeated[number].append(value)
+                if number == 1 and not 0 < len(value.decode()) <= _PARTITION_KEY_CHARACTERS_MAX:
+                    raise ValueError("invalid partition key")
+                if number == 2 and parse_hash_key(value) is None:
+                    raise ValueError("invalid explicit hash key")
         keys, hash_keys, packed_records = repeated.values()
-        if not all(0 < len(key.decode()) <= _PARTITION_KEY_CHARACTERS_MAX for key in keys):
-            raise ValueError("invalid partition key")
-        if None in map(parse_hash_key, hash_keys):
-            raise ValueError("invalid explicit hash key")
         records = []
         for packed in packed_records:
-            fields = dict(self._fields(packed))
+            fields = {}
+            for number, value in self._fields(packed):
+                yield _FIELD_US
+                fields[number] = value
             key, hash_key, data = fields[1], fields.get(2), fields[3]
             if isinstance(key, bytes) or isinstance(hash_key, bytes) or isinstance(data, int):
                 raise ValueError("wrong wire type")  # noqa: TRY004 - the input is malformed

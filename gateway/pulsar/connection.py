@@ -29,7 +29,7 @@ CONNECTION_HELD_BYTES_MAX = 16 << 20
 UNSENT_BYTES_MAX = 256 << 20
 """Deliveries pause while clients have not read this much in total."""
 CLIENT_TIMEOUT_S = 30.0
-"""The time to log in, to finish a large frame or to answer a Ping, and the idle time before one."""
+"""The time to log in or to answer a Ping, and the idle time before one."""
 CONGESTED_TIMEOUT_S = 5.0
 """The time that a client has to read its messages while `UNSENT_BYTES_MAX` is exceeded."""
 
@@ -117,7 +117,7 @@ class PulsarConnection(asyncio.BufferedProtocol):
         self._unread = memoryview(b"")
         self._large: memoryview | None = None
         """The dedicated buffer of a large frame, from its reservation until its command starts."""
-        self._missing_bytes = 0
+        self.missing_bytes = 0
         self._next: tuple[Command, Proto, memoryview] | None = None
         """A decoded command that waits for its start."""
         self._bucket: TokenBucket | None = None
@@ -170,18 +170,18 @@ class PulsarConnection(asyncio.BufferedProtocol):
 
     def get_buffer(self, sizehint: int) -> memoryview:
         """Return the rest of a large frame's buffer, or else the shared buffer."""
-        if self._large is not None and self._missing_bytes:
-            return self._large[-self._missing_bytes :]
+        if self._large is not None and self.missing_bytes:
+            return self._large[-self.missing_bytes :]
         return self._shared.scratch
 
     def buffer_updated(self, nbytes: int) -> None:
         """Account for received bytes, and start the commands that are complete."""
         self._silent_checks = 0
-        if self._missing_bytes:
-            self._missing_bytes -= nbytes
-            if self._missing_bytes:
+        if self.missing_bytes:
+            self.missing_bytes -= nbytes
+            if self.missing_bytes:
                 return
-            self._stop_timer("frame")
+            self._shared.end_transfer(self)
         elif self._transport is not None:
             self._unread = memoryview(b"".join((self._unread, self._shared.scratch[:nbytes])))
         if not self._is_scheduled and self._shared.turns.admit(self._kind, self._advance):
@@ -304,7 +304,7 @@ class PulsarConnection(asyncio.BufferedProtocol):
     def _take_frame(self) -> memoryview | None:
         """Return the next frame without its size, if it is complete."""
         if self._large is not None:
-            return None if self._missing_bytes else self._large
+            return None if self.missing_bytes else self._large
         unread = self._unread
         if len(unread) < _SIZE_BYTES:
             return None
@@ -335,16 +335,21 @@ class PulsarConnection(asyncio.BufferedProtocol):
         first, self._unread = unread[_SIZE_BYTES:][:size], unread[_SIZE_BYTES + size :]
         self._large = memoryview(bytearray(size))
         self._large[: len(first)] = first
-        self._missing_bytes = size - len(first)
-        if not self._missing_bytes:
+        self.missing_bytes = size - len(first)
+        if not self.missing_bytes:
             return self._large
-        self._close_after("frame", CLIENT_TIMEOUT_S, "finish a frame")
+        self._shared.begin_transfer(self, size)
         return None
+
+    def fail_transfer(self, reason: str) -> None:
+        """See `QueuedConnection`."""
+        self.close(ProtocolError(reason))
 
     def _release_large(self) -> None:
         if self._large is not None:
+            self._shared.end_transfer(self)
             self._shared.release(len(self._large))
-            self._large, self._missing_bytes = None, 0
+            self._large, self.missing_bytes = None, 0
 
     # Writing
 
@@ -369,7 +374,10 @@ class PulsarConnection(asyncio.BufferedProtocol):
         if not (is_congested and self._unsent_bytes):
             self._stop_timer("congested")
         elif "congested" not in self._timers:
-            self._close_after("congested", CONGESTED_TIMEOUT_S, "read its messages")
+            error = ProtocolError(
+                f"it did not read its messages within {CONGESTED_TIMEOUT_S:.0f} s"
+            )
+            self._start_timer("congested", CONGESTED_TIMEOUT_S, lambda: self.close(error))
         self.session.set_paused(is_congested or bool(self._unsent_bytes))
 
     # Timers and cleanup
@@ -393,10 +401,6 @@ class PulsarConnection(asyncio.BufferedProtocol):
             if self._silent_checks == 2 or not self._is_reading:
                 self.session.send(Command.PING)
             self._start_timer("alive", CLIENT_TIMEOUT_S, self._check_alive)
-
-    def _close_after(self, name: str, delay_s: float, what: str) -> None:
-        error = ProtocolError(f"it did not {what} within {delay_s:.0f} s")
-        self._start_timer(name, delay_s, lambda: self.close(error))
 
     def _start_timer(self, name: str, delay_s: float, callback: Callable[[], None]) -> None:
         self._stop_timer(name)

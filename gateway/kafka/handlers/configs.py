@@ -15,7 +15,6 @@ from corfu.gateway.kafka.broker.topic_policies import (
     stream_states,
 )
 from corfu.gateway.kafka.broker.topics import check_configs, configure_topic, discover_topics
-from corfu.gateway.kafka.connection import REQUEST_BYTES_MAX
 from corfu.gateway.kafka.messages import (
     AlterConfigsRequest,
     AlterConfigsResponse,
@@ -25,6 +24,7 @@ from corfu.gateway.kafka.messages import (
     IncrementalAlterConfigsResponse,
     ListConfigResourcesRequest,
     ListConfigResourcesResponse,
+    ProduceRequest,
     RequestContext,
 )
 from corfu.gateway.kafka.state.commands import ConfigureBroker, ConfigureGroup, ConfigureTopic
@@ -171,7 +171,7 @@ class ConfigHandler:
             "node.id": self._broker.node,
             "num.partitions": self._defaults.partitions,
             "queued.max.request.bytes": RESERVED_BYTES_MAX,
-            "socket.request.max.bytes": REQUEST_BYTES_MAX,
+            "socket.request.max.bytes": ProduceRequest.bytes_max,
         }
         if retention_s := self._broker.settings.offsets_retention_s:
             own["offsets.retention.minutes"] = math.ceil(retention_s / 60)

@@ -17,9 +17,11 @@ from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.groups import GroupPhase, KafkaMember, Roster
 
 from .deadlines import Deadlines
-from .members import IndexedRoster
+from .members import IndexedRoster, metadata_bytes
 
 MEMBERS_MAX = 10_000
+METADATA_BYTES_MAX = 60 << 20
+"""Limit on the metadata of all members. One command and one response may have to carry it."""
 
 JoinCallback = Callable[[JoinGroupResponse], None]
 SyncCallback = Callable[[SyncGroupResponse], None]
@@ -116,6 +118,11 @@ class GroupProtocol(abc.ABC):
         fits = not self.roster.members or join.protocol_type == self.roster.protocol_type
         if not (join.protocol_type and fits and self._common_protocols(join.member)):
             raise RefusedError(Code.INCONSISTENT_GROUP_PROTOCOL)
+        members = self.roster.members
+        old = members.get(join.member.id) or self.roster.static_member(join.member.instance)
+        growth = metadata_bytes(join.member) - (metadata_bytes(old) if old else 0)
+        if growth > 0 and members.metadata_bytes + growth > METADATA_BYTES_MAX:
+            raise RefusedError(Code.GROUP_MAX_SIZE_REACHED)
 
     def _check_size(self) -> None:
         if len(self.roster.members) + len(self._pending_members) >= MEMBERS_MAX:

@@ -22,6 +22,7 @@ class IndexedMembers(dict[str, KafkaMember]):
         changed: The ids that were put or removed, in order, since the coordinator cleared this.
         by_instance: The ids of static members, by instance id.
         classic_count: The number of members that use the classic protocol.
+        metadata_bytes: The size of those members' protocols.
         protocols: The number of members that support each protocol.
         preferences: The number of members that have each list of protocols.
         regexes: The number of members that subscribe to each regex.
@@ -32,7 +33,7 @@ class IndexedMembers(dict[str, KafkaMember]):
         super().__init__()
         self.changed: dict[str, None] = {}
         self.by_instance: dict[str, str] = {}
-        self.classic_count = 0
+        self.classic_count = self.metadata_bytes = 0
         self.protocols = Counter[str]()
         self.preferences = Counter[tuple[str, ...]]()
         self.regexes = Counter[str]()
@@ -70,6 +71,7 @@ class IndexedMembers(dict[str, KafkaMember]):
         if member.protocols and (other is None or other.protocols != member.protocols):
             names = tuple(dict(member.protocols))
             self.classic_count += change
+            self.metadata_bytes += change * metadata_bytes(member)
             _add(self.protocols, names, change)
             _add(self.preferences, [names], change)
         if member.regex:
@@ -117,6 +119,11 @@ class IndexedRoster(Roster, frozen=True):
         """See `Roster`."""
         id_ = None if instance is None else self.members.by_instance.get(instance)
         return None if id_ is None else self.members[id_]
+
+
+def metadata_bytes(member: KafkaMember) -> int:
+    """Return the size of the protocols with which a classic member has joined."""
+    return sum([len(name) + len(metadata) for name, metadata in member.protocols])
 
 
 def _held(member: KafkaMember) -> set[TopicPartition]:

@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
 
 from corfu.client.appends.packing import chunks
 from corfu.cluster.rights import Operation, QuotaKind
 from corfu.config import ENTRY_BYTES_MAX
+from corfu.core.steps import Steps
 from corfu.errors import CorfuError
 from corfu.formats.labels import NewRecord, new_record
 from corfu.gateway.core.partition_quota import PartitionQuotaError, check_write
@@ -23,6 +24,11 @@ from corfu.types import Position
 
 REQUEST_BYTES_MAX = 10 << 20
 """The limit on the data and partition keys of one PutRecords."""
+
+_RECORD_US = 3
+"""Estimated cost of converting one record of an aggregate."""
+_PACKED_RECORDS_MAX = 8192
+"""The records that are split into entries at a time, which bounds the work in one turn."""
 
 _Entries = Sequence[PutRecordInput | PutRecordsRequestEntry]
 _Placed = tuple[str, str]
@@ -69,7 +75,9 @@ async def _put(
         and sum(sizes) + sum(len(e.partition_key) for e in entries) > REQUEST_BYTES_MAX
     ):
         raise invalid_argument(f"the records exceed {REQUEST_BYTES_MAX:,} bytes: send fewer")
-    records, hashes, bounds = _native_records(name, entries)
+    records, hashes, bounds = await service.turns.run(
+        AggregateReader, _native_records(name, entries)
+    )
     stream = await _writable_stream(service, call, name, max(sizes), is_dry_run=request.dry_run)
     end_dry_run(request.dry_run)
     try:
@@ -100,7 +108,9 @@ async def _put(
     return placed, error
 
 
-def _native_records(name: str, entries: _Entries) -> tuple[list[NewRecord], list[int], list[int]]:
+def _native_records(
+    name: str, entries: _Entries
+) -> Steps[tuple[list[NewRecord], list[int], list[int]]]:
     """Return the records to append, each entry's hash key, and the bounds of each entry's records.
 
     An aggregate is unpacked, so that native and Kafka readers see its records and their keys.
@@ -112,8 +122,10 @@ def _native_records(name: str, entries: _Entries) -> tuple[list[NewRecord], list
         hashes.append(hash_key(key) if explicit is None else int(explicit))
         if hashes[-1] >= HASH_KEYS:
             raise invalid_argument(f"the ExplicitHashKey {explicit} is not below 2**128")
-        if data.startswith(MAGIC) and (inner := aggregates.unpack(data)):
-            records += [_record(name, *each) for each in inner]
+        if data.startswith(MAGIC) and (inner := (yield from aggregates.unpack(data))):
+            for each in inner:
+                yield _RECORD_US
+                records.append(_record(name, *each))
         else:
             records.append(
                 _record(name, key, None if explicit is None else explicit.encode(), data)
@@ -149,12 +161,17 @@ async def _writable_stream(
     return stream
 
 
+def _split_into_entries(records: list[NewRecord]) -> Iterator[tuple[NewRecord, ...]]:
+    for start in range(0, len(records), _PACKED_RECORDS_MAX):
+        yield from chunks(tuple(records[start : start + _PACKED_RECORDS_MAX]), ENTRY_BYTES_MAX)
+
+
 async def _append(
     service: KinesisService, records: list[NewRecord], deadline: float
 ) -> tuple[list[Position], CorfuError | None]:
     """Append entry by entry, until one fails. Only a record that needs it is a large append."""
     positions: list[Position] = []
-    for part in chunks(tuple(records), ENTRY_BYTES_MAX):
+    for part in _split_into_entries(records):
         try:
             positions += await service.log.internals.backend.append(part, deadline)
         except GuardedStreamError as error:

@@ -6,12 +6,17 @@ consumer while the command was on its way.
 
 from __future__ import annotations
 
-from collections.abc import Callable, Coroutine
+from collections.abc import Callable, Coroutine, Sequence
 
 from corfu.cluster.rights import Operation
 from corfu.gateway.core.subscription_rights import SubscriptionRights
 from corfu.gateway.pulsar.delivery.subscription import PulsarSubscription
-from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError, not_allowed
+from corfu.gateway.pulsar.protocol.errors import (
+    ProtocolError,
+    PulsarError,
+    ServerError,
+    not_allowed,
+)
 from corfu.gateway.pulsar.protocol.message_ids import (
     EARLIEST,
     LATEST,
@@ -37,6 +42,9 @@ from .consumers import Consumer
 from .creation import open_topic
 
 Work = Coroutine[object, object, None]
+
+MESSAGE_IDS_MAX = 100_000
+"""Limit on the ids in one command, which is handled in one turn. Most clients send up to 1,000."""
 
 
 def handle_subscribe(service: PulsarService, session: Session, request: Proto) -> Work | None:
@@ -139,8 +147,10 @@ def _acknowledge(consumer: Consumer, subscription: PulsarSubscription, request: 
     is_cumulative = request.ack_type == ACK_CUMULATIVE
     if is_cumulative and consumer.type in (SubType.SHARED, SubType.KEY_SHARED):
         raise not_allowed(f"a {consumer.type} subscription has no cumulative acknowledgements")
-    whole = []
-    for id_ in request.message_id:
+    whole, ids = [], _within_limit(request.message_id)
+    if is_cumulative and len(ids) > 1:
+        ids = [max(ids, key=lambda id_: (id_.ledger_id, id_.entry_id, not id_.ack_set))]
+    for id_ in ids:
         if is_cumulative:
             subscription.ack_through(id_.ledger_id, id_.entry_id, acknowledged_mask(id_.ack_set))
         elif id_.ack_set:
@@ -148,6 +158,15 @@ def _acknowledge(consumer: Consumer, subscription: PulsarSubscription, request: 
         else:
             whole.append(Position(id_.ledger_id, id_.entry_id))
     subscription.ack_all(whole)
+
+
+def _within_limit(ids: Sequence[Proto]) -> Sequence[Proto]:
+    """Return a command's message ids. Raises ProtocolError, because it may have no response."""
+    if len(ids) > MESSAGE_IDS_MAX:
+        raise ProtocolError(
+            f"a command lists {len(ids):,} message ids, and the limit is {MESSAGE_IDS_MAX:,}"
+        )
+    return ids
 
 
 async def _send_receipt(session: Session, subscription: PulsarSubscription, ack: Proto) -> None:
@@ -161,7 +180,8 @@ def handle_redeliver(service: PulsarService, session: Session, request: Proto) -
     if consumer is not None and consumer.subscription is not None:
         if request.HasField("consumer_epoch"):
             consumer.epoch = max(consumer.epoch or 0, request.consumer_epoch)
-        positions = [Position(id_.ledger_id, id_.entry_id) for id_ in request.message_ids]
+        ids = _within_limit(request.message_ids)
+        positions = [Position(id_.ledger_id, id_.entry_id) for id_ in ids]
         consumer.subscription.redeliver(consumer, positions)
 
 

@@ -58,6 +58,9 @@ _SIMPLE_FLAGS = bytes((_SEQUENCE_ID,))
 
 _SEQUENCE_ID_END = 1 << 64
 
+_DECLARED_BYTES_MAX, _DECLARED_PARTS_MAX = 1 << 30, 1 << 22
+"""Limits on what a message may declare, even if it is stored unopened. Consumers allocate it."""
+
 _MESSAGES_MAX = 1 << 14
 """A batch with more messages is stored unopened, which bounds the time to unpack one."""
 
@@ -210,6 +213,15 @@ def _decode_send(body: Buffer) -> tuple[Proto, memoryview]:
         raise not_allowed("transactions and replication markers are not supported")
     if (count := outer.num_messages_in_batch) < 1:
         raise not_allowed(f"a batch must have at least one message, but this one has {count}")
+    if (parts := max(count, outer.num_chunks_from_msg)) > _DECLARED_PARTS_MAX:
+        raise not_allowed(
+            f"the metadata declares {parts:,} messages or chunks, "
+            f"and the limit is {_DECLARED_PARTS_MAX:,}"
+        )
+    if (size := max(outer.uncompressed_size, outer.total_chunk_msg_size)) > _DECLARED_BYTES_MAX:
+        raise not_allowed(
+            f"the metadata declares {size:,} bytes, and the limit is {_DECLARED_BYTES_MAX:,}"
+        )
     return outer, payload
 
 

@@ -137,3 +137,30 @@ async def test_groups_that_a_request_only_names_are_not_kept(scenario):
     await scenario.ask(m.DescribeGroupsRequest(["a", "b"]))
     handler, _role = scenario.gateways[0].gateway._routes[m.JoinGroupRequest]
     assert not handler.__self__._open
+
+
+@pytest.mark.more
+@scenario_test()
+async def test_repeated_partition_does_not_multiply_the_metadata_of_its_commit(scenario):
+    await scenario.create("t")
+    commit, kind = m.OffsetCommitRequest, m.OffsetFetchRequest
+    await scenario.ask(commit("g", topics=[commit.Topic("t", [commit.Partition(0, 1)])]))
+    group = kind.Group("g", topics=[kind.Topic("t", [0] * 300)] * 2)
+    (found,) = (await scenario.ask(kind(groups=[group]))).groups
+    assert [len(each.partitions) for each in found.topics] == [1, 0]
+
+
+@pytest.mark.more
+@scenario_test()
+async def test_metadata_of_all_members_of_a_group_is_limited(scenario, monkeypatch):
+    monkeypatch.setattr("corfu.gateway.kafka.rebalance.base.METADATA_BYTES_MAX", 1000)
+
+    def join(member, size):
+        kind = m.JoinGroupRequest
+        protocols = [kind.Protocol("range", bytes(size))]
+        request = kind("g", 10_000, member_id=member, protocol_type="x", protocols=protocols)
+        return scenario.ask(request, 0)
+
+    first = await join("", 600)
+    assert (await join("", 600)).error_code is Code.GROUP_MAX_SIZE_REACHED
+    assert (await join(first.member_id, 900)).error_code is Code.NONE

@@ -6,8 +6,11 @@ import pytest
 
 from corfu.gateway.core.http_exchange import BODY_S, STALL_S
 from corfu.gateway.core.kinesis_rows import TABLE
+from corfu.gateway.core.memory import STALLED_S
+from corfu.gateway.kinesis import aggregates
 from corfu.messages import REPORT_VALID_S, GetKinesisGateways, StreamPolicy
 from corfu.transactional.tables import Table
+from tests.sim.kafka.turns import calls_per_turn
 from tests.sim.kinesis.site import (
     CBOR,
     JSON,
@@ -19,6 +22,7 @@ from tests.sim.kinesis.site import (
     kinesis_test,
     shard,
 )
+from tests.unit.gateway.kinesis.aggregation import aggregate
 
 INVALID, NOT_FOUND = "InvalidArgumentException", "ResourceNotFoundException"
 IN_USE, THROTTLED = "ResourceInUseException", "ProvisionedThroughputExceededException"
@@ -265,15 +269,19 @@ async def test_oversized_and_slow_bodies_are_refused_and_their_memory_is_returne
         assert await error_of(exchange) == "ValidationException"
     assert scenario.loop.now == began
 
-    slow = [Exchange(host, headers, [megabyte], is_complete=False) for _ in range(3)]
-    await asyncio.sleep(1)
-    assert await client.error("ListStreams") == THROTTLED
+    slow = [Exchange(host, headers, [megabyte], is_complete=False) for _ in range(2)]
     slow[0].hang_up()
-    await asyncio.sleep(1)
-    assert await client.error("ListStreams") is None
-    assert await error_of(slow[1]) == await error_of(slow[2]) == "RequestTimeoutException"
+    assert await error_of(slow[1]) == "RequestTimeoutException"
     assert slow[1].status == 503
     assert scenario.loop.now - began == pytest.approx(BODY_S, abs=0.1)
+
+    slow = [Exchange(host, headers, [megabyte], is_complete=False) for _ in range(3)]
+    await asyncio.sleep(1)
+    assert await client.error("ListStreams") is None
+    large = [b"{}", megabyte[2:]]
+    assert await error_of(Exchange(host, headers, large)) == THROTTLED
+    await asyncio.sleep(STALLED_S)
+    assert await error_of(Exchange(host, headers, large)) is None
     assert [each.held_bytes for each in host.app.budgets] == [0, 0]
 
 
@@ -289,9 +297,26 @@ async def test_readers_that_stall_hold_bounded_memory_and_are_dropped(scenario):
     await asyncio.sleep(1)
     assert await client.error("GetRecords", ShardIterator=iterator) == THROTTLED
     await client.put(b"writers are not affected")
-    await asyncio.sleep(STALL_S)
+    await asyncio.sleep(STALLED_S)
     assert stalled.is_over
     assert len(await client.read(iterator)) == 2
+    stalled = client.begin("GetRecords", ShardIterator=iterator)
+    stalled.has_room.clear()
+    await asyncio.sleep(STALL_S - 1)
+    assert not stalled.is_over
+    await asyncio.sleep(2)
+    assert stalled.is_over
+
+
+@pytest.mark.more
+@kinesis_test()
+async def test_large_aggregate_is_unpacked_in_many_turns(scenario, monkeypatch):
+    client, data = await scenario.kinesis(), [b"%d" % n for n in range(9000)]
+    await client.create()
+    numbers = calls_per_turn(scenario, monkeypatch, aggregates, "_varint")
+    await client.put(aggregate([("k", None, each) for each in data]))
+    assert max(numbers) < sum(numbers) / 10
+    assert await client.data() == data
 
 
 @pytest.mark.more

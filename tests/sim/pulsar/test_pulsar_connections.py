@@ -10,9 +10,11 @@ import pytest
 from corfu.cluster.rights import Operation, QuotaChange, QuotaKind, ResourceType, Rule
 from corfu.errors import UsageError
 from corfu.gateway.core import connections
+from corfu.gateway.core.memory import STALLED_S
 from corfu.gateway.pulsar import connection
 from corfu.gateway.pulsar.connection import CLIENT_TIMEOUT_S
 from corfu.gateway.pulsar.dispatch import UNSUPPORTED
+from corfu.gateway.pulsar.handlers import consumer_commands
 from corfu.gateway.pulsar.protocol.compression import CompressionType
 from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError
 from corfu.gateway.pulsar.protocol.wire import (
@@ -116,7 +118,7 @@ async def test_silent_connections_are_closed_and_an_idle_one_that_answers_pings_
 
 @simulated()
 async def test_unfinished_large_frames_take_bounded_memory_and_time(scenario, monkeypatch):
-    monkeypatch.setattr(connections, "RESERVED_BYTES_MAX", 2 * LARGE + 1000)
+    monkeypatch.setattr(connections, "RESERVED_BYTES_MAX", 2.2 * LARGE)
     site, frame = await Site.open(scenario), send_frame(body_of(bytes(LARGE)))
     clients = [await (await site.connect()).produce() for _ in range(5)]
     announcing, *stalling, large, small = clients
@@ -131,9 +133,25 @@ async def test_unfinished_large_frames_take_bounded_memory_and_time(scenario, mo
     assert scenario.loop.now - began < 1
     assert 2 * LARGE < site.all.reserved_bytes <= connections.RESERVED_BYTES_MAX
     await large.expect(Command.SEND_RECEIPT)
-    assert scenario.loop.now - began == pytest.approx(CLIENT_TIMEOUT_S, abs=1)
+    assert scenario.loop.now - began < 2 * STALLED_S + 1
+    await asyncio.sleep(connections.TRANSFER_S)
     assert all(each.is_closing() for each in stalling)
     await site.assert_all_released()
+
+
+@simulated()
+async def test_command_with_too_many_message_ids_closes_its_connection(scenario, monkeypatch):
+    monkeypatch.setattr(consumer_commands, "MESSAGE_IDS_MAX", 3)
+    site = await Site.open(scenario)
+    fields = {Command.ACK: "message_id", Command.REDELIVER_UNACKNOWLEDGED_MESSAGES: "message_ids"}
+    for command, field in fields.items():
+        client = await (await site.connect()).consume()
+        more = {"ack_type": 0} if command is Command.ACK else {}
+        for count in 3, 4:
+            more[field] = [{"ledger_id": 0, "entry_id": 0}] * count
+            client.command(command, consumer_id=1, **more)
+            await asyncio.sleep(0.1)
+            assert client.is_closing() == (count > 3)
 
 
 @simulated()

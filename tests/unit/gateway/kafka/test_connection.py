@@ -3,10 +3,12 @@
 import asyncio
 import contextlib
 import random
+import struct
 
 import pytest
 
 from corfu.gateway.core import connections
+from corfu.gateway.core.memory import STALLED_S
 from corfu.gateway.kafka import connection, wire
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker.scheduler import SliceScheduler
@@ -56,7 +58,7 @@ class Harness:
 @pytest.fixture
 def harness(monkeypatch):
     """Provide memory for two large requests, and check that all of it is released afterwards."""
-    monkeypatch.setattr(connections, "RESERVED_BYTES_MAX", 2 * LARGE + 10_000)
+    monkeypatch.setattr(connections, "RESERVED_BYTES_MAX", 2 * LARGE + 40_000)
     with contextlib.closing(VirtualLoop()) as loop:
         harness = Harness(loop)
         yield harness
@@ -127,8 +129,49 @@ def test_stalled_large_requests_hold_up_no_heartbeat_and_are_closed(harness):
     assert harness.wait() == 0
     harness.connect().send(encoded(m.HeartbeatRequest()))
     assert harness.wait() == 1
-    assert harness.wait(CLIENT_TIMEOUT_S) == 2
+    assert harness.wait(2 * STALLED_S) == 2
     assert [client.is_closing() for client in harness.clients] == [False, True, True, False, False]
+
+
+@pytest.mark.parametrize(("count", "size"), [(2, 70_000_000), (9, (64 << 20) - 4096)])
+def test_stalled_large_requests_do_not_delay_a_smaller_one(harness, monkeypatch, count, size):
+    monkeypatch.undo()
+    for _ in range(count):
+        harness.connect().send(struct.pack(">ihhi", size, 0, 3, 1) + bytes(70_000))
+    assert harness.wait(2) == 0
+    harness.connect().send(encoded(produce(bytes(100_000))))
+    assert harness.wait() == 1
+    for client in harness.clients:
+        harness.loop.call_soon(client.connection.abort)
+
+
+def test_slow_request_has_the_whole_time_while_no_other_waits(harness):
+    client = harness.connect()
+    client.send(encoded(produce(bytes(LARGE)))[:-1])
+    harness.wait(connections.TRANSFER_S - 1)
+    assert not client.is_closing()
+    harness.wait(2)
+    assert client.is_closing()
+
+
+def test_request_that_makes_progress_keeps_its_memory(harness):
+    client, frame = harness.connect(), encoded(produce(bytes(2 * LARGE), acks=0))
+    for at in range(0, len(frame), 70_000):
+        client.send(frame[at : at + 70_000])
+        harness.wait(STALLED_S - 1)
+        if not at:
+            harness.connect().send(frame)
+    assert not client.is_closing()
+    assert harness.answer(0) == 2
+
+
+def test_requests_that_wait_for_other_clients_do_not_keep_memory(harness):
+    join = m.JoinGroupRequest(protocols=[m.JoinGroupRequest.Protocol("range", bytes(LARGE))])
+    wide = m.FetchRequest.Topic("t", [m.FetchRequest.Partition()] * 3000)
+    for request in join, join, join, m.FetchRequest(max_wait_ms=10**9, topics=[wide]):
+        harness.connect().send(encoded(request))
+    assert harness.wait() == 4
+    assert harness.started[-1].max_wait_ms == STALLED_S * 1000
 
 
 def test_client_that_leaves_the_memory_queue_blocks_no_other(harness):
@@ -191,6 +234,9 @@ def test_bug_in_a_handler_is_reported_and_closes_only_its_connection(harness):
         (b"GET / HTTP/1.1\r\n", "the limit is 104857600"),
         (b"\xff" * 4, "the limit is 104857600"),
         (b"\x16\x03\x01\x02\x00", "it speaks TLS"),
+        (struct.pack(">ih", 96_000_000, 3), "the limit is 8388608 for MetadataRequest"),
+        (struct.pack(">ih", 90_000_000, 11), "the limit is 8388608 for JoinGroupRequest"),
+        (struct.pack(">ihh23xihi", 37, 1, 4, 1, 0, 190_000), "the limit of 125,000 items"),
         (bytes(4), "shorter than its header"),
         (b"\0\0\0\x0a\x03\xe7" + bytes(8), "request 999 is not offered"),
         (b"\0\0\0\x0a" + bytes(10), "ProduceRequest is not offered in version 0"),

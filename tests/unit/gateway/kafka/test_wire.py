@@ -220,9 +220,15 @@ def test_long_list_of_numbers_with_a_tagged_field_is_read():
 
 
 def test_request_with_too_many_items_is_malformed():
-    request = m.DeleteGroupsRequest([""] * (wire.ITEMS_MAX + 1))
+    request = m.DeleteGroupsRequest([""] * (m.Request.items_max + 1))
     with pytest.raises(wire.MalformedError, match="lists more than"):
         read(m.DeleteGroupsRequest, wire.write_request(request, 2, 7, "")[4:])
+
+
+def test_produce_may_exceed_the_usual_size_only_with_records():
+    request = m.ProduceRequest(topic_data=[m.ProduceRequest.Topic("t" * 32_000)] * 270)
+    with pytest.raises(wire.MalformedError, match="its names exceed"):
+        read(m.ProduceRequest, wire.write_request(request, 3, 7, "")[4:])
 
 
 def test_large_records_are_not_copied():

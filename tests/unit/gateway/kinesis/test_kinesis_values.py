@@ -9,6 +9,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from corfu.core.steps import finish
 from corfu.gateway.core.kinesis_rows import ConsumerRow, Shard, decode_row, encode_row
 from corfu.gateway.kinesis import requests as r
 from corfu.gateway.kinesis.aggregates import AggregateReader
@@ -26,8 +27,8 @@ def test_aggregate_is_unpacked_within_the_requests_limits():
     packed = aggregate([("k" * 200, None, bytes(300)), ("é", "5", b"")])
     expected = [(b"k" * 200, None, bytes(300)), ("é".encode(), b"5", b"")]
     for reader in (AggregateReader(fields_max=15), AggregateReader(key_bytes_max=300)):
-        assert reader.unpack(packed) == expected
-        assert reader.unpack(packed) is None
+        assert finish(reader.unpack(packed)) == expected
+        assert finish(reader.unpack(packed)) is None
 
 
 @pytest.mark.parametrize(
@@ -45,7 +46,7 @@ def test_aggregate_is_unpacked_within_the_requests_limits():
     ],
 )
 def test_malformed_aggregate_is_not_unpacked(message):
-    assert AggregateReader().unpack(with_digest(message)) is None
+    assert finish(AggregateReader().unpack(with_digest(message))) is None
 
 
 def error_type(encoding, body, kind=r.PutRecordInput):

@@ -118,7 +118,7 @@ def test_removed_records_are_marked_compacted_out():
         {"num_chunks_from_msg": 2, "chunk_id": 0, "uuid": "u", "uncompressed_size": 999},
         {"encryption_keys": [{"key": "k", "value": b"v"}], "num_messages_in_batch": 3},
         {"num_messages_in_batch": 100_000},
-        {"uncompressed_size": 2**32 - 1},
+        {"uncompressed_size": 2**30},
     ],
 )
 def test_what_records_cannot_hold_is_stored_unopened_and_without_a_key(fields):
@@ -126,6 +126,15 @@ def test_what_records_cannot_hold_is_stored_unopened_and_without_a_key(fields):
     records = unpack_send(body).records
     assert (decode_metadata(records.metadata).is_opaque, records.keys) == (True, ())
     assert delivered(body) == decode_body(body)
+
+
+@pytest.mark.parametrize(
+    "name",
+    ["uncompressed_size", "total_chunk_msg_size", "num_chunks_from_msg", "num_messages_in_batch"],
+)
+def test_message_that_declares_too_much_is_refused(name):
+    with pytest.raises(PulsarError, match="declares 2,000,000,000"):
+        unpack_send(body_of(b"payload", CompressionType.ZLIB, **{name: 2_000_000_000}))
 
 
 USUAL = {"partition_key": b"k", "event_time": 5, "properties": [{"key": b"a", "value": b"b"}]}
