@@ -462,10 +462,10 @@ class Archive:
             warn=warn, is_disk_full=is_disk_full,
         )  # fmt: skip
         seen: object = None
-        due_at = -math.inf
+        due_at = paused_until = -math.inf
 
         async def step() -> float:
-            nonlocal seen, due_at
+            nonlocal seen, due_at, paused_until
             status = (self._follower.latest or await self._follower.current()).status
             inputs = (
                 status.config,
@@ -476,11 +476,12 @@ class Archive:
                 status.revision,
             )
             is_asked = status.abandoned or pending_run(status)
-            if inputs == seen and log.endpoint.now() < due_at and not is_asked:
-                return settings.heartbeat_s / 2
-            size = await maintenance.run_once()
-            seen, due_at = inputs, log.endpoint.now() + settings.policy_s
-            return max(settings.heartbeat_s / 2, size * _PLANNING_S)
+            now = log.endpoint.now()
+            if is_asked or (now >= paused_until and (inputs != seen or now >= due_at)):
+                size = await maintenance.run_once()
+                seen, now = inputs, log.endpoint.now()
+                due_at, paused_until = now + settings.policy_s, now + size * _PLANNING_S
+            return settings.heartbeat_s / 2
 
         await self._repeat("maintenance", step)
 

@@ -40,7 +40,7 @@ _ORIGINAL_FIELDS = 6
 _NAME = re.compile(r"([0-9a-f]{16})-([0-9]{12})-[0-9a-f]{16}\.(?:data|manifest|page|keys|starts)")
 
 
-class CompactionProgress(Struct, frozen=True):
+class CompactionProgress(Struct, frozen=True, gc=False):
     """How far a stream is compacted.
 
     Attributes:
@@ -58,7 +58,7 @@ class CompactionProgress(Struct, frozen=True):
     dropped_in: int = 0
 
 
-class PartitionCutoff(Struct, frozen=True, array_like=True):
+class PartitionCutoff(Struct, frozen=True, array_like=True, gc=False):
     """The log offset below which `retention.bytes` or DeleteRecords has deleted a partition.
 
     Attributes:

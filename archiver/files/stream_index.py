@@ -16,7 +16,7 @@ from bisect import bisect_left
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import aclosing
 from itertools import groupby, pairwise
-from typing import NamedTuple
+from typing import NamedTuple, TypeVar
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -24,11 +24,19 @@ from xxhash import xxh3_128_digest
 
 from corfu.archiver.stores.pacer import Pacer
 from corfu.archiver.stores.store import FileError
+from corfu.messages import UNKNOWN_STREAM
+from corfu.types import StreamId
 
-from .catalog import Catalog, LruCache
+from .catalog import FOOTER_COST, Catalog, LruCache
 from .data_file import Contents
 from .file_tree import FileTree
 from .manifest import DataFile
+
+K = TypeVar("K")
+R = TypeVar("R", bound=Struct)
+
+_CURSOR_FOOTER_BYTES = 32 << 20
+"""The memory for the footers that one `IndexCursor` has indexed by stream."""
 
 _LEVEL_BITS = 3
 """A group has up to eight parts."""
@@ -89,10 +97,34 @@ def _has_prefix(starts: Sequence[int], key: int, shift: int) -> bool:
     return at < len(starts) and starts[at] >> shift == key >> shift
 
 
+def _share_ranges(total: dict[K, R], part: dict[K, R]) -> dict[K, R]:
+    """Give `total` the ranges that only `part` has. Return the others, which remain to be added.
+
+    Their counterparts in `total` are replaced with copies, because they may be shared.
+    """
+    copies = {key: replace(total[key]) for key in total.keys() & part.keys()}
+    total.update(part)
+    total.update(copies)
+    return {key: part[key] for key in copies}
+
+
 def _add_to(total: Contents, part: Contents) -> None:
-    """Like `Contents.add`, but the sizes of partitions are unknown unless both have them."""
+    """Like `Contents.add`, but the sizes of partitions are unknown unless both have them.
+
+    The result shares ranges with its parts, so only this function may change it.
+    """
     is_unknown = any(each.partition_bytes is None and each.partitions for each in (total, part))
-    total.add(part)
+    common = replace(
+        part,
+        streams=_share_ranges(total.streams, part.streams),
+        partitions=_share_ranges(total.partitions, part.partitions),
+    )
+    if part.partition_bytes is not None:
+        total.partition_bytes = total.partition_bytes or {}
+        common.partition_bytes = _share_ranges(total.partition_bytes, part.partition_bytes)
+    if UNKNOWN_STREAM in part.streams:
+        total.add_lost(part.lost_streams)
+    total.add(common)
     if is_unknown:
         total.partition_bytes = None
 
@@ -327,6 +359,24 @@ class IndexCursor:
         self._indexer, self.catalog = indexer, indexer.catalog
         self._failures = failures
         self._path: list[tuple[FileGroup, Sequence[FileGroup]]] = []
+        self._footers = LruCache[str, dict[StreamId, dict[int, Contents]]](_CURSOR_FOOTER_BYTES)
+
+    async def blocks_of(self, file: DataFile, stream: StreamId) -> Mapping[int, Contents]:
+        """Return a stream's blocks in a file, by their number; none if the file is unreadable."""
+        if (by_stream := self._footers.get(file.name)) is None:
+            try:
+                blocks = await self.catalog.blocks(file)
+            except FileError as error:
+                self._failures[file] = error
+                return {}
+            by_stream, pacer = {}, Pacer()
+            for number, block in enumerate(blocks):
+                for each in block.contents.streams:
+                    by_stream.setdefault(each, {})[number] = block.contents
+                await _pace(pacer, block.contents)
+            size = FOOTER_COST * (file.stored.size - file.footer_at)
+            self._footers.put(file.name, by_stream, size)
+        return by_stream.get(stream, {})
 
     async def parts_of(self, group: FileGroup) -> Sequence[FileGroup]:
         """See `Indexer.parts_of`."""

@@ -61,6 +61,13 @@ class ArchiveView:
     def _highest_cutoffs(self) -> Mapping[StreamId, Offset]:
         return {stream: max(own.values()) for stream, own in self.partition_cutoffs.items()}
 
+    @cached_property
+    def _with_deletions(self) -> set[StreamId]:
+        """The streams that have a start or cutoffs."""
+        return {each for each, state in self.states.items() if state.start} | {
+            *self._highest_cutoffs
+        }
+
     def complete_from(self, stream: StreamId) -> Offset:
         """Return the offset from which retention and trims have deleted nothing of a stream."""
         return self._highest_cutoffs.get(stream) or self.start_of(stream)
@@ -85,9 +92,10 @@ class ArchiveView:
 
     def has_deleted(self, contents: Contents) -> bool:
         """Return True if a block or file may have deleted records."""
-        if contents.first >= self.deleted_until:
-            return False
-        return any(r.first < self.complete_from(each) for each, r in contents.streams.items())
+        if contents.first < self.status.log_start:
+            return True
+        streams = contents.streams.keys() & self._with_deletions
+        return any(contents.streams[each].first < self.complete_from(each) for each in streams)
 
     def has_kept(self, contents: Contents) -> bool:
         """Return True if a block or file has records from the start of their stream on."""

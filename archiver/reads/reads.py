@@ -151,7 +151,8 @@ async def read_page(
             # The rows so far are valid. The next page begins with the error.
             end = Offset(last + 1)
     compactions = view.manifest.compactions
-    own = [p for each, p in compactions.items() if streams is None or each in streams]
+    compacted = compactions.keys() if streams is None else compactions.keys() & streams
+    own = [compactions[stream] for stream in compacted]
     return EntryPage(
         end,
         view.revision,

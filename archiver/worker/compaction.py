@@ -55,14 +55,15 @@ async def due_streams(
     """Return the streams to compact now, except `covered`, each with the end of its pass.
 
     A stream is due when its new records are as large as its compacted ones, so each byte is read
-    only a few times.
+    only a few times. With `is_forced`, any new record or kept tombstone suffices.
     """
     view, due = inventory.view, {}
-    for stream in inventory.ranges:
-        state, done = (
-            view.state_of(stream),
-            view.manifest.compactions.get(stream, CompactionProgress()),
-        )
+    with_tombstones = await inventory.streams_with_tombstones() if is_forced else ()
+    for stream, found in inventory.ranges.items():
+        done = view.manifest.compactions.get(stream) or CompactionProgress()
+        if found.last < done.until and not done.due_ms and stream not in with_tombstones:
+            continue
+        state = view.state_of(stream)
         policy, limit = state.policy, view.status.trim_mark
         if not policy.compacts or state.owner is PolicyOwner.UNADOPTED or stream in covered:
             continue

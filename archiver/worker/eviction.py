@@ -19,7 +19,8 @@ async def eviction_target(inventory: Inventory, cutoffs: Cutoffs, ages: AgesAre)
     target = max([view.status.trim_mark, *of_partitions])
     for stream, cutoff in cutoffs.streams.items():
         # Nobody reads a dropped table, so its records can wait for the ordinary eviction.
-        if cutoff > max(target, view.start_of(stream)) and not view.state_of(stream).is_dropped:
+        is_due = cutoff > target and cutoff > view.start_of(stream)
+        if is_due and not view.state_of(stream).is_dropped:
             target = max(target, await inventory.start_for(stream, cutoff))
     for state in map(view.state_of, view.with_lag_max):
         if not state.policy.compacts or state.owner is PolicyOwner.UNADOPTED:

@@ -13,7 +13,7 @@ from contextlib import aclosing
 from typing import NamedTuple
 
 from corfu.archiver.files.ages import older_than
-from corfu.archiver.files.data_file import Contents, DataBlock, RowRun, StreamRange
+from corfu.archiver.files.data_file import Contents, RowRun, StreamRange
 from corfu.archiver.files.entries import describe
 from corfu.archiver.files.manifest import DataFile, PartitionKey
 from corfu.archiver.files.stream_index import (
@@ -134,19 +134,27 @@ class Inventory:
         parts = await self._parts(group)
         return [each for part in parts for each in await self._divided(part, stream, *offsets)]
 
-    async def _blocks(self, file: DataFile) -> Sequence[DataBlock]:
-        """Return a file's blocks; none if it cannot be read."""
-        try:
-            blocks = await self._catalog.blocks(file)
-        except FileError as error:
-            self.failures[file] = error
-            return ()
-        await self._pace(len(blocks))
-        return blocks
+    async def _blocks(self, file: DataFile, stream: StreamId) -> Collection[Contents]:
+        """Return a stream's blocks in a file; none if it cannot be read."""
+        await self._pace(len(blocks := await self._cursor.blocks_of(file, stream)))
+        return blocks.values()
 
     async def _block_ranges(self, file: DataFile, stream: StreamId) -> list[StreamRange]:
-        found = (block.contents.streams.get(stream) for block in await self._blocks(file))
-        return [each for each in found if each is not None]
+        return [block.streams[stream] for block in await self._blocks(file, stream)]
+
+    async def streams_with_tombstones(self) -> set[StreamId]:
+        """Return the streams that may have a tombstone that a compaction has kept."""
+        found, groups = set[StreamId](), [self._root]
+        while groups:
+            if not (group := groups.pop()).contents.has_tombstones:
+                continue
+            if not group.is_file:
+                groups += await self._parts(group)
+                continue
+            for stream in group.contents.streams.keys() - found:
+                if any(each.has_tombstones for each in await self._blocks(group.files[0], stream)):
+                    found.add(stream)
+        return found
 
     def partitions_of(self, stream: StreamId) -> set[PartitionKey]:
         """Return a stream's partitions in all files whose summaries are known."""
@@ -323,11 +331,13 @@ class Inventory:
         shared = max(by_size, older_than(ages, retention.time_s) if retention.time_s else Offset(0))
         found: dict[StreamId, Offset] = {}
         partitions: dict[StreamId, dict[PartitionKey, Offset]] = {}
-        checkpoint = await checkpoints.refresh() if any(map(limits_partitions, states)) else None
+        limited = (state for state in states if state.policy.size_bytes)
+        checkpoint = await checkpoints.refresh() if any(map(limits_partitions, limited)) else None
         for state in states:
             policy, cutoff = state.policy, shared
             if not policy.inherits:
-                by_time = older_than(ages, policy.time_s) if policy.time_s else Offset(0)
+                cutoff = older_than(ages, policy.time_s) if policy.time_s else Offset(0)
+            if not policy.inherits and policy.size_bytes:
                 by_size = await self._start_of_newest(
                     [state.stream], policy.size_bytes, self._without_copies
                 )
@@ -340,7 +350,7 @@ class Inventory:
                     if self.failure_of(state.stream):
                         # The unreadable file may have the only records of a quiet partition.
                         by_size = Offset(0)
-                cutoff = max(by_time, by_size)
+                cutoff = max(cutoff, by_size)
             if policy.deletes_finished:
                 finished = consumers.of_all.get(state.stream, Offset(0))
                 cutoff = max(cutoff, min(finished, older_than(ages, _FINISHED_AGE_S_MIN)))
@@ -395,11 +405,11 @@ class Inventory:
                     more, first = await self._newest_in(part, streams, wanted - size, range_of)
                     size, lowest = size + more, min(lowest, first)
             return size, lowest
-        blocks = [block.contents for block in await self._blocks(group.files[0])]
-        blocks, ranges = blocks or [group.contents], []
-        for stream in streams:
-            ranges += [(stream, range_of(b, stream)) for b in blocks if stream in b.streams]
-            await self._pace(len(blocks))
+        ranges = [
+            (stream, range_of(block, stream))
+            for stream in streams
+            for block in await self._blocks(group.files[0], stream) or [group.contents]
+        ]
         for stream, found in sorted(ranges, key=lambda each: -each[1].first):
             if size < wanted:
                 size, lowest = size + self._intact_bytes([(stream, found)]), found.first
@@ -413,7 +423,8 @@ class Inventory:
 
         A reader from there on has missed nothing (rule `start-after-last-removed`).
         """
-        if (start := self.view.start_of(stream)) >= cutoff:
+        start, found = self.view.start_of(stream), self.ranges.get(stream)
+        if found is None or max(start, found.first) >= cutoff:
             return start
         await self._pace(len(ranges := await self._divided(self._root, stream, cutoff)))
         start = _after_known_record(start, (whole for _, whole in ranges), cutoff)
@@ -428,7 +439,8 @@ class Inventory:
         start = _after_known_record(start, await self._block_ranges(file, stream), cutoff)
         if start >= cutoff:
             return start
-        runs = self._catalog.runs([file], lambda each: stream in each.streams, start, cutoff)
+        own = {file.name: dict.fromkeys(await self._cursor.blocks_of(file, stream))}
+        runs = self._catalog.runs([file], lambda _: True, start, cutoff, selections=own)
         try:
             async with aclosing(runs):
                 async for run in runs:

@@ -2,8 +2,8 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Mapping
-from contextlib import suppress
 from functools import partial
 
 from corfu.archiver.files.ages import older_than
@@ -45,6 +45,8 @@ from .rewriter import Rewriter
 
 _DEAD_SHARE, _DEAD_SHARE_IF_FULL = 0.5, 0.1
 """A file is rewritten when this share of it is dead. At a half, no more is written than freed."""
+
+_REVISIONS_IN_FLIGHT_MAX = 64
 
 
 def pending_run(status: ArchiveStatus) -> ArchiveRun | None:
@@ -177,7 +179,7 @@ class Maintenance:
         starts = [
             (stream, start)
             for stream, cutoff in cutoffs.items()
-            if cutoff > view.start_of(stream)
+            if cutoff > inventory.ranges[stream].first
             and (start := await inventory.start_for(stream, cutoff)) > view.start_of(stream)
         ]
         for at in range(0, len(starts), STATES_PER_MESSAGE_MAX):
@@ -215,12 +217,21 @@ class Maintenance:
         """
         view = self._follower.latest or await self._follower.current()
         cutoffs, assigned = view.manifest.partition_cutoffs, dict[PartitionKey, PartitionCutoff]()
-        for stream, own in view.partition_cutoffs.items():
-            if keys := [key for key in own if cutoffs[key].revision > view.revision]:
+        waiting = [
+            (view.state_of(stream), keys)
+            for stream, own in view.partition_cutoffs.items()
+            if (keys := [key for key in own if cutoffs[key].revision > view.revision])
+        ]
+        for at in range(0, len(waiting), _REVISIONS_IN_FLIGHT_MAX):
+            part = waiting[at : at + _REVISIONS_IN_FLIGHT_MAX]
+            requests = [self._publisher.next_revision(state) for state, _ in part]
+            results = await asyncio.gather(*requests, return_exceptions=True)
+            for (_, keys), result in zip(part, results, strict=True):
+                if isinstance(result, int):
+                    assigned |= {key: PartitionCutoff(cutoffs[key].offset, result) for key in keys}
                 # If the policy has just changed, the next pass tries again.
-                with suppress(OutdatedError):
-                    revision = await self._publisher.next_revision(view.state_of(stream))
-                    assigned |= {key: PartitionCutoff(own[key], revision) for key in keys}
+                elif not isinstance(result, OutdatedError):
+                    raise result
         if assigned:
             await self._publisher.publish(ManifestEdit(partition_cutoffs=assigned))
 
@@ -294,6 +305,8 @@ class Maintenance:
         """Show deleted streams that have new records, and forget removed ones that have none."""
         view, written, empty = inventory.view, [], []
         for stream, state in view.states.items():
+            if not (state.is_hidden or state.start):
+                continue
             last = found.last if (found := inventory.ranges.get(stream)) else None
             if state.is_hidden and last is not None and last >= state.start:
                 written.append((stream, last))

@@ -265,11 +265,8 @@ class PartitionRetention:
         """
         listed: Sequence[dict[PartitionKey, PartitionBytes] | None] = ()
         if group.is_file:
-            try:
-                blocks = await self._catalog.blocks(group.files[0])
-                listed = [block.contents.partition_bytes for block in blocks]
-            except FileError as error:
-                self._failures[group.files[0]] = error
+            blocks = await self._cursor.blocks_of(group.files[0], stream_of(key[0]))
+            listed = [block.partition_bytes for block in blocks.values()]
         await self._pace(len(listed))
         parts = [sizes[key] for sizes in listed if sizes and key in sizes]
         return parts if sum(each.size for each in parts) == whole.size else [whole]

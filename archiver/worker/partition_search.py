@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
-from contextlib import aclosing
 
 from corfu.archiver.files.data_file import Contents
 from corfu.archiver.files.entries import describe
@@ -13,8 +12,11 @@ from corfu.archiver.files.stream_index import FileGroup, IndexCursor
 from corfu.archiver.reads.partition_sizes import partition_sizes
 from corfu.archiver.stores.pacer import Pacer
 from corfu.archiver.stores.store import FileError
-from corfu.formats.archived_entry import Row
+from corfu.formats.archived_entry import Row, decode_rows
 from corfu.formats.compression import EntryCodec
+
+_AHEAD_BYTES = 256 << 10
+"""The small blocks of many partitions are read together."""
 
 Visit = Callable[[Contents, PartitionKey], bool]
 """Examines a partition in a group, file, block or row. Returns True to visit its parts too."""
@@ -56,11 +58,9 @@ class PartitionSearch:
         blocks = await self._catalog.blocks(file)
         for number in range(len(blocks))[:: self._step]:
             if own := await self._visit_all(blocks[number].contents, keys):
-                selections = {file.name: {number: None}}
-                runs = self._catalog.runs([file], lambda _: True, selections=selections)
-                async with aclosing(runs):
-                    for row in [row async for run in runs for row in run.rows()]:
-                        await self._visit_all(self._contents_of(row), own)
+                rows = await self._catalog.block_rows(file, blocks, number, _AHEAD_BYTES)
+                for row in decode_rows(rows.data):
+                    await self._visit_all(self._contents_of(row), own)
 
     def _contents_of(self, row: Row) -> Contents:
         contents = Contents(row.offset, row.offset)

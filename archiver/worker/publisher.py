@@ -160,19 +160,15 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
             for key, new in self.partition_cutoffs.items()
             if new.offset >= view.cutoff_of(key)
         }
-        return Manifest(
-            old.number + 1,
-            old.end if self.cut is None else self.cut[1],
-            files,
-            {
-                k: v
-                for k, v in starts.items()
-                if self.generations is None or k[0] in self.generations
-            },
-            {each: p for each, p in compactions.items() if p.passed > view.start_of(each)},
-            {k: c for k, c in cutoffs.items() if c.offset > view.start_of(stream_of(k[0]))},
-            partition_ends=ends,
-        )
+        if self.generations is not None:
+            starts = {key: at for key, at in starts.items() if key[0] in self.generations}
+        if self.cut is None:
+            # This visits every stream, so cuts leave it to the steps that remove records.
+            start_of = view.start_of
+            compactions = {each: p for each, p in compactions.items() if p.passed > start_of(each)}
+            cutoffs = {k: c for k, c in cutoffs.items() if c.offset > start_of(stream_of(k[0]))}
+        end = old.end if self.cut is None else self.cut[1]
+        return Manifest(old.number + 1, end, files, starts, compactions, cutoffs, ends)
 
 
 FileSource = Callable[[int, int], Awaitable[list[DataFile]]]

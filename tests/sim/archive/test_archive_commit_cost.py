@@ -155,3 +155,16 @@ def test_commit_in_a_larger_archive_costs_about_the_same(few, many, node_items, 
     # One loop over all files in each commit would add at least this to its module.
     assert max((lines_many - lines_few).values()) < many - few, lines_many - lines_few
     assert lines_many.total() < 2 * lines_few.total()
+
+
+def test_purge_does_not_wait_for_the_pause_after_a_large_planning_pass(monkeypatch):
+    async def purge_twice(scenario):
+        log = await scenario.archive_on()
+        for _ in range(2):
+            began = scenario.loop.time()
+            await append(log)
+            await scenario.run_archive(log)
+            assert scenario.loop.time() - began < 15
+
+    monkeypatch.setattr(archive, "_PLANNING_S", 30)
+    ArchiveScenario().play(purge_twice)
