@@ -1,16 +1,18 @@
 """Admin requests that a topic's owner serves from memory: subscriptions, cursors and statistics.
 
-A request for a partitioned topic applies to each partition in turn, so a failure may leave it done
-for only some of them. Lists and statistics omit the subscriptions that the caller may not describe.
+A request for a partitioned topic applies to each partition separately, so a failure may leave it
+done for only some. Lists and statistics omit the subscriptions that the caller may not describe.
 """
 
 from __future__ import annotations
 
+import asyncio
 import json
 from collections import Counter
+from collections.abc import Awaitable, Callable, Sequence
 from datetime import UTC, datetime
 from http import HTTPStatus
-from typing import Annotated, Any
+from typing import Annotated, Any, TypeVar
 from urllib.parse import quote
 
 from msgspec import Meta, Struct
@@ -27,6 +29,11 @@ from corfu.gateway.pulsar.topics.catalog import check_partition
 from corfu.gateway.pulsar.topics.topic import LoadedTopic
 
 from .calls import AdminCall, AdminResponse, conflict, not_found, precondition_failed
+
+T = TypeVar("T")
+
+_CONCURRENT_PARTITIONS_MAX = 128
+"""This many partitions share their requests to the cluster. More would delay other clients."""
 
 _Int64 = Annotated[int, Meta(ge=-(2**63), le=2**63 - 1)]
 _TIME_MS_MAX = 253_402_300_799_000
@@ -69,15 +76,17 @@ async def create_subscription(call: AdminCall) -> None:
     rights.require(Operation.READ, name, subscriptions.owner(name))
     if not (missing := [each for each in partitions if name not in subscriptions.names(each)]):
         raise conflict(f"subscription {name} already exists")
-    for partition in missing:
-        await subscriptions.open(partition, name, start, rights=rights)
+    await _for_each(missing, lambda each: subscriptions.open(each, name, start, rights=rights))
 
 
 async def delete_subscription(call: AdminCall) -> None:
     """Delete a subscription. With `force`, disconnect its consumers."""
     subscriptions, name, partitions = await _with_subscription(call, Operation.DELETE)
-    for partition in partitions:
-        await subscriptions.delete(partition, name, force=call.flag("force"))
+    force = call.flag("force")
+    # These come first, so that a refusal deletes nothing.
+    busy = {each for each in partitions if subscriptions.get(each, name).consumers}
+    for group in (busy, set(partitions) - busy):
+        await _for_each(sorted(group), lambda each: subscriptions.delete(each, name, force=force))
 
 
 async def reset_to_id(call: AdminCall) -> None:
@@ -101,8 +110,7 @@ async def skip_messages(call: AdminCall) -> None:
 async def clear_backlog(call: AdminCall) -> None:
     """Acknowledge all messages of a subscription."""
     subscriptions, name, partitions = await _with_subscription(call, Operation.READ)
-    for partition in partitions:
-        await subscriptions.skip(partition, name, None)
+    await _for_each(partitions, lambda each: subscriptions.skip(each, name, None))
 
 
 async def get_last_message_id(call: AdminCall) -> dict[str, int]:
@@ -151,8 +159,7 @@ async def get_batch(call: AdminCall) -> AdminResponse:
 async def compact(call: AdminCall) -> None:
     """Hide superseded messages from the consumers that read the compacted topic."""
     subscriptions, partitions = await _subscriptions(call)
-    for partition in partitions:
-        await subscriptions.compact(partition)
+    await _for_each(partitions, subscriptions.compact)
 
 
 async def get_compaction_status(call: AdminCall) -> dict[str, str]:
@@ -165,7 +172,7 @@ async def get_compaction_status(call: AdminCall) -> dict[str, str]:
 async def get_stats(call: AdminCall) -> _Stats:
     """Return the producers and subscriptions of a partition or a non-partitioned topic."""
     topic, partitions = await _loaded(call)
-    return await _partition_stats(call, topic, _only_one(call, partitions))
+    return await _partition_stats(call, topic, _only_one(call, partitions), await _rights(call))
 
 
 async def get_partitioned_stats(call: AdminCall) -> _Stats:
@@ -173,10 +180,9 @@ async def get_partitioned_stats(call: AdminCall) -> _Stats:
     topic, partitions = await _loaded(call)
     if not topic.row.partitions or call.topic.partition != NO_PARTITION:
         raise not_found(f"partitioned topic {call.topic}")
-    parts = {
-        str(call.topic.with_partition(each)): await _partition_stats(call, topic, each)
-        for each in partitions
-    }
+    rights = await _rights(call)
+    found = await _for_each(partitions, lambda each: _partition_stats(call, topic, each, rights))
+    parts = {str(call.topic.with_partition(number)): each for number, each in enumerate(found)}
     counters: Counter[str] = Counter()
     subscriptions: dict[str, _Stats] = {}
     for part in parts.values():
@@ -196,7 +202,9 @@ async def get_partitioned_stats(call: AdminCall) -> _Stats:
     }
 
 
-async def _partition_stats(call: AdminCall, topic: LoadedTopic, partition: int) -> _Stats:
+async def _partition_stats(
+    call: AdminCall, topic: LoadedTopic, partition: int, rights: SubscriptionRights
+) -> _Stats:
     """The counters cover the producers that are connected."""
     producers = [each for each in topic.part(TopicProducers).all() if each.partition == partition]
     publishers = [
@@ -214,9 +222,7 @@ async def _partition_stats(call: AdminCall, topic: LoadedTopic, partition: int) 
         "msgInCounter": sum(each.messages for each in producers),
         "bytesInCounter": sum(each.bytes for each in producers),
         "publishers": publishers,
-        "subscriptions": await call.service.subscriptions(topic).stats(
-            partition, await _rights(call)
-        ),
+        "subscriptions": await call.service.subscriptions(topic).stats(partition, rights),
         "deduplicationStatus": "Enabled" if topic.deduplicates else "Disabled",
         "ownerBroker": call.service.ownership.urls.http.partition("://")[2],
     }
@@ -224,8 +230,20 @@ async def _partition_stats(call: AdminCall, topic: LoadedTopic, partition: int) 
 
 async def _reset(call: AdminCall, start: MessageId | int) -> None:
     subscriptions, name, partitions = await _with_subscription(call, Operation.READ)
-    for partition in partitions:
-        await subscriptions.reset(partition, name, start)
+    target = await subscriptions.publish_window(start) if isinstance(start, int) else start
+    await _for_each(partitions, lambda each: subscriptions.reset(each, name, target))
+
+
+async def _for_each(partitions: Sequence[int], work: Callable[[int], Awaitable[T]]) -> list[T]:
+    """Return the result for each partition, or raise the first error once no work is running."""
+    results: list[T] = []
+    for first in range(0, len(partitions), _CONCURRENT_PARTITIONS_MAX):
+        group = partitions[first : first + _CONCURRENT_PARTITIONS_MAX]
+        for result in await asyncio.gather(*map(work, group), return_exceptions=True):
+            if isinstance(result, BaseException):
+                raise result
+            results.append(result)
+    return results
 
 
 async def _loaded(call: AdminCall) -> tuple[LoadedTopic, list[int]]:

@@ -17,7 +17,12 @@ from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError, not_a
 from corfu.gateway.pulsar.protocol.message_ids import MessageId
 from corfu.gateway.pulsar.protocol.names import NAME_BYTES_MAX
 from corfu.gateway.pulsar.topics.batch_cache import TopicSource
-from corfu.gateway.pulsar.topics.batch_reader import BatchReader, CompactedView, Start
+from corfu.gateway.pulsar.topics.batch_reader import (
+    BatchReader,
+    CompactedView,
+    PublishWindow,
+    Start,
+)
 from corfu.gateway.pulsar.topics.topic import LoadedTopic
 from corfu.queues.rows import load_queues, new_queue
 from corfu.queues.state import QueueCursor, QueueState
@@ -134,6 +139,10 @@ class TopicSubscriptions:
             text = f"subscription {name!r} has consumers: close them, or force the deletion"
             raise PulsarError(ServerError.CONSUMER_BUSY, text)
         await subscription.remove()
+
+    async def publish_window(self, time_ms: int) -> PublishWindow:
+        """See `BatchReader`."""
+        return await self._reader(0).publish_window(time_ms)
 
     async def reset(self, partition: int, name: str, start: Start) -> None:
         """Move a subscription, and make its consumers reconnect."""

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
 from functools import partial
+from typing import NamedTuple
 
 from msgspec import Struct, field
 from xxhash import xxh3_128_intdigest
@@ -27,7 +28,16 @@ _FIRST_WINDOW = 16
 _CLOCK_AHEAD_S, _CLOCK_BEHIND_S = 1.0, 60.0
 """How far a producer's clock may differ from the gateway's for a seek by time to be exact."""
 
-Start = MessageId | int
+
+class PublishWindow(NamedTuple):
+    """A publish time, and the offsets among which any partition's first such batch is searched."""
+
+    time_ms: int
+    start: Offset
+    end: Offset
+
+
+Start = PublishWindow | MessageId | int
 """Where a subscription starts: at a message id, or at a publish time in Unix milliseconds."""
 
 
@@ -119,19 +129,25 @@ class BatchReader:
     async def resolve(self, start: Start) -> Position:
         """Return the position of the first batch that a start includes, or one just below."""
         if isinstance(start, int):
+            start = await self.publish_window(start)
+        if isinstance(start, PublishWindow):
             found = await self._first_published(start)
         else:
             tail = Offset(0) if start.ledger < 0 else await self._log.tail()
             found = first_at_or_above(start.ledger, start.entry, tail)
         return max(found, Position(self._start, 0))
 
-    async def _first_published(self, time_ms: int) -> Position:
+    async def publish_window(self, time_ms: int) -> PublishWindow:
+        """Search the log for a time. The result is valid for all partitions of the topic."""
         # The log is ordered by append time, which only approximates the publish time.
         time = min(max(time_ms / 1000, _CLOCK_AHEAD_S), TIME_RANGE_US.stop // 10**6 - 3600)
         seek = partial(seek_stream, self._log, self._source.stream.id)
-        start = Position(max(self._start, await seek(time - _CLOCK_AHEAD_S)), 0)
-        end = await seek(time + _CLOCK_BEHIND_S)
-        async with aclosing(self.scan(start, end)) as lists:
+        start = await seek(time - _CLOCK_AHEAD_S)
+        return PublishWindow(time_ms, start, await seek(time + _CLOCK_BEHIND_S))
+
+    async def _first_published(self, window: PublishWindow) -> Position:
+        time_ms, start, end = window
+        async with aclosing(self.scan(Position(max(self._start, start), 0), end)) as lists:
             async for batches, _ in lists:
                 for batch in batches:
                     if batch.publish_ms() >= time_ms:
