@@ -49,6 +49,9 @@ _Cursors = Mapping[PartitionKey, PartitionCursor]
 _AHEAD_BYTES = 32 << 10
 """The read-ahead of a search for each of its partitions, whose small blocks are adjacent."""
 
+_FAILED_BLOCKS_MAX = 4
+"""After this many failures, a query requests no further block of a file."""
+
 _NO_BATCHES = memoryview(b"")
 
 
@@ -229,14 +232,23 @@ class PartitionReader:
         try:
             cursors = {each.key: each for each in _needing(cursors, await catalog.summary(file))}
             listed = await catalog.blocks(file) if cursors else []
-            blocks = [block for block in listed if any(_needing(cursors, block.contents))]
-            for number, block in enumerate(blocks):
-                if own := {each.key: each for each in _needing(cursors, block.contents)}:
-                    rows = await catalog.block_rows(file, blocks, number, self._ahead_bytes)
-                    await self._scan_block(rows, own)
         except FileError as error:
-            for cursor in cursors.values():
-                cursor.fail(error)
+            _fail(cursors, error)
+            return
+        blocks = [block for block in listed if any(_needing(cursors, block.contents))]
+        errors: list[FileError] = []
+        for number, block in enumerate(blocks):
+            own = {each.key: each for each in _needing(cursors, block.contents)}
+            if len(errors) >= _FAILED_BLOCKS_MAX:
+                _fail(own, errors[-1])
+            elif own:
+                try:
+                    rows = await catalog.block_rows(file, blocks, number, self._ahead_bytes)
+                except FileError as error:
+                    errors.append(error)
+                    _fail(own, error)
+                else:
+                    await self._scan_block(rows, own)
 
     async def _scan_block(
         self, block: BlockRows, cursors: dict[PartitionKey, PartitionCursor]
@@ -284,6 +296,11 @@ def _needing(cursors: _Cursors, contents: Contents) -> Iterator[PartitionCursor]
     for key in cursors.keys() & contents.partitions.keys():
         if (cursor := cursors[key]).needs(contents):
             yield cursor
+
+
+def _fail(cursors: _Cursors, error: FileError) -> None:
+    for cursor in cursors.values():
+        cursor.fail(error)
 
 
 def _with_problems(results: Sequence[PartitionResult | CorfuError]) -> list[PartitionResult]:

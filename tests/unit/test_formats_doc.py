@@ -30,7 +30,10 @@ from corfu.embedded.segment import SegmentEncoder
 from corfu.formats import schema
 from corfu.formats.archive_results import (
     AbortedBatch,
+    ArchiveProblem,
+    FoundOffset,
     PartitionPage,
+    PartitionResults,
     VerifiedRange,
     decode_result,
     encode_result,
@@ -74,6 +77,7 @@ CHECKED = {
     *("aborted-row", "aborted-page"),
     *("snapshot", "entry-zstd", "entry-lz4", "entry-labels", "entry-batches", "embedded-streams"),
     *("embedded-groups", "embedded-manifest", "embedded-segment"),
+    *("read-partitions", "seek-partitions", "partition-results"),
     *("verify-archive", "verified-range"),
 }
 """Names of the examples that the tests below check."""
@@ -95,7 +99,9 @@ def _frame(message: Message) -> bytes:
     return codec.encode_frame(codec.Frame(*parts))
 
 
-@pytest.mark.parametrize("name", ["written", "get-tail", "verify-archive"])
+@pytest.mark.parametrize(
+    "name", ["written", "get-tail", "verify-archive", "read-partitions", "seek-partitions"]
+)
 def test_frame_example_decoded_and_encoded_agrees(name: str) -> None:
     message, data = value_of(name), hex_of(name)
     assert _frame(message) == data
@@ -162,6 +168,12 @@ def test_aborted_batch_examples_agree() -> None:
     page = PartitionPage(0, 6, b"ac", (AbortedBatch(**value_of("aborted-page")),))
     assert encode_result(page) == hex_of("aborted-page")
     assert decode_result(hex_of("aborted-page")).all_batches() == b"abc"
+
+
+def test_partition_results_example_agrees() -> None:
+    (found, problem), data = value_of("partition-results"), hex_of("partition-results")
+    result = PartitionResults([FoundOffset(*found), ArchiveProblem(problem), None])
+    assert (encode_result(result), decode_result(data)) == (data, result)
 
 
 def test_entry_example_agrees() -> None:

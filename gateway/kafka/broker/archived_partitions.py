@@ -13,6 +13,7 @@ from typing import NamedTuple
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError
 from corfu.formats.archive_results import ArchiveProblem, FoundOffset, PartitionPage
+from corfu.gateway.core.tasks import run_until_first
 from corfu.gateway.kafka.state.errors import RefusedError
 from corfu.gateway.kafka.state.partitions import PartitionKey
 from corfu.gateway.kafka.state.topics import PARTITIONS_MAX
@@ -80,6 +81,8 @@ class ArchivedPartitions:
         self._log = log
         self._queue: asyncio.Queue[PageRequests] = asyncio.Queue()
         self._slow_queue: asyncio.Queue[PageRequests] = asyncio.Queue()
+        self._reads: asyncio.Queue[asyncio.Task[None]] = asyncio.Queue()
+        """The reads from `_queue`. A slow one continues while its loop starts the next."""
         self._slow_topics: set[frozenset[int]] = set()
         self._pending: dict[tuple[PartitionKey, int], asyncio.Future[bool]] = {}
         self._pages: dict[tuple[PartitionKey, int], ArchivedPage] = {}
@@ -88,10 +91,12 @@ class ArchivedPartitions:
 
     async def run(self) -> None:
         """Execute the reads that `load` queues, until cancelled."""
-        async with asyncio.TaskGroup() as tasks:
-            for _ in range(_READS_IN_FLIGHT_MAX):
-                tasks.create_task(self._read_loop(tasks))
-                tasks.create_task(self._slow_read_loop())
+        loops = [self._read_loop, self._slow_read_loop] * _READS_IN_FLIGHT_MAX
+        try:
+            await run_until_first(self._await_reads(), *[loop() for loop in loops])
+        finally:
+            while not self._reads.empty():
+                self._reads.get_nowait().cancel()
 
     def known_start(self, key: PartitionKey) -> int:
         """Return a lower bound on the offset below which the archive has deleted a partition."""
@@ -140,13 +145,17 @@ class ArchivedPartitions:
                 return
             self.drop(*name)
 
-    async def _read_loop(self, tasks: asyncio.TaskGroup) -> None:
+    async def _await_reads(self) -> None:
+        while True:
+            await (await self._reads.get())
+
+    async def _read_loop(self) -> None:
         while True:
             batch = await self._queue.get()
             if batch.topics in self._slow_topics:
                 self._slow_queue.put_nowait(batch)
                 continue
-            reading = tasks.create_task(self._read_pages(batch))
+            self._reads.put_nowait(reading := asyncio.create_task(self._read_pages(batch)))
             await asyncio.wait([reading], timeout=_SLOW_S)
             if not reading.done():
                 if len(self._slow_topics) >= _SLOW_TOPICS_MAX:

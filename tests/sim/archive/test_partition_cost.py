@@ -1,0 +1,224 @@
+"""A request needs few queries and decodes each archived entry once, whatever its size."""
+
+import asyncio
+from collections import Counter
+
+import pytest
+
+from corfu.archiver import process, queries
+from corfu.archiver.files import entries
+from corfu.gateway.kafka import messages as m
+from corfu.gateway.kafka.broker import partition_queries, read_cache
+from corfu.gateway.kafka.handlers.offsets import EARLIEST, MAX_TIMESTAMP
+from corfu.gateway.kafka.state.errors import Code
+from tests.sim.archive.cluster import archive_test
+from tests.sim.archive_store import bucket_test
+from tests.sim.kafka_partitions import batch, batches_in, broker_of, fetch_all, restart
+from tests.sim.kinesis.site import kinesis_test
+from tests.sim.pulsar_site import Site
+
+pytestmark = pytest.mark.more
+
+PARTITIONS, ROUNDS = range(40), 3
+BACKLOG = {n: [b"%a" % [n, round_] for round_ in range(ROUNDS)] for n in PARTITIONS}
+
+
+@pytest.fixture
+def counts(monkeypatch):
+    """Count the queries about partitions, and the first and repeated decodings of entries."""
+    counted, answer, decoded = Counter(), process.ArchiverProcess._answer, entries._decoded
+
+    offsets = set()
+
+    def counting_answer(self, query, page_bytes):
+        offsets.clear()
+        if "Partition" in (name := type(query).__name__):
+            counted[name + " to old" * (self._version == "0.1.0")] += 1
+        return answer(self, query, page_bytes)
+
+    def counting_decoded(row, codec):
+        counted["repeated" if row.offset in offsets else "entries"] += 1
+        offsets.add(row.offset)
+        return decoded(row, codec)
+
+    monkeypatch.setattr(process.ArchiverProcess, "_answer", counting_answer)
+    monkeypatch.setattr(entries, "_decoded", counting_decoded)
+    return counted
+
+
+async def produce_round(scenario, round_, partitions=PARTITIONS):
+    kind = m.ProduceRequest
+    parts = [kind.Partition(n, memoryview(batch([n, round_], times=[round_]))) for n in partitions]
+    reply = await scenario.ask(kind(None, -1, 30_000, [kind.Topic("t", parts)]))
+    assert not any(each.error_code for each in reply.responses[0].partition_responses)
+
+
+async def write_backlog(scenario):
+    log = await scenario.archive_on(hot_s=3600)
+    await scenario.create("t", len(PARTITIONS))
+    for round_ in range(ROUNDS):
+        await produce_round(scenario, round_)
+    return log
+
+
+async def read_backlog(scenario, **options):
+    offsets, found = dict.fromkeys(PARTITIONS, 0), {n: [] for n in PARTITIONS}
+    while offsets:
+        for part in await fetch_all(scenario, offsets, max_wait_ms=500, **options):
+            for record in (record for each in batches_in(part) for record in each):
+                found[part.partition_index].append(record.value)
+                offsets[part.partition_index] = record.offset + 1
+            if offsets[part.partition_index] == part.high_watermark:
+                del offsets[part.partition_index]
+    return found
+
+
+async def offsets_at(scenario, time_ms):
+    kind = m.ListOffsetsRequest
+    parts = [kind.Partition(n, timestamp=time_ms) for n in PARTITIONS]
+    reply = await scenario.ask(kind(topics=[kind.Topic("t", parts)]))
+    return {each.offset for each in reply.topics[0].partitions}
+
+
+@archive_test(gateways=1)
+async def test_partitions_of_a_request_share_queries_and_entries(scenario, counts):
+    log = await write_backlog(scenario)
+    await scenario.run_archive(log)
+    counts.clear()
+    assert await read_backlog(scenario) == BACKLOG
+    # The gateway may divide a Produce request between two entries.
+    assert ROUNDS <= counts.pop("entries") <= 2 * ROUNDS
+    assert counts == {"ReadPartitions": 1}
+    counts.clear()
+    assert await offsets_at(scenario, EARLIEST) == {0}
+    assert counts == {"ReadPartitions": 1}
+    for time_ms, offset in ((1, 1), (MAX_TIMESTAMP, ROUNDS - 1)):
+        counts.clear()
+        assert await offsets_at(scenario, time_ms) == {offset}
+        assert counts.pop("entries") <= 2
+        assert counts == {"ReadPartitions": 1, "SeekPartitions": 1}
+    counts.clear()
+    kind, tail = m.DeleteRecordsRequest, await log.tail()
+    reply = await scenario.ask(kind([kind.Topic("t", [kind.Partition(n, 1) for n in PARTITIONS])]))
+    assert {each.low_watermark for each in reply.topics[0].partitions} == {1}
+    assert counts == {"ReadPartitions": 1}
+    assert await log.tail() - tail <= 4
+
+
+@archive_test(gateways=1)
+async def test_searches_on_the_units_share_a_read(scenario, monkeypatch):
+    await write_backlog(scenario)
+    await restart(scenario)
+    reads, read = [], read_cache.read_stored_records
+    monkeypatch.setattr(read_cache, "read_stored_records", lambda *a: reads.append(a) or read(*a))
+    assert await offsets_at(scenario, 1) == {1}
+    assert 0 < len(reads) <= 2
+
+
+@archive_test(gateways=1)
+async def test_native_entry_is_split_among_its_partitions_once(scenario, counts, monkeypatch):
+    log = await scenario.archive_on(hot_s=3600)
+    await scenario.create("t", len(PARTITIONS))
+    await log.append_many([log.stream("t").record(b"%d" % n, key=str(n)) for n in range(200)])
+    await scenario.run_archive(log)
+    split = entries.native_slices
+    monkeypatch.setattr(entries, "native_slices", lambda *a: counts.update(["splits"]) or split(*a))
+    counts.clear()
+    assert sum(map(len, (await read_backlog(scenario)).values())) == 200
+    assert counts == {"ReadPartitions": 1, "entries": 1, "splits": 1}
+
+
+@archive_test(gateways=1, archiver={"cache_bytes": 2000})
+async def test_small_results_skip_no_batch_of_interleaved_blocks(scenario, monkeypatch):
+    log = await scenario.archive_on(hot_s=3600)
+    await scenario.create("t", len(PARTITIONS))
+    for round_ in range(9):
+        # Entries with one batch go to their partition's blocks, and the others to shared ones.
+        for partitions in ([round_ % 2], [2, 1 - round_ % 2], [3 + round_]):
+            await produce_round(scenario, round_, partitions)
+        if round_ % 4 == 0:
+            await scenario.run_archive(log)
+    expected = {n: [b"%a" % [n, r] for r in range(9) if n < 3 or n == 3 + r] for n in PARTITIONS}
+    monkeypatch.setattr(queries, "_PAGE_BYTES_MIN", 300)
+    monkeypatch.setattr(partition_queries, "PARTITIONS_PER_QUERY_MAX", 7)
+    for room in (1, 200, 10_000):
+        assert await read_backlog(scenario, room=room) == expected
+    assert await offsets_at(scenario, 5) == {5, 0, -1}
+
+
+@archive_test(gateways=1, archivers=3, keys="on")
+async def test_queries_avoid_stopped_and_old_archivers(scenario, counts, monkeypatch):
+    await scenario.run_archive(await write_backlog(scenario))
+    old, *upgraded = scenario.archivers
+    monkeypatch.setattr(process, "installed_version", lambda: "0.1.0")
+    old.kill()
+    old.start()
+    await asyncio.sleep(3)
+    archive = broker_of(scenario).log.archive
+    await archive.report(scenario.deadline())
+    for preferred, stopped, expected in (
+        (old, None, {"ReadPartitions": 1}),
+        (upgraded[0], upgraded[0], {"ReadPartitions": 1}),
+        (old, upgraded[1], {"ReadPartition to old": len(PARTITIONS)}),
+    ):
+        archive._preferred = preferred.address
+        if stopped:
+            stopped.kill()
+        counts.clear()
+        assert await read_backlog(scenario) == BACKLOG
+        del counts["entries"], counts["repeated"]
+        assert counts == expected
+    assert await offsets_at(scenario, 1) == {1}
+
+
+@bucket_test(gateways=1)
+async def test_missing_file_fails_only_its_partitions_and_others_share_a_download(scenario):
+    log, bucket = await scenario.bucket_on(), scenario.bucket
+    await scenario.create("t", len(PARTITIONS))
+    for number in PARTITIONS:
+        await produce_round(scenario, 0, [number])
+        if number in (0, PARTITIONS[-1]):
+            await scenario.run_archive(log)
+    (missing,), (intact,) = bucket.with_bytes(b"[0, 0]"), bucket.with_bytes(b"[1, 0]")
+    bucket.faults[missing] = "missing"
+    await scenario.restart_archivers()
+    bucket.reads.clear()
+    async with asyncio.timeout(2):
+        parts = await fetch_all(scenario, dict.fromkeys(PARTITIONS, 0), max_wait_ms=500)
+    assert [each.partition_index for each in parts if each.records] == list(PARTITIONS[1:])
+    assert 0 < bucket.reads.count(intact) <= 2
+    assert (await fetch_all(scenario, {0: 0}))[0].error_code is Code.KAFKA_STORAGE_ERROR
+
+
+@kinesis_test(archivers=1)
+async def test_partitions_of_a_pulsar_admin_request_share_round_trips(scenario):
+    log, site = await scenario.archive_on(hot_s=3600), await Site.open(scenario)
+    topic, earliest = "admin/v2/persistent/public/default/t", {"ledgerId": -1, "entryId": -1}
+    assert (await site.rest("", "PUT", f"{topic}/partitions", 100))[0] == 204
+    await log.append_many([log.stream("t").record(b"", key=str(n)) for n in range(50)])
+    await scenario.run_archive(log)
+    await site.rest("", "GET", f"{topic}/subscriptions")
+
+    async def ask(method, path, body=None):
+        new_request = site.service.log.endpoint.new_request
+        before = new_request().sequence
+        status, result = await site.rest("", method, f"{topic}/{path}", body)
+        assert status in (200, 204)
+        assert new_request().sequence - before < 40, path
+        return result
+
+    for request, has_backlog in (
+        (("PUT", "subscription/s", earliest), True),
+        (("POST", "subscription/s/skip_all"), False),
+        (("POST", "subscription/s/resetcursor/0"), True),
+        (("PUT", "compaction"), True),
+    ):
+        await ask(*request)
+        stats = await ask("GET", "partitioned-stats")
+        assert bool(stats["subscriptions"]["s"]["msgBacklog"]) == has_backlog
+    await (await site.connect()).consume("t-partition-7")
+    assert (await site.rest("", "DELETE", f"{topic}/subscription/s"))[0] == 412
+    stats = await ask("GET", "partitioned-stats")
+    assert all(each["subscriptions"] for each in stats["partitions"].values())
+    await ask("DELETE", "subscription/s?force=true")
+    assert await ask("GET", "subscriptions") == []
