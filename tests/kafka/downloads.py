@@ -13,6 +13,7 @@ FOLDER = Path(os.environ.get("CORFU_DOWNLOADS") or Path(__file__).parents[2] / "
 
 KAFKA = "4.1.0"
 FRANZ_GO = "v1.22.3"
+KAFKAJS = "2.2.4"
 SEAWEEDFS = "4.18"
 OPENTOFU, TERRAFORM_AWS = "1.11.5", "6.46.0"
 RDKAFKA_SYS = "4.11.1"
@@ -84,6 +85,21 @@ def kafka_jars():
     parts = ("kafka-tools", "kafka_2.13", "connect-runtime", "connect-file", "connect-mirror")
     artifacts = [f"org.apache.kafka:{part}:{KAFKA}" for part in parts]
     return jars("kafka", *artifacts, "org.slf4j:slf4j-simple:1.7.36")
+
+
+def kafkajs():
+    """Return a `node_modules` folder with KafkaJS."""
+    return node_modules("kafkajs", f"kafkajs@{KAFKAJS}")
+
+
+def kafka_go_reader():
+    """Return the program of `programs/kafka_go`. Go builds it again only if it has changed."""
+    program = (FOLDER / "kafka-go-reader").resolve()
+    sources = Path(__file__).with_name("programs") / "kafka_go"
+    # A first build also compiles the standard library, which needs no optimization here.
+    build = "CGO_ENABLED=0 go build -buildvcs=false -gcflags='all=-N -l -dwarf=false' -ldflags=-w"
+    _run(sources, f"{build} -o {shlex.quote(str(program))} .")
+    return program
 
 
 def _go_suite(module, program, package, version):
