@@ -87,7 +87,7 @@ class PartitionBytes(StreamRange, array_like=True, gc=False):
 
     Attributes:
         counted: The size of the batches that Kafka's consumers get.
-        copied: The part of `size` that the copies of transactions for native readers take.
+        copied: The part of `size` that markers and transactions' copies for native readers take.
     """
 
     counted: int

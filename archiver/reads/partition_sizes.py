@@ -50,8 +50,8 @@ def _batch_sizes(row: Row, sizes: dict[StreamId, int], labels: list[BatchLabel])
         if is_copy or number in spans:
             size = max(1, sizes.get(label.topic, 0) * (1 + label.size) // totals[label.topic])
             # Gateways do not count the markers of the records on the units either.
-            counted = 0 if is_copy or is_marker_span(spans[number]) else label.size
-            copied = size if is_copy else 0
+            is_uncounted = is_copy or is_marker_span(spans[number])
+            counted, copied = (0, size) if is_uncounted else (label.size, 0)
             key = label.generation, label.partition
             yield key, PartitionBytes(row.offset, row.offset, size, counted, copied)
 
