@@ -246,10 +246,15 @@ async def test_cost_for_each_changed_stream_does_not_grow_with_their_number(caus
 
 
 @pytest.mark.long
-async def test_cpu_time_with_ten_thousand_streams():
-    for count in (10, 10_000):
-        sys.stdout.write(f"one of {count:,}, in ms: {await costs_of_one_stream(count, cpu_ms)}\n")
-    for cause in POLICIES:
-        few, many = [await cost_of_all_streams(n, cpu_ms, cause) / n for n in (10, 10_000)]
-        sys.stdout.write(f"{cause}, in ms for each stream: {few:.2f} and {many:.2f}\n")
-        assert many < 3 * few
+async def test_cpu_time_beside_ten_thousand_idle_streams():
+    few, many = [await costs_of_one_stream(count, cpu_ms) for count in (10, 10_000)]
+    sys.stdout.write(f"ms with 10 streams: {few}, and with 10,000: {many}\n")
+    assert many["purge"] < 3 * many["compaction"]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("cause", POLICIES)
+async def test_cpu_time_for_each_of_ten_thousand_changed_streams(cause):
+    few, many = [await cost_of_all_streams(n, cpu_ms, cause) / n for n in (10, 10_000)]
+    sys.stdout.write(f"{cause}, in ms for each stream: {few:.2f} and {many:.2f}\n")
+    assert many < 3 * few
