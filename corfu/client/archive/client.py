@@ -61,7 +61,7 @@ from corfu.messages.overloads import (
 from corfu.ports import DeniedError, UnansweredError
 from corfu.refusals import ArchiveOffError
 from corfu.types import Address, Offset, RequestId, StreamId, UnitId
-from corfu.version import precedes_0_6
+from corfu.version import UNKNOWN_VERSION, precedes_0_6
 
 _SURVEY_S = 0.3
 """Time for a replica to say whether the archive is on."""
@@ -493,8 +493,12 @@ class ArchiveClient:
 
     @property
     def old_archivers(self) -> list[Address]:
-        """The live archivers whose version `precedes_0_6`."""
-        return [each.address for each in self.archivers if precedes_0_6(each.version)]
+        """The live archivers whose version `precedes_0_6` or is unknown."""
+        return [
+            each.address
+            for each in self.archivers
+            if precedes_0_6(each.version) or each.version == UNKNOWN_VERSION
+        ]
 
     def _in_order_of_preference(self, skipped: Sequence[Address]) -> list[Address]:
         """Return the archivers in random order, except that the last one to answer is first."""
