@@ -125,7 +125,7 @@ async def test_kafka_batches_and_the_copies_of_an_open_transaction_are_erased(sc
     assert not holders(scenario)
     assert await data_of(log, TOPIC) == [b"kept"] * 7 + [b"later"]
     found = {at: r for at, r in (await consume(scenario, topic=TOPIC)).items() if r[0].isalpha()}
-    kept = dict.fromkeys((1, 3, 5, 7, 9, 11, 17), (b"bob", b"kept"))
+    kept = dict.fromkeys((1, 3, 5, 7, 9, 11, 14, 17), (b"bob", b"kept"))
     assert found == kept | {later: (b"ann", b"later")}
 
 
