@@ -1,13 +1,14 @@
 """Runs the test suite of franz-go or librdkafka, unchanged, each test in a process of its own.
 
     corfu dev --gateways 3 -- python -m tests.kafka.suites kgo
+    corfu dev --gateways 3 -- python -m tests.kafka.suites librdkafka --evict-every 3
     python -m tests.kafka.suites librdkafka 0030 0081 --protocol consumer --brokers 127.0.0.1:9092
 
 The suites expect three brokers, and 4 partitions for a topic that is made by its first use.
 librdkafka skips 0098, its test of consumers of transactions, unless it is built with RapidJSON.
 Its 0045 with --no-auto-create expects eager rebalances, so it fails with --protocol consumer.
 On a busy machine, 0113/v_commit_during_rebalance may get REBALANCE_IN_PROGRESS; run it again.
-Exit status 1: a test failed for which left_out.toml has no reason.
+Exit status 1: a test failed without a reason in left_out.toml, or --evict-every evicted nothing.
 """
 
 # ruff: noqa: T201 - a command.
@@ -23,10 +24,11 @@ import time
 import tomllib
 from collections import Counter
 from concurrent.futures import ThreadPoolExecutor, as_completed
+from contextlib import ExitStack
 from dataclasses import dataclass
 from pathlib import Path
 
-from tests.kafka import downloads
+from tests.kafka import downloads, eviction
 
 TEST_S_MAX = 900
 
@@ -143,7 +145,10 @@ def run_all(options):
     reasons = tomllib.loads(Path(__file__).with_name("left_out.toml").read_text())[options.suite]
     counts = Counter()
     pool = ThreadPoolExecutor(options.jobs)
-    try:
+    with ExitStack() as stack:
+        if options.evict_every is not None:
+            stack.enter_context(eviction.evicting(os.environ["CORFU_CLUSTER"], options.evict_every))
+        stack.callback(pool.shutdown, cancel_futures=True)
         names = {pool.submit(run, case, options.logs): case.name for case in cases}
         for done in as_completed(names):
             name, (result, seconds), reason = names[done], done.result(), ""
@@ -151,9 +156,8 @@ def run_all(options):
                 result, reason = "left out", f": {reasons[name]}"
             counts[result] += 1
             print(f"{result:8} {seconds:4.0f} s  {name}{reason}", flush=True)
-    finally:
-        pool.shutdown(cancel_futures=True)
-    print(*(f"{n} {result}" for result, n in counts.items()), f"output in {options.logs}", sep=", ")
+        totals = (f"{n} {result}" for result, n in counts.items())
+        print(*totals, f"output in {options.logs}", sep=", ")
     return int(counts["FAILED"] > 0)
 
 
@@ -178,7 +182,10 @@ def main():
         action="store_false",
         help="librdkafka: the tests for brokers that make no topic by its first use",
     )
+    eviction.add_option(parser)
     options = parser.parse_args()
+    if options.evict_every is not None and "CORFU_CLUSTER" not in os.environ:
+        parser.error("--evict-every needs the gateways' cluster: set CORFU_CLUSTER")
     options.logs = Path(options.logs or tempfile.mkdtemp(prefix="corfu-suite-")).resolve()
     options.logs.mkdir(parents=True, exist_ok=True)
     return run_all(options)

@@ -6,7 +6,7 @@
 
 The tests connect to localhost:6650 and localhost:8080. Each job therefore runs in a private network
 namespace with a server of its own, and can reach nothing else. That needs `unshare` and `ip`.
-Exit status 1: a test failed for which left_out.toml has no reason.
+Exit status 1: a test failed without a reason in left_out.toml, or --evict-every evicted nothing.
 """
 
 # ruff: noqa: T201 - a command.
@@ -30,7 +30,7 @@ from dataclasses import asdict
 from pathlib import Path
 
 from corfu.tools.cli.local.processes import terminate_with_parent
-from tests.kafka import downloads
+from tests.kafka import downloads, eviction
 from tests.kafka.suites import Case, run
 
 START_S_MAX = 300
@@ -121,6 +121,9 @@ def run_job(options):
         data = stack.enter_context(tempfile.TemporaryDirectory(prefix="corfu-pulsar-"))
         command = shlex.split(options.server) or gateway_command(options.suite, data)
         server = stack.enter_context(running_server(command, log))
+        if options.evict_every is not None:
+            cluster = json.loads(Path(data, "cluster.json").read_text())["cluster"]
+            stack.enter_context(eviction.evicting(cluster, options.evict_every))
         for case in (Case(**each) for each in json.loads((logs / "cases.json").read_text())):
             result_file = logs / f"{case.name}.result"
             try:
@@ -182,7 +185,10 @@ def main():
     add("--timeout", type=int, default=180, help="seconds for each test (default: 180)")
     add("--logs", type=Path, help="a folder for the tests' output (default: a new one)")
     add("--job", help=argparse.SUPPRESS)
+    eviction.add_option(parser)
     options = parser.parse_args()
+    if options.evict_every is not None and options.server:
+        parser.error("--evict-every needs the gateway: omit --server")
     options.logs = Path(options.logs or tempfile.mkdtemp(prefix="corfu-suite-")).resolve()
     options.logs.mkdir(parents=True, exist_ok=True)
     for number in (signal.SIGINT, signal.SIGTERM):
