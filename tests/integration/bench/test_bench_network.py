@@ -4,10 +4,14 @@ from __future__ import annotations
 
 import json
 import subprocess
+from pathlib import Path
 
 import pytest
 
+from corfu.tools.lab.bench import comparison
 from corfu.tools.lab.bench.emulated_hosts import unavailable_reason
+from corfu.tools.lab.bench.peers.base import Setup
+from corfu.tools.lab.bench.trials import Case, run_trial
 from tests.integration.running import command, complaint, corfu, environment, json_of
 
 pytestmark = [
@@ -49,6 +53,37 @@ def test_network_names_an_invalid_round_trip():
     result = corfu("bench", "network", "--round-trip", "far")
     assert result.returncode == 2
     assert "invalid --round-trip 'far': expected numbers" in complaint(result)
+
+
+@pytest.mark.parametrize("name", ["corfu-keys", pytest.param("gateway", marks=pytest.mark.long)])
+async def test_comparison_sends_large_records_to_three_hosts(name, tmp_path, monkeypatch):
+    namespaces = set()
+
+    async def observed_trial(testbed, job, case):
+        for pids in testbed.servers.pids().values():
+            namespaces.update(map(namespace_of, pids))
+        return await run_trial(testbed, job, case)
+
+    monkeypatch.setattr(comparison, "run_trial", observed_trial)
+    side = comparison.Side(name, name, Setup(), (Case("producer", 1_000_000, 0.1),))
+    plan = comparison.ComparisonPlan(sides=(side,), folder=tmp_path, shares_hosts=True)
+    results = comparison.ComparisonResults()
+    await comparison.Comparison(plan, results, print).run()
+    assert results.failed == {}
+    assert results.trials[0].records > 0
+    assert len(namespaces) == 3
+    assert namespace_of("self") not in namespaces
+
+
+def namespace_of(pid):
+    return Path(f"/proc/{pid}/ns/net").readlink()
+
+
+@pytest.mark.parametrize("options", [("--with", "redis"), ("--kafka", "127.0.0.1:1")])
+def test_compare_refuses_peers_that_cannot_run_on_emulated_hosts(options):
+    result = corfu("bench", "compare", "--emulate-hosts", *options)
+    assert result.returncode == 2
+    assert "--emulate-hosts cannot be used with" in complaint(result)
 
 
 def test_short_run_of_scale_measures_both_workloads(tmp_path):

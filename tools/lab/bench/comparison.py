@@ -23,8 +23,8 @@ from msgspec import Struct, structs
 
 from corfu.types import SyncMode
 
-from .emulated_hosts import Network
-from .peers.base import FSYNC_WORKLOADS, PARALLEL_RATE, PeerError, PeerJob, Setup
+from .emulated_hosts import VETH_NETWORK, VETH_NETWORK_TEXT, Network
+from .peers.base import FSYNC_WORKLOADS, PARALLEL_RATE, Host, PeerError, PeerJob, Setup
 from .peers.processes import keep_logs
 from .peers.registry import CONTENDERS
 from .stats.machine import machine
@@ -49,7 +49,7 @@ class Side:
     setup: Setup
     cases: tuple[Case, ...]
     network: Network | None = None
-    """The emulated network that the servers run in, or None for the loopback interface."""
+    """An emulated network that is created for each turn of this side, if any."""
 
     @property
     def needs_warmup(self) -> bool:
@@ -67,6 +67,7 @@ class ComparisonPlan:
         warmup_rounds: Number of warm-up rounds, or None to continue until the figures are stable.
         warmup_s_max: Time after which no further warm-up round begins, if the number is None.
         folder: Parent of the servers' data folders, or None for the system's temporary folder.
+        shares_hosts: Whether all sides run on the hosts of one `VETH_NETWORK`.
     """
 
     sides: tuple[Side, ...]
@@ -76,6 +77,7 @@ class ComparisonPlan:
     warmup_rounds: int | None = None
     warmup_s_max: float = 600.0
     folder: Path | None = None
+    shares_hosts: bool = False
 
 
 class Warmup(Struct):
@@ -94,6 +96,7 @@ class ComparisonResults(Struct, kw_only=True):
         left_out: Peers that cannot run on this machine, with the reason.
         failed: Sides that failed, with the error. They are skipped in later rounds.
         load: The load average at the start and at the end.
+        network: Description of the emulated hosts that all sides shared, if any.
     """
 
     trials: list[Trial] = []
@@ -104,6 +107,7 @@ class ComparisonResults(Struct, kw_only=True):
     failed: dict[str, str] = {}
     load: tuple[float, float] = (0.0, 0.0)
     machine: dict[str, object] = {}
+    network: str | None = None
 
 
 def cases_for(contender: str, cases: Sequence[Case]) -> tuple[Case, ...]:
@@ -146,6 +150,7 @@ class Comparison:
     results: ComparisonResults
     show_status: Callable[[str], None]
     _warm: dict[str, Testbed] = field(default_factory=dict)
+    _hosts: tuple[Host, ...] = ()
 
     async def run(self) -> None:
         """Warm up the sides that need it, and run all rounds."""
@@ -153,6 +158,10 @@ class Comparison:
         results.machine, load = machine(), os.getloadavg()[0]
         try:
             async with AsyncExitStack() as stack:
+                if plan.shares_hosts:
+                    assert all(side.network is None for side in plan.sides)
+                    self._hosts = (await VETH_NETWORK.create(stack)).hosts
+                    results.network = VETH_NETWORK_TEXT
                 for side in (side for side in plan.sides if side.needs_warmup):
                     with self._recording_failure(side):
                         self._warm[side.name] = await stack.enter_async_context(self._serve(side))
@@ -218,11 +227,12 @@ class Comparison:
         prefix = f"corfu-bench-{side.contender}-"
         folder = Path(tempfile.mkdtemp(prefix=prefix, dir=self.plan.folder))
         failed = self.results.failed
+        setup = replace(side.setup, hosts=self._hosts or side.setup.hosts)
         try:
             with self._recording_failure(side, reraise=True):
                 async with AsyncExitStack() as stack:
                     testbed = await Testbed.start(
-                        side.contender, side.setup, side.network, folder, stack
+                        side.contender, setup, side.network, folder, stack
                     )
                     if side in self.plan.sides or side.name not in self.results.durability:
                         self.results.durability[side.name] = testbed.servers.durability

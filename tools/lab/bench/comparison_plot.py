@@ -11,6 +11,7 @@ from .trials import RATE, value_text
 _COLUMN, _LABEL, _BAR, _LINE, _TOP, _MARGIN = 440, 100, 240, 17, 30, 16
 _STYLES = {
     "corfu": ("corfu-log", "#1f5fa8"),
+    "corfu-keys": ("with access keys", "#2f8f9d"),
     "corfu-many": ("append_many", "#4585c8"),
     "gateway": ("Kafka gateway", "#86b6e2"),
     "kafka": ("Kafka", "#555555"),

@@ -135,6 +135,7 @@ def note_lines(results: ComparisonResults) -> list[str]:
     processors = counted(int(str(results.machine.get("processors", 0))), "CPU")
     return [
         "CPU: the client + the servers, or the client + the gateways + their cluster",
+        *([f"network: {results.network}"] if results.network else []),
         *(f"{name}: {text}" for name, text in results.durability.items()),
         *_workload_notes(results.trials),
         *(

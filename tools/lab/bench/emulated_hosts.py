@@ -8,7 +8,7 @@ import os
 import shutil
 import sys
 from collections.abc import Sequence
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import asdict, dataclass
 
 from corfu.tools.cli.common.failure import CommandError, Status
@@ -29,12 +29,14 @@ _BURST_BYTES = 70_000
 """Size of a token bucket. It holds one offloaded buffer, which would otherwise be segmented."""
 
 
-def unavailable_reason() -> str | None:
+def unavailable_reason(*, needs_emulator: bool = True) -> str | None:
     """Return why hosts cannot be emulated on this machine, or None if they can."""
     if sys.platform != "linux" or os.geteuid() != 0:
         return "emulated hosts require Linux and root: run this command with sudo"
     if shutil.which("ip") is None:
         return "no ip in PATH: install iproute2"
+    if not needs_emulator:
+        return None
     try:
         os.close(os.open(TUN, os.O_RDWR))
     except OSError as error:
@@ -69,7 +71,8 @@ class EmulatedHosts:
 class Network:
     """`count` hosts, with the same link properties to each other and to this process.
 
-    With `uses_tc`, the kernel connects the hosts, and the link has no delay or loss.
+    With `uses_tc`, the kernel connects the hosts, and the link has no delay or loss. Only one
+    network can exist in a process at a time.
     """
 
     count: int
@@ -113,6 +116,12 @@ class Network:
         return EmulatedHosts(tuple(hosts), Host(addresses[-1]), emulator)
 
 
+VETH_NETWORK = Network(3, LinkProperties(round_trip_s=0.0), uses_tc=True)
+"""Three hosts on a bridge, whose links have no bandwidth limit."""
+
+VETH_NETWORK_TEXT = f"3 emulated hosts and the client, on veth links with an MTU of {_MTU:,}"
+
+
 async def can_shape_traffic() -> bool:
     """Return True if `tc` is installed, and the kernel has bridges, veth and token buckets."""
     if shutil.which("tc") is None:
@@ -128,8 +137,14 @@ async def can_shape_traffic() -> bool:
 
 async def _add_namespace(suffix: str, stack: AsyncExitStack) -> str:
     name = f"{_PREFIX}{os.getpid()}-{suffix}"
+
+    async def remove() -> None:
+        with suppress(CommandError):
+            await _run(f"ip netns del {name}")
+
+    # Register the removal first, because a cancelled command may have created the namespace.
+    stack.push_async_callback(remove)
     await _run(f"ip netns add {name}")
-    stack.push_async_callback(_run, f"ip netns del {name}")
     return name
 
 
@@ -149,6 +164,8 @@ async def _connect_to_bridge(
 
 
 async def _limit_sending(namespace: str, device: str, link: LinkProperties) -> None:
+    if not link.host_bytes_s:
+        return
     bucket = f"tbf rate {link.host_bytes_s:.0f}bps burst {_BURST_BYTES} latency {link.queue_s}s"
     await _run(f"tc -n {namespace} qdisc add dev {device} root {bucket}")
 
@@ -184,7 +201,11 @@ async def _run(command: str) -> str:
     process = await asyncio.create_subprocess_exec(
         *command.split(), stdout=asyncio.subprocess.PIPE, stderr=asyncio.subprocess.PIPE
     )
-    output, stderr = await process.communicate()
+    try:
+        output, stderr = await process.communicate()
+    finally:
+        # After a cancellation, the command must end before its effect is undone.
+        await process.wait()
     if process.returncode:
         message = stderr.decode(errors="replace").strip()
         raise CommandError(f"{command}: {message}", Status.LOCAL)

@@ -53,6 +53,12 @@ EVERYDAY_PARTITIONS = 4
 _PARALLEL_INFLIGHT = 32_768
 """Queue length of each parallel Kafka producer. At 1 KB, it matches Java's `buffer.memory`."""
 
+_LARGE_RECORD_BYTES, _LARGE_INFLIGHT_BYTES = 64 << 10, 32 << 20
+"""From this record size, all producers have this many bytes in flight by default.
+
+Their default numbers of records would amount to gigabytes.
+"""
+
 _BACKLOG_BYTES_PER_S = 100e6
 """Size of a backlog, per second of the case. A record counts as at least 256 bytes."""
 
@@ -184,6 +190,9 @@ async def run_trial(testbed: Testbed, common: PeerJob, case: Case) -> Trial:
 
 def _job(common: PeerJob, case: Case) -> PeerJob:
     job = structs.replace(common, work=case.work, size=case.size, seconds=case.seconds)
+    has_events = case.work in ("everyday", "group")
+    if job.inflight is None and job.size >= _LARGE_RECORD_BYTES and not has_events:
+        job = structs.replace(job, inflight=max(1, _LARGE_INFLIGHT_BYTES // job.size))
     if case.work in FSYNC_WORKLOADS:
         return structs.replace(job, work=FSYNC_WORKLOADS[case.work], needs_fsync=True)
     if case.work in PARALLEL_WORKLOADS:
@@ -192,7 +201,7 @@ def _job(common: PeerJob, case: Case) -> PeerJob:
             # The first requests to hundreds of new replicas would otherwise determine the p99.
             job = structs.replace(job, warm_s=max(job.warm_s, job.seconds / 2))
         return structs.replace(job, size=size, partitions=PARALLEL_PARTITIONS, inflight=inflight)
-    if case.work in ("everyday", "group"):
+    if has_events:
         partitions = max(job.partitions, EVERYDAY_PARTITIONS)
         return structs.replace(job, size=EVENT_BYTES, partitions=partitions)
     if case.work in ("latency", "kill"):

@@ -22,6 +22,7 @@ from corfu.tools.lab.bench.comparison_command import (
 )
 from corfu.tools.lab.bench.comparison_plot import comparison_svg
 from corfu.tools.lab.bench.comparison_report import summarize
+from corfu.tools.lab.bench.emulated_hosts import unavailable_reason
 from corfu.tools.lab.bench.options import (
     compared_sync_option,
     data_option,
@@ -52,8 +53,12 @@ SUITE = (
     Case("latency", 1024, 4.0),
     Case("producer", 1024, 1.0),
     Case("producer", 100, 1.0),
+    Case("producer", 100_000, 1.0),
+    Case("producer", 1_000_000, 1.0),
     Case("everyday", 0, 1.0),
     Case("backlog", 1024, 2.0),
+    Case("backlog", 100_000, 3.0),
+    Case("backlog", 1_000_000, 3.0),
     Case("group", 0, 1.0),
     Case("parallel-latency", 1024, 4.0),
     Case("serial-fsync", 1024, 1.5),
@@ -95,9 +100,11 @@ Examples:
   corfu bench compare --with nats,redis --sync always --work producer -o json
   corfu bench compare --with kafka --kafka 127.0.0.1:9092
   corfu bench compare --suite --with kafka,nats --libs kafka_2.13-4.1.0/libs --save run.json
+  corfu bench compare --emulate-hosts --with nats --work producer,backlog --size 100000
   corfu bench compare --load run.json --plot run.svg
 
-The servers run on this machine, over loopback, in temporary folders, and are stopped afterwards.
+The servers run on this machine in temporary folders, and are stopped afterwards. They use loopback
+unless --emulate-hosts is given. `corfu-keys` is `corfu` on a cluster that requires access keys.
 `corfu` appends one record per call, and `corfu-many` appends a whole entry per call. Each round
 measures every contender once. Ratios are computed within each round, and reported as the median,
 minimum and maximum over all rounds. Requires `pip install 'corfu-log[bench]'`.
@@ -122,7 +129,13 @@ _FILE = click.Path(path_type=Path, dir_okay=False)
 @click.option(
     "--suite",
     is_flag=True,
-    help="Run the published workloads instead of --work and --size, with --gateway.",
+    help="Run the published workloads instead of --work and --size, with --gateway and corfu-keys.",
+)
+@click.option(
+    "--emulate-hosts",
+    is_flag=True,
+    help="Run the servers in three network namespaces, on links with an MTU of 1,500. "
+    "Requires Linux and root, and excludes Redis.",
 )
 @click.option("--gateway", is_flag=True, help="Also measure Kafka's client on a gateway.")
 @option("--rounds", default=3, help="Run N rounds.")
@@ -193,8 +206,10 @@ def _plan(options: dict[str, Any], results: ComparisonResults) -> ComparisonPlan
     if options["libs"] and (options["kafka"] or options["kafka_topic"]):
         raise CommandError("--libs cannot be used with --kafka or --kafka-topic", Status.USAGE)
     peers = _select_peers(options["peers"], has_kafka=bool(options["libs"] or options["kafka"]))
+    if options["emulate_hosts"]:
+        peers = _for_emulated_hosts(peers, options)
     results.left_out = unavailable(peers, is_required=options["peers"] is not None)
-    ours = ["corfu"] if options["suite"] else ["corfu", "corfu-many"]
+    ours = ["corfu", "corfu-keys" if options["suite"] else "corfu-many"]
     if options["suite"] or options["gateway"]:
         unavailable(["gateway"], is_required=True)
         ours.append("gateway")
@@ -218,6 +233,7 @@ def _plan(options: dict[str, Any], results: ComparisonResults) -> ComparisonPlan
         rounds=options["rounds"],
         warmup_rounds=options["warmup_rounds"],
         folder=options["data"],
+        shares_hosts=options["emulate_hosts"],
     )
 
 
@@ -242,6 +258,20 @@ def _for_existing_topic(cases: list[Case], *, is_suite: bool) -> list[Case]:
             f"--work {own[0].work} creates its own topic: omit --kafka-topic", Status.USAGE
         )
     return [case for case in cases if case not in own]
+
+
+def _for_emulated_hosts(peers: Sequence[str], options: dict[str, Any]) -> list[str]:
+    """Return the peers that can run on emulated hosts. Raises CommandError."""
+    if options["kafka"]:
+        raise CommandError("--emulate-hosts cannot be used with --kafka: use --libs", Status.USAGE)
+    if options["peers"] is not None and "redis" in peers:
+        raise CommandError(
+            "--emulate-hosts cannot be used with redis, which is measured on a Unix socket",
+            Status.USAGE,
+        )
+    if reason := unavailable_reason(needs_emulator=False):
+        raise CommandError(reason, Status.LOCAL)
+    return [name for name in peers if name != "redis"]
 
 
 def _select_peers(text: str | None, *, has_kafka: bool) -> Sequence[str]:

@@ -113,6 +113,10 @@ class PeerJob(Struct, frozen=True, kw_only=True):
     settings: dict[str, str] = {}
     """Settings of a Kafka producer that override the defaults."""
 
+    def group_records(self, records_max: int) -> int:
+        """Return how many records a client handles at a time: about 1 MiB at most."""
+        return max(1, min(records_max, (1 << 20) // self.size))
+
 
 class LoadResult(Struct, frozen=True):
     """How a system handled a fixed load. The field names are JSON keys."""

@@ -18,7 +18,12 @@ from corfu.storage_units.settings import JOURNAL_MB_DEFAULT
 from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.cli.common.options import use_key
 from corfu.tools.cli.common.tables import counted
-from corfu.tools.cli.local.formatting import format_folders
+from corfu.tools.cli.local.formatting import (
+    ADMIN_KEY_FILE,
+    CLUSTER_KEY_FILE,
+    format_folders,
+    write_first_keys,
+)
 from corfu.tools.cli.local.free_ports import free_base_port
 from corfu.tools.cli.local.local_cluster import server_program, wait_until_serving
 from corfu.tools.cli.local.processes import Process, Role, stop_all
@@ -42,7 +47,7 @@ INFLIGHT_DEFAULT = 8192
 """Default number of records in flight. `queue_bytes_max` also limits their total size."""
 
 _GROUP = 32
-"""Number of records per clock read. Reading it for each record would distort the result."""
+"""Most records per clock read. Reading it for each small record would distort the result."""
 
 MANY_CALLS_INFLIGHT = 16
 """Number of `append_many` calls in flight."""
@@ -54,10 +59,15 @@ MANY_BYTES = 56_000
 class CorfuServers(PeerServers):
     """A temporary cluster with a sequencer replica on each host, and chains of three units."""
 
+    requires_keys = False
+
     async def start(self, stack: AsyncExitStack) -> None:
         """Format the folders, start every process, and wait for a leader."""
         setup = self.setup
-        use_key(None)
+        key = write_first_keys(self.folder) if self.requires_keys else None
+        key_option = ("--key", str(self.folder / CLUSTER_KEY_FILE)) if key else ()
+        use_key(self.folder / ADMIN_KEY_FILE if key else None)
+        stack.callback(use_key, None)
         unit_hosts = list(islice(cycle(setup.unit_hosts or setup.hosts), setup.chains * REPLICAS))
         port = free_base_port(len(setup.hosts) + len(unit_hosts))
         replicas = _addresses(setup.hosts, port)
@@ -70,18 +80,21 @@ class CorfuServers(PeerServers):
             chains=[range(first, first + REPLICAS) for first in list(units)[::REPLICAS]],
             sync=setup.sync,
             journal_mb=JOURNAL_MB_DEFAULT,
+            key=key,
         )
         self._processes: list[Process] = []
         stack.push_async_callback(stop_all, self._processes)
         try:
             # The units start first, because the leader would drop a unit that does not respond.
-            await self._run("storage", unit_hosts, units, "--sequencers", cluster)
-            await self._run("sequencer", setup.hosts, replicas)
+            await self._run("storage", unit_hosts, units, "--sequencers", cluster, *key_option)
+            await self._run("sequencer", setup.hosts, replicas, *key_option)
             await wait_until_serving(cluster, self.folder)
         except CommandError as error:
             raise PeerError(str(error)) from error
         chains = counted(setup.chains, "chain")
         self.durability = f"{chains} of {REPLICAS} units, --sync {setup.sync}"
+        if key:
+            self.durability += ", access keys required"
 
     async def _run(
         self, role: Role, hosts: Sequence[Host], addresses: Mapping[int, Address], *more: str
@@ -109,6 +122,12 @@ class CorfuServers(PeerServers):
             raise PeerError(f"cannot trim the log: {error}") from error
 
 
+class CorfuServersWithKeys(CorfuServers):
+    """A temporary cluster that requires access keys, and so encrypts its datagrams."""
+
+    requires_keys = True
+
+
 def _addresses(hosts: Sequence[Host], first_port: int) -> dict[int, Address]:
     return {at + 1: Address(host.address, first_port + at) for at, host in enumerate(hosts)}
 
@@ -122,7 +141,8 @@ class CorfuClient(PeerClient):
         ordered = self.job.work in PARALLEL_WORKLOADS
         opening = corfu.connect(self._cluster, timeout=TIMEOUT_S, ordered=ordered)
         self._log = await stack.enter_async_context(opening)
-        self._groups_max = max(1, (self.job.inflight or INFLIGHT_DEFAULT) // _GROUP)
+        self._group = self.job.group_records(_GROUP)
+        self._groups_max = max(1, (self.job.inflight or INFLIGHT_DEFAULT) // self._group)
         self._sent: list[Submitted] = []
 
     async def append(self, record: bytes) -> None:
@@ -135,13 +155,13 @@ class CorfuClient(PeerClient):
         window: deque[tuple[int, list[Submitted]]] = deque()
         while window or not meter.is_done():
             while len(window) < self._groups_max and not meter.is_done():
-                window.append((now(), [submit(each) for each in records.many(_GROUP)]))
+                window.append((now(), [submit(each) for each in records.many(self._group)]))
                 await drain()
             if window:
                 called, group = window.popleft()
                 for submitted in group:
                     await submitted
-                meter.count(_GROUP, called)
+                meter.count(self._group, called)
 
     async def scan(self, meter: ScanMeter) -> None:
         """Scan the log in batches with a new client, and decode every record."""
@@ -202,14 +222,14 @@ class CorfuClient(PeerClient):
             window: deque[tuple[int, list[Future[Position]]]] = deque()
             while not (is_done := meter.is_done()) or window:
                 if not is_done:
-                    called, pairs = meter.now(), events.keyed(_GROUP)
+                    called, pairs = meter.now(), events.keyed(self._group)
                     group = [submit(data, key=key, headers=EVENT_HEADERS) for data, key in pairs]
                     window.append((called, group))
                 if is_done or len(window) >= self._groups_max:
                     called, group = window.popleft()
                     for future in group:
                         future.result()
-                    meter.count(_GROUP, called)
+                    meter.count(self._group, called)
 
     def consume_in_group(self, meter: ScanMeter) -> None:
         """Iterate over the only member of a new group, through `corfu.sync`."""

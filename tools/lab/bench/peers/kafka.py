@@ -7,6 +7,7 @@ import secrets
 import sys
 from collections.abc import Callable, Mapping, Sequence
 from contextlib import AsyncExitStack
+from itertools import cycle
 from pathlib import Path
 from typing import TYPE_CHECKING, TypeVar
 
@@ -14,9 +15,9 @@ from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.tables import counted
 from corfu.types import SyncMode
 
-from .base import PeerError, PeerJob, PeerServers, Setup
+from .base import Host, PeerError, PeerJob, PeerServers, Setup
 from .corfu import CorfuServers
-from .processes import HOST, PeerProcess, find_program, free_ports, wait_until
+from .processes import PeerProcess, find_program, free_ports, wait_until
 
 if TYPE_CHECKING:
     from confluent_kafka.admin import AdminClient
@@ -70,6 +71,7 @@ class KafkaServers(PeerServers):
         self._topic = ""
         self._commands: dict[int, Sequence[str]] = {}
         self._brokers: dict[int, PeerProcess] = {}
+        self._hosts: dict[int, Host] = {}
 
     async def start(self, stack: AsyncExitStack) -> None:
         """Format and start the servers, if the setup has a java command."""
@@ -91,10 +93,19 @@ class KafkaServers(PeerServers):
             topic = f"{counted(await self._replicas(), 'replica')}, {flushed}"
         self.durability = f"brokers at {setup.kafka}, {topic}, acks=all"
 
+    def _assign_hosts(self, ports: Sequence[int]) -> None:
+        """Distribute the brokers, which are identified by their ports, over the hosts."""
+        self._hosts = dict(zip(ports, cycle(self.setup.hosts)))
+
+    def _address(self, broker: int, port: int | None = None) -> str:
+        """Return a broker's address, or that of another port on its host."""
+        return f"{self._hosts[broker].address}:{port or broker}"
+
     async def _format(self) -> dict[int, Sequence[str]]:
         """Format the servers' folders, and return each one's command by its port and node id."""
         ports, java = free_ports(2 * _SERVERS), self.setup.java
         controllers = dict(zip(ports[::2], ports[1::2], strict=True))
+        self._assign_hosts([*controllers])
         commands: dict[int, Sequence[str]] = {}
         for port in controllers:
             file = self.folder / f"kafka-{port}.properties"
@@ -106,12 +117,13 @@ class KafkaServers(PeerServers):
         return commands
 
     def _settings(self, port: int, controllers: Mapping[int, int]) -> dict[str, object]:
+        voters = {broker: self._address(broker, each) for broker, each in controllers.items()}
         return {
             "process.roles": "broker,controller",
             "node.id": port,
-            "controller.quorum.voters": ",".join(f"{n}@{HOST}:{p}" for n, p in controllers.items()),
+            "controller.quorum.voters": ",".join(f"{n}@{voter}" for n, voter in voters.items()),
             "controller.listener.names": "CONTROLLER",
-            "listeners": f"PLAINTEXT://{HOST}:{port},CONTROLLER://{HOST}:{controllers[port]}",
+            "listeners": f"PLAINTEXT://{self._address(port)},CONTROLLER://{voters[port]}",
             "log.dirs": self.folder / f"kafka-{port}",
             "log.segment.delete.delay.ms": 0,
             "log.initial.task.delay.ms": 0,
@@ -130,15 +142,16 @@ class KafkaServers(PeerServers):
     async def _start_brokers(self, commands: Mapping[int, Sequence[str]]) -> None:
         """Start a broker on each port, and wait until all accept connections."""
         self._commands.update(commands)
-        for port, argv in commands.items():
+        for port, command in commands.items():
+            argv = [*self._hosts[port].enter, *command]
             self._brokers[port] = PeerProcess(f"broker-{port}", argv, self.folder, self._stack)
-        self.target["brokers"] = ",".join(f"{HOST}:{port}" for port in self._brokers)
+        self.target["brokers"] = ",".join(map(self._address, self._brokers))
         self.target["pids"] = {str(port): each.pid for port, each in self._brokers.items()}
 
         async def listen() -> bool:
             try:
                 for port in commands:
-                    (await asyncio.open_connection(HOST, port))[1].close()
+                    (await asyncio.open_connection(self._hosts[port].address, port))[1].close()
             except OSError:
                 return False
             return True
@@ -218,7 +231,8 @@ class GatewayServers(KafkaServers):
         argv = [sys.executable, "-m", "corfu.tools", "gateway", "kafka"]
         argv += ["--cluster", self._cluster.target["cluster"], "--listen"]
         ports = free_ports(self.setup.gateways)
-        await self._start_brokers({port: [*argv, f"{HOST}:{port}"] for port in ports})
+        self._assign_hosts(ports)
+        await self._start_brokers({port: [*argv, self._address(port)] for port in ports})
         self.durability = f"{counted(len(ports), 'gateway')}, {self._cluster.durability}"
 
     def pids(self) -> Mapping[str, list[int]]:

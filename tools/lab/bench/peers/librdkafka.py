@@ -23,7 +23,7 @@ INFLIGHT_DEFAULT = 100_000
 """Default number of records in flight: librdkafka's default `queue.buffering.max.messages`."""
 
 _GROUP = 500
-"""Records per clock read and per `consume` call, so that Python is not the bottleneck."""
+"""Most records per clock read and per `consume` call, so that Python is not the bottleneck."""
 
 _KILL_LOAD = 20, 0.002
 """Load of the `kill` workload: records per burst, and seconds between bursts."""
@@ -54,6 +54,7 @@ class KafkaClient(PeerClient):
         self._is_shared = job.target.get("is_shared", False)
         self._partitions = 1 if self._is_shared else job.partitions
         self._error: KafkaError | None = None
+        self._group = job.group_records(_GROUP)
         self._appended = self._acknowledged = 0
         # The log would duplicate the errors that the calls return.
         common = {"bootstrap.servers": job.target["brokers"], "log_level": 0}
@@ -64,6 +65,8 @@ class KafkaClient(PeerClient):
                 "acks": "all",
                 "on_delivery": self._report,
                 "queue.buffering.max.messages": job.inflight or INFLIGHT_DEFAULT,
+                # The default of 1,000,000 includes a record's overhead.
+                "message.max.bytes": max(1_000_000, job.size + 1000),
                 **_PRODUCER_SETTINGS.get(job.work, {"linger.ms": 0}),
                 **job.settings,
             }
@@ -148,8 +151,8 @@ class KafkaClient(PeerClient):
         produce, topic = self._producer.produce, self._topic
 
         def produce_group() -> None:
-            partition = records.taken // _GROUP % self._partitions
-            for record in records.many(_GROUP):
+            partition = records.taken // self._group % self._partitions
+            for record in records.many(self._group):
                 try:
                     produce(topic, record, None, partition)
                 except BufferError:
@@ -164,7 +167,7 @@ class KafkaClient(PeerClient):
         partition = 0 if self._is_shared else -1
 
         def produce_group() -> None:
-            for event, key in events.keyed(_GROUP):
+            for event, key in events.keyed(self._group):
                 try:
                     produce(topic, event, key, partition, headers=headers)
                 except BufferError:
@@ -181,8 +184,8 @@ class KafkaClient(PeerClient):
                 produce_group()
             self._producer.poll(0.002 if is_done else 0)
             self._raise_if_failed()
-            while calls and len(self._producer) <= (len(calls) - 1) * _GROUP:
-                meter.count(_GROUP, calls.popleft())
+            while calls and len(self._producer) <= (len(calls) - 1) * self._group:
+                meter.count(self._group, calls.popleft())
         produced, stored = self._appended + meter.total, sum(self._end_offsets()) - sum(self._ends)
         if stored != produced and not self._is_shared:
             raise PeerError(f"{produced} records were produced, but the topic has {stored}")
@@ -190,7 +193,7 @@ class KafkaClient(PeerClient):
     async def scan(self, meter: ScanMeter) -> None:
         """Consume in batches. In an existing topic, the records to read are the last ones."""
         self._assign([self._ends[0] - meter.left] if self._is_shared else [0] * self._partitions)
-        for count in meter.batches(_GROUP):
+        for count in meter.batches(self._group):
             if len(self._consume(count, TIMEOUT_S)) < count:
                 raise PeerError(f"{meter.left:,} records did not reach the consumer")
 

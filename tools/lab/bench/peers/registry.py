@@ -48,6 +48,7 @@ _CONFLUENT = ("confluent_kafka", "confluent-kafka")
 
 CONTENDERS = {
     "corfu": Contender(_CORFU, "corfu:CorfuClient", "submit", (*_ALL, "cut")),
+    "corfu-keys": Contender("corfu:CorfuServersWithKeys", "corfu:CorfuClient", "submit", _ALL),
     "corfu-many": Contender(_CORFU, "corfu:CorfuManyClient", "append_many", ("producer",)),
     "gateway": Contender("kafka:GatewayServers", _RDKAFKA, "produce", _KAFKA, _CONFLUENT),
     "nats": Contender(
