@@ -24,6 +24,7 @@ from corfu.formats.archived_entry import (
     KafkaSpan,
     Row,
     encode_joined,
+    is_marker_span,
     joined_head,
 )
 from corfu.formats.batch_search import find_expanded_time
@@ -59,7 +60,7 @@ from corfu.formats.labels import (
 from corfu.formats.large import is_main
 from corfu.formats.origins import BatchOrigin, encode_origins, origins_of, thin_origins
 from corfu.formats.value import Value
-from corfu.gateway.kafka.state.partitions import native_slices, time_ms_of
+from corfu.gateway.kafka.state.partitions import NativeSlice, native_slices, time_ms_of
 from corfu.messages import UNKNOWN_STREAM
 from corfu.stream_records import batches_in, expand_counted
 from corfu.types import StreamId
@@ -228,6 +229,11 @@ class RecordGroup:
         self.partition = None if span is None else (span.generation, span.partition)
 
     @property
+    def is_marker(self) -> bool:
+        """Whether the group is a transaction marker."""
+        return is_marker_span(self.span)
+
+    @property
     def keys(self) -> Sequence[bytes | None]:
         """The key of each record. This and the following may raise UnreadableError."""
         return list(map(self.entry.columns.keys.__getitem__, self.indexes))
@@ -319,8 +325,8 @@ class BatchGroup(RecordGroup):
 
     @property
     def keys(self) -> Sequence[bytes | None]:
-        """See `RecordGroup`."""
-        return self._decoded[0][0]
+        """See `RecordGroup`. The type of a marker does not count as a key."""
+        return [None] if self.is_marker else self._decoded[0][0]
 
     @property
     def nulls(self) -> Sequence[int]:
@@ -341,8 +347,16 @@ class BatchGroup(RecordGroup):
         return self.entry.value.records[self.number]
 
     def _encode(self, records: Sequence[batches.Row], deltas: Sequence[int] = ()) -> bytes:
-        codec, stamp_ms = batches.codec_of(self._whole_batch()), self._decoded[1]
-        batch = batches.make_batch(records, codec=codec, deltas=deltas)
+        whole, stamp_ms = self._whole_batch(), self._decoded[1]
+        # Consumers recognize an aborted batch by its producer and its transactional flag.
+        batch = batches.make_batch(
+            records,
+            codec=batches.codec_of(whole),
+            producer=self.label.producer,
+            epoch=self.label.epoch,
+            is_transactional=batches.is_transactional(whole),
+            deltas=deltas,
+        )
         return batch if stamp_ms is None else batches.stamped(batch, stamp_ms)
 
     def with_only(self, kept: Sequence[int]) -> tuple[bytes, BatchLabel]:
@@ -368,6 +382,7 @@ class OpenEntry:
         self.row = row
         self.value = _decoded(row, codec)
         self._codec = codec
+        self._slices: dict[StreamId, dict[int, NativeSlice]] = {}
         try:
             self._labels = batch_labels(self.value.headers)
             self._batches = list(batches_in(self.value, self._labels)) if self._labels else []
@@ -429,8 +444,9 @@ class OpenEntry:
             _, label, indexes = self._batches[span.batch]
             return BatchGroup(self, span.batch, label, indexes, span)
         stream = stream_of(span.generation)
-        slices = native_slices(self.value, self.columns, stream, span.partitions)
-        return RecordGroup(self, stream, slices[span.partition].indexes, span)
+        if stream not in self._slices:
+            self._slices[stream] = native_slices(self.value, self.columns, stream, span.partitions)
+        return RecordGroup(self, stream, self._slices[stream][span.partition].indexes, span)
 
     def with_only(self, keep: Keep) -> Row | None:
         """Return the row with only the records to keep: the same object if that is all of them."""
@@ -504,10 +520,8 @@ class OpenEntry:
         spans: list[KafkaSpan],
         deltas: list[int],
     ) -> Row:
-        old, timestamp_us = self.row, self.value.timestamp_us
-        size = ENTRY_HEAD_BYTES + len(headers) + sum(map(packed_bytes, records))
-        is_joined = len(headers) > HEADERS_BYTES_MAX or size > ENTRY_BYTES_MAX
-        entry = (encode_joined if is_joined else encode_entry)(records, timestamp_us, headers)
+        old = self.row
+        entry, is_joined = encode_row_entry(records, self.value.timestamp_us, headers)
         if not (is_joined or old.details.is_joined or self._labels) and old.entry[1] != CODEC_NONE:
             entry = _compressor(is_lz4=old.entry[1] == CODEC_LZ4).compress(entry)
         details = EntryDetails(
@@ -518,6 +532,41 @@ class OpenEntry:
             old.details.tombstones,
         )
         return Row(old.offset, details, entry)
+
+
+def encode_row_entry(
+    records: Sequence[bytes], timestamp_us: int, headers: bytes
+) -> tuple[bytes, bool]:
+    """Return the entry of a row, and whether its size needs the joined form."""
+    size = ENTRY_HEAD_BYTES + len(headers) + sum(map(packed_bytes, records))
+    is_joined = len(headers) > HEADERS_BYTES_MAX or size > ENTRY_BYTES_MAX
+    return (encode_joined if is_joined else encode_entry)(records, timestamp_us, headers), is_joined
+
+
+class KafkaEntry:
+    """A row that is decoded on demand, once for all its spans. Calls may raise UnreadableError."""
+
+    def __init__(self, row: Row, codec: EntryCodec) -> None:
+        self.row = row
+        self._codec = codec
+        self._records: Sequence[bytes] = ()
+        self._open: OpenEntry | None = None
+
+    def group_of(self, span: KafkaSpan) -> RecordGroup:
+        """See `OpenEntry`."""
+        self._open = self._open or OpenEntry(self.row, self._codec)
+        return self._open.group_of(span)
+
+    def batch_of(self, span: KafkaSpan) -> tuple[int, int, bytes]:
+        """Return the first Kafka offset, the end, and the `kafka_batch` of a span's records."""
+        if span.batch != NATIVE_SPAN and self.row.details.deltas is None:
+            # An unchanged batch needs no labels, which cost more to decode than the entry does.
+            self._records = self._records or _decoded(self.row, self._codec).records
+            if span.batch < len(self._records):
+                return span.offset, span.end, self._records[span.batch]
+        group = self.group_of(span)
+        deltas = group.deltas
+        return span.offset + deltas[0], span.offset + deltas[-1] + 1, group.kafka_batch()
 
 
 @cache

@@ -13,7 +13,7 @@ from contextlib import aclosing
 from typing import NamedTuple
 
 from corfu.archiver.files.ages import older_than
-from corfu.archiver.files.data_file import Contents, DataBlock, RowRun, StreamRange
+from corfu.archiver.files.data_file import Contents, RowRun, StreamRange
 from corfu.archiver.files.entries import describe
 from corfu.archiver.files.manifest import DataFile, PartitionKey
 from corfu.archiver.files.stream_index import (
@@ -38,6 +38,7 @@ from corfu.types import OFFSET_MAX, Offset, StreamId
 from .consumers import ConsumerCursors
 from .kafka_offsets import CheckpointReader
 from .partition_retention import PartitionRetention, limits_partitions
+from .partition_search import PartitionSearch, Visit
 
 _FINISHED_AGE_S_MIN = 10
 """Younger records stay even if they are finished, since their eviction affects all readers."""
@@ -48,13 +49,6 @@ class Cutoffs(NamedTuple):
 
     streams: dict[StreamId, Offset]
     partitions: dict[StreamId, dict[PartitionKey, Offset]]
-
-
-def _without_copies(contents: Contents, stream: StreamId) -> StreamRange:
-    """Return a stream's range, with a size that counts each record of a transaction once."""
-    found, sizes = contents.streams[stream], contents.partition_bytes or {}
-    copied = sum(e.copied for key, e in sizes.items() if e.copied and stream_of(key[0]) == stream)
-    return StreamRange(found.first, found.last, max(1, found.size - copied))
 
 
 _RangeOf = Callable[[Contents, StreamId], StreamRange]
@@ -93,7 +87,7 @@ class Inventory:
         self.failures = failures
         failures.update(index.unreadable)
         self._cursor = IndexCursor(indexer, failures)
-        self._partitions = PartitionRetention(self._cursor, codec, view, failures)
+        self._partitions = PartitionRetention(self._cursor, codec, view, self._root, failures)
 
     @classmethod
     async def of(
@@ -140,19 +134,40 @@ class Inventory:
         parts = await self._parts(group)
         return [each for part in parts for each in await self._divided(part, stream, *offsets)]
 
-    async def _blocks(self, file: DataFile) -> Sequence[DataBlock]:
-        """Return a file's blocks; none if it cannot be read."""
-        try:
-            blocks = await self._catalog.blocks(file)
-        except FileError as error:
-            self.failures[file] = error
-            return ()
-        await self._pace(len(blocks))
-        return blocks
+    async def _blocks(self, file: DataFile, stream: StreamId) -> Collection[Contents]:
+        """Return a stream's blocks in a file; none if it cannot be read."""
+        await self._pace(len(blocks := await self._cursor.blocks_of(file, stream)))
+        return blocks.values()
 
     async def _block_ranges(self, file: DataFile, stream: StreamId) -> list[StreamRange]:
-        found = (block.contents.streams.get(stream) for block in await self._blocks(file))
-        return [each for each in found if each is not None]
+        return [block.streams[stream] for block in await self._blocks(file, stream)]
+
+    async def streams_with_tombstones(self) -> set[StreamId]:
+        """Return the streams that may have a tombstone that a compaction has kept."""
+        found, groups = set[StreamId](), [self._root]
+        while groups:
+            if not (group := groups.pop()).contents.has_tombstones:
+                continue
+            if not group.is_file:
+                groups += await self._parts(group)
+                continue
+            for stream in group.contents.streams.keys() - found:
+                if any(each.has_tombstones for each in await self._blocks(group.files[0], stream)):
+                    found.add(stream)
+        return found
+
+    def partitions_of(self, stream: StreamId) -> set[PartitionKey]:
+        """Return a stream's partitions in all files whose summaries are known."""
+        return self._partitions.keys_of(stream)
+
+    async def search_partitions(
+        self, keys: set[PartitionKey], visit: Visit, *, newest_first: bool = False
+    ) -> None:
+        """Run a `PartitionSearch` in all files."""
+        search = PartitionSearch(
+            self._cursor, self._codec, self.failures, visit, newest_first=newest_first
+        )
+        await search.run(self._root, keys)
 
     def failure_of(self, stream: StreamId | None) -> FileError | None:
         """Return the failure of a file that may have a stream's records, or of any file."""
@@ -292,7 +307,7 @@ class Inventory:
             total = self._total_of(stream, kept)
             streams.append(StreamUsage(stream, kept, due, start, generations.get(stream, 0), total))
         dead = (await self._dead_summary(self._root)).dead
-        sizes = await self._partitions.kept_sizes(self._root)
+        sizes = await self._partitions.kept_sizes()
         partitions = tuple((*key, size) for key, size in sizes.items() if size)
         stored, end = files.size, self.view.status.archived
         return ArchiveUsage(len(files), stored, dead, tuple(streams), end, partitions)
@@ -316,27 +331,26 @@ class Inventory:
         shared = max(by_size, older_than(ages, retention.time_s) if retention.time_s else Offset(0))
         found: dict[StreamId, Offset] = {}
         partitions: dict[StreamId, dict[PartitionKey, Offset]] = {}
-        checkpoint = await checkpoints.refresh() if any(map(limits_partitions, states)) else None
+        limited = (state for state in states if state.policy.size_bytes)
+        checkpoint = await checkpoints.refresh() if any(map(limits_partitions, limited)) else None
         for state in states:
             policy, cutoff = state.policy, shared
             if not policy.inherits:
-                by_time = older_than(ages, policy.time_s) if policy.time_s else Offset(0)
+                cutoff = older_than(ages, policy.time_s) if policy.time_s else Offset(0)
+            if not policy.inherits and policy.size_bytes:
                 by_size = await self._start_of_newest(
-                    [state.stream], policy.size_bytes, _without_copies
+                    [state.stream], policy.size_bytes, self._without_copies
                 )
                 if limits_partitions(state):
                     bound = limit if state.owner is PolicyOwner.TOPIC else min(limit, shared)
                     by_size, own = await self._partitions.cutoffs(
-                        state, self._root, checkpoint, by_total=by_size, limit=bound
+                        state, checkpoint, by_total=by_size, limit=bound
                     )
-                    hold = consumers.of_queues.get(state.stream, OFFSET_MAX)
-                    partitions[state.stream] = {
-                        key: min(at, hold) for key, at in own.items() if hold > view.cutoff_of(key)
-                    }
+                    partitions[state.stream] = consumers.limit_cutoffs(view, state.stream, own)
                     if self.failure_of(state.stream):
                         # The unreadable file may have the only records of a quiet partition.
                         by_size = Offset(0)
-                cutoff = max(by_time, by_size)
+                cutoff = max(cutoff, by_size)
             if policy.deletes_finished:
                 finished = consumers.of_all.get(state.stream, Offset(0))
                 cutoff = max(cutoff, min(finished, older_than(ages, _FINISHED_AGE_S_MIN)))
@@ -349,6 +363,12 @@ class Inventory:
         if UNKNOWN_STREAM in self.ranges:
             found[UNKNOWN_STREAM] = min(shared, limit, self._lowest_own_cutoff(ages))
         return Cutoffs(found, partitions)
+
+    def _without_copies(self, contents: Contents, stream: StreamId) -> StreamRange:
+        """Return a stream's range, with a size that counts each record of a transaction once."""
+        found, sizes = contents.streams[stream], contents.partition_bytes or {}
+        copied = sum(sizes[key].copied for key in sizes.keys() & self.partitions_of(stream))
+        return StreamRange(found.first, found.last, max(1, found.size - copied))
 
     def _lowest_own_cutoff(self, ages: AgesAre) -> Offset:
         """Return an offset below which every stream with its own policy would keep nothing."""
@@ -385,11 +405,11 @@ class Inventory:
                     more, first = await self._newest_in(part, streams, wanted - size, range_of)
                     size, lowest = size + more, min(lowest, first)
             return size, lowest
-        blocks = [block.contents for block in await self._blocks(group.files[0])]
-        blocks, ranges = blocks or [group.contents], []
-        for stream in streams:
-            ranges += [(stream, range_of(b, stream)) for b in blocks if stream in b.streams]
-            await self._pace(len(blocks))
+        ranges = [
+            (stream, range_of(block, stream))
+            for stream in streams
+            for block in await self._blocks(group.files[0], stream) or [group.contents]
+        ]
         for stream, found in sorted(ranges, key=lambda each: -each[1].first):
             if size < wanted:
                 size, lowest = size + self._intact_bytes([(stream, found)]), found.first
@@ -403,7 +423,8 @@ class Inventory:
 
         A reader from there on has missed nothing (rule `start-after-last-removed`).
         """
-        if (start := self.view.start_of(stream)) >= cutoff:
+        start, found = self.view.start_of(stream), self.ranges.get(stream)
+        if found is None or max(start, found.first) >= cutoff:
             return start
         await self._pace(len(ranges := await self._divided(self._root, stream, cutoff)))
         start = _after_known_record(start, (whole for _, whole in ranges), cutoff)
@@ -418,7 +439,8 @@ class Inventory:
         start = _after_known_record(start, await self._block_ranges(file, stream), cutoff)
         if start >= cutoff:
             return start
-        runs = self._catalog.runs([file], lambda each: stream in each.streams, start, cutoff)
+        own = {file.name: dict.fromkeys(await self._cursor.blocks_of(file, stream))}
+        runs = self._catalog.runs([file], lambda _: True, start, cutoff, selections=own)
         try:
             async with aclosing(runs):
                 async for run in runs:

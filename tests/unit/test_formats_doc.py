@@ -28,8 +28,24 @@ from corfu.embedded.manifest import LocalManifest, encode_manifest, read_manifes
 from corfu.embedded.names import StoredNames, encode_names, read_names
 from corfu.embedded.segment import SegmentEncoder
 from corfu.formats import schema
-from corfu.formats.archive_results import VerifiedRange, decode_result, encode_result
-from corfu.formats.archived_entry import NO_DETAILS, Row
+from corfu.formats.archive_results import (
+    AbortedBatch,
+    ArchiveProblem,
+    FoundOffset,
+    PartitionPage,
+    PartitionResults,
+    VerifiedRange,
+    decode_result,
+    encode_result,
+)
+from corfu.formats.archived_entry import (
+    NO_DETAILS,
+    EntryDetails,
+    KafkaSpan,
+    Row,
+    TransactionSpan,
+    decode_rows,
+)
 from corfu.formats.batches import check_batch, open_batch
 from corfu.formats.compression import CodecName, Compression, EntryCodec
 from corfu.formats.labels import batch_labels
@@ -58,8 +74,10 @@ from tests.unit.formats_document import (
 CHECKED = {
     *("written", "get-tail", "fragments", "probe", "ack", "bodies", "layout", "entry", "journal"),
     *("index", "unit-identity", "replica-identity", "embedded-identity", "commands", "votes"),
+    *("aborted-row", "aborted-page"),
     *("snapshot", "entry-zstd", "entry-lz4", "entry-labels", "entry-batches", "embedded-streams"),
     *("embedded-groups", "embedded-manifest", "embedded-segment"),
+    *("read-partitions", "seek-partitions", "partition-results"),
     *("verify-archive", "verified-range"),
 }
 """Names of the examples that the tests below check."""
@@ -81,7 +99,9 @@ def _frame(message: Message) -> bytes:
     return codec.encode_frame(codec.Frame(*parts))
 
 
-@pytest.mark.parametrize("name", ["written", "get-tail", "verify-archive"])
+@pytest.mark.parametrize(
+    "name", ["written", "get-tail", "verify-archive", "read-partitions", "seek-partitions"]
+)
 def test_frame_example_decoded_and_encoded_agrees(name: str) -> None:
     message, data = value_of(name), hex_of(name)
     assert _frame(message) == data
@@ -138,6 +158,21 @@ def test_bodies_examples_of_every_data_message_agree() -> None:
 
 def test_archiver_result_example_agrees() -> None:
     result, data = VerifiedRange(**value_of("verified-range")), hex_of("verified-range")
+    assert (encode_result(result), decode_result(data)) == (data, result)
+
+
+def test_aborted_batch_examples_agree() -> None:
+    (aborted, other), data = value_of("aborted-row"), hex_of("aborted-row")
+    row = Row(9, EntryDetails(spans=(TransactionSpan(*aborted), KafkaSpan(*other))), b"entry")
+    assert (row.encode(), list(decode_rows(data))) == (data, [row])
+    page = PartitionPage(0, 6, b"ac", (AbortedBatch(**value_of("aborted-page")),))
+    assert encode_result(page) == hex_of("aborted-page")
+    assert decode_result(hex_of("aborted-page")).all_batches() == b"abc"
+
+
+def test_partition_results_example_agrees() -> None:
+    (found, problem), data = value_of("partition-results"), hex_of("partition-results")
+    result = PartitionResults([FoundOffset(*found), ArchiveProblem(problem), None])
     assert (encode_result(result), decode_result(data)) == (data, result)
 
 
