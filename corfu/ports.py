@@ -90,7 +90,7 @@ class DirectDisk(Disk, Protocol):
         ...
 
     def descriptor(self, name: str) -> int:
-        """Return a new descriptor for writing to the file. The caller must close it."""
+        """Return a new descriptor for reading and writing the file. The caller must close it."""
         ...
 
 

@@ -90,6 +90,13 @@ class UnitFastPath:
         """Allow the fast path to start commits; see `StorageUnit.commit_directly`."""
         self._may_commit, self._descriptor, self._thread = True, descriptor, thread
 
+    def close_files(self) -> None:
+        """Close all descriptors, and open no more."""
+        self._may_commit, self._descriptor, self._file = False, None, None
+        self._unit.commit_to(None)
+        while self._readable:
+            self._unit.close_file(self._readable.pop())
+
     def take_commit_operations(self) -> tuple[DiskOperation, ...]:
         """Return the disk operations, if any, left to the caller by a fast-path commit."""
         batch = self._unit.take_batch()

@@ -446,6 +446,8 @@ class UnitProcess:
 
     async def _drain(self) -> None:
         await self.driver.drain()
+        if self._core is not None:
+            self._core.close_files()
         if self._disk_thread is not None:
             self._disk_thread.close()
 

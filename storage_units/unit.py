@@ -309,6 +309,11 @@ class StorageUnit:
         if self._fast_path is not None:
             self._fast_path.commit_directly(descriptor, thread)
 
+    def close_files(self) -> None:
+        """Close the fast path's descriptors, since the process may outlive this stopped unit."""
+        if self._fast_path is not None:
+            self._fast_path.close_files()
+
     def read_directly(self, read_cached: ReadCached) -> None:
         """Allow the fast path to serve Reads from the page cache, without a `Fetch` effect."""
         self._loads.read_cached = read_cached

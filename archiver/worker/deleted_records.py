@@ -59,7 +59,7 @@ class DeletedRecords:
 
 def _start_offsets(inventory: Inventory, topics: Collection[Topic]) -> dict[PartitionKey, int]:
     """Return the start of each partition. It is 0 for those that are newer than the checkpoint."""
-    starts = {}
+    starts: dict[PartitionKey, int] = {}
     for topic in topics:
         archived = inventory.partitions_of(topic.stream)
         starts |= {key: 0 for key in archived if key[0] >= topic.generation}

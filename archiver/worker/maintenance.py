@@ -182,8 +182,8 @@ class Maintenance:
             if cutoff > inventory.ranges[stream].first
             and (start := await inventory.start_for(stream, cutoff)) > view.start_of(stream)
         ]
-        for at in range(0, len(starts), STATES_PER_MESSAGE_MAX):
-            part = tuple(starts[at : at + STATES_PER_MESSAGE_MAX])
+        for first in range(0, len(starts), STATES_PER_MESSAGE_MAX):
+            part = tuple(starts[first : first + STATES_PER_MESSAGE_MAX])
             versions = tuple((stream, view.state_of(stream).version) for stream, _ in part)
             based_on = PolicyVersions(ages.retention.revision, versions)
             await self._publisher.update_streams(StreamUpdates(based_on, part))

@@ -144,7 +144,6 @@ class PathRaiser:
             del self._probes[sender]
             path = self._paths[sender]
             path.losses *= _LOSS_DECAY
-            path.probe_at = now + _CONFIRM_S
             if sender not in self._sizes.raised:
                 assert sender not in self._sizes.reduced
                 path.raised_at = now
@@ -173,6 +172,7 @@ class PathRaiser:
             self._back_off(to, now)
 
     def _start(self, to: Address, size: int, now: float) -> None:
+        self._paths[to].probe_at = now + _CONFIRM_S
         probe = self._probes[to] = _Probe(self._new_serial(), size)
         self._send_round(to, probe, now)
 

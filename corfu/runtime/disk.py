@@ -132,7 +132,7 @@ class FileDisk:
             os.close(descriptor)
 
     def descriptor(self, name: str) -> int:
-        """Return a new descriptor for writing to the file. The caller must close it."""
+        """Return a new descriptor for reading and writing the file. The caller must close it."""
         file = self._file(name, os.O_RDWR)
         return self._open_with_eviction(lambda: os.dup(file.descriptor))
 

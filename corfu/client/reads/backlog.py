@@ -37,10 +37,10 @@ async def stream_range(
     end = end if segment.end is None else min(end, segment.end)
     request, limits = endpoint.new_request(end - start), read_ahead.stream_limits(len(tails))
     stream: RangeStream = native.RangeStream(request, layout.epoch, tails, (start, end), limits)
-    endpoint.run_stream(stream)
     try:
+        endpoint.run_stream(stream)
         continues = True
-        while continues:
+        while continues and cluster.layout.epoch == layout.epoch and cluster.trim_mark <= start:
             if not stream.is_ready:
                 await _wait_until_ready(stream, cluster.settings.part_gap_s)
             entries, trim_mark, continues = stream.take()

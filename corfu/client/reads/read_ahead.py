@@ -95,6 +95,7 @@ class ReadAhead:
         self._reply_bytes = _INITIAL_REPLY_BYTES
         self._offsets = 0
         self._windows = 0
+        self._completed_bytes = 0
         self._full = False
         self._windows_max = _WINDOWS_MIN
         self._fastest_s = math.inf
@@ -166,8 +167,9 @@ class ReadAhead:
         """Record that the oldest window completed `offsets` offsets, with these values."""
         self._offsets -= offsets
         self._windows -= 1
+        self._completed_bytes = total_size(values)
         if values:
-            size = total_size(values) / len(values)
+            size = self._completed_bytes / len(values)
             weight = _SMOOTHING_WEIGHT if self._has_sample else 1.0
             self._mean_entry_bytes += (size - self._mean_entry_bytes) * weight
             self._has_sample = True
@@ -179,7 +181,10 @@ class ReadAhead:
         lengthens the queues that all readers share.
         """
         self._fastest_s = min(self._fastest_s, seconds)
-        self._prompt_windows = self._prompt_windows + 1 if seconds <= _PROMPT_S else 0
+        # A stream ends unless it fills a window within `part_gap_s`, so require twice that rate.
+        share = self._completed_bytes / max(1, self._settings.window_bytes)
+        is_prompt = seconds <= min(_PROMPT_S, share * self._settings.part_gap_s / 2)
+        self._prompt_windows = self._prompt_windows + 1 if is_prompt else 0
         if seconds <= self._fastest_s + _UNDELAYED_S:
             self._windows_max = min(_WINDOWS_MAX, self._windows_max + 1)
         elif seconds > self._fastest_s + _QUEUED_S:

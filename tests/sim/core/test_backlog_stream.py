@@ -109,3 +109,14 @@ def test_trim_ahead_of_a_stream_is_reported():
         assert found == records[: len(found)]
 
     with_backlog(steps)
+
+
+def test_slow_consumer_gets_one_window_at_a_time():
+    async def steps(_world, _writer, reader, records):
+        sizes = []
+        async for values in reader.internals.backend.reader.windows(0, len(records), None):
+            sizes.append(sum(value.size for value in values))
+            await asyncio.sleep(0.01)
+        assert max(sizes[3:]) <= SMALL.window_bytes
+
+    with_backlog(steps)

@@ -18,14 +18,14 @@ async def consume_after_restart(scenario, monkeypatch):
     """Return the records of the topic, and the size of each reply with entries from a unit."""
     monkeypatch.setattr(read_cache, "_NEAR_OFFSETS", 0)
     await restart(scenario)
-    sizes, add = [], ChainReader._add_entries
+    sizes, add = [], ChainReader.add_entries
 
     def count(self, reply, *rest):
         if reply.entries:
             sizes.append(sum(len(each.entry) for each in reply.entries))
         return add(self, reply, *rest)
 
-    monkeypatch.setattr(ChainReader, "_add_entries", count)
+    monkeypatch.setattr(ChainReader, "add_entries", count)
     return await consume(scenario), sizes
 
 

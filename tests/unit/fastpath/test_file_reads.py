@@ -70,3 +70,9 @@ def test_released_file_is_closed(bench, tmp_path):
     bench.give(bench.trim_message(50, 50), LEADER)
     bench.probed()
     assert first not in open_files(tmp_path)
+
+
+def test_stopped_unit_holds_no_file(bench, tmp_path):
+    assert not is_read_without_python(bench, 0, 1)
+    bench.unit.close_files()
+    assert not open_files(tmp_path)

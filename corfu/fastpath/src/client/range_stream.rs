@@ -49,7 +49,7 @@ pub struct RangeStream<V> {
     /// The highest trim mark of any reply.
     pub trim_mark: u64,
     /// True if no further value will become ready.
-    pub is_stopped: bool,
+    is_stopped: bool,
     epoch: u64,
     tails: Vec<SocketAddr>,
     limits: Limits,
@@ -103,10 +103,20 @@ impl<V: StreamedValue> RangeStream<V> {
         self.is_stopped || is_full && !self.ready.is_empty()
     }
 
-    /// Removes and returns the next consecutive values. Call `send_reads` afterwards.
+    /// Removes and returns the next values, up to one window. Call `send_reads` afterwards.
     pub fn take(&mut self) -> Vec<V> {
-        self.ready_bytes = 0;
-        std::mem::take(&mut self.ready)
+        let (mut count, mut size) = (0, 0);
+        while count < self.ready.len() && size < self.limits.window_bytes.max(1) {
+            size += size_of_value(&self.ready[count]);
+            count += 1;
+        }
+        self.ready_bytes -= size;
+        self.ready.drain(..count).collect()
+    }
+
+    /// Returns true if the stream has stopped, and all its values were taken.
+    pub fn has_ended(&self) -> bool {
+        self.is_stopped && self.ready.is_empty()
     }
 
     /// Returns true if a request is a Read in flight.

@@ -443,6 +443,7 @@ impl Endpoint {
         visit.call(&self.on_events)?;
         visit.call(&self.on_deadline)?;
         visit.call(&self.clock)?;
+        visit.call(&self.stream)?;
         visit.call(&self.selector)
     }
 

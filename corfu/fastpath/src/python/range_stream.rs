@@ -2,6 +2,7 @@
 
 use pyo3::exceptions::PyValueError;
 use pyo3::prelude::*;
+use pyo3::{PyTraverseError, PyVisit};
 
 use super::address;
 use super::entries::{Entries, Entry, EntryList};
@@ -66,8 +67,13 @@ impl RangeStream {
     /// Removes the next consecutive entries. Returns them, the trim mark, and whether the stream
     /// has filled a window and continues.
     fn take(&mut self) -> (EntryList, u64, bool) {
-        let continues = self.stream.is_ready() && !self.stream.is_stopped;
-        (EntryList::new(self.stream.take()), self.stream.trim_mark, continues)
+        let was_ready = self.stream.is_ready();
+        let entries = EntryList::new(self.stream.take());
+        (entries, self.stream.trim_mark, was_ready && !self.stream.has_ended())
+    }
+
+    fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
+        visit.call(&self.on_ready)
     }
 }
 

@@ -188,12 +188,12 @@ impl Unit {
     fn open_file(&self, serial: u64, seed: u64, descriptor: i32) {
         // SAFETY: the caller transfers ownership of the descriptor.
         let file = unsafe { OwnedFd::from_raw_fd(descriptor) };
-        self.0.with(|unit| unit.readable_files.0.insert(serial, (file, seed)));
+        self.0.with(|unit| unit.readable_files.open.insert(serial, (file, seed)));
     }
 
     /// Reverts `open_file`.
     fn close_file(&self, serial: u64) {
-        self.0.with(|unit| unit.readable_files.0.remove(&serial));
+        self.0.with(|unit| unit.readable_files.open.remove(&serial));
     }
 
     /// Returns the batch, if any, whose commit has started and that Python must write: the journal

@@ -1,4 +1,4 @@
-//! The common case of `ChainReader._add_entries` in `corfu/client/reads/chain_reader.py`.
+//! The common case of `ChainReader.add_entries` in `corfu/client/reads/chain_reader.py`.
 
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;

@@ -593,9 +593,11 @@ impl Unit {
         let (read, sender) = (Read::of(message)?, message.sender);
         self.admit_read(chain_position, &read)?;
         // As in Python, a follower that needs the files does not stay parked.
-        let files = Some(&self.readable_files).filter(|_| !follows(&read));
-        let mut found =
-            Found::find(&self.store, chain_position, &read, self.settings.read_offsets_max, files)?;
+        let files = Some(&mut self.readable_files).filter(|_| !follows(&read));
+        let found =
+            Found::find(&self.store, chain_position, &read, self.settings.read_offsets_max, files);
+        self.spent_us += std::mem::take(&mut self.readable_files.spent_us);
+        let mut found = found?;
         self.spent_us += found.cost_us();
         let until = now + (f64::from(read.wait_ms) / 1000.0).min(self.settings.park_s_max);
         if read.wait_ms > 0 && found.is_empty() && found.end == read.end {

@@ -9,18 +9,28 @@ use libc::c_long;
 
 use crate::unit::index::Place;
 
-/// The journal files that Python has opened for the fast path, by serial, each with its seed.
+/// Most bytes that one reply reads in the event loop, as in `RecordLoader.read_at_once`.
+const AT_ONCE_BYTES: u64 = 2 << 20;
+
+/// The journal files that Python has opened for the fast path.
 #[derive(Debug, Default)]
-pub struct ReadableFiles(pub BTreeMap<u64, (OwnedFd, u64)>);
+pub struct ReadableFiles {
+    /// The descriptor and the seed of each file, by serial.
+    pub open: BTreeMap<u64, (OwnedFd, u64)>,
+    /// The estimated microseconds of all reads, including failed ones. The caller resets it.
+    pub spent_us: usize,
+}
 
 impl ReadableFiles {
     /// Returns the bytes of each extent and the seed of its file, if all are in the page cache.
-    pub fn read(&self, extents: &[Place]) -> Option<Vec<(Bytes, u64)>> {
-        if !extents.iter().all(|extent| self.0.contains_key(&extent.serial)) {
+    pub fn read(&mut self, extents: &[Place]) -> Option<Vec<(Bytes, u64)>> {
+        let size: u64 = extents.iter().map(|extent| extent.length).sum();
+        if size > AT_ONCE_BYTES || !extents.iter().all(|it| self.open.contains_key(&it.serial)) {
             return None;
         }
+        self.spent_us += 2 * extents.len() + size as usize / 4096;
         let read = |extent: &Place| {
-            let (file, seed) = &self.0[&extent.serial];
+            let (file, seed) = &self.open[&extent.serial];
             let mut data = Box::new_uninit_slice(extent.length as usize);
             // SAFETY: the result true means that the kernel has written every byte.
             read_cached(file.as_raw_fd(), extent.position, &mut data)

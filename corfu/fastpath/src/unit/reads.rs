@@ -83,8 +83,7 @@ pub struct Found {
     pub end: u64,
     durable: bool,
     listed: Vec<Listed>,
-    /// The estimated time for reading files and for building partial entries.
-    extra_us: usize,
+    reducing_us: usize,
 }
 
 impl Found {
@@ -95,7 +94,7 @@ impl Found {
         chain_position: &ChainPosition,
         read: &Read,
         offsets_max: u64,
-        files: Option<&ReadableFiles>,
+        files: Option<&mut ReadableFiles>,
     ) -> Option<Self> {
         if read.offset < chain_position.readable_from && !planted("shown-below-a-mark") {
             return None;
@@ -108,7 +107,7 @@ impl Found {
         let first = chain_position.first(read.offset);
         let scan_end = first.saturating_add(chain_position.step.saturating_mul(offsets_max));
         let end = if scan_end < horizon { scan_end } else { read.end };
-        let mut found = Self { end, durable, listed: Vec::new(), extra_us: 0 };
+        let mut found = Self { end, durable, listed: Vec::new(), reducing_us: 0 };
         let offsets = (first..scan_end.min(horizon)).step_by(chain_position.step as usize);
         let bytes_max = ENTRY_BYTES_MAX.min(read.bytes_max as usize);
         let cached = store.index.with(|index| {
@@ -119,7 +118,7 @@ impl Found {
         if cached.is_some() {
             return Some(found);
         }
-        let files = files.filter(|files| !files.0.is_empty())?;
+        let files = files.filter(|files| !files.open.is_empty())?;
         let limits =
             Limits { end, bytes_max, empty_from: chain_position.closed_until, filter: None };
         let selection = Selection::new(store, offsets, limits)?;
@@ -127,7 +126,7 @@ impl Found {
             end: selection.end,
             durable: durable && selection.durable,
             listed: selection.listed(store, &files.read(&selection.extents)?)?,
-            extra_us: selection.reading_us(),
+            reducing_us: 0,
         })
     }
 
@@ -171,7 +170,7 @@ impl Found {
         }
         let durable =
             chain_position.other_commit < store.tail.with(|tail| tail.commits_done) as i64;
-        let mut found = Self { end, durable, listed: Vec::new(), extra_us: 0 };
+        let mut found = Self { end, durable, listed: Vec::new(), reducing_us: 0 };
         let is_partial = !only.choice.is_empty();
         let bytes_max =
             if is_partial { usize::MAX } else { ENTRY_BYTES_MAX.min(read.bytes_max as usize) };
@@ -191,7 +190,7 @@ impl Found {
             let spent_us = || store.reducer.with(|reducer| reducer.spent_us);
             let (count, before_us) = (found.listed.len(), spent_us());
             reduce(store, read, only, &mut found.listed, &mut found.end);
-            found.extra_us = spent_us() - before_us;
+            found.reducing_us = spent_us() - before_us;
             let has_nothing = found.end == end && found.listed.iter().any(has_no_records);
             if has_nothing && count < UNREPORTED_MAX && !is_blocked() {
                 found.listed.clear();
@@ -270,7 +269,7 @@ impl Found {
     /// Returns the estimated microseconds that it takes to send this reply.
     pub fn cost_us(&self) -> usize {
         let size: usize = self.listed.iter().map(Listed::size).sum();
-        8 + self.extra_us + self.listed.len() / 8 + size / 1024
+        8 + self.reducing_us + self.listed.len() / 8 + size / 1024
     }
 
     /// Returns the reply, in one message or in parts.

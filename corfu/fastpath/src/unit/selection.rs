@@ -205,11 +205,6 @@ impl Selection {
         Some(Found::split(listed, read, end))
     }
 
-    /// Returns the estimated microseconds for reading the extents from the page cache.
-    pub fn reading_us(&self) -> usize {
-        2 * self.extents.len() + self.read_bytes as usize / 4096
-    }
-
     /// Like `parts`, but returns the values.
     pub fn listed(&self, store: &Store, files: &[(Bytes, u64)]) -> Option<Vec<Listed>> {
         let unchanged = store
