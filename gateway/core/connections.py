@@ -7,7 +7,7 @@ from typing import Generic, Protocol, TypeVar
 
 from corfu.errors import CorfuError
 
-from .memory import STALLED_S, share_bytes
+from .memory import STALLED_S, share_bytes, spare_bytes
 from .tasks import LOG
 
 CONNECTIONS_MAX = 10_000
@@ -58,6 +58,10 @@ class ConnectionSet(Generic[C]):
         self._transfers: dict[C, tuple[int, asyncio.TimerHandle]] = {}
         """The reserved size and the next check of each request that is still being received."""
         self._transfer_bytes = 0
+        self._passing: dict[C, int] = {}
+        """The sizes of the transfers that have passed the first queued connection."""
+        self._has_passed = False
+        """Whether the latest reservation has passed that connection."""
         self._expected_errors: tuple[type[Exception], ...] = (CorfuError, *client_errors)
         self._quiet_until = 0.0
 
@@ -73,22 +77,36 @@ class ConnectionSet(Generic[C]):
             is_next = self._next_in_queue() is connection
         if is_next and self.reserved_bytes + size <= RESERVED_BYTES_MAX:
             self.reserved_bytes += size
+            self._has_passed = next(iter(self.awaiting_reserve), connection) is not connection
             self.leave_queue(connection)
             return True
         self.awaiting_reserve[connection] = size
         return False
 
     def _next_in_queue(self) -> C | None:
-        """Return the first queued connection that need not wait for another client's transfer."""
+        """Return the first queued connection that need not wait for another client's transfer.
+
+        Those that pass the first one leave room for it, so it waits only for earlier transfers.
+        """
         size_max = share_bytes(self._transfer_bytes, RESERVED_BYTES_MAX)
+        if blocked := self._blocked_bytes():
+            spare = spare_bytes(blocked, RESERVED_BYTES_MAX)
+            size_max = min(size_max, share_bytes(sum(self._passing.values()), spare))
         for connection, size in self.awaiting_reserve.items():
             if size <= size_max:
                 return connection
         return None
 
+    def _blocked_bytes(self) -> int:
+        """Return the size of the first queued request if it waits for transfers, or else 0."""
+        size = next(iter(self.awaiting_reserve.values()), 0)
+        return size if size > share_bytes(self._transfer_bytes, RESERVED_BYTES_MAX) else 0
+
     def leave_queue(self, connection: C) -> None:
         """Remove a connection from the memory queue, if it is queued."""
         if connection in self.awaiting_reserve:
+            if connection is next(iter(self.awaiting_reserve)):
+                self._passing.clear()
             del self.awaiting_reserve[connection]
             self.release(0)
 
@@ -99,9 +117,11 @@ class ConnectionSet(Generic[C]):
             connection.advance_soon()
 
     def begin_transfer(self, connection: C, size: int) -> None:
-        """Limit the time for the rest of a request that has reserved `size` bytes."""
+        """Limit the time for the rest of a request that has just reserved `size` bytes."""
         assert connection not in self._transfers
         self._transfer_bytes += size
+        if self._has_passed:
+            self._passing[connection] = size
         self._schedule_check(connection, size, STALLED_S)
         self.release(0)
 
@@ -110,6 +130,7 @@ class ConnectionSet(Generic[C]):
         if connection in self._transfers:
             size, timer = self._transfers.pop(connection)
             timer.cancel()
+            self._passing.pop(connection, None)
             self._transfer_bytes -= size
             self.release(0)
 
@@ -125,7 +146,7 @@ class ConnectionSet(Generic[C]):
         received = missing_before - connection.missing_bytes
         if age_s >= TRANSFER_S:
             connection.fail_transfer(f"it did not finish a request within {TRANSFER_S:.0f} s")
-        elif self.awaiting_reserve and received < SMALL_BYTES_MAX:
+        elif received < SMALL_BYTES_MAX and self._blocked_bytes():
             connection.fail_transfer(
                 f"it sent only {received:,} bytes of a large request in {STALLED_S:.0f} s, "
                 "while other requests waited for its memory"

@@ -12,3 +12,9 @@ def share_bytes(held_bytes: int, bytes_max: int) -> int:
     assert 0 <= held_bytes <= bytes_max
     free_bytes = bytes_max - held_bytes
     return free_bytes - min(free_bytes // 2, held_bytes // 8)
+
+
+def spare_bytes(size_bytes: int, bytes_max: int) -> int:
+    """Return how much other transfers may hold, so that `share_bytes` still allows `size_bytes`."""
+    assert 0 <= size_bytes <= bytes_max
+    return (bytes_max - size_bytes) * 8 // 9

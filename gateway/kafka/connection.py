@@ -36,7 +36,6 @@ from .messages import (
     ClientSession,
     FetchRequest,
     FetchResponse,
-    JoinGroupRequest,
     ListOffsetsRequest,
     ProduceRequest,
     ProduceResponse,
@@ -46,7 +45,6 @@ from .messages import (
     SaslAuthenticateRequest,
     SaslAuthenticateResponse,
     SaslHandshakeRequest,
-    SyncGroupRequest,
 )
 
 PIPELINED_BYTES_MAX = 16 << 20
@@ -69,9 +67,6 @@ _BATCH_ERRORS = frozenset(
 
 _STORAGE_ERROR_SINCE: dict[type[Response], int] = {ProduceResponse: 4, FetchResponse: 6}
 """The versions from which clients know KAFKA_STORAGE_ERROR."""
-
-_REBALANCE_REQUESTS = (JoinGroupRequest, SyncGroupRequest)
-"""These wait for other clients. Their data belongs to the group meanwhile."""
 
 _SIZE_BYTES = 4
 _API_KEY_INDEX = _SIZE_BYTES + 1
@@ -139,6 +134,15 @@ class _DecodingRequest(Struct):
     reserved_bytes: int
 
 
+class _OversizedRequest(Struct):
+    """A request that is discarded as it arrives. Clients read a response only after sending."""
+
+    header: wire.RequestHeader
+    kind: type[Request]
+    reason: str
+    bytes_left: int
+
+
 class _InFlightRequest(Struct):
     """A request that has started. `encoding` is set if encoding its response exceeds the budget."""
 
@@ -168,12 +172,14 @@ class ClientConnection(asyncio.BufferedProtocol):
         self._loop = asyncio.get_running_loop()
         manager.accepted += 1
         self.session = ClientSession(role, self.close, connection_number=manager.accepted)
+        self.session.release_request = self._release_request
         self._transport: asyncio.Transport | None = None
         """None once nothing more can be sent."""
         self._unread = memoryview(b"")
         self._large: memoryview | None = None
         """The dedicated buffer into which a large request is being received."""
         self.missing_bytes = 0
+        self._oversized: _OversizedRequest | None = None
         self._budget = WorkBudget(manager.scheduler)
         self._decoding: _DecodingRequest | None = None
         self._in_flight: deque[_InFlightRequest] = deque()
@@ -244,6 +250,7 @@ class ClientConnection(asyncio.BufferedProtocol):
         manager = self._manager
         if (
             not (self._in_flight or self._unread or self._large or self._decoding)
+            and self._oversized is None
             and (api_key := manager.scratch[_API_KEY_INDEX]) in self._placeholders
             and not (self._closing or self._unsent_bytes or self.session.sends_bare_sasl)
             and manager.start_direct(self, api_key, manager.scratch, nbytes)
@@ -329,7 +336,10 @@ class ClientConnection(asyncio.BufferedProtocol):
             self._manager.end_transfer(self)
             self._start(frame, len(frame) + _OVERHEAD_BYTES)
             return True
-        size = self._next_size()
+        size = self._next_size() if self._oversized is None else None
+        if self._oversized is not None:
+            self._discard(self._oversized)
+            return True
         principal = self.session.principal
         metered = principal if principal is not None and principal.is_metered else None
         if size is None or (metered is not None and self._is_throttled(metered)):
@@ -379,17 +389,38 @@ class ClientConnection(asyncio.BufferedProtocol):
         )
 
     def _check_size(self, size: int) -> None:
-        """Raise CloseConnectionError if the next request is too large for its kind."""
+        """If the next request is too large, set `_oversized` or raise CloseConnectionError."""
         api_key = self._unread[_SIZE_BYTES : _SIZE_BYTES + 2]
         kind = self._manager.offered.get(int.from_bytes(api_key)) if len(api_key) == 2 else None
         limit = SMALL_BYTES_MAX if self.session.role is None else (kind or ProduceRequest).bytes_max
-        if size > limit:
-            name = f" for {kind.__name__}" if kind and self.session.role is not None else ""
-            raise CloseConnectionError(
-                "it speaks TLS, and this port does not"
-                if self._unread[:2] == _TLS_HELLO
-                else f"it announced a request of {size} bytes, and the limit is {limit}{name}"
-            )
+        if size <= limit:
+            return
+        if self._unread[:2] == _TLS_HELLO:
+            raise CloseConnectionError("it speaks TLS, and this port does not")
+        reason = f"it announced a request of {size} bytes, and the limit is {limit}"
+        if kind is None or self.session.role is None:
+            raise CloseConnectionError(reason)
+        reason += f" for {kind.__name__}"
+        if size > ProduceRequest.bytes_max or not wire.has_error_code(kind):
+            raise CloseConnectionError(reason)
+        if len(self._unread) >= SMALL_BYTES_MAX // 2:
+            header = wire.read_header(self._unread[_SIZE_BYTES:])
+            if not kind.versions[0] <= header.version <= kind.versions[1]:
+                raise CloseConnectionError(reason)
+            self._manager.warn(f"refused a request from {self.session.host}: {reason}")
+            self._oversized = _OversizedRequest(header, kind, reason, _SIZE_BYTES + size)
+
+    def _discard(self, request: _OversizedRequest) -> None:
+        """Drop the received part of an oversized request, and refuse it after the last part."""
+        count = min(request.bytes_left, len(self._unread))
+        self._unread = self._unread[count:]
+        request.bytes_left -= count
+        if not request.bytes_left:
+            self._oversized = None
+            failed = self._loop.create_future()
+            failed.set_exception(RefusedError(Code.INVALID_REQUEST, request.reason))
+            self._in_flight.append(_InFlightRequest(request.header, request.kind(), failed, 0))
+            self.advance_soon()
 
     def _awaits_certificate_login(self) -> bool:
         """Return True if the next request must wait for the login, which then calls `advance`.
@@ -486,9 +517,6 @@ class ClientConnection(asyncio.BufferedProtocol):
         if reserved and type(request) is FetchRequest:
             request.max_wait_ms = min(request.max_wait_ms, int(STALLED_S * 1000))
         response = self._dispatch(request, header)
-        if reserved and type(request) in _REBALANCE_REQUESTS:
-            self._release(reserved)
-            reserved = 0
         if not self._in_flight and (self._unread or not response.done()):
             # Responses are sent in order, so only the first request in flight has a callback.
             # `_advance` itself sends one that is complete.
@@ -660,6 +688,11 @@ class ClientConnection(asyncio.BufferedProtocol):
         if size:
             self._reserved_bytes -= size
             self._manager.release(size)
+
+    def _release_request(self) -> None:
+        (request,) = self._in_flight
+        self._release(request.reserved_bytes)
+        request.reserved_bytes = 0
 
     def fail_transfer(self, reason: str) -> None:
         """See `QueuedConnection`."""

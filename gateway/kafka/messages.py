@@ -71,6 +71,8 @@ class ClientSession(Struct, eq=False, weakref=True):
     """Why a token or a certificate was refused. The response to the next request reports it."""
     external_login: ExternalLogin | None = None
     """The login by token or certificate. Once it expires, the client may only reauthenticate."""
+    release_request: Callable[[], None] = lambda: None
+    """Releases the memory that the request in progress has reserved, before its response."""
 
     @property
     def tenant(self) -> Principal | None:
@@ -478,6 +480,8 @@ class LeaveGroupResponse(Response):
 
 class SyncGroupRequest(Request):
     api_key, versions = 14, (0, 5)
+    bytes_max = 64 << 20
+    """That of a command. Kafka Streams can list all partitions in each member's assignment."""
 
     class Assignment(Struct):
         member_id: str = ""

@@ -247,6 +247,15 @@ _KEY_FIELDS = {
 """The fields that identify which part of the request a part of a response belongs to."""
 
 
+@functools.cache
+def has_error_code(kind: type[Request]) -> bool:
+    """Return True if the response has an error code for the whole request in every version."""
+    return "error_code" in RESPONSES[kind].__struct_fields__ and all(
+        "error_code" in load_response_schema(kind.api_key, version).__dataclass_fields__
+        for version in kind.versions
+    )
+
+
 def error_response(request: Request, error: RefusedError) -> Steps[Response]:
     """Return the response that rejects a whole request.
 
@@ -433,7 +442,7 @@ class _ReaderGenerator(_CodeGenerator):
             self.fail_if(f"items > {limit}", f"it lists more than the limit of {limit:,} items")
 
     def count_text(self, length: str) -> None:
-        """Keep the larger limit of a request for its records, because responses repeat names."""
+        """Keep the larger limit of a request for its data, because responses repeat names."""
         if not self.response and self.kind.bytes_max > (limit := Request.bytes_max):
             self.add(f"text_bytes += {length}")
             self.fail_if(f"text_bytes > {limit}", f"its names exceed the limit of {limit:,} bytes")

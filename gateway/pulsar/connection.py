@@ -38,6 +38,8 @@ _FLUSH_BYTES = 256 << 10
 _COMMAND_COST = 4096
 _TURN_COST_MAX = 1 << 20
 """The work of one connection in one turn of the event loop: decoded bytes, and `_COMMAND_COST`."""
+_LONG_COMMAND_BYTES = 4096
+"""A longer command may list many message ids, so it is charged a whole turn."""
 _COST_PER_US = 256
 """Converts that work to the estimated time that the gateway's `TurnBudget` counts."""
 _OTHER_PROTOCOLS = {
@@ -262,6 +264,8 @@ class PulsarConnection(asyncio.BufferedProtocol):
             if (frame := self._take_frame()) is None:
                 return False
             self._next = decode_frame(frame)
+            if len(frame) - len(self._next[2]) > _LONG_COMMAND_BYTES:
+                self._turn_cost += _TURN_COST_MAX
         type_, request, body = self._next
         is_send = type_ is Command.SEND
         if not self._may_start(is_send=is_send):

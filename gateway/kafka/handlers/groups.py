@@ -211,6 +211,8 @@ class KafkaGroupHandler:
                     steps = group.rebalancer.join(join, response.put_nowait, group.now())
                     await context.budget.run(steps)
                 await group.flush(context.session)
+                # The metadata now counts towards the group's limit.
+                context.session.release_request()
                 return await response.get()
         except RefusedError as error:
             # Echo the member id, because some clients adopt the id even from an error response.
@@ -222,8 +224,10 @@ class KafkaGroupHandler:
         async with self.use_group(require_group_id(request.group_id), context.session) as group:
             async with group.change():
                 group.rebalancer.protocol.sync(request, response.put_nowait, group.now())
-            # No memory is reserved for a request that waits for the leader.
-            request.assignments = ()
+            if response.empty():
+                # No memory is reserved for a request that waits for the leader.
+                request.assignments = ()
+                context.session.release_request()
             return await response.get()
 
     async def heartbeat(

@@ -164,3 +164,15 @@ async def test_metadata_of_all_members_of_a_group_is_limited(scenario, monkeypat
     first = await join("", 600)
     assert (await join("", 600)).error_code is Code.GROUP_MAX_SIZE_REACHED
     assert (await join(first.member_id, 900)).error_code is Code.NONE
+
+
+@scenario_test()
+async def test_join_that_waits_for_another_member_reserves_no_memory(scenario):
+    kind, host = m.JoinGroupRequest, scenario.gateways[0]
+    protocols = [kind.Protocol("range", bytes(100_000))]
+    request = kind("g", 10_000, protocol_type="x", protocols=protocols)
+    await scenario.ask(request, 0)
+    waiting = host.connect().ask(request, 0)
+    await asyncio.sleep(1)
+    assert not waiting.done()
+    assert host.gateway.connections.reserved_bytes == 0

@@ -28,6 +28,7 @@ from corfu.gateway.pulsar.topics.ownership import GatewayUrls
 from corfu.keys import Role, parse_key
 from corfu.tools.console.gateway_metrics import pulsar_counters
 from tests.pulsar_bodies import batch_body, body_of, mutated
+from tests.sim.kafka.turns import calls_per_turn
 from tests.sim.kinesis.site import kinesis_test
 from tests.sim.pulsar_site import Site
 from tests.size import sized
@@ -152,6 +153,19 @@ async def test_command_with_too_many_message_ids_closes_its_connection(scenario,
             client.command(command, consumer_id=1, **more)
             await asyncio.sleep(0.1)
             assert client.is_closing() == (count > 3)
+
+
+@simulated()
+async def test_long_acks_are_handled_in_separate_turns(scenario, monkeypatch):
+    site = await Site.open(scenario)
+    client = await (await site.connect()).consume()
+    numbers = calls_per_turn(scenario, monkeypatch, consumer_commands, "_acknowledge")
+    ids = [{"ledger_id": 0, "entry_id": 0}] * 1000
+    for _ in range(6):
+        client.command(Command.ACK, consumer_id=1, ack_type=0, message_id=ids)
+    await asyncio.sleep(0.1)
+    assert sum(numbers) == 6
+    assert max(numbers) <= 2
 
 
 @simulated()

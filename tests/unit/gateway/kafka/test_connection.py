@@ -130,6 +130,8 @@ def test_stalled_large_requests_hold_up_no_heartbeat_and_are_closed(harness):
     harness.connect().send(encoded(m.HeartbeatRequest()))
     assert harness.wait() == 1
     assert harness.wait(2 * STALLED_S) == 2
+    assert sum(client.is_closing() for client in harness.clients) == 1
+    harness.wait(connections.TRANSFER_S)
     assert [client.is_closing() for client in harness.clients] == [False, True, True, False, False]
 
 
@@ -154,6 +156,58 @@ def test_slow_request_has_the_whole_time_while_no_other_waits(harness):
     assert client.is_closing()
 
 
+def test_slow_request_is_kept_while_others_wait_only_for_handlers(harness):
+    slow, frame = harness.connect(), encoded(produce(bytes(LARGE)))
+    slow.send(frame[:-1])
+    for _ in range(2):
+        harness.connect().send(frame)
+    assert harness.wait(3 * STALLED_S) == 1
+    assert not slow.is_closing()
+
+
+def test_overlapping_smaller_transfers_do_not_starve_a_large_request(harness):
+    frame, previous = encoded(produce(bytes(70_000), acks=0)), harness.connect()
+    previous.send(frame[:-1])
+    harness.wait()
+    asked = harness.connect().ask(produce(bytes(2 * LARGE)))
+    for _ in range(4):
+        harness.wait()
+        (client := harness.connect()).send(frame[:-1])
+        harness.wait()
+        previous.send(frame[-1:])
+        harness.wait()
+        harness.answer(*harness.unanswered())
+        previous = client
+    assert asked.done()
+
+
+def test_transfers_that_pass_a_request_together_leave_room_for_it(harness):
+    for size in (LARGE, 300_000, 70_000, 70_000):
+        harness.connect().send(encoded(produce(bytes(size)))[:-1])
+        harness.wait()
+    assert [each.connection.missing_bytes for each in harness.clients] == [1, 0, 1, 0]
+    for client in harness.clients:
+        harness.loop.call_soon(client.connection.abort)
+
+
+@pytest.mark.parametrize("version", m.JoinGroupRequest.versions)
+def test_oversized_request_gets_an_error_code_and_the_next_one_starts(harness, caplog, version):
+    client, kind = harness.connect(), m.JoinGroupRequest
+    asked = client.ask(kind(protocols=[kind.Protocol("range", bytes(kind.bytes_max))]), version)
+    client.send(encoded(m.HeartbeatRequest()))
+    harness.wait()
+    assert asked.result().error_code is Code.INVALID_REQUEST
+    assert harness.started == [m.HeartbeatRequest()]
+    assert "the limit is 8388608 for JoinGroupRequest" in caplog.text
+
+
+def test_assignments_of_a_group_may_exceed_the_usual_size(harness, monkeypatch):
+    monkeypatch.undo()
+    part = m.SyncGroupRequest.Assignment("a", bytes(m.Request.bytes_max))
+    harness.connect().send(encoded(m.SyncGroupRequest(assignments=[part])))
+    assert harness.wait() == 1
+
+
 def test_request_that_makes_progress_keeps_its_memory(harness):
     client, frame = harness.connect(), encoded(produce(bytes(2 * LARGE), acks=0))
     for at in range(0, len(frame), 70_000):
@@ -170,8 +224,12 @@ def test_requests_that_wait_for_other_clients_do_not_keep_memory(harness):
     wide = m.FetchRequest.Topic("t", [m.FetchRequest.Partition()] * 3000)
     for request in join, join, join, m.FetchRequest(max_wait_ms=10**9, topics=[wide]):
         harness.connect().send(encoded(request))
+    assert harness.wait() == 2
+    for client in harness.clients[:2]:
+        client.connection.session.release_request()
     assert harness.wait() == 4
-    assert harness.started[-1].max_wait_ms == STALLED_S * 1000
+    (fetch,) = [each for each in harness.started if type(each) is m.FetchRequest]
+    assert fetch.max_wait_ms == STALLED_S * 1000
 
 
 def test_client_that_leaves_the_memory_queue_blocks_no_other(harness):
@@ -235,7 +293,7 @@ def test_bug_in_a_handler_is_reported_and_closes_only_its_connection(harness):
         (b"\xff" * 4, "the limit is 104857600"),
         (b"\x16\x03\x01\x02\x00", "it speaks TLS"),
         (struct.pack(">ih", 96_000_000, 3), "the limit is 8388608 for MetadataRequest"),
-        (struct.pack(">ih", 90_000_000, 11), "the limit is 8388608 for JoinGroupRequest"),
+        (struct.pack(">ih", 200_000_000, 11), "the limit is 8388608 for JoinGroupRequest"),
         (struct.pack(">ihh23xihi", 37, 1, 4, 1, 0, 190_000), "the limit of 125,000 items"),
         (bytes(4), "shorter than its header"),
         (b"\0\0\0\x0a\x03\xe7" + bytes(8), "request 999 is not offered"),
