@@ -291,13 +291,13 @@ class Compaction:
 
     async def _find_earlier(self) -> None:
         """Find the records before each tombstone in advance, by a trial of the second phase."""
-        self._markers.is_trial = True
+        self._markers.begin_trial()
         async with aclosing(self._catalog.runs(self.files, self._covers)) as runs:
             async for run in runs:
                 for row in run.rows():
                     self.compact(row)
                 await asyncio.sleep(0)
-        self._markers.is_trial = False
+        self._markers.end_trial()
         self._due_ms.clear()
 
     # The second phase removes records.

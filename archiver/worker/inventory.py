@@ -13,7 +13,7 @@ from contextlib import aclosing
 from typing import NamedTuple
 
 from corfu.archiver.files.ages import older_than
-from corfu.archiver.files.data_file import Contents, RowRun, StreamRange
+from corfu.archiver.files.data_file import Contents, CountedRange, RowRun, StreamRange
 from corfu.archiver.files.entries import describe
 from corfu.archiver.files.manifest import DataFile, PartitionKey
 from corfu.archiver.files.stream_index import (
@@ -120,7 +120,7 @@ class Inventory:
 
     async def _divided(
         self, group: FileGroup, stream: StreamId, *offsets: int
-    ) -> list[tuple[DataFile | None, StreamRange]]:
+    ) -> list[tuple[DataFile | None, CountedRange]]:
         """Return a stream's ranges in the largest groups that none of the offsets divides.
 
         A range that is divided all the same is that of a single file, which is returned with it.
@@ -141,6 +141,13 @@ class Inventory:
 
     async def _block_ranges(self, file: DataFile, stream: StreamId) -> list[StreamRange]:
         return [block.streams[stream] for block in await self._blocks(file, stream)]
+
+    async def may_have_records(self, stream: StreamId, start: Offset) -> bool:
+        """Return False if the rows from `start` on have nothing for a stream's native readers."""
+        return any(
+            found.last >= start and (found.records or found.counted_size < found.size)
+            for _, found in await self._divided(self._root, stream, start)
+        )
 
     async def streams_with_tombstones(self) -> set[StreamId]:
         """Return the streams that may have a tombstone that a compaction has kept."""

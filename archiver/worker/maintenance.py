@@ -307,10 +307,10 @@ class Maintenance:
         for stream, state in view.states.items():
             if not (state.is_hidden or state.start):
                 continue
-            last = found.last if (found := inventory.ranges.get(stream)) else None
-            if state.is_hidden and last is not None and last >= state.start:
-                written.append((stream, last))
-            is_gone = last is None and 0 < state.start <= view.status.archived
+            found = inventory.ranges.get(stream)
+            if state.is_hidden and found and await inventory.may_have_records(stream, state.start):
+                written.append((stream, found.last))
+            is_gone = found is None and 0 < state.start <= view.status.archived
             if is_gone and state.owner is PolicyOwner.TOPIC and not inventory.failure_of(stream):
                 empty.append(stream)
         await self._forget(view, empty)

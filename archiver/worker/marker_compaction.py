@@ -13,16 +13,25 @@ from corfu.archiver.files.manifest import PartitionKey
 class MarkerCompaction:
     """Follows the transactions of one pass.
 
-    Attributes:
-        is_trial: Whether to remember the kept markers, for a rewrite that is not in log order.
+    A rewrite that is not in log order needs a trial in log order, whose decisions it repeats.
     """
 
     def __init__(self) -> None:
-        self.is_trial = False
+        self._is_trial = self._is_decided = False
         self._ends: dict[PartitionKey | None, int] = {}
         self._with_records: set[tuple[PartitionKey | None, int]] = set()
         """The partitions and producers with a kept record since their last marker."""
         self._kept_in_trial: set[tuple[PartitionKey | None, int]] = set()
+
+    def begin_trial(self) -> None:
+        """Remember the markers that are kept from now on."""
+        self._is_trial = True
+
+    def end_trial(self) -> None:
+        """Keep only the markers that the trial has kept."""
+        assert self._is_trial
+        self._is_trial, self._is_decided = False, True
+        self._with_records.clear()
 
     def note_new(self, group: RecordGroup) -> None:
         """Account for records that no earlier pass has covered. Call it in log order."""
@@ -32,7 +41,7 @@ class MarkerCompaction:
     def note_kept(self, group: RecordGroup) -> None:
         """Account for a group of which some records stay."""
         # Native readers get the copy of a transaction's batch, and every other batch.
-        if isinstance(group, BatchGroup) and not group.is_native:
+        if isinstance(group, BatchGroup) and not (group.is_native or self._is_decided):
             self._with_records.add((group.partition, group.label.producer))
 
     def keeps(self, marker: RecordGroup) -> bool:
@@ -42,7 +51,7 @@ class MarkerCompaction:
         partition, end = marker.partition, marker.span.end
         if (transaction := (partition, marker.label.producer)) in self._with_records:
             self._with_records.remove(transaction)
-            if self.is_trial:
+            if self._is_trial:
                 self._kept_in_trial.add((partition, end))
             return True
         return (partition, end) in self._kept_in_trial or end >= self._ends.get(partition, 0)

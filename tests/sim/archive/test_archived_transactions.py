@@ -4,7 +4,9 @@ import asyncio
 
 import pytest
 
+from corfu.archiver.files.data_file import FileWriter
 from corfu.archiver.worker.cutter import Cutter
+from corfu.formats.archived_entry import is_marker_span
 from corfu.gateway.kafka import messages as m
 from corfu.tools.lab.sim.archive.same_answers import fetched_batches
 from corfu.tools.lab.sim.gateway.kafka_transactions import TOPIC
@@ -45,6 +47,35 @@ async def test_compaction_keeps_the_markers_of_kept_records_and_the_last_one(sce
     await produce(scenario, (b"a", b"plain", 0), topic=TOPIC)
     await scenario.run_archive(log)
     assert [batch.offset for batch in await first_response(scenario)] == [0, 1, 8]
+
+
+@archive_test(gateways=1)
+async def test_compaction_finds_the_records_of_markers_in_an_overlapping_file(
+    scenario, monkeypatch
+):
+    class SplittingWriter(FileWriter):
+        """Puts markers into a second file, like those that are shared with a compacted topic."""
+
+        def __init__(self, *arguments, **options):
+            super().__init__(*arguments, **options)
+            self.markers = FileWriter(*arguments, **options)
+
+        def add(self, row, *arguments):
+            has_marker = any(map(is_marker_span, row.details.spans))
+            (self.markers if has_marker else super()).add(row, *arguments)
+
+        async def finish(self):
+            return await super().finish() + await self.markers.finish()
+
+    monkeypatch.setattr("corfu.archiver.worker.cutter.FileWriter", SplittingWriter)
+    log = await scenario.archive_on(hot_s=HOUR_S)
+    await scenario.create(TOPIC, configs={"cleanup.policy": "compact"})
+    producer = await started(scenario)
+    for key in (b"a", b"a", b"b", b"c"):
+        await transact(producer, key, commits=True)
+    before = await first_response(scenario)
+    await scenario.run_archive(log)
+    assert await first_response(scenario) == before[2:]
 
 
 @archive_test(gateways=1)
@@ -89,3 +120,15 @@ async def test_marker_of_a_transaction_without_records_is_archived(scenario):
     await asyncio.sleep(20)
     await scenario.run_archive(log)
     assert await first_response(scenario) == [marker]
+
+
+@archive_test(gateways=1)
+async def test_abort_after_the_deletion_of_a_stream_does_not_list_it_again(scenario):
+    log, producer = await scenario.archive_on(), await started(scenario, timeout_ms=10_000)
+    # The other record keeps the file of the deleted one from being rewritten.
+    await asyncio.gather(log.stream(TOPIC).append(b"old"), log.append(bytes(1000)))
+    await scenario.run_archive(log)
+    await producer.write(0, b"aborted")
+    await log.stream(TOPIC).delete(timeout=100)
+    await scenario.run_archive(log)
+    assert TOPIC not in await (await scenario.log()).streams()
