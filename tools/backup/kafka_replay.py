@@ -14,7 +14,7 @@ from contextlib import aclosing
 from corfu.archiver.files.entries import describe, head_of_row
 from corfu.archiver.files.manifest import PartitionKey
 from corfu.archiver.stores.store import ArchiveStore
-from corfu.errors import MissingCodecError
+from corfu.errors import MissingCodecError, WireError
 from corfu.formats.archived_entry import NO_DETAILS, Row, TransactionSpan
 from corfu.formats.compression import Compression, EntryCodec
 from corfu.formats.generations import stream_of
@@ -73,10 +73,17 @@ async def _later_rows(
 
 
 def _has_no_committed_records(row: Row) -> bool:
-    """Return True for a row of markers or aborted batches, which a restore can do without."""
-    if set(map(type, row.details.spans)) != {TransactionSpan}:
+    """Return True for a row of markers or aborted batches, which a restore can do without.
+
+    Such a row has no spans if an earlier version has rewritten it.
+    """
+    if not all(isinstance(span, TransactionSpan) for span in row.details.spans):
         return False
-    return all(label.stream != label.topic for label in batch_labels(head_of_row(row)[1] or b""))
+    try:
+        labels = batch_labels(head_of_row(row)[1] or b"")
+    except WireError:
+        return False
+    return bool(labels) and all(label.stream != label.topic for label in labels)
 
 
 def _as_row(row: EntryRow) -> Row:

@@ -6,9 +6,12 @@ from datetime import datetime
 
 import pytest
 
+from corfu.archiver.worker.cutter import Cutter
 from corfu.client.settings import ClientSettings
 from corfu.errors import LostError, UsageError
+from corfu.formats.archived_entry import NO_DETAILS, TransactionSpan
 from corfu.gateway.kafka import messages as m
+from corfu.tools.lab.sim.gateway.kafka_transactions import TOPIC
 from tests.sim.archive.cluster import fill, read, whole
 from tests.sim.archived_topics import consume, produce
 from tests.sim.backup import Restored, Source, select
@@ -186,6 +189,42 @@ def test_kafka_records_keep_their_offsets_when_a_deletion_is_undone():
     source = Source(1)
     for time, records in source.play(write):
         assert Restored(source, 1, time=time).play(check) == records
+
+
+@pytest.mark.parametrize("has_spans", [True, False], ids=["as cut", "without spans"])
+def test_evicted_markers_and_aborted_batches_are_left_out(monkeypatch, has_spans):
+    for_kafka = Cutter._for_kafka
+
+    def as_an_earlier_archiver_rewrites(*arguments):
+        row = for_kafka(*arguments)
+        is_affected = row is not None and TransactionSpan in map(type, row.details.spans)
+        return row._replace(details=NO_DETAILS) if is_affected else row
+
+    async def write(source):
+        log, producer = await source.archive_on(hot_s=3600), await started(source)
+        await source.back_up()
+        await produce(source, (None, b"before", 1), topic=TOPIC)
+        await producer.write(0, b"aborted")
+        await producer.end(commits=False)
+        await produce(source, (None, b"after", 1), topic=TOPIC, partition=1)
+        time = await source.moment()
+        await log.append(b"later")
+        await source.run_archive(log)
+        assert b"aborted" in source.stored_bytes()
+        await source.back_up()
+        return time
+
+    async def check(restored):
+        assert restored.plan.evicted is not None
+        records = await read(await restored.log(), TOPIC)
+        assert [each.data for each in records] == [b"before", b"after"]
+        assert await consume(restored, topic=TOPIC) == {0: (None, b"before")}
+        assert await consume(restored, topic=TOPIC, partition=1) == {0: (None, b"after")}
+
+    if not has_spans:
+        monkeypatch.setattr(Cutter, "_for_kafka", as_an_earlier_archiver_rewrites)
+    source = Source(1)
+    Restored(source, 1, time=source.play(write)).play(check)
 
 
 @pytest.mark.parametrize("reason", ["a Kafka transaction", "was created or changed"])
