@@ -113,7 +113,7 @@ async def scan_kept(
     """Yield the values of `[start, end)` that may have records of some streams.
 
     Without an end, it follows the log. The last value of each list is the last offset that has been
-    scanned. A range of deleted offsets is represented by one TRIMMED value at its end. Unless it
+    scanned. A range of trimmed offsets is represented by one TRIMMED value at its end. Unless it
     `waits`, it ends before an offset that a writer of these streams is known to hold. With a
     `handle`, a follow seldom reports its progress while the handle's stream is idle.
     """
@@ -136,6 +136,9 @@ async def scan_kept(
                         return
             reached, state = start if end is None else end, State.JUNK
         except TrimmedError as error:
+            if error.stream is not None:
+                # Other partitions or streams may keep earlier records. A new scan returns them.
+                continue
             reached = error.trim_mark if end is None else min(error.trim_mark, end)
             state = State.TRIMMED
         if reached > start:

@@ -7,6 +7,7 @@ import pytest
 
 from corfu.archiver.files.data_file import Contents
 from corfu.errors import TrimmedError
+from corfu.gateway.core.chunks import scan_kept
 from corfu.gateway.kafka import messages as m
 from corfu.tools.lab.sim.gateway.kafka_transactions import TOPIC
 from tests.sim.archive.cluster import archive_test, read
@@ -81,6 +82,25 @@ async def test_copies_of_transactions_go_with_their_originals(scenario):
         await scenario.run_archive(log)
         assert gone not in scenario.stored_bytes()
         assert await values(log, TOPIC) == [b"waiting", *kept]
+
+
+@archive_test(gateways=1, archiver={"file_bytes": 64 << 20})
+async def test_running_scan_of_a_gateway_still_gets_the_other_partitions(scenario):
+    """Pulsar and Kinesis gateways read with `scan_kept`."""
+    log, rng = await scenario.archive_on(hot_s=3600), random.Random(0)
+    await scenario.create("t", 2)
+    for _ in range(30):
+        await produce(scenario, (None, rng.randbytes(100_000), 0), partition=1)
+    kept = {record.position.offset for record in await read(log, "t")}
+    await produce(scenario, (None, b"deleted", 0))
+    await scenario.run_archive(log)
+    streams = await log.directory.stream_ids(["t"], scenario.deadline(), create=False)
+    scan = scan_kept(log, streams, 0, await log.tail())
+    found = await anext(scan)
+    await delete_records(scenario, -1)
+    await scenario.run_archive(log)
+    found += [value async for page in scan for value in page]
+    assert [value.offset for value in found if value.records] == sorted(kept)
 
 
 @pytest.mark.rule("jobs-hold-retention")
