@@ -22,7 +22,7 @@ def add_option(parser):
 
 @contextmanager
 def evicting(cluster, interval_s):
-    """Evict during the block. Exit with status 1 if none of the block's entries was evicted."""
+    """Evict during the block. Exit with status 1 if none of the block's offsets was evicted."""
     stop = threading.Event()
     with ThreadPoolExecutor(1) as pool:
         evictions = pool.submit(asyncio.run, _evict_until(stop, cluster, interval_s))
@@ -33,11 +33,11 @@ def evicting(cluster, interval_s):
     count, evicted, appended = evictions.result()
     if not count:
         sys.exit("nothing was evicted while the tests ran: run more tests, or evict more often")
-    print(f"{count} evictions moved {evicted:,} of {appended:,} new entries")  # noqa: T201
+    print(f"evictions: {count}, with {evicted:,} of {appended:,} new offsets")  # noqa: T201
 
 
 async def _evict_until(stop, cluster, interval_s):
-    """Return the number of evictions, and how many new entries were evicted and appended."""
+    """Return the number of evictions, and how many new offsets were evicted and assigned."""
     async with corfu.connect(cluster, timeout=REQUEST_S_MAX) as log:
         first = trim_mark = await log.tail()
         count = 0
