@@ -37,6 +37,11 @@ class PartitionCursor(ABC):
         self.key = key
         self.low, self.high = low, high
         self.error: CorfuError | None = None
+        self.is_postponed = False
+
+    def postpone(self) -> None:
+        """End the query without a result, so that the gateway repeats it."""
+        self.is_postponed, self.high = True, 0
 
     def fail(self, error: CorfuError) -> None:
         """End the query with an error."""
@@ -91,7 +96,6 @@ class PageCursor(PartitionCursor):
         super().__init__((read.generation, read.partition), cutoff)
         self.offset, self._end = read.start, read.end
         self._bytes_left = min(read.bytes_max, bytes_max)
-        self._is_postponed = False
         self._batches: list[PageBatch] = []
 
     def wants(self, offsets: KafkaSpan | PartitionRange) -> bool:
@@ -122,16 +126,16 @@ class PageCursor(PartitionCursor):
             self._bytes_left = min(self._bytes_left, 0)
             self._end_at_last_batch()
         else:
-            self._is_postponed, self.high = True, 0
+            self.postpone()
 
     def _end_at_last_batch(self) -> None:
         _, at, _, span = self._batches[-1]
         self._end, self.high = span.end, at + 1
 
     def page(self, start: int) -> PartitionPage | None:
-        """Return the result; None if the cursor was closed before it had a batch."""
+        """Return the result; None if it is postponed."""
         assert self.error is None
-        return None if self._is_postponed else build_page(start, self._batches)
+        return None if self.is_postponed else build_page(start, self._batches)
 
 
 class SeekCursor(PartitionCursor):

@@ -6,7 +6,7 @@ All partitions of a query share one scan, because an entry may have a batch for 
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import TypeVar
 
@@ -67,6 +67,9 @@ class PartitionReader:
         self._codec = codec
         self._view = view
         self._pacer = Pacer()
+        self._is_late = page_timer()
+        self._begun: set[PartitionKey] = set()
+        """The partitions that have got a block or an error. A late query finishes only these."""
         self._ahead_bytes = 0
         self._on_growth: Callable[[int], None] = lambda _: None
 
@@ -118,16 +121,16 @@ class PartitionReader:
         cursors = list(map(SeekCursor, seeks, map(self._view.cutoff_of, _keys_of(seeks))))
         highest = [each for each, seek in zip(cursors, seeks, strict=True) if seek.time_ms is None]
         self._ahead_bytes = _AHEAD_BYTES * len(cursors)
-        await self._expect_newest(highest)
+        await self._for_each_stream(self._expect_newest, highest)
         await self._scan(cursors)
         # A summary's timestamp is only a bound, because its record may have been removed.
         missed = [each for each in highest if each.found.time < each.time_ms_min]
         for cursor in missed:
             cursor.time_ms_min = 0
         await self._scan(missed, is_backward=True)
-        return _with_problems([each.error or each.found for each in cursors])
+        return _with_problems([e.error or (None if e.is_postponed else e.found) for e in cursors])
 
-    async def _starts(self, keys: Sequence[PartitionKey]) -> list[int | CorfuError]:
+    async def _starts(self, keys: Sequence[PartitionKey]) -> list[int | CorfuError | None]:
         """Return the Kafka offset after each partition's last deleted record, or else 0."""
         view, stored = self._view, self._view.manifest.partition_starts
         cursors = [
@@ -137,9 +140,9 @@ class PartitionReader:
         ]
         self._ahead_bytes = _AHEAD_BYTES * len(cursors)
         await self._scan(cursors, is_backward=True)
-        errors = {each.key: each.error for each in cursors if each.error}
-        view.found_starts |= {e.key: e.start for e in cursors if e.start and not e.error}
-        return [errors.get(key) or view.found_starts.get(key) or stored.get(key, 0) for key in keys]
+        unknown = {each.key: each.error for each in cursors if each.error or each.is_postponed}
+        view.found_starts |= {e.key: e.start for e in cursors if e.start and e.key not in unknown}
+        return [unknown.get(key, view.found_starts.get(key) or stored.get(key, 0)) for key in keys]
 
     async def _fill_pages(self, cursors: Sequence[PageCursor], bytes_left: int) -> None:
         is_late, unclosed = page_timer(), list(cursors)
@@ -152,11 +155,35 @@ class PartitionReader:
                     unclosed.pop().close()
 
         self._on_growth = on_growth
-        for stream, own in _by_stream(cursors).items():
-            await self._skip_earlier_files(stream, own)
+        await self._for_each_stream(self._skip_earlier_files, cursors)
         await self._scan(cursors)
 
+    def _in_time(self, cursors: Iterable[_Cursor]) -> dict[PartitionKey, _Cursor]:
+        """Return the cursors that may make another request to the store, and postpone the rest."""
+        is_late, admitted = bool(self._begun) and self._is_late(), {}
+        for cursor in cursors:
+            if is_late and cursor.key not in self._begun:
+                cursor.postpone()
+            else:
+                admitted[cursor.key] = cursor
+        return admitted
+
+    def _fail(self, cursors: _Cursors, error: StoreError) -> None:
+        self._begun.update(cursors)
+        for cursor in cursors.values():
+            cursor.fail(error)
+
     # Choosing the files.
+
+    async def _for_each_stream(
+        self, work: Callable[[StreamId, list[_Cursor]], Awaitable[None]], cursors: Sequence[_Cursor]
+    ) -> None:
+        for stream, own in _by_stream(cursors).items():
+            if admitted := self._in_time(own):
+                try:
+                    await work(stream, list(admitted.values()))
+                except StoreError as error:
+                    self._fail(admitted, error)
 
     def _files_for(self, stream: StreamId, cursors: Sequence[PartitionCursor]) -> list[DataFile]:
         low, high = min(each.low for each in cursors), max(each.high for each in cursors)
@@ -193,17 +220,16 @@ class PartitionReader:
             if low < middle and (earlier or absent):
                 searches.append((low, middle, earlier + absent))
 
-    async def _expect_newest(self, cursors: Sequence[SeekCursor]) -> None:
+    async def _expect_newest(self, stream: StreamId, cursors: list[SeekCursor]) -> None:
         """Have searches for the highest timestamp skip all but the blocks that claim it."""
-        for stream, own in _by_stream(cursors).items():
-            for file in reversed(self._files_for(stream, own)):
-                outline = self._catalog.known_outline(file)
-                if outline is None or any(each.time_ms_min < outline.newest_ms for each in own):
-                    ranges = await self._ranges_in(file)
-                    for cursor in own:
-                        if (found := ranges.get(cursor.key)) is not None:
-                            cursor.time_ms_min = max(cursor.time_ms_min, found.newest_ms)
-                await self._pace(len(own))
+        for file in reversed(self._files_for(stream, cursors)):
+            outline = self._catalog.known_outline(file)
+            if outline is None or any(each.time_ms_min < outline.newest_ms for each in cursors):
+                ranges = await self._ranges_in(file)
+                for cursor in cursors:
+                    if (found := ranges.get(cursor.key)) is not None:
+                        cursor.time_ms_min = max(cursor.time_ms_min, found.newest_ms)
+            await self._pace(len(cursors))
 
     # The scan.
 
@@ -214,40 +240,49 @@ class PartitionReader:
         for stream, own in by_stream.items():
             for file in self._files_for(stream, own):
                 files.setdefault(file.name, (file, []))[1].append(stream)
+                await self._pace(1)
         for file, streams in sorted(files.values(), key=lambda e: e[0].start, reverse=is_backward):
-            outline, readers = self._catalog.known_outline(file), {}
+            outline, readers = self._catalog.known_outline(file), []
             for stream in streams if outline is None else filter(outline.has, streams):
                 unfinished = [each for each in by_stream[stream] if file.start < each.high]
                 if not is_backward:
                     by_stream[stream] = unfinished
-                for each in unfinished:
-                    if each.low < file.end and (not outline or each.wants_time(outline.newest_ms)):
-                        readers[each.key] = each
+                readers += [
+                    each
+                    for each in unfinished
+                    if each.low < file.end and (not outline or each.wants_time(outline.newest_ms))
+                ]
                 await self._pace(len(unfinished))
-            if readers:
-                await self._scan_file(file, readers)
+            if admitted := self._in_time(readers):
+                await self._scan_file(file, admitted)
 
     async def _scan_file(self, file: DataFile, cursors: _Cursors) -> None:
         catalog = self._catalog
         try:
             cursors = {each.key: each for each in _needing(cursors, await catalog.summary(file))}
             listed = await catalog.blocks(file) if cursors else []
-        except FileError as error:
-            _fail(cursors, error)
+        except StoreError as error:
+            self._fail(cursors, error)
             return
-        blocks = [block for block in listed if any(_needing(cursors, block.contents))]
-        errors: list[FileError] = []
+        blocks = []
+        for block in listed:
+            if any(_needing(cursors, block.contents)):
+                blocks.append(block)
+            await self._pace(min(len(cursors), len(block.contents.partitions)))
+        errors: list[StoreError] = []
         for number, block in enumerate(blocks):
-            own = {each.key: each for each in _needing(cursors, block.contents)}
+            await self._pace(min(len(cursors), len(block.contents.partitions)))
+            own = self._in_time(_needing(cursors, block.contents))
             if len(errors) >= _FAILED_BLOCKS_MAX:
-                _fail(own, errors[-1])
+                self._fail(own, errors[-1])
             elif own:
                 try:
                     rows = await catalog.block_rows(file, blocks, number, self._ahead_bytes)
-                except FileError as error:
+                except StoreError as error:
                     errors.append(error)
-                    _fail(own, error)
+                    self._fail(own, error)
                 else:
+                    self._begun.update(own)
                     await self._scan_block(rows, own)
 
     async def _scan_block(
@@ -296,11 +331,6 @@ def _needing(cursors: _Cursors, contents: Contents) -> Iterator[PartitionCursor]
     for key in cursors.keys() & contents.partitions.keys():
         if (cursor := cursors[key]).needs(contents):
             yield cursor
-
-
-def _fail(cursors: _Cursors, error: FileError) -> None:
-    for cursor in cursors.values():
-        cursor.fail(error)
 
 
 def _with_problems(results: Sequence[PartitionResult | CorfuError]) -> list[PartitionResult]:

@@ -809,7 +809,7 @@ class PartitionSeek(Struct, frozen=True, gc=False):
 class ReadPartitions(ArchiveQuery, frozen=True):
     """Like `ReadPartition`, for distinct partitions. The result is a `PartitionResults`.
 
-    It is not sent to archivers whose version `precedes_0_6`.
+    It needs `ClusterFeature.RELEASE_0_6`.
     """
 
     reads: tuple[PartitionRead, ...]

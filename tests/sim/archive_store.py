@@ -6,7 +6,7 @@ from msgspec.structs import replace
 
 from corfu.archiver.files.file_tree import FileTree
 from corfu.archiver.files.manifest import MANIFEST, Manifest, stored_file
-from corfu.archiver.stores.store import BadFileError, OfflineFileError
+from corfu.archiver.stores.store import BadFileError, OfflineFileError, StoreError
 from corfu.messages import CommitManifest, ManifestCommit
 from tests.sim.backup import Source
 from tests.sim.harness import as_test
@@ -36,6 +36,8 @@ class Bucket:
             await asyncio.sleep(1)
         if self.faults.get(name) == "offline":
             raise OfflineFileError(name, f"{name} is offline")
+        if self.faults.get(name) == "failing":
+            raise StoreError("internal error")
         if name not in self.objects or name in self.faults:
             raise BadFileError(name, "is missing")
         return self.objects[name][position : position + length]

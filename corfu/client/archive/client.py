@@ -61,7 +61,6 @@ from corfu.messages.overloads import (
 from corfu.ports import DeniedError, UnansweredError
 from corfu.refusals import ArchiveOffError
 from corfu.types import Address, Offset, RequestId, StreamId, UnitId
-from corfu.version import UNKNOWN_VERSION, precedes_0_6
 
 _SURVEY_S = 0.3
 """Time for a replica to say whether the archive is on."""
@@ -444,18 +443,9 @@ class ArchiveClient:
         return result
 
     async def query(
-        self,
-        make: MakeQuery,
-        deadline: float,
-        doing: str,
-        *,
-        waits_for_files: bool = True,
-        skips_old: bool = False,
+        self, make: MakeQuery, deadline: float, doing: str, *, waits_for_files: bool = True
     ) -> ArchiveResult:
         """Return the first result of any archiver that is not an `ArchiveProblem`.
-
-        With `skips_old`, the `old_archivers` are not asked. While there is one, the others are
-        asked only once, so that the caller can send a query that all of them know.
 
         Raises:
             ArchiveFileError: Until the deadline, no archiver had an intact copy of a file. Unless
@@ -465,8 +455,8 @@ class ArchiveClient:
         backoff, budget_s = self._cluster.backoff(), self._first_budget_s
         problem = none_asked = ArchiveProblem(NO_ARCHIVER)
         while True:
-            lacking, had_archivers = set(), bool(self.archivers)
-            for address in self._in_order_of_preference(self.old_archivers if skips_old else ()):
+            lacking = set()
+            for address in self._in_order_of_preference():
                 if (left_s := deadline - self._endpoint.now()) <= 0:
                     break
                 result = await self._query_one(address, make, min(budget_s, left_s))
@@ -488,21 +478,10 @@ class ArchiveClient:
                 await self._endpoint.sleep(backoff.next_s())
             elif not waits_for_files and all(each.address in lacking for each in self.archivers):
                 raise ArchiveFileError(problem.file, f"{doing}: {problem.text}")
-            elif skips_old and self.old_archivers and had_archivers:
-                raise UnavailableError(f"{doing}: no upgraded archiver has answered")
 
-    @property
-    def old_archivers(self) -> list[Address]:
-        """The live archivers whose version `precedes_0_6` or is unknown."""
-        return [
-            each.address
-            for each in self.archivers
-            if precedes_0_6(each.version) or each.version == UNKNOWN_VERSION
-        ]
-
-    def _in_order_of_preference(self, skipped: Sequence[Address]) -> list[Address]:
+    def _in_order_of_preference(self) -> list[Address]:
         """Return the archivers in random order, except that the last one to answer is first."""
-        addresses = [each.address for each in self.archivers if each.address not in skipped]
+        addresses = [each.address for each in self.archivers]
         self._cluster.rng.shuffle(addresses)
         return sorted(addresses, key=lambda address: address != self._preferred)
 

@@ -19,7 +19,7 @@ from corfu.gateway.kafka.state.partitions import PartitionKey
 from corfu.gateway.kafka.state.topics import PARTITIONS_MAX
 from corfu.messages import PartitionRead, PartitionSeek
 
-from .partition_queries import query_all, query_once
+from .partition_queries import PartitionQueries
 
 _READS_IN_FLIGHT_MAX = 8
 
@@ -60,12 +60,12 @@ class PageRequest(NamedTuple):
 class PageRequests(NamedTuple):
     """The reads of one Fetch request, which become one query.
 
-    `units_starts` returns each partition's first offset that the units had when it was called.
+    `units_starts` returns some partitions' first offsets that the units had when it was called.
     `on_error` gets the reason if a partition's read fails.
     """
 
     requests: list[PageRequest]
-    units_starts: Callable[[], Awaitable[dict[PartitionKey, int | RefusedError]]]
+    units_starts: Callable[[list[PartitionKey]], Awaitable[dict[PartitionKey, int | RefusedError]]]
     on_error: Callable[[PartitionKey, object], object]
 
     @property
@@ -79,6 +79,7 @@ class ArchivedPartitions:
 
     def __init__(self, log: LogClient) -> None:
         self._log = log
+        self._queries = PartitionQueries(log)
         self._queue: asyncio.Queue[PageRequests] = asyncio.Queue()
         self._slow_queue: asyncio.Queue[PageRequests] = asyncio.Queue()
         self._reads: asyncio.Queue[asyncio.Task[None]] = asyncio.Queue()
@@ -105,7 +106,7 @@ class ArchivedPartitions:
     async def read_starts(self, keys: Sequence[PartitionKey]) -> list[int | CorfuError]:
         """Return the offsets below which the archive has deleted some distinct partitions."""
         reads = [PartitionRead(*key, 0, 0, 0) for key in keys]
-        pages = await query_all(self._log, PartitionPage, reads)
+        pages = await self._queries.ask_all(PartitionPage, reads)
         return [
             page if isinstance(page, CorfuError) else self._learn_start(key, page.start)
             for key, page in zip(keys, pages, strict=True)
@@ -113,7 +114,7 @@ class ArchivedPartitions:
 
     async def seek(self, seeks: Sequence[PartitionSeek]) -> list[FoundOffset | CorfuError]:
         """Search some distinct partitions by time."""
-        return await query_all(self._log, FoundOffset, seeks)
+        return await self._queries.ask_all(FoundOffset, seeks)
 
     def page(self, key: PartitionKey, offset: int) -> ArchivedPage | None:
         """Return the page from an offset on, if it was loaded recently."""
@@ -152,6 +153,10 @@ class ArchivedPartitions:
     async def _read_loop(self) -> None:
         while True:
             batch = await self._queue.get()
+            if len(batch.requests) > 1 and not await self._queries.can_combine():
+                for request in batch.requests:
+                    self._queue.put_nowait(batch._replace(requests=[request]))
+                continue
             if batch.topics in self._slow_topics:
                 self._slow_queue.put_nowait(batch)
                 continue
@@ -171,9 +176,9 @@ class ArchivedPartitions:
 
     async def _read_pages(self, batch: PageRequests) -> None:
         # This comes first: the archive has everything that was evicted before it is asked.
-        units_starts = await batch.units_starts()
+        units_starts = await batch.units_starts([each.key for each in batch.requests])
         reads = [PartitionRead(*e.key, e.offset, e.end, e.bytes_max) for e in batch.requests]
-        outcomes, failed = await query_once(self._log, PartitionPage, reads), []
+        outcomes, failed = await self._queries.ask(PartitionPage, reads), []
         for request, found in zip(batch.requests, outcomes, strict=True):
             units_start, error = units_starts[request.key], None
             if isinstance(found, ArchiveProblem):

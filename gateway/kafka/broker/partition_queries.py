@@ -1,16 +1,18 @@
-"""Asks archivers about many partitions in one query, or one by one if none of them is upgraded."""
+"""Asks archivers about many partitions in one query, or one by one before an upgrade."""
 
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TypeVar, cast
 
 from msgspec.structs import astuple
 
 from corfu.client.log_client import LogClient
-from corfu.errors import CorfuError, UnavailableError
+from corfu.errors import ArchiveFileError, CorfuError, UnavailableError
 from corfu.formats.archive_results import (
     ArchiveProblem,
     FoundOffset,
@@ -29,11 +31,14 @@ from corfu.messages import (
     SeekPartitions,
 )
 from corfu.types import RequestId
+from corfu.version import precedes_0_6
 
 from .checkpoints import request_deadline
 
-_SINGLE_QUERIES_MAX, _SINGLE_BYTES_MAX = 8, 16 << 20
-"""Limits on the queries for single partitions that are in flight, and on all their results."""
+_SINGLE_QUERIES_MAX = 8
+"""Limit on one request's queries for single partitions that are in flight."""
+
+_UPGRADE_CHECK_S = 10.0
 
 _Result = TypeVar("_Result", PartitionPage, FoundOffset)
 
@@ -43,28 +48,71 @@ Outcome = PartitionResult | CorfuError
 """An `ArchiveProblem` is that of one archiver. An exception means that all have been tried."""
 
 
-async def query_all(
-    log: LogClient, kind: type[_Result], items: Sequence[_Item]
-) -> list[_Result | CorfuError]:
-    """Repeat `query_once` until each partition has a result or has failed at all archivers."""
-    results: dict[int, _Result | CorfuError] = {}
-    while left := [number for number in range(len(items)) if number not in results]:
-        outcomes = await query_once(log, kind, [items[number] for number in left])
-        numbered = zip(left, outcomes, strict=True)
-        results |= {n: each for n, each in numbered if isinstance(each, (kind, CorfuError))}
-    return [results[number] for number in range(len(items))]
+class PartitionQueries:
+    """A gateway's queries. The partitions of each call must be distinct."""
 
+    def __init__(self, log: LogClient) -> None:
+        self._log = log
+        self._is_upgraded = False
+        self._check_at = -math.inf
+        self._checking = asyncio.Lock()
 
-async def query_once(log: LogClient, kind: type[_Result], items: Sequence[_Item]) -> list[Outcome]:
-    """Return an outcome for each of some distinct partitions. At least one outcome is final."""
-    asked = items[:PARTITIONS_PER_QUERY_MAX]
-    try:
-        results = await _query(log, kind, asked)
-    except CorfuError as error:
-        if len(items) > 1 and log.archive.old_archivers:
-            return await _query_singly(log, kind, items)
-        return [error] * len(items)
-    return [*results, *[None] * (len(items) - len(asked))]
+    async def can_combine(self) -> bool:
+        """Return True if a query may name several partitions."""
+        log = self._log
+        async with self._checking:
+            if not self._is_supported() and log.endpoint.now() >= self._check_at:
+                with suppress(CorfuError):
+                    self._is_upgraded |= await log.archive.is_upgraded(request_deadline(log))
+                self._check_at = log.endpoint.now() + _UPGRADE_CHECK_S
+        return self._is_supported()
+
+    def _is_supported(self) -> bool:
+        has_old = any(precedes_0_6(each.version) for each in self._log.archive.archivers)
+        return self._is_upgraded and not has_old
+
+    async def ask_all(
+        self, kind: type[_Result], items: Sequence[_Item]
+    ) -> list[_Result | CorfuError]:
+        """Repeat queries until each partition has a result or has failed at all archivers."""
+        ask = self.ask if len(items) < 2 or await self.can_combine() else self._ask_singly
+        results: dict[int, _Result | CorfuError] = {}
+        groups = [list(range(len(items)))] if items else []
+        while groups:
+            group, failed, postponed = groups.pop(), list[int](), list[int]()
+            outcomes = await ask(kind, [items[number] for number in group])
+            for number, outcome in zip(group, outcomes, strict=True):
+                if isinstance(outcome, (kind, CorfuError)):
+                    results[number] = outcome
+                else:
+                    (postponed if outcome is None else failed).append(number)
+            assert max(len(failed), len(postponed)) < len(group)
+            groups += filter(None, (failed, postponed))
+        return [results[number] for number in range(len(items))]
+
+    async def ask(self, kind: type[_Result], items: Sequence[_Item]) -> list[Outcome]:
+        """Send one query. Its outcomes are neither all None nor all an `ArchiveProblem`."""
+        assert len(items) == 1 or self._is_upgraded
+        asked = items[:PARTITIONS_PER_QUERY_MAX]
+        try:
+            results = await _query(self._log, kind, asked)
+        except CorfuError as error:
+            return [error] * len(items)
+        return [*results, *[None] * (len(items) - len(asked))]
+
+    async def _ask_singly(self, kind: type[_Result], items: Sequence[_Item]) -> list[Outcome]:
+        outcomes: dict[int, Outcome] = {}
+        unasked = enumerate(items)
+
+        async def ask_until_outage() -> CorfuError | None:
+            for number, item in unasked:
+                outcomes[number] = outcome = (await self.ask(kind, [item]))[0]
+                if isinstance(outcome, CorfuError) and not isinstance(outcome, ArchiveFileError):
+                    return outcome
+            return None
+
+        errors = await asyncio.gather(*[ask_until_outage() for _ in range(_SINGLE_QUERIES_MAX)])
+        return [outcomes.get(number, errors[0]) for number in range(len(items))]
 
 
 async def _query(
@@ -74,30 +122,11 @@ async def _query(
     doing = "read the archive" if kind is PartitionPage else "search the archive"
     if len(items) == 1:
         return [await log.archive.expect(kind, make, deadline, doing)]
-    reply = await log.archive.query(make, deadline, doing, skips_old=True)
-    results = reply.results if isinstance(reply, PartitionResults) else []
-    kinds = set(map(type, results)) - {ArchiveProblem, type(None)}
-    if len(results) != len(items) or kinds != {kind}:
+    results = (await log.archive.expect(PartitionResults, make, deadline, doing)).results
+    kinds, unfinished = set(map(type, results)), {ArchiveProblem, type(None)}
+    if len(results) != len(items) or (kinds != unfinished and kinds - unfinished != {kind}):
         raise UnavailableError(f"{doing}: an archiver sent invalid results")
     return results
-
-
-async def _query_singly(
-    log: LogClient, kind: type[_Result], items: Sequence[_Item]
-) -> list[Outcome]:
-    outcomes: list[Outcome] = [None] * len(items)
-    unasked, size = enumerate(items), 0
-
-    async def ask_next() -> None:
-        nonlocal size
-        for number, item in unasked:
-            outcomes[number] = outcome = (await query_once(log, kind, [item]))[0]
-            size += len(outcome.batches) if isinstance(outcome, PartitionPage) else 0
-            if size >= _SINGLE_BYTES_MAX or isinstance(outcome, CorfuError):
-                return
-
-    await asyncio.gather(*[ask_next() for _ in range(_SINGLE_QUERIES_MAX)])
-    return outcomes
 
 
 def _message(items: Sequence[_Item], request: RequestId, burst_bytes: int) -> ArchiveQuery:

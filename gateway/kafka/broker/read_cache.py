@@ -11,7 +11,6 @@ from bisect import bisect_left, bisect_right
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import aclosing, suppress
-from functools import partial
 from itertools import islice
 from operator import attrgetter
 from typing import NamedTuple, cast
@@ -309,7 +308,7 @@ class ReadCache:
         assert len(leds) == len(reads)
         batch = PageRequests(
             [PageRequest(led.key, offset, led.partition.end, size) for led, offset, size in reads],
-            partial(self.read_units_starts, leds.values()),
+            lambda keys: self.read_units_starts([leds[key] for key in keys]),
             lambda key, reason: self.storage_error(leds[key], reason),
         )
         return self.archived.load(batch)

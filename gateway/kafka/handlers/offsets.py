@@ -69,6 +69,10 @@ class _Lookup(Struct, eq=False):
     units_start: int = 0
     archived: _TimestampAndOffset | None = None
 
+    @property
+    def needs_units(self) -> bool:
+        return self.archived is None or self.time_ms == MAX_TIMESTAMP
+
     def fail(self, error: RefusedError) -> None:
         response = self.response
         response.error_code, response.timestamp, response.offset = error.code, *_NOT_FOUND
@@ -203,14 +207,14 @@ class OffsetHandler:
             trim_mark = self._broker.trim_mark
             await self._search_archive(searches)
             await self._prefetch(searches := _without_errors(searches))
-            for number, lookup in enumerate(searches):
+            outdated = []
+            for lookup in searches:
                 await self._finish_search(lookup, budget)
                 # A search of the units misses the records that are evicted meanwhile.
-                if trim_mark != self._broker.trim_mark and self._broker.has_evicted:
-                    searches = _without_errors(searches[number:])
-                    break
-            else:
-                return
+                has_moved = trim_mark != self._broker.trim_mark and self._broker.has_evicted
+                if has_moved and lookup.needs_units:
+                    outdated.append(lookup)
+            searches = _without_errors(outdated)
 
     async def _search_archive(self, lookups: Sequence[_Lookup]) -> None:
         starts, seeks = await self._cache.read_units_starts([each.led for each in lookups]), {}
@@ -231,7 +235,7 @@ class OffsetHandler:
 
     async def _prefetch(self, lookups: Sequence[_Lookup]) -> None:
         """Load the first batch that each search on the units will need."""
-        by_key = {e.led.key: e for e in lookups if not e.archived or e.time_ms == MAX_TIMESTAMP}
+        by_key = {each.led.key: each for each in lookups if each.needs_units}
 
         def first_needed(led: LedPartition) -> Extent | None:
             start, time_ms = by_key[led.key].units_start, by_key[led.key].time_ms

@@ -49,7 +49,7 @@ def copies_of(host):
 
 
 async def read_through(log, host, **options):
-    log.archive._in_order_of_preference = lambda _: [host.address]
+    log.archive._in_order_of_preference = lambda: [host.address]
     return [record async for record in log.stream("a").scan(0, **options)]
 
 

@@ -7,10 +7,12 @@ import pytest
 
 from corfu.archiver import process, queries
 from corfu.archiver.files import entries
+from corfu.archiver.reads import partition_reads
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker import partition_queries, read_cache
 from corfu.gateway.kafka.handlers.offsets import EARLIEST, MAX_TIMESTAMP
 from corfu.gateway.kafka.state.errors import Code
+from corfu.sequencer.settings import SequencerSettings
 from tests.sim.archive.cluster import archive_test
 from tests.sim.archive_store import bucket_test
 from tests.sim.kafka_partitions import batch, batches_in, broker_of, fetch_all, restart
@@ -20,6 +22,7 @@ from tests.sim.pulsar_site import Site
 pytestmark = pytest.mark.more
 
 PARTITIONS, ROUNDS = range(40), 3
+NOT_UPGRADED = SequencerSettings(enable_all_features=False)
 BACKLOG = {n: [b"%a" % [n, round_] for round_ in range(ROUNDS)] for n in PARTITIONS}
 
 
@@ -33,7 +36,7 @@ def counts(monkeypatch):
     def counting_answer(self, query, page_bytes):
         offsets.clear()
         if "Partition" in (name := type(query).__name__):
-            counted[name + " to old" * (self._version == "0.1.0")] += 1
+            counted[name] += 1
         return answer(self, query, page_bytes)
 
     def counting_decoded(row, codec):
@@ -147,40 +150,108 @@ async def test_small_results_skip_no_batch_of_interleaved_blocks(scenario, monke
 
 
 @archive_test(gateways=1, archivers=3, keys="on")
-async def test_queries_avoid_stopped_and_old_archivers(scenario, counts, monkeypatch):
+async def test_queries_fail_over_and_are_separate_while_an_archiver_is_old(
+    scenario, counts, monkeypatch
+):
     await scenario.run_archive(await write_backlog(scenario))
-    old, *upgraded = scenario.archivers
-    monkeypatch.setattr(process, "installed_version", lambda: "0.1.0")
-    old.kill()
-    old.start()
-    await asyncio.sleep(3)
-    archive = broker_of(scenario).log.archive
-    await archive.report(scenario.deadline())
-    for preferred, stopped, expected in (
-        (old, None, {"ReadPartitions": 1}),
-        (upgraded[0], upgraded[0], {"ReadPartitions": 1}),
-        (old, upgraded[1], {"ReadPartition to old": len(PARTITIONS)}),
-    ):
-        archive._preferred = preferred.address
-        if stopped:
-            stopped.kill()
+    host, archive = scenario.archivers[0], broker_of(scenario).log.archive
+
+    async def queries_of_backlog():
         counts.clear()
         assert await read_backlog(scenario) == BACKLOG
-        del counts["entries"], counts["repeated"]
-        assert counts == expected
+        return counts["ReadPartitions"], counts["ReadPartition"]
+
+    archive._preferred = host.address
+    host.kill()
+    assert await queries_of_backlog() == (1, 0)
+    monkeypatch.setattr(process, "installed_version", lambda: "0.1.0")
+    host.start()
+    await asyncio.sleep(3)
+    await archive.report(scenario.deadline())
+    assert await queries_of_backlog() == (0, len(PARTITIONS))
+    host.kill()
+    await asyncio.sleep(15)
+    assert await queries_of_backlog() == (1, 0)
+
+
+@archive_test(gateways=1, sequencer=NOT_UPGRADED)
+async def test_queries_are_separate_until_the_cluster_is_upgraded(scenario, counts):
+    await scenario.run_archive(await write_backlog(scenario))
+    assert await read_backlog(scenario) == BACKLOG
     assert await offsets_at(scenario, 1) == {1}
+    assert counts["SeekPartition"] == len(PARTITIONS)
+    assert counts["ReadPartitions"] == counts["SeekPartitions"] == 0
+    for host in scenario.archivers:
+        host.kill()
+    log = broker_of(scenario).log
+    async with asyncio.timeout(2 * (partition_queries.request_deadline(log) - log.endpoint.now())):
+        assert await offsets_at(scenario, EARLIEST) == {-1}
 
 
-@bucket_test(gateways=1)
-async def test_missing_file_fails_only_its_partitions_and_others_share_a_download(scenario):
+@archive_test(gateways=1)
+async def test_eviction_does_not_repeat_searches_that_the_archive_has_answered(
+    scenario, counts, monkeypatch
+):
+    await scenario.run_archive(log := await write_backlog(scenario))
+    kind = read_cache.ArchivedPartitions
+    seek = kind.seek
+
+    async def seek_during_eviction(self, seeks):
+        if not counts["SeekPartitions"]:
+            await produce_round(scenario, ROUNDS)
+            await scenario.run_archive(log)
+        return await seek(self, seeks)
+
+    monkeypatch.setattr(kind, "seek", seek_during_eviction)
+    assert await offsets_at(scenario, 1) == {1}
+    assert counts["SeekPartitions"] == 1
+
+
+async def write_two_files(scenario):
+    """Return the names of a file with partition 0, and of one with a block for each other one."""
     log, bucket = await scenario.bucket_on(), scenario.bucket
     await scenario.create("t", len(PARTITIONS))
     for number in PARTITIONS:
         await produce_round(scenario, 0, [number])
         if number in (0, PARTITIONS[-1]):
             await scenario.run_archive(log)
-    (missing,), (intact,) = bucket.with_bytes(b"[0, 0]"), bucket.with_bytes(b"[1, 0]")
-    bucket.faults[missing] = "missing"
+    return bucket.with_bytes(b"[0, 0]") + bucket.with_bytes(b"[1, 0]")
+
+
+@bucket_test(gateways=1, archiver={"cache_bytes": 2000})
+async def test_search_in_a_slow_store_continues_in_further_queries(scenario, monkeypatch):
+    await write_two_files(scenario)
+    await scenario.restart_archivers()
+    monkeypatch.setattr(partition_reads, "_AHEAD_BYTES", 0)
+    scenario.bucket.latency_s = 0.4
+    assert await offsets_at(scenario, 0) == {0}
+
+
+@bucket_test(gateways=1, sequencer=NOT_UPGRADED)
+async def test_missing_file_delays_no_separate_query(scenario):
+    missing, _ = await write_two_files(scenario)
+    scenario.bucket.faults[missing] = "missing"
+    await scenario.restart_archivers()
+    async with asyncio.timeout(2):
+        parts = await fetch_all(scenario, dict.fromkeys(PARTITIONS, 0), max_wait_ms=500)
+    assert any(each.records for each in parts)
+
+
+@bucket_test(gateways=1)
+async def test_partitions_that_a_failing_one_has_postponed_are_served(scenario, monkeypatch):
+    missing, _ = await write_two_files(scenario)
+    scenario.bucket.faults[missing] = "missing"
+    await scenario.restart_archivers()
+    monkeypatch.setattr(partition_reads, "page_timer", lambda: lambda: True)
+    assert await offsets_at(scenario, 0) == {-1, 0}
+    assert any(each.records for each in await fetch_all(scenario, dict.fromkeys(PARTITIONS, 0)))
+
+
+@pytest.mark.parametrize("fault", ["missing", "failing"])
+@bucket_test(gateways=1)
+async def test_bad_file_fails_only_its_partitions_and_others_share_a_download(scenario, fault):
+    (bad, intact), bucket = await write_two_files(scenario), scenario.bucket
+    bucket.faults[bad] = fault
     await scenario.restart_archivers()
     bucket.reads.clear()
     async with asyncio.timeout(2):

@@ -78,6 +78,9 @@ class AnswerComparison:
         for partition, answers in self._searches.items():
             for time_ms in [time_ms for time_ms, answer in answers.items() if answer[0] >= 0]:
                 await retry(partial(self._search, client, partition, time_ms))
+        for partition in sorted(self._searches):
+            await retry(partial(self._read_together, client, partition))
+            await retry(partial(self._search_together, client, partition))
         if self._differences:
             raise RuleBroken(f"same-answers: {self._differences[0]}")
 
@@ -96,8 +99,7 @@ class AnswerComparison:
                 offset = await client.offset(number, EARLIEST, topic)
                 continue
             for batch in fetched_batches(found):
-                before = self._batches.setdefault((partition, level, offset), batch)
-                self._compare(f"a fetch of {partition} at {offset}", before, batch)
+                self._compare_batch(partition, level, offset, batch)
                 offset = self._ends[partition] = batch.end
                 time_ms = int.from_bytes(batch.data[35:43], signed=True)
                 self._newest_ms[partition] = max(time_ms, self._newest_ms[partition])
@@ -110,7 +112,63 @@ class AnswerComparison:
         (found,) = await client.ask(
             partition, [request], lambda r: r.topics[0].partitions[0], wait_s=5
         )
-        answer = found.offset, found.timestamp
+        await self._compare_search(client, partition, time_ms, found)
+
+    async def _read_together(self, client: Client, target: _Partition) -> None:
+        """Repeat a fetch of every partition in one request, which the leader of `target` gets."""
+        kind, rng, level = m.FetchRequest, client.rng, client.rng.randrange(2)
+        questions = rng.sample(list(self._batches), len(self._batches))
+        offsets = {partition: offset for partition, own, offset in questions if own == level}
+        topics: defaultdict[str, list[m.FetchRequest.Partition]] = defaultdict(list)
+        for (name, number), offset in offsets.items():
+            size = rng.choice((500, 1 << 20))
+            topics[name].append(
+                kind.Partition(number, fetch_offset=offset, partition_max_bytes=size)
+            )
+        request = kind(isolation_level=level, topics=[kind.Topic(*e) for e in topics.items()])
+        # Later versions identify topics by their ids.
+        (response,) = await client.ask(target, [request], lambda r: r, wait_s=5, version=12)
+        for topic in response.responses:
+            for found in topic.partitions:
+                offset = offsets[partition := (topic.topic, found.partition_index)]
+                for batch in fetched_batches(found):
+                    self._compare_batch(partition, level, offset, batch)
+                    offset = batch.end
+
+    async def _search_together(self, client: Client, target: _Partition) -> None:
+        """Like `_read_together`, for searches by time."""
+        kind = m.ListOffsetsRequest
+        times = {each: client.rng.choice([0, *own]) for each, own in self._searches.items()}
+        topics: defaultdict[str, list[m.ListOffsetsRequest.Partition]] = defaultdict(list)
+        for (name, number), time_ms in times.items():
+            topics[name].append(kind.Partition(number, timestamp=time_ms))
+        answers: dict[_Partition, m.ListOffsetsResponse.Partition] = {}
+
+        def own_answer(response: m.ListOffsetsResponse) -> m.ListOffsetsResponse.Partition:
+            for topic in response.topics:
+                answers.update({(topic.name, e.partition_index): e for e in topic.partitions})
+            return answers[target]
+
+        request = kind(topics=[kind.Topic(*each) for each in topics.items()])
+        await client.ask(target, [request], own_answer, wait_s=5)
+        for partition, found in answers.items():
+            if not found.error_code:
+                await self._compare_search(client, partition, times[partition], found)
+
+    def _compare_batch(
+        self, partition: _Partition, level: int, offset: int, batch: FetchedBatch
+    ) -> None:
+        before = self._batches.setdefault((partition, level, offset), batch)
+        self._compare(f"a fetch of {partition} at {offset}", before, batch)
+
+    async def _compare_search(
+        self,
+        client: Client,
+        partition: _Partition,
+        time_ms: int,
+        found: m.ListOffsetsResponse.Partition,
+    ) -> None:
+        answer, (topic, number) = (found.offset, found.timestamp), partition
         before = self._searches[partition].get(time_ms, answer)
         # The earlier search may have found nothing, or a record that is now deleted.
         if before != answer and before[0] >= await client.offset(number, EARLIEST, topic):
