@@ -7,7 +7,8 @@ from collections.abc import Callable, Iterable, Mapping
 
 from corfu.client.backlog_queries import deletes_above_start
 from corfu.client.log_client import LogClient
-from corfu.messages import GuardedKind
+from corfu.errors import TrimmedError
+from corfu.messages import GuardedKind, PolicyOwner
 from corfu.types import Offset, StreamId
 
 _REQUESTS_MAX = 32
@@ -28,14 +29,28 @@ async def find_gaps(source: LogClient, streams: Mapping[StreamId, str], start: O
         deleted_until = max(trim_mark, starts.get(stream, 0), bounds.compacted_until)
         if bounds.has_gap(start) or first < deleted_until:
             return True
-        return first < replaced_until and deletes_above_start(
-            await source.archive.state_of(stream, deadline(None))
-        )
+        if first >= max(replaced_until, backend.archived_until):
+            return False
+        state = await source.archive.state_of(stream, deadline(None))
+        if deletes_above_start(state):
+            return first < replaced_until
+        is_topic = state.owner is PolicyOwner.TOPIC
+        return is_topic and await _is_below_cutoff(source, streams[stream], first)
 
     found: list[bool] = []
     for at in range(0, len(ids), _REQUESTS_MAX):
         found += await asyncio.gather(*map(has_gap, ids[at : at + _REQUESTS_MAX]))
     return [streams[id_] for id_, is_found in zip(ids, found, strict=True) if is_found]
+
+
+async def _is_below_cutoff(source: LogClient, name: str, offset: Offset) -> bool:
+    """Return True if a partition has deleted a record from `offset` on. Only archivers know it."""
+    try:
+        async for _ in source.stream(name).scan_batches(offset, offset + 1, on_lost="skip"):
+            pass
+    except TrimmedError:
+        return True
+    return False
 
 
 async def report_gaps(target: LogClient, names: Iterable[str], warn: Callable[[str], None]) -> None:

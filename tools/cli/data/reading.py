@@ -193,8 +193,9 @@ async def place_before(
                 async for batch in batches:
                     places.extend(record.position for record in batch)
         except TrimmedError as error:
-            # The trim mark lies within the scanned range.
-            earliest = error.trim_mark
+            # Other streams or partitions may keep records below one stream's deleted ones.
+            if error.stream is None:
+                earliest = error.trim_mark
             continue
         place = places[0] if places else place
         count -= len(places)

@@ -5,7 +5,7 @@ from __future__ import annotations
 import json
 import sys
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from typing import Any
 
@@ -15,6 +15,8 @@ from corfu.client.directory.client import checked_name
 from corfu.client.log_client import LogClient
 from corfu.errors import TrimmedError, UnknownStreamError
 from corfu.messages import PolicyOwner, Shape, StreamState
+from corfu.scans.scanner import ScanOptions
+from corfu.stream_records import StreamRecord
 from corfu.text.display import duration_text, exact_time_text, retention_text, size_text
 from corfu.text.escaping import escape_name
 from corfu.tools.cli.clients.group_listing import (
@@ -280,19 +282,31 @@ def _shape_json(shape: Shape | None) -> dict[str, Any]:
     return {"kafka": {"partitions": shape.partitions, "hash": hash_, "compacted": shape.compacted}}
 
 
+def _scan_kept(
+    log: LogClient, name: str, start: int, end: int | None
+) -> AsyncGenerator[Sequence[StreamRecord], None]:
+    """Scan a stream without the records that it or its partitions have deleted so far."""
+    options = ScanOptions(start, end, "skip", accepts_starts=True)
+    return log.internals.scanner.stream_batches([name], options)
+
+
 async def _count(log: LogClient, name: str, start: int, end: int | None = None) -> dict[str, Any]:
-    records, size, last = 0, 0, None
-    try:
-        async for batch in log.stream(name).scan_batches(start, end, on_lost="skip"):
-            records += len(batch)
-            size += sum(len(record.data or b"") for record in batch)
-            last = {**position_fields(batch[-1].position), "time": batch[-1].time}
-    except TrimmedError as error:
-        # Retention overtook the scan, so everything counted so far is deleted.
-        if end is None or error.trim_mark < end:
-            return await _count(log, name, error.trim_mark, end)
+    while True:
         records, size, last = 0, 0, None
-    return {"records": records, "bytes": size, "last": last, "looked_from": start}
+        try:
+            async for batch in _scan_kept(log, name, start, end):
+                records += len(batch)
+                size += sum(len(record.data or b"") for record in batch)
+                last = {**position_fields(batch[-1].position), "time": batch[-1].time}
+        except TrimmedError as error:
+            # A deletion overtook the scan. Unless it was a trim, earlier records may remain.
+            if error.stream is not None:
+                continue
+            if end is None or error.trim_mark < end:
+                start = error.trim_mark
+                continue
+            records, size, last = 0, 0, None
+        return {"records": records, "bytes": size, "last": last, "looked_from": start}
 
 
 async def _last(log: LogClient, name: str, trim_mark: int) -> dict[str, Any]:
@@ -317,10 +331,11 @@ async def _last_archived(log: LogClient, name: str, start: int, end: int) -> obj
     while start < end:
         middle = (start + end) // 2
         try:
-            async with aclosing(log.stream(name).scan_batches(middle, end, on_lost="skip")) as scan:
+            async with aclosing(_scan_kept(log, name, middle, end)) as scan:
                 batch = await anext(scan, None)
         except TrimmedError as error:
-            found, start = None, error.trim_mark
+            if error.stream is None:
+                found, start = None, error.trim_mark
             continue
         if batch is None:
             end = middle
