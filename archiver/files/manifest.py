@@ -59,12 +59,13 @@ class CompactionProgress(Struct, frozen=True, gc=False):
 
 
 class PartitionCutoff(Struct, frozen=True, array_like=True, gc=False):
-    """The log offset below which `retention.bytes` or DeleteRecords has deleted a partition.
+    """The log offset below which retention or DeleteRecords has deleted a partition.
 
     Attributes:
         offset: The offset after the last deleted record.
         revision: Like `StreamState.start_revision`. It is `EVERY_START` until the worker has
-            obtained a revision that no reader can have accepted before the deletion.
+            obtained a revision that no reader can have accepted before the deletion. It is 0 if
+            the cutoff deletes nothing that native readers get.
     """
 
     offset: Offset

@@ -13,7 +13,7 @@ from contextlib import aclosing
 from typing import NamedTuple
 
 from corfu.archiver.files.ages import older_than
-from corfu.archiver.files.data_file import Contents, CountedRange, RowRun, StreamRange
+from corfu.archiver.files.data_file import Contents, RowRun, StreamRange
 from corfu.archiver.files.entries import describe
 from corfu.archiver.files.manifest import DataFile, PartitionKey
 from corfu.archiver.files.stream_index import (
@@ -33,10 +33,11 @@ from corfu.formats.generations import stream_of
 from corfu.formats.labels import NO_STREAM
 from corfu.formats.stream_totals import ESTIMATED
 from corfu.messages import UNKNOWN_STREAM, AgesAre, PolicyOwner
-from corfu.types import OFFSET_MAX, Offset, StreamId
+from corfu.types import OFFSET_MAX, Offset, Range, StreamId
 
 from .consumers import ConsumerCursors
 from .kafka_offsets import CheckpointReader
+from .native_search import NativeSearch, Scope
 from .partition_retention import PartitionRetention, limits_partitions
 from .partition_search import PartitionSearch, Visit
 
@@ -120,7 +121,7 @@ class Inventory:
 
     async def _divided(
         self, group: FileGroup, stream: StreamId, *offsets: int
-    ) -> list[tuple[DataFile | None, CountedRange]]:
+    ) -> list[tuple[DataFile | None, StreamRange]]:
         """Return a stream's ranges in the largest groups that none of the offsets divides.
 
         A range that is divided all the same is that of a single file, which is returned with it.
@@ -144,10 +145,26 @@ class Inventory:
 
     async def may_have_records(self, stream: StreamId, start: Offset) -> bool:
         """Return False if the rows from `start` on have nothing for a stream's native readers."""
-        return any(
-            found.last >= start and (found.records or found.counted_size < found.size)
-            for _, found in await self._divided(self._root, stream, start)
-        )
+        if (found := self.ranges.get(stream)) is None or found.last < start:
+            return False
+        if not self.may_have_transactions(stream):
+            return True
+        return (await self.native_ends(stream, {None: Range(start, OFFSET_MAX)}))[None] > start
+
+    def may_have_transactions(self, stream: StreamId) -> bool:
+        """Return True if a stream has markers, copies, or more Kafka offsets than records."""
+        contents, keys = self._root.contents, self.partitions_of(stream)
+        sizes = filter(None, map((contents.partition_bytes or {}).get, keys))
+        offsets = sum(e.end - e.offset for e in filter(None, map(contents.partitions.get, keys)))
+        return offsets > self.ranges[stream].records or any(each.copied for each in sizes)
+
+    async def native_ends(
+        self, stream: StreamId, ranges: Mapping[Scope, Range]
+    ) -> dict[Scope, Offset]:
+        """Return the result of a `NativeSearch` in all files."""
+        search = NativeSearch(self._cursor, self._codec, self.failures, stream, ranges)
+        await search.run(self._root)
+        return search.ends
 
     async def streams_with_tombstones(self) -> set[StreamId]:
         """Return the streams that may have a tombstone that a compaction has kept."""
@@ -426,10 +443,7 @@ class Inventory:
         return sum(found.size for each, found in ranges if found.first >= self.view.start_of(each))
 
     async def start_for(self, stream: StreamId, cutoff: Offset) -> Offset:
-        """Return the offset after a stream's last record below `cutoff`, or else its present start.
-
-        A reader from there on has missed nothing (rule `start-after-last-removed`).
-        """
+        """Return the offset after a stream's last row below `cutoff`, or else its present start."""
         start, found = self.view.start_of(stream), self.ranges.get(stream)
         if found is None or max(start, found.first) >= cutoff:
             return start

@@ -33,6 +33,7 @@ from corfu.types import Offset, StreamId
 from .compaction import due_streams
 from .consumers import ConsumerCursors, read_consumer_cursors
 from .deleted_records import DeletedRecords
+from .deletion_planner import DeletionPlanner
 from .eraser import Eraser
 from .eviction import eviction_target
 from .inventory import Cutoffs, Inventory
@@ -90,6 +91,7 @@ class Maintenance:
         self._eraser = Eraser(log, codec, follower, indexer.catalog, publisher, settings, warn=warn)
         self._merges = MergePlanner(settings.file_bytes, settings.merge_files)
         self._deleted = DeletedRecords()
+        self._planner = DeletionPlanner()
         self._samples = TailSamples()
         self._failures: dict[DataFile, FileError] = {}
         """The files that this pass has needed and could not read."""
@@ -131,6 +133,9 @@ class Maintenance:
     async def _ages(self) -> AgesAre:
         return self._samples.refine(await self._log.archive.ages(request_deadline(self._log)))
 
+    async def _is_upgraded(self) -> bool:
+        return await self._log.archive.is_upgraded(request_deadline(self._log))
+
     async def _inventory(self) -> Inventory:
         view = await self._follower.current()
         return await Inventory.of(self._indexer, self._codec, view, self._failures)
@@ -167,6 +172,9 @@ class Maintenance:
         view = inventory.view
         topics = await self._topics_with_deleted_records(inventory)
         deleted = await self._deleted.cutoffs(inventory, topics)
+        if deleted.partitions and not await self._is_upgraded():
+            # At a new cutoff, earlier Pulsar and Kinesis gateways skip other partitions' records.
+            deleted.partitions.clear()
         consumers = await read_consumer_cursors(
             self._log, view, ages, self._readers, is_needed=bool(deleted.partitions)
         )
@@ -176,35 +184,61 @@ class Maintenance:
             own = partitions.setdefault(stream, {})
             for key, at in consumers.limit_cutoffs(view, stream, new).items():
                 own[key] = max(at, own.get(key, at))
-        starts = [
-            (stream, start)
+        self._planner.begin_pass()
+        raised = await self._delete_below(inventory, ages.retention.revision, cutoffs)
+        for stream, own in partitions.items():
+            if above_start := {key: at for key, at in own.items() if at > cutoffs[stream]}:
+                planned = await self._planner.cutoffs(inventory, stream, above_start)
+                merged = raised.setdefault(stream, {})
+                for key, cutoff in planned.items():
+                    if key not in merged or cutoff.offset > merged[key].offset:
+                        merged[key] = cutoff
+        await self._raise_cutoffs(view, ages.retention.revision, raised)
+
+    async def _delete_below(
+        self, inventory: Inventory, retention: int, cutoffs: Mapping[StreamId, Offset]
+    ) -> dict[StreamId, dict[PartitionKey, PartitionCutoff]]:
+        """Raise the starts of streams. Return the cutoffs for the due rows above those starts."""
+        view = inventory.view
+        ends = {
+            stream: end
             for stream, cutoff in cutoffs.items()
             if cutoff > inventory.ranges[stream].first
-            and (start := await inventory.start_for(stream, cutoff)) > view.start_of(stream)
-        ]
-        for first in range(0, len(starts), STATES_PER_MESSAGE_MAX):
-            part = tuple(starts[first : first + STATES_PER_MESSAGE_MAX])
-            versions = tuple((stream, view.state_of(stream).version) for stream, _ in part)
-            based_on = PolicyVersions(ages.retention.revision, versions)
-            await self._publisher.update_streams(StreamUpdates(based_on, part))
-        above_start = {
-            stream: {key: at for key, at in own.items() if at > cutoffs[stream]}
-            for stream, own in partitions.items()
+            and (end := await inventory.start_for(stream, cutoff)) > view.start_of(stream)
         }
-        await self._raise_cutoffs(view, ages.retention.revision, above_start)
+        starts = {s: await self._planner.start(inventory, s, end) for s, end in ends.items()}
+        new = [(stream, at) for stream, at in starts.items() if at > view.start_of(stream)]
+        for first in range(0, len(new), STATES_PER_MESSAGE_MAX):
+            part = tuple(new[first : first + STATES_PER_MESSAGE_MAX])
+            versions = tuple((stream, view.state_of(stream).version) for stream, _ in part)
+            based_on = PolicyVersions(retention, versions)
+            await self._publisher.update_streams(StreamUpdates(based_on, part))
+        if starts == ends:
+            return {}
+        # The leader may have kept a start below an unfinished job.
+        view = await self._follower.current()
+        return {
+            stream: {
+                key: PartitionCutoff(end, revision=0)
+                for key in sorted(inventory.partitions_of(stream))
+                if view.cutoff_of(key) < end
+            }
+            for stream, end in ends.items()
+            if view.start_of(stream) >= starts[stream]
+        }
 
     async def _raise_cutoffs(
         self,
         view: ArchiveView,
         retention: int,
-        new: Mapping[StreamId, Mapping[PartitionKey, Offset]],
+        new: Mapping[StreamId, Mapping[PartitionKey, PartitionCutoff]],
     ) -> None:
         """Commit new cutoffs of partitions, given the revision of the log's retention."""
         streams = [stream for stream, own in new.items() if own]
         for at in range(0, len(streams), STATES_PER_MESSAGE_MAX):
             part = streams[at : at + STATES_PER_MESSAGE_MAX]
             based_on = PolicyVersions(retention, tuple((s, view.state_of(s).version) for s in part))
-            cutoffs = {key: PartitionCutoff(to) for s in part for key, to in new[s].items()}
+            cutoffs = {key: cutoff for s in part for key, cutoff in new[s].items()}
             await self._publisher.publish(
                 ManifestEdit(partition_cutoffs=cutoffs, based_on=based_on)
             )
@@ -272,7 +306,7 @@ class Maintenance:
             if not limits:
                 return
             is_large = len(limits) > STATES_PER_MESSAGE_MAX
-            if is_large and not await self._log.archive.is_upgraded(request_deadline(self._log)):
+            if is_large and not await self._is_upgraded():
                 # Each commit must then list the streams of its pass.
                 limits = dict(list(limits.items())[:STATES_PER_MESSAGE_MAX])
             await self._eraser.limit_compaction(inventory.view, limits)

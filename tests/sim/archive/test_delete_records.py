@@ -9,6 +9,9 @@ from corfu.archiver.files.data_file import Contents
 from corfu.errors import TrimmedError
 from corfu.gateway.core.chunks import scan_kept
 from corfu.gateway.kafka import messages as m
+from corfu.sequencer.settings import SequencerSettings
+from corfu.tools.cli.data import reading
+from corfu.tools.cli.streams import stream as stream_command
 from corfu.tools.lab.sim.gateway.kafka_transactions import TOPIC
 from tests.sim.archive.cluster import archive_test, read
 from tests.sim.archived_topics import consume, produce
@@ -101,6 +104,40 @@ async def test_running_scan_of_a_gateway_still_gets_the_other_partitions(scenari
     await scenario.run_archive(log)
     found += [value async for page in scan for value in page]
     assert [value.offset for value in found if value.records] == sorted(kept)
+
+
+async def delete_beside_an_older_record(scenario):
+    log = await scenario.archive_on()
+    await scenario.create("t", 2)
+    await produce(scenario, (None, b"waiting", 0), partition=1)
+    await produce(scenario, (None, b"deleted", 0))
+    await delete_records(scenario, -1)
+    await scenario.run_archive(log)
+    return log
+
+
+@archive_test(gateways=1, sequencer=SequencerSettings(enable_all_features=False))
+async def test_partitions_get_no_cutoffs_until_the_cluster_is_upgraded(scenario):
+    log = await delete_beside_an_older_record(scenario)
+    assert await values(log, start=0) == [b"waiting", b"deleted"]
+
+
+@archive_test(gateways=1)
+async def test_commands_find_the_older_record_of_another_partition(scenario, monkeypatch):
+    log = await delete_beside_an_older_record(scenario)
+    (kept,), tail, scanner = await read(log, "t"), await log.tail(), log.internals.scanner
+    counted = await stream_command._count(log, "t", 0)
+    assert counted["records"] == 1
+    assert (await stream_command._last(log, "t", 0))["last"] == counted["last"]
+
+    def overtaken_once(streams, options):
+        monkeypatch.undo()
+        return scanner.stream_batches(streams, options._replace(accepts_starts=False))
+
+    monkeypatch.setattr(scanner, "stream_batches", overtaken_once)
+    assert await stream_command._count(log, "t", 0) == counted
+    monkeypatch.setattr(scanner, "stream_batches", overtaken_once)
+    assert await reading.place_before(log, tail, 1, "raise", ["t"]) == kept.position
 
 
 @pytest.mark.rule("jobs-hold-retention")

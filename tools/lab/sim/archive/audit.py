@@ -14,7 +14,15 @@ from collections.abc import Callable, Hashable
 from operator import itemgetter
 from typing import NamedTuple
 
-from corfu.archiver.files.manifest import DataFile, Manifest, PartitionKey, is_placeholder
+from msgspec.structs import replace
+
+from corfu.archiver.files.manifest import (
+    DataFile,
+    Manifest,
+    PartitionCutoff,
+    PartitionKey,
+    is_placeholder,
+)
 from corfu.formats.generations import stream_of
 from corfu.formats.labels import NO_STREAM
 from corfu.messages import UNKNOWN_STREAM, PolicyOwner, Retention, StoredFile, StreamState
@@ -208,7 +216,7 @@ class ArchiveAuditor:
         progress, self._has_gateways = progress_of(directory), directory.has_gateways
         if progress.manifest is not None and [progress.manifest] != self.files[:1]:
             self.before_removal()
-            self._on_commit(progress.number, progress.manifest)
+            self._on_commit(progress.number, progress.manifest, retention_of(directory))
         self._abandoned = progress.abandoned
         self.erasures.follow(directory, self.records.values(), self.trim_mark.last)
         archived = min(mark_of(directory, ARCHIVED), max(self._manifest_end, self.log_start.last))
@@ -229,10 +237,13 @@ class ArchiveAuditor:
             raise RuleBroken(f"deletion: the start of stream {stream} fell to {new.start}")
         if new.start > old_start:
             self._world.note("archive", f"stream {stream} starts at {new.start}")
-            is_permitted = any(permit(stream, new.start) for permit in self.permits)
-            if stream in self.audited and not is_permitted:
-                self._check_retention(new, retention)
+            self._check_start(new, retention)
             self._starts[stream].raise_to(self._world.loop.now, new.start)
+
+    def _check_start(self, new: StreamState, retention: Retention) -> None:
+        is_permitted = any(permit(new.stream, new.start) for permit in self.permits)
+        if new.stream in self.audited and not is_permitted:
+            self._check_retention(new, retention)
 
     def _check_retention(self, new: StreamState, retention: Retention) -> None:
         policy, what = new.policy, f"stream {new.stream} was deleted below {new.start}"
@@ -259,16 +270,29 @@ class ArchiveAuditor:
         sizes = self._partition_sizes.items()
         return sum(n for (each, at), n in sizes if each == key and at >= start) >= RETENTION_BYTES
 
-    def _on_cutoff(self, key: PartitionKey, offset: int) -> None:
-        state = self.state_of(stream_of(key[0]))
+    def _on_cutoff(self, key: PartitionKey, cutoff: PartitionCutoff, retention: Retention) -> None:
+        state, offset = self.state_of(stream_of(key[0])), cutoff.offset
         is_full = state.policy.size_bytes and self._is_partition_full(key, offset)
         permits = (permit(state.stream, offset, key[1]) for permit in self.partition_permits)
-        if not (is_full or any(permits)) or offset > self.trim_mark.last:
+        is_allowed = is_full or any(permits)
+        if (cutoff.revision and not is_allowed) or offset > self.trim_mark.last:
             raise RuleBroken(f"deletion: partition {key} was deleted below {offset}, under {state}")
+        if not cutoff.revision:
+            self._check_no_native_record(key, offset)
+        if is_allowed:
+            self._world.count(
+                "deletions by partition size" if is_full else "deletions by partition start"
+            )
+        else:
+            self._check_start(replace(state, start=offset), retention)
         self._cutoffs[key].raise_to(self._world.loop.now, offset)
-        self._world.count(
-            "deletions by partition size" if is_full else "deletions by partition start"
-        )
+
+    def _check_no_native_record(self, key: PartitionKey, end: int) -> None:
+        """Check that a cutoff which gives native readers no error deletes none of their records."""
+        for record in self.records.values():
+            is_covered = record.partition == key and record.position.offset < end
+            if is_covered and record.stream in record.views and not self.is_deleted(record):
+                raise RuleBroken(f"deletion: {record} was deleted by a cutoff of revision 0")
 
     def _exceeds(self, streams: set[StreamId], start: int, time_s: int, size_bytes: int) -> bool:
         """Return True if a limit allows the deletion of these streams' records below `start`."""
@@ -295,7 +319,7 @@ class ArchiveAuditor:
             if len(holders) < self._copies_min:
                 raise RuleBroken(f"stored: only {len(holders)} archivers have all of {root.name}")
 
-    def _on_commit(self, number: int, own: StoredFile) -> None:
+    def _on_commit(self, number: int, own: StoredFile, retention: Retention) -> None:
         world = self._world
         world.note("archive", f"manifest {number}")
         world.count("manifests")
@@ -326,7 +350,7 @@ class ArchiveAuditor:
             self._partition_sizes |= contents.partition_sizes
         for key, cutoff in manifest.partition_cutoffs.items():
             if cutoff.offset > self._cutoffs[key].last:
-                self._on_cutoff(key, cutoff.offset)
+                self._on_cutoff(key, cutoff, retention)
         self._check_unchanged(old)
         if manifest.partition_ends:
             check_counts(manifest, listed, self._manifest_end)
