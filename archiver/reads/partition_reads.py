@@ -265,7 +265,10 @@ class PartitionReader:
             self._fail(cursors, error)
             return
         blocks = []
-        for block in listed:
+        keys = cursors.keys()
+        for block in [
+            each for each in listed if not keys.isdisjoint(each.contents.partitions.keys())
+        ]:
             if any(_needing(cursors, block.contents)):
                 blocks.append(block)
             await self._pace(min(len(cursors), len(block.contents.partitions)))
@@ -288,9 +291,10 @@ class PartitionReader:
     async def _scan_block(
         self, block: BlockRows, cursors: dict[PartitionKey, PartitionCursor]
     ) -> None:
+        numbers = {partition for _, partition in cursors}
         for row in decode_rows(block.data):
             entry, growth = KafkaEntry(row, self._codec), 0
-            for span in row.details.spans:
+            for span in [each for each in row.details.spans if each.partition in numbers]:
                 if (cursor := cursors.get((span.generation, span.partition))) is None:
                     continue
                 if row.offset >= cursor.high:

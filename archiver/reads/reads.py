@@ -36,6 +36,12 @@ _PARTIAL_ROW_BYTES = 512
 _OPENED_ROW_BYTES = 8192
 """What a row that is checked for deleted records counts towards a page. It bounds the work."""
 
+_REDUCTION_MIN = 8
+"""Removing other streams pays if it shrinks a block this many times."""
+
+_SCANNED_PER_BYTE_MAX = 32
+"""Limit on the bytes that are reduced for each byte of a page's size."""
+
 _PAGE_S = 0.5
 """A page ends after this long. A quiet stream may need a request to the store for each record."""
 
@@ -100,7 +106,7 @@ async def read_page(
 ) -> EntryPage:
     """Return the next page of a scan. Entries may lack the records that are not wanted."""
     streams = None if query.streams is None else {*query.streams, UNKNOWN_STREAM}
-    files, selections, end = plan
+    (files, selections, end), omits_slots = plan, only.omits_slots
 
     def wants(contents: Contents) -> bool:
         if streams is None:
@@ -134,13 +140,18 @@ async def read_page(
                 contents = run.block.contents
                 is_for_all = contents.lost_streams in ((), (UNKNOWN_STREAM,))
                 is_large = len(data) > sparse.WHOLE_BYTES_MAX * (run.end - run.first)
-                is_reduced = only.choice or (only.keys and is_large)
+                omits_streams = is_large and not omits_slots and _is_small_share(only, contents)
+                is_reduced = omits_slots or omits_streams or (only.keys and is_large)
                 if is_for_all and not (is_reduced or view.has_deleted(contents)):
                     parts.append(data)
                     continue
                 rows = (row for row in run.rows() if _concerns(view, query, row))
                 kept = (view.without_deleted(row, reducer.codec) for row in rows)
-                parts += await reducer.encode_all(filter(None, kept), only)
+                parts += (encoded := await reducer.encode_all(filter(None, kept), only))
+                if omits_streams:
+                    size += max(sum(map(len, encoded)), len(data) // _SCANNED_PER_BYTE_MAX) - len(
+                        data
+                    )
                 is_cheap = only.choice and not view.has_deleted(contents)
                 size += (_PARTIAL_ROW_BYTES if is_cheap else _OPENED_ROW_BYTES) * (
                     run.end - run.first
@@ -162,6 +173,15 @@ async def read_page(
         max([each.dropped_until for each in own], default=Offset(0)),
         max([each.dropped_in for each in own], default=0),
     )
+
+
+def _is_small_share(only: ArchiveFilter, contents: Contents) -> bool:
+    """Return True if a reader accepts partial entries, and wants little of a block."""
+    if not only.choice:
+        return False
+    streams = contents.streams
+    wanted = sum([streams[each].size for each in streams.keys() & only.streams])
+    return _REDUCTION_MIN * wanted < sum([each.size for each in streams.values()])
 
 
 def _files_to_prefetch(

@@ -163,6 +163,8 @@ class ScanRules(NamedTuple):
     """Whether a joined scan of the whole log omits internal records, and large appends' parts."""
     on_replaced: Callable[[ReplacedRecords], None] | None = None
     """Called for each page of archived records."""
+    archive_choice: bytes = b""
+    """Replaces `Filter.choice` for archivers, whose cost for each byte sent exceeds the units'."""
 
     def continued(self) -> ScanRules:
         """Return the rules for a new scan that continues after this one has delivered entries."""

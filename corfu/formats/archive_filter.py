@@ -32,7 +32,7 @@ class ArchiveFilter(NamedTuple):
         streams: The ids of the streams.
         keys: The hashes of the record keys; empty for any key.
         finds_last: Whether the result is only the highest offset that may match.
-        choice: An encoded `RecordChoice`. It is sent without ranges, and only if it omits slots.
+        choice: An encoded `RecordChoice`. It is sent without ranges, and only if it has slots.
     """
 
     streams: Collection[StreamId]
@@ -40,12 +40,18 @@ class ArchiveFilter(NamedTuple):
     finds_last: bool = False
     choice: bytes = b""
 
+    @property
+    def omits_slots(self) -> bool:
+        """Whether `choice` removes more than the records of other streams."""
+        choice = RecordChoice.decode(self.choice)
+        return choice is not None and choice.slots != EVERY_SLOT
+
     def encode(self) -> tuple[StreamId, ...]:
         """Return the value of `ReadArchive.streams`."""
         numbers = {*self.streams, *(_KEY | key & KEY_HASH_MASK for key in self._limited().keys)}
         if self.finds_last:
             numbers.add(_FINDS_LAST)
-        if (choice := RecordChoice.decode(self.choice)) and choice.slots not in (None, EVERY_SLOT):
+        if (choice := RecordChoice.decode(self.choice)) and choice.slots is not None:
             for at in range(0, _CHOICE_BYTES, _PIECE_BYTES):
                 numbers.add(
                     _CHOICE | at << 24 | int.from_bytes(self.choice[at : at + _PIECE_BYTES])

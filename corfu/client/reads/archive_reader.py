@@ -201,12 +201,13 @@ class _Scan:
         self._cluster = reader.cluster
         self._at, self._end = start, end
         self._timeout_s = timeout_s
+        choice = (rules.archive_choice or only.choice) if only else b""
         self._listed = (
-            ArchiveFilter(only.streams, only.keys, choice=only.choice).encode()
+            ArchiveFilter(only.streams, only.keys, choice=choice).encode()
             if only and only.streams
             else None
         )
-        self._decode = partial_value if only and only.choice else data_value
+        self._decode = partial_value if choice else data_value
         self._rules = rules
         self._accepted = EVERY_START if rules.accepts_starts else 0
         self._page_bytes = _FIRST_PAGE_BYTES

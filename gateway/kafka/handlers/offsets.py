@@ -56,8 +56,7 @@ class _Lookup(Struct, eq=False):
 
     Attributes:
         end: The end of the offsets that the client may see.
-        start: The partition's first offset, once it has been read.
-        units_start: The first of those offsets that the units have.
+        start: The partition's first offset or, for a search, its first one on the units.
         archived: The result of the search in the archive.
     """
 
@@ -66,8 +65,11 @@ class _Lookup(Struct, eq=False):
     end: int
     response: ListOffsetsResponse.Partition
     start: int = 0
-    units_start: int = 0
     archived: _TimestampAndOffset | None = None
+
+    @property
+    def is_search(self) -> bool:
+        return self.time_ms not in (LATEST, EARLIEST, EARLIEST_LOCAL)
 
     @property
     def needs_units(self) -> bool:
@@ -192,20 +194,15 @@ class OffsetHandler:
 
     async def _look_up(self, lookups: Sequence[_Lookup], budget: WorkBudget) -> None:
         """Complete the responses. All partitions share each request to the archive or the units."""
-        starts, searches = await self._cache.read_starts([each.led for each in lookups]), []
-        for lookup in lookups:
-            if isinstance(start := starts[lookup.led.key], RefusedError):
-                lookup.fail(start)
-            elif lookup.time_ms == LATEST:
-                lookup.response.offset = max(start, lookup.end)
-            elif lookup.time_ms in (EARLIEST, EARLIEST_LOCAL):
-                lookup.response.offset = start
-            else:
-                lookup.start = start
-                searches.append(lookup)
+        searches = [each for each in lookups if each.is_search]
+        await self._read_starts(others := [each for each in lookups if not each.is_search])
+        for each in _without_errors(others):
+            each.response.offset = max(each.start, each.end if each.time_ms == LATEST else 0)
         while searches:
             trim_mark = self._broker.trim_mark
             await self._search_archive(searches)
+            # An archiver skips deleted records itself, but the units may still have some.
+            await self._read_starts([e for e in _without_errors(searches) if e.needs_units])
             await self._prefetch(searches := _without_errors(searches))
             outdated = []
             for lookup in searches:
@@ -216,16 +213,24 @@ class OffsetHandler:
                     outdated.append(lookup)
             searches = _without_errors(outdated)
 
+    async def _read_starts(self, lookups: Sequence[_Lookup]) -> None:
+        starts = await self._cache.read_starts([each.led for each in lookups])
+        for lookup in lookups:
+            if isinstance(start := starts[lookup.led.key], RefusedError):
+                lookup.fail(start)
+            else:
+                lookup.start = max(lookup.start, start)
+
     async def _search_archive(self, lookups: Sequence[_Lookup]) -> None:
         starts, seeks = await self._cache.read_units_starts([each.led for each in lookups]), {}
         for lookup in lookups:
             if isinstance(start := starts[lookup.led.key], RefusedError):
                 lookup.fail(start)
                 continue
-            lookup.units_start, lookup.archived = max(lookup.start, start), None
-            if self._broker.has_evicted and lookup.start < start:
+            lookup.start, lookup.archived, first = start, None, lookup.led.partition.start
+            if self._broker.has_evicted and first < start:
                 time_ms = None if lookup.time_ms == MAX_TIMESTAMP else lookup.time_ms
-                seeks[lookup] = PartitionSeek(*lookup.led.key, lookup.start, time_ms)
+                seeks[lookup] = PartitionSeek(*lookup.led.key, first, time_ms)
         results = await self._cache.archived.seek(list(seeks.values()))
         for lookup, found in zip(seeks, results, strict=True):
             if isinstance(found, CorfuError):
@@ -238,7 +243,7 @@ class OffsetHandler:
         by_key = {each.led.key: each for each in lookups if each.needs_units}
 
         def first_needed(led: LedPartition) -> Extent | None:
-            start, time_ms = by_key[led.key].units_start, by_key[led.key].time_ms
+            start, time_ms = by_key[led.key].start, by_key[led.key].time_ms
             if time_ms == MAX_TIMESTAMP:
                 time_ms = max((e.newest_ms for e in led.partition.extents_from(start)), default=0)
             return next((e for e in self._cache.walk(led, start) if e.newest_ms >= time_ms), None)
@@ -248,7 +253,7 @@ class OffsetHandler:
 
     async def _finish_search(self, lookup: _Lookup, budget: WorkBudget) -> None:
         """Respond with the archive's result, unless the units have a better one."""
-        led, start, time_ms, found = lookup.led, lookup.units_start, lookup.time_ms, lookup.archived
+        led, start, time_ms, found = lookup.led, lookup.start, lookup.time_ms, lookup.archived
         await budget.spend(_PARTITION_US)
         try:
             if time_ms == MAX_TIMESTAMP:

@@ -8,6 +8,7 @@ import pytest
 from corfu.archiver import process, queries
 from corfu.archiver.files import entries
 from corfu.archiver.reads import partition_reads
+from corfu.client.reads.archive_reader import ArchiveReader
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker import partition_queries, read_cache
 from corfu.gateway.kafka.handlers.offsets import EARLIEST, MAX_TIMESTAMP
@@ -99,7 +100,7 @@ async def test_partitions_of_a_request_share_queries_and_entries(scenario, count
         counts.clear()
         assert await offsets_at(scenario, time_ms) == {offset}
         assert counts.pop("entries") <= 2
-        assert counts == {"ReadPartitions": 1, "SeekPartitions": 1}
+        assert counts == Counter(ReadPartitions=time_ms == MAX_TIMESTAMP, SeekPartitions=1)
     counts.clear()
     kind, tail = m.DeleteRecordsRequest, await log.tail()
     reply = await scenario.ask(kind([kind.Topic("t", [kind.Partition(n, 1) for n in PARTITIONS])]))
@@ -129,6 +130,26 @@ async def test_native_entry_is_split_among_its_partitions_once(scenario, counts,
     counts.clear()
     assert sum(map(len, (await read_backlog(scenario)).values())) == 200
     assert counts == {"ReadPartitions": 1, "entries": 1, "splits": 1}
+
+
+@archive_test()
+async def test_scan_of_a_small_share_of_each_entry_gets_only_its_records(scenario, monkeypatch):
+    log = await scenario.archive_on(hot_s=3600)
+    streams = [log.stream(f"s{number}") for number in range(20)]
+    for round_ in range(3):
+        await log.append_many(
+            [e.record(bytes(500), key=k) for k in (None, str(round_)) for e in streams]
+        )
+    records = [each async for each in streams[7].scan()]
+    await scenario.run_archive(log)
+    sizes, decode = [], ArchiveReader.decode
+    monkeypatch.setattr(
+        ArchiveReader, "decode", lambda *a: sizes.append(len(a[1].rows)) or decode(*a)
+    )
+    assert [each async for each in streams[7].scan()] == records
+    assert 3000 < sum(sizes) < 4000
+    inner = streams[7].scan(records[1].position, records[5].position)
+    assert [each async for each in inner] == records[1:5]
 
 
 @archive_test(gateways=1, archiver={"cache_bytes": 2000})
