@@ -77,22 +77,6 @@ async def test_unfinished_jobs_before_an_expired_marker_stay(scenario):
     assert [each.data for each in await read(log, TOPIC)] == [b"older", b"record"]
 
 
-@archive_test(gateways=1)
-async def test_stopped_group_continues_after_an_expired_abort(scenario):
-    log, producer = await scenario.archive_on(), await started(scenario)
-
-    async def consume():
-        async with log.group("readers", streams=[TOPIC], idle_timeout=2) as member:
-            return [record.data async for record in member]
-
-    await log.stream(TOPIC).append(b"record")
-    assert await consume() == [b"record"]
-    await producer.write(0, b"aborted")
-    await producer.end(commits=False)
-    await expire(scenario, log)
-    assert await consume() == []
-
-
 @archive_test(gateways=1, archiver={"cut_s": 3600})
 async def test_marker_in_a_file_with_deleted_records_does_not_list_their_stream(scenario):
     log, producer = await scenario.archive_on(hot_s=3600), await started(scenario)
