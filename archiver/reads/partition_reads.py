@@ -266,9 +266,8 @@ class PartitionReader:
             return
         blocks = []
         keys = cursors.keys()
-        for block in [
-            each for each in listed if not keys.isdisjoint(each.contents.partitions.keys())
-        ]:
+        listed = [each for each in listed if not keys.isdisjoint(each.contents.partitions.keys())]
+        for block in listed:
             if any(_needing(cursors, block.contents)):
                 blocks.append(block)
             await self._pace(min(len(cursors), len(block.contents.partitions)))

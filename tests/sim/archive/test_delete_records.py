@@ -5,7 +5,9 @@ import random
 
 import pytest
 
+from corfu import EARLIEST
 from corfu.archiver.files.data_file import Contents
+from corfu.backlog import counter
 from corfu.errors import TrimmedError
 from corfu.gateway.core.chunks import scan_kept
 from corfu.gateway.kafka import messages as m
@@ -163,3 +165,19 @@ async def test_tombstones_empty_a_partition_beside_an_older_record_of_their_key(
     await scenario.run_archive(log)
     assert b"deleted" not in scenario.stored_bytes()
     assert await consume(scenario, partition=1) == {0: (b"k", b"waiting")}
+
+
+@archive_test(gateways=1)
+async def test_lag_omits_the_records_that_one_partition_has_deleted(scenario, monkeypatch):
+    monkeypatch.setattr(counter, "COMPACTED_S", 1)
+    log = await scenario.archive_on()
+    await scenario.create("t", 2)
+    for partition in (1, 0, 0):
+        await produce(scenario, (None, b"x", 0), partition=partition)
+    async with log.group("g", streams=["t"], start=EARLIEST):
+        pass
+    await scenario.run_archive(log)
+    assert await log.group_lag("g") == 3
+    await delete_records(scenario, -1)
+    await scenario.run_archive(log)
+    assert await log.group_lag("g") == 1
