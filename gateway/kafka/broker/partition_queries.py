@@ -93,9 +93,9 @@ class PartitionQueries:
     async def ask(self, kind: type[_Result], items: Sequence[_Item]) -> list[Outcome]:
         """Send one query. Its outcomes are neither all None nor all an `ArchiveProblem`."""
         assert len(items) == 1 or self._is_upgraded
-        asked = items[:PARTITIONS_PER_QUERY_MAX]
+        asked: Sequence[_Item] = items[:PARTITIONS_PER_QUERY_MAX]
         try:
-            results = await _query(self._log, kind, asked)
+            results: list[PartitionResult] = await _query(self._log, kind, asked)
         except CorfuError as error:
             return [error] * len(items)
         return [*results, *[None] * (len(items) - len(asked))]
