@@ -107,10 +107,6 @@ class PartitionPage(_Result, frozen=True, tag=5):
             position = each.position
         return memoryview(b"".join([*parts, self.batches[position:]]))
 
-    def aborted_transactions(self) -> list[tuple[int, int]]:
-        """Return the producer id and first offset of each aborted transaction in the page."""
-        return list(dict.fromkeys((each.producer, each.first_offset) for each in self.aborted))
-
 
 PartitionResult = PartitionPage | FoundOffset | ArchiveProblem | None
 """None means that the other partitions of the query have used up its bytes or time."""

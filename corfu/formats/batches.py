@@ -48,6 +48,7 @@ _THROUGH_CRC = struct.Struct(">qiibI")
 _AFTER_CRC = struct.Struct(">Hiqqqhii")
 _HEAD = struct.Struct(_THROUGH_CRC.format + _AFTER_CRC.format[1:])
 _OFFSET_FIELDS = struct.Struct(">qii")
+_BOUNDS_FIELDS = struct.Struct(">qi11xi")
 
 BATCH_HEAD_BYTES = _HEAD.size
 
@@ -369,6 +370,12 @@ def at_offset(batch: bytes | memoryview, offset: int) -> tuple[bytes, memoryview
     return _OFFSET_FIELDS.pack(offset, len(batch) - _UNCOUNTED_BYTES, -1), memoryview(batch)[
         _OFFSET_FIELDS.size :
     ]
+
+
+def batch_bounds(batches: bytes | memoryview, position: int = 0) -> tuple[int, int]:
+    """Return the position and the Kafka offset that follow the valid batch at `position`."""
+    offset, length, last_delta = _BOUNDS_FIELDS.unpack_from(batches, position)
+    return position + _UNCOUNTED_BYTES + length, offset + last_delta + 1
 
 
 def producer_of(batch: bytes | memoryview) -> int:

@@ -7,12 +7,14 @@ partition's index is not needed for them.
 from __future__ import annotations
 
 import asyncio
+from bisect import bisect_right
 from collections.abc import Awaitable, Callable, Sequence
 from typing import NamedTuple
 
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError
 from corfu.formats.archive_results import ArchiveProblem, FoundOffset, PartitionPage
+from corfu.formats.batches import batch_bounds
 from corfu.gateway.core.tasks import run_until_first
 from corfu.gateway.kafka.state.errors import RefusedError
 from corfu.gateway.kafka.state.partitions import PartitionKey
@@ -38,14 +40,34 @@ class ArchivedPage(NamedTuple):
         batches: The batches. If there are none, the offsets up to `reached` have no records.
         reached: The offset at which to continue.
         loaded_at: When the page arrived.
-        aborted: The producer id and first offset of each aborted transaction among the batches.
+        aborted: The end of each aborted batch, and its transaction's producer id and first offset.
     """
 
     start: int
     batches: memoryview
     reached: int
     loaded_at: float
-    aborted: list[tuple[int, int]]
+    aborted: list[tuple[int, tuple[int, int]]]
+
+    def split(self, bytes_max: int) -> tuple[ArchivedPage, ArchivedPage | None]:
+        """Return the batches that fit in `bytes_max`, or else the first one, and the rest."""
+        start, batches, reached, loaded_at, aborted = self
+        if len(batches) <= max(bytes_max, 0):
+            return self, None
+        size, end = batch_bounds(batches)
+        if size == len(batches):
+            return self, None
+        while (following := batch_bounds(batches, size))[0] <= bytes_max:
+            size, end = following
+        count = bisect_right(aborted, end, key=lambda each: each[0])
+        return (
+            ArchivedPage(start, batches[:size], end, loaded_at, aborted[:count]),
+            ArchivedPage(start, batches[size:], reached, loaded_at, aborted[count:]),
+        )
+
+    def aborted_transactions(self) -> list[tuple[int, int]]:
+        """Return the producer id and first offset of each aborted transaction in the page."""
+        return list(dict.fromkeys(transaction for _, transaction in self.aborted))
 
 
 class PageRequest(NamedTuple):
@@ -118,8 +140,15 @@ class ArchivedPartitions:
 
     def page(self, key: PartitionKey, offset: int) -> ArchivedPage | None:
         """Return the page from an offset on, if it was loaded recently."""
-        self._expire()
-        return self._pages.get((key, offset))
+        since, page = self._expire(), self._pages.get((key, offset))
+        # The rest of a split page may be listed after newer pages.
+        return page if page is not None and page.loaded_at >= since else None
+
+    def put(self, key: PartitionKey, offset: int, page: ArchivedPage) -> None:
+        """Keep a page for the consumer that will fetch from `offset`."""
+        self.drop(key, offset)
+        self._pages[key, offset] = page
+        self._bytes += len(page.batches)
 
     def drop(self, key: PartitionKey, offset: int) -> None:
         """Forget a page that has been served."""
@@ -137,14 +166,16 @@ class ArchivedPartitions:
             self._queue.put_nowait(batch._replace(requests=new))
         return [pending[each.key, each.offset] for each in batch.requests]
 
-    def _expire(self) -> None:
+    def _expire(self) -> float:
+        """Drop the first pages while they exceed a limit. Return the earliest valid load time."""
         since = self._log.endpoint.now() - _KEPT_S
         while self._pages:
             name, oldest = next(iter(self._pages.items()))
             is_too_large = self._bytes > _KEPT_BYTES_MAX and len(self._pages) > 1
             if oldest.loaded_at >= since and not is_too_large:
-                return
+                break
             self.drop(*name)
+        return since
 
     async def _await_reads(self) -> None:
         while True:
@@ -198,12 +229,11 @@ class ArchivedPartitions:
     def _keep(self, request: PageRequest, found: PartitionPage, units_start: int) -> None:
         # Records from `request.end` on may have been evicted while the request was queued.
         reached = found.reached or min(units_start, request.end)
-        now, aborted = self._log.endpoint.now(), found.aborted_transactions()
+        now = self._log.endpoint.now()
+        aborted = [(batch_bounds(e.data)[1], (e.producer, e.first_offset)) for e in found.aborted]
         start = self._learn_start(request.key, found.start)
         page = ArchivedPage(start, found.all_batches(), reached, now, aborted)
-        self.drop(request.key, request.offset)
-        self._pages[request.key, request.offset] = page
-        self._bytes += len(page.batches)
+        self.put(request.key, request.offset, page)
 
     def _learn_start(self, key: PartitionKey, start: int) -> int:
         if start > self._starts.get(key, 0):

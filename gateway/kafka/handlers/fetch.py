@@ -514,7 +514,7 @@ class FetchHandler:
         return True
 
     def _add_archived_batches(self, fetch: _Fetch, part: _PartitionFetch) -> None:
-        """Add one page of the archive, or start reading it. It is all that the partition gets."""
+        """Add what fits of one archived page, or start reading it. The partition gets no more."""
         if not self._broker.has_evicted:
             raise RefusedError(Code.OFFSET_OUT_OF_RANGE)
         led, cache, offset = part.led, self._cache, part.offset
@@ -527,13 +527,20 @@ class FetchHandler:
             return
         # A page may lack an abort marker, so its aborted transactions must apply to nothing else.
         part.is_full, fetch.bytes_needed = True, 0
-        if page is None or (len(page.batches) > fetch.bytes_left and not fetch.is_empty):
+        if page is None:
+            return
+        page, rest = page.split(bytes_left := min(part.bytes_left, fetch.bytes_left))
+        batches = page.batches or make_gap_marker(page.reached - 1)
+        if len(batches) > bytes_left and not fetch.is_empty:
             return
         cache.archived.drop(led.key, offset)
-        part.records.append(page.batches or make_gap_marker(page.reached - 1))
-        part.aborted = [FetchResponse.Aborted(*each) for each in page.aborted]
+        part.records.append(batches)
+        part.aborted = [FetchResponse.Aborted(*each) for each in page.aborted_transactions()]
         part.offset, fetch.is_empty = page.reached, False
-        fetch.bytes_left -= len(page.batches)
+        fetch.bytes_left -= len(batches)
+        if rest is not None:
+            cache.archived.put(led.key, page.reached, rest)
+            return
         following = next(cache.walk(led, page.reached), None)
         if following is not None and following.at < self._broker.trim_mark:
             fetch.archive_reads.append(part)

@@ -22,7 +22,7 @@ from corfu.gateway.pulsar.protocol.wire import Command, SubType
 from corfu.tools.lab.sim.archive.same_answers import fetched_batches
 from corfu.tools.lab.sim.gateway.kafka_transactions import Producer
 from tests.sim.archive.cluster import archive_test
-from tests.sim.kafka_partitions import fetch, produce, restart
+from tests.sim.kafka_partitions import fetch, fetch_all, produce, restart
 from tests.sim.kafka_transactions import client
 from tests.sim.kinesis.site import kinesis_test
 from tests.sim.pulsar_clients import gateway_test, id_fields
@@ -200,6 +200,27 @@ async def fetch_to_end(line, partition, offset, **options):
     return response.error_code
 
 
+async def fetch_with_varying_limits(line, rng, ranges, level):
+    """Return the batches of all partitions. Only a response's first batch may exceed a limit."""
+    offsets = {partition: start for partition, (start, _) in ranges.items()}
+    found = {partition: [] for partition in ranges}
+    while offsets:
+        room, max_bytes = rng.choices((0, 150, 300, 600, 2500, 1 << 20), k=2)
+        asked = dict(rng.sample(list(offsets.items()), rng.randint(1, len(offsets))))
+        parts = await fetch_all(line, asked, room, max_bytes=max_bytes, isolation_level=level)
+        served = {e.partition_index: list(fetched_batches(e)) for e in parts if e.records}
+        sizes = [[len(each.data) for each in batches] for batches in served.values()]
+        assert sizes, "the consumer is stuck"
+        assert sum(map(sum, sizes)) <= max_bytes or sum(map(len, sizes)) == 1
+        assert sum(len(own) for own in sizes if sum(own) > room) <= 1
+        for partition, batches in served.items():
+            found[partition] += batches
+            offsets[partition] = batches[-1].end
+            if offsets[partition] == ranges[partition][1]:
+                del offsets[partition]
+    return found
+
+
 async def list_offset(line, partition, time_ms, isolation_level=1):
     kind = m.ListOffsetsRequest
     topics = [kind.Topic("t", [kind.Partition(partition, -1, time_ms)])]
@@ -246,6 +267,11 @@ async def test_kafka_reads(scenario, seed):
                 found["fetch", partition, level, offset] = await fetch_to_end(
                     line, partition, offset, room=room, isolation_level=level
                 )
+        for level, number in itertools.product((0, 1), range(3)):
+            ranges = {partition: found["range", partition, level] for partition in (0, 1)}
+            found["limits", level, number] = await fetch_with_varying_limits(
+                line, random.Random(f"{seed} {level} {number}"), ranges, level
+            )
         kind = m.DescribeProducersRequest
         found["producers"] = await line.ask(kind([kind.Topic("t", [0, 1])]))
         kind = m.OffsetForLeaderEpochRequest
