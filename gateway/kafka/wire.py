@@ -86,6 +86,10 @@ class MalformedError(Exception):
     """The bytes are not a valid encoding of the message that they claim to be."""
 
 
+class _LimitError(Exception):
+    """A request exceeds a limit of the gateway."""
+
+
 class RequestHeader(Struct, frozen=True):
     """The header of a Kafka request."""
 
@@ -127,10 +131,12 @@ def read_request(kind: type[Request], header: RequestHeader, frame: memoryview) 
     """Decode a request of a supported version. Its records are views into `frame`.
 
     Raises:
-        MalformedError: The frame is not a valid request.
+        MalformedError: The frame is not a valid request, or exceeds a limit.
     """
     try:
         request: Request = yield from _reader(kind, header.version, kind)(frame, header.end)
+    except _LimitError as error:
+        raise MalformedError(f"{kind.__name__} {header.version} is too large: {error}") from None
     except (struct.error, IndexError, ValueError) as error:
         raise MalformedError(f"{kind.__name__} {header.version} is malformed: {error}") from None
     return request
@@ -432,20 +438,22 @@ class _ReaderGenerator(_CodeGenerator):
     variable that holds the value.
     """
 
-    def fail_if(self, condition: str, reason: str) -> None:
-        self.add(f"if {condition}: raise ValueError({reason!r})")
+    def fail_if(self, condition: str, reason: str, error: type[Exception] = ValueError) -> None:
+        self.add(f"if {condition}: raise {self.name(error)}({reason!r})")
 
     def count(self, items: str) -> None:
         if not self.response:
             limit = self.kind.items_max
             self.add(f"items += {items}")
-            self.fail_if(f"items > {limit}", f"it lists more than the limit of {limit:,} items")
+            reason = f"it lists more than the limit of {limit:,} items"
+            self.fail_if(f"items > {limit}", reason, _LimitError)
 
     def count_text(self, length: str) -> None:
         """Keep the larger limit of a request for its data, because responses repeat names."""
         if not self.response and self.kind.bytes_max > (limit := Request.bytes_max):
             self.add(f"text_bytes += {length}")
-            self.fail_if(f"text_bytes > {limit}", f"its names exceed the limit of {limit:,} bytes")
+            reason = f"its names exceed the limit of {limit:,} bytes"
+            self.fail_if(f"text_bytes > {limit}", reason, _LimitError)
 
     def tags(self) -> None:
         self.add("if not data[at]: at += 1")

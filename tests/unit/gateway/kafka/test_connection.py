@@ -298,7 +298,8 @@ def test_bug_in_a_handler_is_reported_and_closes_only_its_connection(harness):
         (bytes(4), "shorter than its header"),
         (b"\0\0\0\x0a\x03\xe7" + bytes(8), "request 999 is not offered"),
         (b"\0\0\0\x0a" + bytes(10), "ProduceRequest is not offered in version 0"),
-        (b"\0\0\0\x0e\0\x03" + bytes(8) + b"\x7f\xff\xff\xff", "MetadataRequest 0 is malformed"),
+        (b"\0\0\0\x0e\0\x03" + bytes(8) + b"\x7f\xff\xff\xff", "MetadataRequest 0 is too large"),
+        (b"\0\0\0\x0e\0\x03" + bytes(8) + b"\0\0\0\x01", "MetadataRequest 0 is malformed"),
     ],
 )
 def test_bad_bytes_close_the_connection_with_one_line_for_many(harness, caplog, data, why):

@@ -221,13 +221,13 @@ def test_long_list_of_numbers_with_a_tagged_field_is_read():
 
 def test_request_with_too_many_items_is_malformed():
     request = m.DeleteGroupsRequest([""] * (m.Request.items_max + 1))
-    with pytest.raises(wire.MalformedError, match="lists more than"):
+    with pytest.raises(wire.MalformedError, match="is too large: it lists more than"):
         read(m.DeleteGroupsRequest, wire.write_request(request, 2, 7, "")[4:])
 
 
 def test_produce_may_exceed_the_usual_size_only_with_records():
     request = m.ProduceRequest(topic_data=[m.ProduceRequest.Topic("t" * 32_000)] * 270)
-    with pytest.raises(wire.MalformedError, match="its names exceed"):
+    with pytest.raises(wire.MalformedError, match="is too large: its names exceed"):
         read(m.ProduceRequest, wire.write_request(request, 3, 7, "")[4:])
 
 
