@@ -52,7 +52,7 @@ class QueryServer:
         self._bytes_max = results_bytes_max
         self._running: set[RequestId] = set()
         self._reads = asyncio.Semaphore(_READS_MAX)
-        self._results: OrderedDict[RequestId, bytes] = OrderedDict()
+        self._results: OrderedDict[RequestId, bytearray] = OrderedDict()
         self._bytes = 0
 
     def on_query(self, query: ArchiveQuery, sender: Address) -> None:
@@ -99,12 +99,12 @@ class QueryServer:
             return ArchiveProblem(str(error))
 
     def _send(self, to: Address, request: RequestId, query: RequestId, at: int, burst: int) -> None:
-        result = self._results.get(query, b"")
+        result = memoryview(self._results.get(query, b""))
         if at >= len(result):
             self._network.send(to, ArchivePart(request, Offset(0), 0, b""))
             return
         self._results.move_to_end(query)
         end = min(len(result), at + min(max(burst, 1), ENTRY_BYTES_MAX))
         for first in range(at, end, PART_BYTES_MAX):
-            part = result[first : first + PART_BYTES_MAX]
+            part = bytes(result[first : first + PART_BYTES_MAX])
             self._network.send(to, ArchivePart(request, Offset(first), len(result), part))

@@ -38,6 +38,7 @@ from .data_file import (
     decode_footer,
     decode_summary,
 )
+from .decoded_block import DecodedBlock
 from .file_tree import FileTree, overlapping
 from .manifest import DataFile, Manifest, PartitionKey, is_placeholder, placeholder_error
 from .outline import Outline
@@ -156,6 +157,7 @@ class Caches:
         self.summaries = LruCache[str, Contents](settings.summary_bytes // 2)
         self.footers = LruCache[str, list[DataBlock]](settings.cache_bytes // 2)
         self.blocks = LruCache[tuple[str, int], bytes | BlockRows](settings.cache_bytes)
+        self.decoded = LruCache[tuple[str, int], DecodedBlock](settings.cache_bytes // 4)
         self.outlines: dict[str, Outline] = {}
         self.bytes_read = 0
         self.measured = LruCache[tuple[str, StreamId], dict[PartitionKey, PartitionBytes]](
@@ -171,6 +173,7 @@ class Caches:
             self.outlines.pop(file.name, None)
             for block in self.footers.get(file.name) or ():
                 self.blocks.drop((file.name, block.position))
+                self.decoded.drop((file.name, block.position))
             self.footers.drop(file.name)
             self.summaries.drop(file.name)
 
@@ -186,7 +189,7 @@ class Catalog:
         self._transfer = TransferSize(min(READ_BYTES, caches.settings.cache_bytes // 8))
         self._caches = caches
         self._footers, self._blocks = caches.footers, caches.blocks
-        self.measured = caches.measured
+        self.measured, self.decoded = caches.measured, caches.decoded
 
     def known_outline(self, file: DataFile) -> Outline | None:
         """Return a file's outline, if that needs no request to the store."""

@@ -112,7 +112,11 @@ class PageCursor(PartitionCursor):
         offset, end, batch = entry.batch_of(span)
         if end <= self.offset:
             return 0
-        insort(batches, (end, at, copy_at_offset(batch, offset), span), key=_END)
+        found = end, at, copy_at_offset(batch, offset), span
+        if batches and end < batches[-1][0]:
+            insort(batches, found, key=_END)
+        else:
+            batches.append(found)
         self._bytes_left -= len(batch)
         if self._bytes_left <= 0 or len(batches) >= _BATCHES_MAX:
             while len(batches) > (1 if self._bytes_left < 0 else _BATCHES_MAX):

@@ -8,10 +8,12 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
+from functools import partial
 from typing import TypeVar
 
 from corfu.archiver.files.catalog import Catalog
 from corfu.archiver.files.data_file import BlockRows, Contents, PartitionRange
+from corfu.archiver.files.decoded_block import DecodedBlock, decode_entries
 from corfu.archiver.files.entries import KafkaEntry, UnreadableError
 from corfu.archiver.files.manifest import DataFile, PartitionKey
 from corfu.archiver.files.view import ArchiveView
@@ -25,7 +27,6 @@ from corfu.formats.archive_results import (
     PartitionResult,
     PartitionResults,
 )
-from corfu.formats.archived_entry import decode_rows
 from corfu.formats.compression import EntryCodec
 from corfu.formats.generations import stream_of
 from corfu.messages import (
@@ -39,6 +40,7 @@ from corfu.messages import (
 )
 from corfu.types import StreamId
 
+from .block_search import needed_entries
 from .partition_cursors import PageCursor, PartitionCursor, SeekCursor, StartCursor
 from .reads import page_timer
 
@@ -285,15 +287,30 @@ class PartitionReader:
                     self._fail(own, error)
                 else:
                     self._begun.update(own)
-                    await self._scan_block(rows, own)
+                    await self._scan_block((file.name, block.position), rows, own)
 
     async def _scan_block(
-        self, block: BlockRows, cursors: dict[PartitionKey, PartitionCursor]
+        self, name: tuple[str, int], block: BlockRows, cursors: dict[PartitionKey, PartitionCursor]
+    ) -> None:
+        cache, own = self._catalog.decoded, list(cursors.values())
+        is_fetch = isinstance(own[0], PageCursor)
+        # Only a block's second fetch keeps entries, since a single pass would not use them again.
+        decoded = cache.get(name) if is_fetch else None
+        entries_from = partial(decoded.entries if decoded else decode_entries, block, self._codec)
+        await self._scan_entries(needed_entries(block, entries_from, own), cursors)
+        if is_fetch:
+            decoded = decoded or DecodedBlock()
+            cache.put(name, decoded, decoded.memory_bytes)
+
+    async def _scan_entries(
+        self, entries: Iterable[KafkaEntry], cursors: dict[PartitionKey, PartitionCursor]
     ) -> None:
         numbers = {partition for _, partition in cursors}
-        for row in decode_rows(block.data):
-            entry, growth = KafkaEntry(row, self._codec), 0
-            for span in [each for each in row.details.spans if each.partition in numbers]:
+        for entry in entries:
+            row, growth = entry.row, 0
+            for span in row.details.spans:
+                if span.partition not in numbers:
+                    continue
                 if (cursor := cursors.get((span.generation, span.partition))) is None:
                     continue
                 if row.offset >= cursor.high:

@@ -206,13 +206,16 @@ ArchiveResult = (
     | VerifiedRange
 )
 
+_ENCODER = msgpack.Encoder()
 _DECODER: msgpack.Decoder[ArchiveResult] = msgpack.Decoder(ArchiveResult)
 
 
-def encode_result(result: ArchiveResult) -> bytes:
+def encode_result(result: ArchiveResult) -> bytearray:
     """Encode a result, followed by its digest (rule `result-has-digest`)."""
-    body = msgpack.encode(result)
-    return body + xxh3_64_digest(body)
+    # Appending the digest to bytes would copy a page of several megabytes.
+    _ENCODER.encode_into(result, encoded := bytearray())
+    encoded += xxh3_64_digest(encoded)
+    return encoded
 
 
 def decode_result(data: bytes) -> ArchiveResult:
