@@ -41,6 +41,7 @@ from .messages import (
     ProduceResponse,
     Request,
     RequestContext,
+    RequestPipeline,
     Response,
     SaslAuthenticateRequest,
     SaslAuthenticateResponse,
@@ -182,6 +183,7 @@ class ClientConnection(asyncio.BufferedProtocol):
         self._oversized: _OversizedRequest | None = None
         self._budget = WorkBudget(manager.scheduler)
         self._decoding: _DecodingRequest | None = None
+        self._pipeline: RequestPipeline | None = None
         self._in_flight: deque[_InFlightRequest] = deque()
         self._direct: asyncio.Future[Response] = self._loop.create_future()
         """The response of a direct Produce or ListOffsets in `_in_flight`. It is never done."""
@@ -355,6 +357,10 @@ class ClientConnection(asyncio.BufferedProtocol):
             self._charge_request(metered, size)
         end = _SIZE_BYTES + size
         frame, self._unread = self._unread[_SIZE_BYTES:end], self._unread[end:]
+        if self._pipeline is not None:
+            self._pipeline.bytes_left -= end
+            if self._pipeline.bytes_left < 0:
+                self._pipeline = None
         if len(frame) == size:
             self._start(frame, reserved)
         else:
@@ -413,7 +419,7 @@ class ClientConnection(asyncio.BufferedProtocol):
     def _discard(self, request: _OversizedRequest) -> None:
         """Drop the received part of an oversized request, and refuse it after the last part."""
         count = min(request.bytes_left, len(self._unread))
-        self._unread = self._unread[count:]
+        self._unread, self._pipeline = self._unread[count:], None
         request.bytes_left -= count
         if not request.bytes_left:
             self._oversized = None
@@ -546,8 +552,13 @@ class ClientConnection(asyncio.BufferedProtocol):
             if self._transport is None:
                 # The client is gone, so do not read any records or keep a session.
                 request.topics, request.session_epoch = (), -1
+        session, pipeline = self.session, self._pipeline
+        if not self._unread:
+            self._pipeline = None
+        elif pipeline is None and isinstance(request, ListOffsetsRequest):
+            pipeline = self._pipeline = RequestPipeline(len(self._unread), {})
         context = RequestContext(
-            header.version, header.client_id, self.session.host, self.session, self._budget
+            header.version, header.client_id, session.host, session, self._budget, pipeline
         )
         try:
             response = self._manager.handle(request, context)

@@ -81,6 +81,21 @@ class ClientSession(Struct, eq=False, weakref=True):
         return None if principal is None or principal.rules is None else principal
 
 
+class RequestPipeline(Struct):
+    """Requests that a connection had all received when the first of them started.
+
+    What is read for one of them is therefore recent enough for the others.
+
+    Attributes:
+        bytes_left: The size of the requests that have not started.
+        archived_starts: The start offsets that were requested from the archive, by generation and
+            partition. None stands for a missing result.
+    """
+
+    bytes_left: int
+    archived_starts: dict[tuple[int, int], int | None]
+
+
 class RequestContext(Struct, frozen=True):
     """The API version and the sender of a request."""
 
@@ -90,6 +105,7 @@ class RequestContext(Struct, frozen=True):
     session: ClientSession
     budget: WorkBudget
     """The connection's budget. A handler charges it for work that grows with a request or state."""
+    pipeline: RequestPipeline | None = None
 
 
 class PartlyEncoded(list[T]):

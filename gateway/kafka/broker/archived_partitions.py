@@ -134,6 +134,17 @@ class ArchivedPartitions:
             for key, page in zip(keys, pages, strict=True)
         ]
 
+    async def try_read_starts(self, keys: Sequence[PartitionKey]) -> list[int | None]:
+        """Like `read_starts` with at most one query, so that no failing partition delays others."""
+        if not await self._queries.can_combine():
+            return [None] * len(keys)
+        reads = [PartitionRead(*key, 0, 0, 0) for key in keys]
+        pages = await self._queries.ask(PartitionPage, reads)
+        return [
+            self._learn_start(key, page.start) if isinstance(page, PartitionPage) else None
+            for key, page in zip(keys, pages, strict=True)
+        ]
+
     async def seek(self, seeks: Sequence[PartitionSeek]) -> list[FoundOffset | CorfuError]:
         """Search some distinct partitions by time."""
         return await self._queries.ask_all(FoundOffset, seeks)

@@ -65,6 +65,9 @@ _AHEAD_REQUESTS = 6
 _ARCHIVE_BYTES_MIN = 64 << 10
 """A partition's share of the read-ahead from the archive, however many partitions are fetched."""
 
+_SEQUENTIAL_BYTES_MIN = 32 << 10
+"""After a seek, a partition that gets less than this from the archive has no read-ahead yet."""
+
 _COPIED_BYTES_MAX = 4096
 """A batch up to this size is cheaper to copy than to refer to."""
 
@@ -89,6 +92,7 @@ class _PartitionFetch(Struct, eq=False):
         offset: The first offset that is not yet in `records`.
         bytes_left: The number of bytes that may still be added to `records`.
         is_full: Whether the next batch did not fit.
+        is_sequential: Whether the consumer is likely to fetch the following archived batches too.
         pending_read: The read that this partition is waiting for.
         missed: The extent and pages at `offset` that were not cached when they were needed.
     """
@@ -100,6 +104,7 @@ class _PartitionFetch(Struct, eq=False):
     bytes_left: int
     records: list[Buffer] = field(default_factory=list)
     is_full: bool = False
+    is_sequential: bool = False
     has_transactions: bool = False
     aborted: Sequence[FetchResponse.Aborted] = ()
     pending_read: PendingRead | None = None
@@ -399,10 +404,11 @@ class FetchHandler:
         """Request the pages of all partitions together. Those with records only read ahead."""
         parts, fetch.archive_reads = dict.fromkeys(fetch.archive_reads), []
         share = max(_ARCHIVE_BYTES_MIN, _AHEAD_BYTES // fetch.active_count)
-        reads = [
-            (part.led, part.offset, max(1, min(share, part.cached.requested.partition_max_bytes)))
-            for part in parts
-        ]
+        response_share, reads = min(share, fetch.bytes_left // len(parts)), []
+        for part in parts:
+            size = share if part.is_sequential else response_share
+            size = min(size, part.cached.requested.partition_max_bytes)
+            reads.append((part.led, part.offset, max(1, size)))
         for part, pending_read in zip(parts, self._cache.load_archived(reads), strict=True):
             if not part.records:
                 self._await_read(fetch, part, pending_read)
@@ -518,6 +524,7 @@ class FetchHandler:
         if not self._broker.has_evicted:
             raise RefusedError(Code.OFFSET_OUT_OF_RANGE)
         led, cache, offset = part.led, self._cache, part.offset
+        part.is_sequential |= offset == part.cached.archive_offset
         page = None if part.records else cache.archived.page(led.key, offset)
         if page is not None and offset < page.start:
             raise RefusedError(Code.OFFSET_OUT_OF_RANGE)
@@ -538,10 +545,12 @@ class FetchHandler:
         part.aborted = [FetchResponse.Aborted(*each) for each in page.aborted_transactions()]
         part.offset, fetch.is_empty = page.reached, False
         fetch.bytes_left -= len(batches)
+        part.cached.archive_offset = page.reached
+        part.is_sequential |= len(batches) >= _SEQUENTIAL_BYTES_MIN
         if rest is not None:
             cache.archived.put(led.key, page.reached, rest)
             return
-        following = next(cache.walk(led, page.reached), None)
+        following = next(cache.walk(led, page.reached), None) if part.is_sequential else None
         if following is not None and following.at < self._broker.trim_mark:
             fetch.archive_reads.append(part)
 

@@ -54,6 +54,7 @@ class CachedPartition(Struct, eq=False, gc=False):
         led: The partition, while this gateway leads it and reports its changes to the session.
         reported: The high watermark, last stable offset and start offset that the client has.
         read_ahead: The fetch offsets for which enough has been read ahead.
+        archive_offset: The offset after the last batch that the client got from the archive.
         name: The topic's name, once this gateway has led the partition.
     """
 
@@ -62,6 +63,7 @@ class CachedPartition(Struct, eq=False, gc=False):
     led: LedPartition | None = None
     reported: tuple[int, int, int] | None = None
     read_ahead: range = range(0)
+    archive_offset: int | None = None
     name: str = ""
 
 

@@ -26,6 +26,7 @@ from corfu.gateway.kafka.messages import (
     OffsetForLeaderEpochRequest,
     OffsetForLeaderEpochResponse,
     RequestContext,
+    RequestPipeline,
 )
 from corfu.gateway.kafka.state.commands import DeleteRecords
 from corfu.gateway.kafka.state.errors import Code, RefusedError
@@ -118,7 +119,8 @@ class OffsetHandler:
                         part = ListOffsetsResponse.Partition(number, error.code)
                 parts.append(answered.setdefault((topic.name, number), part))
             topics.append(ListOffsetsResponse.Topic(topic.name, parts))
-        if lookups := _without_errors(lookups):
+        lookups = _without_errors(lookups)
+        if lookups and not await self._look_up_pipelined(lookups, context.pipeline):
             await self._look_up(lookups, budget)
         return ListOffsetsResponse(topics)
 
@@ -127,13 +129,15 @@ class OffsetHandler:
     ) -> DeleteRecordsResponse:
         """Handle DeleteRecords: hide records from Kafka clients. The archive frees their space."""
         await self._catch_up(each.name for each in request.topics)
-        topics, deletions = [], []
+        # Repetitions of a deletion share its write and its response.
+        topics, responses = [], dict[tuple[str, int, int], DeleteRecordsResponse.Partition]()
         async for topic in context.budget.paced(request.topics, _PARTITION_US):
             parts = []
             async for each in context.budget.paced(topic.partitions, _PARTITION_US):
-                parts.append(DeleteRecordsResponse.Partition(each.partition_index))
-                deletions.append((topic.name, each.offset, parts[-1]))
+                part = DeleteRecordsResponse.Partition(number := each.partition_index)
+                parts.append(responses.setdefault((topic.name, number, each.offset), part))
             topics.append(DeleteRecordsResponse.Topic(topic.name, parts))
+        deletions = [(name, offset, part) for (name, _, offset), part in responses.items()]
         leds = await context.budget.gather(lambda e: self._delete(*e), deletions, _DELETION_US)
         starts = await self._cache.read_starts(list(filter(None, leds)))
         for led, (_, _, response) in zip(leds, deletions, strict=True):
@@ -191,6 +195,29 @@ class OffsetHandler:
         if isinstance(led := find_led_partition(self._broker, name, number), Code):
             raise RefusedError(led)
         return led
+
+    async def _look_up_pipelined(
+        self, lookups: Sequence[_Lookup], pipeline: RequestPipeline | None
+    ) -> bool:
+        """Answer for one evicted partition's start from a query for its topic, or return False.
+
+        librdkafka sends a separate request for each partition, without waiting for responses.
+        """
+        if pipeline is None or len(lookups) > 1 or lookups[0].time_ms != EARLIEST:
+            return False
+        led, starts = lookups[0].led, pipeline.archived_starts
+        first = next(led.partition.extents_from(led.partition.start), None)
+        if not self._broker.has_evicted or first is None or first.at >= self._broker.trim_mark:
+            return False
+        # One byte of waiting requests for each partition bounds the work that may be wasted.
+        count = len(led.topic.partitions)
+        if led.key not in starts and count > 1 and len(starts) + count <= pipeline.bytes_left:
+            keys = [(led.key[0], number) for number in range(count)]
+            starts.update(zip(keys, await self._cache.archived.try_read_starts(keys), strict=True))
+        if (start := starts.get(led.key)) is None:
+            return False
+        lookups[0].response.offset = max(start, self._cache.start(led))
+        return True
 
     async def _look_up(self, lookups: Sequence[_Lookup], budget: WorkBudget) -> None:
         """Complete the responses. All partitions share each request to the archive or the units."""

@@ -1,6 +1,7 @@
 """A request needs few queries and decodes each archived entry once, whatever its size."""
 
 import asyncio
+import random
 from collections import Counter
 
 import pytest
@@ -9,6 +10,7 @@ from corfu.archiver import process, queries
 from corfu.archiver.files import entries
 from corfu.archiver.reads import partition_reads
 from corfu.client.reads.archive_reader import ArchiveReader
+from corfu.formats import archived_entry
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker import partition_queries, read_cache
 from corfu.gateway.kafka.handlers.offsets import EARLIEST, MAX_TIMESTAMP
@@ -107,6 +109,66 @@ async def test_partitions_of_a_request_share_queries_and_entries(scenario, count
     assert {each.low_watermark for each in reply.topics[0].partitions} == {1}
     assert counts == {"ReadPartitions": 1}
     assert await log.tail() - tail <= 4
+
+
+@archive_test(gateways=1)
+async def test_requests_for_starts_share_a_query_only_if_they_arrived_before_it(scenario, counts):
+    await scenario.run_archive(log := await write_backlog(scenario))
+    line, kind = scenario.gateways[0].connect(), m.ListOffsetsRequest
+    parts, send, frames = [kind.Partition(n, timestamp=EARLIEST) for n in PARTITIONS], line.send, []
+    line.send = frames.append
+    asked = [line.ask(kind(topics=[kind.Topic("t", [each])])) for each in parts]
+    counts.clear()
+    send((data := b"".join(frames))[:-1])
+    replies = await asyncio.gather(*asked[:-1])
+    assert {each.topics[0].partitions[0].offset for each in replies} == {0}
+    assert counts == {"ReadPartitions": 1}
+    await log.stream("t").trim(await log.tail())
+    send(data[-1:])
+    assert (await asked[-1]).topics[0].partitions[0].offset == ROUNDS
+
+
+@archive_test(gateways=1)
+async def test_repetitions_of_a_deletion_share_a_write(scenario, monkeypatch):
+    await write_backlog(scenario)
+    kind, writes, write = m.DeleteRecordsRequest, [], broker_of(scenario).write
+    monkeypatch.setattr(broker_of(scenario), "write", lambda e: writes.append(e) or write(e))
+    parts = [kind.Partition(0, 1), kind.Partition(0, 99), kind.Partition(1, 2)] * 5
+    reply = await scenario.ask(kind([kind.Topic("t", parts)]))
+    assert [each.low_watermark for each in reply.topics[0].partitions] == [1, -1, 2] * 5
+    assert len(writes) == 3
+
+
+@archive_test(gateways=1)
+async def test_small_fetch_after_a_seek_decodes_few_rows_in_one_query(
+    scenario, counts, monkeypatch
+):
+    log, rng = await scenario.archive_on(hot_s=3600), random.Random(1)
+    await scenario.create("t", 4)
+    for round_ in range(150):
+        await produce_round(scenario, round_, rng.sample(range(4), rng.randint(2, 4)))
+    seeks = [{n: rng.randrange(90) for n in rng.sample(range(4), 3)} for _ in range(20)]
+
+    async def fetched(offsets, **limits):
+        parts = await fetch_all(scenario.gateways[0].connect(), offsets, max_wait_ms=500, **limits)
+        return [b"".join(each.records) for each in parts]
+
+    before = [await fetched(each, room=200) for each in seeks]
+    await scenario.run_archive(log)
+    decode = archived_entry._decode_details
+    monkeypatch.setattr(
+        archived_entry, "_decode_details", lambda e: counts.update(["rows"]) or decode(e)
+    )
+    counts.clear()
+    assert all(await fetched({0: 10, 1: 90}, max_bytes=400))
+    await asyncio.sleep(0.1)
+    assert counts.pop("entries") <= counts.pop("rows") < 40
+    assert counts == {"ReadPartitions": 1}
+    # A block's entries are cached from its second fetch on.
+    for _ in range(3):
+        counts.clear()
+        assert [await fetched(each, room=200) for each in seeks] == before
+    assert counts == {"ReadPartitions": len(seeks)}
 
 
 @archive_test(gateways=1)
