@@ -101,15 +101,17 @@ async def test_all_archivers_run_each_kind_of_task_and_leave_no_garbage(scenario
 
     before_steps(monkeypatch, note)
     log = await scenario.bucket_on()
-    records = await append(log, 60, "kept", "secret", keys=5)
+    await append(log, 60, "kept", "secret", keys=5)
     await scenario.run_archive(log)
     await log.stream("secret").trim(await log.tail())
     await scenario.run_archive(log)
     assert not scenario.bucket.with_bytes(b"secret")
     await log.stream("kept").retain(compact=True)
     for _ in range(3):
+        # A purge compacts only streams with new records.
+        records = await append(log, 5, "kept", keys=5)
         await scenario.run_archive(log)
-    assert await read(await scenario.log(), "kept") == records[-5:]
+    assert await read(await scenario.log(), "kept") == records
     assert [len(runners[kind]) for kind in (ReadRange, RewriteFiles, StartCompaction)] == [3, 3, 3]
     assert not any(each.tasks.open_count for each in archives(scenario))
 
