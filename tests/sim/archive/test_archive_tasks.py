@@ -111,7 +111,7 @@ async def test_all_archivers_run_each_kind_of_task_and_leave_no_garbage(scenario
         # A purge compacts only streams with new records.
         records = await append(log, 5, "kept", keys=5)
         await scenario.run_archive(log)
-    assert await read(await scenario.log(), "kept") == records
+    assert await read(await scenario.log(), "kept") == records[-5:]
     assert [len(runners[kind]) for kind in (ReadRange, RewriteFiles, StartCompaction)] == [3, 3, 3]
     assert not any(each.tasks.open_count for each in archives(scenario))
 
