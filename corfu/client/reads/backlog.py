@@ -18,6 +18,7 @@ from corfu.cluster.chain_span import spans_of
 from corfu.errors import ConflictError
 from corfu.formats.value import Value
 from corfu.messages import Entries
+from corfu.runtime.event_loop import wait_until_set
 from corfu.types import Offset
 
 if TYPE_CHECKING:
@@ -42,7 +43,9 @@ async def stream_range(
         continues = True
         while continues and cluster.layout.epoch == layout.epoch and cluster.trim_mark <= start:
             if not stream.is_ready:
-                await _wait_until_ready(stream, cluster.settings.part_gap_s)
+                ready = asyncio.Event()
+                stream.on_ready = ready.set
+                await wait_until_set(ready, cluster.settings.part_gap_s)
             entries, trim_mark, continues = stream.take()
             if continues:
                 endpoint.run_stream(stream)
@@ -59,19 +62,3 @@ async def stream_range(
                 yield list(found.values.values())
     finally:
         endpoint.run_stream(None)
-
-
-async def _wait_until_ready(stream: RangeStream, timeout_s: float) -> None:
-    loop = asyncio.get_running_loop()
-    woken: asyncio.Future[None] = loop.create_future()
-
-    def wake() -> None:
-        if not woken.done():
-            woken.set_result(None)
-
-    timer, stream.on_ready = loop.call_later(timeout_s, wake), wake
-    try:
-        await woken
-    finally:
-        timer.cancel()
-        stream.on_ready = None
