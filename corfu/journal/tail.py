@@ -89,12 +89,13 @@ class JournalTail:
         batch = BatchHeader(self.position, self._length, self.count, clean)
         length = align_sector(self._length)
         header = encode_batch_header(batch, self.serial, self.seed)
-        end = self.position + length
+        padding = length - self._length
         # Rule `large-commits-fill-pages`.
-        page_end = end + -end % _PAGE_BYTES
-        if length >= _LARGE_BATCH_BYTES and page_end <= self.limit:
-            end = page_end
-        data = b"".join((self._head, header, *self._chunks, bytes(end - self.end)))
+        end = self.position + length
+        rest_of_page = -end % _PAGE_BYTES
+        if length >= _LARGE_BATCH_BYTES and end + rest_of_page <= self.limit:
+            padding += rest_of_page
+        data = b"".join((self._head, header, *self._chunks, bytes(padding)))
         position = self.position - len(self._head)
         self.position += length
         self.count = 0
