@@ -98,7 +98,10 @@ class Spares:
         self.is_needed = False
         """Set by the owner while it cannot do without one more spare."""
         self.check_space: Callable[[], None] = lambda: None
-        """Called before each allocation, so that the owner can still pause the pool."""
+        """Called before and after each allocation, so that the owner measures the free space.
+
+        It can then still pause the pool, and does not count the new spare's space twice.
+        """
         self.replaces_recycled = False
         """Whether new spares are allocated as if the recycled ones did not exist."""
         self.recycles_from = 0
@@ -182,6 +185,7 @@ class Spares:
         self.is_needed = False
         self.names.append(spare_name(self._next_number))
         self._next_number += 1
+        self.check_space()
 
     def failed(self, error: OSError) -> None:
         """Record that the allocation failed. The next attempt reuses the file name."""

@@ -105,7 +105,8 @@ async def test_records_fill_90_percent_of_unequal_disks_without_slow_appends(wor
     share = sum(map(len, world.records.values())) / (64 * MIB)
     assert share >= 0.9
     assert max(times[: len(times) * 95 // 100]) < 0.1
-    assert len(world.layout.segments) < 8
+    # Each chain leaves when it is low on space, and when it is full. No chain's room ever grows.
+    assert len(world.layout.segments) <= 6
 
 
 @disks(2, 1, 9, 9)
