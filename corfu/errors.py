@@ -242,6 +242,15 @@ class OldReplicaError(UnavailableError):
         self.replicas = replicas
 
 
+class StuckWorkerError(CorfuError):
+    """Calls that have timed out and cannot be interrupted hold all slots of a queue's worker.
+
+    They may still be running, so the program should exit.
+    """
+
+    outcome: Outcome = "unknown"
+
+
 class MissedTombstoneError(CorfuError):
     """Compaction has removed a tombstone that a reader of a table had not reached yet."""
 
