@@ -28,11 +28,17 @@ from corfu.groups.batch_options import BATCH_SIZE, BATCH_WAIT_S, BatchOptions, B
 from corfu.groups.dead_letters import MemberCrashedError, append_dead_letter
 from corfu.groups.group_connection import GroupConnection
 from corfu.groups.group_readers import GroupReaders
-from corfu.groups.handler_calls import check_handler, start_in_context
+from corfu.groups.handler_calls import (
+    ThreadPolicy,
+    call_outside_loop,
+    check_handler,
+    start_in_context,
+)
 from corfu.groups.input_reader import follow_streams
 from corfu.groups.joiner import GroupJoiner
 from corfu.messages import GROUP_SLOTS, SlotMapping
 from corfu.places import EARLIEST, Edge, OnLost, Place, checked_integer, offset_of, time_us
+from corfu.runtime.call_thread import CallThread
 from corfu.runtime.event_loop import ThreadSafeEvent, background_task, call_soon_if_open
 from corfu.runtime.interrupts import is_from_stop_signal
 from corfu.runtime.loggers import LOG
@@ -228,12 +234,13 @@ class Member:
     ) -> None:
         """Call `handle` for each record until `stop`. A record is done when the call returns.
 
-        Cancelling `run` cancels the handlers, and their records are delivered again. A handler is
-        also cancelled when `corfu group skip` skips its record. Each call gets its own copy of the
-        context variables.
+        Cancelling `run` cancels `async` calls, whose records are delivered again, and waits for the
+        calls in threads. An `async` call is also cancelled when `corfu group skip` skips its
+        record. Each call gets its own copy of the context variables.
 
         Args:
-            handle: An `async` function, or an ordinary one, which blocks the event loop.
+            handle: An `async` function, or an ordinary one. That runs in threads if `parallel` is
+                above 1, and otherwise blocks the event loop.
             parallel: The maximum number of records in progress, each from a different slot.
             tries: The maximum number of calls of `handle` for one record while it raises. The delay
                 between attempts doubles from 0.1 s up to 5 s. With `dead`, a call that crashes the
@@ -307,6 +314,7 @@ class Member:
             return Worker(self, ThreadSafeEvent(), _YIELD_INTERVAL_S / parallel)
 
         job = self._begin_run(handle, parallel, tries, dead, batches, new_worker)
+        job = job._replace(policy=ThreadPolicy(handle, len(job.workers)))
         tasks: list[asyncio.Task[None]] = []
         try:
             if dead is not None:
@@ -318,7 +326,9 @@ class Member:
         finally:
             job.halt()
             for task in tasks:
-                task.cancel()
+                # A second cancellation would end the wait for a thread, or a `finally` block.
+                if not task.cancelling():
+                    task.cancel()
             self._running = False
             await asyncio.gather(*tasks, return_exceptions=True)
         if job.failures:
@@ -498,6 +508,8 @@ class HandlerJob(NamedTuple):
     dead: str | None
     workers: list[Worker]
     failures: list[BaseException]
+    policy: ThreadPolicy | None = None
+    """None if the workers are threads themselves."""
 
     def halt(self) -> None:
         """Make each worker exit after its current record."""
@@ -552,6 +564,7 @@ class Worker:
         self._handling: asyncio.Task[object] | None = None
         """The task that runs `work`, while it awaits a handler."""
         self._interrupted = False
+        self._call_thread = CallThread()
 
     def take_batches(self) -> None:
         """Take records in batches from now on. The member must have no other active worker."""
@@ -621,6 +634,7 @@ class Worker:
             if not self.halted and (job.failures or not self._member._stopped):
                 job.halt()
             self.give_back()
+            self._call_thread.close()
 
     async def process(self, job: HandlerJob, caller: Caller) -> None:
         """Process batches exactly once, until the member stops. See `Member.process`."""
@@ -802,8 +816,9 @@ class Worker:
         while True:
             try:
                 context = copy_context()
-                result = context.run(job.handle, record)
-                if result is not None:
+                if job.policy is not None and job.policy.uses_threads:
+                    await self._call_in_thread(partial(job.handle, record), context, job.policy)
+                elif (result := context.run(job.handle, record)) is not None:
                     await self._await_result(result, context)
             except Exception as error:
                 tried += 1
@@ -821,11 +836,36 @@ class Worker:
                     return await self._dead_letter(record, error, job.dead)
             else:
                 return True
-            for _ in range(round(pause_s / _POLL_S)):
-                await self._sleep(_POLL_S)
-                if self.halted or not self._assignment.may_retry(self.hand):
-                    return False
+            if not await self._wait_for_retry(pause_s):
+                return False
             pause_s = min(2 * pause_s, RETRY_S_MAX)
+
+    async def _wait_for_retry(self, pause_s: float) -> bool:
+        """Return False at once if the worker's record should be returned instead."""
+        for _ in range(round(pause_s / _POLL_S)):
+            await self._sleep(_POLL_S)
+            if self.halted or not self._assignment.may_retry(self.hand):
+                return False
+        return True
+
+    async def _call_in_thread(
+        self, handle: Callable[[], object], context: Context, policy: ThreadPolicy
+    ) -> None:
+        """Make a call in this worker's thread, and await its result if that is awaitable.
+
+        A thread cannot be cancelled, so the first cancellation only ends the worker after the call.
+        """
+        call = self._call_thread.start_call(partial(call_outside_loop, context.run, handle))
+        try:
+            await call.ended.wait()
+        except asyncio.CancelledError:
+            self.halted = True
+            await call.ended.wait()
+            if inspect.isawaitable(call.result()) and self.task is not None:
+                self.task.cancel()
+        result = call.result()
+        policy.on_result(is_awaitable=inspect.isawaitable(result))
+        await self._await_result(result, context)
 
     async def _was_interrupted(self, error: Exception) -> bool:
         """Return True if the program's end may have caused an error, and not the record."""

@@ -4,6 +4,7 @@
 """
 
 TESTS_BY_SOURCE = {
+    "corfu/queues/async_run.py": ["tests/integration/queues/test_overdue_calls.py"],
     "corfu/runtime/call_process.py": ["tests/integration/queues/test_queue_handlers.py"],
     "corfu/runtime/event_loop.py": [
         "tests/integration/core/test_program_exit.py",
@@ -11,10 +12,12 @@ TESTS_BY_SOURCE = {
         "tests/unit/corfu/test_other_loop.py",
         "tests/unit/corfu/test_shielded.py",
     ],
-    "corfu/runtime/interrupts.py": [
+    "corfu/runtime/interruptible_call.py": [
+        "tests/integration/queues/test_overdue_calls.py",
         "tests/integration/queues/test_queue_handlers.py",
         "tests/integration/core/test_second_interrupt.py",
     ],
+    "corfu/runtime/thread_hooks.py": ["tests/integration/core/test_interruptible_call.py"],
     "corfu/runtime/udp.py": ["tests/unit/corfu/test_udp.py"],
     "corfu/sync/futures.py": ["tests/unit/corfu/test_sync_submit.py"],
     "tools/lab/sim/machine/loop.py": [

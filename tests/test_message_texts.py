@@ -12,11 +12,10 @@ EXEMPT = ("corfu/refusals.py", "tools/lab/sim/")
 """The simulator is a test: it checks the texts that operators see."""
 
 FOREIGN_TEXTS = {
-    # The errors of the object store's library, of asyncio and of tomllib.
+    # The errors of the object store's library and of tomllib.
     ("s3.py", "_explain"),
     ("s3.py", "_is_temporary"),
     ("s3_credentials.py", "_explain"),
-    ("async_run.py", "_call_in_thread"),
     ("deploy_toml.py", "_syntax_fix"),
     ("deploy_toml.py", "load_toml"),
     # The texts that an operator passes to `--ignore`.

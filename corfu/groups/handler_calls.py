@@ -1,16 +1,60 @@
-"""What the handlers of queues and groups share: their validation, and a context for each call."""
+"""What the handlers of queues and groups share: their validation, thread and context."""
 
 from __future__ import annotations
 
+import asyncio
 import inspect
+import math
+import traceback
 import types
-from collections.abc import Awaitable, Generator
-from contextvars import Context
-from typing import Any
+from collections.abc import Awaitable, Callable, Generator
+from typing import Any, Protocol, TypeVar, TypeVarTuple
 
+from corfu.api.context import LogContext
 from corfu.errors import NotAwaitedError, UsageError
 
+T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
+
 _RETURNED = object()
+
+_AWAITABLE_RESULTS_MIN = 100
+"""An ordinary function whose first calls all return awaitables counts as `async` after so many."""
+
+
+class CallContext(Protocol):
+    """What runs the code of one call: a `Context`, or an `InterruptibleCall`."""
+
+    def run(self, function: Callable[[*Ts], T], /, *args: *Ts) -> T:
+        """Return the result of a function."""
+
+
+class ThreadPolicy:
+    """Decides whether the async API calls a handler in threads, or in the event loop.
+
+    Only an ordinary function with `parallel` needs threads. A simulation has none.
+    """
+
+    def __init__(self, handle: object, parallel: int) -> None:
+        may_block = not (_is_async_function(handle) or is_simulated())
+        self._thread_calls: float = _AWAITABLE_RESULTS_MIN if may_block and parallel > 1 else 0
+
+    @property
+    def uses_threads(self) -> bool:
+        """Whether the next call needs a thread."""
+        return self._thread_calls > 0
+
+    def on_result(self, *, is_awaitable: bool) -> None:
+        """Record a call in a thread. A function like `lambda job: send(job)` needs none."""
+        if not is_awaitable:
+            self._thread_calls = math.inf
+        elif self._thread_calls < math.inf:
+            self._thread_calls -= 1
+
+
+def is_simulated() -> bool:
+    """Return True if the running event loop is the simulator's, without threads or signals."""
+    return getattr(asyncio.get_running_loop(), "is_simulated", False)
 
 
 def check_handler(handle: object) -> None:
@@ -25,7 +69,7 @@ def check_handler(handle: object) -> None:
             )
 
 
-def is_async_function(handle: object) -> bool:
+def _is_async_function(handle: object) -> bool:
     """Return True if a function or a callable object is declared `async`."""
     return any(map(inspect.iscoroutinefunction, (handle, type(handle).__call__)))
 
@@ -37,7 +81,34 @@ def refuse_coroutine(result: object) -> None:
         raise NotAwaitedError("corfu.sync cannot call an `async` function: pass a normal one")
 
 
-def start_in_context(context: Context, work: Awaitable[object]) -> Awaitable[None] | None:
+def call_outside_loop(function: Callable[[*Ts], T], *args: *Ts) -> T:
+    """Call a handler of the async API in a thread. Raises NotAwaitedError if it needs the loop.
+
+    All its calls would fail, and their records would be discarded as if they were at fault.
+    """
+    try:
+        return function(*args)
+    except (RuntimeError, UsageError) as error:
+        if not _is_from_missing_loop(error):
+            raise
+        raise NotAwaitedError(
+            "the handler needs the event loop, but with `parallel`, an ordinary function runs in a "
+            "thread: declare it `async`"
+        ) from error
+
+
+def _is_from_missing_loop(error: Exception) -> bool:
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    modules, code = [each.f_globals.get("__name__") for each in frames], frames[-1].f_code
+    if "asyncio.base_events" in modules:
+        # The handler runs a loop of its own.
+        return False
+    if type(error) is not RuntimeError:
+        return code is LogContext.enter.__code__
+    return modules[-1] in ("asyncio.events", "asyncio.tasks") or "get_running_loop" in code.co_names
+
+
+def start_in_context(context: CallContext, work: Awaitable[object]) -> Awaitable[None] | None:
     """Run `work` in the present task, but with the context variables of `context`.
 
     A task for each call would have the same effect, but costs several times as much as a short job.
@@ -52,7 +123,7 @@ def start_in_context(context: Context, work: Awaitable[object]) -> Awaitable[Non
 
 @types.coroutine
 def _resume(
-    context: Context, steps: Generator[Any, Any, object], awaited: object
+    context: CallContext, steps: Generator[Any, Any, object], awaited: object
 ) -> Generator[Any, None, None]:
     while True:
         thrown = None

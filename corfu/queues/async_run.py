@@ -6,21 +6,25 @@ import asyncio
 import inspect
 import math
 from collections.abc import Awaitable, Callable
-from concurrent.futures import ThreadPoolExecutor
-from contextlib import nullcontext
-from contextvars import Context, copy_context
+from contextlib import ExitStack
 from functools import partial
 from typing import NamedTuple, TypeVar
 
-from corfu.api.context import OTHER_LOOP
-from corfu.errors import UsageError
-from corfu.groups.handler_calls import is_async_function, start_in_context
+from corfu.groups.handler_calls import (
+    CallContext,
+    ThreadPolicy,
+    call_outside_loop,
+    is_simulated,
+    start_in_context,
+)
 from corfu.queues.call_slots import ABORT_WAIT_S, REPORT_AFTER_S, CallSlot, new_slots
 from corfu.queues.jobs import Job
 from corfu.queues.runner import JobRunner
+from corfu.queues.watchdog import enforcing_timeout
+from corfu.runtime.call_thread import CallThread
 from corfu.runtime.event_loop import ThreadSafeEvent
-from corfu.runtime.interrupts import CallInterrupted, DeferredExit
-from corfu.runtime.loggers import warn_always
+from corfu.runtime.interruptible_call import CallInterrupted, InterruptibleCall
+from corfu.runtime.interrupts import DeferredExit
 
 T = TypeVar("T")
 
@@ -30,53 +34,47 @@ YIELD_INTERVAL_S = 0.002
 _WAIT_S_MAX = 1.0
 """The limit of each wait for a second Ctrl-C, since a signal does not always wake the loop."""
 
-_AWAITABLE_RESULTS_MIN = 100
-"""An ordinary function whose first calls all return awaitables counts as `async` after so many."""
-
-_NO_LOOP_ERRORS = ("no running event loop", "There is no current event loop", OTHER_LOOP)
-
 
 class _ThreadResult(NamedTuple):
     """A call in a thread whose job the event loop must finish."""
 
     job: Job
-    context: Context
-    deadline: float
+    context: CallContext
     result: object = None
     error: BaseException | None = None
 
 
 class AsyncRun:
-    """Calls a handler in the event loop, or in threads if its limits need that."""
+    """Calls a handler in the event loop, or in a thread for each slot."""
 
     def __init__(self, runner: JobRunner) -> None:
         self._runner = runner
         self._slots = new_slots(runner)
         self._loop = asyncio.get_running_loop()
-        self._is_simulated = getattr(self._loop, "is_simulated", False)
-        """A simulation has neither threads nor signals."""
-        has_limits = runner.parallel > 1 or runner.timeout_s < math.inf
-        may_block = not (is_async_function(runner.handle) or self._is_simulated)
-        self._wants_threads = runner.uses_processes or (has_limits and may_block)
-        self._needs_loop = False
-        """Whether the handler has failed in a thread because that has no event loop."""
-        self._awaitables_left: float = _AWAITABLE_RESULTS_MIN
-        self._threads = ThreadPoolExecutor(runner.parallel, "corfu-job")
+        self._policy = ThreadPolicy(runner.handle, runner.parallel)
         self._yield_at = 0.0
         self._deferred_exit = DeferredExit(self._schedule_exit)
 
     async def run(self) -> None:
         """See `WorkQueue.run`."""
         runner = self._runner
-        with nullcontext() if self._is_simulated else runner.observing_signals(self._deferred_exit):
+        ended = ThreadSafeEvent()
+        with ExitStack() as stack:
+            if not is_simulated():
+                stack.enter_context(runner.observing_signals(self._deferred_exit))
+                stack.enter_context(enforcing_timeout(runner, ended.notify))
             tasks = [asyncio.create_task(self._work(slot)) for slot in self._slots]
-            ended = asyncio.gather(*tasks, return_exceptions=True)
-            ended.add_done_callback(lambda _: self._threads.shutdown(wait=False))
+            asyncio.gather(*tasks, return_exceptions=True).add_done_callback(lambda _: ended.set())
             try:
-                await asyncio.wait([ended])
+                await ended.wait()
             except asyncio.CancelledError:
                 await self._cancel(tasks)
                 raise
+            finally:
+                # `asyncio.run` would wait for the tasks of stuck calls.
+                for task in tasks if runner.is_stuck else ():
+                    asyncio.tasks._unregister_task(task)
+                    task._log_destroy_pending = False  # type: ignore[attr-defined]
         runner.raise_failure()
 
     async def _cancel(self, tasks: list[asyncio.Task[None]]) -> None:
@@ -89,7 +87,7 @@ class AsyncRun:
         try:
             if (await asyncio.wait(tasks, timeout=REPORT_AFTER_S))[1]:
                 self._runner.report_waiting()
-            while not all(task.done() for task in tasks):
+            while not (self._runner.is_stuck or all(task.done() for task in tasks)):
                 await asyncio.wait(tasks, timeout=_WAIT_S_MAX)
         except (asyncio.CancelledError, KeyboardInterrupt, SystemExit):
             self._abort()
@@ -99,7 +97,7 @@ class AsyncRun:
             raise
 
     def _abort(self) -> None:
-        self._runner.cancel()
+        self._runner.abort()
         for slot in self._slots:
             slot.abort()
 
@@ -114,17 +112,17 @@ class AsyncRun:
         return True
 
     async def _work(self, slot: CallSlot) -> None:
-        runner, event = self._runner, ThreadSafeEvent()
+        runner, event, thread = self._runner, ThreadSafeEvent(), CallThread()
         try:
             while not runner.is_stopped():
                 if runner.uses_processes and not slot.is_ready:
-                    await self._in_thread(slot, slot.prepare)
+                    await self._in_thread(thread, slot.prepare)
                 if (job := runner.poll() or await runner.wait_for_job(event)) is None:
                     break
-                if self._wants_threads and self._awaitables_left > 0 and not self._needs_loop:
-                    await self._call_in_thread(slot, job)
+                if runner.uses_processes or self._policy.uses_threads:
+                    await self._call_in_thread(slot, thread, job)
                     continue
-                await self._call_in_loop(job, copy_context(), runner.begin(job))
+                await self._call_in_loop(job, runner.begin(job, in_thread=False))
                 if runner.active_at > self._yield_at:
                     await asyncio.sleep(0)
                     self._yield_at = runner.now() + YIELD_INTERVAL_S / runner.parallel
@@ -136,20 +134,21 @@ class AsyncRun:
                 raise
         finally:
             if runner.uses_processes:
-                await self._in_thread(slot, slot.close)
+                await self._in_thread(thread, slot.close)
+            thread.close()
+            runner.end_slot()
 
-    async def _call_in_loop(
-        self, job: Job, context: Context, deadline: float, result: object = None
-    ) -> None:
+    async def _call_in_loop(self, job: Job, context: CallContext, result: object = None) -> None:
         """Call the handler unless its `result` is given, await that, and finish the job."""
         runner = self._runner
         try:
             if result is None:
                 result = context.run(runner.handle, job)
-            if result is None or not inspect.isawaitable(result):
-                self._on_blocking_call()
-            elif (rest := start_in_context(context, result)) is not None:
-                await (rest if deadline == math.inf else self._await_until(deadline, rest))
+            if result is not None and inspect.isawaitable(result):
+                if isinstance(context, InterruptibleCall):
+                    await self._await_until_deadline(context, result)
+                elif (rest := start_in_context(context, result)) is not None:
+                    await rest
         except GeneratorExit:
             raise
         except BaseException as error:  # noqa: BLE001 - the job is retried, or this raises it
@@ -157,15 +156,30 @@ class AsyncRun:
         else:
             runner.finish(job, None)
 
-    async def _await_until(self, deadline: float, work: Awaitable[None]) -> None:
-        limit = asyncio.timeout(deadline - self._runner.now())
+    async def _await_until_deadline(self, call: InterruptibleCall, work: Awaitable[object]) -> None:
+        call.awaited = work
+        if (rest := start_in_context(call, work)) is None:
+            return
+        limit = asyncio.timeout(None)
+
+        def cancel() -> None:
+            # If it was blocking the event loop and has been interrupted, it is now cleaning up.
+            if not call.is_interrupted:
+                call.is_interrupted = True
+                limit.reschedule(self._loop.time())
+
+        left_s = call.deadline - self._runner.now()
+        timer = self._loop.call_later(left_s, cancel) if left_s < math.inf else None
         try:
             async with limit:
-                await work
+                await rest
         except Exception as error:
             if limit.expired():
                 raise CallInterrupted from error
             raise
+        finally:
+            if timer is not None:
+                timer.cancel()
 
     def _on_error(self, job: Job, error: BaseException) -> None:
         task = asyncio.current_task()
@@ -176,58 +190,45 @@ class AsyncRun:
             raise error
         self._runner.finish(job, error)
 
-    def _on_blocking_call(self) -> None:
-        self._awaitables_left = math.inf
-        if self._needs_loop and self._wants_threads:
-            self._wants_threads = False
-            warn_always(
-                "queue %s: the handler uses the event loop, so its calls can neither run in "
-                "parallel nor be interrupted: declare it `async`",
-                self._runner.queue,
-            )
-
-    async def _call_in_thread(self, slot: CallSlot, first: Job) -> None:
-        calls = partial(self._call_buffered, slot, first, self._runner.begin(first))
-        if (last := await self._in_thread(slot, calls)) is None:
+    async def _call_in_thread(self, slot: CallSlot, thread: CallThread, first: Job) -> None:
+        context = self._runner.begin(first, in_thread=True)
+        last = await self._in_thread(thread, partial(self._call_buffered, slot, first, context))
+        if last is None:
             return
-        job, context, deadline, result, error = last
-        if isinstance(error, RuntimeError | UsageError) and str(error).startswith(_NO_LOOP_ERRORS):
-            # Such as `lambda job: asyncio.gather(...)`, which is not the job's failure.
-            self._needs_loop = True
-            self._runner.abandon(job, release=True)
-        elif not inspect.isawaitable(result):
+        job, context, result, error = last
+        if not inspect.isawaitable(result):
             self._runner.finish(job, error)
-        else:
-            self._awaitables_left -= 1
-            if self._runner.is_cancelled and (task := asyncio.current_task()) is not None:
-                task.cancel()
-            await self._call_in_loop(job, context, deadline, result)
+            return
+        if self._runner.is_cancelled and (task := asyncio.current_task()) is not None:
+            task.cancel()
+        await self._call_in_loop(job, context, result)
 
-    def _call_buffered(self, slot: CallSlot, job: Job, deadline: float) -> _ThreadResult | None:
+    def _call_buffered(
+        self, slot: CallSlot, job: Job, context: CallContext
+    ) -> _ThreadResult | None:
         """Handle a job and the buffered ones, until one needs the event loop. Runs in a thread."""
         runner = self._runner
         while True:
-            context = copy_context()
             try:
-                result = slot.call(job, context, deadline)
+                result = call_outside_loop(slot.call, job, context)
             except BaseException as error:  # noqa: BLE001 - the slot's task handles it
-                return _ThreadResult(job, context, deadline, error=error)
-            if (result is not None and inspect.isawaitable(result)) or job in runner.retried:
-                return _ThreadResult(job, context, deadline, result)
-            self._awaitables_left = math.inf
+                return _ThreadResult(job, context, error=error)
+            is_awaitable = result is not None and inspect.isawaitable(result)
+            self._policy.on_result(is_awaitable=is_awaitable)
+            if is_awaitable or job in runner.retried:
+                return _ThreadResult(job, context, result)
             runner.finish(job, None)
             must_prepare = runner.uses_processes and not slot.is_ready
             if must_prepare or (following := runner.poll()) is None:
                 return None
-            job, deadline = following, runner.begin(following)
+            job, context = following, runner.begin(following, in_thread=True)
 
-    async def _in_thread(self, slot: CallSlot, work: Callable[[], T]) -> T:
+    async def _in_thread(self, thread: CallThread, work: Callable[[], T]) -> T:
         """Return the result of blocking work. A cancellation only stops the worker."""
-        future = self._loop.run_in_executor(self._threads, copy_context().run, work)
-        while not future.done():
-            left_s = slot.enforce_timeout()
+        call = thread.start_call(work)
+        while not call.ended.is_set():
             try:
-                await asyncio.wait([future], timeout=None if left_s == math.inf else left_s)
+                await call.ended.wait()
             except asyncio.CancelledError:
                 self._runner.stop()
-        return future.result()
+        return call.result()

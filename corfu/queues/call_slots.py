@@ -4,17 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import inspect
-import math
 import traceback
 from collections.abc import Awaitable
-from contextvars import Context, copy_context
+from contextvars import copy_context
 from typing import TYPE_CHECKING, NamedTuple
 
 from corfu.errors import UsageError
+from corfu.groups.handler_calls import CallContext
 from corfu.queues.jobs import Job, Outcomes, RemoteHandlerError, error_text
 from corfu.queues.runner import JobHandler, JobRunner
-from corfu.runtime.interrupts import InterruptibleCaller
-from corfu.runtime.loggers import warn_always
 from corfu.stream_records import StreamRecord
 
 if TYPE_CHECKING:
@@ -29,7 +27,14 @@ ABORT_WAIT_S = 2.0
 
 
 class CallSlot:
-    """One of the `parallel` slots. Any thread may call the methods that end a call."""
+    """One of the `parallel` slots, which calls the handler in the calling thread.
+
+    It does not pass on the first Ctrl-C. That may have ended the handler's subprocess, and an
+    exception would then be raised inside the handler's `finally` block.
+    """
+
+    def __init__(self, runner: JobRunner) -> None:
+        self._runner = runner
 
     @property
     def is_ready(self) -> bool:
@@ -39,53 +44,18 @@ class CallSlot:
     def prepare(self) -> None:
         """Block until it can take a job."""
 
-    def call(self, job: Job, context: Context, deadline: float) -> object:
+    def call(self, job: Job, context: CallContext) -> object:
         """Call the handler. Return its result, or raise its error, once the call has ended."""
-        raise NotImplementedError
-
-    def enforce_timeout(self) -> float:
-        """End a call that has timed out. Return the time until the next check, in seconds."""
-        return math.inf
+        return context.run(self._runner.handle, job)
 
     def interrupt(self) -> None:
-        """Pass on the first Ctrl-C or cancellation."""
+        """Pass on the first Ctrl-C or cancellation to its process. Any thread may call this."""
 
     def abort(self) -> None:
-        """End the call by the strongest means, after a second one."""
+        """Kill its process, after a second one. Any thread may call this."""
 
     def close(self) -> None:
         """Block until its resources are released."""
-
-
-class ThreadSlot(CallSlot):
-    """Calls the handler in the calling thread.
-
-    The first Ctrl-C is not passed on. It may have ended the handler's subprocess, and an exception
-    would then be raised inside the handler's `finally` block.
-    """
-
-    def __init__(self, runner: JobRunner) -> None:
-        self._runner = runner
-        self._caller = InterruptibleCaller()
-        self._job: Job | None = None
-
-    def call(self, job: Job, context: Context, deadline: float) -> object:
-        """See `CallSlot`."""
-        self._job = job
-        return self._caller.call(context, self._runner.handle, job, deadline)
-
-    def enforce_timeout(self) -> float:
-        """See `CallSlot`."""
-        runner, now, job = self._runner, self._runner.now(), self._job
-        if job is not None and self._caller.interrupt_if_due(now):
-            text = "queue %s: job %s has timed out, and keeps its thread until its call ends"
-            warn_always(text, runner.queue, job.position)
-        deadline = self._caller.deadline
-        return runner.timeout_s if deadline is None else deadline - now
-
-    def abort(self) -> None:
-        """See `CallSlot`."""
-        self._caller.abort()
 
 
 class _CallReport(NamedTuple):
@@ -101,7 +71,7 @@ class ProcessSlot(CallSlot):
     """Calls the handler in a child process, which is replaced after a timeout or its death."""
 
     def __init__(self, runner: JobRunner, function: bytes) -> None:
-        self._runner = runner
+        super().__init__(runner)
         self._function = function
         self._process: CallProcess[tuple[StreamRecord, int], _CallReport] | None = None
         self._is_interrupted = False
@@ -124,13 +94,14 @@ class ProcessSlot(CallSlot):
             if not self._runner.is_stopped():
                 raise
 
-    def call(self, job: Job, context: Context, deadline: float) -> object:
+    def call(self, job: Job, context: CallContext) -> object:
         """See `CallSlot`. Context variables cannot be passed to a process."""
         if self._process is None or not self._process.is_usable:
             # The process has died while it was idle, which is not this job's failure.
             job._release()
             return None
-        report = self._process.call((job.record, job.deliveries), deadline - self._runner.now())
+        left_s = self._runner.running[job] - self._runner.now()
+        report = self._process.call((job.record, job.deliveries), left_s)
         if report.is_acked:
             job.ack()
         elif report.retry_after_s is not None:
@@ -188,7 +159,7 @@ async def _awaited(work: Awaitable[object]) -> None:
 def new_slots(runner: JobRunner) -> list[CallSlot]:
     """Return the slots of a call of `run`. Raises UsageError if the handler does not suit them."""
     if not runner.uses_processes:
-        return [ThreadSlot(runner) for _ in range(runner.parallel)]
+        return [CallSlot(runner) for _ in range(runner.parallel)]
     from corfu.runtime.call_process import pickled_function
 
     function = pickled_function(_ChildHandler(runner.handle))

@@ -30,6 +30,7 @@ class Outcomes:
         in_call: The jobs for which `run` is calling its handler.
         deferred_retries: The due time and error of those that have called `retry`. Their next try
             must not start before the call has ended.
+        stuck: The jobs whose calls have outlived `run`, each with the delay and error of its retry.
     """
 
     def __init__(self, wall_time: Callable[[], float]) -> None:
@@ -39,6 +40,7 @@ class Outcomes:
         self.releases: deque[tuple[Job, float]] = deque()
         self.in_call: set[Job] = set()
         self.deferred_retries: dict[Job, tuple[float, str]] = {}
+        self.stuck: dict[Job, tuple[float, str]] = {}
         self.wall_time = wall_time
         self.wake: Callable[[], None] = no_op
         self.is_open = True
@@ -57,6 +59,15 @@ class Outcomes:
         """Pass on all deferred retries, before a flush or the worker's end."""
         for job in self.deferred_retries.copy():
             self.submit_retry(job)
+
+    def close(self) -> None:
+        """Accept no further outcomes. A stuck call has failed, or it would be repeated forever."""
+        for job, retry in self.stuck.items():
+            # Its call may have ended, or have chosen an outcome.
+            with suppress(UsageError):
+                job._retry(*retry)
+        self.is_open = False
+        self.submit_all_retries()
 
 
 class Job(Struct, gc=False, eq=False):
@@ -212,6 +223,11 @@ class JobBuffer:
         self.singles += singles
         self.batch += batch
         self.notify(len(singles) + len(batch))
+
+    def expire(self) -> None:
+        """Have the jobs returned to the queue now. Any thread may call this."""
+        self.deliver_until = -math.inf
+        self.wake()
 
     def clear(self) -> tuple[list[Position], int]:
         """Remove all jobs. Return the single ones, and the number of the others.

@@ -7,14 +7,15 @@ The cursors that a worker reports hold back retention, and give a new queue its 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
+from itertools import islice
 from typing import NamedTuple
 
 from corfu.groups.assignment import HeartbeatPayload
 from corfu.groups.reader_state import ORIGIN, no_op
-from corfu.messages import GroupHeartbeatReply, RangeCursor
-from corfu.queues.ranges import slot_bits
+from corfu.messages import IN_PROGRESS_MAX, GroupHeartbeatReply, InProgressRecord, RangeCursor
+from corfu.queues.ranges import position_slot, slot_bits
 from corfu.types import Position
 
 
@@ -49,6 +50,7 @@ class QueueMembership:
         self._lease_until = -math.inf
         self._progress = SlotAssignment(), ORIGIN
         self._is_leaving = False
+        self._stuck: dict[Position, float] = {}
 
     @property
     def cursor(self) -> Position:
@@ -82,6 +84,11 @@ class QueueMembership:
         """Record that all jobs of some slots below `cursor` are finished."""
         self._progress = served, cursor
 
+    def report_stuck(self, started: Mapping[Position, float]) -> None:
+        """Name the jobs that hold all slots, with their start times. No others are ever named."""
+        self._stuck = dict(islice(started.items(), IN_PROGRESS_MAX))
+        self.wake_heartbeat()
+
     def leave(self) -> None:
         """Give up the assignment permanently."""
         with self._lock:
@@ -102,7 +109,11 @@ class QueueMembership:
 
             cursors = tuple(map(updated, self._parts(kept)))
             released = tuple(map(updated, self._parts(~kept)))
-            return HeartbeatPayload(cursors, released, (), self._is_leaving)
+            stuck = tuple(
+                InProgressRecord(position_slot(position), position, int((self.now() - since) * 1e3))
+                for position, since in self._stuck.items()
+            )
+            return HeartbeatPayload(cursors, released, stuck, self._is_leaving)
 
     def handle_reply(self, reply: GroupHeartbeatReply, sent: float) -> None:
         """See `HeartbeatSource`."""

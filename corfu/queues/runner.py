@@ -6,21 +6,18 @@ import math
 from asyncio import CancelledError
 from collections.abc import Callable, Container, Coroutine, Iterator
 from contextlib import contextmanager
+from contextvars import copy_context
 from typing import NamedTuple
 
 from corfu.api.policy_arguments import Duration, checked_delay
-from corfu.errors import NotAwaitedError, UsageError
-from corfu.groups.handler_calls import check_handler
+from corfu.errors import NotAwaitedError, StuckWorkerError, UsageError
+from corfu.groups.handler_calls import CallContext, check_handler
 from corfu.member import Waker
 from corfu.places import checked_integer
 from corfu.queues.context import WorkerContext
 from corfu.queues.jobs import Job, error_text
-from corfu.runtime.interrupts import (
-    CallInterrupted,
-    DeferredExit,
-    is_from_stop_signal,
-    observe_stop_signals,
-)
+from corfu.runtime.interruptible_call import CallInterrupted, InterruptibleCall
+from corfu.runtime.interrupts import DeferredExit, is_from_stop_signal, observe_stop_signals
 from corfu.runtime.loggers import warn_always
 from corfu.types import Position
 
@@ -32,6 +29,9 @@ Backoff = Duration | Callable[[int], Duration]
 
 _PARALLEL_MAX = 10_000
 _BACKOFF_S_MAX = 600.0
+
+_EXIT_S = 10.0
+"""The shortest delay of a stuck call's retry, within which its program should exit."""
 
 
 class RunOptions(NamedTuple):
@@ -58,7 +58,10 @@ class JobRunner:
 
     Attributes:
         running: The jobs whose calls have not ended, each with its deadline by the lease clock.
-        retried: Those for which the handler has called `Job.retry`.
+        calls: Those of their calls that can be interrupted in this process.
+        retried: The jobs for which the handler has called `Job.retry`.
+        stuck_count: The number of calls that have continued long after their deadlines.
+        is_stuck: Whether such calls have held all slots, so that `run` no longer waits for them.
         active_at: When a call last ended.
         stop_signals: How often SIGINT or SIGTERM has arrived.
         timeout_s: The time limit of a call, which may be infinite.
@@ -84,6 +87,11 @@ class JobRunner:
         self.queue, self.now = source.context.options.name, source.context.now
         self.stop, self.is_stopped = source.stop, source.is_stopped
         self.running: dict[Job, float] = {}
+        self.calls: dict[Job, InterruptibleCall] = {}
+        self.stuck_count = 0
+        self.is_stuck = False
+        self._ended_slots: list[None] = []
+        self._is_aborted = False
         self.active_at = 0.0
         self.stop_signals = 0
         self._source = source
@@ -98,6 +106,20 @@ class JobRunner:
         self._signalled: set[Position] = set()
         """The jobs that were released because a signal had ended their subprocesses."""
 
+    @property
+    def slot_count(self) -> int:
+        """The number of slots whose loops have not ended."""
+        return self.parallel - len(self._ended_slots)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether a call is in progress that is not stuck."""
+        return len(self.running) > self.stuck_count
+
+    def end_slot(self) -> None:
+        """Record the end of a slot's loop."""
+        self._ended_slots.append(None)
+
     def poll(self) -> Job | None:
         """Return the next job if one is buffered, and the worker has not stopped."""
         return None if self.is_stopped() else self._buffer.poll(self.now())
@@ -106,11 +128,19 @@ class JobRunner:
         """Return the next job, or None at the end."""
         return self._source.wait_for_job(event, self)
 
-    def begin(self, job: Job) -> float:
-        """Record the start of a call, and return its deadline."""
+    def begin(self, job: Job, *, in_thread: bool) -> CallContext:
+        """Record the start of a call, and return what must run its code.
+
+        `in_thread` is whether it is made outside the thread of `run`, which gets Ctrl-C itself.
+        """
         self._outcomes.in_call.add(job)
         deadline = self.running[job] = self.now() + self.timeout_s
-        return deadline
+        if self.uses_processes or not (in_thread or deadline < math.inf):
+            return copy_context()
+        call = self.calls[job] = InterruptibleCall(copy_context(), deadline, self.now)
+        if self._is_aborted:
+            call.abort()
+        return call
 
     def finish(self, job: Job, error: BaseException | None) -> None:
         """Give a job its outcome once its call has ended (rule `queue-call-keeps-claim`).
@@ -118,6 +148,7 @@ class JobRunner:
         An outcome that the handler has chosen remains. Raises an error that must end `run`.
         """
         now = self.active_at = self.now()
+        self.calls.pop(job, None)
         if error is not None or now >= self.running[job]:
             self._finish_failed(job, error, is_late=now >= self.running.get(job, math.inf))
             return
@@ -135,6 +166,7 @@ class JobRunner:
         """
         release |= self._is_interrupted(job)
         self.running.pop(job, None)
+        self.calls.pop(job, None)
         self._outcomes.in_call.discard(job)
         self._outcomes.submit_retry(job, counts=not release)
         if release and job._outcomes is not None and self._outcomes.is_open:
@@ -142,13 +174,13 @@ class JobRunner:
 
     def _finish_failed(self, job: Job, error: BaseException | None, *, is_late: bool) -> None:
         is_interrupted = self._is_interrupted(job) or self._is_first_signal(job, error)
-        self.abandon(job, release=is_interrupted)
+        self.abandon(job, release=is_interrupted or isinstance(error, NotAwaitedError))
         if error is not None:
             is_failure = isinstance(error, Exception | CancelledError | CallInterrupted)
             if not is_failure or isinstance(error, NotAwaitedError):
                 raise error
         if is_late or isinstance(error, CallInterrupted):
-            cause, error = error, TimeoutError(f"the job did not finish in {self.timeout_s:g} s")
+            cause, error = error, self._timeout_error()
             error.__cause__ = error.__context__ = cause
         assert error is not None
         if is_interrupted:
@@ -185,6 +217,28 @@ class JobRunner:
         self.is_cancelled = True
         self.stop()
 
+    def abort(self) -> None:
+        """Like `cancel`, and interrupt the calls in threads, even one that is about to begin."""
+        self.cancel()
+        self._is_aborted = True
+        for call in self.calls.copy().values():
+            call.abort()
+
+    def give_up(self, started: dict[Job, float]) -> None:
+        """Stop the worker because stuck calls, with these start times, hold all its slots."""
+        positions = {job.position: since for job, since in started.items()}
+        self._source.context.membership.report_stuck(positions)
+        self._buffer.expire()
+        self.fail(
+            StuckWorkerError(
+                f"queue {self.queue}: the worker is stuck in calls that have exceeded the timeout "
+                f"of {self.timeout_s:g} s and cannot be interrupted, such as that of job "
+                f"{min(positions)}: exit the program, and use run(processes=True), which can stop "
+                "any call"
+            )
+        )
+        self.is_stuck = True
+
     def _is_interrupted(self, job: Job) -> bool:
         return self.is_cancelled or job in self._interrupted
 
@@ -200,9 +254,15 @@ class JobRunner:
         self.stop()
 
     def raise_failure(self) -> None:
-        """Raise the first error of `fail`, if any."""
+        """Raise the first error of `fail`, if any. Remaining calls fail when the worker leaves."""
+        for job in self.running.copy() if self.is_stuck else ():
+            delay_s = max(self._delay_s(job.deliveries), _EXIT_S)
+            self._outcomes.stuck[job] = delay_s, error_text(self._timeout_error())
         if self._failures:
             raise self._failures[0]
+
+    def _timeout_error(self) -> TimeoutError:
+        return TimeoutError(f"the job did not finish in {self.timeout_s:g} s")
 
     def _delay_s(self, deliveries: int) -> float:
         if callable(self._backoff):

@@ -12,7 +12,14 @@ from typing import Self
 
 from corfu.api.internals import JoinedWorker, LogInternals
 from corfu.api.policy_arguments import Duration
-from corfu.errors import AccessError, ChangedError, NotAwaitedError, UnavailableError, UsageError
+from corfu.errors import (
+    AccessError,
+    ChangedError,
+    NotAwaitedError,
+    StuckWorkerError,
+    UnavailableError,
+    UsageError,
+)
 from corfu.groups.group_connection import GroupConnection
 from corfu.groups.joiner import GroupJoiner
 from corfu.member import Waker, start_position, wait_for_admission
@@ -119,17 +126,21 @@ class WorkQueue:
         threads, and kills processes.
 
         Args:
-            handle: An `async` function, or an ordinary one. That runs in threads if `parallel` or
-                `timeout` is set, and otherwise blocks the event loop.
+            handle: An `async` function, or an ordinary one. That runs in threads if `parallel` is
+                above 1, and otherwise blocks the event loop.
             parallel: The maximum number of calls in progress.
             backoff: The delay after a job's first failure. It doubles with each further one, up to
                 ten minutes. A function instead gets `job.deliveries`, and returns the delay.
-            timeout: Interrupt a call after this time, and count it as a failure. An `async` call
-                is cancelled when it awaits. A thread gets an exception when it runs Python code,
-                but not during a system call.
+            timeout: Count a call as a failure after this time, and end it if that is safe. An
+                `async` call is cancelled when it awaits. Other code gets an exception in a loop of
+                the program, and in the main thread also in a wait.
             processes: Make the calls in `parallel` child processes, so that `timeout` can stop any
                 handler, and a crash fails only its own job. `handle` must be picklable, and the
                 program must start under `if __name__ == "__main__":`.
+
+        Raises:
+            StuckWorkerError: Calls hold all slots 10 s after their timeout. They may still be
+                running, so the program should exit.
         """
         self._log.enter()
         options = RunOptions(handle, parallel, backoff, timeout, processes)
@@ -212,7 +223,9 @@ class WorkQueue:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        is_ours = error is self._buffer.failure or isinstance(error, NotAwaitedError)
+        is_ours = error is self._buffer.failure or isinstance(
+            error, NotAwaitedError | StuckWorkerError
+        )
         if isinstance(error, Exception | SystemExit) and not is_ours:
             self._context.exit_error = error
         problem = await self._leave(self._log.timeout_s if error is None else self._log.close_s)
@@ -245,7 +258,7 @@ class WorkQueue:
                 return job
             buffer.raise_failure()
             if runner is not None:
-                idle_since = now if runner.running else max(idle_since, runner.active_at)
+                idle_since = now if runner.is_busy else max(idle_since, runner.active_at)
             if (left_s := idle_since + idle_s - now) <= 0:
                 left_s = min(idle_s, left_s + _CLAIM_WAIT_S) if buffer.expects_jobs else 0
             if left_s <= 0:
@@ -283,8 +296,7 @@ class WorkQueue:
             return None
         context, (heartbeats, session) = self._context, self._tasks
         self._joiner.stop()
-        context.outcomes.is_open = False
-        context.outcomes.submit_all_retries()
+        context.outcomes.close()
         self._is_stopped = context.is_closing = True
         self._buffer.wake()
         self._buffer.notify()

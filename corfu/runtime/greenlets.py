@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
+from types import FrameType
 from typing import Any, Generic, TypeVar, TypeVarTuple
 
 import gevent
@@ -35,20 +36,6 @@ def can_switch() -> bool:
     signal handlers and finalizers may run.
     """
     return not _is_background() and gevent.hub._get_hub() not in (None, gevent.getcurrent())
-
-
-def current() -> object:
-    """Return the calling greenlet."""
-    return gevent.getcurrent()
-
-
-def throw_now(greenlet: Any, error: BaseException) -> None:
-    """Raise an error in a waiting greenlet of this thread, before any other greenlet runs."""
-    resume = gevent.get_hub().loop.run_callback(gevent.getcurrent().switch)
-    try:
-        greenlet.throw(error)
-    finally:
-        resume.stop()
 
 
 class _HubCalls:
@@ -121,6 +108,28 @@ class GreenletMailbox(Generic[T]):
             with suppress(queue.Empty):
                 return self._items.get(timeout=_WAIT_S)
         return self._items.get(timeout=timeout)
+
+
+class CallerGreenlet:
+    """The greenlet that has created this object. Any thread may call its methods."""
+
+    def __init__(self) -> None:
+        self._greenlet = gevent.getcurrent()
+        self._calls = _hub_calls()
+
+    def waiting_frame(self) -> FrameType | None:
+        """Return the frame in which it waits, or None if it is running."""
+        frame: FrameType | None = self._greenlet.gr_frame
+        return frame
+
+    def throw_soon(self, take_error: Callable[[], BaseException | None]) -> None:
+        """Have its hub call `take_error`, and raise the result, if any, in its wait."""
+
+        def throw() -> None:
+            if (error := take_error()) is not None:
+                self._greenlet.throw(error)
+
+        self._calls.add(throw)
 
 
 def start_thread(run: Callable[[], None], on_end: Callable[[], None] = lambda: None) -> None:

@@ -1,23 +1,14 @@
-"""Observes the signals that stop a program, and interrupts calls in other threads."""
+"""Observes the signals that stop a program."""
 
 from __future__ import annotations
 
-import _thread
-import ctypes
-import math
 import signal
 import sys
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from contextvars import Context
 from dataclasses import dataclass
 from subprocess import CalledProcessError
 from types import FrameType
-from typing import TypeVar
-
-from corfu.runtime.threads import new_reentrant_lock, uses_gevent
-
-T = TypeVar("T")
 
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
 
@@ -114,75 +105,3 @@ def observe_stop_signals(
 def is_from_stop_signal(error: BaseException | None) -> bool:
     """Return True if an error reports that SIGINT or SIGTERM has ended a subprocess."""
     return isinstance(error, CalledProcessError) and -error.returncode in _STOP_SIGNALS
-
-
-class CallInterrupted(BaseException):
-    """Raised in a call that must end. Like a cancellation, it passes `except Exception`."""
-
-
-class InterruptibleCaller:
-    """Makes one call at a time, in which another thread can raise `CallInterrupted`, once.
-
-    A thread gets the exception when it next runs Python code, and a greenlet while it waits.
-
-    Attributes:
-        deadline: The deadline of the call in progress. None if there is no call to interrupt.
-    """
-
-    def __init__(self) -> None:
-        self.deadline: float | None = None
-        self._is_aborted = False
-        self._lock = new_reentrant_lock()
-        self._caller: object = None
-        self._current: Callable[[], object] = _thread.get_ident
-        if uses_gevent():
-            from corfu.runtime import greenlets
-
-            self._current = greenlets.current
-
-    def call(
-        self, context: Context, function: Callable[[T], object], argument: T, deadline: float
-    ) -> object:
-        """Return the result of a function. `CallInterrupted` is never raised after this returns."""
-        self._caller = self._current()
-        try:
-            self.deadline = deadline
-            if self._is_aborted:
-                raise CallInterrupted
-            return context.run(function, argument)
-        finally:
-            try:
-                with self._lock:
-                    self.deadline = None
-            except BaseException:
-                # Python 3.14 can raise it after acquiring the lock, but before entering the block.
-                # A reentrant lock refuses the release if this thread does not hold it.
-                self.deadline = None
-                with suppress(RuntimeError):
-                    self._lock.__exit__(None, None, None)
-                raise
-            _raise_pending_exception()
-
-    def abort(self) -> None:
-        """Interrupt the call in progress and all later ones, since one may be about to begin."""
-        self._is_aborted = True
-        self.interrupt_if_due(math.inf)
-
-    def interrupt_if_due(self, now: float) -> bool:
-        """Interrupt the call if it has reached its deadline. Return True if it has."""
-        with self._lock:
-            if self.deadline is None or now < self.deadline:
-                return False
-            self.deadline = None
-            if isinstance(self._caller, int):
-                thread, error = ctypes.c_ulong(self._caller), ctypes.py_object(CallInterrupted)
-                ctypes.pythonapi.PyThreadState_SetAsyncExc(thread, error)
-                return True
-        from corfu.runtime import greenlets
-
-        greenlets.throw_now(self._caller, CallInterrupted())
-        return True
-
-
-def _raise_pending_exception() -> None:
-    """The interpreter raises an exception from another thread on entry to any function."""

@@ -14,6 +14,7 @@ from corfu.groups.handler_calls import refuse_coroutine
 from corfu.queues.call_slots import ABORT_WAIT_S, REPORT_AFTER_S, CallSlot, new_slots
 from corfu.queues.jobs import Job
 from corfu.queues.runner import JobRunner
+from corfu.queues.watchdog import enforcing_timeout
 from corfu.runtime.interrupts import DeferredExit
 from corfu.runtime.threads import Mailbox, new_mailbox
 from corfu.sync.member import BlockingEvent
@@ -39,20 +40,21 @@ class BlockingRun:
 
     def run(self) -> None:
         """See `SyncWorkQueue.run`."""
-        with self._runner.observing_signals(self._deferred_exit):
+        runner = self._runner
+        with (
+            runner.observing_signals(self._deferred_exit),
+            enforcing_timeout(runner, partial(self._requests.put, None)),
+        ):
             if self._is_inline:
-                self._active.add(self._slots[0])
-                if self._runner.timeout_s < math.inf:
-                    _start_thread(self._supervise)
                 self._work(self._slots[0])
             else:
                 try:
                     self._run_threads()
                 finally:
-                    # Calls remain only after a second Ctrl-C, wherever that was raised.
-                    if self._active:
+                    # Other calls remain only after a second Ctrl-C, wherever that was raised.
+                    if self._active and not runner.is_stuck:
                         self._abort()
-        self._runner.raise_failure()
+        runner.raise_failure()
 
     def _run_threads(self) -> None:
         try:
@@ -84,7 +86,7 @@ class BlockingRun:
         self._supervise()
 
     def _abort(self) -> None:
-        self._runner.cancel()
+        self._runner.abort()
         for slot in self._slots:
             slot.abort()
         self._supervise(ABORT_WAIT_S)
@@ -96,15 +98,13 @@ class BlockingRun:
         return self._runner.is_cancelled
 
     def _supervise(self, seconds: float = math.inf) -> None:
-        """Enforce the timeouts until all loops have ended, for at most `seconds`."""
-        check_at = self._runner.now()
-        until = check_at + seconds
-        while self._active and (now := self._runner.now()) < until:
+        """Wait until all loops have ended or are stuck, for at most `seconds`."""
+        runner = self._runner
+        until = runner.now() + seconds
+        while self._active and not runner.is_stuck and (now := runner.now()) < until:
             self._deferred_exit.raise_pending()
-            if now >= check_at:
-                check_at = now + min(slot.enforce_timeout() for slot in self._slots)
             with suppress(queue.Empty):
-                wait_s = max(0, min(check_at - now, until - now, _WAIT_S_MAX))
+                wait_s = min(until - now, _WAIT_S_MAX)
                 if (reply := self._requests.get(timeout=wait_s)) is not None:
                     reply.put(None)
 
@@ -124,17 +124,21 @@ class BlockingRun:
             try:
                 slot.close()
             finally:
+                runner.end_slot()
                 self._active.discard(slot)
                 self._requests.put(None)
 
     def _call(self, slot: CallSlot, job: Job) -> None:
         runner, failure = self._runner, None
         try:
-            if (result := slot.call(job, copy_context(), runner.begin(job))) is not None:
+            context = runner.begin(job, in_thread=not self._is_inline)
+            if (result := slot.call(job, context)) is not None:
                 refuse_coroutine(result)
         except BaseException as error:  # noqa: BLE001 - the job is retried, or `finish` raises it
             failure = error
-        if not self._is_inline and (failure is not None or job in runner.retried):
+        if not (self._is_inline or runner.is_stuck) and (
+            failure is not None or job in runner.retried
+        ):
             self._wait_for_signal_handlers()
         runner.finish(job, failure)
 

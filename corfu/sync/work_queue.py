@@ -58,7 +58,8 @@ class SyncWorkQueue:
         """See `WorkQueue.run`. Calls `handle` in this thread, or in `parallel` other threads.
 
         Ctrl-C interrupts a call in this thread or in a process, and waits for those in other
-        threads. A second Ctrl-C interrupts these too. An `async` handler needs `processes`.
+        threads. A second Ctrl-C interrupts these as `timeout` would. An `async` handler needs
+        `processes`.
         """
         self._thread.check()
         options = RunOptions(handle, parallel, backoff, timeout, processes)

@@ -148,6 +148,17 @@ def queue_timeout_interrupts_a_greenlet(log, stream):
     assert ended == [1, 2, 1, 2]
 
 
+def queue_timeout_interrupts_a_greenlet_that_never_yields(log, stream):
+    def handle(job):
+        while job.deliveries == 1:
+            pass
+        sleep_without_yielding(1000) if job.deliveries == 2 else queue.stop()
+
+    stream.append("x")
+    with log.queue(stream.name, streams=[stream.name]) as queue:
+        queue.run(handle, parallel=2, timeout=0.1, backoff=0)
+
+
 def transactions_and_processing_reach_a_watcher(log, stream):
     table = log.table("counts")
     table.create()
@@ -210,6 +221,7 @@ for check in (
     greenlets_share_a_queue,
     queue_handlers_run_in_parallel,
     queue_timeout_interrupts_a_greenlet,
+    queue_timeout_interrupts_a_greenlet_that_never_yields,
     transactions_and_processing_reach_a_watcher,
     real_threads_call_the_log,
     close_ends_waits_and_resolves_futures,

@@ -8,7 +8,6 @@ import signal
 import sys
 import threading
 import time
-from contextvars import copy_context
 from functools import partial
 from types import SimpleNamespace
 
@@ -17,7 +16,8 @@ import pytest
 from corfu.queues import async_run
 from corfu.queues.jobs import Job, JobBuffer, Outcomes
 from corfu.queues.runner import JobRunner, JobSource, RunOptions
-from corfu.runtime.interrupts import CallInterrupted, InterruptibleCaller
+from corfu.runtime import interruptible_call
+from corfu.runtime.interruptible_call import CallInterrupted
 from corfu.runtime.loggers import LOG
 from corfu.sync import queue_run
 
@@ -32,6 +32,7 @@ def _waits_shortened(monkeypatch):
         monkeypatch.setattr(module, "REPORT_AFTER_S", 0)
         monkeypatch.setattr(module, "_WAIT_S_MAX", 0.001)
         monkeypatch.setattr(module, "ABORT_WAIT_S", DEADLINE_S)
+    monkeypatch.setattr(interruptible_call, "LOOP_S_MIN", 0)
     # Python discards an exception that is raised in a finalizer.
     gc.disable()
     yield
@@ -175,7 +176,8 @@ def test_second_ctrl_c_interrupts_a_callback_that_blocks_the_loop():
 
 
 def test_call_that_begins_after_an_abort_is_interrupted():
-    caller = InterruptibleCaller()
-    caller.abort()
+    runner = Worker().runner
+    runner.abort()
+    call = runner.begin(Job(None, 1, 0, None), in_thread=True)
     with pytest.raises(CallInterrupted):
-        caller.call(copy_context(), pytest.fail, "the handler was called", math.inf)
+        call.run(pytest.fail, "the handler was called")

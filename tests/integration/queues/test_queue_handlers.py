@@ -4,18 +4,19 @@ import asyncio
 import json
 import os
 import signal
+import sqlite3
 import subprocess
 import sys
 import threading
 import time
-from contextlib import contextmanager, suppress
-from contextvars import ContextVar, copy_context
+from contextlib import closing, contextmanager, suppress
+from contextvars import ContextVar
 
 import pytest
 
 import corfu
 from corfu.queues import work_queue
-from corfu.runtime.interrupts import CallInterrupted, InterruptibleCaller, observe_stop_signals
+from corfu.runtime.interrupts import observe_stop_signals
 from tests.integration.queues import handler_worker
 
 pytestmark = [pytest.mark.processes, pytest.mark.more]
@@ -114,24 +115,129 @@ def test_async_call_that_blocks_beyond_its_timeout_fails(tmp_path):
     assert results(tmp_path)[1][b"a"].startswith(b"TimeoutError")
 
 
-@pytest.mark.parametrize(
-    "wrap",
-    [
-        lambda work, job: work(job),
-        lambda work, job: asyncio.get_running_loop().create_task(work(job)),
-    ],
-    ids=["coroutine", "task"],
-)
-def test_ordinary_function_may_return_an_awaitable(tmp_path, wrap):
-    done, all_started = [], asyncio.Barrier(3)
+def run_consumer(folder, kind, handle, **options):
+    """Call `run` of the async API's queue or group, with dead letters after one try."""
+
+    async def main():
+        async with corfu.local(folder) as log:
+            if kind == "queue":
+                async with log.queue("q", **handler_worker.OPTIONS) as queue:
+                    await queue.run(handle, **options)
+            else:
+                async with log.group("g", streams=["jobs"], idle_timeout=1) as member:
+                    await member.run(handle, dead="dead", **options)
+
+    asyncio.run(main())
+
+
+def append_to_many_slots(folder, count):
+    with corfu.sync.local(folder, file_bytes=4 << 20) as log:
+        stream = log.stream("jobs")
+        stream.append_many([stream.record(b"", key=str(number)) for number in range(count)])
+
+
+both_kinds = pytest.mark.parametrize("kind", ["queue", "group"])
+
+
+@both_apis
+def test_function_without_parallel_runs_in_the_callers_thread(tmp_path, api):
+    def handle(job):
+        database.execute("insert into jobs values (?)", (job.data,))
+
+    append(tmp_path, [b"a", b"b"])
+    with closing(sqlite3.connect(":memory:")) as database:
+        database.execute("create table jobs (data)")
+        run(tmp_path, api, handle, timeout=60)
+        assert database.execute("select * from jobs").fetchall() == [(b"a",), (b"b",)]
+
+
+@both_kinds
+def test_function_with_parallel_runs_in_that_many_threads(tmp_path, kind):
+    threads, all_started = [], threading.Barrier(3)
+
+    def handle(_):
+        all_started.wait(30)
+        threads.append(threading.current_thread())
+
+    append_to_many_slots(tmp_path, 6)
+    run_consumer(tmp_path, kind, handle, parallel=3)
+    assert (len(threads), len(set(threads))) == (6, 3)
+    for thread in threads:
+        thread.join(30)
+        assert not thread.is_alive()
+
+
+@both_kinds
+def test_function_may_return_an_awaitable_and_then_needs_no_threads(tmp_path, kind):
+    done, threads, all_started = [], [], asyncio.Barrier(3)
 
     async def work(job):
         await all_started.wait()
         done.append(job.position)
 
-    append(tmp_path, [b""] * 150)
-    run(tmp_path, "async", lambda job: wrap(work, job), parallel=3, timeout=60)
-    assert (len(done), results(tmp_path)) == (150, (0, {}))
+    def handle(job):
+        threads.append(threading.current_thread())
+        return work(job)
+
+    append_to_many_slots(tmp_path, 150)
+    run_consumer(tmp_path, kind, handle, parallel=3)
+    assert (len(set(done)), threads[-1]) == (150, threading.current_thread())
+
+
+@both_kinds
+def test_function_is_called_once_whatever_the_text_of_its_error(tmp_path, kind):
+    calls = []
+
+    def handle(job):
+        calls.append(job.position)
+        raise RuntimeError("no running event loop")
+
+    append_to_many_slots(tmp_path, 4)
+    run_consumer(tmp_path, kind, handle, parallel=2)
+    assert len(calls) == len(set(calls)) == 4
+
+
+@both_kinds
+@pytest.mark.parametrize(
+    "handle",
+    [
+        lambda _: asyncio.get_running_loop(),
+        lambda _: asyncio.gather(),
+        lambda _: asyncio.create_task(None),
+    ],
+    ids=["get_running_loop", "gather", "create_task"],
+)
+def test_function_that_needs_the_loop_in_a_thread_is_refused(tmp_path, kind, handle):
+    append_to_many_slots(tmp_path, 4)
+    with pytest.raises(corfu.UsageError, match="declare it `async`"):
+        run_consumer(tmp_path, kind, handle, parallel=2)
+    deliveries = []
+    run_consumer(tmp_path, kind, lambda job: deliveries.append(getattr(job, "deliveries", 1)))
+    assert deliveries == [1] * 4
+
+
+def test_cancelled_member_waits_for_its_threads_and_finishes_their_records(tmp_path):
+    started, cancelled, ended = threading.Event(), threading.Event(), []
+
+    def handle(record):
+        started.set()
+        cancelled.wait(30)
+        ended.append(record.position)
+
+    async def main():
+        async with corfu.local(tmp_path) as log, log.group("g", streams=["jobs"]) as member:
+            running = asyncio.create_task(member.run(handle, parallel=2))
+            await asyncio.to_thread(started.wait, 30)
+            running.cancel()
+            assert (await asyncio.wait([running], timeout=0.1))[1]
+            cancelled.set()
+            with pytest.raises(asyncio.CancelledError):
+                await running
+
+    append(tmp_path, [b""])
+    asyncio.run(main())
+    run_consumer(tmp_path, "group", ended.append)
+    assert len(ended) == 1
 
 
 def test_each_blocking_call_has_its_own_copy_of_the_context(tmp_path):
@@ -152,23 +258,6 @@ def test_each_blocking_call_has_its_own_copy_of_the_context(tmp_path):
         with log.group("process", streams=["jobs"]) as member:
             member.process(handle)
     assert seen == ["program"] * 90
-
-
-def test_interrupt_that_races_with_the_end_of_a_call_stays_inside_it():
-    caller, context, sent, caught = InterruptibleCaller(), copy_context(), [], 0
-
-    def interrupt():
-        while len(sent) < 30:
-            sent.extend([None] * caller.interrupt_if_due(0))
-            time.sleep(0)
-
-    (thread := threading.Thread(target=interrupt, daemon=True)).start()
-    while thread.is_alive():
-        try:
-            caller.call(context, abs, 0, 0)
-        except CallInterrupted:
-            caught += 1
-    assert caught == len(sent)
 
 
 def test_signal_observers_restore_the_handler_in_any_order():

@@ -130,7 +130,8 @@ def ls(count_s: int, opts: CommonOptions) -> None:
 def show(name: str, jobs: int, count_s: int, opts: CommonOptions) -> None:
     """Show a queue's counts, its workers, and its running, delayed and retried jobs.
 
-    The jobs that have run longest come first, each with its duration.
+    The jobs that have run longest come first, each with its duration. A worker is stuck if calls
+    that have timed out hold all its slots: restart it, and run its handler with processes=True.
     """
 
     async def find(groups: GroupClient) -> tuple[GroupIs, QueueStatus, list[RemovedStream]]:
@@ -147,7 +148,12 @@ def show(name: str, jobs: int, count_s: int, opts: CommonOptions) -> None:
             click.echo(f"note: {stream.text}")
         return
     workers = [
-        {"name": each.label, "slots": each.target._asdict(), "silent_s": each.silent_ms / 1000}
+        {
+            "name": each.label,
+            "slots": each.target._asdict(),
+            "silent_s": each.silent_ms / 1000,
+            "stuck": bool(each.in_progress),
+        }
         for each in info.members
     ]
     parked = [each.as_json(names) for each in status.first_due]
@@ -174,9 +180,11 @@ def _print_queue(info: GroupIs, status: QueueStatus, names: dict[int, str]) -> N
         f"jobs: {', '.join(counts)}{oldest if stats.waiting else ''}\n"
         f"{status.retried:,} retried; {status.dropped:,} dropped by deletions"
     )
-    workers = plain_table("worker", "last heartbeat")
+    workers = plain_table("worker", "last heartbeat", "state")
     for each in info.members:
-        workers.add_row(name_cell(each.label), f"{each.silent_ms / 1000:.1f} s ago")
+        # The heartbeats of a queue's worker name jobs only if it is stuck.
+        state = "stuck" if each.in_progress else "ok"
+        workers.add_row(name_cell(each.label), f"{each.silent_ms / 1000:.1f} s ago", state)
     jobs = plain_table("job", "state", "tries used", "worker")
     for position, due, deliveries, worker, running_s in status.first_due:
         state = f"due in {duration_text(due - now)}" if due > now else "waiting"
