@@ -40,6 +40,9 @@ _SIGNAL = signal.SIGVTALRM
 _CPU_TIMER_S = 1.0
 _NOP = dis.opmap["NOP"]
 
+_MAY_ACQUIRE_AFTER_EINTR = sys.version_info >= (3, 13)
+"""A releasing thread may hand a lock to a waiter whose system call was just interrupted."""
+
 _lock = new_lock()
 """Keeps a call's thread inside the call while another thread prepares its interruption."""
 
@@ -69,9 +72,9 @@ class InterruptibleCall:
         self._greenlet: CallerGreenlet | None = None
         self._is_traced = self._is_aborted = False
         self._loops: dict[FrameType, list[tuple[int, float]]] = {}
-        """For each traced frame, the instructions since which it has run no earlier one."""
-        self._signalled_in: FrameType | None = None
-        """The frame at the last signal, until that runs another instruction."""
+        """For each traced frame, the lines since which it has run no earlier one, by offset."""
+        self._signalled_at: tuple[FrameType, int] | None = None
+        """The frame and its instruction at the last signal, until it starts another line."""
 
     def run(self, function: Callable[[*Ts], T], /, *args: *Ts) -> T:
         """Like `Context.run`, for the call itself or a step of its coroutine."""
@@ -150,35 +153,34 @@ class InterruptibleCall:
     def _on_signal(self, frame: FrameType, *, was_waiting: bool) -> None:
         # The first signal may arrive at any instruction, but a second one finds the same only
         # inside a C function, or at its return. Only a lock has an effect that must be undone then.
-        if frame is self._signalled_in and (was_waiting or not _acquires_lock(frame)):
+        place = frame, frame.f_lasti
+        if place == self._signalled_at and (was_waiting or not _acquires_lock(frame)):
             self._raise_once()
-        self._signalled_in = frame
+        self._signalled_at = place
 
     def _trace(self, frames: list[FrameType]) -> None:
-        """Observe each instruction of some frames. Runs in the call's thread."""
+        """Observe each line of some frames. Runs in the call's thread."""
         self._is_traced = True
         for frame in frames:
             self._loops.setdefault(frame, [])
-            frame.f_trace, frame.f_trace_opcodes = self._on_event, True
+            frame.f_trace = self._on_event
         sys.settrace(_trace_no_call)
 
     def _on_event(self, frame: FrameType, event: str, _: object) -> None:
-        if frame is self._signalled_in:
-            self._signalled_in = None
+        self._signalled_at = None
+        if event != "line" or self.is_interrupted or not _is_of_program(frame):
+            return
         # The NOP of a `try` lies outside the ranges of the enclosing `with` and `try` statements.
-        if event != "opcode" or frame.f_code.co_code[frame.f_lasti] == _NOP:
+        if frame.f_code.co_exceptiontable and frame.f_code.co_code[frame.f_lasti] == _NOP:
             return
-        if self.is_interrupted or not _is_of_program(frame):
-            frame.f_trace_opcodes = False
-            return
-        # A loop starts at the instruction that recurs without an earlier one in between. Not every
+        # A loop starts at the line that recurs without an earlier one in between. Not every
         # backward jump will do: one leads from an `except` block to the end of a `with` block.
         visited, now = self._loops[frame], time.monotonic()
         while visited and visited[-1][0] > frame.f_lasti:
             visited.pop()
         if not visited or visited[-1][0] < frame.f_lasti:
             visited.append((frame.f_lasti, now))
-        elif now >= visited[-1][1] + LOOP_S_MIN:
+        elif now >= visited[-1][1] + LOOP_S_MIN and not _has_unprotected_jump(frame):
             self._raise_once()
 
     def _stop_tracing(self) -> None:
@@ -186,9 +188,9 @@ class InterruptibleCall:
             _HOOK.cancel()
             self._is_traced = False
         for frame in self._loops:
-            frame.f_trace, frame.f_trace_opcodes = None, False
+            frame.f_trace = None
         self._loops.clear()
-        self._signalled_in = None
+        self._signalled_at = None
 
 
 @contextmanager
@@ -250,7 +252,9 @@ def _due_call(frame: FrameType) -> InterruptibleCall | None:
 
 
 def _was_system_call_interrupted() -> bool:
-    """Return True if `errno` is EINTR."""
+    """Return True if `errno` shows that a wait for a lock has ended without the lock."""
+    if _MAY_ACQUIRE_AFTER_EINTR:
+        return False
     try:
         ctypes.pythonapi.PyErr_SetFromErrno(ctypes.py_object(OSError))
     except OSError as error:
@@ -259,12 +263,32 @@ def _was_system_call_interrupted() -> bool:
 
 
 def _acquires_lock(frame: FrameType) -> bool:
-    """Return True if a frame's present line may acquire a lock."""
-    return any(
-        "acquire" in each.argrepr or "__enter__" in each.argrepr or each.opname == "BEFORE_WITH"
-        for each in dis.get_instructions(frame.f_code)
-        if each.positions is not None and each.positions.lineno == frame.f_lineno
-    )
+    """Return True if a frame's present line may acquire a lock that others use."""
+    if frame.f_code.co_qualname == "Condition.wait":
+        return False
+    names = (each.argrepr for each in _present_line(frame))
+    return any("acquire" in name or "__enter__" in name for name in names)
+
+
+def _has_unprotected_jump(frame: FrameType) -> bool:
+    """Return True if an exception at the start of this loop could skip an enclosing statement.
+
+    Within one line, Python raises it at the backward jump. Python 3.12 leaves some of those out of
+    the ranges of `with` and `try` statements.
+    """
+    entries = vars(dis.Bytecode(frame.f_code))["exception_entries"]
+
+    def is_protected(offset: int) -> bool:
+        return any(each.start <= offset < each.end for each in entries)
+
+    jumps = (each for each in _present_line(frame) if each.opname == "JUMP_BACKWARD")
+    return is_protected(frame.f_lasti) and not all(is_protected(each.offset) for each in jumps)
+
+
+def _present_line(frame: FrameType) -> Iterator[dis.Instruction]:
+    for each in dis.get_instructions(frame.f_code):
+        if each.positions is not None and each.positions.lineno == frame.f_lineno:
+            yield each
 
 
 def _is_of_program(frame: FrameType) -> bool:

@@ -96,6 +96,18 @@ def wait_for_condition(lock):
             condition.wait(0.001)
 
 
+def empty_loop_inside_with(lock):
+    with lock:
+        while True:
+            pass
+
+
+def comprehension_inside_with(lock):
+    with lock:
+        while [each for each in range(50) if each > 40]:
+            abs(0)
+
+
 def empty_loop(_lock):
     while True:
         pass
@@ -111,6 +123,8 @@ def empty_loop(_lock):
         loop_of_try_inside_with,
         conditional_loop_inside_with,
         wait_for_condition,
+        empty_loop_inside_with,
+        comprehension_inside_with,
         empty_loop,
     ],
 )
@@ -125,7 +139,8 @@ def test_loop_is_ended_and_releases_its_lock(monkeypatch, work, by_signal):
     assert sys.gettrace() is tracer
 
 
-def test_contended_lock_is_not_leaked_when_its_wait_ends_beside_a_signal():
+def test_contended_lock_is_not_leaked_when_its_wait_ends_beside_a_signal(monkeypatch):
+    monkeypatch.setattr(interruptible_call, "LOOP_S_MIN", 0.02)
     lock, ended = threading.Lock(), threading.Event()
 
     def contend():
@@ -138,7 +153,7 @@ def test_contended_lock_is_not_leaked_when_its_wait_ends_beside_a_signal():
     for _ in range(int(os.environ.get("REPEAT", 10)) * 3):
         with interrupted(by_signal=True) as call, pytest.raises(CallInterrupted):
             call.run(acquire_before_try, lock)
-        assert lock.acquire(timeout=30)
+        assert lock.acquire(timeout=5)
         lock.release()
     ended.set()
     thread.join()
@@ -146,8 +161,7 @@ def test_contended_lock_is_not_leaked_when_its_wait_ends_beside_a_signal():
 
 def wait_for_lock():
     (lock := threading.Lock()).acquire()
-    with lock:
-        pass
+    lock.acquire()
 
 
 def receive():
@@ -164,7 +178,10 @@ def receive():
         lambda: queue.SimpleQueue().get(),
         lambda: subprocess.run(["/bin/sleep", "1000"], check=True),
         lambda: subprocess.run(["/bin/sleep", "1000"], check=True, timeout=1000),
-        wait_for_lock,
+        pytest.param(
+            wait_for_lock,
+            marks=pytest.mark.skipif(sys.version_info >= (3, 13), reason="it could leak the lock"),
+        ),
         receive,
     ],
 )
