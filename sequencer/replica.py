@@ -28,6 +28,7 @@ from corfu.core.timers import Timers
 from corfu.health.network import fault_counters
 from corfu.journal.planner import Journal
 from corfu.messages import (
+    ANNOUNCES_PURGES_COUNTER,
     CONSUMER_HOLDS_COUNTER,
     FEATURE_RELAY,
     FEATURE_RELAY_IF,
@@ -448,6 +449,7 @@ class ReplicaCore:
             "retention_bytes": retention.size_bytes,
             "trim_held": int(bool(holds.descriptions(retention))),
             CONSUMER_HOLDS_COUNTER: self.group_handler.holds.count if self.leads else 0,
+            ANNOUNCES_PURGES_COUNTER: 1,
             SLOW_CLIENTS_COUNTER: self.slow_clients.count(now),
             "tokens_issued": issued,
             "write_p50_us": self._median_latency.usual_us(now),

@@ -35,6 +35,7 @@ from corfu.messages import (
     GroupMapping,
     InProgressRecord,
     RangeCursor,
+    purge_version_of,
 )
 from corfu.stream_records import RecordSequence, StreamRecord
 from corfu.types import Position, Range
@@ -134,12 +135,21 @@ class WorkerState(Struct, eq=False):
     """The other slots of a batch from `take_batch`."""
     pending: tuple[tuple[ReaderState, int], ...] = ()
     """How many of each reader's first pending records are in a batch from `take_batch`."""
+    is_stale: bool = False
+    """Whether the slot's records in progress were read before a purge."""
 
     @property
     def is_idle(self) -> bool:
         """Whether the worker has no batch, record or change."""
         # Another thread that ends the batch sets `slot` before it clears `batch_of`.
         return self.batch_of is None and self.slot is None and self.change is None
+
+    @property
+    def must_detach(self) -> bool:
+        """Whether the slot must drop its queue and leave its reader once the worker is cleared."""
+        slot = self.slot
+        assert slot is not None
+        return slot.closed or self.is_stale or (slot.paused and not slot.queue)
 
 
 class HeartbeatPayload(NamedTuple):
@@ -188,6 +198,7 @@ class Assignment:
         self._fences = [0] * GROUP_SLOTS
         """For each slot, the highest fence under which this member has owned it."""
         self._lease_until = -math.inf
+        self._purge_version = 0
         self._leaving = False
         self._busy: dict[int, WorkerState] = {}
         self._idle: dict[WorkerState, None] = {}
@@ -245,6 +256,7 @@ class Assignment:
             # The leader starts its timeout on receiving the heartbeat, which is after `sent`.
             self._lease_until = sent + reply.lease_ms / 1e3
             self._apply_extension(reply)
+            self._apply_purge_version(purge_version_of(reply))
             ownership = reply.target, [(run.first, run.end, run.fence) for run in reply.ranges]
             if ownership == self._ownership and not self._has_stuck_record():
                 self.front.wake()
@@ -410,9 +422,16 @@ class Assignment:
             self._end_batch()
             return (
                 worker.slot is not None
-                and not worker.slot.closed
+                and not (worker.slot.closed or worker.is_stale)
                 and self.now() < self._lease_until
             )
+
+    def may_be_erased(self, worker: WorkerState) -> bool:
+        """Return True if a purge may have ended since the worker's records were read."""
+        with self._lock:
+            self._end_batch()
+            is_stale = any(each.is_stale for each in (worker, *worker.parts))
+            return is_stale or self.now() >= self._lease_until
 
     def release(self, worker: WorkerState) -> None:
         """Mark the worker's current record or change, if any, as processed."""
@@ -430,6 +449,7 @@ class Assignment:
                 reader.free(size)
             elif slot is not None and slot.late is not None:
                 self._report_late(slot.late)
+            worker.is_stale = False
             self._clear_worker(worker)
 
     def give_back(self, worker: WorkerState) -> None:
@@ -468,6 +488,19 @@ class Assignment:
             self.mapping, self._empty = GroupMapping(), None
             self._isolation.on_reply(None)
         self._is_serial &= self.mapping.is_leaving_stored
+
+    def _apply_purge_version(self, version: int) -> None:
+        """After a purge, read all records again that are not in progress."""
+        if version == self._purge_version:
+            return
+        self._purge_version = version
+        self._update_done()
+        for worker in self._busy.values():
+            worker.is_stale = True
+        for slot in self._slots.values():
+            self._drop_waiting(slot)
+            slot.paused &= bool(slot.queue)
+        self._recompute()
 
     def _keep_late_cursor(self, slot: _Slot, fence: int) -> None:
         cursor = RangeCursor(slot.number, slot.number + 1, fence, slot.cursor)
@@ -595,8 +628,9 @@ class Assignment:
             self._busy.pop(slot.number, None)
             if self._isolation.wanted is not None:
                 self._isolate(None)
-            worker.slot = None
-            if slot.closed or (slot.paused and not slot.queue):
+            must_detach = worker.must_detach
+            worker.slot, worker.is_stale = None, False
+            if must_detach:
                 slot.paused = False
                 slot.truncate(0)
                 self._recompute()
@@ -610,6 +644,10 @@ class Assignment:
 
     def _close(self, slot: _Slot) -> None:
         slot.closed = True
+        self._drop_waiting(slot)
+
+    def _drop_waiting(self, slot: _Slot) -> None:
+        """Detach a slot from its reader, and keep only its records in progress."""
         worker = self._busy.get(slot.number)
         slot.truncate(worker.count if worker is not None and worker.slot is slot else 0)
 
@@ -645,7 +683,7 @@ class Assignment:
                 continue
             if worker.position < slot.done:
                 del self._busy[number]
-                worker.slot = None
+                worker.slot, worker.is_stale = None, False
                 worker.skipped()
             elif may_pause and any(reader in full for _, reader, _ in slot.queue):
                 sums = itertools.accumulate(size for _, _, size in slot.queue)

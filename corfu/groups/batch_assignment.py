@@ -77,10 +77,11 @@ class BatchAssignment(Assignment):
                     reader.free(size)
             worker.count, worker.parts = 1, []
             for part, slot in parts:
-                if slot.closed or (slot.paused and not slot.queue):
+                if part.must_detach:
                     # `_clear_worker` would recompute the assignment for each of these slots.
                     del self._busy[slot.number]
-                    part.slot, slot.paused, has_changed = None, False, True
+                    part.slot, part.is_stale = None, False
+                    slot.paused, has_changed = False, True
                     slot.truncate(0)
                 else:
                     self._clear_worker(part)

@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Awaitable, Callable
+from contextlib import aclosing, suppress
 
+from corfu.api.backend import KEPT
 from corfu.client.appends.large_limits import check_large
-from corfu.errors import UsageError
+from corfu.errors import TrimmedError, UsageError
 from corfu.formats.labels import Headers, NewRecord, new_record
+from corfu.groups.assignment import position_after
 from corfu.runtime.loggers import LOG
+from corfu.scans.scanner import Scanner
 from corfu.stream_records import TIME_RANGE_US, StreamRecord
 
 _ERROR_BYTES_MAX = 1000
@@ -18,6 +22,21 @@ _KEY_BYTES_MAX = 60_000
 
 class MemberCrashedError(Exception):
     """The reason given in the dead letter of a record that has crashed members."""
+
+
+async def is_deleted(scanner: Scanner, group: str, record: StreamRecord) -> bool:
+    """Read a failed record again. If it is gone, log that it gets no letter, and return True."""
+    at = record.position
+    batches = scanner.read_streams(
+        (record.stream,), at, position_after(at), follow=False, on_lost="skip", rules=KEPT
+    )
+    with suppress(TrimmedError):
+        async with aclosing(batches):
+            async for batch in batches:
+                if batch.records:
+                    return False
+    LOG.warning("group %s: record %s was deleted, and gets no dead letter", group, at)
+    return True
 
 
 async def append_dead_letter(

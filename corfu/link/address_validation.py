@@ -14,16 +14,18 @@ from collections.abc import Callable
 
 from msgspec import Struct, field
 
-from corfu.codec import HEADER_BYTES, Encoded
+from corfu.codec import EXTENDED_NUMBER_BYTES, HEADER_BYTES, Encoded
 from corfu.link.control import PROBE_BYTES, VALIDATION_PROBE, FragmentProbe
 from corfu.link.outbox import FrameOutbox
 from corfu.messages import (
     KIND_OF,
+    NUMBER_OF,
     Entries,
     ExtendedHeartbeatReply,
     GroupHeartbeatReply,
     GroupHeartbeatWanted,
     Probed,
+    PurgeHeartbeatReply,
 )
 from corfu.types import Address, RequestId
 
@@ -59,6 +61,8 @@ _ENTRIES = KIND_OF[Entries]
 _PROBED = KIND_OF[Probed]
 _HEARTBEAT_REPLIES = KIND_OF[GroupHeartbeatReply], KIND_OF[ExtendedHeartbeatReply]
 _HEARTBEAT_WANTED = KIND_OF[GroupHeartbeatWanted]
+_EXTENDED_REPLY = KIND_OF[PurgeHeartbeatReply]
+_PURGE_HEARTBEAT_REPLY = NUMBER_OF[PurgeHeartbeatReply].to_bytes(EXTENDED_NUMBER_BYTES)
 
 _UNVALIDATED_BYTES_MAX_BY_KIND = {
     _ENTRIES: HEADER_BYTES + 20,  # a reply without entries
@@ -102,14 +106,17 @@ class AddressValidator:
     def admit(self, to: Address, reply: Encoded, now: float) -> bool:
         """Return True if a reply may be sent now. Otherwise defer it, or drop it if out of room."""
         deferred = self._deferred.get(to) if self._deferred else None
-        if reply.kind == _PROBED or reply.kind in _HEARTBEAT_REPLIES:
+        kind = reply.kind
+        if kind == _EXTENDED_REPLY and reply.parts[0].startswith(_PURGE_HEARTBEAT_REPLY):
+            kind = _HEARTBEAT_REPLIES[0]
+        if kind == _PROBED or kind in _HEARTBEAT_REPLIES:
             # Validate these addresses in advance. A replica requests long replies after a unit has
             # died, when every round trip matters. A Probe is long enough that its reply and the
             # validation probe together stay below three times its size. A group member must be
             # validated before the leader can ask it for a heartbeat.
             self.challenge(to, reply.request, now)
         if deferred is None or reply.request not in deferred.requests:
-            limit = _UNVALIDATED_BYTES_MAX_BY_KIND.get(reply.kind, UNVALIDATED_BYTES_MAX)
+            limit = _UNVALIDATED_BYTES_MAX_BY_KIND.get(kind, UNVALIDATED_BYTES_MAX)
             if HEADER_BYTES + reply.size <= limit:
                 return True
         if self._validation_age(to, now) < VALID_S:

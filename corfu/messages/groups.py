@@ -451,3 +451,38 @@ class HoldLetters(GroupMessage, frozen=True):
 
     name: str
     hold: LetterHold
+
+
+ANNOUNCES_PURGES_COUNTER = "announces_purges"
+
+
+@numbered(265, Role.ADMIN)
+class AnnouncePurge(GroupMessage, frozen=True):
+    """Client to a leader with `ANNOUNCES_PURGES_COUNTER`: change the purge version of all groups.
+
+    The sender must have made sure that no server returns the erased records any more.
+    """
+
+
+@numbered(266, reply=True)
+class PurgeAnnounced(Message, frozen=True):
+    """Reply to `AnnouncePurge`. All leases with an earlier version end within `wait_ms`."""
+
+    wait_ms: int
+
+
+@numbered(267, reply=True)
+class PurgeHeartbeatReply(ExtendedHeartbeatReply, frozen=True):
+    """Reply to a heartbeat that `asks_purge_version`, once the cluster has finished an erasure.
+
+    Attributes:
+        purge_version: Differs after each purge, and under each leader. The lease does not cover
+            the records that were read under another version. Other replies stand for version 0.
+    """
+
+    purge_version: int
+
+
+def purge_version_of(reply: GroupHeartbeatReply) -> int:
+    """Return the purge version under which a reply grants its lease."""
+    return reply.purge_version if isinstance(reply, PurgeHeartbeatReply) else 0

@@ -54,7 +54,7 @@ _NO_GENERATION = 0
 _TASK_FILE = "task-1"
 _IDLE_TOPICS_CELL = "idle-topic-retention"
 _ACCEPTS_REPORTS = 1
-_EXTENDED_NUMBER_MIN = 1 << 32
+_EXTENDED_NUMBER_MIN, _PURGE_VERSION_BIT = 1 << 32, 1 << 43
 _INPUTS_VERSION_SHIFT, _INPUTS_VERSION_MASK = 44, (1 << 19) - 1
 _BY_KEY_NONCE = 1 << 63
 
@@ -381,12 +381,18 @@ def named_request(message: Message) -> Message:
 
 def first_heartbeat_number(inputs_version: int) -> int:
     """Return the first number of a member that has opened this `GroupInputs.version`."""
-    return ((inputs_version & _INPUTS_VERSION_MASK) << _INPUTS_VERSION_SHIFT) + _EXTENDED_NUMBER_MIN
+    version_bits = (inputs_version & _INPUTS_VERSION_MASK) << _INPUTS_VERSION_SHIFT
+    return version_bits | _PURGE_VERSION_BIT | _EXTENDED_NUMBER_MIN
 
 
 def asks_extended_reply(heartbeat: GroupHeartbeat) -> bool:
     """Return True if a member expects an `ExtendedHeartbeatReply`, and so knows slot mappings."""
     return heartbeat.number >= _EXTENDED_NUMBER_MIN
+
+
+def asks_purge_version(heartbeat: GroupHeartbeat) -> bool:
+    """Return True if a member understands a `PurgeHeartbeatReply`."""
+    return bool(heartbeat.number & _PURGE_VERSION_BIT)
 
 
 def has_inputs_version(heartbeat: GroupHeartbeat, version: int) -> bool:

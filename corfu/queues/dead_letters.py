@@ -73,6 +73,11 @@ class DeadLetters:
                 text = "queue %s has no dead-letter stream, and discards job %s: %s"
                 warn_always(text, self._queue, position, reason)
 
+    def cancel(self, positions: Iterable[Position]) -> None:
+        """Forget some letters that must not be stored."""
+        for position in positions:
+            del self._letters[position]
+
     def clear(self) -> None:
         """Forget all letters."""
         self._letters.clear()

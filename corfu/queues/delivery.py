@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Mapping
+from collections.abc import Collection, Mapping
 from itertools import repeat, starmap
 from typing import TypeVar
 
@@ -91,14 +91,23 @@ class JobDelivery:
             # The next report finishes these jobs by passing them.
             dropped += [each for each in claim.batch if each not in found]
             self.held.batch = [each.position for each in records]
-        if dropped:
-            text = "queue %s drops %d jobs whose records were deleted"
-            warn_always(text, context.options.name, len(dropped))
+        self._warn_of_dropped(dropped)
         same = repeat(1), repeat(claim.fence), repeat(context.outcomes)
         batch = list(map(Job, records, *same))
         self._filled = len(singles) + len(batch)
         hold_s = self.prefetch.hold_s(is_prefetch=self._filled > max(1, len(buffer.waiters)))
         buffer.fill(singles, batch, min(lease_until, context.now() + hold_s))
+
+    def drop(self, rejected: Collection[Position]) -> None:
+        """Finish rejected jobs without dead letters, because their records were deleted."""
+        self.letters.cancel(rejected)
+        self.held.drops.update(rejected)
+        self._warn_of_dropped(rejected)
+
+    def _warn_of_dropped(self, jobs: Collection[Position]) -> None:
+        if jobs:
+            text = "queue %s drops %d jobs whose records were deleted"
+            warn_always(text, self._context.options.name, len(jobs))
 
     def take_back(self) -> int:
         """Release the claimed jobs that the program has not started. Return their number."""

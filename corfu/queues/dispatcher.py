@@ -278,7 +278,7 @@ class QueueDispatcher:
             job if job.record else job._replace(record=recent(job.position))
             for job in result.claimed
         ]
-        return replace(result, claimed=claimed)
+        return replace(result, claimed=claimed, purge_version=self._window.purge_version)
 
     def _selection(self, change: QueueChange, now: float) -> JobSelection:
         return JobSelection(change, self._window, now, self._isolating)
@@ -333,10 +333,11 @@ class QueueDispatcher:
         self._on_status(self.status)
 
     def _move_window(self) -> RecordWindow:
-        if not self._window.move_to(start := self._table.view.first_unclaimed):
+        start, version = self._table.view.first_unclaimed, self._context.membership.purge_version
+        if version != self._window.purge_version or not self._window.move_to(start):
             if self._reading is not None:
                 self._reading.cancel()
-            self._window, self._read_error = RecordWindow(start), None
+            self._window, self._read_error = RecordWindow(start, version), None
             self._reading = self._tasks.start(self._read(self._window))
         if not self._window.is_full:
             self._window_moved.set()

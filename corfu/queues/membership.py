@@ -13,7 +13,7 @@ from typing import NamedTuple
 
 from corfu.groups.assignment import HeartbeatPayload
 from corfu.groups.reader_state import ORIGIN, no_op
-from corfu.messages import GroupHeartbeatReply, RangeCursor
+from corfu.messages import GroupHeartbeatReply, RangeCursor, purge_version_of
 from corfu.queues.ranges import slot_bits
 from corfu.types import Position
 
@@ -31,7 +31,8 @@ class QueueMembership:
     Attributes:
         assigned: The assignment as of the latest reply.
         target: The slots that the worker should own, as bits.
-        lease_number: Increases when a lease is renewed after it has expired.
+        lease_number: Increases when a lease is renewed after it has expired, or after a purge.
+        purge_version: See `PurgeHeartbeatReply`.
         keeps_slots: Whether the worker's row may state that it has slots. It then keeps some.
         on_reply: Called after each reply, in the thread of the heartbeats.
     """
@@ -41,7 +42,7 @@ class QueueMembership:
         self.wake_heartbeat: Callable[[], None] = no_op
         self.on_reply: Callable[[], None] = no_op
         self.assigned = SlotAssignment()
-        self.target = self.lease_number = 0
+        self.target = self.lease_number = self.purge_version = 0
         self.lease_s = math.inf
         self.keeps_slots = False
         self._lock = lock
@@ -108,7 +109,9 @@ class QueueMembership:
         """See `HeartbeatSource`."""
         with self._lock:
             self.target = 0 if self._is_leaving else slot_bits([reply.target])
-            self.lease_number += self.now() >= self._lease_until
+            version = purge_version_of(reply)
+            self.lease_number += self.now() >= self._lease_until or version != self.purge_version
+            self.purge_version = version
             self.lease_s = reply.lease_ms / 1e3
             self._ranges, self._lease_until = reply.ranges, sent + self.lease_s
             parts = list(self._parts(self.target))

@@ -185,6 +185,7 @@ class WriteResult(Struct, frozen=True, array_like=True):
         span: Its span, if it has one.
         batch: The jobs of a new span. The worker gives back a span whose jobs it does not know.
         records: The records of `batch`, or none if the worker must read them.
+        purge_version: The version under which all these records were read.
     """
 
     version: int
@@ -194,11 +195,17 @@ class WriteResult(Struct, frozen=True, array_like=True):
     span: Interval | None = None
     batch: Sequence[Position] = ()
     records: Sequence[StreamRecord] = ()
+    purge_version: int = 0
 
     @property
     def effect(self) -> WriteEffect:
         """The effect of the request."""
         return WriteEffect(self.version & 3)
+
+    def without_records(self) -> WriteResult:
+        """Return a result whose worker must read the records itself."""
+        claimed = [each._replace(record=None) for each in self.claimed]
+        return msgspec.structs.replace(self, claimed=claimed, records=())
 
 
 class DispatcherReply(Struct, frozen=True, array_like=True):

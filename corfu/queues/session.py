@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import math
+from collections.abc import Sequence
 from contextlib import aclosing
 
 from msgspec.structs import replace
@@ -60,6 +61,8 @@ class QueueSession:
         """An assignment that is older than the status, which therefore has any reset before it."""
         self._lease_number = 0
         """The lease under which the last write was requested."""
+        self._idle_lease_number = 0
+        """The lease under which the worker last held no job. It has no older record."""
         self._wait: tuple[object, asyncio.Task[None]] | None = None
         """What the open `WaitRequest` waits for, and its task."""
         self._expects_jobs = False
@@ -88,6 +91,9 @@ class QueueSession:
             self._notified_step = number
 
     def _on_heartbeat(self) -> None:
+        if self._context.membership.lease_number != self._lease_number:
+            # An embedded log's leases do not end by themselves.
+            self._context.buffer.deliver_until = -math.inf
         self._changed.notify()
         self._router.on_heartbeat()
 
@@ -115,6 +121,8 @@ class QueueSession:
                 self._delivery.reject_for_exit(record)
             return
         planned = self._delivery.plan()
+        if await self._drop_erased(planned.report.rejected):
+            return
         demand = Demand() if is_closing else self._demand(planned)
         if is_closing:
             is_due = bool(self._held.version)
@@ -131,6 +139,17 @@ class QueueSession:
         if not is_due and not self._is_done:
             self._request_wake(demand)
             await self._sleep(has_work=not planned.is_empty)
+
+    async def _drop_erased(self, rejected: Sequence[Position]) -> bool:
+        """Cancel the dead letters of purged jobs. Return True if there are any."""
+        context = self._context
+        if not rejected or context.options.dead is None:
+            return False
+        if context.now() < context.membership.lease_until(self._idle_lease_number):
+            return False
+        found = await self._reader.fetch(rejected)
+        self._delivery.drop(deleted := [each for each in rejected if each not in found])
+        return bool(deleted)
 
     def _demand(self, planned: PlannedReport) -> Demand:
         context, delivery, now = self._context, self._delivery, self._context.now()
@@ -179,10 +198,15 @@ class QueueSession:
         reply = await self._call_with_letters(request)
         assert reply.result is not None
         is_stored = reply.result.effect is not WriteEffect.REGISTERED
-        claim = delivery.on_result(planned, reply.result)
+        # After a later change of the version, `lease` is void (rule `purge-outwaits-leases`).
+        is_fresh = reply.result.purge_version == membership.purge_version
+        result = reply.result if is_fresh else reply.result.without_records()
+        claim = delivery.on_result(planned, result)
         if not has_slots:
             membership.release_slots()
         self._lease_number, self._assignment = lease, assigned
+        if is_stored and planned.is_idle and planned.is_complete:
+            self._idle_lease_number = lease
         self._written_at = began if is_stored else -math.inf
         was_in_vain = is_stored and demand.waiting and claim is None
         self._expects_jobs = reply.status.has_backlog and not was_in_vain

@@ -27,7 +27,9 @@ _POSITION, _DATA = attrgetter("position"), attrgetter("data")
 class RecordWindow:
     """All records of the queue's streams in `[start, reached)`, and their positions."""
 
-    def __init__(self, start: Position = UNSET) -> None:
+    def __init__(self, start: Position = UNSET, purge_version: int = 0) -> None:
+        """`purge_version` is the one that the worker knew before any of the records was read."""
+        self.purge_version = purge_version
         self.start = self.reached = self._wanted = start
         self.records: list[StreamRecord] = []
         self.positions: list[Position] = []

@@ -12,6 +12,8 @@ from collections import OrderedDict
 from collections.abc import Iterable, Iterator, Sequence
 from typing import Protocol
 
+from xxhash import xxh3_64_intdigest
+
 from corfu.cluster.features import ClusterFeature
 from corfu.core.timers import Timer, Timers
 from corfu.errors import LimitError
@@ -31,10 +33,12 @@ from corfu.messages import (
     GroupRefused,
     IsolatedHeartbeat,
     MemberId,
+    PurgeHeartbeatReply,
     RangeCursor,
 )
-from corfu.messages.overloads import asks_extended_reply
+from corfu.messages.overloads import asks_extended_reply, asks_purge_version
 from corfu.sequencer.settings import SequencerSettings
+from corfu.sequencer.state.erasures import has_finished_erasure
 from corfu.sequencer.state.groups import (
     PACKED_RANGE,
     ChangeRanges,
@@ -42,6 +46,7 @@ from corfu.sequencer.state.groups import (
     RangeUpdate,
     SwitchMapping,
     are_valid_ranges,
+    consumer_groups,
     find_group,
     inputs_of,
     is_mapping_fixed,
@@ -67,6 +72,9 @@ _HEAD_BYTES = 32
 
 _LEASE_SHARE, _HEARTBEAT_SHARE, _HEARTBEAT_SHARE_MAX = 0.7, 0.1, 0.3
 """The lease and the heartbeat interval (usual and maximum), as fractions of `member_dead_s`."""
+
+_PURGE_WAIT_SHARE = 0.75
+"""The lease as a purge counts it, with a margin for the rates of other machines' clocks."""
 
 GATEWAY_DEAD_S = 3.0
 """Upper limit on a gateway's session timeout, since all clients of a dead gateway wait for it."""
@@ -192,6 +200,7 @@ class GroupCoordinator:
         """Groups that are paused until the feature for their mapping is enabled."""
         self._version = core.directory.version
         self._first_polled_at, self._polled_at = math.inf, -math.inf
+        self._purges = 0
 
     def group(self, id_: GroupId) -> GroupSessions | None:
         """Return the current view of a group; None if it does not exist."""
@@ -265,8 +274,8 @@ class GroupCoordinator:
 
     def _drop(self, member: MemberSession) -> None:
         del self._by_silence[member], member.group.members[member.id]
+        member.group.has_timed_out = not member.is_leaving
         last, member.last = member.last, None
-        member.group.has_timed_out = last is None or not last[0].leaving
         if not member.group.of_gateways:
             owned = member.group.owned.get(member.id, ())
             member.group.crashes.record_death(owned, last and last[0], self.tail)
@@ -442,7 +451,30 @@ class GroupCoordinator:
         if not asks_extended_reply(heartbeat):
             return GroupHeartbeatReply(*fields)
         empty = group.gaps.trimmed_without(owned, group.uses_stored_slots)
-        return ExtendedHeartbeatReply(*fields, group.mapping, group.crashes.suspects(owned), empty)
+        extension = group.mapping, group.crashes.suspects(owned), empty
+        if not (asks_purge_version(heartbeat) and has_finished_erasure(self._core.directory)):
+            return ExtendedHeartbeatReply(*fields, *extension)
+        # The count is not replicated, so a new leader must assume that a member has missed one.
+        version = xxh3_64_intdigest(b"%d %d %d" % (*self._ballot, self._purges)) | 1
+        return PurgeHeartbeatReply(*fields, *extension, version)
+
+    def announce_purge(self) -> float:
+        """Change the purge version. Return the seconds until all earlier leases have ended.
+
+        Rule `purge-outwaits-leases`. Call this only after a round has confirmed the leader.
+        """
+        directory = self._core.directory
+        if not (has_finished_erasure(directory) and any(consumer_groups(directory))):
+            return 0.0
+        self._purges += 1
+        readers = [
+            each
+            for each in self._by_silence
+            if not each.group.of_gateways and (each.id in each.group.owned or not each.is_leaving)
+        ]
+        # The leases of earlier leaders began before this term.
+        heard_s = max((each.heard_s for each in readers), default=0.0)
+        return max(0.0, heard_s + _PURGE_WAIT_SHARE * self._settings.member_dead_s - self.awake_s)
 
     def _gives_leases(self) -> bool:
         """Return True once the commands of all earlier leaders are void; see `ChangeRanges`."""

@@ -222,3 +222,8 @@ class MemberSession:
         """Whether the last heartbeat still needs a reply."""
         self.was_answered = False
         """Whether the last heartbeat was answered, so that the member must be prompted for news."""
+
+    @property
+    def is_leaving(self) -> bool:
+        """Whether the last heartbeat has asked to leave the group."""
+        return self.last is not None and self.last[0].leaving

@@ -6,6 +6,7 @@ No I/O. The handler is part of `ReplicaCore`. It forwards member heartbeats to t
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterable, Sequence
 from heapq import nsmallest
 from typing import Any, NamedTuple
@@ -19,6 +20,7 @@ from corfu.messages import (
     QUEUE_GROUP_SUFFIX,
     QUEUE_PREFIX,
     STANDBY_SUFFIX,
+    AnnouncePurge,
     ChangeGroupInputs,
     ConsumerHold,
     ConsumerHoldsAre,
@@ -42,6 +44,7 @@ from corfu.messages import (
     MemberStatus,
     Message,
     OpenGroup,
+    PurgeAnnounced,
     RangeCursor,
     RangeStatus,
     RemoveGroup,
@@ -134,6 +137,7 @@ class ConsumerGroupHandler:
             GetConsumerHolds: self._show_holds,
             ChangeGroupInputs: self._change_inputs,
             HoldLetters: self._hold_letters,
+            AnnouncePurge: self._announce_purge,
             ResetGroup: self._reset,
             RemoveGroup: self._remove,
         }
@@ -315,6 +319,10 @@ class ConsumerGroupHandler:
             command, send = ExtendLetterHold(group.id, message.hold), self._directory_handler.send
             done = GroupDone(message.request, group.id)
             self._decide(command, message, sender, lambda: send(sender, done))
+
+    def _announce_purge(self, message: AnnouncePurge, sender: Address) -> None:
+        wait_ms = math.ceil(1000 * self._coordinator.announce_purge())
+        self._directory_handler.send(sender, PurgeAnnounced(message.request, wait_ms))
 
     def _reset(self, message: ResetGroup, sender: Address) -> None:
         def then() -> None:

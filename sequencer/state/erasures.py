@@ -43,6 +43,11 @@ def restore_erasures(directory: Directory, end: Offset) -> None:
         _store(directory, Erasure(each.key, min(each.until, end), min(each.tail, end)))
 
 
+def has_finished_erasure(directory: Directory) -> bool:
+    """Return True if a key was ever erased."""
+    return bool(directory.number(Kind.ARCHIVE, _FINISHED))
+
+
 def record_finished_erasure(directory: Directory, tail: Offset) -> None:
     """Count an erasure of records below `tail`. Purges and rebuilds depend on this."""
     raise_mark(directory, ERASED_UNTIL, tail)

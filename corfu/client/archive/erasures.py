@@ -11,11 +11,14 @@ from corfu.cluster.stopped_archivers import stopped_retired
 from corfu.errors import ConflictError, UnavailableError, UsageError
 from corfu.formats.archive_results import ArchiveProblem, Completed
 from corfu.messages import (
+    ANNOUNCES_PURGES_COUNTER,
+    AnnouncePurge,
     ArchiveIs,
     ArchiveQuery,
     ErasedKey,
     Erasure,
     GetStatus,
+    PurgeAnnounced,
     PurgeStage,
     ScrubIs,
     StatusIs,
@@ -98,12 +101,16 @@ class ErasureClient:
 
         `wiped` has the ids of units and the addresses of archivers that need not answer. A
         cluster with the features of release 0.6 remembers them for later purges.
+
+        Afterwards no group or queue delivers those records either.
         """
         with _unfinished("readers no longer get the records, but files may still hold them"):
             number = (await self._archive.status(self._deadline())).number
             await self._purge_units(wiped)
             await self._purge_archivers(number, wiped)
         await self._declare_wiped(wiped)
+        with _unfinished("no file holds the records, but running consumers may still get them"):
+            await self._purge_consumers()
 
     async def wiped_warnings(self, wiped: Collection[str]) -> list[str]:
         """Return a warning for each name in `wiped` that is not that of an absent server."""
@@ -187,6 +194,21 @@ class ErasureClient:
                 evicted = await self._tail()
             problem = "; ".join(problems) or archivers_problem(self._archive.archivers)
             await self._pause("replacing the units' journal files", problem)
+
+    async def _purge_consumers(self) -> None:
+        """Wait until no member may deliver what it has read so far (`purge-outwaits-leases`)."""
+        endpoint = self._cluster.endpoint
+        if not await self._archive.leader_counter(ANNOUNCES_PURGES_COUNTER, self._deadline()):
+            return
+        while True:
+            request = AnnouncePurge(endpoint.new_request())
+            reply = await self._cluster.ask_leader(request, self._deadline(), "announce the purge")
+            if isinstance(reply, PurgeAnnounced):
+                break
+            await self._pause("announcing the purge", "")
+        until = endpoint.now() + reply.wait_ms / 1e3
+        while endpoint.now() < until:
+            await self._pause("waiting for the leases of groups and queues", "")
 
     async def _leader_status(self) -> StatusIs:
         while True:

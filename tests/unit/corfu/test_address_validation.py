@@ -21,12 +21,14 @@ from corfu.messages import (
     Forward,
     GroupHeartbeatReply,
     GroupHeartbeatWanted,
+    GroupMapping,
     HeldOffset,
     Message,
     Ping,
     Pong,
     Probe,
     Probed,
+    PurgeHeartbeatReply,
     Read,
     SlotRange,
     WrongEpoch,
@@ -136,11 +138,15 @@ def test_parked_read_costs_a_silent_address_one_probe_however_much_is_pushed(siz
 
 
 @pytest.mark.rule("three-times-at-most")
-def test_heartbeat_is_requested_only_from_a_validated_address():
+@pytest.mark.parametrize(
+    ("kind", "extension"),
+    [(GroupHeartbeatReply, ()), (PurgeHeartbeatReply, (GroupMapping(), None, None, 1))],
+)
+def test_heartbeat_is_requested_only_from_a_validated_address(kind, extension):
     world = World(1)
     member, leader = world.host(A), world.host(B)
     request = member.link.new_request()
-    leader.link.send(A, GroupHeartbeatReply(request, 1, (), SlotRange(0, 1), 7000, 1000), world.now)
+    leader.link.send(A, kind(request, 1, (), SlotRange(0, 1), 7000, 1000, *extension), world.now)
     for _ in range(5):
         leader.link.send(A, GroupHeartbeatWanted(request), world.now)
     sent = leader.link.outgoing()
