@@ -65,7 +65,7 @@ async def test_erased_job_in_progress_gets_no_retry_and_no_dead_letter(scenario,
 
 
 @pytest.mark.parametrize("fault", [None, "frozen", "frozen under an earlier leader"])
-@short_lease_test
+@archive_test()
 async def test_member_does_not_deliver_a_record_that_it_has_read_ahead(scenario, fault):
     log = await with_records(scenario, "first", "ann", "last")
     await log.stream("jobs").erase_key("nobody")
