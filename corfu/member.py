@@ -25,7 +25,7 @@ from corfu.groups.assignment import AssignmentChange, WorkerState
 from corfu.groups.batch_assignment import BatchAssignment
 from corfu.groups.batch_iterator import BatchIterator
 from corfu.groups.batch_options import BATCH_SIZE, BATCH_WAIT_S, BatchOptions, BatchRetries
-from corfu.groups.dead_letters import MemberCrashedError, append_dead_letter
+from corfu.groups.dead_letters import MemberCrashedError, append_dead_letter, is_deleted
 from corfu.groups.group_connection import GroupConnection
 from corfu.groups.group_readers import GroupReaders
 from corfu.groups.handler_calls import (
@@ -892,7 +892,12 @@ class Worker:
         async def append(letter: NewRecord) -> None:
             await log.backend.append((letter,), log.deadline(None))
 
-        await self._in_loop(append_dead_letter(append, dead, group, record, error))
+        async def append_unless_erased() -> None:
+            may_be_erased = self._assignment.may_be_erased(self.hand)
+            if not (may_be_erased and await is_deleted(log.scanner, group, record)):
+                await append_dead_letter(append, dead, group, record, error)
+
+        await self._in_loop(append_unless_erased())
         return True
 
     def _skipped(self) -> None:

@@ -121,3 +121,22 @@ async def test_purge_waits_only_for_the_leases_of_members(scenario):
         await log.stream("jobs").erase_key("ann")
         assert 0.6 * dead_s < await wait_s() < 0.8 * dead_s
     assert await wait_s() == 0
+
+
+@pytest.mark.parametrize("tries", [1, 2])
+@short_lease_test
+async def test_erased_record_in_progress_gets_no_retry_and_no_dead_letter(scenario, tries):
+    log, calls, purged = await with_records(scenario, "ann", "bob"), [], asyncio.Event()
+
+    async def handle(record):
+        calls.append(record.key)
+        await purged.wait()
+        raise ValueError("bad")
+
+    async with (await scenario.log()).group("g", streams=["jobs"], idle_timeout=1) as member:
+        running = asyncio.create_task(member.run(handle, parallel=2, tries=tries, dead="dead"))
+        await erase_ann(log)
+        purged.set()
+        await running
+    assert calls.count(b"ann") == 1
+    assert await letters_of(log) == [(b"bob", b"ValueError: bad")]
