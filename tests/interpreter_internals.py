@@ -13,6 +13,7 @@ TESTS_BY_SOURCE = {
         "tests/unit/corfu/test_shielded.py",
     ],
     "corfu/runtime/interruptible_call.py": [
+        "tests/integration/core/test_interruptible_call.py",
         "tests/integration/queues/test_overdue_calls.py",
         "tests/integration/queues/test_queue_handlers.py",
         "tests/integration/core/test_second_interrupt.py",

@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import _thread
 import math
-import queue
 import traceback
 from collections.abc import Callable, Iterator
-from contextlib import contextmanager, suppress
+from contextlib import contextmanager
 from functools import partial
 
 from corfu.queues.jobs import Job
 from corfu.queues.runner import JobRunner
 from corfu.runtime.interruptible_call import InterruptibleCall, handling_signals, postpone_cpu_timer
 from corfu.runtime.loggers import warn_always
-from corfu.runtime.threads import BackgroundThread, Mailbox, unpatched
+from corfu.runtime.threads import BackgroundThread, repeating, thread_id
 
 LOG_AFTER_S = 1.0
 """The stack of a call is logged this long after its deadline."""
@@ -33,12 +31,8 @@ def enforcing_timeout(runner: JobRunner, on_stuck: Callable[[], None]) -> Iterat
         return
     with handling_signals() as handles_signals:
         watchdog = Watchdog(runner, on_stuck, handles_signals=handles_signals)
-        thread = BackgroundThread("corfu-watchdog", watchdog.run)
-        try:
+        with repeating("corfu-watchdog", watchdog.check):
             yield
-        finally:
-            watchdog.stop()
-            thread.join()
 
 
 class Watchdog:
@@ -50,26 +44,13 @@ class Watchdog:
         self._runner = runner
         self._on_stuck = on_stuck
         self._handles_signals = handles_signals
-        self._run_thread = unpatched(_thread, "get_ident")()
+        self._run_thread = thread_id()
         self._logged: set[Job] = set()
-        self._stops: Mailbox[None] = unpatched(queue, "SimpleQueue")()
 
-    def run(self) -> None:
-        """Check the calls until `stop`. This needs a thread that no handler can block."""
-        while True:
-            if self._handles_signals:
-                postpone_cpu_timer()
-            wait_s = min(max(self._check(), _CHECK_S_MIN), _CHECK_S_MAX)
-            with suppress(queue.Empty):
-                self._stops.get(timeout=wait_s)
-                return
-
-    def stop(self) -> None:
-        """End `run`."""
-        self._stops.put(None)
-
-    def _check(self) -> float:
-        """Return the time until the next check, in seconds."""
+    def check(self) -> float:
+        """Return the time until the next check. This needs a thread that no handler can block."""
+        if self._handles_signals:
+            postpone_cpu_timer()
         runner, calls = self._runner, self._runner.calls.copy()
         now, wait_s = runner.now(), runner.timeout_s
         stuck: dict[Job, float] = {}
@@ -92,7 +73,7 @@ class Watchdog:
         if stuck and (len(stuck) == runner.slot_count or blocks_run) and not runner.is_stuck:
             runner.give_up(stuck)
             self._on_stuck()
-        return wait_s
+        return min(max(wait_s, _CHECK_S_MIN), _CHECK_S_MAX)
 
     def _log_stack(self, job: Job, call: InterruptibleCall) -> None:
         self._logged.add(job)

@@ -6,7 +6,6 @@ import asyncio
 import threading
 from collections.abc import Callable
 from contextvars import copy_context
-from functools import partial
 from typing import Generic, TypeVar
 
 from corfu.runtime.event_loop import call_soon_if_open
@@ -26,7 +25,7 @@ class ThreadCall(Generic[T]):
 
     def __init__(self, work: Callable[[], T]) -> None:
         self.ended = asyncio.Event()
-        self._work = partial(copy_context().run, work)
+        self._work, self._context = work, copy_context()
         self._loop = asyncio.get_running_loop()
         self._error: BaseException | None = None
 
@@ -39,7 +38,7 @@ class ThreadCall(Generic[T]):
 
     def _run(self) -> None:
         try:
-            self._result = self._work()
+            self._result = self._context.run(self._work)
         except BaseException as error:  # noqa: BLE001 - `result` raises it
             self._error = error
         call_soon_if_open(self._loop, self.ended.set)

@@ -11,7 +11,6 @@ or between a `finally` and the release. So a call raises `CallInterrupted` only 
 
 from __future__ import annotations
 
-import _thread
 import ctypes
 import dis
 import os
@@ -25,7 +24,7 @@ from types import FrameType
 from typing import TYPE_CHECKING, TypeVar, TypeVarTuple
 
 from corfu.runtime.thread_hooks import ThreadHook, current_thread
-from corfu.runtime.threads import new_lock, unpatched, uses_gevent
+from corfu.runtime.threads import new_lock, thread_id, uses_gevent
 
 if TYPE_CHECKING:
     from corfu.runtime.greenlets import CallerGreenlet
@@ -78,7 +77,7 @@ class InterruptibleCall:
 
     def run(self, function: Callable[[*Ts], T], /, *args: *Ts) -> T:
         """Like `Context.run`, for the call itself or a step of its coroutine."""
-        self._thread_id, self._hook_thread = unpatched(_thread, "get_ident")(), current_thread()
+        self._thread_id, self._hook_thread = thread_id(), current_thread()
         if uses_gevent():
             from corfu.runtime.greenlets import CallerGreenlet
 

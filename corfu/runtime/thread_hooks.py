@@ -1,17 +1,17 @@
 """Has another thread call a function while it runs Python code. Nothing is raised in it.
 
-`sys.settrace` affects only its caller, and would slow every call if it were set in advance.
+`sys.settrace` affects only its caller, and would slow every call if it were set in advance. The
+callers of a hook's `request` and `cancel` must hold a common lock.
 """
 
 from __future__ import annotations
 
-import _thread
 import ctypes
 import sys
 from collections.abc import Callable, Iterable
 from types import CodeType, FrameType
 
-from corfu.runtime.threads import unpatched
+from corfu.runtime.threads import thread_id
 
 if sys.version_info >= (3, 12):
     _TOOL_IDS = (4, 3)
@@ -19,8 +19,7 @@ if sys.version_info >= (3, 12):
 
     def current_thread() -> int:
         """Return the value that identifies the calling thread to a `ThreadHook`."""
-        thread: int = unpatched(_thread, "get_ident")()
-        return thread
+        return thread_id()
 
     class ThreadHook:
         """A function that a thread calls on request, with the frame that it is running."""

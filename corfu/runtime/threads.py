@@ -12,8 +12,8 @@ import asyncio
 import queue
 import sys
 import threading
-from collections.abc import Callable
-from contextlib import AbstractContextManager, suppress
+from collections.abc import Callable, Iterator
+from contextlib import AbstractContextManager, contextmanager, suppress
 from types import ModuleType
 from typing import Any, Protocol, TypeVar
 
@@ -31,6 +31,12 @@ def unpatched(module: ModuleType, name: str) -> Any:
     """Return an attribute of a standard module as it was before gevent's patches."""
     get_original = getattr(sys.modules.get("gevent.monkey"), "get_original", None)
     return getattr(module, name) if get_original is None else get_original(module.__name__, name)
+
+
+def thread_id() -> int:
+    """Return the identifier of the calling operating system thread."""
+    identifier: int = unpatched(_thread, "get_ident")()
+    return identifier
 
 
 def new_lock() -> AbstractContextManager[object]:
@@ -110,3 +116,22 @@ class BackgroundThread:
         self._has_ended = True
         for ended in self._joining:
             ended.put(None)
+
+
+@contextmanager
+def repeating(name: str, step: Callable[[], float]) -> Iterator[None]:
+    """Call `step` in a `BackgroundThread` during the block. It returns the pause, in seconds."""
+    stops: Mailbox[None] = unpatched(queue, "SimpleQueue")()
+
+    def repeat() -> None:
+        while True:
+            pause_s = step()
+            with suppress(queue.Empty):
+                return stops.get(timeout=pause_s)
+
+    thread = BackgroundThread(name, repeat)
+    try:
+        yield
+    finally:
+        stops.put(None)
+        thread.join()

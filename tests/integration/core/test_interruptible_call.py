@@ -1,7 +1,6 @@
 """An interruption ends loops and waits, and leaks no lock."""
 
 import logging
-import os
 import queue
 import re
 import socket
@@ -131,7 +130,7 @@ def empty_loop(_lock):
 def test_loop_is_ended_and_releases_its_lock(monkeypatch, work, by_signal):
     monkeypatch.setattr(interruptible_call, "LOOP_S_MIN", 0)
     tracer = sys.gettrace()
-    for _ in range(int(os.environ.get("REPEAT", 10))):
+    for _ in range(10):
         lock = threading.Lock()
         with interrupted(by_signal=by_signal) as call, pytest.raises(CallInterrupted):
             call.run(work, lock)
@@ -150,7 +149,7 @@ def test_contended_lock_is_not_leaked_when_its_wait_ends_beside_a_signal(monkeyp
             time.sleep(0)
 
     (thread := threading.Thread(target=contend, daemon=True)).start()
-    for _ in range(int(os.environ.get("REPEAT", 10)) * 3):
+    for _ in range(30):
         with interrupted(by_signal=True) as call, pytest.raises(CallInterrupted):
             call.run(acquire_before_try, lock)
         assert lock.acquire(timeout=5)

@@ -1,6 +1,7 @@
 """The programs, snippets and commands of the guides in docs/python run as written."""
 
 import asyncio
+import re
 import signal
 import sys
 
@@ -29,7 +30,8 @@ def cluster(tmp_path_factory):
 
 def run_until_printed(cluster, program, expected, output):
     """Run a program that has no end, and press Ctrl-C once it has printed all `expected` lines."""
-    argv = sys.executable, "-u", "-c", program
+    (file := output.with_suffix(".py")).write_text(program)
+    argv = sys.executable, "-u", file
     with background(argv, output, env=environment(cluster)) as process:
         eventually(output.read_text, lambda text: expected <= set(text.splitlines()))
         process.send_signal(signal.SIGINT)
@@ -68,6 +70,9 @@ async def test_guide_to_streams(cluster):
 
 async def test_guide_to_groups(cluster, tmp_path):
     program, retries, batches = blocks("python/groups.md", "python")
+    # A reader of the quick start already has its group, with other streams.
+    quick_start = "".join(blocks("start/quick-start.md", "python"))
+    assert re.findall(r'log\.group\("\w+"', program)[0] not in quick_start
     run_until_printed(cluster, program, {"confirm b'mug'", "confirm b'tent'"}, tmp_path / "output")
     async with corfu.connect(cluster.cluster) as log:
         await check_snippet(retries, {"log": log}, ("reserve", b"tent"))
@@ -77,9 +82,10 @@ async def test_guide_to_groups(cluster, tmp_path):
 
 
 async def test_guide_to_queues(cluster, tmp_path):
-    program, loop, backlog = blocks("python/queues.md", "python")
+    program, loop, converter, backlog = blocks("python/queues.md", "python")
     sent = {"send b'welcome'", "send b'reminder'"}
     run_until_printed(cluster, program, sent, tmp_path / "output")
+    run_until_printed(cluster, converter, {"convert b'welcome'"}, tmp_path / "converted")
     async with corfu.connect(cluster.cluster) as log:
         await check_snippet(loop, {"log": log}, ("audit", b"welcome", 2))
         printed = ("cancelled", True), ("dead", 0, "replayed", 0)

@@ -14,7 +14,7 @@ from corfu.errors import StuckWorkerError
 from corfu.queues import watchdog, work_queue
 from tests.integration import running
 from tests.integration.queues import handler_worker
-from tests.integration.queues.test_queue_handlers import append, both_apis, results, run
+from tests.integration.queues.local_runs import append, both_apis, results, run
 
 pytestmark = [pytest.mark.processes, pytest.mark.more]
 

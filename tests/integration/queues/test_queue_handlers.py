@@ -18,10 +18,10 @@ import corfu
 from corfu.queues import work_queue
 from corfu.runtime.interrupts import observe_stop_signals
 from tests.integration.queues import handler_worker
+from tests.integration.queues.local_runs import append, both_apis, results, run
 
 pytestmark = [pytest.mark.processes, pytest.mark.more]
 
-both_apis = pytest.mark.parametrize("api", ["sync", "async"])
 long = pytest.mark.long(cpu_s=4)
 
 TENANT = ContextVar("tenant")
@@ -30,32 +30,6 @@ TENANT = ContextVar("tenant")
 @pytest.fixture(autouse=True)
 def _slow_claims_awaited(monkeypatch):
     monkeypatch.setattr(work_queue, "_CLAIM_WAIT_S", handler_worker.CLAIM_WAIT_S)
-
-
-def append(folder, jobs):
-    with corfu.sync.local(folder, file_bytes=4 << 20) as log:
-        log.stream("jobs").append_many(jobs)
-
-
-def results(folder):
-    """Return the number of waiting jobs, and the error of each dead letter."""
-    with corfu.sync.local(folder) as log:
-        errors = {e.data: dict(e.headers)["corfu.error"] for e in log.stream("dead").scan()}
-        return log.queue_stats("q").waiting, errors
-
-
-def run(folder, api, handle, tries=1, **options):
-    joining = handler_worker.OPTIONS | {"tries": tries}
-
-    async def run_async():
-        async with corfu.local(folder) as log, log.queue("q", **joining) as queue:
-            await queue.run(handle, **options)
-
-    if api == "async":
-        asyncio.run(run_async())
-        return
-    with corfu.sync.local(folder) as log, log.queue("q", **joining) as queue:
-        queue.run(handle, **options)
 
 
 @contextmanager
@@ -214,6 +188,17 @@ def test_function_that_needs_the_loop_in_a_thread_is_refused(tmp_path, kind, han
     deliveries = []
     run_consumer(tmp_path, kind, lambda job: deliveries.append(getattr(job, "deliveries", 1)))
     assert deliveries == [1] * 4
+
+
+def test_function_that_submits_to_the_async_log_in_a_thread_is_refused(tmp_path):
+    async def main():
+        async with corfu.local(tmp_path) as log, log.queue("q", **handler_worker.OPTIONS) as queue:
+            await queue.run(lambda _: log.submit(b""), parallel=2)
+
+    append(tmp_path, [b""])
+    with pytest.raises(corfu.UsageError, match="declare it `async`"):
+        asyncio.run(main())
+    assert results(tmp_path) == (1, {})
 
 
 def test_cancelled_member_waits_for_its_threads_and_finishes_their_records(tmp_path):
