@@ -45,7 +45,9 @@ class Watchdog:
         self._on_stuck = on_stuck
         self._handles_signals = handles_signals
         self._run_thread = thread_id()
-        self._logged: set[Job] = set()
+        self._checked_at = runner.now()
+        self._late_s: dict[Job, float] = {}
+        """For how long it has tried to end each overdue call."""
 
     def check(self) -> float:
         """Return the time until the next check. This needs a thread that no handler can block."""
@@ -55,15 +57,18 @@ class Watchdog:
         now, wait_s = runner.now(), runner.timeout_s
         stuck: dict[Job, float] = {}
         blocks_run = False
-        self._logged.intersection_update(calls)
+        # After the process was frozen, its calls must get their time to end.
+        passed_s, self._checked_at = min(now - self._checked_at, 2 * _CHECK_S_MAX), now
+        before, self._late_s = self._late_s, {}
         for job, call in calls.items():
-            if (late_s := now - call.deadline) < 0:
-                wait_s = min(wait_s, -late_s)
+            if now < call.deadline:
+                wait_s = min(wait_s, call.deadline - now)
                 continue
+            late_s = self._late_s[job] = before[job] + passed_s if job in before else 0.0
             wait_s = min(wait_s, late_s / 10)
             is_in_run_thread = call.thread_id == self._run_thread
             call.interrupt(by_signal=self._handles_signals and is_in_run_thread)
-            if late_s >= LOG_AFTER_S and job not in self._logged:
+            if before.get(job, 0.0) < LOG_AFTER_S <= late_s:
                 self._log_stack(job, call)
             if late_s >= STUCK_AFTER_S:
                 stuck[job] = call.deadline - runner.timeout_s
@@ -76,7 +81,6 @@ class Watchdog:
         return min(max(wait_s, _CHECK_S_MIN), _CHECK_S_MAX)
 
     def _log_stack(self, job: Job, call: InterruptibleCall) -> None:
-        self._logged.add(job)
         stack = traceback.StackSummary.extract((each, each.f_lineno) for each in call.frames())
         text = "queue %s: job %s has timed out, and keeps its slot until its call ends:\n%s"
         arguments = self._runner.queue, job.position, "".join(stack.format()).rstrip()

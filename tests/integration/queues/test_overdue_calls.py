@@ -6,12 +6,15 @@ import logging
 import threading
 import time
 from contextlib import suppress
+from contextvars import copy_context
+from types import SimpleNamespace
 
 import pytest
 
 import corfu
 from corfu.errors import StuckWorkerError
 from corfu.queues import watchdog, work_queue
+from corfu.runtime.interruptible_call import InterruptibleCall
 from tests.integration import running
 from tests.integration.queues import handler_worker
 from tests.integration.queues.local_runs import append, both_apis, results, run
@@ -98,6 +101,20 @@ def test_stuck_call_leaves_the_other_slots_working_and_does_not_hang_the_end(
         run(tmp_path, api, handle, tries=2, parallel=2, timeout=0.05, backoff=0)
     with corfu.sync.local(tmp_path) as log:
         assert (set(done), log.queue_stats("q").delayed) == ({b"a", b"b"}, 1)
+
+
+def test_time_in_which_the_process_was_frozen_makes_no_call_stuck(monkeypatch):
+    monkeypatch.setattr(watchdog, "LOG_AFTER_S", 1000)
+    times, stuck = [0.0], []
+    calls = {"job": InterruptibleCall(copy_context(), 1, lambda: times[-1])}
+    runner = SimpleNamespace(
+        calls=calls, now=lambda: times[-1], timeout_s=1, slot_count=1, is_stuck=False, give_up=id
+    )
+    dog = watchdog.Watchdog(runner, lambda: stuck.append(times[-1]), handles_signals=False)
+    for now in (60, *range(120, 130)):
+        times.append(now)
+        dog.check()
+    assert stuck == [129]
 
 
 @pytest.mark.filterwarnings("ignore::pytest.PytestUnraisableExceptionWarning")
