@@ -93,7 +93,7 @@ class TooLargeError(UsageError):
 
 
 class NotAwaitedError(UsageError):
-    """A callback needs an event loop, but is called outside one. The record is not retried."""
+    """A callback is `async` where it cannot be awaited. The record is not retried."""
 
 
 class LimitError(UsageError):

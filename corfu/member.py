@@ -29,8 +29,8 @@ from corfu.groups.dead_letters import MemberCrashedError, append_dead_letter, is
 from corfu.groups.group_connection import GroupConnection
 from corfu.groups.group_readers import GroupReaders
 from corfu.groups.handler_calls import (
+    LoopNeededError,
     ThreadPolicy,
-    call_outside_loop,
     check_handler,
     start_in_context,
 )
@@ -314,7 +314,8 @@ class Member:
             return Worker(self, ThreadSafeEvent(), _YIELD_INTERVAL_S / parallel)
 
         job = self._begin_run(handle, parallel, tries, dead, batches, new_worker)
-        job = job._replace(policy=ThreadPolicy(handle, len(job.workers)))
+        policy = ThreadPolicy(f"group {self._options.group}", handle, len(job.workers))
+        job = job._replace(policy=policy)
         tasks: list[asyncio.Task[None]] = []
         try:
             if dead is not None:
@@ -816,10 +817,15 @@ class Worker:
         while True:
             try:
                 context = copy_context()
-                if job.policy is not None and job.policy.uses_threads:
+                result = (
                     await self._call_in_thread(partial(job.handle, record), context, job.policy)
-                elif (result := context.run(job.handle, record)) is not None:
+                    if job.policy is not None and job.policy.uses_threads
+                    else context.run(job.handle, record)
+                )
+                if result is not None:
                     await self._await_result(result, context)
+            except LoopNeededError:
+                return False
             except Exception as error:
                 tried += 1
                 what = f"record {record.position} of {record.stream}, try {tried} of {job.tries}"
@@ -850,12 +856,12 @@ class Worker:
 
     async def _call_in_thread(
         self, handle: Callable[[], object], context: Context, policy: ThreadPolicy
-    ) -> None:
-        """Make a call in this worker's thread, and await its result if that is awaitable.
+    ) -> object:
+        """Return the result of a call in this worker's thread.
 
         A thread cannot be cancelled, so the first cancellation only ends the worker after the call.
         """
-        call = self._call_thread.start_call(partial(call_outside_loop, context.run, handle))
+        call = self._call_thread.start_call(partial(policy.call, context.run, handle))
         try:
             await call.ended.wait()
         except asyncio.CancelledError:
@@ -863,9 +869,7 @@ class Worker:
             await call.ended.wait()
             if inspect.isawaitable(call.result()) and self.task is not None:
                 self.task.cancel()
-        result = call.result()
-        policy.on_result(is_awaitable=inspect.isawaitable(result))
-        await self._await_result(result, context)
+        return call.result()
 
     async def _was_interrupted(self, error: Exception) -> bool:
         """Return True if the program's end may have caused an error, and not the record."""

@@ -12,6 +12,8 @@ from typing import Any, Protocol, TypeVar, TypeVarTuple
 
 from corfu.api.context import LogContext
 from corfu.errors import NotAwaitedError, UsageError
+from corfu.runtime.loggers import warn_always
+from corfu.runtime.threads import new_lock
 
 T = TypeVar("T")
 Ts = TypeVarTuple("Ts")
@@ -29,27 +31,51 @@ class CallContext(Protocol):
         """Return the result of a function."""
 
 
+class LoopNeededError(Exception):
+    """A call has failed only because its thread has no event loop. That must use up no try."""
+
+
 class ThreadPolicy:
     """Decides whether the async API calls a handler in threads, or in the event loop.
 
-    Only an ordinary function with `parallel` needs threads. A simulation has none.
+    Only an ordinary function with `parallel` needs threads, unless it turns out to be `async` in
+    effect, like `lambda job: asyncio.gather(...)`. A simulation has no threads.
     """
 
-    def __init__(self, handle: object, parallel: int) -> None:
+    def __init__(self, consumer: str, handle: object, parallel: int) -> None:
+        """`consumer` names the queue or group in a warning."""
         may_block = not (_is_async_function(handle) or is_simulated())
         self._thread_calls: float = _AWAITABLE_RESULTS_MIN if may_block and parallel > 1 else 0
+        self._consumer = consumer
+        self._needs_loop = False
+        self._lock = new_lock()
 
     @property
     def uses_threads(self) -> bool:
         """Whether the next call needs a thread."""
-        return self._thread_calls > 0
+        return self._thread_calls > 0 and not self._needs_loop
 
-    def on_result(self, *, is_awaitable: bool) -> None:
-        """Record a call in a thread. A function like `lambda job: send(job)` needs none."""
-        if not is_awaitable:
-            self._thread_calls = math.inf
-        elif self._thread_calls < math.inf:
+    def call(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
+        """Make a call of the handler in this thread, which has no loop. Raises LoopNeededError."""
+        try:
+            result = function(*args)
+        except (RuntimeError, UsageError) as error:
+            if not _is_from_missing_loop(error):
+                raise
+            self._move_to_loop()
+            raise LoopNeededError from error
+        if result is not None and inspect.isawaitable(result):
             self._thread_calls -= 1
+        else:
+            self._thread_calls = math.inf
+        return result
+
+    def _move_to_loop(self) -> None:
+        with self._lock:
+            is_first, self._needs_loop = not self._needs_loop, True
+        if is_first:
+            text = "%s: the handler uses the event loop, so it runs there: declare it `async`"
+            warn_always(text, self._consumer)
 
 
 def is_simulated() -> bool:
@@ -79,22 +105,6 @@ def refuse_coroutine(result: object) -> None:
     if inspect.iscoroutine(result):
         result.close()
         raise NotAwaitedError("corfu.sync cannot call an `async` function: pass a normal one")
-
-
-def call_outside_loop(function: Callable[[*Ts], T], *args: *Ts) -> T:
-    """Call a handler of the async API in a thread. Raises NotAwaitedError if it needs the loop.
-
-    All its calls would fail, and their records would be discarded as if they were at fault.
-    """
-    try:
-        return function(*args)
-    except (RuntimeError, UsageError) as error:
-        if not _is_from_missing_loop(error):
-            raise
-        raise NotAwaitedError(
-            "the handler needs the event loop, but with `parallel`, an ordinary function runs in a "
-            "thread: declare it `async`"
-        ) from error
 
 
 def _is_from_missing_loop(error: Exception) -> bool:

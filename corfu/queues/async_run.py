@@ -12,8 +12,8 @@ from typing import NamedTuple, TypeVar
 
 from corfu.groups.handler_calls import (
     CallContext,
+    LoopNeededError,
     ThreadPolicy,
-    call_outside_loop,
     is_simulated,
     start_in_context,
 )
@@ -51,7 +51,7 @@ class AsyncRun:
         self._runner = runner
         self._slots = new_slots(runner)
         self._loop = asyncio.get_running_loop()
-        self._policy = ThreadPolicy(runner.handle, runner.parallel)
+        self._policy = ThreadPolicy(f"queue {runner.queue}", runner.handle, runner.parallel)
         self._yield_at = 0.0
         self._deferred_exit = DeferredExit(self._schedule_exit)
 
@@ -196,12 +196,14 @@ class AsyncRun:
         if last is None:
             return
         job, context, result, error = last
-        if not inspect.isawaitable(result):
+        if isinstance(error, LoopNeededError):
+            self._runner.abandon(job, release=True)
+        elif not inspect.isawaitable(result):
             self._runner.finish(job, error)
-            return
-        if self._runner.is_cancelled and (task := asyncio.current_task()) is not None:
-            task.cancel()
-        await self._call_in_loop(job, context, result)
+        else:
+            if self._runner.is_cancelled and (task := asyncio.current_task()) is not None:
+                task.cancel()
+            await self._call_in_loop(job, context, result)
 
     def _call_buffered(
         self, slot: CallSlot, job: Job, context: CallContext
@@ -210,12 +212,10 @@ class AsyncRun:
         runner = self._runner
         while True:
             try:
-                result = call_outside_loop(slot.call, job, context)
+                result = self._policy.call(slot.call, job, context)
             except BaseException as error:  # noqa: BLE001 - the slot's task handles it
                 return _ThreadResult(job, context, error=error)
-            is_awaitable = result is not None and inspect.isawaitable(result)
-            self._policy.on_result(is_awaitable=is_awaitable)
-            if is_awaitable or job in runner.retried:
+            if (result is not None and inspect.isawaitable(result)) or job in runner.retried:
                 return _ThreadResult(job, context, result)
             runner.finish(job, None)
             must_prepare = runner.uses_processes and not slot.is_ready

@@ -174,7 +174,7 @@ class JobRunner:
 
     def _finish_failed(self, job: Job, error: BaseException | None, *, is_late: bool) -> None:
         is_interrupted = self._is_interrupted(job) or self._is_first_signal(job, error)
-        self.abandon(job, release=is_interrupted or isinstance(error, NotAwaitedError))
+        self.abandon(job, release=is_interrupted)
         if error is not None:
             is_failure = isinstance(error, Exception | CancelledError | CallInterrupted)
             if not is_failure or isinstance(error, NotAwaitedError):

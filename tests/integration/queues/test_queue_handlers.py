@@ -173,32 +173,41 @@ def test_function_is_called_once_whatever_the_text_of_its_error(tmp_path, kind):
 
 @both_kinds
 @pytest.mark.parametrize(
-    "handle",
+    "wrap",
     [
-        lambda _: asyncio.get_running_loop(),
-        lambda _: asyncio.gather(),
-        lambda _: asyncio.create_task(None),
+        lambda work: asyncio.get_running_loop().create_task(work),
+        lambda work: asyncio.gather(work),
+        lambda work: asyncio.create_task(work),
     ],
     ids=["get_running_loop", "gather", "create_task"],
 )
-def test_function_that_needs_the_loop_in_a_thread_is_refused(tmp_path, kind, handle):
-    append_to_many_slots(tmp_path, 4)
-    with pytest.raises(corfu.UsageError, match="declare it `async`"):
-        run_consumer(tmp_path, kind, handle, parallel=2)
-    deliveries = []
-    run_consumer(tmp_path, kind, lambda job: deliveries.append(getattr(job, "deliveries", 1)))
-    assert deliveries == [1] * 4
+def test_function_that_needs_the_loop_moves_there_and_uses_no_try(tmp_path, kind, wrap, caplog):
+    done, made, all_started = [], [], asyncio.Barrier(3)
+
+    async def work(job):
+        await all_started.wait()
+        done.append(job.position)
+
+    def handle(job):
+        made.append(coroutine := work(job))
+        return wrap(coroutine)
+
+    append_to_many_slots(tmp_path, 6)
+    run_consumer(tmp_path, kind, handle, parallel=3)
+    for each in made:
+        each.close()
+    assert len(done) == len(set(done)) == 6
+    assert caplog.text.count("declare it `async`") == 1
 
 
-def test_function_that_submits_to_the_async_log_in_a_thread_is_refused(tmp_path):
+def test_function_that_submits_to_the_async_log_moves_to_the_loop(tmp_path):
     async def main():
         async with corfu.local(tmp_path) as log, log.queue("q", **handler_worker.OPTIONS) as queue:
             await queue.run(lambda _: log.submit(b""), parallel=2)
 
     append(tmp_path, [b""])
-    with pytest.raises(corfu.UsageError, match="declare it `async`"):
-        asyncio.run(main())
-    assert results(tmp_path) == (1, {})
+    asyncio.run(main())
+    assert results(tmp_path) == (0, {})
 
 
 def test_cancelled_member_waits_for_its_threads_and_finishes_their_records(tmp_path):
