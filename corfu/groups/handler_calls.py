@@ -1,16 +1,86 @@
-"""What the handlers of queues and groups share: their validation, and a context for each call."""
+"""What the handlers of queues and groups share: their validation, thread and context."""
 
 from __future__ import annotations
 
+import asyncio
 import inspect
+import math
+import traceback
 import types
-from collections.abc import Awaitable, Generator
-from contextvars import Context
-from typing import Any
+from collections.abc import Awaitable, Callable, Generator
+from typing import Any, Protocol, TypeVar, TypeVarTuple
 
+from corfu.api.context import LogContext
 from corfu.errors import NotAwaitedError, UsageError
+from corfu.runtime.loggers import warn_always
+from corfu.runtime.threads import new_lock
+
+T = TypeVar("T")
+Ts = TypeVarTuple("Ts")
 
 _RETURNED = object()
+
+_AWAITABLE_RESULTS_MIN = 100
+"""An ordinary function whose first calls all return awaitables counts as `async` after so many."""
+
+
+class CallContext(Protocol):
+    """What runs the code of one call: a `Context`, or an `InterruptibleCall`."""
+
+    def run(self, function: Callable[[*Ts], T], /, *args: *Ts) -> T:
+        """Return the result of a function."""
+
+
+class LoopNeededError(Exception):
+    """A call has failed only because its thread has no event loop. That must use up no try."""
+
+
+class ThreadPolicy:
+    """Decides whether the async API calls a handler in threads, or in the event loop.
+
+    Only an ordinary function with `parallel` needs threads, unless it turns out to be `async` in
+    effect, like `lambda job: asyncio.gather(...)`. A simulation has no threads.
+    """
+
+    def __init__(self, consumer: str, handle: object, parallel: int) -> None:
+        """`consumer` names the queue or group in a warning."""
+        may_block = not (_is_async_function(handle) or is_simulated())
+        self._thread_calls: float = _AWAITABLE_RESULTS_MIN if may_block and parallel > 1 else 0
+        self._consumer = consumer
+        self._needs_loop = False
+        self._lock = new_lock()
+
+    @property
+    def uses_threads(self) -> bool:
+        """Whether the next call needs a thread."""
+        return self._thread_calls > 0 and not self._needs_loop
+
+    def call(self, function: Callable[[*Ts], T], *args: *Ts) -> T:
+        """Make a call of the handler in this thread, which has no loop. Raises LoopNeededError."""
+        try:
+            result = function(*args)
+        except (RuntimeError, UsageError) as error:
+            if not _is_from_missing_loop(error):
+                raise
+            self._move_to_loop()
+            raise LoopNeededError from error
+        if result is not None and inspect.isawaitable(result):
+            self._thread_calls -= 1
+        else:
+            self._thread_calls = math.inf
+        return result
+
+    def _move_to_loop(self) -> None:
+        with self._lock:
+            is_first, self._needs_loop = not self._needs_loop, True
+        if is_first:
+            text = "%s: the handler uses the event loop, so it runs there: declare it `async`"
+            warn_always(text, self._consumer)
+
+
+def is_simulated() -> bool:
+    """Return True if the running event loop is the simulator's, without threads or signals."""
+    return getattr(asyncio.get_running_loop(), "is_simulated", False)
 
 
 def check_handler(handle: object) -> None:
@@ -25,7 +95,7 @@ def check_handler(handle: object) -> None:
             )
 
 
-def is_async_function(handle: object) -> bool:
+def _is_async_function(handle: object) -> bool:
     """Return True if a function or a callable object is declared `async`."""
     return any(map(inspect.iscoroutinefunction, (handle, type(handle).__call__)))
 
@@ -37,7 +107,18 @@ def refuse_coroutine(result: object) -> None:
         raise NotAwaitedError("corfu.sync cannot call an `async` function: pass a normal one")
 
 
-def start_in_context(context: Context, work: Awaitable[object]) -> Awaitable[None] | None:
+def _is_from_missing_loop(error: Exception) -> bool:
+    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
+    modules, code = [each.f_globals.get("__name__") for each in frames], frames[-1].f_code
+    if "asyncio.base_events" in modules:
+        # The handler runs a loop of its own.
+        return False
+    if type(error) is not RuntimeError:
+        return code is LogContext.enter.__code__
+    return modules[-1] in ("asyncio.events", "asyncio.tasks") or "get_running_loop" in code.co_names
+
+
+def start_in_context(context: CallContext, work: Awaitable[object]) -> Awaitable[None] | None:
     """Run `work` in the present task, but with the context variables of `context`.
 
     A task for each call would have the same effect, but costs several times as much as a short job.
@@ -52,7 +133,7 @@ def start_in_context(context: Context, work: Awaitable[object]) -> Awaitable[Non
 
 @types.coroutine
 def _resume(
-    context: Context, steps: Generator[Any, Any, object], awaited: object
+    context: CallContext, steps: Generator[Any, Any, object], awaited: object
 ) -> Generator[Any, None, None]:
     while True:
         thrown = None

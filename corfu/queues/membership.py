@@ -7,14 +7,21 @@ The cursors that a worker reports hold back retention, and give a new queue its 
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from contextlib import AbstractContextManager
+from itertools import islice
 from typing import NamedTuple
 
 from corfu.groups.assignment import HeartbeatPayload
 from corfu.groups.reader_state import ORIGIN, no_op
-from corfu.messages import GroupHeartbeatReply, RangeCursor
-from corfu.queues.ranges import slot_bits
+from corfu.messages import (
+    IN_PROGRESS_MAX,
+    GroupHeartbeatReply,
+    InProgressRecord,
+    RangeCursor,
+    purge_version_of,
+)
+from corfu.queues.ranges import position_slot, slot_bits
 from corfu.types import Position
 
 
@@ -31,7 +38,8 @@ class QueueMembership:
     Attributes:
         assigned: The assignment as of the latest reply.
         target: The slots that the worker should own, as bits.
-        lease_number: Increases when a lease is renewed after it has expired.
+        lease_number: Increases when a lease is renewed after it has expired, or after a purge.
+        purge_version: See `PurgeHeartbeatReply`.
         keeps_slots: Whether the worker's row may state that it has slots. It then keeps some.
         on_reply: Called after each reply, in the thread of the heartbeats.
     """
@@ -41,7 +49,7 @@ class QueueMembership:
         self.wake_heartbeat: Callable[[], None] = no_op
         self.on_reply: Callable[[], None] = no_op
         self.assigned = SlotAssignment()
-        self.target = self.lease_number = 0
+        self.target = self.lease_number = self.purge_version = 0
         self.lease_s = math.inf
         self.keeps_slots = False
         self._lock = lock
@@ -49,6 +57,7 @@ class QueueMembership:
         self._lease_until = -math.inf
         self._progress = SlotAssignment(), ORIGIN
         self._is_leaving = False
+        self._stuck: dict[Position, float] = {}
 
     @property
     def cursor(self) -> Position:
@@ -82,6 +91,11 @@ class QueueMembership:
         """Record that all jobs of some slots below `cursor` are finished."""
         self._progress = served, cursor
 
+    def report_stuck(self, started: Mapping[Position, float]) -> None:
+        """Name the jobs that hold all slots, with their start times. No others are ever named."""
+        self._stuck = dict(islice(started.items(), IN_PROGRESS_MAX))
+        self.wake_heartbeat()
+
     def leave(self) -> None:
         """Give up the assignment permanently."""
         with self._lock:
@@ -102,13 +116,19 @@ class QueueMembership:
 
             cursors = tuple(map(updated, self._parts(kept)))
             released = tuple(map(updated, self._parts(~kept)))
-            return HeartbeatPayload(cursors, released, (), self._is_leaving)
+            stuck = tuple(
+                InProgressRecord(position_slot(position), position, int((self.now() - since) * 1e3))
+                for position, since in self._stuck.items()
+            )
+            return HeartbeatPayload(cursors, released, stuck, self._is_leaving)
 
     def handle_reply(self, reply: GroupHeartbeatReply, sent: float) -> None:
         """See `HeartbeatSource`."""
         with self._lock:
             self.target = 0 if self._is_leaving else slot_bits([reply.target])
-            self.lease_number += self.now() >= self._lease_until
+            version = purge_version_of(reply)
+            self.lease_number += self.now() >= self._lease_until or version != self.purge_version
+            self.purge_version = version
             self.lease_s = reply.lease_ms / 1e3
             self._ranges, self._lease_until = reply.ranges, sent + self.lease_s
             parts = list(self._parts(self.target))
