@@ -8,6 +8,7 @@ Each slot of the batch is then busy, and has a `WorkerState` that counts its rec
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Sequence
 from heapq import heapify, heappop, heapreplace
 
@@ -54,17 +55,23 @@ class BatchAssignment(Assignment):
             worker.crashes = self._isolation.crashes(queued[0].position) if queued else 0
             return MemberBatch(ranges, self._fences.copy())
 
-    def finish_batch(self, worker: WorkerState, *, is_done: bool) -> None:
-        """Mark the worker's batch, if any, as processed, or return it to be delivered again."""
+    def finish_batch(
+        self, worker: WorkerState, *, is_done: bool, rest: Sequence[StreamRecord] = ()
+    ) -> None:
+        """Mark the worker's batch, if any, as processed, or return it to be delivered again.
+
+        `rest` are the batch's last records, which are returned even if it `is_done`.
+        """
+        returned = Counter([record.slot for record in rest])
         with self._lock:
-            self._end_batch(is_done=is_done and worker is self._batch_worker)
+            self._end_batch(is_done=is_done and not rest and worker is self._batch_worker)
             parts = [(part, slot) for part in (worker, *worker.parts) if (slot := part.slot)]
             has_changed = False
             for part, slot in parts if is_done else ():
-                if slot.late is not None:
+                if slot.late is not None and slot.number not in returned:
                     self._report_late(slot.late)
                 # If the slot was lost or reset meanwhile, its queue is empty and no cursor moves.
-                for _ in range(min(part.count, len(slot.queue))):
+                for _ in range(min(part.count - returned[slot.number], len(slot.queue))):
                     record, reader, size = slot.queue.popleft()
                     slot.done = position_after(record.position)
                     reader.free(size)
