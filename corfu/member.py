@@ -38,7 +38,13 @@ from corfu.runtime.interrupts import is_from_stop_signal
 from corfu.runtime.loggers import LOG
 from corfu.runtime.program import call_after_fork
 from corfu.streams import Stream, StreamRecord
-from corfu.transactional.processing import PROCESS_BATCH_SIZE, Handler, ProcessOptions, Processor
+from corfu.transactional.processing import (
+    PROCESS_BATCH_SIZE,
+    BatchOwner,
+    Handler,
+    ProcessOptions,
+    Processor,
+)
 from corfu.transactional.tables import Table
 from corfu.transactional.transactions import Caller, Transaction
 from corfu.types import Position, StreamId
@@ -275,6 +281,7 @@ class Member:
         `tx` is a `Transaction`. Its writes are appended in one entry with the fact that the record
         is done, so they take effect once, whatever fails. The handler may be called more than once
         for a record, and must have no other effects. Up to 1,000 records share a transaction.
+        `stop` and a rebalance end it after the record in progress.
 
         All members of the group must use this method. The group can no longer be reset backwards.
         See `run` for `tries` and `dead`. The writes of a call that raises are discarded, and writes
@@ -635,23 +642,40 @@ class Worker:
             member._options.streams,
             member._joiner.inputs.original,
         )
-        batch: Sequence[StreamRecord] | None = None
+        assignment, hand = self._assignment, self.hand
+        checked: frozenset[int] | None = None
+
+        def is_interrupted() -> bool:
+            nonlocal checked
+            # Each change of the assignment creates a new set, so few calls must check each slot.
+            if checked is not None and (slots := assignment.slots) is not checked:
+                if not self._keeps_batch():
+                    return True
+                checked = slots
+            return member._stopped
 
         async def pause(seconds: float) -> bool:
-            return await self._pause(seconds, has_batch=batch is not None)
+            return await self._pause(seconds, has_batch=checked is not None)
 
-        processor = Processor(log, caller, options, self._assignment.now, pause)
+        owner = BatchOwner(is_interrupted, pause, self._yield_if_due, self._was_interrupted)
+        processor = Processor(log, caller, options, owner)
         self.take_batches()
         try:
             # The table fixes the slot mapping, so it must exist before a batch is taken.
             is_open = await processor.open()
-            while is_open and (batch := await self._next_batch(PROCESS_BATCH_SIZE, 0)):
+            while is_open and (batch := await self._next_batch(processor.size, 0)):
+                checked, records = assignment.slots, list(batch)
                 # Rule `release-after-commit`.
-                is_done = await processor.process(batch, self.hand.crashes)
-                self._assignment.finish_batch(self.hand, is_done=is_done)
+                count = await processor.process(records, hand.crashes)
+                assignment.finish_batch(hand, is_done=count > 0, rest=records[count:])
         finally:
+            processor.close()
             member._running = False
             self.give_back()
+
+    def _keeps_batch(self) -> bool:
+        may_retry = self._assignment.may_retry
+        return may_retry(self.hand) and all(map(may_retry, self.hand.parts))
 
     async def _pause(self, seconds: float, *, has_batch: bool) -> bool:
         """Wait before a retry. Return False at once if the worker's records should be returned."""
@@ -659,9 +683,7 @@ class Worker:
         while True:
             await self._sleep(max(0.0, min(_POLL_S, until - self._assignment.now())))
             self._member._check()
-            may_retry, hand = self._assignment.may_retry, self.hand
-            is_owned = not has_batch or (may_retry(hand) and all(map(may_retry, hand.parts)))
-            if self._member._stopped or not is_owned:
+            if self._member._stopped or (has_batch and not self._keeps_batch()):
                 return False
             if self._assignment.now() >= until:
                 return True

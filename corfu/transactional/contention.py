@@ -152,11 +152,15 @@ class TransactionLock:
         function_s: How long the transaction's function last ran.
         pending_reads: The number of the function's reads that are waiting for the log.
         tail: With a lease, other clients' writes to the rows are below this offset.
+        committed: The condition of the last commit.
+        turn_ends_at: Until when a member intends to handle records with the lock, if it is known.
     """
 
     function_s = 0.0
     pending_reads = 0
     tail: Offset | None = None
+    committed: Condition | None = None
+    turn_ends_at: float | None = None
     _rows = RowHashes()
     _local: _LocalLock | None = None
     _lease: _Lease | None = None
@@ -167,7 +171,7 @@ class TransactionLock:
     _commit_began = math.inf
 
     def __init__(self, locks: ClientLocks, *, is_batch: bool = False) -> None:
-        """A batch of records is a whole turn, so it shares its lease with no later commit."""
+        """The lock of a batch of records outlasts its commit, until `TurnPolicy` releases it."""
         self._is_batch = is_batch
         self._locks = locks
         locks.began_at = locks.log.now()
@@ -210,7 +214,7 @@ class TransactionLock:
     async def _lock_with_lease(
         self, condition: Condition, deadline: float, *, needs_all: bool
     ) -> None:
-        locks, log = self._locks, self._locks.log
+        locks, log, self.turn_ends_at = self._locks, self._locks.log, None
         if not self._is_unused:
             await self._acquire(RowHashes.decode(condition.reads, condition.hashes), deadline)
         self._is_unused = False
@@ -228,7 +232,6 @@ class TransactionLock:
     def extend_hold(self) -> None:
         """Restart the time limit of a held lock, because the function keeps reading new rows."""
         if self.is_held and self._timer is not None and not self._timer.cancelled():
-            self._timer.cancel()
             self._start_timer(_HOLD_S_MAX)
 
     async def before_commit(self, condition: Condition, deadline: float) -> bool:
@@ -249,16 +252,19 @@ class TransactionLock:
     def on_committed(self, condition: Condition) -> None:
         """Release the lock. The client keeps its lease if it is about to write the rows again."""
         locks, previous = self._locks, self._previous
-        locks.last_commit, locks.committed_at = condition, locks.log.now()
+        locks.last_commit = self.committed = condition
+        locks.committed_at = locks.log.now()
         if self.tail is not None and (took_s := locks.committed_at - self._commit_began) >= 0:
             locks.append_s += (took_s - locks.append_s) / (4 if locks.append_s else 1)
+        if self._is_batch:
+            return
         has_successor = self._unlock()
         if locks.leases:
             expected = RowHashes.decode(condition.reads, condition.hashes).writes
             for lease in locks.leases:
                 if lease.granted.done() and expected & lease.rows.reads:
                     lease.commits += 1
-                    if self._is_batch or lease.commits >= _TURN_COMMITS:
+                    if lease.commits >= _TURN_COMMITS:
                         lease.shared_until = -math.inf
             if not has_successor:
                 before = previous and RowHashes.decode(previous.reads, previous.hashes)
@@ -274,6 +280,11 @@ class TransactionLock:
         """Release the lock and its lease."""
         self._unlock()
         self._locks.release_unused()
+
+    def release_after(self, delay_s: float) -> None:
+        """Keep the lock after a commit, and release it unless `limit_hold` is called in time."""
+        self._runs = 0
+        self._set_timer(delay_s, self.release)
 
     async def _acquire(self, rows: RowHashes, deadline: float) -> None:
         locks = self._locks
@@ -293,10 +304,16 @@ class TransactionLock:
 
     def _start_timer(self, left_s: float) -> None:
         delay_s = min(self._hold_s, left_s)
-        self._timer = asyncio.get_running_loop().call_later(delay_s, self._expire, left_s - delay_s)
+        self._set_timer(delay_s, partial(self._expire, left_s - delay_s))
+
+    def _set_timer(self, delay_s: float, callback: Callable[[], None]) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+        self._timer = asyncio.get_running_loop().call_later(delay_s, callback)
 
     def _expire(self, left_s: float) -> None:
-        if self.pending_reads and left_s > 0:
+        is_in_turn = self._locks.log.now() < (self.turn_ends_at or -math.inf) + _HOLD_S_MIN
+        if (self.pending_reads or is_in_turn) and left_s > 0:
             # Rule `reads-keep-lock`.
             self._start_timer(left_s)
             return

@@ -7,9 +7,9 @@ leases say (rule `done-decides`). The group's cursors follow later, as lower bou
 
 from __future__ import annotations
 
+import math
 import struct
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
-from contextlib import closing
 from contextvars import copy_context
 from typing import NamedTuple, TypeVar
 
@@ -22,12 +22,11 @@ from corfu.groups.handler_calls import start_in_context
 from corfu.messages import GROUP_SLOTS
 from corfu.runtime.loggers import LOG
 from corfu.stream_records import StreamRecord
-from corfu.transactional.contention import TransactionLock
 from corfu.transactional.done_streams import STREAMS_KEY, DoneStreams, decode_done_streams
 from corfu.transactional.manual_transaction import ManualTransaction
 from corfu.transactional.tables import Table
-from corfu.transactional.transaction_reads import BATCH_SCANS
 from corfu.transactional.transactions import Caller, Transaction
+from corfu.transactional.turns import TurnPolicy
 from corfu.types import Position
 
 T = TypeVar("T")
@@ -47,14 +46,8 @@ Their keys are this one and a position. Such a copy has another slot or order th
 it can follow an unprocessed record of its slot.
 """
 
-_HANDLING_S = 0.2
-"""After this much time in the handler, the records so far are committed."""
-
-_LOCKED_HANDLING_S = 0.025
-"""The same after a conflict, when other clients may be waiting for the rows."""
-
-_LOCKED_ATTEMPTS = 4
-"""After this many further conflicts, a member pauses, and checks that it still has its batch."""
+_ATTEMPTS_MAX = 8
+"""After this many conflicts, a member pauses, and begins again with its whole batch."""
 
 
 def done_row(slot: int, position: Position) -> tuple[bytes, bytes]:
@@ -86,6 +79,23 @@ class ProcessOptions(NamedTuple):
     original_streams: tuple[str, ...]
 
 
+class BatchOwner(NamedTuple):
+    """The callbacks of the member whose batches are processed.
+
+    Attributes:
+        is_interrupted: Returns True if the member has stopped, or is losing a slot of its batch.
+            Any thread may call it.
+        pause: Waits some seconds. Returns False as soon as the member is interrupted.
+        yield_if_due: Lets the event loop run, if handlers have blocked it for a while.
+        is_caused_by_exit: Returns True if the program's end may have caused a handler's error.
+    """
+
+    is_interrupted: Callable[[], bool]
+    pause: Callable[[float], Awaitable[bool]]
+    yield_if_due: Callable[[], Awaitable[None]]
+    is_caused_by_exit: Callable[[Exception], Awaitable[bool]]
+
+
 class _Progress(NamedTuple):
     """How many leading records are now done, and the error of the next one if it has failed."""
 
@@ -94,7 +104,7 @@ class _Progress(NamedTuple):
 
 
 class _BatchReturnedError(Exception):
-    """The member has stopped, or lost the batch's slots, while it waited for a retry."""
+    """The member was interrupted while it waited for a retry."""
 
 
 def _keys_to_validate(records: Sequence[StreamRecord]) -> Collection[bytes]:
@@ -113,23 +123,27 @@ class Processor:
     """Processes the batches of one member, in as few transactions as possible."""
 
     def __init__(
-        self,
-        log: LogInternals,
-        caller: Caller,
-        options: ProcessOptions,
-        now: Callable[[], float],
-        pause: Callable[[float], Awaitable[bool]],
+        self, log: LogInternals, caller: Caller, options: ProcessOptions, owner: BatchOwner
     ) -> None:
-        """`pause` waits some seconds, and returns False if the batch must be given up instead."""
         self._log = log
         self._caller = caller
         self._options = options
-        self._now = now
-        self._pause = pause
-        self._size = PROCESS_BATCH_SIZE
+        self._owner = owner
+        self._turns = TurnPolicy(log)
+        self.size = PROCESS_BATCH_SIZE
         """The number of records per transaction, halved when they do not fit in one append."""
-        self._handling_s = _HANDLING_S
-        """The time per transaction. It shrinks after a conflict, because locks delay others."""
+        self._reached = 0
+        """How many leading records the last attempt has handled, or begun to handle."""
+        self._unfinished = 0
+        """How many leading records were in progress at an interruption, and are not committed.
+
+        The member still commits them, because the program may rely on the one that has stopped it.
+        """
+        self._has_backlog = False
+
+    def close(self) -> None:
+        """Release the member's lock, if it has one."""
+        self._turns.end_turn()
 
     async def open(self) -> bool:
         """Create the done table. Return False if the member has stopped meanwhile."""
@@ -141,32 +155,40 @@ class Processor:
 
         return bool(await self._until_available(create))
 
-    async def process(self, batch: Sequence[StreamRecord], crashes: int) -> bool:
-        """Process a batch. Return True once all its records are done.
+    async def process(self, batch: list[StreamRecord], crashes: int) -> int:
+        """Commit the leading records of a batch, and return their number.
 
-        `crashes` is the number of processes that have died while handling its first record.
+        That usually takes one commit. `crashes` is the number of processes that have died
+        while handling the first record.
         """
-        options, left = self._options, list(batch)
+        options, owner, left = self._options, self._owner, batch.copy()
+        self._has_backlog, self._unfinished = len(left) >= self.size, 0
         tried = crashes if options.dead is not None else 0
         error: Exception = MemberCrashedError(
             f"the process died in {tried} of {options.tries} tries"
         )
-        while left:
-            if tried >= options.tries:
-                progress = await self._give_up(left[0], error)
+        while True:
+            if tried < options.tries:
+                progress = await self._until_available(lambda: self._transact(left[: self.size]))
+            elif await owner.is_caused_by_exit(error):
+                break
             else:
-                progress = await self._until_available(lambda: self._transact(left[: self._size]))
+                progress = await self._give_up(left[0], error)
             if progress is None:
-                return False
+                break
             del left[: progress.records]
+            self._unfinished = max(0, self._unfinished - progress.records)
             tried = 0 if progress.records else tried
             if progress.error is not None:
+                self._turns.end_turn()
                 error, tried = progress.error, tried + 1
                 self._report(left[0], error, tried)
                 pause_s = min(RETRY_S_MIN * 2 ** min(tried - 1, 16), RETRY_S_MAX)
-                if tried < options.tries and not await self._pause(pause_s):
-                    return False
-        return True
+                if tried < options.tries and not await owner.pause(pause_s):
+                    break
+            elif not self._unfinished and (progress.records or owner.is_interrupted()):
+                break
+        return len(batch) - len(left)
 
     def _report(self, record: StreamRecord, error: Exception, tried: int) -> None:
         """Log a failed call of the handler, or raise its error if that ends the processing."""
@@ -184,7 +206,8 @@ class Processor:
         backoff = ConsumerBackoff(f"group {self._options.group}", self._log.backend.new_backoff())
 
         async def pause(error: CorfuError) -> None:
-            if not await self._pause(backoff.on_error(error)):
+            self._turns.end_turn()
+            if not await self._owner.pause(backoff.on_error(error)):
                 raise _BatchReturnedError
 
         try:
@@ -192,21 +215,35 @@ class Processor:
         except _BatchReturnedError:
             return None
 
+    def _is_interrupted(self) -> bool:
+        return not self._unfinished and self._owner.is_interrupted()
+
     async def _transact(self, records: list[StreamRecord]) -> _Progress:
         """Like `_attempt`, but repeat it with a lock on its rows after a conflict."""
-        with closing(TransactionLock(self._log.locks, is_batch=True)) as lock:
-            tx = Transaction(self._log, None, lock, BATCH_SCANS)
-            for _ in range(_LOCKED_ATTEMPTS):
-                try:
-                    return await self._attempt(tx, records)
-                except ChangedError:
-                    self._handling_s = min(self._handling_s / 2, _LOCKED_HANDLING_S)
-                tx = await self._caller.in_loop(tx._next_attempt(0))
-            return await self._attempt(tx, records)
+        in_loop, next_pause_s = self._caller.in_loop, self._log.backend.new_backoff()
+        tx, conflicts = await in_loop(self._turns.begin(self._is_interrupted)), 0
+        while tx is not None:
+            try:
+                return await self._attempt(tx, records)
+            except ChangedError:
+                if (conflicts := conflicts + 1) == _ATTEMPTS_MAX:
+                    raise
+            self._remember_unfinished()
+            if conflicts > 1 and self._reached:
+                # Plain appends wait for a lock only briefly.
+                records = records[: (self._reached + 1) // 2]
+            pause_s = next_pause_s() if conflicts > 1 else 0
+            tx = await in_loop(self._turns.retry(tx, pause_s, self._is_interrupted))
+        return _Progress(0)
+
+    def _remember_unfinished(self) -> None:
+        """Have an interrupted member repeat the records of an attempt that was not committed."""
+        if self._is_interrupted():
+            self._unfinished = self._reached
 
     async def _attempt(self, tx: Transaction, records: list[StreamRecord]) -> _Progress:
-        """Handle leading records until one fails or the time is up, and commit them."""
-        progress = _Progress(0)
+        """Handle leading records, and commit them."""
+        progress, self._reached = _Progress(0), 0
         try:
             processed = await self._caller.in_loop(self._read_done(tx, records))
             tx._expect_keys(_keys_to_validate(records))
@@ -214,16 +251,16 @@ class Processor:
                 progress = await self._handle(tx, records, processed)
             # A large append delays readers, so by default it is used only for a single record.
             large = None if progress.records <= 1 else False
-            await self._caller.in_loop(tx._commit(large=large))
+            await self._caller.in_loop(self._turns.commit(tx, self._has_backlog, large=large))
         except TooLargeError as error:
             # Rule `one-entry`.
-            self._size = max(1, progress.records // 2)
+            self.size = max(1, progress.records // 2)
+            self._remember_unfinished()
             return _Progress(0, error if progress.records == 1 else None)
         finally:
             tx._end()
-        self._handling_s = min(_HANDLING_S, self._handling_s + _LOCKED_HANDLING_S / 2)
-        if progress.records == self._size:
-            self._size = min(PROCESS_BATCH_SIZE, self._size + self._size // 16 + 1)
+        if progress.records == self.size:
+            self.size = min(PROCESS_BATCH_SIZE, self.size + self.size // 16 + 1)
         return progress
 
     async def _read_done(self, tx: Transaction, records: list[StreamRecord]) -> set[Position]:
@@ -270,12 +307,17 @@ class Processor:
     async def _handle(
         self, tx: Transaction, records: list[StreamRecord], processed: set[Position]
     ) -> _Progress:
-        options, call, until = self._options, self._caller.call, self._now() + self._handling_s
+        """Handle records until one fails, the time is up or the member is interrupted."""
+        options, call, now = self._options, self._caller.call, self._log.now
+        is_interrupted, yield_if_due = self._owner.is_interrupted, self._owner.yield_if_due
         handled: dict[int, Position] = {}
-        count, failure = 0, None
+        count, failure, until = 0, None, math.inf
         for record in records:
             if record.position not in processed:
-                savepoint = tx._savepoint()
+                await yield_if_due()
+                if now() > until or (count >= self._unfinished and is_interrupted()):
+                    break
+                self._reached, savepoint = count + 1, tx._savepoint()
                 try:
                     work = call(options.handle, tx, record)
                     if (rest := start_in_context(copy_context(), work)) is not None:
@@ -290,10 +332,10 @@ class Processor:
                 tx._raise_failure()
                 if failure is not None:
                     break
+                if not handled:
+                    until = self._turns.time_limit(tx)
                 handled[record.slot] = record.position
             count += 1
-            if self._now() > until:
-                break
         for slot, position in handled.items():
             tx.put(options.done, *done_row(slot, position))
         return _Progress(count, failure)

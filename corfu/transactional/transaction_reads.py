@@ -93,6 +93,10 @@ class TransactionReads:
         single = sum(len(each.values) for each in self._single.values())
         return followed + single + len(self._histories)
 
+    def scanned_since(self, time: float) -> list[CachedTable]:
+        """Return the tables of single rows that the cache has scanned since a time."""
+        return [table for table, _ in self._single.values() if table.scan_active_at >= time]
+
     def by_stream(self) -> dict[StreamId, ReadKeys]:
         """Return what was read, for a `Condition`."""
         followed = self._followed_reads.keys

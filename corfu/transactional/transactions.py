@@ -99,6 +99,8 @@ class Transaction:
         self._has_ended = False
         self._locked_reads = 0
         self._rows_at_extension = 0
+        self._read_s = 0.0
+        """The time spent waiting for reads."""
 
     @overload
     async def get(self, table: Table, key: bytes | str) -> bytes | None: ...
@@ -254,6 +256,7 @@ class Transaction:
     async def _read(self, read: Awaitable[T]) -> T:
         if (lock := self._lock) is not None:
             lock.pending_reads += 1
+        began = self._log.now()
         try:
             result = await read
         except (ChangedError, UnavailableError) as error:
@@ -261,6 +264,7 @@ class Transaction:
             self._failure = error
             raise
         finally:
+            self._read_s += self._log.now() - began
             if lock is not None:
                 lock.pending_reads -= 1
         self._check_running()

@@ -19,6 +19,7 @@ from corfu.transactional.table_follower import TableFollower
 from corfu.transactional.tables import Table
 from corfu.transactional.transaction_reads import TransactionReads
 from corfu.transactional.transactions import Transaction
+from corfu.transactional.turns import TurnPolicy
 
 from .bug import LOSSY, NEVER_S, Bug, sim_options
 from .planting import edit
@@ -135,7 +136,7 @@ BUGS = (
     _bug(
         "unknown-taken-for-done",
         "A member treats a batch as done when its commit has failed.",
-        *(Processor, "_transact", "tx = await self._caller.in_loop(tx._next_attempt(0))"),
+        *(Processor, "_transact", "self._remember_unfinished()"),
         "return planted(_Progress(1))",
     ),
     Bug(
@@ -237,12 +238,11 @@ BUGS = (
     _bug(
         "cursor-in-second-entry",
         "A member commits its outputs first, and the rows of the done table afterwards.",
-        *(Processor, "_attempt", "await self._caller.in_loop(tx._commit(large=large))"),
-        "done = self._options.done\n"
-        "        rows = {r: tx._writes.pop(r) for r in list(tx._writes) if r[0] == done.name}\n"
-        "        await self._caller.in_loop(tx._commit())\n"
-        "        for (_, key), value in rows.items():\n"
-        "            await done.put(key, planted(value))",
+        *(TurnPolicy, "commit", "await tx._commit(large=large)"),
+        "rows = {r: tx._writes.pop(r) for r in list(tx._writes) if r[0].startswith('done:')}\n"
+        "    await tx._commit()\n"
+        "    for (name, key), value in rows.items():\n"
+        "        await tx._written_tables[name].put(key, planted(value))",
         **SMALL,
         seconds=1.5,
     ),

@@ -1,0 +1,122 @@
+"""`TurnPolicy`: when the transactions of `Member.process` take a lock, and how long they run.
+
+Members that update the same rows can only commit one after another. An attempt without a lock would
+be wasted, so they lock first. A *turn* is the time for which a member holds that lock. It is long
+compared with a handover, so several members are about as fast as one (rule `members-take-turns`).
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Callable, Coroutine
+from typing import TypeVar
+
+from corfu.api.internals import LogInternals
+from corfu.runtime.event_loop import wait_until_done
+from corfu.transactional.contention import TransactionLock
+from corfu.transactional.row_cache import CachedTable
+from corfu.transactional.transaction_reads import BATCH_SCANS
+from corfu.transactional.transactions import Transaction
+
+T = TypeVar("T")
+
+_UNLOCKED_S = 0.2
+"""Without a lock, the records so far are committed after this much time in the handler."""
+
+_TURN_S_MIN, _TURN_S_MAX = 0.1, 1.0
+_TURN_FACTOR = 8
+"""Within those bounds, a turn lasts this many times as long as its first reads and a commit."""
+
+_TURNS_MIN, _TURNS_MAX = 4, 64
+"""How many turns follow a conflict. The number grows until an attempt commits without a lock."""
+
+_POLL_S = 0.025
+"""How often a member that waits for its turn reads new rows, and checks for an interruption."""
+
+
+class TurnPolicy:
+    """Creates the transactions of one member. Await its coroutines in the log's event loop."""
+
+    def __init__(self, log: LogInternals) -> None:
+        self._log = log
+        self._lock = TransactionLock(log.locks, is_batch=True)
+        self._turns = self._turns_left = 0
+        self._began_at = -math.inf
+        """When the present attempt began, after any wait for its lock."""
+        self._scanned: list[CachedTable] = []
+        """The tables that the last attempt had to scan, because others had changed its rows."""
+
+    async def begin(self, is_interrupted: Callable[[], bool]) -> Transaction | None:
+        """Return the first attempt for a batch, or None if its wait is interrupted."""
+        log, last = self._log, self._lock
+        if not last.is_held:
+            lock = self._lock = TransactionLock(log.locks, is_batch=True)
+            lock.function_s, lock.committed = last.function_s, last.committed
+            if self._turns_left and lock.committed is not None:
+                self._turns_left -= 1
+                # The last commit's rows predict which ones the members share.
+                locking = lock.before_retry(lock.committed, log.deadline(None))
+                if not await self._wait(locking, is_interrupted):
+                    return None
+        self._began_at = log.now()
+        if self._lock.is_held:
+            self._lock.limit_hold()
+        return Transaction(log, None, self._lock, BATCH_SCANS)
+
+    async def retry(
+        self, tx: Transaction, pause_s: float, is_interrupted: Callable[[], bool]
+    ) -> Transaction | None:
+        """Like `begin`, after a conflict. See `Transaction._next_attempt`."""
+        if not self._turns_left:
+            self._turns = min(max(_TURNS_MIN, _TURNS_MIN * self._turns), _TURNS_MAX)
+        self._turns_left = self._turns
+        self._scanned = tx._reads.scanned_since(self._began_at)
+        locked = await self._wait(tx._next_attempt(pause_s), is_interrupted)
+        self._began_at = self._log.now()
+        return None if locked is None else locked.result()
+
+    def time_limit(self, tx: Transaction) -> float:
+        """Return the time at which to commit. Call this after an attempt's first record."""
+        log, lock = self._log, self._lock
+        if not lock.is_held:
+            return log.now() + _UNLOCKED_S
+        if lock.turn_ends_at is None:
+            turn_s = _TURN_FACTOR * (tx._read_s + log.locks.append_s)
+            lock.turn_ends_at = log.now() + min(max(_TURN_S_MIN, turn_s), _TURN_S_MAX)
+        return lock.turn_ends_at
+
+    async def commit(self, tx: Transaction, has_backlog: bool, *, large: bool | None) -> None:
+        """Commit an attempt. The turn continues if it has time for another such batch."""
+        await tx._commit(large=large)
+        lock, now = self._lock, self._log.now()
+        self._scanned = tx._reads.scanned_since(self._began_at) or self._scanned
+        if not (lock.is_held or self._turns_left):
+            self._turns, self._scanned = 0, []
+        left_s = (lock.turn_ends_at or now) - now
+        if has_backlog and lock.is_held and left_s > now - self._began_at:
+            lock.release_after(left_s)
+        else:
+            lock.release()
+
+    def end_turn(self) -> None:
+        """Release the lock soon, if there is one. Any thread may call this."""
+        self._lock.close()
+
+    async def _wait(
+        self, locking: Coroutine[object, object, T], is_interrupted: Callable[[], bool]
+    ) -> asyncio.Task[T] | None:
+        """Return the finished task of `locking`, or None after an interruption."""
+        task = asyncio.create_task(locking)
+        try:
+            while not await wait_until_done(task, _POLL_S):
+                if is_interrupted():
+                    return None
+                # Otherwise each turn would begin by reading the turns of all other members.
+                for table in self._scanned:
+                    self._log.row_cache.catch_up(table)
+        finally:
+            if task.cancel():
+                self._lock.release()
+        task.result()
+        return task
