@@ -93,9 +93,10 @@ class TransactionReads:
         single = sum(len(each.values) for each in self._single.values())
         return followed + single + len(self._histories)
 
-    def scanned_since(self, time: float) -> list[CachedTable]:
-        """Return the tables of single rows that the cache has scanned since a time."""
-        return [table for table, _ in self._single.values() if table.scan_active_at >= time]
+    def scanned_tables(self, since: float, rows_min: int) -> list[CachedTable]:
+        """Return the tables of which many rows were read, and that were scanned since a time."""
+        tables = (table for table, values in self._single.values() if len(values) >= rows_min)
+        return [table for table in tables if table.scan_active_at >= since]
 
     def by_stream(self) -> dict[StreamId, ReadKeys]:
         """Return what was read, for a `Condition`."""

@@ -31,8 +31,11 @@ _TURN_FACTOR = 8
 _TURNS_MIN, _TURNS_MAX = 4, 64
 """How many turns follow a conflict. The number grows until an attempt commits without a lock."""
 
-_POLL_S = 0.025
-"""How often a member that waits for its turn reads new rows, and checks for an interruption."""
+_POLL_S = 0.05
+"""How often a member that waits for its turn checks for an interruption, and reads new rows."""
+
+_CATCH_UP_ROWS_MIN = 200
+"""If a commit uses fewer rows of a table, reading them while waiting costs more than it saves."""
 
 
 class TurnPolicy:
@@ -44,13 +47,16 @@ class TurnPolicy:
         self._turns = self._turns_left = 0
         self._began_at = -math.inf
         """When the present attempt began, after any wait for its lock."""
+        self._turn_began_at = -math.inf
+        """When the member last began an attempt without holding a lock, or a wait for one."""
         self._scanned: list[CachedTable] = []
-        """The tables that the last attempt had to scan, because others had changed its rows."""
+        """The tables whose rows the last turn had to scan, because others had changed them."""
 
     async def begin(self, is_interrupted: Callable[[], bool]) -> Transaction | None:
         """Return the first attempt for a batch, or None if its wait is interrupted."""
         log, last = self._log, self._lock
         if not last.is_held:
+            self._turn_began_at = log.now()
             lock = self._lock = TransactionLock(log.locks, is_batch=True)
             lock.function_s, lock.committed = last.function_s, last.committed
             if self._turns_left and lock.committed is not None:
@@ -71,7 +77,6 @@ class TurnPolicy:
         if not self._turns_left:
             self._turns = min(max(_TURNS_MIN, _TURNS_MIN * self._turns), _TURNS_MAX)
         self._turns_left = self._turns
-        self._scanned = tx._reads.scanned_since(self._began_at)
         locked = await self._wait(tx._next_attempt(pause_s), is_interrupted)
         self._began_at = self._log.now()
         return None if locked is None else locked.result()
@@ -90,9 +95,9 @@ class TurnPolicy:
         """Commit an attempt. The turn continues if it has time for another such batch."""
         await tx._commit(large=large)
         lock, now = self._lock, self._log.now()
-        self._scanned = tx._reads.scanned_since(self._began_at) or self._scanned
+        self._scanned = tx._reads.scanned_tables(self._turn_began_at, _CATCH_UP_ROWS_MIN)
         if not (lock.is_held or self._turns_left):
-            self._turns, self._scanned = 0, []
+            self._turns = 0
         left_s = (lock.turn_ends_at or now) - now
         if has_backlog and lock.is_held and left_s > now - self._began_at:
             lock.release_after(left_s)
