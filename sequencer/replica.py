@@ -354,7 +354,9 @@ class ReplicaCore:
             **self.tenant_handler.handlers,
             **self._gateway_reports.handlers,
             **self._server_ids.handlers,
-            **HistoryBoundsHandler(self, self.directory_handler).handlers,
+            **HistoryBoundsHandler(
+                self, self.directory_handler, self.archive_handler.archivers
+            ).handlers,
             **GuardedHandler(
                 self, self.directory_handler, self.group_handler.is_remapping, lambda: self.tail
             ).handlers,

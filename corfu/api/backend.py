@@ -271,6 +271,14 @@ class Backend(abc.ABC):
     async def history_bounds(self, stream: StreamId, deadline: float) -> HistoryBounds:
         """Return where a stream's history begins."""
 
+    async def keep_history(self, _name: str, _deadline: float, /) -> None:
+        """Exempt a stream from the log's retention, if there can be one. See `KeepHistory`.
+
+        Raises:
+            UsageError: The retention is set, and cannot skip the stream.
+        """
+        return
+
     async def require_plain_conditions(self, _deadline: float, /) -> None:
         """Confirm that conditions may read plain streams. Only the first success costs a request.
 

@@ -116,6 +116,7 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.EnableFeatures: "enabling features",
     messages.DropTable: "dropping a table",
     messages.AllowMixedWriters: "appending",
+    messages.KeepHistory: "keeping a history",
     messages.ReportHistoryGap: "marking a history as incomplete",
     messages.CreateGuarded: "creating a guarded stream or table",
     messages.RelayAppendIf: "appending",

@@ -199,6 +199,11 @@ class StreamState(Struct, frozen=True):
         return has_period or self.owner is PolicyOwner.ADMIN
 
     @property
+    def is_kept_forever(self) -> bool:
+        """Whether an admin or `KeepHistory` has exempted the stream from all limits."""
+        return self.owner is PolicyOwner.ADMIN and self.policy == KEEP_FOREVER
+
+    @property
     def is_dropped(self) -> bool:
         """Whether the stream expires because it has lost its name, and not by a topic's configs."""
         is_topic = self.owner is PolicyOwner.TOPIC

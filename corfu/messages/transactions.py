@@ -221,6 +221,21 @@ class ReportHistoryGap(SequencerMessage, frozen=True):
     until: Offset
 
 
+@numbered(420, Role.WRITER)
+class KeepHistory(SequencerMessage, frozen=True):
+    """Client to leader: exempt a stream from the log's retention, unless it has its own policy.
+
+    The reply is a `HistoryKept`, or a refusal if the retention is set and needs an archiver.
+    """
+
+    name: str
+
+
+@numbered(421, reply=True)
+class HistoryKept(SequencerMessage, frozen=True):
+    """Leader to client: the stream is exempt, or the leader leaves it as it is."""
+
+
 @numbered(360, Role.READER)
 class ListInternalStreams(SequencerMessage, frozen=True):
     """Client to replica: list the ids above `after` whose records scans of the whole log omit.

@@ -1,18 +1,23 @@
 """`HistoryReader`: reads the records of a key or a stream for a transaction, and notices gaps.
 
 An ordinary scan skips what policies have removed. A transaction would then decide on an incomplete
-history, so it gets an error instead (rule `history-whole-or-error`).
+history, so it gets an error instead (rule `history-whole-or-error`). To prevent that, a read of a
+whole history exempts its stream from the log's retention (rule `history-outlasts-retention`).
 """
 
 from __future__ import annotations
 
+import math
 from contextlib import aclosing
+from functools import partial
 from typing import NamedTuple
 
 from corfu.api.backend import KeyRemovals, ReplacedRecords, ScanRules
-from corfu.errors import LostError, TrimmedError, UnavailableError
+from corfu.api.shared_calls import SharedCalls
+from corfu.errors import LostError, TrimmedError, UnavailableError, UsageError
 from corfu.messages import ErasedKey, HistoryBounds
 from corfu.places import EARLIEST, Edge, OnLost, Place, offset_of
+from corfu.runtime.loggers import LOG
 from corfu.scans.scanner import Scanner
 from corfu.stream_records import StreamRecord
 from corfu.types import Offset, StreamId
@@ -66,6 +71,9 @@ class HistoryReader:
         self._removals: dict[StreamId, KeyRemovals] = {}
         self._harmless: dict[StreamId, ReplacedRecords] = {}
         """A stream's last report, if only finished erasures have caused it."""
+        self._kept_at: dict[StreamId, float] = {}
+        """When the leader was last asked to keep each stream."""
+        self._keeping = SharedCalls(self._log.now)
         self.uncontended_commits = 0
         self.attempted_at = 0.0
         self._backend.on_removed.append(self._forget)
@@ -74,6 +82,7 @@ class HistoryReader:
         self._bounds.pop(stream, None)
         self._removals.pop(stream, None)
         self._harmless.pop(stream, None)
+        self._kept_at.pop(stream, None)
 
     def on_attempt(self, *, is_uncontended: bool) -> None:
         """Record whether an attempt has committed writes after reading only streams."""
@@ -90,6 +99,22 @@ class HistoryReader:
             self._bounds[stream] = known
         return known[0]
 
+    async def keep(self, stream: OpenedStream, deadline: float) -> None:
+        """Exempt a stream from the log's retention. Its deletion ends that, so ask regularly."""
+        if self._log.now() - self._kept_at.get(stream.id, -math.inf) >= BOUNDS_VALID_S:
+            request = partial(self._request_keeping, stream)
+            self._kept_at[stream.id] = await self._keeping.call(stream.id, request, deadline)
+
+    async def _request_keeping(self, stream: OpenedStream, deadline: float) -> float:
+        """Return the time of the request."""
+        now = self._log.now()
+        try:
+            await self._backend.keep_history(stream.name, deadline)
+        except UsageError as error:
+            text = "transactions on stream %s will fail once the log's retention reaches it: %s"
+            LOG.warning(text, stream.name, error)
+        return now
+
     async def read(
         self, stream: OpenedStream, query: HistoryQuery, snapshot: Offset, deadline: float
     ) -> list[StreamRecord] | None:
@@ -102,7 +127,7 @@ class HistoryReader:
         backend, accepts_gaps = self._backend, query.start is EARLIEST
         while self._log.now() < deadline:
             before, harmless = self._removals.get(stream.id), self._harmless.get(stream.id)
-            bounds = await self._checked_bounds(stream.id, query, deadline)
+            bounds = await self._checked_bounds(stream, query, deadline)
             if snapshot < bounds.deleted:
                 return None
             first = max(stream.start, bounds.first_needed(query.first_offset))
@@ -132,13 +157,15 @@ class HistoryReader:
         raise UnavailableError(f"stream {stream.name} was not read in time: try again")
 
     async def _checked_bounds(
-        self, stream: StreamId, query: HistoryQuery, deadline: float
+        self, stream: OpenedStream, query: HistoryQuery, deadline: float
     ) -> HistoryBounds:
         """Return a stream's bounds. Raises TrimmedError if the wanted records have a gap."""
-        bounds = await self.bounds(stream, deadline)
+        if query.start is not EARLIEST and not query.first_offset:
+            await self.keep(stream, deadline)
+        bounds = await self.bounds(stream.id, deadline)
         if query.start is not EARLIEST and bounds.has_gap(query.first_offset):
             # A deletion may have begun a new history.
-            bounds = await self.bounds(stream, deadline, refresh=True)
+            bounds = await self.bounds(stream.id, deadline, refresh=True)
             if bounds.has_gap(query.first_offset):
                 raise _incomplete(query, bounds.incomplete_until, _MIRROR_GAP)
         return bounds

@@ -172,6 +172,7 @@ async def _history_start(
     log: LogInternals, stream: OpenedStream, deadline: float, *, refresh: bool = False
 ) -> Offset:
     """Return the offset at which a history begins. Raises ChangedError if it has a gap."""
+    await log.histories.keep(stream, deadline)
     bounds = await log.histories.bounds(stream.id, deadline, refresh=refresh)
     if not bounds.has_gap(Offset(0)):
         return bounds.first_needed(Offset(0))

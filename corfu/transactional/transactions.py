@@ -152,8 +152,9 @@ class Transaction:
         Args:
             stream: A stream or its name. It is created if it does not exist.
             key: The record key, or None for all records. An erased key has no records.
-            start: The position or offset to start at. None asks for the whole history. EARLIEST
-                accepts whatever retention, trims and compaction have kept.
+            start: The position or offset to start at. None asks for the whole history, and exempts
+                a stream without a policy from the log's retention. EARLIEST accepts whatever
+                retention, trims and compaction have kept.
             on_lost: What to do at an offset with no intact copy: "raise" or "skip".
 
         Raises:

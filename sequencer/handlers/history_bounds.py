@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Callable, Sequence
+
 from corfu.messages import (
+    ArchiverInfo,
     GetHistoryBounds,
     HistoryBoundsAre,
+    HistoryKept,
+    KeepHistory,
     Message,
     ReportHistoryGap,
+    name_problem,
 )
 from corfu.sequencer.state.history_bounds import RecordHistoryGap, bounds_of
+from corfu.sequencer.state.kept_streams import keep_command
 from corfu.sequencer.state.model import ApplyResult
+from corfu.sequencer.state.retention import retention_of
 from corfu.types import Address
 
 from .context import Handler, HandlerContext
@@ -17,18 +25,49 @@ from .directory import DirectoryHandler
 
 
 class HistoryBoundsHandler:
-    """Handles `GetHistoryBounds` and `ReportHistoryGap`."""
+    """Handles `GetHistoryBounds`, `KeepHistory` and `ReportHistoryGap`."""
 
-    def __init__(self, core: HandlerContext, directory: DirectoryHandler) -> None:
+    def __init__(
+        self,
+        core: HandlerContext,
+        directory: DirectoryHandler,
+        archivers: Callable[[float], Sequence[ArchiverInfo]],
+    ) -> None:
+        """`archivers` returns those that run at a time."""
+        self._archivers = archivers
         self._core = core
         self._directory = directory
         self.handlers: dict[type[Message], Handler] = {
             GetHistoryBounds: self._on_get,
+            KeepHistory: self._on_keep,
             ReportHistoryGap: self._on_report,
         }
 
     def _on_get(self, message: GetHistoryBounds, sender: Address, now: float) -> None:
         self._directory.confirm_and_reply(message, sender, lambda: self._reply(message), now)
+
+    def _on_keep(self, message: KeepHistory, sender: Address, now: float) -> None:
+        def done(outcome: ApplyResult | None) -> None:
+            if outcome is not None and outcome.accepted:
+                self._directory.send(sender, HistoryKept(message.request))
+            else:
+                self._directory.ask_to_retry(message, sender)
+
+        if problem := name_problem(message.name):
+            self._directory.refuse(message, sender, problem)
+            return
+        if not self._directory.admits(message, sender):
+            return
+        directory = self._core.directory
+        command = keep_command(directory, message.name, self._core.log_start)
+        has_archiver = directory.has_archive or (directory.has_policies and self._archivers(now))
+        if command is not None and retention_of(directory).trims and not has_archiver:
+            # The retention would have to stop, and the units would fill up.
+            self._directory.refuse(message, sender, "only an archive with an archiver can keep it")
+        elif command is not None and directory.has_policies:
+            self._directory.propose(command, done, now)
+        else:
+            self._directory.send(sender, HistoryKept(message.request))
 
     def _on_report(self, message: ReportHistoryGap, sender: Address, now: float) -> None:
         def done(outcome: ApplyResult | None) -> None:

@@ -21,6 +21,7 @@ from corfu.sequencer.state.directory import Directory, Kind
 from corfu.sequencer.state.guarded_rows import all_guarded
 from corfu.sequencer.state.idle_archive import ActivateArchive, idle_config_of
 from corfu.sequencer.state.policies import states_after
+from corfu.sequencer.state.retention import retention_of
 from corfu.text.display import size_text
 from corfu.types import Offset, Range, StreamId
 
@@ -55,6 +56,7 @@ class StoredPolicies:
     """A summary of the tables and of the gateways' policies, updated from the changed rows.
 
     Attributes:
+        kept: The streams that the log's retention must skip, which need no archive without one.
         has_deletion: Whether a gateway has deleted records.
         time_s: The shortest retention time or compaction lag; 0 if there is none.
         size_bytes: The smallest retention size; 0 if there is none.
@@ -63,6 +65,7 @@ class StoredPolicies:
     def __init__(self) -> None:
         self._revision = self._last_id = 0
         self._policies: dict[StreamId, StreamPolicy] = {}
+        self.kept: set[StreamId] = set()
         self._has_table = self.has_deletion = False
         self.time_s = self.size_bytes = 0
 
@@ -84,7 +87,10 @@ class StoredPolicies:
         for state in states:
             self.has_deletion |= state.start > 0
             self._policies.pop(state.stream, None)
-            if state.policy != StreamPolicy():
+            self.kept.discard(state.stream)
+            if state.is_kept_forever:
+                self.kept.add(state.stream)
+            elif state.policy != StreamPolicy():
                 self._policies[state.stream] = state.policy
         policies = set(self._policies.values())
         self.time_s = _lowest(*(_lowest(each.time_s, each.lag_s_max) for each in policies))
@@ -247,6 +253,8 @@ class ArchiveActivator:
         """Return True if an active archive might delete a record now."""
         context, policies = self._context, self._policies
         policies.update(context.core.directory)
+        if policies.kept and retention_of(context.core.directory).trims and not config.is_paused:
+            return True
         start = context.state.trim_mark
         if policies.is_empty or config.is_paused or context.state.closed_until <= start:
             return False

@@ -28,6 +28,7 @@ from corfu.messages import (
 from corfu.runtime.event_loop import wait_until_set
 from corfu.sequencer.state.directory import Kind
 from corfu.sequencer.state.groups import consumer_groups
+from corfu.sequencer.state.kept_streams import kept_streams_problem
 from corfu.sequencer.state.model import RaiseTrimMark
 from corfu.sequencer.state.retention import ChangeRetention, retention_of, retention_problem
 from corfu.text.display import retention_text
@@ -151,6 +152,9 @@ class RetentionManager:
         if directory.has_idle_archive and retention_problem(directory, retention):
             # A restore has added the table whose creation activated the original's archive.
             return
+        if retention.trims and kept_streams_problem(directory):
+            # `ArchiveActivator` is about to hand the retention to the archive.
+            return
         by_size, checked = Offset(0), (retention, context.state.closed_until)
         if retention.size_bytes and checked != self._settled:
             measurement = SizeMeasurement(context, self._sizes)
@@ -217,7 +221,11 @@ class RetentionManager:
             # With the archive, topics hold the retention back until they have their own policies.
             if directory.has_archive:
                 return None
-            return topics.refusal(wanted, remedy) or retention_problem(directory, wanted, remedy)
+            return (
+                topics.refusal(wanted, remedy)
+                or retention_problem(directory, wanted, remedy)
+                or (kept_streams_problem(directory, remedy) if wanted.trims else None)
+            )
 
         if (text := refusal()) is None or not context.core.directory.has_idle_archive:
             return text

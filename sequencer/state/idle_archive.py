@@ -99,7 +99,7 @@ def pause_idle_archive(directory: Directory) -> bool:
     if config is None:
         return False
     states = states_after(directory, 0, len(directory.entries(Kind.POLICY)))
-    if all(each.policy == StreamPolicy() for each in states):
+    if all(each.policy == StreamPolicy() or each.is_kept_forever for each in states):
         return False
     ConfigureIdleArchive(replace(config, is_paused=True)).apply(directory)
     return True

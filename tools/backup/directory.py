@@ -291,7 +291,8 @@ def _copy_policy(directory: Directory, later: Directory, stream: StreamId) -> No
     """Without its policy, the log's retention would apply to a stream."""
     state = state_of(later, stream)
     is_of_gateway = state.owner in (PolicyOwner.TOPIC, PolicyOwner.GATEWAY)
-    if directory.has_archive or (directory.has_idle_archive and is_of_gateway):
+    needs_no_archive = is_of_gateway or state.is_kept_forever
+    if directory.has_archive or (directory.has_idle_archive and needs_no_archive):
         store_state(directory, StreamState(stream, owner=state.owner, policy=state.policy))
     if directory.has_idle_archive and state.owner is PolicyOwner.GATEWAY:
         directory.put(Kind.GATEWAY_STREAM, stream.to_bytes(8, "little"), b"")

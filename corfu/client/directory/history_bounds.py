@@ -7,12 +7,19 @@ from __future__ import annotations
 
 from corfu.client.cluster import Cluster
 from corfu.client.directory.client import DirectoryClient
-from corfu.messages import GetHistoryBounds, HistoryBounds, HistoryBoundsAre, ReportHistoryGap
+from corfu.messages import (
+    GetHistoryBounds,
+    HistoryBounds,
+    HistoryBoundsAre,
+    HistoryKept,
+    KeepHistory,
+    ReportHistoryGap,
+)
 from corfu.types import Offset, StreamId
 
 
 class HistoryBoundsClient:
-    """Sends `GetHistoryBounds` and `ReportHistoryGap`."""
+    """Sends `GetHistoryBounds`, `KeepHistory` and `ReportHistoryGap`."""
 
     def __init__(self, cluster: Cluster, directory: DirectoryClient) -> None:
         self._cluster = cluster
@@ -23,6 +30,11 @@ class HistoryBoundsClient:
         message = GetHistoryBounds(self._cluster.endpoint.new_request(), stream)
         doing = "find the start of a history"
         return (await self._directory.expect(HistoryBoundsAre, message, deadline, doing)).bounds
+
+    async def keep(self, name: str, deadline: float) -> None:
+        """See `Backend.keep_history`. The cluster must have the features of release 0.6."""
+        message = KeepHistory(self._cluster.endpoint.new_request(), name)
+        await self._directory.expect(HistoryKept, message, deadline, "keep a history")
 
     async def report_gap(self, stream: StreamId, until: Offset, deadline: float) -> bool:
         """Store that records are missing below `until`.

@@ -170,3 +170,38 @@ def test_table_larger_than_the_row_cache_keeps_all_rows(tmp_path):
             log.transact(lambda tx: [tx.put(table, k, tx.get(table, k, b"") + k) for k in keys])
         assert [table.get(key) for key in keys] == [2 * key for key in keys]
         assert log._log.internals.row_cache.cached("t", "raise").rows.size_bytes <= 2000
+
+
+async def test_process_stops_after_the_record_in_progress(tmp_path):
+    def handle(tx, record):
+        tx.append("out", record.data)
+        if record.data == b"2":
+            member.stop()
+
+    async with corfu.local(tmp_path, **SMALL) as log:
+        await log.stream("in").append_many([b"%d" % n for n in range(100)])
+        async with log.group("g", streams=["in"]) as member:
+            await member.process(handle)
+        assert [each.data async for each in log.stream("out").scan()] == [b"0", b"1", b"2"]
+        assert await log.group_lag("g") == 97
+
+
+def test_blocking_process_continues_after_ctrl_c_and_stops_after_the_record_in_progress(tmp_path):
+    calls = []
+
+    def handle(tx, record):
+        calls.append(record.data)
+        tx.append("out", record.data)
+        if len(calls) == 2:
+            raise KeyboardInterrupt
+        if record.data == b"2":
+            member.stop()
+
+    with corfu.sync.local(tmp_path, **SMALL) as log:
+        log.stream("in").append_many([b"%d" % n for n in range(100)])
+        with log.group("g", streams=["in"]) as member:
+            with pytest.raises(KeyboardInterrupt):
+                member.process(handle)
+            member.process(handle)
+        assert [each.data for each in log.stream("out").scan()] == [b"0", b"1", b"2"]
+        assert (calls[-1], log.group_lag("g")) == (b"2", 97)
