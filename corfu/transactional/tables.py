@@ -59,7 +59,7 @@ class Table:
     """A map from keys to values, shared by all clients of a log. Created by `Log.table`.
 
     A table is a guarded stream that keeps the last record of each key. The first write creates it,
-    and so does the first read in a transaction.
+    and so do `watch` and a transaction's reads.
     `get` reads one row, while `items`, `watch` and stale reads load all rows into memory. Keys and
     values are bytes; a str is encoded as UTF-8. Use `Log.transact` to change several rows at once,
     or depending on their values.

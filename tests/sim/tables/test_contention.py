@@ -11,19 +11,12 @@ from corfu.errors import ChangedError
 from corfu.sequencer.handlers.relay import RelayHandler
 from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from tests.sim.archive.cluster import archive_test
+from tests.sim.tables.counters import increment, with_lock
 
 pytestmark = pytest.mark.more
 
 # A disk stall of the default length would exceed the bounds on waiting for a lock.
 cluster_test = archive_test(archivers=0, latency=DiskLatency(stall_s_max=0.006))
-
-
-async def increment(tx, table, pause_s=0, key="n"):
-    value = int(await tx.get(table, key, b"0")) + 1
-    if pause_s:
-        await asyncio.sleep(pause_s)
-    tx.put(table, key, str(value))
-    return value
 
 
 async def count_commits(scenario, logs, seconds, name):
@@ -79,20 +72,6 @@ async def repeating(call, pause_s=0):
     task.cancel()
     with contextlib.suppress(asyncio.CancelledError):
         await task
-
-
-async def with_lock(log, other, then, **options):
-    """Increment the row, with one conflict. The second attempt awaits `then` while it is locked."""
-    calls = 0
-
-    async def function(tx):
-        nonlocal calls
-        calls += 1
-        await increment(tx, log.table("t"))
-        if calls <= 2:
-            await (other.transact(increment, other.table("t")) if calls == 1 else then())
-
-    await log.transact(function, **options)
 
 
 @pytest.mark.rule("locks-in-order", "retry-keeps-tail")

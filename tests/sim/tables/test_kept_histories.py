@@ -13,6 +13,7 @@ from corfu.messages import DEFAULT_ARCHIVE, KeepHistory
 from corfu.sequencer.leader.archive_activation import SETUP_S
 from corfu.sequencer.settings import SequencerSettings
 from tests.sim.archive.cluster import archive_test, read
+from tests.sim.interfaces import site_test
 from tests.stream_transactions import history
 
 pytestmark = [pytest.mark.more, pytest.mark.rule("history-outlasts-retention")]
@@ -115,8 +116,9 @@ async def test_other_reads_and_other_streams_keep_their_policy(scenario):
 
 
 @pytest.mark.parametrize("role", [Role.READER, Role.WRITER])
-@archive_test(keys="on", **IDLE)
-async def test_writer_key_keeps_a_stream_and_a_reader_key_does_not(scenario, role):
+@site_test(has_archive=False, **IDLE)
+async def test_writer_key_keeps_a_stream_and_a_reader_key_does_not(site, role):
+    scenario = site.scenario
     log = await scenario.log()
     await log.stream("orders").append(b"placed", key="a")
     keys = KeyAdmin(log.internals.backend.cluster)

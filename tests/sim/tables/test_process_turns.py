@@ -12,7 +12,7 @@ from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from corfu.tools.lab.sim.machine.network import NetworkSettings
 from corfu.transactional.row_cache import RowCache
 from tests.sim.archive.cluster import archive_test, read
-from tests.sim.tables.test_contention import increment, with_lock
+from tests.sim.tables.counters import increment, with_lock
 
 pytestmark = pytest.mark.more
 
@@ -130,7 +130,7 @@ async def test_revoked_slots_are_released_after_the_record_in_progress(scenario)
 
     async def handle(tx, record):
         calls.append(record.position)
-        late.append(bool(member._assignment._closed))
+        late.append(member._assignment._closed and not has_lost.is_set())
         tx.append("out", str(record.position))
         await asyncio.sleep(0.004)
 
@@ -141,8 +141,9 @@ async def test_revoked_slots_are_released_after_the_record_in_progress(scenario)
     await append_clicks(log, "in", 1000)
     async with log.group("g", streams=["in"], on_slots=on_slots) as member:
         running = asyncio.create_task(member.process(handle))
+        await asyncio.sleep(0.3)
         async with other.group("g", streams=["in"]):
-            await has_lost.wait()
+            await asyncio.wait_for(has_lost.wait(), 3)
             await asyncio.sleep(0.1)
             member.stop()
             await running
