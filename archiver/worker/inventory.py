@@ -42,7 +42,7 @@ from .partition_retention import PartitionRetention, limits_partitions
 from .partition_search import PartitionSearch, Visit
 
 _FINISHED_AGE_S_MIN = 10
-"""Younger records stay even if they are finished, since their eviction affects all readers."""
+"""Younger finished records cause no eviction, since that affects all readers."""
 
 
 class Cutoffs(NamedTuple):
@@ -377,7 +377,8 @@ class Inventory:
                 cutoff = max(cutoff, by_size)
             if policy.deletes_finished:
                 finished = consumers.of_all.get(state.stream, Offset(0))
-                cutoff = max(cutoff, min(finished, older_than(ages, _FINISHED_AGE_S_MIN)))
+                due = max(older_than(ages, _FINISHED_AGE_S_MIN), view.status.trim_mark)
+                cutoff = max(cutoff, min(finished, due))
             if state.owner is PolicyOwner.UNADOPTED:
                 cutoff = min(cutoff, shared)
             if state.stream not in view.states:
