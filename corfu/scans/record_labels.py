@@ -9,6 +9,7 @@ from msgspec import Struct
 from corfu.errors import ConflictError, MissingCodecError, WireError
 from corfu.formats.compression import EntryCodec, MissingCodec
 from corfu.formats.labels import Headers, batch_labels, decode_columns, summary_of
+from corfu.formats.large import is_main, is_part
 from corfu.types import Offset
 
 
@@ -43,8 +44,8 @@ class EntryLabels(Struct, gc=False):
         return self.decoded[index]
 
     def _decode(self) -> DecodedLabels:
-        if batch_labels(self.encoded):
-            # These records are undecoded Kafka batches, which have no key of their own.
+        if is_part(self.encoded) or is_main(self.encoded) or batch_labels(self.encoded):
+            # Undecoded Kafka batches and the entries of a large append have no keys of their own.
             return DecodedLabels(0, [None] * self.count, [()] * self.count)
         packed = self.codec.columns(self.encoded)
         if isinstance(packed, MissingCodec):
