@@ -93,6 +93,12 @@ def archivers_problem(archivers: Sequence[ArchiverInfo]) -> str:
     return next(iter(problems), NO_ARCHIVER) if all(e.problem for e in archivers) else ""
 
 
+def _query_error(problem: ArchiveProblem, doing: str) -> UnavailableError:
+    if problem.file:
+        return ArchiveFileError(problem.file, f"{doing}: {problem.text}")
+    return UnavailableError(f"{doing}: no answer in time: {problem.text}")
+
+
 class ArchiveClient:
     """Sends requests about the archive. Every call may raise UnavailableError and UsageError.
 
@@ -454,6 +460,7 @@ class ArchiveClient:
         """
         backoff, budget_s = self._cluster.backoff(), self._first_budget_s
         problem = none_asked = ArchiveProblem(NO_ARCHIVER)
+        has_report = False
         while True:
             lacking = set()
             for address in self._in_order_of_preference():
@@ -471,13 +478,19 @@ class ArchiveClient:
                 budget_s = min(2 * budget_s, _QUERY_BUDGET_S_MAX)
                 await self._endpoint.sleep(backoff.next_s())
             if self._endpoint.now() >= deadline:
-                if problem.file:
-                    raise ArchiveFileError(problem.file, f"{doing}: {problem.text}")
-                raise UnavailableError(f"{doing}: no answer in time: {problem.text}")
-            if not (await self.report(max(deadline, self._endpoint.now() + 1.0))).archivers:
+                raise _query_error(problem, doing)
+            try:
+                await self.report(max(deadline, self._endpoint.now() + 1.0))
+            except UnavailableError:
+                if problem is none_asked and not has_report:
+                    raise
+                # The last request may have had only a second, so the leader is not the cause.
+                continue
+            has_report = True
+            if not self.archivers:
                 await self._endpoint.sleep(backoff.next_s())
             elif not waits_for_files and all(each.address in lacking for each in self.archivers):
-                raise ArchiveFileError(problem.file, f"{doing}: {problem.text}")
+                raise _query_error(problem, doing)
 
     def _in_order_of_preference(self) -> list[Address]:
         """Return the archivers in random order, except that the last one to answer is first."""
