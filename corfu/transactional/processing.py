@@ -23,6 +23,7 @@ from corfu.messages import GROUP_SLOTS
 from corfu.runtime.loggers import LOG
 from corfu.stream_records import StreamRecord
 from corfu.transactional.contention import TransactionLock
+from corfu.transactional.done_outputs import OUTPUTS_KEY, check_outputs
 from corfu.transactional.done_streams import STREAMS_KEY, DoneStreams, decode_done_streams
 from corfu.transactional.manual_transaction import ManualTransaction
 from corfu.transactional.tables import Table
@@ -212,6 +213,7 @@ class Processor:
             tx._expect_keys(_keys_to_validate(records))
             with tx._running():
                 progress = await self._handle(tx, records, processed)
+            await self._caller.in_loop(check_outputs(tx, self._options.done, self._options.group))
             # A large append delays readers, so by default it is used only for a single record.
             large = None if progress.records <= 1 else False
             await self._caller.in_loop(tx._commit(large=large))
@@ -230,7 +232,7 @@ class Processor:
         """Return the positions of those of the records that are already processed."""
         done, last = self._options.done, {}
         keys = {slot: _SLOT.pack(slot) for slot in dict.fromkeys([r.slot for r in records])}
-        await tx._prepare(done, [SINGLE_RECORDS_KEY, STREAMS_KEY, *keys.values()])
+        await tx._prepare(done, [SINGLE_RECORDS_KEY, STREAMS_KEY, OUTPUTS_KEY, *keys.values()])
         has_singles = await tx.get(done, SINGLE_RECORDS_KEY) is not None
         if (cached := self._log.row_cache.cached(done.name, done._on_lost)) is not None:
             cached.has_few_keys = not has_singles
