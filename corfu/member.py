@@ -556,6 +556,8 @@ class Worker:
         self._yield_interval_s = yield_interval_s
         self._yield_at = 0.0
         self._in_next = False
+        self._checked_slots: frozenset[int] | None = None
+        """Once `process` takes batches: the member's slots when it last checked a batch's."""
         self._handling: asyncio.Task[object] | None = None
         """The task that runs `work`, while it awaits a handler."""
         self._interrupted = False
@@ -643,28 +645,21 @@ class Worker:
             member._joiner.inputs.original,
         )
         assignment, hand = self._assignment, self.hand
-        checked: frozenset[int] | None = None
-
-        def is_interrupted() -> bool:
-            nonlocal checked
-            # Each change of the assignment creates a new set, so few calls must check each slot.
-            if checked is not None and (slots := assignment.slots) is not checked:
-                if not self._keeps_batch():
-                    return True
-                checked = slots
-            return member._stopped
-
-        async def pause(seconds: float) -> bool:
-            return await self._pause(seconds, has_batch=checked is not None)
-
-        owner = BatchOwner(is_interrupted, pause, self._yield_if_due, self._was_interrupted)
+        owner = BatchOwner(
+            self._must_return_batch,
+            partial(assignment.may_be_erased, hand),
+            self._pause,
+            self._yield_if_due,
+            self._was_interrupted,
+        )
         processor = Processor(log, caller, options, owner)
         self.take_batches()
         try:
             # The table fixes the slot mapping, so it must exist before a batch is taken.
             is_open = await processor.open()
+            self._checked_slots = assignment.slots
             while is_open and (batch := await self._next_batch(processor.size, 0)):
-                checked, records = assignment.slots, list(batch)
+                records = list(batch)
                 # Rule `release-after-commit`.
                 count = await processor.process(records, hand.crashes)
                 assignment.finish_batch(hand, is_done=count > 0, rest=records[count:])
@@ -673,17 +668,26 @@ class Worker:
             member._running = False
             self.give_back()
 
-    def _keeps_batch(self) -> bool:
-        may_retry = self._assignment.may_retry
-        return may_retry(self.hand) and all(map(may_retry, self.hand.parts))
+    def _must_return_batch(self) -> bool:
+        """Return True if `process` must begin no further record of its batch."""
+        assignment, hand, slots = self._assignment, self.hand, self._assignment.slots
+        if self._member._stopped or self._checked_slots is None:
+            return self._member._stopped
+        # Each change of the assignment creates a new set, so few calls must check every slot.
+        if slots is self._checked_slots and assignment.now() < assignment._lease_until:
+            return False
+        if assignment.may_retry(hand) and all(map(assignment.may_retry, hand.parts)):
+            self._checked_slots = slots
+            return False
+        return True
 
-    async def _pause(self, seconds: float, *, has_batch: bool) -> bool:
+    async def _pause(self, seconds: float) -> bool:
         """Wait before a retry. Return False at once if the worker's records should be returned."""
         until = self._assignment.now() + seconds
         while True:
             await self._sleep(max(0.0, min(_POLL_S, until - self._assignment.now())))
             self._member._check()
-            if self._member._stopped or (has_batch and not self._keeps_batch()):
+            if self._must_return_batch():
                 return False
             if self._assignment.now() >= until:
                 return True

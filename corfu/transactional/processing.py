@@ -17,7 +17,7 @@ from corfu.api.internals import LogInternals
 from corfu.api.retries import LASTING_ERRORS, RETRY_S_MAX, RETRY_S_MIN, ConsumerBackoff, retry
 from corfu.errors import ChangedError, CorfuError, NotAwaitedError, TooLargeError
 from corfu.formats.labels import SLOTS, NewRecord
-from corfu.groups.dead_letters import MemberCrashedError, append_dead_letter
+from corfu.groups.dead_letters import MemberCrashedError, append_dead_letter, is_deleted
 from corfu.groups.handler_calls import start_in_context
 from corfu.messages import GROUP_SLOTS
 from corfu.runtime.loggers import LOG
@@ -84,14 +84,16 @@ class BatchOwner(NamedTuple):
     """The callbacks of the member whose batches are processed.
 
     Attributes:
-        is_interrupted: Returns True if the member has stopped, or is losing a slot of its batch.
-            Any thread may call it.
+        is_interrupted: Returns True if the member has stopped, or must return its batch. Any thread
+            may call it.
+        may_be_erased: Returns True if a purge may have ended since the batch was read.
         pause: Waits some seconds. Returns False as soon as the member is interrupted.
         yield_if_due: Lets the event loop run, if handlers have blocked it for a while.
         is_caused_by_exit: Returns True if the program's end may have caused a handler's error.
     """
 
     is_interrupted: Callable[[], bool]
+    may_be_erased: Callable[[], bool]
     pause: Callable[[float], Awaitable[bool]]
     yield_if_due: Callable[[], Awaitable[None]]
     is_caused_by_exit: Callable[[Exception], Awaitable[bool]]
@@ -187,7 +189,7 @@ class Processor:
                 pause_s = min(RETRY_S_MIN * 2 ** min(tried - 1, 16), RETRY_S_MAX)
                 if tried < options.tries and not await owner.pause(pause_s):
                     break
-            elif not self._unfinished and (progress.records or owner.is_interrupted()):
+            elif (progress.records and not self._unfinished) or self._is_interrupted():
                 break
         return len(batch) - len(left)
 
@@ -216,8 +218,10 @@ class Processor:
         except _BatchReturnedError:
             return None
 
-    def _is_interrupted(self) -> bool:
-        return not self._unfinished and self._owner.is_interrupted()
+    def _is_interrupted(self, index: int = 0) -> bool:
+        """Return True if the handler must not be called for the record with this index."""
+        owner = self._owner
+        return owner.is_interrupted() and (index >= self._unfinished or owner.may_be_erased())
 
     async def _transact(self, records: list[StreamRecord]) -> _Progress:
         """Like `_attempt`, but repeat it with a lock on its rows after a conflict."""
@@ -239,8 +243,8 @@ class Processor:
 
     def _remember_unfinished(self) -> None:
         """Have an interrupted member repeat the records of an attempt that was not committed."""
-        if self._is_interrupted():
-            self._unfinished = self._reached
+        if self._owner.is_interrupted():
+            self._unfinished = max(self._unfinished, self._reached)
 
     async def _attempt(self, tx: Transaction, records: list[StreamRecord]) -> _Progress:
         """Handle leading records, and commit them."""
@@ -311,13 +315,12 @@ class Processor:
     ) -> _Progress:
         """Handle records until one fails, the time is up or the member is interrupted."""
         options, call, now = self._options, self._caller.call, self._log.now
-        is_interrupted, yield_if_due = self._owner.is_interrupted, self._owner.yield_if_due
         handled: dict[int, Position] = {}
         count, failure, until = 0, None, math.inf
         for record in records:
             if record.position not in processed:
-                await yield_if_due()
-                if now() > until or (count >= self._unfinished and is_interrupted()):
+                await self._owner.yield_if_due()
+                if now() > until or self._is_interrupted(count):
                     break
                 self._reached, savepoint = count + 1, tx._savepoint()
                 try:
@@ -353,10 +356,14 @@ class Processor:
                     tx.put(options.done, *done_row(record.slot, record.position))
                     await tx.commit(large=True)
 
-        async def attempt() -> _Progress:
+        async def append_unless_erased() -> None:
             assert options.dead is not None
-            letter = append_dead_letter(append, options.dead, options.group, record, error)
-            await self._caller.in_loop(letter)
+            may_be_erased = self._owner.may_be_erased()
+            if not (may_be_erased and await is_deleted(self._log.scanner, options.group, record)):
+                await append_dead_letter(append, options.dead, options.group, record, error)
+
+        async def attempt() -> _Progress:
+            await self._caller.in_loop(append_unless_erased())
             return _Progress(1)
 
         return await self._until_available(attempt)

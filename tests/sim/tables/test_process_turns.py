@@ -10,6 +10,7 @@ import pytest
 from corfu.client.reads.chain_reader import ChainReader
 from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from corfu.tools.lab.sim.machine.network import NetworkSettings
+from corfu.transactional import turns
 from corfu.transactional.row_cache import RowCache
 from tests.sim.archive.cluster import archive_test, read
 from tests.sim.tables.counters import increment, with_lock
@@ -216,3 +217,30 @@ async def test_cancellation_reaches_a_handler_that_never_awaits(scenario):
         running = asyncio.create_task(member.process(handle))
         await asyncio.wait([running])
     assert (len(calls), await log.group_lag("g")) == (1, 100)
+
+
+@pytest.mark.rule("purge-outwaits-leases")
+@pytest.mark.parametrize("erased", ["in progress", "next", "next, without replies"])
+@archive_test(members=1)
+async def test_erased_record_gets_no_further_call_and_no_dead_letter(scenario, erased, monkeypatch):
+    admin, log, calls = await scenario.archive_on(hot_s=3600), await scenario.log(), []
+    monkeypatch.setattr(turns, "_UNLOCKED_S", 1000)
+    keys = ["ann", "bob"] if erased == "in progress" else ["bob", "ann"]
+    await log.stream("in").append_many([log.stream("in").record(key, key=key) for key in keys])
+    await log.stream("dead").create()
+
+    async def handle(_tx, record):
+        calls.append(record.key)
+        if len(calls) == 1:
+            if erased.endswith("without replies"):
+                member._assignment.handle_reply = lambda _reply, _sent: None
+            await admin.stream("in").erase_key("ann", purge=True, timeout=60)
+            vars(member._assignment).pop("handle_reply", None)
+        if record.key == b"ann":
+            raise ValueError("bad")
+
+    async with log.group("g", streams=["in"], idle_timeout=3) as member:
+        await member.process(handle, dead="dead")
+    assert calls.count(b"ann") == (erased == "in progress")
+    assert b"bob" in calls
+    assert not await read(log, "dead")
