@@ -250,7 +250,7 @@ class TransactionLock:
         return self._commit_began < deadline
 
     def on_committed(self, condition: Condition) -> None:
-        """Release the lock. The client keeps its lease if it is about to write the rows again."""
+        """Release the lock, unless it is a batch's. The lease stays if the rows are needed next."""
         locks, previous = self._locks, self._previous
         locks.last_commit = self.committed = condition
         locks.committed_at = locks.log.now()

@@ -45,10 +45,8 @@ class TurnPolicy:
         self._log = log
         self._lock = TransactionLock(log.locks, is_batch=True)
         self._turns = self._turns_left = 0
-        self._began_at = -math.inf
-        """When the present attempt began, after any wait for its lock."""
-        self._turn_began_at = -math.inf
-        """When the member last began an attempt without holding a lock, or a wait for one."""
+        self._began_at = self._turn_began_at = -math.inf
+        """When the present attempt began, and when the last wait for a lock ended."""
         self._scanned: list[CachedTable] = []
         """The tables whose rows the last turn had to scan, because others had changed them."""
 
@@ -56,7 +54,6 @@ class TurnPolicy:
         """Return the first attempt for a batch, or None if its wait is interrupted."""
         log, last = self._log, self._lock
         if not last.is_held:
-            self._turn_began_at = log.now()
             lock = self._lock = TransactionLock(log.locks, is_batch=True)
             lock.function_s, lock.committed = last.function_s, last.committed
             if self._turns_left and lock.committed is not None:
@@ -84,11 +81,13 @@ class TurnPolicy:
     def time_limit(self, tx: Transaction) -> float:
         """Return the time at which to commit. Call this after an attempt's first record."""
         log, lock = self._log, self._lock
+        # The first record's reads may be slow, and they fetch the rows of most other records too.
+        start = min(self._began_at + tx._read_s, log.now())
         if not lock.is_held:
-            return log.now() + _UNLOCKED_S
+            return start + _UNLOCKED_S
         if lock.turn_ends_at is None:
             turn_s = _TURN_FACTOR * (tx._read_s + log.locks.append_s)
-            lock.turn_ends_at = log.now() + min(max(_TURN_S_MIN, turn_s), _TURN_S_MAX)
+            lock.turn_ends_at = start + min(max(_TURN_S_MIN, turn_s), _TURN_S_MAX)
         return lock.turn_ends_at
 
     async def commit(self, tx: Transaction, has_backlog: bool, *, large: bool | None) -> None:
@@ -124,4 +123,5 @@ class TurnPolicy:
             if task.cancel():
                 self._lock.release()
         task.result()
+        self._turn_began_at = self._log.now()
         return task

@@ -92,7 +92,7 @@ async def test_members_with_shared_rows_keep_the_rate_of_one(scenario, items, co
 
 @cluster_test
 async def test_rate_without_shared_rows_grows_with_the_members(scenario):
-    one, four = [await click_rate(scenario, n, 0, 1000, 4e-3) for n in (1, 4)]
+    one, four = [await click_rate(scenario, n, 0, 1000, 0.02) for n in (1, 4)]
     assert four >= 3 * one
 
 
@@ -244,3 +244,19 @@ async def test_erased_record_gets_no_further_call_and_no_dead_letter(scenario, e
     assert calls.count(b"ann") == (erased == "in progress")
     assert b"bob" in calls
     assert not await read(log, "dead")
+
+
+@cluster_test
+async def test_slow_record_is_committed_before_the_next_one_begins(scenario):
+    log, committed = await scenario.log(), []
+    await log.stream("in").append_many([b""] * 3)
+    await log.stream("out").create()
+
+    async def handle(tx, _record):
+        committed.append(len(await read(log, "out")))
+        tx.append("out", b"")
+        await asyncio.sleep(0.3)
+
+    async with log.group("g", streams=["in"], idle_timeout=1) as member:
+        await member.process(handle)
+    assert committed == [0, 1, 2]
