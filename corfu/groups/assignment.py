@@ -469,6 +469,11 @@ class Assignment:
             return None if slot is None else slot.cursor
 
     @property
+    def has_lease(self) -> bool:
+        """Whether the lease is valid. This takes no lock."""
+        return self.now() < self._lease_until
+
+    @property
     def has_work_in_progress(self) -> bool:
         """Whether a worker is processing a record or an assignment change."""
         return bool(self._busy or self._batch_worker or self._reporting_worker)
