@@ -674,7 +674,7 @@ class Worker:
         if self._member._stopped or self._checked_slots is None:
             return self._member._stopped
         # Each change of the assignment creates a new set, so few calls must check every slot.
-        if slots is self._checked_slots and assignment.now() < assignment._lease_until:
+        if slots is self._checked_slots and assignment.has_lease:
             return False
         if assignment.may_retry(hand) and all(map(assignment.may_retry, hand.parts)):
             self._checked_slots = slots
