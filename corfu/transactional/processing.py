@@ -19,14 +19,14 @@ from corfu.errors import ChangedError, CorfuError, NotAwaitedError, TooLargeErro
 from corfu.formats.labels import SLOTS, NewRecord
 from corfu.groups.dead_letters import MemberCrashedError, append_dead_letter, is_deleted
 from corfu.groups.handler_calls import start_in_context
-from corfu.messages import GROUP_SLOTS
+from corfu.messages import GROUP_SLOTS, GuardedInfo
 from corfu.runtime.loggers import LOG
 from corfu.stream_records import StreamRecord
-from corfu.transactional.done_outputs import OUTPUTS_KEY, check_outputs
+from corfu.transactional.done_outputs import check_outputs
 from corfu.transactional.done_streams import STREAMS_KEY, DoneStreams, decode_done_streams
 from corfu.transactional.manual_transaction import ManualTransaction
 from corfu.transactional.tables import Table
-from corfu.transactional.transactions import Caller, Transaction
+from corfu.transactional.transactions import Caller, Transaction, run_transaction
 from corfu.transactional.turns import TurnPolicy
 from corfu.types import Position
 
@@ -143,6 +143,8 @@ class Processor:
         The member still commits them, because the program may rely on the one that has stopped it.
         """
         self._has_backlog = False
+        self._outputs: dict[str, GuardedInfo] = {}
+        """The tables that `check_outputs` has accepted."""
 
     def close(self) -> None:
         """Release the member's lock, if it has one."""
@@ -254,7 +256,7 @@ class Processor:
             tx._expect_keys(_keys_to_validate(records))
             with tx._running():
                 progress = await self._handle(tx, records, processed)
-            await self._caller.in_loop(check_outputs(tx, self._options.done, self._options.group))
+            await self._caller.in_loop(self._check_outputs(tx))
             # A large append delays readers, so by default it is used only for a single record.
             large = None if progress.records <= 1 else False
             await self._caller.in_loop(self._turns.commit(tx, self._has_backlog, large=large))
@@ -269,11 +271,28 @@ class Processor:
             self.size = min(PROCESS_BATCH_SIZE, self.size + self.size // 16 + 1)
         return progress
 
+    async def _check_outputs(self, tx: Transaction) -> None:
+        """Call `check_outputs` if the handlers have written a table for the first time.
+
+        That has its own transaction, because the first batches of all members would conflict.
+        """
+        tables, options = tx._written_tables, self._options
+
+        async def check(own: Transaction) -> None:
+            own._written_tables.update(tables)
+            await check_outputs(own, options.done, options.group)
+
+        outputs = {name: (await each._open(tx._deadline())).stream for name, each in tables.items()}
+        if not outputs.items() <= self._outputs.items():
+            await run_transaction(self._log, Caller(), check, (), None)
+            existing = self._outputs.items() & self._log.backend.guarded.items()
+            self._outputs = dict(existing) | outputs
+
     async def _read_done(self, tx: Transaction, records: list[StreamRecord]) -> set[Position]:
         """Return the positions of those of the records that are already processed."""
         done, last = self._options.done, {}
         keys = {slot: _SLOT.pack(slot) for slot in dict.fromkeys([r.slot for r in records])}
-        await tx._prepare(done, [SINGLE_RECORDS_KEY, STREAMS_KEY, OUTPUTS_KEY, *keys.values()])
+        await tx._prepare(done, [SINGLE_RECORDS_KEY, STREAMS_KEY, *keys.values()])
         has_singles = await tx.get(done, SINGLE_RECORDS_KEY) is not None
         if (cached := self._log.row_cache.cached(done.name, done._on_lost)) is not None:
             cached.has_few_keys = not has_singles

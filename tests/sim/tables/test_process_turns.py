@@ -8,6 +8,7 @@ from collections import Counter
 import pytest
 
 from corfu.client.reads.chain_reader import ChainReader
+from corfu.errors import UsageError
 from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from corfu.tools.lab.sim.machine.network import NetworkSettings
 from corfu.transactional import turns
@@ -92,7 +93,7 @@ async def test_members_with_shared_rows_keep_the_rate_of_one(scenario, items, co
 
 @cluster_test
 async def test_rate_without_shared_rows_grows_with_the_members(scenario):
-    one, four = [await click_rate(scenario, n, 0, 1000, 0.02) for n in (1, 4)]
+    one, four = [await click_rate(scenario, n, 0, 1000, 4e-3) for n in (1, 4)]
     assert four >= 3 * one
 
 
@@ -260,3 +261,17 @@ async def test_slow_record_is_committed_before_the_next_one_begins(scenario):
     async with log.group("g", streams=["in"], idle_timeout=1) as member:
         await member.process(handle)
     assert committed == [0, 1, 2]
+
+
+@cluster_test
+async def test_running_member_notices_that_its_table_was_dropped(scenario):
+    log, other = await scenario.log(), await scenario.log()
+    await log.stream("in").append(b"")
+    async with log.group("g", streams=["in"], idle_timeout=5) as member:
+        running = asyncio.create_task(member.process(lambda tx, _: increment(tx, log.table("t"))))
+        await asyncio.sleep(1)
+        await other.table("t").drop()
+        await other.stream("in").append(b"")
+        with pytest.raises(UsageError, match="the table t was dropped"):
+            await running
+    assert await other.table("t").get("n") is None
