@@ -44,7 +44,13 @@ from corfu.runtime.interrupts import is_from_stop_signal
 from corfu.runtime.loggers import LOG
 from corfu.runtime.program import call_after_fork
 from corfu.streams import Stream, StreamRecord
-from corfu.transactional.processing import PROCESS_BATCH_SIZE, Handler, ProcessOptions, Processor
+from corfu.transactional.processing import (
+    PROCESS_BATCH_SIZE,
+    BatchOwner,
+    Handler,
+    ProcessOptions,
+    Processor,
+)
 from corfu.transactional.tables import Table
 from corfu.transactional.transactions import Caller, Transaction
 from corfu.types import Position, StreamId
@@ -282,6 +288,7 @@ class Member:
         `tx` is a `Transaction`. Its writes are appended in one entry with the fact that the record
         is done, so they take effect once, whatever fails. The handler may be called more than once
         for a record, and must have no other effects. Up to 1,000 records share a transaction.
+        `stop` and a rebalance end it after the record in progress.
 
         All members of the group must use this method. The group can no longer be reset backwards.
         See `run` for `tries` and `dead`. The writes of a call that raises are discarded, and writes
@@ -562,6 +569,8 @@ class Worker:
         self._yield_interval_s = yield_interval_s
         self._yield_at = 0.0
         self._in_next = False
+        self._checked_slots: frozenset[int] | None = None
+        """Once `process` takes batches: the member's slots when it last checked a batch's."""
         self._handling: asyncio.Task[object] | None = None
         """The task that runs `work`, while it awaits a handler."""
         self._interrupted = False
@@ -650,33 +659,50 @@ class Worker:
             member._options.streams,
             member._joiner.inputs.original,
         )
-        batch: Sequence[StreamRecord] | None = None
-
-        async def pause(seconds: float) -> bool:
-            return await self._pause(seconds, has_batch=batch is not None)
-
-        processor = Processor(log, caller, options, self._assignment.now, pause)
+        assignment, hand = self._assignment, self.hand
+        owner = BatchOwner(
+            self._must_return_batch,
+            partial(assignment.may_be_erased, hand),
+            self._pause,
+            self._yield_if_due,
+            self._was_interrupted,
+        )
+        processor = Processor(log, caller, options, owner)
         self.take_batches()
         try:
             # The table fixes the slot mapping, so it must exist before a batch is taken.
             is_open = await processor.open()
-            while is_open and (batch := await self._next_batch(PROCESS_BATCH_SIZE, 0)):
+            self._checked_slots = assignment.slots
+            while is_open and (batch := await self._next_batch(processor.size, 0)):
+                records = list(batch)
                 # Rule `release-after-commit`.
-                is_done = await processor.process(batch, self.hand.crashes)
-                self._assignment.finish_batch(self.hand, is_done=is_done)
+                count = await processor.process(records, hand.crashes)
+                assignment.finish_batch(hand, is_done=count > 0, rest=records[count:])
         finally:
+            processor.close()
             member._running = False
             self.give_back()
 
-    async def _pause(self, seconds: float, *, has_batch: bool) -> bool:
+    def _must_return_batch(self) -> bool:
+        """Return True if `process` must begin no further record of its batch."""
+        assignment, hand, slots = self._assignment, self.hand, self._assignment.slots
+        if self._member._stopped or self._checked_slots is None:
+            return self._member._stopped
+        # Each change of the assignment creates a new set, so few calls must check every slot.
+        if slots is self._checked_slots and assignment.has_lease:
+            return False
+        if assignment.may_retry(hand) and all(map(assignment.may_retry, hand.parts)):
+            self._checked_slots = slots
+            return False
+        return True
+
+    async def _pause(self, seconds: float) -> bool:
         """Wait before a retry. Return False at once if the worker's records should be returned."""
         until = self._assignment.now() + seconds
         while True:
             await self._sleep(max(0.0, min(_POLL_S, until - self._assignment.now())))
             self._member._check()
-            may_retry, hand = self._assignment.may_retry, self.hand
-            is_owned = not has_batch or (may_retry(hand) and all(map(may_retry, hand.parts)))
-            if self._member._stopped or not is_owned:
+            if self._must_return_batch():
                 return False
             if self._assignment.now() >= until:
                 return True

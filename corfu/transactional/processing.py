@@ -7,9 +7,9 @@ leases say (rule `done-decides`). The group's cursors follow later, as lower bou
 
 from __future__ import annotations
 
+import math
 import struct
 from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping, Sequence
-from contextlib import closing
 from contextvars import copy_context
 from typing import NamedTuple, TypeVar
 
@@ -17,17 +17,17 @@ from corfu.api.internals import LogInternals
 from corfu.api.retries import LASTING_ERRORS, RETRY_S_MAX, RETRY_S_MIN, ConsumerBackoff, retry
 from corfu.errors import ChangedError, CorfuError, NotAwaitedError, TooLargeError
 from corfu.formats.labels import SLOTS, NewRecord
-from corfu.groups.dead_letters import MemberCrashedError, append_dead_letter
+from corfu.groups.dead_letters import MemberCrashedError, append_dead_letter, is_deleted
 from corfu.groups.handler_calls import start_in_context
-from corfu.messages import GROUP_SLOTS
+from corfu.messages import GROUP_SLOTS, GuardedInfo
 from corfu.runtime.loggers import LOG
 from corfu.stream_records import StreamRecord
-from corfu.transactional.contention import TransactionLock
+from corfu.transactional.done_outputs import check_outputs
 from corfu.transactional.done_streams import STREAMS_KEY, DoneStreams, decode_done_streams
 from corfu.transactional.manual_transaction import ManualTransaction
 from corfu.transactional.tables import Table
-from corfu.transactional.transaction_reads import BATCH_SCANS
-from corfu.transactional.transactions import Caller, Transaction
+from corfu.transactional.transactions import Caller, Transaction, run_transaction
+from corfu.transactional.turns import TurnPolicy
 from corfu.types import Position
 
 T = TypeVar("T")
@@ -47,14 +47,8 @@ Their keys are this one and a position. Such a copy has another slot or order th
 it can follow an unprocessed record of its slot.
 """
 
-_HANDLING_S = 0.2
-"""After this much time in the handler, the records so far are committed."""
-
-_LOCKED_HANDLING_S = 0.025
-"""The same after a conflict, when other clients may be waiting for the rows."""
-
-_LOCKED_ATTEMPTS = 4
-"""After this many further conflicts, a member pauses, and checks that it still has its batch."""
+_ATTEMPTS_MAX = 8
+"""After this many conflicts, a member pauses, and begins again with its whole batch."""
 
 
 def done_row(slot: int, position: Position) -> tuple[bytes, bytes]:
@@ -86,6 +80,25 @@ class ProcessOptions(NamedTuple):
     original_streams: tuple[str, ...]
 
 
+class BatchOwner(NamedTuple):
+    """The callbacks of the member whose batches are processed.
+
+    Attributes:
+        is_interrupted: Returns True if the member has stopped, or must return its batch. Any thread
+            may call it.
+        may_be_erased: Returns True if a purge may have ended since the batch was read.
+        pause: Waits some seconds. Returns False as soon as the member is interrupted.
+        yield_if_due: Lets the event loop run, if handlers have blocked it for a while.
+        is_caused_by_exit: Returns True if the program's end may have caused a handler's error.
+    """
+
+    is_interrupted: Callable[[], bool]
+    may_be_erased: Callable[[], bool]
+    pause: Callable[[float], Awaitable[bool]]
+    yield_if_due: Callable[[], Awaitable[None]]
+    is_caused_by_exit: Callable[[Exception], Awaitable[bool]]
+
+
 class _Progress(NamedTuple):
     """How many leading records are now done, and the error of the next one if it has failed."""
 
@@ -94,7 +107,7 @@ class _Progress(NamedTuple):
 
 
 class _BatchReturnedError(Exception):
-    """The member has stopped, or lost the batch's slots, while it waited for a retry."""
+    """The member was interrupted while it waited for a retry."""
 
 
 def _keys_to_validate(records: Sequence[StreamRecord]) -> Collection[bytes]:
@@ -113,23 +126,29 @@ class Processor:
     """Processes the batches of one member, in as few transactions as possible."""
 
     def __init__(
-        self,
-        log: LogInternals,
-        caller: Caller,
-        options: ProcessOptions,
-        now: Callable[[], float],
-        pause: Callable[[float], Awaitable[bool]],
+        self, log: LogInternals, caller: Caller, options: ProcessOptions, owner: BatchOwner
     ) -> None:
-        """`pause` waits some seconds, and returns False if the batch must be given up instead."""
         self._log = log
         self._caller = caller
         self._options = options
-        self._now = now
-        self._pause = pause
-        self._size = PROCESS_BATCH_SIZE
+        self._owner = owner
+        self._turns = TurnPolicy(log)
+        self.size = PROCESS_BATCH_SIZE
         """The number of records per transaction, halved when they do not fit in one append."""
-        self._handling_s = _HANDLING_S
-        """The time per transaction. It shrinks after a conflict, because locks delay others."""
+        self._reached = 0
+        """How many leading records the last attempt has handled, or begun to handle."""
+        self._unfinished = 0
+        """How many leading records were in progress at an interruption, and are not committed.
+
+        The member still commits them, because the program may rely on the one that has stopped it.
+        """
+        self._has_backlog = False
+        self._outputs: dict[str, GuardedInfo] = {}
+        """The tables that `check_outputs` has accepted."""
+
+    def close(self) -> None:
+        """Release the member's lock, if it has one."""
+        self._turns.end_turn()
 
     async def open(self) -> bool:
         """Create the done table. Return False if the member has stopped meanwhile."""
@@ -141,32 +160,40 @@ class Processor:
 
         return bool(await self._until_available(create))
 
-    async def process(self, batch: Sequence[StreamRecord], crashes: int) -> bool:
-        """Process a batch. Return True once all its records are done.
+    async def process(self, batch: list[StreamRecord], crashes: int) -> int:
+        """Commit the leading records of a batch, and return their number.
 
-        `crashes` is the number of processes that have died while handling its first record.
+        That usually takes one commit. `crashes` is the number of processes that have died
+        while handling the first record.
         """
-        options, left = self._options, list(batch)
+        options, owner, left = self._options, self._owner, batch.copy()
+        self._has_backlog, self._unfinished = len(left) >= self.size, 0
         tried = crashes if options.dead is not None else 0
         error: Exception = MemberCrashedError(
             f"the process died in {tried} of {options.tries} tries"
         )
-        while left:
-            if tried >= options.tries:
-                progress = await self._give_up(left[0], error)
+        while True:
+            if tried < options.tries:
+                progress = await self._until_available(lambda: self._transact(left[: self.size]))
+            elif await owner.is_caused_by_exit(error):
+                break
             else:
-                progress = await self._until_available(lambda: self._transact(left[: self._size]))
+                progress = await self._give_up(left[0], error)
             if progress is None:
-                return False
+                break
             del left[: progress.records]
+            self._unfinished = max(0, self._unfinished - progress.records)
             tried = 0 if progress.records else tried
             if progress.error is not None:
+                self._turns.end_turn()
                 error, tried = progress.error, tried + 1
                 self._report(left[0], error, tried)
                 pause_s = min(RETRY_S_MIN * 2 ** min(tried - 1, 16), RETRY_S_MAX)
-                if tried < options.tries and not await self._pause(pause_s):
-                    return False
-        return True
+                if tried < options.tries and not await owner.pause(pause_s):
+                    break
+            elif (progress.records and not self._unfinished) or self._is_interrupted():
+                break
+        return len(batch) - len(left)
 
     def _report(self, record: StreamRecord, error: Exception, tried: int) -> None:
         """Log a failed call of the handler, or raise its error if that ends the processing."""
@@ -184,7 +211,8 @@ class Processor:
         backoff = ConsumerBackoff(f"group {self._options.group}", self._log.backend.new_backoff())
 
         async def pause(error: CorfuError) -> None:
-            if not await self._pause(backoff.on_error(error)):
+            self._turns.end_turn()
+            if not await self._owner.pause(backoff.on_error(error)):
                 raise _BatchReturnedError
 
         try:
@@ -192,39 +220,73 @@ class Processor:
         except _BatchReturnedError:
             return None
 
+    def _is_interrupted(self, index: int = 0) -> bool:
+        """Return True if the handler must not be called for the record with this index."""
+        owner = self._owner
+        return owner.is_interrupted() and (index >= self._unfinished or owner.may_be_erased())
+
     async def _transact(self, records: list[StreamRecord]) -> _Progress:
         """Like `_attempt`, but repeat it with a lock on its rows after a conflict."""
-        with closing(TransactionLock(self._log.locks, is_batch=True)) as lock:
-            tx = Transaction(self._log, None, lock, BATCH_SCANS)
-            for _ in range(_LOCKED_ATTEMPTS):
-                try:
-                    return await self._attempt(tx, records)
-                except ChangedError:
-                    self._handling_s = min(self._handling_s / 2, _LOCKED_HANDLING_S)
-                tx = await self._caller.in_loop(tx._next_attempt(0))
-            return await self._attempt(tx, records)
+        in_loop, next_pause_s = self._caller.in_loop, self._log.backend.new_backoff()
+        tx, conflicts = await in_loop(self._turns.begin(self._is_interrupted)), 0
+        while tx is not None:
+            try:
+                return await self._attempt(tx, records)
+            except ChangedError:
+                if (conflicts := conflicts + 1) == _ATTEMPTS_MAX:
+                    raise
+            self._remember_unfinished()
+            if conflicts > 1 and self._reached:
+                # Plain appends wait for a lock only briefly.
+                records = records[: (self._reached + 1) // 2]
+            pause_s = next_pause_s() if conflicts > 1 else 0
+            tx = await in_loop(self._turns.retry(tx, pause_s, self._is_interrupted))
+        return _Progress(0)
+
+    def _remember_unfinished(self) -> None:
+        """Have an interrupted member repeat the records of an attempt that was not committed."""
+        if self._owner.is_interrupted():
+            self._unfinished = max(self._unfinished, self._reached)
 
     async def _attempt(self, tx: Transaction, records: list[StreamRecord]) -> _Progress:
-        """Handle leading records until one fails or the time is up, and commit them."""
-        progress = _Progress(0)
+        """Handle leading records, and commit them."""
+        progress, self._reached = _Progress(0), 0
         try:
             processed = await self._caller.in_loop(self._read_done(tx, records))
             tx._expect_keys(_keys_to_validate(records))
             with tx._running():
                 progress = await self._handle(tx, records, processed)
+            await self._caller.in_loop(self._check_outputs(tx))
             # A large append delays readers, so by default it is used only for a single record.
             large = None if progress.records <= 1 else False
-            await self._caller.in_loop(tx._commit(large=large))
+            await self._caller.in_loop(self._turns.commit(tx, self._has_backlog, large=large))
         except TooLargeError as error:
             # Rule `one-entry`.
-            self._size = max(1, progress.records // 2)
+            self.size = max(1, progress.records // 2)
+            self._remember_unfinished()
             return _Progress(0, error if progress.records == 1 else None)
         finally:
             tx._end()
-        self._handling_s = min(_HANDLING_S, self._handling_s + _LOCKED_HANDLING_S / 2)
-        if progress.records == self._size:
-            self._size = min(PROCESS_BATCH_SIZE, self._size + self._size // 16 + 1)
+        if progress.records == self.size:
+            self.size = min(PROCESS_BATCH_SIZE, self.size + self.size // 16 + 1)
         return progress
+
+    async def _check_outputs(self, tx: Transaction) -> None:
+        """Call `check_outputs` if the handlers have written a table for the first time.
+
+        That has its own transaction, because the first batches of all members would conflict.
+        """
+        tables, options = tx._written_tables, self._options
+
+        async def check(own: Transaction) -> None:
+            own._written_tables.update(tables)
+            await check_outputs(own, options.done, options.group)
+
+        outputs = {name: (await each._open(tx._deadline())).stream for name, each in tables.items()}
+        if not outputs.items() <= self._outputs.items():
+            await run_transaction(self._log, Caller(), check, (), None)
+            existing = self._outputs.items() & self._log.backend.guarded.items()
+            self._outputs = dict(existing) | outputs
 
     async def _read_done(self, tx: Transaction, records: list[StreamRecord]) -> set[Position]:
         """Return the positions of those of the records that are already processed."""
@@ -270,12 +332,16 @@ class Processor:
     async def _handle(
         self, tx: Transaction, records: list[StreamRecord], processed: set[Position]
     ) -> _Progress:
-        options, call, until = self._options, self._caller.call, self._now() + self._handling_s
+        """Handle records until one fails, the time is up or the member is interrupted."""
+        options, call, now = self._options, self._caller.call, self._log.now
         handled: dict[int, Position] = {}
-        count, failure = 0, None
+        count, failure, until = 0, None, math.inf
         for record in records:
             if record.position not in processed:
-                savepoint = tx._savepoint()
+                await self._owner.yield_if_due()
+                if now() > until or self._is_interrupted(count):
+                    break
+                self._reached, savepoint = count + 1, tx._savepoint()
                 try:
                     work = call(options.handle, tx, record)
                     if (rest := start_in_context(copy_context(), work)) is not None:
@@ -290,10 +356,10 @@ class Processor:
                 tx._raise_failure()
                 if failure is not None:
                     break
+                if not handled:
+                    until = self._turns.time_limit(tx)
                 handled[record.slot] = record.position
             count += 1
-            if self._now() > until:
-                break
         for slot, position in handled.items():
             tx.put(options.done, *done_row(slot, position))
         return _Progress(count, failure)
@@ -309,10 +375,14 @@ class Processor:
                     tx.put(options.done, *done_row(record.slot, record.position))
                     await tx.commit(large=True)
 
-        async def attempt() -> _Progress:
+        async def append_unless_erased() -> None:
             assert options.dead is not None
-            letter = append_dead_letter(append, options.dead, options.group, record, error)
-            await self._caller.in_loop(letter)
+            may_be_erased = self._owner.may_be_erased()
+            if not (may_be_erased and await is_deleted(self._log.scanner, options.group, record)):
+                await append_dead_letter(append, options.dead, options.group, record, error)
+
+        async def attempt() -> _Progress:
+            await self._caller.in_loop(append_unless_erased())
             return _Progress(1)
 
         return await self._until_available(attempt)

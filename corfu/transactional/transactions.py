@@ -99,6 +99,8 @@ class Transaction:
         self._has_ended = False
         self._locked_reads = 0
         self._rows_at_extension = 0
+        self._read_s = 0.0
+        """The time spent waiting for reads."""
 
     @overload
     async def get(self, table: Table, key: bytes | str) -> bytes | None: ...
@@ -150,8 +152,9 @@ class Transaction:
         Args:
             stream: A stream or its name. It is created if it does not exist.
             key: The record key, or None for all records. An erased key has no records.
-            start: The position or offset to start at. None asks for the whole history. EARLIEST
-                accepts whatever retention, trims and compaction have kept.
+            start: The position or offset to start at. None asks for the whole history, and exempts
+                a stream without a policy from the log's retention. EARLIEST accepts whatever
+                retention, trims and compaction have kept.
             on_lost: What to do at an offset with no intact copy: "raise" or "skip".
 
         Raises:
@@ -254,6 +257,7 @@ class Transaction:
     async def _read(self, read: Awaitable[T]) -> T:
         if (lock := self._lock) is not None:
             lock.pending_reads += 1
+        began = self._log.now()
         try:
             result = await read
         except (ChangedError, UnavailableError) as error:
@@ -261,6 +265,7 @@ class Transaction:
             self._failure = error
             raise
         finally:
+            self._read_s += self._log.now() - began
             if lock is not None:
                 lock.pending_reads -= 1
         self._check_running()
