@@ -13,7 +13,7 @@ from collections.abc import Callable, Sequence
 from contextlib import AbstractContextManager
 from functools import partial
 from pathlib import Path
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, NamedTuple
 
 from msgspec.structs import replace
 
@@ -21,7 +21,7 @@ from corfu.api.opening import Dictionary, LogOpener, Trace, Tracing, dictionarie
 from corfu.api.retries import LASTING_ERRORS, RETRY_S_MIN, retry
 from corfu.client.appends.fast_path import FastPathBinding
 from corfu.client.cluster import Cluster
-from corfu.client.heartbeat_runner import HeartbeatRunner, HeartbeatTask
+from corfu.client.heartbeat_runner import HeartbeatRunner, HeartbeatStandby, HeartbeatTask
 from corfu.client.log_client import LogClient
 from corfu.client.process_info import ProcessInfo
 from corfu.client.settings import ClientSettings
@@ -231,10 +231,57 @@ async def _run_in(loop: SharedLoop, job: Job) -> None:
     finished[0].result()
 
 
+class HeartbeatRoute(NamedTuple):
+    """What a thread or a process needs to send heartbeats on a socket of its own."""
+
+    replicas: tuple[Address, ...]
+    cluster: ClusterId
+    settings: ClientSettings
+    link: LinkSettings
+    key: AccessKey | None
+    address_map: AddressMap | None
+
+    async def run(self, heartbeats: HeartbeatTask) -> None:
+        """Connect, and run `heartbeats` until it returns or the connection fails permanently."""
+        failure: asyncio.Queue[Exception] = asyncio.Queue()
+        try:
+            endpoint = await open_client_endpoint(
+                self.replicas,
+                self.cluster,
+                settings=self.link,
+                on_fatal=failure.put_nowait,
+                key=self.key,
+                address_map=self.address_map,
+            )
+        except OSError as error:
+            raise UnavailableError(f"cannot open a local socket: {error}") from error
+        rng = random.Random(os.urandom(16))  # noqa: S311 - for jitter only
+        cluster = Cluster(endpoint.driver, self.settings, rng, self.replicas)
+        cluster.on_fatal_error = failure.put_nowait
+
+        async def open_and_send() -> None:
+            await cluster.open(self.settings.timeout_s)
+            await heartbeats(cluster)
+
+        sending, failing = asyncio.create_task(open_and_send()), asyncio.create_task(failure.get())
+        try:
+            await asyncio.wait((sending, failing), return_when=asyncio.FIRST_COMPLETED)
+            if failing.done():
+                raise failing.result()
+            sending.result()
+        finally:
+            sending.cancel()
+            failing.cancel()
+            await asyncio.wait((sending, failing))
+            cluster.close()
+            await endpoint.close()
+
+
 class ThreadHeartbeatRunner(HeartbeatRunner):
     """Runs each member's heartbeats on its own socket, on the process's heartbeat thread.
 
     A record handler that blocks the event loop therefore does not cost the member its slots.
+    Nor does one that holds the GIL, since a child process then repeats the heartbeats.
     """
 
     def __init__(
@@ -256,50 +303,21 @@ class ThreadHeartbeatRunner(HeartbeatRunner):
         """See `HeartbeatRunner`."""
         return SWITCH_INTERVAL.shortened()
 
+    def new_standby(self, cluster: Cluster) -> HeartbeatStandby:
+        """See `HeartbeatRunner`."""
+        from corfu.client.process_standby import ProcessStandby
+
+        return ProcessStandby(cluster, self._route)
+
     async def run(self, heartbeats: HeartbeatTask, cluster: Cluster) -> None:
         """See `HeartbeatRunner`."""
-        known = (cluster.replicas, cluster.layout.cluster, cluster.settings)
-        await _run_in(_HEARTBEAT_LOOP, lambda: self._run_on_own_socket(heartbeats, *known))
+        await _run_in(_HEARTBEAT_LOOP, partial(self._route(cluster).run, heartbeats))
 
-    async def _run_on_own_socket(
-        self,
-        heartbeats: HeartbeatTask,
-        replicas: tuple[Address, ...],
-        id_: ClusterId,
-        settings: ClientSettings,
-    ) -> None:
-        failure: asyncio.Queue[Exception] = asyncio.Queue()
-        try:
-            endpoint = await open_client_endpoint(
-                replicas,
-                id_,
-                settings=self._link,
-                on_fatal=failure.put_nowait,
-                key=self._key,
-                address_map=self._address_map,
-            )
-        except OSError as error:
-            raise UnavailableError(f"cannot open a local socket: {error}") from error
-        rng = random.Random(os.urandom(16))  # noqa: S311 - for jitter only
-        cluster = Cluster(endpoint.driver, settings, rng, replicas)
-        cluster.on_fatal_error = failure.put_nowait
-
-        async def open_and_send() -> None:
-            await cluster.open(settings.timeout_s)
-            await heartbeats(cluster)
-
-        sending, failing = asyncio.create_task(open_and_send()), asyncio.create_task(failure.get())
-        try:
-            await asyncio.wait((sending, failing), return_when=asyncio.FIRST_COMPLETED)
-            if failing.done():
-                raise failing.result()
-            sending.result()
-        finally:
-            sending.cancel()
-            failing.cancel()
-            await asyncio.wait((sending, failing))
-            cluster.close()
-            await endpoint.close()
+    def _route(self, cluster: Cluster) -> HeartbeatRoute:
+        # Heartbeats need no compression, whose dictionaries are large.
+        settings = replace(cluster.settings, compression=ClientSettings().compression)
+        access = self._link, self._key, self._address_map
+        return HeartbeatRoute(cluster.replicas, cluster.layout.cluster, settings, *access)
 
 
 CLUSTER_VARIABLE = "CORFU_CLUSTER"

@@ -4,10 +4,22 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine
 from contextlib import AbstractContextManager, nullcontext
+from typing import Protocol
 
 from corfu.client.cluster import Cluster
+from corfu.messages import GroupHeartbeat
 
 HeartbeatTask = Callable[[Cluster], Coroutine[object, object, None]]
+
+
+class HeartbeatStandby(Protocol):
+    """Repeats one member's heartbeat while its process runs, but its threads cannot get the GIL."""
+
+    def put(self, heartbeat: GroupHeartbeat, delay_s: float, interval_s: float) -> None:
+        """Have a heartbeat sent every `interval_s`, unless another call follows in `delay_s`."""
+
+    def close(self) -> None:
+        """Withdraw the heartbeat."""
 
 
 class HeartbeatRunner:
@@ -25,6 +37,10 @@ class HeartbeatRunner:
     def prioritized(self) -> AbstractContextManager[object]:
         """Return a context in which the queues' thread waits only briefly for the GIL."""
         return nullcontext()
+
+    def new_standby(self, cluster: Cluster) -> HeartbeatStandby | None:
+        """Return the standby for a task of `run`, given that task's argument."""
+        return None
 
     async def run(self, heartbeats: HeartbeatTask, cluster: Cluster) -> None:
         """Run `heartbeats` until it returns or this call is cancelled."""

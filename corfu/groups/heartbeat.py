@@ -7,7 +7,10 @@ import itertools
 from collections.abc import Callable
 from typing import Protocol
 
+from msgspec.structs import replace
+
 from corfu.client.cluster import Cluster
+from corfu.client.heartbeat_runner import HeartbeatStandby
 from corfu.errors import LimitError, UnavailableError, UsageError
 from corfu.groups.assignment import HeartbeatPayload
 from corfu.messages import (
@@ -38,6 +41,12 @@ _HEARTBEAT_BUDGET_S = 3.0
 
 _LISTEN_S = 60.0
 """Time to keep listening for further replies; longer than any heartbeat interval."""
+
+_LATE_SHARE = 0.2
+"""The standby takes over once a heartbeat is late by this fraction of the lease."""
+
+_PUNCTUAL_SHARE = 0.05
+"""A thread can run if its timer is late by less than this fraction of the standby's delay."""
 
 
 class StreamsChangedError(UsageError):
@@ -71,6 +80,69 @@ class HeartbeatSource(Protocol):
         """Apply the reply to the latest heartbeat, which was first sent at time `sent`."""
 
 
+async def repeat_heartbeat(cluster: Cluster, heartbeat: GroupHeartbeat) -> None:
+    """Send a copy of a member's last heartbeat, and ignore the reply.
+
+    Rule `standby-only-repeats`: to the leader this is a retransmission, which restarts the member's
+    timeout. The member's lease is not extended, so it still ends before that timeout.
+    """
+    copy = replace(heartbeat, request=cluster.endpoint.new_request())
+    deadline = cluster.endpoint.now() + _HEARTBEAT_BUDGET_S
+    try:
+        await cluster.ask_leader(copy, deadline, f"group {heartbeat.name}")
+    except UnavailableError as error:
+        LOG.info("%s", error)
+        await cluster.refresh()
+
+
+class _StandbyUpdater:
+    """Gives the standby each heartbeat, and holds it back for as long as this thread can run."""
+
+    def __init__(self, standby: HeartbeatStandby) -> None:
+        self._standby = standby
+        self._timing: tuple[float, float] | None = None
+        """The standby's delay and interval, which follow from the last reply."""
+        self._timer: asyncio.TimerHandle | None = None
+
+    def on_sending(self, heartbeat: GroupHeartbeat) -> None:
+        """Call this first: the leader ignores the previous heartbeat once it has this one."""
+        self._cancel_timer()
+        if self._timing is not None:
+            self._standby.put(heartbeat, *self._timing)
+            self._set_timer(heartbeat, self._timing[0])
+
+    def on_reply(self, heartbeat: GroupHeartbeat, reply: GroupHeartbeatReply) -> None:
+        """Call this before the member can deliver a record under the reply's lease."""
+        self._cancel_timer()
+        interval_s = reply.next_heartbeat_ms / 1e3
+        if (
+            timing := (interval_s + _LATE_SHARE * reply.lease_ms / 1e3, interval_s)
+        ) != self._timing:
+            self._timing = timing
+            self._standby.put(heartbeat, *timing)
+
+    def close(self) -> None:
+        self._cancel_timer()
+        self._standby.close()
+
+    def _set_timer(self, heartbeat: GroupHeartbeat, delay_s: float) -> None:
+        """Keep an outage from starting the standby, which would not reach the leader either."""
+        loop = asyncio.get_running_loop()
+        due = loop.time() + delay_s / 8
+
+        def on_timer() -> None:
+            if loop.time() < due + _PUNCTUAL_SHARE * delay_s:
+                self.on_sending(heartbeat)
+            else:
+                self._set_timer(heartbeat, delay_s)
+
+        self._timer = loop.call_at(due, on_timer)
+
+    def _cancel_timer(self) -> None:
+        if self._timer is not None:
+            self._timer.cancel()
+
+
 class HeartbeatLoop:
     """Sends one member's heartbeats, one at a time. Create it in the loop that runs it."""
 
@@ -81,6 +153,7 @@ class HeartbeatLoop:
         identity: tuple[str, GroupId, MemberId],
         label: str,
         inputs_version: int = 0,
+        standby: HeartbeatStandby | None = None,
     ) -> None:
         self._cluster = cluster
         self._source = source
@@ -88,6 +161,7 @@ class HeartbeatLoop:
         self.label = label
         self._numbers = itertools.count(first_heartbeat_number(inputs_version))
         self._due = ThreadSafeEvent()
+        self._standby = None if standby is None else _StandbyUpdater(standby)
         self._listening: asyncio.Task[bool] | None = None
         source.wake_heartbeat = self._due.notify
 
@@ -110,10 +184,14 @@ class HeartbeatLoop:
                     endpoint.new_request(), *self._identity, number, self.label, **payload
                 )
                 sent = source.now()
+                if self._standby is not None:
+                    self._standby.on_sending(message)
                 reply = await self._send(message)
                 if isinstance(reply, GroupRefused):
                     raise error_of(reply)
                 if isinstance(reply, GroupHeartbeatReply) and reply.number == number:
+                    if self._standby is not None:
+                        self._standby.on_reply(message, reply)
                     source.handle_reply(reply, sent)
                     admitted()
                     if message.leaving and not reply.ranges:
@@ -123,6 +201,8 @@ class HeartbeatLoop:
                     pause_s = backoff.next_s()
                 await wait_until_set(self._due, pause_s)
         finally:
+            if self._standby is not None:
+                self._standby.close()
             await self._stop_listening()
 
     async def _send(self, message: GroupHeartbeat) -> Message | None:
