@@ -350,7 +350,7 @@ class ReplicaCore:
             DeclareLoss: self._on_declare_loss,
             **self.directory_handler.handlers,
             **self.group_handler.handlers,
-            **QueueCallHandler(self.directory_handler, self.timers).handlers,
+            **QueueCallHandler(self.directory_handler, self.timers, lambda: self.leads).handlers,
             **self.archive_handler.handlers,
             **self.tenant_handler.handlers,
             **self._gateway_reports.handlers,

@@ -165,6 +165,8 @@ class ScanRules(NamedTuple):
     """Called for each page of archived records."""
     archive_choice: bytes = b""
     """Replaces `Filter.choice` for archivers, whose cost for each byte sent exceeds the units'."""
+    idle_wait_s: float = 0.0
+    """A longer `follow_wait_s` while a filtered follow is idle, which then notices faults later."""
 
     def continued(self) -> ScanRules:
         """Return the rules for a new scan that continues after this one has delivered entries."""

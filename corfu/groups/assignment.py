@@ -153,13 +153,19 @@ class WorkerState(Struct, eq=False):
 
 
 class HeartbeatPayload(NamedTuple):
-    """The member's state that is sent in a `GroupHeartbeat`."""
+    """The member's state that is sent in a `GroupHeartbeat`.
+
+    Attributes:
+        is_isolated: Whether the message is an `IsolatedHeartbeat`.
+        is_idle: Whether the next heartbeat may follow later than the leader asks.
+    """
 
     cursors: tuple[RangeCursor, ...]
     released: tuple[RangeCursor, ...]
     in_progress: tuple[InProgressRecord, ...]
     leaving: bool
     is_isolated: bool = False
+    is_idle: bool = False
 
 
 class Assignment:

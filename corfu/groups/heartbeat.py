@@ -42,6 +42,9 @@ _HEARTBEAT_BUDGET_S = 3.0
 _LISTEN_S = 60.0
 """Time to keep listening for further replies; longer than any heartbeat interval."""
 
+_IDLE_PAUSE_SHARE = 0.36
+"""The pause between an idle member's heartbeats, as a fraction of the lease: usually 2.5 s."""
+
 _LATE_SHARE = 0.2
 """The standby takes over once a heartbeat is late by this fraction of the lease."""
 
@@ -111,13 +114,13 @@ class _StandbyUpdater:
             self._standby.put(heartbeat, *self._timing)
             self._set_timer(heartbeat, self._timing[0])
 
-    def on_reply(self, heartbeat: GroupHeartbeat, reply: GroupHeartbeatReply) -> None:
+    def on_reply(
+        self, heartbeat: GroupHeartbeat, reply: GroupHeartbeatReply, pause_s: float
+    ) -> None:
         """Call this before the member can deliver a record under the reply's lease."""
         self._cancel_timer()
-        interval_s = reply.next_heartbeat_ms / 1e3
-        if (
-            timing := (interval_s + _LATE_SHARE * reply.lease_ms / 1e3, interval_s)
-        ) != self._timing:
+        timing = pause_s + _LATE_SHARE * reply.lease_ms / 1e3, reply.next_heartbeat_ms / 1e3
+        if timing != self._timing:
             self._timing = timing
             self._standby.put(heartbeat, *timing)
 
@@ -180,6 +183,7 @@ class HeartbeatLoop:
                 self._due.clear()
                 payload = source.heartbeat()._asdict()
                 kind = IsolatedHeartbeat if payload.pop("is_isolated") else GroupHeartbeat
+                is_idle = payload.pop("is_idle")
                 message = kind(
                     endpoint.new_request(), *self._identity, number, self.label, **payload
                 )
@@ -190,13 +194,15 @@ class HeartbeatLoop:
                 if isinstance(reply, GroupRefused):
                     raise error_of(reply)
                 if isinstance(reply, GroupHeartbeatReply) and reply.number == number:
+                    idle_ms = _IDLE_PAUSE_SHARE * reply.lease_ms if is_idle else 0
+                    pause_s = max(reply.next_heartbeat_ms, idle_ms) / 1e3
                     if self._standby is not None:
-                        self._standby.on_reply(message, reply)
+                        self._standby.on_reply(message, reply, pause_s)
                     source.handle_reply(reply, sent)
                     admitted()
                     if message.leaving and not reply.ranges:
                         return
-                    backoff, pause_s = self._cluster.backoff(), reply.next_heartbeat_ms / 1e3
+                    backoff = self._cluster.backoff()
                 else:
                     pause_s = backoff.next_s()
                 await wait_until_set(self._due, pause_s)

@@ -68,9 +68,10 @@ class PollCalls(Message, frozen=True):
 
     Attributes:
         number: Increases with each poll of this worker. The leader ignores an outdated poll.
-        is_first: The dispatcher has just started, and needs all pending calls.
+        is_first: The dispatcher has just loaded the queue's table, and needs all pending calls.
         timeout_ms: The silence after which the leader may replace the dispatcher. 0 resigns.
-        status: The body for the workers whose calls are pending.
+        status: The body for the workers whose calls are pending. A dispatcher that is still
+            loading has none, and yields to any that has one.
         received: The worker and the number of each call in the last reply.
     """
 

@@ -44,7 +44,7 @@ from corfu.queues.view import ALL_SLOTS, QueueView
 from corfu.queues.waiting_workers import WaitingWorkers
 from corfu.queues.window import RecordWindow
 from corfu.queues.write_batch import WriteBatch, earlier_result, share_leased_slots
-from corfu.runtime.event_loop import ThreadSafeEvent
+from corfu.runtime.event_loop import ThreadSafeEvent, cancel_and_wait
 from corfu.streams import Stream
 from corfu.types import Offset, Position
 
@@ -53,14 +53,17 @@ T = TypeVar("T")
 Answer = Callable[[DispatcherReply | UsageError], None]
 """Gets the reply to a request, or the error with which it was refused."""
 
-_CLOCK_CHECK_S = 1.0
-"""A wait for a due time lasts at most this long, since the wall clock may jump."""
+IDLE_AFTER_S = 5.0
+"""A worker or a queue is idle after this long without a write."""
 
 _WAKE_S_MIN, _WAKE_S_MAX, _WAKE_COMMITS = 0.1, 1.0, 3
 """A woken worker must answer within the time of this many commits, within these bounds."""
 
 _STUCK_S = 2.0
-"""A dispatcher whose step or probe takes this long lets the leader replace it."""
+"""A dispatcher that makes no progress for this long lets the leader replace it."""
+
+_LOAD_S_PER_ROW = 1e-4
+"""The time that a new dispatcher may need for each row of the table, on an overloaded machine."""
 
 
 class QueueDispatcher:
@@ -69,6 +72,7 @@ class QueueDispatcher:
     Attributes:
         status: The queue's latest status.
         is_loaded: Set once `status` is valid.
+        has_claims: Whether any worker holds a job.
     """
 
     def __init__(
@@ -82,6 +86,7 @@ class QueueDispatcher:
         options = context.options
         self.status = QueueStatus()
         self.is_loaded = asyncio.Event()
+        self.has_claims = False
         self._context = context
         self._log = log
         self._streams = streams_digest(options.streams)
@@ -108,14 +113,31 @@ class QueueDispatcher:
         self._written_until = Offset(0)
         self._written_at = -math.inf
         self._busy_since = self._probing_since = math.inf
+        self._started_at = self._active_at = context.now()
+        self._load_progress = self._table.progress
         self._commit_s = 0.0
         self._conflicts = 0
         self._is_stopping = False
         self._kept: Request | None = None
 
     @property
-    def is_healthy(self) -> bool:
-        """False if another worker might serve the queue better."""
+    def is_idle(self) -> bool:
+        """Whether there was no recent request or write."""
+        return self.is_loaded.is_set() and self._context.now() >= self._active_at + IDLE_AFTER_S
+
+    @property
+    def replacement_s(self) -> float:
+        """The approximate time that a successor would need to get as far as this dispatcher."""
+        if not self.is_loaded.is_set():
+            return self._context.now() - self._started_at
+        return _LOAD_S_PER_ROW * len(self._table.view.rows)
+
+    def check_health(self) -> bool:
+        """Return False if another worker might serve the queue better."""
+        if not self.is_loaded.is_set():
+            if (progress := self._table.progress) != self._load_progress:
+                self._load_progress, self._active_at = progress, self._context.now()
+            return self._context.now() < self._active_at + _STUCK_S
         has_failed = self._read_error is not None or self._context.buffer.failure is not None
         since = min(self._busy_since, self._probing_since)
         return not has_failed and self._context.now() < since + _STUCK_S
@@ -127,6 +149,8 @@ class QueueDispatcher:
             answer(UsageError("the worker reads other streams than the dispatcher"))
             return
         self._answers[request.worker] = request, answer
+        if self.is_loaded.is_set():
+            self._active_at = self._context.now()
         if isinstance(request, WriteRequest):
             self._writes[request.worker] = request
         else:
@@ -153,7 +177,8 @@ class QueueDispatcher:
 
     async def run(self) -> None:
         """Serve until `stop`. Raises the table's errors. The caller must call `aclose`."""
-        await self._retrying(self._table.load)
+        if not await self._load():
+            return
         self._tasks.start(self._retrying(self._table.follow))
         self._tasks.start(self._table.checkpointer.run())
         self._tasks.start(self._watch_group())
@@ -161,13 +186,30 @@ class QueueDispatcher:
             self._busy_since = self._context.now()
             await self._retrying(self._step)
 
+    async def _load(self) -> bool:
+        """Load the table. Return False if the dispatcher was stopped first."""
+        loading = asyncio.create_task(self._retrying(self._table.load))
+        loading.add_done_callback(lambda _: self._changed.set())
+        try:
+            while not loading.done():
+                # Another dispatcher can serve a write that this one has not begun.
+                if self._is_stopping and self._kept is None:
+                    return False
+                await self._changed.wait_and_clear()
+        finally:
+            await cancel_and_wait(loading)
+        loading.result()
+        return True
+
     async def finish_checkpoint(self) -> None:
         """See `QueueCheckpointer.finish`."""
         await self._table.checkpointer.finish()
 
     async def aclose(self) -> None:
-        """End the background tasks."""
+        """End the background tasks, and free the queue's state."""
         await self._tasks.aclose()
+        self._table.close()
+        self._window = RecordWindow()
 
     def _retrying(self, attempt: Callable[[], Awaitable[T]]) -> Coroutine[object, object, T]:
         return until_available(self._log, self._context.options.name, attempt)
@@ -226,7 +268,7 @@ class QueueDispatcher:
             if (result := earlier_result(view, request)) is None:
                 batch.add(request)
             else:
-                self._answer(request, DispatcherReply(self.status, result))
+                self._answer(request, self._write_reply(result))
         self._wake_workers(now)
         due_in_s = self._written_at + WRITE_INTERVAL_S - self._context.now()
         # Outcomes rarely conflict, so they do not wait for claims that keep failing.
@@ -261,7 +303,7 @@ class QueueDispatcher:
             for request in others or senders:
                 self._answer(request, refusal)
             return
-        self._written_at = began
+        self._written_at = self._active_at = began
         await self._table.reach(self._written_until)
         self._commit_s = self._context.now() - began
         results = list(map(self._with_records, results))
@@ -269,7 +311,10 @@ class QueueDispatcher:
         for request, result in zip(batch.requests, results, strict=True):
             if request.is_last:
                 self._isolating.pop(request.worker, None)
-            self._answer(request, DispatcherReply(self.status, result))
+            self._answer(request, self._write_reply(result))
+
+    def _write_reply(self, result: WriteResult) -> DispatcherReply:
+        return DispatcherReply(self.status, result, dict(self._table.view.letter_rows))
 
     def _with_records(self, result: WriteResult) -> WriteResult:
         """Add the records of parked jobs that were read recently."""
@@ -287,7 +332,8 @@ class QueueDispatcher:
         if self._waiting.has_demand:
             left_s = min(left_s, self._waiting.deadline - self._context.now())
             if (due := self._table.view.next_due(planned_at)) < math.inf:
-                left_s = min(left_s, due - self._log.wall_time(), _CLOCK_CHECK_S)
+                # The next heartbeat ends the wait too, in case the wall clock jumps.
+                left_s = min(left_s, due - self._log.wall_time())
         self._busy_since = math.inf
         await self._changed.wait_at_most(max(left_s, 0.001))
 
@@ -316,6 +362,7 @@ class QueueDispatcher:
     def _update_status(self) -> None:
         view, cursor, has_unread = self._table.view, ORIGIN, False
         has_spans = len(view.spans) > 1
+        self.has_claims = has_spans or bool(view.held)
         if (start := view.first_unclaimed) != UNSET:
             window = self._move_window()
             has_unread = bool(window.positions) and window.positions[-1] >= start

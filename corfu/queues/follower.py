@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable, Sequence
+import asyncio
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import aclosing, suppress
-from copy import deepcopy
 from functools import partial
+from itertools import islice
 
 from corfu.api.backend import TombstoneCheck
 from corfu.api.internals import LogInternals
@@ -16,14 +17,18 @@ from corfu.messages import QUEUE_PREFIX, GuardedInfo
 from corfu.places import OnLost
 from corfu.queues.checkpointer import QueueCheckpointer, TableSnapshot
 from corfu.queues.ranges import RangeChange
+from corfu.queues.reading import IDLE_WAIT_S
 from corfu.queues.stream_rows import check_streams
 from corfu.queues.table import QueueTable
-from corfu.queues.view import QueueView
+from corfu.queues.view import JOB_PREFIXES, QueueView
 from corfu.transactional.contention import append_with_locks
 from corfu.transactional.guarded import check_one_append
 from corfu.transactional.table_loader import CheckpointState
 from corfu.transactional.table_reader import GAP_ERRORS, TableReader
 from corfu.types import Offset, Position
+
+_ROWS_PER_STEP = 2000
+"""A load indexes this many rows at a time, so that its worker can keep polling the leader."""
 
 
 class QueueFollower:
@@ -56,17 +61,55 @@ class QueueFollower:
         self._reads: set[bytes] = set()
         """The keys on which the commit in flight depends."""
         self._has_conflict = False
+        self._load_lock = asyncio.Lock()
+        self._loads = self._indexed_rows = 0
+
+    @property
+    def progress(self) -> int:
+        """A number that increases while a load is making progress."""
+        return self._log.reads.entries + self._indexed_rows
 
     async def load(self) -> None:
         """Read all rows. Raises the errors of `QueueTable.rows`."""
-        rows = await self._table.rows()
+        loads = self._loads
+        async with self._load_lock:
+            if loads == self._loads:
+                await self._load()
+                self._loads += 1
+
+    async def _load(self) -> None:
+        rows, tables = await self._table.rows(), self._log.tables
         self._existing_stream()
-        if self._log.tables.offset > self.offset:
-            self.view, self.offset = QueueView(rows), self._log.tables.offset
-            self._checkpoints = deepcopy(self._log.tables.checkpoints[self._name])
+        offset, checkpoints = tables.offset, tables.checkpoints[self._name]
+        self._unload_from_log()
+        view = await self._new_view(rows)
+        if offset > self.offset:
+            self.view, self.offset, self._checkpoints = view, offset, checkpoints
             self.checkpointer.on_change()
             self._has_conflict = True
             self._on_change()
+
+    def _unload_from_log(self) -> None:
+        """Make the log forget its copy of the table, which it would keep until it is closed."""
+        if (stream := self._log.backend.guarded.get(self._name)) is not None:
+            self._log.tables.on_dropped(stream)
+
+    async def _new_view(self, rows: Mapping[bytes, bytes]) -> QueueView:
+        if len(rows) <= _ROWS_PER_STEP:
+            return QueueView(rows)
+        # The other rows come first, because they decide what those of the jobs mean.
+        view = QueueView({key: rows[key] for key in rows if not key.startswith(JOB_PREFIXES)})
+        jobs = (each for each in rows.items() if each[0].startswith(JOB_PREFIXES))
+        while some := list(islice(jobs, _ROWS_PER_STEP)):
+            view.apply(some)
+            self._indexed_rows += len(some)
+            await asyncio.sleep(0)
+        return view
+
+    def close(self) -> None:
+        """Free the rows, which reference cycles would keep."""
+        self._unload_from_log()
+        self.view = QueueView({})
 
     async def follow(self) -> None:
         """Apply the table's changes until this call is cancelled."""
@@ -143,7 +186,9 @@ class QueueFollower:
     async def _read(self, until: Offset | None) -> None:
         """Read up to an offset, or load the rows again after a gap. Calls may overlap."""
         table = self._existing_stream()
-        reader = TableReader(self._log.scanner, (table,), self.offset, TombstoneCheck.ALL)
+        reader = TableReader(
+            self._log.scanner, (table,), self.offset, TombstoneCheck.ALL, idle_wait_s=IDLE_WAIT_S
+        )
         with suppress(*GAP_ERRORS):
             async with aclosing(reader.batches(until)) as batches:
                 async for records in batches:

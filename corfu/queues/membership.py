@@ -34,6 +34,7 @@ class QueueMembership:
         lease_number: Increases when a lease is renewed after it has expired, or after a purge.
         purge_version: See `PurgeHeartbeatReply`.
         keeps_slots: Whether the worker's row may state that it has slots. It then keeps some.
+        is_idle: Returns True if heartbeats may be less frequent. It is called in their thread.
         on_reply: Called after each reply, in the thread of the heartbeats.
     """
 
@@ -41,6 +42,7 @@ class QueueMembership:
         self.now = now
         self.wake_heartbeat: Callable[[], None] = no_op
         self.on_reply: Callable[[], None] = no_op
+        self.is_idle: Callable[[], bool] = lambda: False
         self.assigned = SlotAssignment()
         self.target = self.lease_number = self.purge_version = 0
         self.lease_s = math.inf
@@ -103,7 +105,7 @@ class QueueMembership:
 
             cursors = tuple(map(updated, self._parts(kept)))
             released = tuple(map(updated, self._parts(~kept)))
-            return HeartbeatPayload(cursors, released, (), self._is_leaving)
+            return HeartbeatPayload(cursors, released, (), self._is_leaving, is_idle=self.is_idle())
 
     def handle_reply(self, reply: GroupHeartbeatReply, sent: float) -> None:
         """See `HeartbeatSource`."""

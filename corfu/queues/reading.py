@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Collection, Sequence
+from collections.abc import AsyncGenerator, Collection, Mapping, Sequence
 from contextlib import aclosing, suppress
 from functools import partial
 
@@ -22,15 +22,23 @@ from corfu.scans.positions import read_positions
 from corfu.stream_records import StreamBatch, StreamRecord
 from corfu.types import Offset, Position, StreamId
 
+IDLE_WAIT_S = 5.0
+"""How long the Reads of an idle dispatcher stay parked at the units."""
+
 _SCANS_MAX = 16
 
 
 class QueueReader:
-    """Reads the records of one queue."""
+    """Reads the records of one queue.
+
+    Attributes:
+        letter_rows: A recent `QueueView.letter_rows`, if known. They save `fetch` a table's load.
+    """
 
     def __init__(
         self, log: LogInternals, name: str, streams: Sequence[str], on_lost: OnLost
     ) -> None:
+        self.letter_rows: Mapping[bytes, bytes] | None = None
         self._log = log
         self._name = name
         self._streams = streams
@@ -41,7 +49,8 @@ class QueueReader:
         self, start: Position, expected: Position
     ) -> AsyncGenerator[StreamBatch, None]:
         """Yield the records from `start` on. Warn if some from `expected` on may be missing."""
-        log, rules = self._log, ScanRules(group=self._name + QUEUE_GROUP_SUFFIX)
+        log, kept = self._log, KEPT._replace(idle_wait_s=IDLE_WAIT_S)
+        rules = ScanRules(group=self._name + QUEUE_GROUP_SUFFIX, idle_wait_s=IDLE_WAIT_S)
         await until_available(log, self._name, partial(log.scanner.check_granted, start.offset))
         while True:
             batches = log.scanner.read_streams(
@@ -55,7 +64,7 @@ class QueueReader:
             except TrimmedError as error:
                 if error.trim_mark > expected.offset:
                     warn_always("queue %s skips any jobs that were trimmed: %s", self._name, error)
-                start, rules = _after_trim(start, error), KEPT
+                start, rules = _after_trim(start, error), kept
                 yield StreamBatch([], start)
 
     async def fetch(self, positions: Collection[Position]) -> dict[Position, StreamRecord]:
@@ -63,7 +72,8 @@ class QueueReader:
         log, name, found = self._log, self._name, await self.fetch_records(positions)
         if missing := [each for each in positions if each not in found]:
             # A replayed job has the position of its dead letter if its own record was deleted.
-            rows = await until_available(log, name, QueueTable(log, name, "skip").rows)
+            if (rows := self.letter_rows) is None:
+                rows = await until_available(log, name, QueueTable(log, name, "skip").rows)
             letters = LetterRows(name, self._streams, rows)
             find_streams = partial(existing_streams, log, letters.streams)
             if streams := await until_available(log, name, find_streams):

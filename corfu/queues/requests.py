@@ -209,10 +209,15 @@ class WriteResult(Struct, frozen=True, array_like=True):
 
 
 class DispatcherReply(Struct, frozen=True, array_like=True):
-    """Reply to a request. After a write, `status` includes it, and `result` is set."""
+    """Reply to a request. After a write, `status` includes it, and `result` is set.
+
+    Attributes:
+        letter_rows: After a write, `QueueView.letter_rows`. Older dispatchers omit them.
+    """
 
     status: QueueStatus
     result: WriteResult | None = None
+    letter_rows: dict[bytes, bytes] | None = None
 
 
 Request = WaitRequest | WriteRequest
@@ -261,7 +266,7 @@ def encode_reply(reply: DispatcherReply) -> bytes:
         claimed = [job if fits(job.record) else job._replace(record=None) for job in result.claimed]
         records = result.records if all(map(fits, result.records)) else ()
         result = msgspec.structs.replace(result, claimed=claimed, records=records)
-    return msgspec.msgpack.encode(DispatcherReply(reply.status, result))
+    return msgspec.msgpack.encode(msgspec.structs.replace(reply, result=result))
 
 
 def decode(decoder: msgspec.msgpack.Decoder[T], body: bytes) -> T:

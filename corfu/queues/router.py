@@ -37,6 +37,11 @@ class DispatcherRouter:
             self._relay = QueueRelay(connection, context.options.name, context.worker)
         self._own: tuple[QueueDispatcher, asyncio.Task[None]] | None = None
 
+    @property
+    def is_idle(self) -> bool:
+        """False if a dispatcher runs here that may have to evict a worker. Thread-safe."""
+        return (own := self._own) is None or (own[0].is_idle and not own[0].has_claims)
+
     def on_heartbeat(self) -> None:
         """See `QueueDispatcher.on_heartbeat`."""
         if (own := self._own) is not None:
@@ -53,7 +58,7 @@ class DispatcherRouter:
                 if self._relay and (reply := await self._relay.call(request, self._on_status)):
                     return reply
                 new = QueueDispatcher(self._context, self._log, self._connection, self._on_status)
-                if is_repeated:
+                if is_repeated and not (self._relay and self._relay.is_appointed):
                     # The leader has another dispatcher, but cannot relay this request to it.
                     new.keep(request)
                 is_repeated = True

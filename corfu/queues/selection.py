@@ -11,7 +11,6 @@ from itertools import islice, takewhile
 from operator import attrgetter
 
 from corfu.formats.due_times import due_time
-from corfu.queues import state
 from corfu.queues.change import JOBS_PER_CHANGE, QueueChange
 from corfu.queues.claims import Claim, Span
 from corfu.queues.ranges import NO_WORKER, UNSET, position_slot
@@ -58,6 +57,9 @@ class Selected:
 class JobSelection:
     """Adds claims to a change: first of the parked jobs that are due, and then of new ones."""
 
+    PARKED_MAX = 2_000_000
+    """No new record is claimed or parked while this many jobs are parked."""
+
     BACKLOG_MIN = 64
     """The last jobs of a backlog are never prefetched, since other workers will be idle."""
 
@@ -101,7 +103,7 @@ class JobSelection:
         skipped: list[Position] = []
         may_continue = self._claim_parked(own, skipped)
         self._next_due.extendleft(reversed(skipped))
-        may_continue &= len(self._view.parked) < state.PARKED_MAX
+        may_continue &= len(self._view.parked) < self.PARKED_MAX
         while may_continue and self._spans[0].start >= self._window.start:
             may_continue = self._claim_unread(own)
 

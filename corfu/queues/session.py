@@ -15,6 +15,7 @@ from corfu.groups.group_connection import GroupConnection
 from corfu.messages import RangeCursor
 from corfu.queues.context import WorkerContext
 from corfu.queues.delivery import JobDelivery
+from corfu.queues.dispatcher import IDLE_AFTER_S
 from corfu.queues.held_jobs import PlannedReport
 from corfu.queues.membership import SlotAssignment
 from corfu.queues.reading import QueueReader
@@ -75,6 +76,7 @@ class QueueSession:
         context = self._context
         context.buffer.wake = context.outcomes.wake = self._wake
         context.membership.on_reply = self._on_heartbeat
+        context.membership.is_idle = self._is_idle
         async with aclosing(self._tasks):
             try:
                 while not self._is_done:
@@ -89,6 +91,10 @@ class QueueSession:
         if (number := self._step_number) != self._notified_step:
             self._changed.notify()
             self._notified_step = number
+
+    def _is_idle(self) -> bool:
+        is_quiet = self._context.now() >= self._written_at + IDLE_AFTER_S
+        return is_quiet and self._wait is not None and not self._held and self._router.is_idle
 
     def _on_heartbeat(self) -> None:
         if self._context.membership.lease_number != self._lease_number:
@@ -211,6 +217,7 @@ class QueueSession:
         was_in_vain = is_stored and demand.waiting and claim is None
         self._expects_jobs = reply.status.has_backlog and not was_in_vain
         self._on_status(reply.status)
+        self._reader.letter_rows = reply.letter_rows
         if claim is not None:
             self._deliver(claim, began)
         return is_stored

@@ -12,6 +12,7 @@ from operator import attrgetter
 from corfu.messages import GROUP_SLOTS
 from corfu.queues.claims import (
     CLAIM_PREFIX,
+    DEAD_STREAM_PREFIX,
     FINISHED,
     NO_CLAIM,
     SPANS_KEY,
@@ -26,6 +27,7 @@ from corfu.queues.claims import (
     job_position,
 )
 from corfu.queues.heaps import ascending
+from corfu.queues.letter_rows import ORIGINS_KEY
 from corfu.queues.ranges import (
     NO_WORKER,
     UNSET,
@@ -39,6 +41,9 @@ from corfu.queues.state import Unfinished
 from corfu.types import Position
 
 ALL_SLOTS = (1 << GROUP_SLOTS) - 1
+
+JOB_PREFIXES = PARKED_PREFIX, CLAIM_PREFIX
+"""The prefixes of the rows of single jobs."""
 
 _NEAR_RECORDS = 128
 
@@ -58,6 +63,7 @@ class QueueView:
         crashed: The parked jobs that were in progress in a crash.
         finished: The jobs that are marked as finished, because no cursor had passed them.
         obsolete: The keys of the rows that any worker may delete.
+        letter_rows: The rows from which `LetterRows` finds the letters that stand for jobs.
     """
 
     def __init__(self, rows: Mapping[bytes, bytes]) -> None:
@@ -186,6 +192,7 @@ class QueueView:
         self.finished: dict[Position, None] = {}
         self.workers: dict[int, WorkerRow] = {}
         self.obsolete: dict[bytes, None] = {}
+        self.letter_rows: dict[bytes, bytes] = {}
         self._claims: dict[Position, Claim] = {}
         self._due: list[tuple[float, Position]] = []
         """A heap of the jobs that may be claimed. It may also hold others, and duplicates."""
@@ -196,12 +203,15 @@ class QueueView:
     def _index(self, rows: Mapping[bytes, bytes | None]) -> None:
         jobs: dict[bytes, None] = {}
         for key, value in rows.items():
-            if key.startswith((PARKED_PREFIX, CLAIM_PREFIX)):
+            if key.startswith(JOB_PREFIXES):
                 jobs[key[1:]] = None
             elif key.startswith(WORKER_PREFIX) and value is None:
                 self.workers.pop(int.from_bytes(key[1:]), None)
             elif key.startswith(WORKER_PREFIX) and value is not None:
                 self.workers[int.from_bytes(key[1:])] = decode_worker(key, value)
+            elif key.startswith(DEAD_STREAM_PREFIX) or key == ORIGINS_KEY:
+                self.letter_rows.pop(key, None)
+                self.letter_rows |= {} if value is None else {key: value}
         for suffix in jobs:
             self._index_job(PARKED_PREFIX + suffix, CLAIM_PREFIX + suffix)
         if len(self._due) > 2 * len(self.parked) + 1000:

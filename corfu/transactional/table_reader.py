@@ -63,6 +63,7 @@ class TableReader:
         may_share: bool = False,
         keys: Collection[bytes] | None = None,
         timeout_s: float | None = None,
+        idle_wait_s: float = 0.0,
     ) -> None:
         """Create a cursor at `start`. This sends no request.
 
@@ -77,6 +78,7 @@ class TableReader:
             may_share: See `ScanRules`.
             keys: The keys of the wanted records, or None for all.
             timeout_s: How long a read may make no progress; by default, the log's timeout.
+            idle_wait_s: See `ScanRules`.
         """
         self.offset = start
         self.is_snapshot = True
@@ -88,6 +90,7 @@ class TableReader:
             tombstones=tombstones,
             waits_for_files=waits_for_files,
             may_share=may_share,
+            idle_wait_s=idle_wait_s,
             # A transaction's entry also has its appends, which may be much larger than its rows.
             omits_other_streams=True,
         )

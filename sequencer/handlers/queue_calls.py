@@ -7,6 +7,7 @@ dispatchers may serve the same call (rule `queue-request-applies-once`).
 from __future__ import annotations
 
 import math
+from collections.abc import Callable
 from dataclasses import dataclass, field
 
 from corfu.core.timers import Timers
@@ -30,7 +31,10 @@ from .context import Handler
 from .directory import DirectoryHandler
 
 _START_S, _TIMEOUT_S_MAX = 0.5, 8.0
-"""The time for a new dispatcher's first poll. It doubles while none makes it, up to the limit."""
+"""The bounds of a new dispatcher's timeout, which is twice that of a predecessor that was loading.
+
+Otherwise it equals the predecessor's, which reflects the size of the table.
+"""
 
 _KEPT_S = 3.0
 """A call that its worker has not repeated for this long is forgotten."""
@@ -59,6 +63,7 @@ class _Queue:
         unreceived: The pending calls that the dispatcher has not confirmed.
         poll_number: The number of the dispatcher's latest poll, or None before its first.
         open_poll: The poll that waits for a call.
+        is_loaded: Whether the dispatcher has sent a status, and so has loaded the queue's table.
         expires_at: The time from which another worker may replace the dispatcher.
     """
 
@@ -68,6 +73,7 @@ class _Queue:
     dispatcher: MemberId = NO_MEMBER
     poll_number: int | None = None
     open_poll: tuple[RequestId, Address] | None = None
+    is_loaded: bool = False
     status: bytes = b""
     timeout_s: float = _START_S
     expires_at: float = -math.inf
@@ -76,10 +82,13 @@ class _Queue:
 class QueueCallHandler:
     """Relays calls, and appoints dispatchers (rule `queue-dispatcher-is-replaced`)."""
 
-    def __init__(self, directory_handler: DirectoryHandler, timers: Timers) -> None:
+    def __init__(
+        self, directory_handler: DirectoryHandler, timers: Timers, leads: Callable[[], bool]
+    ) -> None:
+        self._leads = leads
         self._directory_handler = directory_handler
         self._send = directory_handler.send
-        self._timer = timers.add(self._forget_silent)
+        self._timer = timers.add(self._on_timer)
         self._queues: dict[str, _Queue] = {}
         self._bytes = 0
         self.handlers: dict[type[Message], Handler] = {
@@ -127,20 +136,25 @@ class QueueCallHandler:
         queue.callers[call.worker] = caller
         if caller.is_answered:
             self._reply(caller, CallState.ANSWERED, caller.call.body)
-        elif now >= queue.expires_at or call.worker == queue.dispatcher:
+        elif self._must_replace(queue, now) or call.worker == queue.dispatcher:
             self._appoint(queue, caller, now)
         else:
-            queue.expires_at = min(queue.expires_at, now + queue.timeout_s)
+            self._expire_at(queue, min(queue.expires_at, now + queue.timeout_s))
             self._reply(caller, CallState.PENDING, queue.status)
             if queue.unreceived and queue.open_poll is not None:
                 self._send_calls(queue, *queue.open_poll)
 
+    def _must_replace(self, queue: _Queue, now: float) -> bool:
+        return now >= queue.expires_at and self._leads()
+
     def _appoint(self, queue: _Queue, caller: _Caller, now: float) -> None:
         if caller.call.worker != queue.dispatcher:
             # A large table takes long to load, and not every worker should begin that.
-            is_loading = queue.dispatcher != NO_MEMBER and queue.poll_number is None
-            queue.timeout_s = min(2 * queue.timeout_s, _TIMEOUT_S_MAX) if is_loading else _START_S
-            queue.dispatcher, queue.expires_at = caller.call.worker, now + queue.timeout_s
+            is_loading = queue.dispatcher != NO_MEMBER and not queue.is_loaded
+            timeout_s = 2 * queue.timeout_s if is_loading else queue.timeout_s
+            queue.timeout_s = min(max(timeout_s, _START_S), _TIMEOUT_S_MAX)
+            queue.dispatcher, queue.is_loaded = caller.call.worker, False
+            self._expire_at(queue, now + queue.timeout_s)
             queue.poll_number = queue.open_poll = None
         self._forget(queue, caller.call.worker)
         self._reply(caller, CallState.APPOINTED)
@@ -159,17 +173,26 @@ class QueueCallHandler:
         for reply in poll.replies:
             self._answer(queue, reply)
         is_vacant = queue.poll_number is None or now >= queue.expires_at
-        if poll.timeout_ms and (is_current or is_vacant):
+        is_readier = bool(poll.status) and not queue.is_loaded
+        if poll.timeout_ms and (is_current or is_vacant or is_readier):
             self._renew(queue, poll, now)
             self._send_calls(queue, poll.request, sender)
             return
         self._send(sender, CallsAre(poll.request, False, bool(queue.callers), ()))
         if is_current:
             queue.dispatcher, queue.expires_at = NO_MEMBER, -math.inf
-            queue.poll_number = queue.open_poll = None
-            pending = (each for each in reversed(queue.callers.values()) if not each.is_answered)
-            if (successor := next(pending, None)) is not None:
-                self._appoint(queue, successor, now)
+            queue.poll_number, queue.open_poll, queue.is_loaded = None, None, False
+            self._appoint_successor(queue, now)
+
+    def _appoint_successor(self, queue: _Queue, now: float) -> None:
+        """Appoint the waiting worker that has called last, if there is one."""
+        pending = (each for each in reversed(queue.callers.values()) if not each.is_answered)
+        if (successor := next(pending, None)) is not None:
+            self._appoint(queue, successor, now)
+
+    def _expire_at(self, queue: _Queue, time: float) -> None:
+        queue.expires_at = time
+        self._timer.set(min(self._timer.at, time))
 
     def _renew(self, queue: _Queue, poll: PollCalls, now: float) -> None:
         self._forget(queue, poll.worker)
@@ -180,8 +203,9 @@ class QueueCallHandler:
             if (call := queue.unreceived.get(worker)) is not None and call.number == number:
                 del queue.unreceived[worker]
         queue.dispatcher, queue.poll_number, queue.status = poll.worker, poll.number, poll.status
-        queue.timeout_s = min(poll.timeout_ms / 1e3, _TIMEOUT_S_MAX)
-        queue.expires_at = now + queue.timeout_s if queue.callers else math.inf
+        queue.is_loaded, timeout_s = bool(poll.status), min(poll.timeout_ms / 1e3, _TIMEOUT_S_MAX)
+        queue.timeout_s = timeout_s if queue.is_loaded else max(timeout_s, queue.timeout_s)
+        self._expire_at(queue, now + queue.timeout_s if queue.callers else math.inf)
 
     def _send_calls(self, queue: _Queue, request: RequestId, dispatcher: Address) -> None:
         calls = first_calls(queue.unreceived.values())
@@ -210,7 +234,8 @@ class QueueCallHandler:
         if (caller := queue.callers.pop(worker, None)) is not None:
             self._bytes -= _CALLER_BYTES + len(caller.call.body)
 
-    def _forget_silent(self, now: float) -> None:
+    def _on_timer(self, now: float) -> None:
+        """Forget silent workers, and replace silent dispatchers."""
         for name, queue in list(self._queues.items()):
             for worker, caller in list(queue.callers.items()):
                 if caller.heard_at > now - _KEPT_S:
@@ -219,5 +244,8 @@ class QueueCallHandler:
             if not queue.callers and queue.heard_at <= now - _KEPT_S:
                 del self._queues[name]
                 self._bytes -= _QUEUE_BYTES
+            elif self._must_replace(queue, now):
+                self._appoint_successor(queue, now)
         assert self._queues or not self._bytes
-        self._timer.set(now + _KEPT_S if self._queues else None)
+        later = (each.expires_at for each in self._queues.values() if each.expires_at > now)
+        self._timer.set(min([now + _KEPT_S, *later]) if self._queues else None)

@@ -29,7 +29,7 @@ BUGS = (
     _bug(
         "queue-dispatcher-never-replaced",
         "The leader keeps a dispatcher that is silent.",
-        *(QueueCallHandler, "_on_call"),
+        *(QueueCallHandler, "_must_replace"),
         ("now >= queue.expires_at", "planted(queue.dispatcher == NO_MEMBER)"),
     ),
     _bug(

@@ -3,16 +3,19 @@
 import asyncio
 import itertools
 import random
+import signal
 import sys
 import time
 from collections import Counter
 from contextlib import asynccontextmanager
+from pathlib import Path
 
 import pytest
 
 from corfu import connect
 from corfu.queues.table import QueueTable
 from corfu.queues.view import QueueView
+from corfu.runtime.standby_watcher import is_running
 from tests.integration.queues import queue_worker
 from tests.integration.releases import old_environment
 from tests.integration.running import SMALL_SHAPE, environment, local_cluster, until
@@ -23,8 +26,8 @@ pytestmark = [pytest.mark.processes, pytest.mark.more]
 class Site:
     """A queue, its producer and its workers."""
 
-    def __init__(self, folder, cluster, log):
-        self.folder, self.cluster, self.log = folder, cluster, log
+    def __init__(self, folder, servers, log):
+        self.folder, self.servers, self.cluster, self.log = folder, servers, servers.cluster, log
         self.files, self.positions = {}, []
 
     async def start(self, mode, **variables):
@@ -61,13 +64,13 @@ class Site:
 
 
 @asynccontextmanager
-async def queue_site(folder, *settings):
+async def queue_site(folder, *settings, **shape):
     async with (
-        local_cluster(folder / "log", settings=settings, **SMALL_SHAPE) as cluster,
-        connect(cluster.cluster, timeout=60) as log,
+        local_cluster(folder / "log", settings=settings, **SMALL_SHAPE | shape) as cluster,
+        connect(cluster.cluster, key=cluster.key, timeout=60) as log,
     ):
         await log.stream("jobs").create()
-        site = Site(folder, cluster.cluster, log)
+        site = Site(folder, cluster, log)
         try:
             yield site
         finally:
@@ -122,6 +125,32 @@ async def test_blocked_event_loop_holds_back_neither_acks_nor_prefetched_jobs(tm
         await site.wait_for_jobs(but=(500,))
         assert site.starts() == Counter(range(2001))
         assert blocked.returncode is None
+
+
+def descendants(pid):
+    lists = Path(f"/proc/{pid}/task").glob("*/children")
+    children = [int(each) for file in lists for each in file.read_text().split()]
+    return children + [each for child in children for each in descendants(child)]
+
+
+@pytest.mark.rule("standby-only-repeats")
+async def test_job_that_holds_the_gil_moves_only_once_its_worker_is_stopped(tmp_path):
+    async with queue_site(tmp_path, "member_dead_s=8", sequencers=3, keys=True) as site:
+        variables = {"CORFU_KEY": str(site.servers.key), "CORFU_FAST_PATH": "off"}
+        await site.append(["gil 1000"])
+        busy = await site.start("loop", **variables)
+        await until(site.starts)
+        other = await site.start("loop", **variables)
+        await until(lambda: len(descendants(busy.pid)) == 2)
+        leader = site.log.internals.backend.cluster.layout.leader.replica
+        site.servers.process("sequencer", leader).signal(signal.SIGKILL)
+        await asyncio.sleep(12)
+        assert site.starts() == {0: 1}
+        busy.send_signal(signal.SIGSTOP)
+        await until(lambda: site.starts([other]))
+        children = descendants(busy.pid)
+        busy.kill()
+        await until(lambda: not any(map(is_running, children)))
 
 
 async def test_workers_are_upgraded_and_rolled_back_beside_those_of_a_release(tmp_path):

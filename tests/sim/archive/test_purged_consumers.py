@@ -61,6 +61,8 @@ async def test_erased_job_in_progress_gets_no_retry_and_no_dead_letter(scenario,
         getattr(ann, outcome)()
         bob.reject("bad")
         assert [job async for job in queue] == []
+        # The search for a replayed letter in place of the record has loaded no table.
+        assert not queue._log.tables.rows
     assert await letters_of(log) == [(b"bob", b"bad")]
 
 

@@ -1,11 +1,14 @@
 """The appointment and replacement of a queue's dispatcher, in a simulated cluster."""
 
 import asyncio
+from collections import Counter
 
 import pytest
 
 from corfu.queues.dispatcher import QueueDispatcher
+from corfu.queues.follower import QueueFollower
 from corfu.queues.waiting_workers import WaitingWorkers
+from corfu.runtime.driver import Driver
 from tests.planted.planting import ActivationCounter, _compile_edited, edit
 from tests.sim.archive.cluster import archive_test
 from tests.sim.frozen import start_process
@@ -146,3 +149,64 @@ async def test_idle_worker_keeps_its_dispatcher_while_the_leader_cannot_relay(
     await asyncio.sleep(1)
     assert dispatchers == [first, second]
     assert await seconds_until_start(scenario, log, started) < 0.1
+
+
+@pytest.mark.rule("queue-dispatcher-is-replaced")
+@cluster_test
+async def test_one_worker_loads_a_large_table_and_holds_it(scenario, dispatchers, monkeypatch):
+    new_view, loaders = QueueFollower._new_view, []
+
+    async def new_view_slowly(self, rows):
+        loaders.append(self)
+        for _ in range(len(rows) // 10):
+            self._indexed_rows += 10
+            await asyncio.sleep(0.2)
+        return await new_view(self, rows)
+
+    # These 200 rows take as long as about a million.
+    monkeypatch.setattr(QueueFollower, "_new_view", new_view_slowly)
+    monkeypatch.setattr("corfu.queues.follower._ROWS_PER_STEP", 10)
+    monkeypatch.setattr("corfu.queues.dispatcher._LOAD_S_PER_ROW", 0.02)
+    log, started = await with_jobs(scenario, 200, delay=1000), asyncio.Queue()
+    (process, *_), *others = await start_workers(scenario, 8, started)
+    for pause_s, load_count in ((3, 1), (12, 2)):
+        process.pause()
+        await asyncio.sleep(pause_s)
+        process.resume()
+        await asyncio.sleep(1)
+        assert await seconds_until_start(scenario, log, started) < 0.1
+        await asyncio.sleep(0.5)
+        assert (len(loaders), len(dispatchers)) == (load_count, 1)
+    assert [len(each.view.parked) >= 200 for each in loaders] == [False, True]
+    assert not any(queue._log.tables.rows for _, queue, _ in others)
+
+
+@cluster_test
+async def test_idle_workers_send_few_requests_and_replace_their_dispatcher(scenario, monkeypatch):
+    log, started = await with_jobs(scenario, 1, delay=1000), asyncio.Queue()
+    (process, _, dispatcher), (*_, other) = await start_workers(scenario, 2, started)
+    await asyncio.sleep(10)
+    ask, requests = Driver.ask, Counter()
+
+    def counted(self, *arguments):
+        requests[self.address] += 1
+        return ask(self, *arguments)
+
+    monkeypatch.setattr(Driver, "ask", counted)
+    await asyncio.sleep(10)
+    assert requests[other] <= 10
+    assert requests[dispatcher] <= 25
+    process.pause()
+    assert await seconds_until_start(scenario, log, started) < 3.2
+
+
+@cluster_test
+async def test_worker_that_is_appointed_twice_in_one_wait_yields_twice(scenario, dispatchers):
+    await with_jobs(scenario, 0)
+    workers = await start_workers(scenario, 2, asyncio.Queue())
+    for process, *_ in workers * 2:
+        process.pause()
+        await asyncio.sleep(4)
+        process.resume()
+        await asyncio.sleep(1)
+        assert len(dispatchers) == 1

@@ -16,7 +16,17 @@ class Leader:
 
     def __init__(self):
         self.now, self.timers, self.last, self._numbers = 0.0, Timers(), {}, count(1)
-        self.handler = QueueCallHandler(self, self.timers)
+        self.leads = True
+        self.handler = QueueCallHandler(self, self.timers, lambda: self.leads)
+
+    def wait(self, seconds):
+        self.now += seconds
+        self.timers.run_due(self.now)
+
+    def take_appointed(self):
+        found = [to for to, last in self.last.items() if getattr(last, "state", 0) is APPOINTED]
+        self.last.clear()
+        return found
 
     def admits(self, *_, **__):
         return True
@@ -54,17 +64,39 @@ def test_call_and_reply_are_kept_until_they_are_received():
 
 
 @pytest.mark.rule("queue-dispatcher-is-replaced")
-def test_few_workers_are_appointed_while_a_table_loads_and_the_first_to_poll_stays():
+def test_few_workers_are_appointed_while_none_polls_and_the_first_to_poll_stays():
     leader, appointed = Leader(), []
     for worker in range(1, 33):
-        if leader.call(worker).state is APPOINTED:
-            appointed.append((worker, leader.now))
+        leader.call(worker)
+        appointed += [(each, leader.now) for each in leader.take_appointed()]
         leader.now += 0.125
-    assert appointed == [(1, 0), (5, 0.5), (13, 1.5), (29, 3.5)]
-    assert leader.poll(5).is_dispatcher
-    assert not leader.poll(29).is_dispatcher
-    leader.now += 0.5
-    assert leader.call(32).state is APPOINTED
+    assert appointed == [(1, 0), (4, 0.5), (12, 1.5), (28, 3.5)]
+    assert leader.poll(4).is_dispatcher
+    assert not leader.poll(28).is_dispatcher
+    leader.wait(0.5)
+    assert leader.take_appointed() == [32]
+
+
+@pytest.mark.rule("queue-dispatcher-is-replaced")
+def test_loading_dispatcher_stays_while_it_polls_and_yields_only_to_a_loaded_one():
+    leader = Leader()
+    assert leader.call(1).state is APPOINTED
+    for _ in range(50):
+        leader.wait(0.25)
+        assert leader.poll(1, status=b"").is_dispatcher
+        assert leader.call(2).state is PENDING
+        assert not leader.poll(3, status=b"").is_dispatcher
+    assert leader.poll(3).is_dispatcher
+    assert not leader.poll(1).is_dispatcher
+
+
+def test_former_leader_appoints_nobody():
+    leader = Leader()
+    leader.poll(1)
+    leader.call(2)
+    leader.leads = False
+    leader.wait(1)
+    assert leader.take_appointed() == []
 
 
 def test_full_relay_returns_calls_to_their_workers_until_silent_ones_are_forgotten():
