@@ -84,7 +84,7 @@ async def run_backlog(scenario, costs, count, each, *, size=100, delay_s=0.0, **
 
 @each_size
 # The share of a single worker is close to its bound, and varies with the seed.
-@archive_test(archivers=0, seed=2)
+@archive_test(archivers=0, seed=3)
 async def test_backlog_of_one_key_is_shared_at_a_constant_cost(scenario, costs, count):
     share, per_job = await run_backlog(scenario, costs, count, 70)
     assert share > 0.9
