@@ -41,6 +41,7 @@ class QueueMembership:
         lease_number: Increases when a lease is renewed after it has expired, or after a purge.
         purge_version: See `PurgeHeartbeatReply`.
         keeps_slots: Whether the worker's row may state that it has slots. It then keeps some.
+        is_idle: Returns True if heartbeats may be less frequent. It is called in their thread.
         on_reply: Called after each reply, in the thread of the heartbeats.
     """
 
@@ -48,6 +49,7 @@ class QueueMembership:
         self.now = now
         self.wake_heartbeat: Callable[[], None] = no_op
         self.on_reply: Callable[[], None] = no_op
+        self.is_idle: Callable[[], bool] = lambda: False
         self.assigned = SlotAssignment()
         self.target = self.lease_number = self.purge_version = 0
         self.lease_s = math.inf
@@ -120,7 +122,8 @@ class QueueMembership:
                 InProgressRecord(position_slot(position), position, int((self.now() - since) * 1e3))
                 for position, since in self._stuck.items()
             )
-            return HeartbeatPayload(cursors, released, stuck, self._is_leaving)
+            is_idle = self.is_idle()
+            return HeartbeatPayload(cursors, released, stuck, self._is_leaving, is_idle=is_idle)
 
     def handle_reply(self, reply: GroupHeartbeatReply, sent: float) -> None:
         """See `HeartbeatSource`."""
