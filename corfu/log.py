@@ -172,6 +172,20 @@ class Log(abc.ABC):
             self.internals, transactions.Caller(), function, args, timeout
         )
 
+    async def drop_group(self, name: str, *, timeout: float | None = None) -> None:
+        """Remove a consumer group, if it exists, with its progress. No records are deleted.
+
+        A new group of this name starts at its `start`. In a cluster, this needs an admin key.
+
+        Raises:
+            UsageError: The group has members, or belongs to a queue.
+            UnavailableError: The removal may be incomplete. Repeat the call.
+        """
+        from corfu.groups.removal import drop_group
+
+        deadline = self.internals.deadline(timeout)
+        await drop_group(self.internals.backend, checked_name(name, "group"), deadline)
+
     async def drop_queue(self, name: str, *, timeout: float | None = None) -> None:
         """Remove a work queue, if it exists, and drop its table. No records are deleted.
 

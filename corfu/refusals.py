@@ -24,6 +24,7 @@ from corfu.messages import (
     ARCHIVE_IS_OFF,
     IS_GUARDED,
     NOT_MARKED,
+    QUEUE_GROUP_SUFFIX,
     RETENTION_IS_SET,
     RIGHTS_CHANGED,
     STREAM_HAS_CHANGED,
@@ -109,6 +110,23 @@ def released_refusal(name: str, stream: StreamId) -> str:
         NameReleasedError,
         f"the stream {name} (id {stream}) was deleted, and a table has taken its name: "
         "write to the table, or append to another stream",
+    )
+
+
+def reader_refusal(group: str, kind: str) -> str:
+    """Return why a stream or table that a group reads cannot be deleted."""
+    name = group.removesuffix(QUEUE_GROUP_SUFFIX)
+    noun, members = ("group", "members") if name == group else ("queue", "workers")
+    return (
+        f"the {noun} {name} reads the {kind}: restart its {members} without this {kind}, or remove "
+        f"the {noun} if it is no longer needed (drop_{noun}, or corfu {noun} drop {name})"
+    )
+
+
+def table_append_error(name: str) -> GuardedStreamError:
+    """Return the error for an append to the name of a table."""
+    return GuardedStreamError(
+        f"{name!r} is a table: write to it with log.table(name) or corfu table put"
     )
 
 

@@ -265,7 +265,7 @@ class Backend(abc.ABC):
 
     @abc.abstractmethod
     async def remove_group(self, name: str, deadline: float) -> None:
-        """Remove a consumer group, if it exists. Raises UsageError if it has members."""
+        """Remove a consumer group and its done table. Raises UsageError if it has members."""
 
     @abc.abstractmethod
     async def history_bounds(self, stream: StreamId, deadline: float) -> HistoryBounds:

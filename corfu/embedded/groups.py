@@ -21,8 +21,10 @@ from corfu.messages import (
     DONE_PREFIX,
     GROUP_SLOTS,
     QUEUE_GROUP_SUFFIX,
+    ExtendedHeartbeatReply,
     GroupHeartbeatReply,
     GroupInputs,
+    GroupMapping,
     InputChange,
     LetterHold,
     MemberId,
@@ -31,7 +33,7 @@ from corfu.messages import (
 )
 from corfu.ports import DiskWorker
 from corfu.runtime.event_loop import ThreadSafeEvent, wait_until_set
-from corfu.types import NO_INCARNATION, OFFSET_MAX, Offset, Position, RequestId
+from corfu.types import NO_INCARNATION, OFFSET_MAX, Offset, Position, Range, RequestId
 
 if TYPE_CHECKING:
     from corfu.groups.assignment import HeartbeatPayload
@@ -55,6 +57,8 @@ class LocalGroup:
         self.revision = stored.revision
         self.letters = stored.letters
         self.member_ids: set[MemberId] = set()
+        self._empty: Range | None = None
+        """The last trimmed offsets that had no record of the group's streams."""
         self._fence = stored.fence
         self._lowered_fence = 0
         """Cursors that are reported under a lower fence are void."""
@@ -75,6 +79,26 @@ class LocalGroup:
         """Whether a member wants or owns slots."""
         return bool(self._members) or any(self._owners)
 
+    @property
+    def lowest_cursor(self) -> Position:
+        """The position below which all slots are done."""
+        return min(self._cursors)
+
+    @property
+    def held_streams(self) -> tuple[str, ...]:
+        """The streams that may have unfinished records, including replayed dead letters."""
+        if self.letters is not None and self.lowest_cursor <= self.letters.last:
+            return self.streams + self.letters.streams
+        return self.streams
+
+    def skip_empty(self, empty: Range) -> None:
+        """Move the cursors, and later the members' readers, over offsets without their records."""
+        start, end = Position(empty.start, 0), Position(empty.end, 0)
+        self._cursors = [end if start <= each < end else each for each in self._cursors]
+        if (old := self._empty) is not None and old.start <= empty.start <= old.end:
+            empty = Range(old.start, max(old.end, empty.end))
+        self._empty = empty
+
     def handle_heartbeat(self, member: _Member, payload: HeartbeatPayload) -> GroupHeartbeatReply:
         """Apply a member's cursors and released slots, and give it the free slots of its share."""
         for run in (*payload.cursors, *payload.released):
@@ -93,7 +117,8 @@ class LocalGroup:
             for slot in free:
                 self._owners[slot] = member, self._fence
         ranges = self._ranges_of(member)
-        return GroupHeartbeatReply(_NO_REQUEST, 0, ranges, target, _LEASE_MS, _HEARTBEAT_MS)
+        fields = _NO_REQUEST, 0, ranges, target, _LEASE_MS, _HEARTBEAT_MS
+        return ExtendedHeartbeatReply(*fields, GroupMapping(), None, self._empty)
 
     def change_inputs(self, change: InputChange, log_start: Position) -> None:
         """Apply the next change of the streams."""
@@ -105,6 +130,7 @@ class LocalGroup:
     def lower_cursors(self, cursor: Position) -> None:
         """Move all later cursors back to a position, under a new fence."""
         self._fence = self._lowered_fence = self._fence + 1
+        self._empty = None
         self._cursors = [min(each, cursor) for each in self._cursors]
         self._owners = [each and (each[0], self._fence) for each in self._owners]
 
@@ -144,17 +170,25 @@ class LocalCoordinator:
         self._revision = revision
         self.closed = False
         """Whether the worker has stopped accepting writes."""
+        self.removal_lock = asyncio.Lock()
+        """Held until a removed group's done table is dropped, so that no new group uses it."""
         self._groups = {name: LocalGroup(group) for name, group in stored.items()}
         self._stored = dict(stored)
         self._worker = worker
         self._store_lock = asyncio.Lock()
 
-    def open(self, name: str, streams: tuple[str, ...], start: Position) -> LocalGroup:
+    async def open(self, name: str, streams: tuple[str, ...], start: Position) -> LocalGroup:
         """Return a group, which is created if necessary."""
-        if name not in self._groups:
-            stored = StoredGroup(streams, 0, ((GROUP_SLOTS, start),), self._revision())
-            self._groups[name] = LocalGroup(stored)
-        return self._groups[name]
+        async with self.removal_lock:
+            if name not in self._groups:
+                stored = StoredGroup(streams, 0, ((GROUP_SLOTS, start),), self._revision())
+                self._groups[name] = LocalGroup(stored)
+            return self._groups[name]
+
+    def check_exists(self, name: str, group: LocalGroup) -> None:
+        """Raise UsageError if an opened group has been removed."""
+        if self._groups.get(name) is not group:
+            raise UsageError(f"group {name!r} has just been removed: join it again")
 
     async def change_inputs(self, name: str, change: InputChange, log_start: Position) -> bool:
         """See `GroupConnection.change_inputs`."""
@@ -167,13 +201,17 @@ class LocalCoordinator:
         await self.store(name)
         return True
 
+    def groups(self) -> list[LocalGroup]:
+        """Return all groups."""
+        return list(self._groups.values())
+
     def revision_of(self, name: str) -> int:
         """Return `StoredGroup.revision`, or 0 if there is no such group."""
         return self._groups[name].revision if name in self._groups else 0
 
     def reader_of(self, stream: str) -> str | None:
-        """Return the name of a group that reads a stream; None if there is none."""
-        return next((name for name, each in self._groups.items() if stream in each.streams), None)
+        """Return the first name of the groups that read a stream; None if there is none."""
+        return min((n for n, each in self._groups.items() if stream in each.streams), default=None)
 
     def lowest_cursors(self, *, only_queues: bool) -> dict[str, Offset]:
         """Return the offset below which each stream's consumers have durably finished it."""
@@ -203,7 +241,7 @@ class LocalCoordinator:
     async def remove(self, name: str) -> None:
         """See `Backend.remove_group`."""
         if name in self._groups and self._groups[name].has_members:
-            raise UsageError(f"cannot remove {name!r}: it has members, so stop them first")
+            raise UsageError(f"cannot remove {name!r}: the group has members: stop them first")
         self._groups.pop(name, None)
         await self.store(name)
 
@@ -217,24 +255,32 @@ class LocalCoordinator:
             end += length
         return GroupCursors(group.streams, cursors, list(group.member_ids))
 
+    async def store_all(self) -> None:
+        """Like `store`, for every group."""
+        await self._store(list(self._groups), "groups")
+
     async def store(self, name: str) -> None:
         """Make a group's current state durable. Raises UnavailableError if that fails."""
+        await self._store([name], f"group {name}")
+
+    async def _store(self, names: list[str], title: str) -> None:
         async with self._store_lock:
             stored = dict(self._stored)
-            if name in self._groups:
-                stored[name] = self._groups[name].stored
-            else:
-                stored.pop(name, None)
+            for name in names:
+                if name in self._groups:
+                    stored[name] = self._groups[name].stored
+                else:
+                    stored.pop(name, None)
             if stored == self._stored:
                 return
             if self.closed:
-                raise UnavailableError(f"group {name}: the folder can no longer be written")
+                raise UnavailableError(f"{title}: the folder can no longer be written")
             results: asyncio.Queue[OSError | None] = asyncio.Queue()
             operations = replace_file(GROUPS_NAME, encode_groups(stored))
             self._worker.background(operations, results.put_nowait)
             if (error := await results.get()) is not None:
                 why = error.strerror or error
-                raise UnavailableError(f"group {name}: cannot store its cursors: {why}", "unknown")
+                raise UnavailableError(f"{title}: cannot store the cursors: {why}", "unknown")
             self._stored = stored
 
 
@@ -269,7 +315,7 @@ class LocalGroupConnection:
         self, name: str, streams: tuple[str, ...], start: Position | None, deadline: float
     ) -> GroupInputs:
         """See `GroupConnection`. The first heartbeat stores a new group."""
-        self._group = self._coordinator.open(name, streams, start or self._earliest())
+        self._group = await self._coordinator.open(name, streams, start or self._earliest())
         self._name, self._inputs = name, self._group.inputs
         if self._inputs.previous:
             # The change must be durable before it is applied to the queue's table.
@@ -278,6 +324,7 @@ class LocalGroupConnection:
 
     async def read_inputs(self, deadline: float) -> GroupInputs:
         """See `GroupConnection`."""
+        self._coordinator.check_exists(self._name, self._group)
         return self._group.inputs
 
     async def change_inputs(self, change: InputChange, deadline: float) -> bool:
@@ -288,6 +335,7 @@ class LocalGroupConnection:
         """See `GroupConnection`."""
         from corfu.groups.heartbeat import StreamsChangedError
 
+        self._coordinator.check_exists(self._name, self._group)
         if self._group.inputs.version != self._inputs.version:
             raise StreamsChangedError(f"the streams of group {self._name!r} have just changed")
         due = ThreadSafeEvent()

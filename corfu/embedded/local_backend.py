@@ -29,7 +29,15 @@ from corfu.errors import UnavailableError, UnwrittenError, UsageError
 from corfu.formats.conditions import Condition, RowHashes
 from corfu.formats.filters import Filter
 from corfu.formats.value import Value
-from corfu.messages import GuardedInfo, GuardedKind, HistoryBounds, LetterHold, StreamPolicy
+from corfu.messages import (
+    DONE_PREFIX,
+    GuardedInfo,
+    GuardedKind,
+    HistoryBounds,
+    LetterHold,
+    StreamPolicy,
+)
+from corfu.refusals import reader_refusal
 from corfu.runtime.event_loop import retrieve_error, shielded, wait_until_done
 from corfu.scans.internal_rows import label_streams, streams_of, without_streams
 from corfu.stats import AppendStats
@@ -146,9 +154,7 @@ class LocalBackend(Backend):
     async def drop_table(self, table: GuardedInfo, marker: Offset | None, deadline: float) -> None:
         """See `Backend`."""
         if (group := self.coordinator.reader_of(table.name)) is not None:
-            raise UsageError(
-                f"the table {table.name} cannot be dropped: the group {group} reads it"
-            )
+            raise UsageError(reader_refusal(group, "table"))
         if marker is None:
             return
         try:
@@ -168,7 +174,15 @@ class LocalBackend(Backend):
 
     async def remove_group(self, name: str, deadline: float) -> None:
         """See `Backend`."""
-        await self.coordinator.remove(name)
+        await self._change(f"remove {name!r}", self._remove_group(name), deadline)
+
+    async def _remove_group(self, name: str) -> None:
+        # After a crash between the two steps, a new group skips the processed records. In the other
+        # order, the old group would process some of them twice.
+        async with self.coordinator.removal_lock:
+            await self.coordinator.remove(name)
+            if (done := self.guarded.get(DONE_PREFIX + name)) is not None:
+                await self.drop_table(done, self.known.tail, self._loop.time() + TIMEOUT_S)
 
     async def group_cursors(self, name: str, deadline: float) -> GroupCursors | None:
         """See `Backend`."""

@@ -28,12 +28,11 @@ from corfu.messages import (
     STREAMS_MAX,
     GuardedInfo,
     GuardedKind,
-    guarded_refusal,
     is_removable,
     not_guarded_refusal,
 )
 from corfu.ports import Disk, DiskWorker
-from corfu.refusals import NameTakenError
+from corfu.refusals import NameTakenError, table_append_error
 from corfu.runtime.event_loop import shielded, wait_until_done
 from corfu.types import Offset, StreamId
 
@@ -178,7 +177,7 @@ class LocalNames:
             if name not in self.known and not create:
                 raise UnknownStreamError(name, nearest(name, self.known))
             if create and not StoredNames(self._ids, self._guarded).is_appendable(name):
-                raise UsageError(guarded_refusal(name))
+                raise table_append_error(name)
             if name not in self._ids:
                 self._add(name)
                 if tail := self._edges().tail:

@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from corfu.embedded.cleaner import TABLE_POLICY
 from corfu.embedded.context import LocalContext
+from corfu.embedded.group_gaps import prepare_trim
 from corfu.embedded.journal_writer import JournalWriter
 from corfu.embedded.manifest import LocalManifest, PendingErasure, key_digest
 from corfu.embedded.row_reader import RowReader
@@ -20,6 +21,7 @@ from corfu.formats.filters import Filter
 from corfu.formats.labels import NO_STREAM
 from corfu.formats.record_keys import key_hash
 from corfu.messages import StreamPolicy
+from corfu.refusals import reader_refusal
 from corfu.types import Offset, StreamId
 
 _IS_TABLE = "the stream is a table, which keeps each row until that row is deleted"
@@ -55,10 +57,7 @@ class StreamChanges:
         if self._is_table(stream):
             raise UsageError(_IS_TABLE)
         if group is not None:
-            raise UsageError(
-                f"the group {group} reads the stream: delete the records with "
-                "stream.trim(corfu.LATEST) instead"
-            )
+            raise UsageError(reader_refusal(group, "stream"))
 
         def edit(manifest: LocalManifest) -> None:
             manifest.raise_starts([stream], tail)
@@ -72,6 +71,7 @@ class StreamChanges:
         if self._is_table(stream):
             raise UsageError(_IS_TABLE)
         await self.reveal_written([stream], start)
+        await prepare_trim(self._context, self._reader, start, stream)
         await self._catalog.commit(lambda manifest: manifest.raise_starts([stream], start))
 
     async def trim_log(self, end: Offset, *, force: bool) -> None:
@@ -79,6 +79,7 @@ class StreamChanges:
         assert end <= self._context.tail, (end, self._context.tail)
         catalog = self._catalog
         await self.reveal_written(catalog.deleted_streams(), end)
+        await prepare_trim(self._context, self._reader, end)
         log_start = end
         if not force:
             jobs = self._writer.cleaner.holds(only_queues=True)

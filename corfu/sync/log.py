@@ -119,6 +119,10 @@ class SyncLog:
         )
         return result
 
+    def drop_group(self, name: str, *, timeout: float | None = None) -> None:
+        """See `Log.drop_group`."""
+        self._thread.call(self._log.drop_group(name, timeout=timeout))
+
     def drop_queue(self, name: str, *, timeout: float | None = None) -> None:
         """See `Log.drop_queue`."""
         self._thread.call(self._log.drop_queue(name, timeout=timeout))

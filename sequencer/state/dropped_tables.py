@@ -18,11 +18,12 @@ from corfu.messages import (
     GuardedKind,
     is_droppable,
 )
+from corfu.refusals import reader_refusal
 from corfu.types import Offset, StreamId
 
 from .directory import Directory, DirectoryCommand, Kind, OpenFeature
 from .guarded_rows import find_guarded
-from .policies import expire_stream, reader_refusal, streams_of_groups
+from .policies import expire_stream, streams_of_groups
 
 DROPPED_MAX = GUARDED_MAX
 """The number of dropped tables that are remembered."""

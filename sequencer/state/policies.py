@@ -30,6 +30,7 @@ from corfu.messages import (
     TopicPolicy,
     pulsar_state_table,
 )
+from corfu.refusals import reader_refusal
 from corfu.types import StreamId
 
 from .directory import (
@@ -287,20 +288,12 @@ def reveal(directory: Directory, names: Iterable[str]) -> None:
 
 
 def streams_of_groups(directory: Directory) -> dict[StreamId, str]:
-    """Return a group that reads it for each stream that has one."""
+    """Return the first name of the groups that read it, for each stream that has one."""
     return {
         StreamId(int.from_bytes(row[at : at + 4], "little")): name.decode()
-        for name, row in directory.entries(Kind.GROUP).items()
+        for name, row in sorted(directory.entries(Kind.GROUP).items(), reverse=True)
         for at in range(4, len(row), 4)
     }
-
-
-def reader_refusal(group: str, kind: str) -> str:
-    """Return why a stream or table that a group reads cannot be deleted."""
-    return (
-        f"the group {group} reads the {kind}: restart its members without this {kind}, or remove "
-        f"the group if it is no longer needed (corfu group drop {group})"
-    )
 
 
 def _is_table(directory: Directory, stream: StreamId) -> bool:

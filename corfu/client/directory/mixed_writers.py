@@ -10,8 +10,9 @@ from __future__ import annotations
 from corfu.client.cluster import Cluster
 from corfu.client.directory.client import DirectoryClient
 from corfu.client.directory.guarded import GuardedDirectory
-from corfu.messages import AllowMixedWriters, GuardedAre, GuardedKind, is_removable
+from corfu.messages import AllowMixedWriters, GuardedAre, GuardedKind, is_droppable, is_removable
 from corfu.messages.overloads import EnableConditions
+from corfu.refusals import GuardedStreamError, table_append_error
 
 
 class MixedWriterClient:
@@ -42,7 +43,13 @@ class MixedWriterClient:
         """
         directory, cached = self._directory, self._guarded.cached((name,))
         message = AllowMixedWriters(self._cluster.endpoint.new_request(), name)
-        reply = await directory.expect(GuardedAre, message, deadline, f"append to {name!r}")
+        try:
+            reply = await directory.expect(GuardedAre, message, deadline, f"append to {name!r}")
+        except GuardedStreamError:
+            # The leader's text is the one that released clients recognize.
+            if any(map(is_droppable, cached)):
+                raise table_append_error(name) from None
+            raise
         found = reply.streams
         self._guarded.update(cached, found)
         for stream in filter(is_removable, found):

@@ -81,7 +81,7 @@ def test_table_commands_and_the_blocking_api_share_rows(cluster):
     for line, status, text in (
         ("table get stock mug", 1, b"has no row 'mug'"),
         ("table watch stok", 1, b"did you mean 'stock'"),
-        ("append --stream stock", 2, b"is guarded"),
+        ("append --stream stock", 2, b"is a table"),
     ):
         result = command(*line.split(), cluster=cluster, stdin=b"x\n")
         assert (result.returncode, text in result.stderr) == (status, True), result.stderr

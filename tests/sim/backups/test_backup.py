@@ -532,7 +532,7 @@ def test_table_created_between_two_points_is_restored_and_stays_guarded():
     async def check(restored):
         log = await restored.log()
         assert await log.table("t").items() == [(b"a", b"1")]
-        with pytest.raises(UsageError, match="is guarded"):
+        with pytest.raises(UsageError, match="is a table"):
             await log.stream("t").append(b"x")
 
     source = Source(**NO_ARCHIVERS)

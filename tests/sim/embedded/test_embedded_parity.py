@@ -198,3 +198,39 @@ async def test_refusals(place, log):
             await call
     with pytest.raises(corfu.UsageError, match="must be a"):
         await log.purge(5)
+
+
+@on_both
+async def test_append_to_a_table_names_the_remedy(place, log):
+    await log.table("t").put("row", "value")
+    for _ in range(2):
+        with pytest.raises(corfu.UsageError, match=r"^'t' is a table: write to it .* table put$"):
+            await log.stream("t").append("record")
+        log = await place.log()
+
+
+@on_both
+async def test_deleted_stream_is_listed_as_soon_as_any_client_refills_it(place, log):
+    writer = log if isinstance(place, Folder) else await place.log()
+    removals = {
+        "a": lambda: log.stream("a").trim(corfu.LATEST),
+        "b": lambda: log.stream("b").erase_key("key"),
+        "c": lambda: log.trim(corfu.LATEST),
+    }
+    for name in (*removals, "unused"):
+        await writer.stream(name).append("old")
+        await log.stream(name).delete()
+    listed = []
+    for name, remove_records in removals.items():
+        await writer.stream(name).append("new", key="key")
+        listed.append(name)
+        assert await log.streams() == listed
+        await remove_records()
+        assert await log.streams() == listed
+
+
+@on_both
+async def test_raw_scan_of_a_large_append_has_readable_labels(place, log):
+    await log.stream("s").append("large", key=bytes(70_000))
+    labels = {(each.key, each.headers) async for each in log.scan(raw=True)}
+    assert labels == {(bytes(70_000) if isinstance(place, Folder) else None, ())}

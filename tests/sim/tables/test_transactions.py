@@ -87,7 +87,7 @@ async def test_plain_writers_cannot_append_to_a_table(scenario):
     for client in (log, other):
         assert await data_of(client, "orders") == [b"1"]
         assert await client.streams() == ["orders", "plain", "stock"]
-        with pytest.raises(UsageError, match="'stock' is guarded"):
+        with pytest.raises(UsageError, match="'stock' is a table"):
             await client.stream("stock").submit(b"2")
     with pytest.raises(UsageError, match="not a table"):
         await other.table("plain").get("key")

@@ -97,6 +97,8 @@ def test_workload_uses_every_operation_that_a_log_has() -> None:
     untested |= {"queue_stats", "group_lag", "cancel_job", "replay_dead_letters", "drop_queue"}
     # The archive's own workload requests purges, and test_embedded_parity.py covers the call.
     untested |= {"purge"}
+    # test_embedded_model.py covers this.
+    untested |= {"drop_group"}
     assert used - {"open", "_wall_time"} == public - untested
 
 
