@@ -12,6 +12,8 @@ from contextlib import AbstractContextManager
 from itertools import groupby
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from corfu.api.backend import GroupCursors
 from corfu.cluster.group_inputs import apply_change, as_runs, by_slot, is_next, lowest
 from corfu.embedded.group_file import GROUPS_NAME, StoredGroup, encode_groups
@@ -21,13 +23,12 @@ from corfu.messages import (
     DONE_PREFIX,
     GROUP_SLOTS,
     QUEUE_GROUP_SUFFIX,
-    ExtendedHeartbeatReply,
-    GroupHeartbeatReply,
     GroupInputs,
     GroupMapping,
     InputChange,
     LetterHold,
     MemberId,
+    PurgeHeartbeatReply,
     RangeCursor,
     SlotRange,
 )
@@ -41,6 +42,7 @@ if TYPE_CHECKING:
 
 _HEARTBEAT_MS = 1000
 _LEASE_MS = 2**53
+_PURGE_POLL_S = 0.002
 _NO_REQUEST = RequestId(NO_INCARNATION, 0)
 
 _Member = Callable[[], None]
@@ -99,7 +101,7 @@ class LocalGroup:
             empty = Range(old.start, max(old.end, empty.end))
         self._empty = empty
 
-    def handle_heartbeat(self, member: _Member, payload: HeartbeatPayload) -> GroupHeartbeatReply:
+    def handle_heartbeat(self, member: _Member, payload: HeartbeatPayload) -> PurgeHeartbeatReply:
         """Apply a member's cursors and released slots, and give it the free slots of its share."""
         for run in (*payload.cursors, *payload.released):
             for slot in range(run.first, run.end) if run.fence >= self._lowered_fence else ():
@@ -118,7 +120,7 @@ class LocalGroup:
                 self._owners[slot] = member, self._fence
         ranges = self._ranges_of(member)
         fields = _NO_REQUEST, 0, ranges, target, _LEASE_MS, _HEARTBEAT_MS
-        return ExtendedHeartbeatReply(*fields, GroupMapping(), None, self._empty)
+        return PurgeHeartbeatReply(*fields, GroupMapping(), None, self._empty, 0)
 
     def change_inputs(self, change: InputChange, log_start: Position) -> None:
         """Apply the next change of the streams."""
@@ -172,6 +174,9 @@ class LocalCoordinator:
         """Whether the worker has stopped accepting writes."""
         self.removal_lock = asyncio.Lock()
         """Held until a removed group's done table is dropped, so that no new group uses it."""
+        self.purge_version = 0
+        self.applied_versions: dict[_Member, int] = {}
+        """The purge version that each member of any group has received."""
         self._groups = {name: LocalGroup(group) for name, group in stored.items()}
         self._stored = dict(stored)
         self._worker = worker
@@ -200,6 +205,14 @@ class LocalCoordinator:
         group.change_inputs(change, log_start)
         await self.store(name)
         return True
+
+    async def announce_purge(self) -> None:
+        """Return once all members have discarded what they have read (`purge-outwaits-leases`)."""
+        version = self.purge_version = self.purge_version + 1
+        for wake in self.applied_versions:
+            wake()
+        while any(each < version for each in self.applied_versions.values()):  # noqa: ASYNC110
+            await asyncio.sleep(_PURGE_POLL_S)
 
     def groups(self) -> list[LocalGroup]:
         """Return all groups."""
@@ -340,6 +353,7 @@ class LocalGroupConnection:
             raise StreamsChangedError(f"the streams of group {self._name!r} have just changed")
         due = ThreadSafeEvent()
         member = source.wake_heartbeat = due.notify
+        applied = self._coordinator.applied_versions
         self._group.member_ids.add(self.member)
         try:
             while True:
@@ -348,12 +362,14 @@ class LocalGroupConnection:
                 reply = self._group.handle_heartbeat(member, payload)
                 # A fence must be durable before a record is delivered with it.
                 await self._coordinator.store(self._name)
-                source.handle_reply(reply, sent)
+                version = applied[member] = self._coordinator.purge_version
+                source.handle_reply(replace(reply, purge_version=version), sent)
                 admitted()
                 if payload.leaving and not reply.ranges:
                     return
                 await wait_until_set(due, reply.next_heartbeat_ms / 1e3)
         finally:
+            applied.pop(member, None)
             self._group.remove(member)
             self._group.member_ids.discard(self.member)
 

@@ -280,6 +280,7 @@ class LocalBackend(Backend):
         """See `Backend`."""
         ids = await self.stream_ids(() if stream is None else (stream,), deadline, create=False)
         await self._change("purge", self._writer.cleaner.purge(ids[0] if ids else None), deadline)
+        await self._change("purge", self.coordinator.announce_purge(), deadline)
 
     async def without_internal(
         self, lists: AsyncGenerator[list[Value], None]

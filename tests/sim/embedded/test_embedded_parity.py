@@ -234,3 +234,22 @@ async def test_raw_scan_of_a_large_append_has_readable_labels(place, log):
     await log.stream("s").append("large", key=bytes(70_000))
     labels = {(each.key, each.headers) async for each in log.scan(raw=True)}
     assert labels == {(bytes(70_000) if isinstance(place, Folder) else None, ())}
+
+
+@pytest.mark.more
+@pytest.mark.rule("purge-outwaits-leases")
+@on_both
+async def test_consumers_discard_an_erased_record_that_they_have_read_ahead(place, log):
+    jobs = log.stream("jobs")
+    await jobs.append_many([jobs.record(key, key=key) for key in ("ann", "bob", "cy", "dan")])
+    await log.stream("dead").create()
+    queue = log.queue("q", streams=["jobs"], dead="dead", idle_timeout=1)
+    async with queue, log.group("g", streams=["jobs"], idle_timeout=1) as member:
+        job, records = await anext(queue), aiter(member)
+        assert job.key == (await anext(records)).key == b"ann"
+        await jobs.erase_key("ann")
+        await jobs.erase_key("cy", purge=True, timeout=60)
+        job.reject("bad")
+        assert [each.key async for each in queue if each.ack() is None] == [b"bob", b"dan"]
+        assert [each.key async for each in records] == [b"bob", b"dan"]
+    assert await read(log, "dead") == []
