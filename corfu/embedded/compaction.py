@@ -154,6 +154,9 @@ class CompactionPass:
             until = max(state.compacted_until, self.end)
             has_unreadable = state.has_unreadable or self.unreadable is not None
             manifest.update(stream, compacted_until=until, has_unreadable=has_unreadable)
+            if state.policy.compacts:
+                # As in a cluster, transactions then refuse the history even if it is still whole.
+                manifest.update(stream, replaced_until=max(state.replaced_until, until))
             if self._expired[stream] or not state.tombstones_until:
                 # An unreadable entry may have the key of any tombstone.
                 expires = stream in self._with_tombstones and not has_unreadable

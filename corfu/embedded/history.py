@@ -86,11 +86,17 @@ class HistoryScan:
 
     def _check_deletions(self, at: Offset) -> None:
         manifest, only, rules = self._catalog.manifest, self._only, self._rules
-        for stream in (NO_STREAM,) if only is None else only.streams:
-            state = manifest.state_of(stream)
-            if at < state.start and state.start_revision > self._accepted:
-                name = next((name for name, id_ in self._names.items() if id_ == stream), "")
-                raise TrimmedError(at, state.start, name)
+        passed = {
+            stream: state.start
+            for stream in ((NO_STREAM,) if only is None else only.streams)
+            if at < (state := manifest.state_of(stream)).start
+            and state.start_revision > self._accepted
+        }
+        if passed:
+            # As in a cluster, the error names the oldest of these streams.
+            named = ((name, id_) for name, id_ in self._names.items() if id_ in passed)
+            name, stream = next(named, ("", min(passed)))
+            raise TrimmedError(at, passed[stream], name)
         harmless = None if rules.tombstones is TombstoneCheck.NONE else self._harmless_drop
         for state in map(manifest.state_of, manifest.streams if only is None else only.streams):
             if (

@@ -279,6 +279,8 @@ class LocalBackend(Backend):
     async def purge(self, stream: str | None, deadline: float) -> None:
         """See `Backend`."""
         ids = await self.stream_ids(() if stream is None else (stream,), deadline, create=False)
+        # The members' heartbeats also report what they have finished.
+        await self._change("purge", self.coordinator.announce_purge(), deadline)
         await self._change("purge", self._writer.cleaner.purge(ids[0] if ids else None), deadline)
         await self._change("purge", self.coordinator.announce_purge(), deadline)
 

@@ -90,6 +90,8 @@ class ArchiveReader:
                 return values[-1]
             if offset >= result.deleted_until:
                 return Value(offset, State.JUNK)
+        if isinstance(result, StartPassed) and result.stream is None:
+            self.cluster.trim_mark = max(self.cluster.trim_mark, result.start)
         return Value(offset, State.TRIMMED)
 
     async def has_lost(self, offset: Offset, deadline: float) -> bool:

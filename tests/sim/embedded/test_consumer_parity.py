@@ -34,6 +34,18 @@ async def test_purge_deletes_a_job_that_was_just_finished(place, log):
     assert await read(log, "s") == []
 
 
+@embedded_test()
+async def test_purge_deletes_a_job_that_a_running_worker_has_finished(folder):
+    log = await folder.log()
+    await log.stream("s").append("job")
+    await log.stream("s").retain(until_finished=True)
+    async with log.queue("q", streams=["s"]) as queue:
+        (await anext(aiter(queue))).ack()
+        await queue.flush()
+        await log.purge()
+        assert await read(log, "s") == []
+
+
 @on_both
 async def test_trims_fail_no_group_that_has_missed_nothing(place, log):
     await log.stream("s").create()
