@@ -196,7 +196,7 @@ class Log(abc.ABC):
         await drop_queue(self.internals, name, self.internals.deadline(timeout))
 
     async def streams(self, *, timeout: float | None = None) -> list[str]:
-        """Return the sorted names of all streams that were created before this call."""
+        """Return the sorted names of all streams and tables, except unused deleted ones."""
         deadline = self.internals.deadline(timeout)
         names = await self.internals.backend.list_streams(deadline)
         hidden = await self.internals.backend.hidden_streams(deadline) if names else ()
@@ -306,7 +306,7 @@ class Log(abc.ABC):
             UnwrittenError: The offset is at or above a tail that was confirmed after the call
                 began, or the entry has no record with this index.
             JunkError: The offset was filled.
-            TrimmedError: The offset was trimmed.
+            TrimmedError: The offset was trimmed, or the record was deleted or erased.
             LostError: No intact copy of the entry is left.
             MissingCodecError: The entry is compressed, and the required library or dictionary is
                 missing.
@@ -392,7 +392,7 @@ class Log(abc.ABC):
             raw: Yield the whole log as it is stored: with the internal records of queues, groups,
                 mirrors and gateways, the remaining rows of dropped tables, Kafka batches undecoded,
                 also those of open and aborted transactions, and each large append as empty records
-                followed by its parts.
+                without keys, followed by its parts. An embedded log joins those.
             timeout: The maximum time to wait for the next records, in seconds.
 
         Raises:

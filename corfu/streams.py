@@ -343,7 +343,8 @@ class Stream:
         """Return this stream's record at a position.
 
         Raises:
-            UnwrittenError: No record of this stream has that position. See `Log.scan` for others.
+            UnwrittenError: No record of this stream has that position, for example because it was
+                erased or compacted. See `Log.scan` for the other errors.
         """
         position = checked_place(position)
         if not isinstance(position, Position):

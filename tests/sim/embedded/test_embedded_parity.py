@@ -110,6 +110,11 @@ async def test_erasure_removes_one_key_from_readers_and_files(place, log):
     assert await read(log, "a", "b", start=0) == kept
     log = await place.log()
     assert await log.stream("b").last(key="k1") is None
+    erased = next(each for each in records if each not in kept).position
+    with pytest.raises(corfu.TrimmedError):
+        await log.read(erased)
+    with pytest.raises(corfu.UnwrittenError):
+        await log.stream("b").read(erased)
     await log.stream("b").erase_key("k1", purge=True)
     assert [n for n in range(6) if b"secret%05d" % n not in stored(place)] == [1, 4]
     await log.stream("b").append("later", key="k1")
