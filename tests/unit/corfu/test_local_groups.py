@@ -81,6 +81,6 @@ async def test_cursors_that_cannot_be_stored_are_reported():
         await anext(aiter(member))
         member.done()
         worker.background = lambda _, done: done(OSError(errno.ENOSPC, "No space left"))
-        with pytest.raises(corfu.UnavailableError, match="cannot store its cursors: No space"):
+        with pytest.raises(corfu.UnavailableError, match="cannot store the cursors: No space"):
             await member.__aexit__(None, None, None)
         del worker.background
