@@ -6,9 +6,12 @@ After a trim, nobody could tell whether the group had missed a record (rule `sca
 
 from __future__ import annotations
 
+from collections.abc import AsyncGenerator
+from contextlib import aclosing
+
 from corfu.embedded.context import LocalContext
 from corfu.embedded.row_reader import RowReader
-from corfu.embedded.rows import stream_sizes
+from corfu.embedded.rows import first_offset, stream_sizes
 from corfu.errors import UnavailableError
 from corfu.formats.filters import Filter
 from corfu.messages import UNKNOWN_STREAM
@@ -21,7 +24,7 @@ _FIRST_WINDOW_OFFSETS = 16
 async def prepare_trim(
     context: LocalContext, reader: RowReader, end: Offset, stream: StreamId | None = None
 ) -> None:
-    """Advance the groups from which a trim of the log or of one stream would take nothing."""
+    """Advance the groups that a trim of the log or of one stream affects to their next records."""
     coordinator, catalog = context.coordinator, context.catalog
     for group in coordinator.groups():
         names = group.held_streams
@@ -32,9 +35,9 @@ async def prepare_trim(
         states = map(catalog.manifest.state_of, ids)
         starts = [each.start for each in states if each.start_revision > group.revision]
         first = max(group.lowest_cursor.offset, catalog.log_start, *starts)
-        first = await _after_last_record(reader, ids, Range(first, end)) if first < end else end
-        if first < end and group.held_streams == names:
-            group.skip_empty(Range(first, end))
+        for empty in await _empty_ends(reader, ids, Range(first, end)) if first < end else ():
+            if empty.start < empty.end and group.held_streams == names:
+                group.skip_empty(empty)
     try:
         await coordinator.store_all()
     except UnavailableError as error:
@@ -42,19 +45,30 @@ async def prepare_trim(
         LOG.warning("the trim continues, but idle groups may report it after a restart: %s", error)
 
 
-async def _after_last_record(
+async def _empty_ends(
     reader: RowReader, streams: frozenset[StreamId], offsets: Range
-) -> Offset:
-    """Return the offset after the last entry that may be of these streams, or else the start."""
-    catalog, end, width = reader.catalog, offsets.end, _FIRST_WINDOW_OFFSETS
-    wanted = streams | {UNKNOWN_STREAM}
-    while end > offsets.start:
-        first = found = Offset(max(offsets.start, end - width))
-        async for row in reader.rows(Filter(streams), first, end):
-            kept = catalog.without_deleted(row)
-            if kept is not None and not wanted.isdisjoint(stream_sizes(kept, catalog.codec)):
-                found = Offset(row.offset + 1)
-        if found > first:
-            return found
-        end, width = first, 2 * width
-    return offsets.start
+) -> list[Range]:
+    """Return the parts of a range before the streams' first record, and after their last one."""
+    async with aclosing(_record_offsets(reader, streams, offsets)) as found:
+        if (last := await anext(found, None)) is None:
+            return [offsets]
+    before, end, width = Range(offsets.start, last), offsets.end, _FIRST_WINDOW_OFFSETS
+    while end > last + 1:
+        window = Range(Offset(max(last + 1, end - width)), end)
+        last = max([last, *[at async for at in _record_offsets(reader, streams, window)]])
+        end, width = window.start, 2 * width
+    return [before, Range(Offset(last + 1), offsets.end)]
+
+
+async def _record_offsets(
+    reader: RowReader, streams: frozenset[StreamId], offsets: Range
+) -> AsyncGenerator[Offset, None]:
+    """Yield the offsets of the entries that may have a record of the streams."""
+    catalog, wanted, at = reader.catalog, streams | {UNKNOWN_STREAM}, offsets.start
+    while at < offsets.end:
+        rows, at = await reader.page(Filter(streams), at, offsets.end)
+        for row in filter(None, map(catalog.without_deleted, rows)):
+            if not wanted.isdisjoint(stream_sizes(row, catalog.codec)):
+                # A lost row stands for several offsets.
+                yield first_offset(row)
+                yield row.offset

@@ -113,6 +113,7 @@ class Session:
         """The stream and position of each record."""
         self._has_policy = set()
         self._deleted_until = 0
+        self._deleted = set()
 
     async def run(self, steps):
         """Return the outcome of each operation."""
@@ -127,6 +128,10 @@ class Session:
             result = await getattr(self, step.name)(log, seen, *step.arguments)
         except corfu.CorfuError as error:
             result = type(error).__name__, re.sub(r"\d+", "N", str(error))
+        if step.name != "reopen" and self._deleted & log.internals.backend.guarded.keys():
+            # The other client would notice only later that a table has taken a stream's name.
+            await self._clients[1 - step.client].streams()
+            self._deleted -= log.internals.backend.guarded.keys()
         if self._has_policy or step.name in ("trim_stream", "trim_log", "delete", "erase"):
             self._deleted_until = await self._clients[0].tail()
         if self._has_policy and step.name not in ("scan", "scan_log", "last", "read", "rows"):
@@ -230,8 +235,8 @@ class Session:
         totals = log.table(table)
 
         async def add(tx, record):
-            key = record.key or b"none"
-            tx.put(totals, key, await tx.get(totals, key, b"") + record.data)
+            # With several rows, the order of their records would depend on the size of the batches.
+            tx.put(totals, "k0", await tx.get(totals, "k0", b"") + record.data)
 
         options = {"start": self._offset(start), "idle_timeout": IDLE_S}
         async with log.group(name, streams=streams, **options) as member:
@@ -288,6 +293,7 @@ class Session:
     async def delete(self, log, seen, name):
         await log.stream(name).delete()
         self._has_policy.discard(name)
+        self._deleted.add(name)
 
     async def erase(self, log, seen, name, key, mark):
         await log.stream(name).erase_key(key, before=self._offset(mark))

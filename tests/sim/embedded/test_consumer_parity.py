@@ -70,6 +70,18 @@ async def test_trim_fails_no_group_that_has_left_after_its_last_record(place, lo
 
 
 @on_both
+async def test_trim_fails_no_group_whose_next_record_is_kept_for_a_queue(place, log):
+    await log.stream("s").create()
+    assert await consume(log) == []
+    await log.append("unread")
+    async with log.queue("q", streams=["s"], start=corfu.LATEST):
+        pass
+    await log.stream("s").append("job")
+    await log.trim(corfu.LATEST)
+    assert await consume(log) == [b"job"]
+
+
+@on_both
 async def test_second_trim_does_not_hide_a_missed_record(place, log):
     await log.stream("s").create()
     assert await consume(log) == []

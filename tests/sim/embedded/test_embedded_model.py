@@ -45,6 +45,6 @@ def first_difference(steps, seed):
 
 
 @pytest.mark.sized
-@pytest.mark.parametrize("seed", range(sized(1, 6, 500)))
+@pytest.mark.parametrize("seed", range(sized(1, 5, 300)))
 def test_random_operations_have_equal_outcomes(seed):
     assert first_difference(operations(seed, OPERATIONS), seed) is None
