@@ -262,6 +262,9 @@ class LocalBackend(Backend):
     ) -> Offset:
         """See `Backend`."""
         (id_,) = await self.stream_ids((stream,), deadline, create=False)
+        if not hides:
+            # This stores the offset. A trim below it then leaves the history whole after a restart.
+            await self._names.creation_offset(id_, deadline)
         changes, group = self._changes, self.coordinator.reader_of(stream)
         work = changes.delete(id_, start, group) if hides else changes.trim_stream(id_, start)
         await self._change("change a stream", work, deadline)

@@ -235,6 +235,16 @@ async def test_deleted_stream_is_listed_as_soon_as_any_client_refills_it(place, 
 
 
 @on_both
+async def test_trim_below_the_creation_of_a_stream_leaves_its_history_whole(place, log):
+    first = await log.append("earlier")
+    await asyncio.sleep(3)
+    await log.stream("s").append("event")
+    await log.stream("s").trim(first.offset + 1)
+    history = await (await place.log()).transact(lambda tx: tx.scan("s"))
+    assert [each.data for each in history] == [b"event"]
+
+
+@on_both
 async def test_raw_scan_of_a_large_append_has_readable_labels(place, log):
     await log.stream("s").append("large", key=bytes(70_000))
     labels = {(each.key, each.headers) async for each in log.scan(raw=True)}
