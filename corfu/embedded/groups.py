@@ -12,6 +12,8 @@ from contextlib import AbstractContextManager
 from itertools import groupby
 from typing import TYPE_CHECKING
 
+from msgspec.structs import replace
+
 from corfu.api.backend import GroupCursors
 from corfu.cluster.group_inputs import apply_change, as_runs, by_slot, is_next, lowest
 from corfu.embedded.group_file import GROUPS_NAME, StoredGroup, encode_groups
@@ -21,17 +23,18 @@ from corfu.messages import (
     DONE_PREFIX,
     GROUP_SLOTS,
     QUEUE_GROUP_SUFFIX,
-    GroupHeartbeatReply,
     GroupInputs,
+    GroupMapping,
     InputChange,
     LetterHold,
     MemberId,
+    PurgeHeartbeatReply,
     RangeCursor,
     SlotRange,
 )
 from corfu.ports import DiskWorker
 from corfu.runtime.event_loop import ThreadSafeEvent, wait_until_set
-from corfu.types import NO_INCARNATION, OFFSET_MAX, Offset, Position, RequestId
+from corfu.types import NO_INCARNATION, OFFSET_MAX, Offset, Position, Range, RequestId
 
 if TYPE_CHECKING:
     from corfu.groups.assignment import HeartbeatPayload
@@ -39,6 +42,7 @@ if TYPE_CHECKING:
 
 _HEARTBEAT_MS = 1000
 _LEASE_MS = 2**53
+_PURGE_POLL_S = 0.002
 _NO_REQUEST = RequestId(NO_INCARNATION, 0)
 
 _Member = Callable[[], None]
@@ -55,6 +59,8 @@ class LocalGroup:
         self.revision = stored.revision
         self.letters = stored.letters
         self.member_ids: set[MemberId] = set()
+        self._empty: Range | None = None
+        """The last trimmed offsets that had no record of the group's streams."""
         self._fence = stored.fence
         self._lowered_fence = 0
         """Cursors that are reported under a lower fence are void."""
@@ -75,7 +81,27 @@ class LocalGroup:
         """Whether a member wants or owns slots."""
         return bool(self._members) or any(self._owners)
 
-    def handle_heartbeat(self, member: _Member, payload: HeartbeatPayload) -> GroupHeartbeatReply:
+    @property
+    def lowest_cursor(self) -> Position:
+        """The position below which all slots are done."""
+        return min(self._cursors)
+
+    @property
+    def held_streams(self) -> tuple[str, ...]:
+        """The streams that may have unfinished records, including replayed dead letters."""
+        if self.letters is not None and self.lowest_cursor <= self.letters.last:
+            return self.streams + self.letters.streams
+        return self.streams
+
+    def skip_empty(self, empty: Range) -> None:
+        """Move the cursors, and later the members' readers, over offsets without their records."""
+        start, end = Position(empty.start, 0), Position(empty.end, 0)
+        self._cursors = [end if start <= each < end else each for each in self._cursors]
+        if (old := self._empty) is not None and old.start <= empty.start <= old.end:
+            empty = Range(old.start, max(old.end, empty.end))
+        self._empty = empty
+
+    def handle_heartbeat(self, member: _Member, payload: HeartbeatPayload) -> PurgeHeartbeatReply:
         """Apply a member's cursors and released slots, and give it the free slots of its share."""
         for run in (*payload.cursors, *payload.released):
             for slot in range(run.first, run.end) if run.fence >= self._lowered_fence else ():
@@ -93,7 +119,8 @@ class LocalGroup:
             for slot in free:
                 self._owners[slot] = member, self._fence
         ranges = self._ranges_of(member)
-        return GroupHeartbeatReply(_NO_REQUEST, 0, ranges, target, _LEASE_MS, _HEARTBEAT_MS)
+        fields = _NO_REQUEST, 0, ranges, target, _LEASE_MS, _HEARTBEAT_MS
+        return PurgeHeartbeatReply(*fields, GroupMapping(), None, self._empty, 0)
 
     def change_inputs(self, change: InputChange, log_start: Position) -> None:
         """Apply the next change of the streams."""
@@ -105,6 +132,7 @@ class LocalGroup:
     def lower_cursors(self, cursor: Position) -> None:
         """Move all later cursors back to a position, under a new fence."""
         self._fence = self._lowered_fence = self._fence + 1
+        self._empty = None
         self._cursors = [min(each, cursor) for each in self._cursors]
         self._owners = [each and (each[0], self._fence) for each in self._owners]
 
@@ -144,17 +172,28 @@ class LocalCoordinator:
         self._revision = revision
         self.closed = False
         """Whether the worker has stopped accepting writes."""
+        self.removal_lock = asyncio.Lock()
+        """Held until a removed group's done table is dropped, so that no new group uses it."""
+        self.purge_version = 0
+        self.applied_versions: dict[_Member, int] = {}
+        """The purge version that each member of any group has received."""
         self._groups = {name: LocalGroup(group) for name, group in stored.items()}
         self._stored = dict(stored)
         self._worker = worker
         self._store_lock = asyncio.Lock()
 
-    def open(self, name: str, streams: tuple[str, ...], start: Position) -> LocalGroup:
+    async def open(self, name: str, streams: tuple[str, ...], start: Position) -> LocalGroup:
         """Return a group, which is created if necessary."""
-        if name not in self._groups:
-            stored = StoredGroup(streams, 0, ((GROUP_SLOTS, start),), self._revision())
-            self._groups[name] = LocalGroup(stored)
-        return self._groups[name]
+        async with self.removal_lock:
+            if name not in self._groups:
+                stored = StoredGroup(streams, 0, ((GROUP_SLOTS, start),), self._revision())
+                self._groups[name] = LocalGroup(stored)
+            return self._groups[name]
+
+    def check_exists(self, name: str, group: LocalGroup) -> None:
+        """Raise UsageError if an opened group has been removed."""
+        if self._groups.get(name) is not group:
+            raise UsageError(f"group {name!r} has just been removed: join it again")
 
     async def change_inputs(self, name: str, change: InputChange, log_start: Position) -> bool:
         """See `GroupConnection.change_inputs`."""
@@ -167,13 +206,25 @@ class LocalCoordinator:
         await self.store(name)
         return True
 
+    async def announce_purge(self) -> None:
+        """Return once all members have discarded what they have read (`purge-outwaits-leases`)."""
+        version = self.purge_version = self.purge_version + 1
+        for wake in self.applied_versions:
+            wake()
+        while any(each < version for each in self.applied_versions.values()):  # noqa: ASYNC110
+            await asyncio.sleep(_PURGE_POLL_S)
+
+    def groups(self) -> list[LocalGroup]:
+        """Return all groups."""
+        return list(self._groups.values())
+
     def revision_of(self, name: str) -> int:
         """Return `StoredGroup.revision`, or 0 if there is no such group."""
         return self._groups[name].revision if name in self._groups else 0
 
     def reader_of(self, stream: str) -> str | None:
-        """Return the name of a group that reads a stream; None if there is none."""
-        return next((name for name, each in self._groups.items() if stream in each.streams), None)
+        """Return the first name of the groups that read a stream; None if there is none."""
+        return min((n for n, each in self._groups.items() if stream in each.streams), default=None)
 
     def lowest_cursors(self, *, only_queues: bool) -> dict[str, Offset]:
         """Return the offset below which each stream's consumers have durably finished it."""
@@ -203,7 +254,7 @@ class LocalCoordinator:
     async def remove(self, name: str) -> None:
         """See `Backend.remove_group`."""
         if name in self._groups and self._groups[name].has_members:
-            raise UsageError(f"cannot remove {name!r}: it has members, so stop them first")
+            raise UsageError(f"cannot remove {name!r}: the group has members: stop them first")
         self._groups.pop(name, None)
         await self.store(name)
 
@@ -217,24 +268,32 @@ class LocalCoordinator:
             end += length
         return GroupCursors(group.streams, cursors, list(group.member_ids))
 
+    async def store_all(self) -> None:
+        """Like `store`, for every group."""
+        await self._store(list(self._groups), "groups")
+
     async def store(self, name: str) -> None:
         """Make a group's current state durable. Raises UnavailableError if that fails."""
+        await self._store([name], f"group {name}")
+
+    async def _store(self, names: list[str], title: str) -> None:
         async with self._store_lock:
             stored = dict(self._stored)
-            if name in self._groups:
-                stored[name] = self._groups[name].stored
-            else:
-                stored.pop(name, None)
+            for name in names:
+                if name in self._groups:
+                    stored[name] = self._groups[name].stored
+                else:
+                    stored.pop(name, None)
             if stored == self._stored:
                 return
             if self.closed:
-                raise UnavailableError(f"group {name}: the folder can no longer be written")
+                raise UnavailableError(f"{title}: the folder can no longer be written")
             results: asyncio.Queue[OSError | None] = asyncio.Queue()
             operations = replace_file(GROUPS_NAME, encode_groups(stored))
             self._worker.background(operations, results.put_nowait)
             if (error := await results.get()) is not None:
                 why = error.strerror or error
-                raise UnavailableError(f"group {name}: cannot store its cursors: {why}", "unknown")
+                raise UnavailableError(f"{title}: cannot store the cursors: {why}", "unknown")
             self._stored = stored
 
 
@@ -269,7 +328,7 @@ class LocalGroupConnection:
         self, name: str, streams: tuple[str, ...], start: Position | None, deadline: float
     ) -> GroupInputs:
         """See `GroupConnection`. The first heartbeat stores a new group."""
-        self._group = self._coordinator.open(name, streams, start or self._earliest())
+        self._group = await self._coordinator.open(name, streams, start or self._earliest())
         self._name, self._inputs = name, self._group.inputs
         if self._inputs.previous:
             # The change must be durable before it is applied to the queue's table.
@@ -278,6 +337,7 @@ class LocalGroupConnection:
 
     async def read_inputs(self, deadline: float) -> GroupInputs:
         """See `GroupConnection`."""
+        self._coordinator.check_exists(self._name, self._group)
         return self._group.inputs
 
     async def change_inputs(self, change: InputChange, deadline: float) -> bool:
@@ -288,10 +348,12 @@ class LocalGroupConnection:
         """See `GroupConnection`."""
         from corfu.groups.heartbeat import StreamsChangedError
 
+        self._coordinator.check_exists(self._name, self._group)
         if self._group.inputs.version != self._inputs.version:
             raise StreamsChangedError(f"the streams of group {self._name!r} have just changed")
         due = ThreadSafeEvent()
         member = source.wake_heartbeat = due.notify
+        applied = self._coordinator.applied_versions
         self._group.member_ids.add(self.member)
         try:
             while True:
@@ -300,12 +362,14 @@ class LocalGroupConnection:
                 reply = self._group.handle_heartbeat(member, payload)
                 # A fence must be durable before a record is delivered with it.
                 await self._coordinator.store(self._name)
-                source.handle_reply(reply, sent)
+                version = applied[member] = self._coordinator.purge_version
+                source.handle_reply(replace(reply, purge_version=version), sent)
                 admitted()
                 if payload.leaving and not reply.ranges:
                     return
                 await wait_until_set(due, reply.next_heartbeat_ms / 1e3)
         finally:
+            applied.pop(member, None)
             self._group.remove(member)
             self._group.member_ids.discard(self.member)
 

@@ -110,6 +110,11 @@ async def test_erasure_removes_one_key_from_readers_and_files(place, log):
     assert await read(log, "a", "b", start=0) == kept
     log = await place.log()
     assert await log.stream("b").last(key="k1") is None
+    erased = next(each for each in records if each not in kept).position
+    with pytest.raises(corfu.TrimmedError):
+        await log.read(erased)
+    with pytest.raises(corfu.UnwrittenError):
+        await log.stream("b").read(erased)
     await log.stream("b").erase_key("k1", purge=True)
     assert [n for n in range(6) if b"secret%05d" % n not in stored(place)] == [1, 4]
     await log.stream("b").append("later", key="k1")
@@ -198,3 +203,68 @@ async def test_refusals(place, log):
             await call
     with pytest.raises(corfu.UsageError, match="must be a"):
         await log.purge(5)
+
+
+@on_both
+async def test_append_to_a_table_names_the_remedy(place, log):
+    await log.table("t").put("row", "value")
+    for _ in range(2):
+        with pytest.raises(corfu.UsageError, match=r"^'t' is a table: write to it .* table put$"):
+            await log.stream("t").append("record")
+        log = await place.log()
+
+
+@on_both
+async def test_deleted_stream_is_listed_as_soon_as_any_client_refills_it(place, log):
+    writer = log if isinstance(place, Folder) else await place.log()
+    removals = {
+        "a": lambda: log.stream("a").trim(corfu.LATEST),
+        "b": lambda: log.stream("b").erase_key("key"),
+        "c": lambda: log.trim(corfu.LATEST),
+    }
+    for name in (*removals, "unused"):
+        await writer.stream(name).append("old")
+        await log.stream(name).delete()
+    listed = []
+    for name, remove_records in removals.items():
+        await writer.stream(name).append("new", key="key")
+        listed.append(name)
+        assert await log.streams() == listed
+        await remove_records()
+        assert await log.streams() == listed
+
+
+@on_both
+async def test_trim_below_the_creation_of_a_stream_leaves_its_history_whole(place, log):
+    first = await log.append("earlier")
+    await asyncio.sleep(3)
+    await log.stream("s").append("event")
+    await log.stream("s").trim(first.offset + 1)
+    history = await (await place.log()).transact(lambda tx: tx.scan("s"))
+    assert [each.data for each in history] == [b"event"]
+
+
+@on_both
+async def test_raw_scan_of_a_large_append_has_readable_labels(place, log):
+    await log.stream("s").append("large", key=bytes(70_000))
+    labels = {(each.key, each.headers) async for each in log.scan(raw=True)}
+    assert labels == {(bytes(70_000) if isinstance(place, Folder) else None, ())}
+
+
+@pytest.mark.more
+@pytest.mark.rule("purge-outwaits-leases")
+@on_both
+async def test_consumers_discard_an_erased_record_that_they_have_read_ahead(place, log):
+    jobs = log.stream("jobs")
+    await jobs.append_many([jobs.record(key, key=key) for key in ("ann", "bob", "cy", "dan")])
+    await log.stream("dead").create()
+    queue = log.queue("q", streams=["jobs"], dead="dead", idle_timeout=1)
+    async with queue, log.group("g", streams=["jobs"], idle_timeout=1) as member:
+        job, records = await anext(queue), aiter(member)
+        assert job.key == (await anext(records)).key == b"ann"
+        await jobs.erase_key("ann")
+        await jobs.erase_key("cy", purge=True, timeout=60)
+        job.reject("bad")
+        assert [each.key async for each in queue if each.ack() is None] == [b"bob", b"dan"]
+        assert [each.key async for each in records] == [b"bob", b"dan"]
+    assert await read(log, "dead") == []
