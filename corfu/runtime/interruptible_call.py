@@ -7,6 +7,8 @@ or between a `finally` and the release. So a call raises `CallInterrupted` only 
 - In the main thread, inside a C function that checks for signals, such as a wait. That then fails
   without having acquired anything.
 - Under gevent, while its greenlet waits.
+
+None of these applies during cleanup, such as a `finally` block, which may yet release a lock.
 """
 
 from __future__ import annotations
@@ -23,6 +25,7 @@ from contextvars import Context
 from types import FrameType
 from typing import TYPE_CHECKING, TypeVar, TypeVarTuple
 
+from corfu.runtime.bytecode import has_unprotected_jump, is_cleaning_up, line_mentions
 from corfu.runtime.thread_hooks import ThreadHook, current_thread
 from corfu.runtime.threads import new_lock, thread_id, uses_gevent
 
@@ -137,10 +140,7 @@ class InterruptibleCall:
         return not self.is_interrupted and (self._is_aborted or self._now() >= self.deadline)
 
     def _take_error(self) -> CallInterrupted | None:
-        if self._entry is None or self.is_interrupted:
-            return None
-        # `Condition.wait` must not end without its lock, which its caller is going to release.
-        if any(each.f_code.co_name == "_acquire_restore" for each in self.frames()):
+        if self._entry is None or self.is_interrupted or any(map(is_cleaning_up, self.frames())):
             return None
         self.is_interrupted = True
         return CallInterrupted()
@@ -179,7 +179,7 @@ class InterruptibleCall:
             visited.pop()
         if not visited or visited[-1][0] < frame.f_lasti:
             visited.append((frame.f_lasti, now))
-        elif now >= visited[-1][1] + LOOP_S_MIN and not _has_unprotected_jump(frame):
+        elif now >= visited[-1][1] + LOOP_S_MIN and not has_unprotected_jump(frame):
             self._raise_once()
 
     def _stop_tracing(self) -> None:
@@ -265,29 +265,7 @@ def _acquires_lock(frame: FrameType) -> bool:
     """Return True if a frame's present line may acquire a lock that others use."""
     if frame.f_code.co_qualname == "Condition.wait":
         return False
-    names = (each.argrepr for each in _present_line(frame))
-    return any("acquire" in name or "__enter__" in name for name in names)
-
-
-def _has_unprotected_jump(frame: FrameType) -> bool:
-    """Return True if an exception at the start of this loop could skip an enclosing statement.
-
-    Within one line, Python raises it at the backward jump. Python 3.12 leaves some of those out of
-    the ranges of `with` and `try` statements.
-    """
-    entries = vars(dis.Bytecode(frame.f_code))["exception_entries"]
-
-    def is_protected(offset: int) -> bool:
-        return any(each.start <= offset < each.end for each in entries)
-
-    jumps = (each for each in _present_line(frame) if each.opname == "JUMP_BACKWARD")
-    return is_protected(frame.f_lasti) and not all(is_protected(each.offset) for each in jumps)
-
-
-def _present_line(frame: FrameType) -> Iterator[dis.Instruction]:
-    for each in dis.get_instructions(frame.f_code):
-        if each.positions is not None and each.positions.lineno == frame.f_lineno:
-            yield each
+    return line_mentions(frame.f_code, frame.f_lineno, "acquire", "__enter__")
 
 
 def _is_of_program(frame: FrameType) -> bool:

@@ -8,7 +8,7 @@ import subprocess
 import sys
 import threading
 import time
-from contextlib import contextmanager
+from contextlib import ExitStack, contextmanager, suppress
 from contextvars import copy_context
 
 import pytest
@@ -214,6 +214,51 @@ def test_cleanup_after_an_interruption_finishes(monkeypatch, by_signal):
     with interrupted(by_signal=by_signal) as call, pytest.raises(CallInterrupted):
         call.run(work)
     assert len(steps) == 5
+
+
+def slow_cleanup(lock):
+    for _ in range(10):
+        time.sleep(0.003)
+    lock.release()
+
+
+def release_in_finally(lock):
+    lock.acquire()
+    try:
+        abs(0)
+    finally:
+        with suppress(OSError):
+            slow_cleanup(lock)
+
+
+def release_in_except(lock):
+    lock.acquire()
+    try:
+        int("x")
+    except ValueError as error:
+        slow_cleanup(lock)
+        abs(id(error))
+
+
+def release_in_exit(lock):
+    lock.acquire()
+    with ExitStack() as stack:
+        stack.callback(slow_cleanup, lock)
+
+
+@both_ways
+@pytest.mark.parametrize("work", [release_in_finally, release_in_except, release_in_exit])
+def test_deadline_in_slow_cleanup_ends_the_call_only_afterwards(monkeypatch, work, by_signal):
+    monkeypatch.setattr(interruptible_call, "LOOP_S_MIN", 0)
+    lock = threading.Lock()
+
+    def work_and_loop():
+        work(lock)
+        empty_loop(lock)
+
+    with interrupted(by_signal=by_signal) as call, pytest.raises(CallInterrupted):
+        call.run(work_and_loop)
+    assert not lock.locked()
 
 
 def test_short_loop_of_an_overdue_call_finishes(monkeypatch):
