@@ -12,6 +12,7 @@ from typing import Any, Protocol, TypeVar, TypeVarTuple
 
 from corfu.api.context import LogContext
 from corfu.errors import NotAwaitedError, UsageError
+from corfu.runtime.bytecode import line_mentions
 from corfu.runtime.loggers import warn_always
 from corfu.runtime.threads import new_lock
 
@@ -108,14 +109,17 @@ def refuse_coroutine(result: object) -> None:
 
 
 def _is_from_missing_loop(error: Exception) -> bool:
-    frames = [frame for frame, _ in traceback.walk_tb(error.__traceback__)]
-    modules, code = [each.f_globals.get("__name__") for each in frames], frames[-1].f_code
+    places = list(traceback.walk_tb(error.__traceback__))
+    modules = [frame.f_globals.get("__name__") for frame, _ in places]
+    code, line = places[-1][0].f_code, places[-1][1]
     if "asyncio.base_events" in modules:
         # The handler runs a loop of its own.
         return False
     if type(error) is not RuntimeError:
         return code is LogContext.enter.__code__
-    return modules[-1] in ("asyncio.events", "asyncio.tasks") or "get_running_loop" in code.co_names
+    is_in_asyncio = modules[-1] in ("asyncio.events", "asyncio.tasks")
+    # `get_running_loop` is written in C, and has no frame.
+    return is_in_asyncio or line_mentions(code, line, "get_running_loop")
 
 
 def start_in_context(context: CallContext, work: Awaitable[object]) -> Awaitable[None] | None:

@@ -7,13 +7,15 @@ import math
 import multiprocessing
 import os
 import pickle
+import select
 import signal
 import time
+from collections.abc import Callable
 from contextlib import suppress
 from typing import TYPE_CHECKING, Generic, TypeVar
 
 from corfu.errors import UsageError
-from corfu.runtime.threads import BackgroundThread
+from corfu.runtime.threads import BackgroundThread, unpatched
 
 if TYPE_CHECKING:
     from multiprocessing.connection import Connection
@@ -25,6 +27,7 @@ CLEANUP_S = 1.0
 """The time that a process gets for its `finally` blocks or its exit, before it is killed."""
 
 _POLL_S = 0.05
+_DEADLINE_CHECK_MS = 1000
 
 _REMEDY = (
     "define the handler at the top level of a file, and start the worker under "
@@ -90,7 +93,7 @@ class CallProcess(Generic[A, R]):
         After `timeout_s`, the process group gets SIGINT, and `CLEANUP_S` later SIGKILL.
         """
         with suppress(BrokenPipeError):
-            self._requests.send(argument)
+            self._requests.send((argument, timeout_s))
         result: R = pickle.loads(self._receive(time.monotonic() + timeout_s))  # noqa: S301
         return result
 
@@ -139,10 +142,11 @@ class CallProcess(Generic[A, R]):
 
 def _serve(requests: Connection, replies: Connection) -> None:
     """The main function of the child process."""
+    kill_at = math.inf
     with suppress(KeyboardInterrupt, BrokenPipeError):
         signal.signal(signal.SIGINT, signal.default_int_handler)
         os.setsid()
-        _end_with_parent()
+        _end_with_parent(lambda: time.monotonic() >= kill_at)
         # systemd sends SIGTERM to all processes of a service. The parent decides what it means.
         signal.signal(signal.SIGTERM, lambda *_: None)
         os.register_at_fork(after_in_child=lambda: signal.signal(signal.SIGTERM, signal.SIG_DFL))
@@ -150,11 +154,17 @@ def _serve(requests: Connection, replies: Connection) -> None:
         replies.send_bytes(b"")
         with suppress(EOFError):
             while True:
-                replies.send(function(requests.recv()))
+                argument, timeout_s = requests.recv()
+                kill_at = time.monotonic() + timeout_s + 2 * CLEANUP_S
+                result, kill_at = function(argument), math.inf
+                replies.send(result)
 
 
-def _end_with_parent() -> None:
-    """End this process group when the parent dies, since its jobs then go to other workers."""
+def _end_with_parent(is_overdue: Callable[[], bool]) -> None:
+    """End this process group when the parent dies, or is frozen and leaves a call overdue.
+
+    In both cases, its jobs go to other workers.
+    """
     parent = multiprocessing.parent_process()
     assert parent is not None
     # Linux sends a fatal SIGIO when the pipe closes, even while a call holds the GIL.
@@ -163,7 +173,10 @@ def _end_with_parent() -> None:
         fcntl.fcntl(parent.sentinel, fcntl.F_SETFL, os.O_ASYNC)
 
     def wait_and_kill() -> None:
-        os.read(parent.sentinel, 1)
+        sentinel = unpatched(select, "poll")()
+        sentinel.register(parent.sentinel, select.POLLIN)
+        while not (sentinel.poll(_DEADLINE_CHECK_MS) or is_overdue()):
+            pass
         os.killpg(os.getpid(), signal.SIGKILL)
 
     BackgroundThread("corfu-parent", wait_and_kill)

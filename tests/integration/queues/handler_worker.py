@@ -32,6 +32,9 @@ def handle(job):
                 os.write(1, b"start\n")
                 for _ in range(10_000):
                     time.sleep(0.01)
+            case b"sleep":
+                os.write(1, b"start\n%d\n" % os.getpid())
+                time.sleep(1000)
             case b"gil":
                 ctypes.PyDLL(None).system(b"trap '' INT; echo start; sleep 100")
             case b"crash":

@@ -17,8 +17,10 @@ import pytest
 import corfu
 from corfu.queues import work_queue
 from corfu.runtime.interrupts import observe_stop_signals
+from corfu.runtime.standby_watcher import is_running
 from tests.integration.queues import handler_worker
 from tests.integration.queues.local_runs import append, both_apis, results, run
+from tests.integration.running import eventually
 
 pytestmark = [pytest.mark.processes, pytest.mark.more]
 
@@ -164,6 +166,8 @@ def test_function_is_called_once_whatever_the_text_of_its_error(tmp_path, kind):
 
     def handle(job):
         calls.append(job.position)
+        with pytest.raises(RuntimeError):
+            asyncio.get_running_loop()
         raise RuntimeError("no running event loop")
 
     append_to_many_slots(tmp_path, 4)
@@ -313,6 +317,13 @@ def test_processes_stop_any_handler_and_report_each_outcome(tmp_path, api):
         b"async": b"awaited",
     }
     assert (worker.returncode, results(tmp_path)) == (0, (0, errors))
+
+
+def test_process_of_a_frozen_worker_ends_after_its_timeout(tmp_path):
+    with started(tmp_path, "sync", [b"sleep"], processes=True, timeout=1) as worker:
+        worker.send_signal(signal.SIGSTOP)
+        child = int(worker.stdout.readline())
+        eventually(lambda: is_running(child), lambda is_alive: not is_alive)
 
 
 def test_processes_end_with_a_killed_worker(tmp_path):
