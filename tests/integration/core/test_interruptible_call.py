@@ -177,11 +177,9 @@ def receive():
         lambda: queue.SimpleQueue().get(),
         lambda: subprocess.run(["/bin/sleep", "1000"], check=True),
         lambda: subprocess.run(["/bin/sleep", "1000"], check=True, timeout=1000),
-        pytest.param(
-            wait_for_lock,
-            marks=pytest.mark.skipif(sys.version_info >= (3, 13), reason="it could leak the lock"),
-        ),
         receive,
+        # Later versions could leak the lock, so they let this wait continue.
+        *([wait_for_lock] if sys.version_info < (3, 13) else []),
     ],
 )
 def test_signal_ends_a_wait(wait):

@@ -91,6 +91,13 @@ def test_async_call_that_blocks_beyond_its_timeout_fails(tmp_path):
     assert results(tmp_path)[1][b"a"].startswith(b"TimeoutError")
 
 
+async def stop_without_lag(log, member):
+    """An idle timeout could end the member early on a busy machine."""
+    while await log.group_lag("g"):  # noqa: ASYNC110
+        await asyncio.sleep(0.05)
+    member.stop()
+
+
 def run_consumer(folder, kind, handle, **options):
     """Call `run` of the async API's queue or group, with dead letters after one try."""
 
@@ -100,8 +107,10 @@ def run_consumer(folder, kind, handle, **options):
                 async with log.queue("q", **handler_worker.OPTIONS) as queue:
                     await queue.run(handle, **options)
             else:
-                async with log.group("g", streams=["jobs"], idle_timeout=1) as member:
+                async with log.group("g", streams=["jobs"]) as member:
+                    stopping = asyncio.create_task(stop_without_lag(log, member))
                     await member.run(handle, dead="dead", **options)
+                    await stopping
 
     asyncio.run(main())
 
