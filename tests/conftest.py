@@ -45,6 +45,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
         default=SAMPLE_CPU_S,
         help="Limit the stated CPU time of the sample; `inf` selects all candidates.",
     )
+    parser.addoption(
+        "--file-share",
+        type=float,
+        default=1.0,
+        help="Run only this fraction of the test files, chosen by --sample-seed.",
+    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
@@ -52,7 +58,8 @@ def pytest_configure(config: pytest.Config) -> None:
     if config.getoption("--file-times"):
         config.pluginmanager.register(FileTimes())
     if (seed := config.getoption("--sample-seed")) is not None:
-        config.pluginmanager.register(Sampler(seed, config.getoption("--sample-seconds")))
+        limits = map(config.getoption, ("--sample-seconds", "--file-share"))
+        config.pluginmanager.register(Sampler(seed, *limits))
 
 
 def _normalize_process() -> None:

@@ -1,24 +1,36 @@
 """Pytest plugin for `--sample-seed`, which marks a random sample of the long tests as `sampled`.
 
-Only tests that state their CPU time are candidates: `@pytest.mark.long(cpu_s=12)`.
+Only tests that state their CPU time are candidates: `@pytest.mark.long(cpu_s=12)`. With
+`--file-share`, the same seed also chooses which test files run.
 """
 
 from __future__ import annotations
 
 import hashlib
+import re
 from collections.abc import Mapping
 
 import pytest
 
 SAMPLE_CPU_S = 60.0
 
+_ALWAYS_RUN = re.compile("release|upgrade|/bad_cases/")
+
+
+def _draw(test: str, seed: str) -> float:
+    """Return a number between 0 and 1 that depends only on the arguments."""
+    return int.from_bytes(hashlib.sha256(f"{seed} {test}".encode()).digest()[:6]) / (1 << 48)
+
+
+def is_left_out(test: str, seed: str, share: float) -> bool:
+    """Return True if a test's file is outside the share. A file's tests may share a cluster."""
+    return not _ALWAYS_RUN.search(test) and _draw(test.partition("::")[0], seed) >= share
+
 
 def choose_sample(cpu_s_by_test: Mapping[str, float], seed: str, budget_s: float) -> list[str]:
     """Return tests whose times add up to at most `budget_s`, in an order that the seed decides."""
     sample = []
-    for test in sorted(
-        cpu_s_by_test, key=lambda t: hashlib.sha256(f"{seed} {t}".encode()).digest()
-    ):
+    for test in sorted(cpu_s_by_test, key=lambda each: _draw(each, seed)):
         if cpu_s_by_test[test] <= budget_s:
             sample.append(test)
             budget_s -= cpu_s_by_test[test]
@@ -28,9 +40,10 @@ def choose_sample(cpu_s_by_test: Mapping[str, float], seed: str, budget_s: float
 class Sampler:
     """Marks the sample, and lists the sampled tests that ran."""
 
-    def __init__(self, seed: str, budget_s: float) -> None:
+    def __init__(self, seed: str, budget_s: float, file_share: float) -> None:
         self._seed = seed
         self._budget_s = budget_s
+        self._file_share = file_share
         self._started: list[str] = []
 
     @pytest.hookimpl(tryfirst=True)
@@ -47,6 +60,8 @@ class Sampler:
         for item in items:
             if item.nodeid in sample:
                 item.add_marker(pytest.mark.sampled)
+        share = self._file_share
+        items[:] = [item for item in items if not is_left_out(item.nodeid, self._seed, share)]
 
     def pytest_runtest_logreport(self, report: pytest.TestReport) -> None:
         if report.when == "setup" and "sampled" in report.keywords:
@@ -56,3 +71,5 @@ class Sampler:
         terminalreporter.section(f"long tests chosen by --sample-seed={self._seed}")
         for test in sorted(self._started):
             terminalreporter.write_line(test)
+        if self._file_share < 1:
+            terminalreporter.write_line(f"Only {self._file_share:.0%} of the test files were run.")

@@ -10,7 +10,7 @@ from types import SimpleNamespace
 import pytest
 
 from tests.conftest import pytest_ignore_collect
-from tests.sampling import choose_sample
+from tests.sampling import choose_sample, is_left_out
 
 CPU_S = {f"test_{seconds}": seconds for seconds in range(1, 21)}
 
@@ -36,6 +36,16 @@ def test_samples_stay_within_the_budget_and_together_cover_every_test():
 
 def test_sample_does_not_depend_on_the_order_of_collection():
     assert choose_sample(CPU_S, "a", 40) == choose_sample(dict(reversed(CPU_S.items())), "a", 40)
+
+
+def test_shares_leave_out_other_files_in_each_run_but_no_upgrade_or_failure_scenario():
+    tests = [f"tests/sim/test_{number}.py::test_a" for number in range(300)]
+    runs = [{each for each in tests if is_left_out(each, str(seed), 0.6)} for seed in range(10)]
+    assert all(90 < len(left_out) < 150 for left_out in runs)
+    assert not set.intersection(*runs)
+    assert not any(is_left_out(each, "a", 1.0) for each in tests)
+    for test in ("tests/bad_cases/test_a.py::test_a", "tests/upgrades/test_a.py::test_a"):
+        assert not is_left_out(test, "a", 0.0)
 
 
 @pytest.mark.more
