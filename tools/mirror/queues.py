@@ -22,7 +22,8 @@ from corfu.queues.ranges import (
 )
 from corfu.queues.reading import existing_streams
 from corfu.queues.rows import Row, encode_parked
-from corfu.queues.state import PARKED_MAX, QueueCursor, QueueWrite, Unfinished
+from corfu.queues.selection import JobSelection
+from corfu.queues.state import QueueCursor, QueueWrite, Unfinished
 from corfu.queues.view import ALL_SLOTS, QueueView
 from corfu.transactional.table_reader import Rows
 from corfu.transactional.tables import read_rows
@@ -192,7 +193,7 @@ async def _translate(
             unread = [e.target for e in pairs if is_unread(e.source)]
             for at, record in (await records_at(mirror.log, streams, unread)).items():
                 parked.setdefault(at, Unfinished(due_time(record.headers)))
-            if len(parked) > PARKED_MAX:
+            if len(parked) > JobSelection.PARKED_MAX:
                 cursor = found.cursors[lowest]
                 parked = {at: job for at, job in parked.items() if at < cursor}
                 problem = "it repeats the jobs since its lowest cursor: too many are unfinished"
