@@ -27,6 +27,7 @@ from corfu.messages import (
     Probed,
     PurgeHeartbeatReply,
 )
+from corfu.messages.kinds import EXTENDED_KINDS
 from corfu.types import Address, RequestId
 
 UNVALIDATED_BYTES_MAX = 3 * HEADER_BYTES
@@ -59,12 +60,13 @@ _SERIAL_PERIOD_S = 60.0
 
 _ENTRIES = KIND_OF[Entries]
 _PROBED = KIND_OF[Probed]
-_HEARTBEAT_REPLIES = KIND_OF[GroupHeartbeatReply], KIND_OF[ExtendedHeartbeatReply]
+_HEARTBEAT_REPLIES = tuple(
+    NUMBER_OF[reply] for reply in (GroupHeartbeatReply, ExtendedHeartbeatReply, PurgeHeartbeatReply)
+)
 _HEARTBEAT_WANTED = KIND_OF[GroupHeartbeatWanted]
-_EXTENDED_REPLY = KIND_OF[PurgeHeartbeatReply]
-_PURGE_HEARTBEAT_REPLY = NUMBER_OF[PurgeHeartbeatReply].to_bytes(EXTENDED_NUMBER_BYTES)
+_EXTENDED_REPLY = EXTENDED_KINDS[0]
 
-_UNVALIDATED_BYTES_MAX_BY_KIND = {
+_UNVALIDATED_BYTES_MAX_BY_NUMBER = {
     _ENTRIES: HEADER_BYTES + 20,  # a reply without entries
     **dict.fromkeys(_HEARTBEAT_REPLIES, UNVALIDATED_BYTES_MAX - HEADER_BYTES - PROBE_BYTES),
     _HEARTBEAT_WANTED: 0,
@@ -106,17 +108,17 @@ class AddressValidator:
     def admit(self, to: Address, reply: Encoded, now: float) -> bool:
         """Return True if a reply may be sent now. Otherwise defer it, or drop it if out of room."""
         deferred = self._deferred.get(to) if self._deferred else None
-        kind = reply.kind
-        if kind == _EXTENDED_REPLY and reply.parts[0].startswith(_PURGE_HEARTBEAT_REPLY):
-            kind = _HEARTBEAT_REPLIES[0]
-        if kind == _PROBED or kind in _HEARTBEAT_REPLIES:
+        number = reply.kind
+        if number == _EXTENDED_REPLY:
+            number = int.from_bytes(reply.parts[0][:EXTENDED_NUMBER_BYTES])
+        if number == _PROBED or number in _HEARTBEAT_REPLIES:
             # Validate these addresses in advance. A replica requests long replies after a unit has
             # died, when every round trip matters. A Probe is long enough that its reply and the
             # validation probe together stay below three times its size. A group member must be
             # validated before the leader can ask it for a heartbeat.
             self.challenge(to, reply.request, now)
         if deferred is None or reply.request not in deferred.requests:
-            limit = _UNVALIDATED_BYTES_MAX_BY_KIND.get(kind, UNVALIDATED_BYTES_MAX)
+            limit = _UNVALIDATED_BYTES_MAX_BY_NUMBER.get(number, UNVALIDATED_BYTES_MAX)
             if HEADER_BYTES + reply.size <= limit:
                 return True
         if self._validation_age(to, now) < VALID_S:
