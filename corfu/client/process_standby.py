@@ -1,4 +1,4 @@
-"""`ProcessStandby`: has a child process repeat a member's heartbeats."""
+"""`ProcessStandby`: has another process repeat a member's heartbeats."""
 
 from __future__ import annotations
 

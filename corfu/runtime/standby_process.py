@@ -8,7 +8,7 @@ import os
 import signal
 import sys
 import time
-from contextlib import suppress
+from contextlib import ExitStack, suppress
 from typing import NamedTuple
 
 from corfu.runtime import standby_watcher
@@ -22,20 +22,29 @@ _RESTART_S = 10.0
 _UNSENT_BYTES_MAX = 16 << 20
 """A process that is this far behind is stopped or hung, and is replaced."""
 
+_OUTPUT_BYTES_MAX = 100
+
 _BLOCKED = signal.SIGINT, signal.SIGTERM, signal.SIGHUP, signal.SIGUSR1, signal.SIGUSR2
 """A service manager sends these to all processes, and the parent may then continue for long."""
 
 
 class _Child(NamedTuple):
-    """The process and its input. Holding the reading end too means that no write raises SIGPIPE."""
+    """The process and its pipes.
+
+    Attributes:
+        reading: The reading end of its input. Holding this too means that no write raises SIGPIPE.
+        writing: The writing end of its input.
+        output: The reading end of its output, which reaches its end when the process does.
+    """
 
     pid: int
     reading: int
     writing: int
+    output: int
 
 
 class StandbyProcess:
-    """A child process that runs while there are requests. Only one thread at a time may use it."""
+    """A detached process that runs while there are requests. One thread at a time may use it."""
 
     def __init__(self, sender_module: str) -> None:
         self._sender_module = sender_module
@@ -48,9 +57,9 @@ class StandbyProcess:
         """Have a request sent every `interval_s`, unless it is replaced within `delay_s`."""
         assert body
         update = self._updates[id_] = id_, delay_s, interval_s, body
-        if self._child is not None and not self._is_running(self._child):
-            self._close_pipe()
-        elif len(self._unsent) > _UNSENT_BYTES_MAX:
+        if self._child is not None and (
+            _has_ended(self._child) or len(self._unsent) > _UNSENT_BYTES_MAX
+        ):
             self._stop()
         if self._child is not None:
             self._write(update)
@@ -67,7 +76,7 @@ class StandbyProcess:
             self._write((id_, 0.0, 0.0, b""))
 
     def _reset(self) -> None:
-        self._close_pipe()
+        self._close_pipes()
         self._updates: dict[int, Update] = {}
         self._started_at = -math.inf
 
@@ -90,45 +99,68 @@ class StandbyProcess:
         with suppress(BlockingIOError):
             del self._unsent[: os.write(self._child.writing, self._unsent)]
 
-    def _is_running(self, child: _Child) -> bool:
-        # The program may have reaped the process, or may ignore SIGCHLD.
-        with suppress(ChildProcessError):
-            return not unpatched(os, "waitpid")(child.pid, os.WNOHANG)[0]
+    def _stop(self) -> None:
+        if (child := self._child) is not None:
+            has_ended = _has_ended(child)
+            if not has_ended:
+                with suppress(ProcessLookupError):
+                    os.kill(child.pid, signal.SIGKILL)
+            # The first process of a container becomes the parent of detached ones.
+            _reap(child.pid, os.WNOHANG if has_ended else 0)
+        self._close_pipes()
+
+    def _close_pipes(self) -> None:
+        child, self._child, self._unsent = self._child, None, bytearray()
+        if child is not None:
+            _close(child.reading, child.writing, child.output)
+
+
+def _has_ended(child: _Child) -> bool:
+    try:
+        return not os.read(child.output, 1)
+    except BlockingIOError:
         return False
 
-    def _stop(self) -> None:
-        if (child := self._child) is not None and self._is_running(child):
-            with suppress(ProcessLookupError, ChildProcessError):
-                os.kill(child.pid, signal.SIGKILL)
-                unpatched(os, "waitpid")(child.pid, 0)
-        self._close_pipe()
 
-    def _close_pipe(self) -> None:
-        child, self._child, self._unsent = self._child, None, bytearray()
-        for file in () if child is None else (child.reading, child.writing):
-            unpatched(os, "close")(file)
+def _reap(pid: int, options: int) -> None:
+    # It may not be a child. The program may also have reaped it, or may ignore SIGCHLD.
+    with suppress(ChildProcessError):
+        unpatched(os, "waitpid")(pid, options)
+
+
+def _close(*files: int) -> None:
+    for file in files:
+        unpatched(os, "close")(file)
 
 
 def _spawn(sender_module: str) -> _Child:
-    """Start the process in a group of its own, so that Ctrl-C and Ctrl-Z do not reach it."""
+    """Start the process in a group of its own, so that Ctrl-C and Ctrl-Z do not reach it.
+
+    It is the child of a process that exits at once, so a program that waits for all its children
+    does not wait for it.
+    """
     python = sys.executable or ""
     if not os.path.basename(python).lower().startswith("python"):
         # A frozen or embedding program would start a copy of itself.
         raise OSError(f"sys.executable is {python!r}, which is not a Python interpreter")
     argv = python, "-S", "-P", standby_watcher.__file__, str(os.getpid()), sender_module
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join(map(str, sys.path))}
-    reading, writing = os.pipe()
-    actions = (
-        (os.POSIX_SPAWN_DUP2, reading, 0),
-        (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),
-    )
-    try:
+    with ExitStack() as on_failure:
+        reading, writing = os.pipe()
+        on_failure.callback(_close, reading, writing)
+        output, output_end = os.pipe()
+        on_failure.callback(_close, output)
+        actions = (os.POSIX_SPAWN_DUP2, reading, 0), (os.POSIX_SPAWN_DUP2, output_end, 1)
+        try:
+            starter = unpatched(os, "posix_spawn")(
+                python, argv, environment, file_actions=actions, setpgroup=0, setsigmask=_BLOCKED
+            )
+        finally:
+            _close(output_end)
+        _reap(starter, 0)
+        os.set_blocking(output, False)
         os.set_blocking(writing, False)
-        pid = unpatched(os, "posix_spawn")(
-            python, argv, environment, file_actions=actions, setpgroup=0, setsigmask=_BLOCKED
-        )
-    except OSError:
-        for file in (reading, writing):
-            unpatched(os, "close")(file)
-        raise
-    return _Child(pid, reading, writing)
+        if not (pid := os.read(output, _OUTPUT_BYTES_MAX)).isdigit():
+            raise OSError(f"it printed {pid!r} instead of its process id")
+        on_failure.pop_all()
+    return _Child(int(pid), reading, writing, output)

@@ -1,10 +1,11 @@
-"""The program of a small child process that acts for its parent while that cannot get the GIL.
+"""The program of a small process that acts for another, the parent, while that lacks the GIL.
 
 The parent keeps replacing some requests, each with a delay. If it is late with one, although it is
 neither dead nor stopped, this program passes the request to a sender at intervals. The sender is a
 further process that exists only while it is needed, so this one imports almost nothing.
 
-Arguments: the parent's process id, and the module of the sender.
+Arguments: the parent's process id, and the module of the sender. The program detaches itself, and
+prints its new process id.
 """
 
 import marshal
@@ -82,7 +83,12 @@ class _Sender:
 
     def __init__(self, module: str) -> None:
         reading, self._pipe = os.pipe()
-        argv, actions = (sys.executable, "-P", "-m", module), [(os.POSIX_SPAWN_DUP2, reading, 0)]
+        argv = sys.executable, "-P", "-m", module
+        # The parent takes the end of this program's output for the end of this program.
+        actions = (
+            (os.POSIX_SPAWN_DUP2, reading, 0),
+            (os.POSIX_SPAWN_OPEN, 1, os.devnull, os.O_WRONLY, 0),
+        )
         self._pid = os.posix_spawn(sys.executable, argv, os.environ, file_actions=actions)
         os.close(reading)
         self.used_at = time.monotonic()
@@ -102,11 +108,20 @@ class _Sender:
         os.waitpid(self._pid, 0)
 
 
+def _exists(pid: int) -> bool:
+    try:
+        os.kill(pid, 0)
+    except OSError as error:
+        # The parent may have changed its user since it started this program.
+        return isinstance(error, PermissionError)
+    return True
+
+
 def _watch(parent: int, module: str) -> None:
     # The parent's inheritable files, such as a listening socket, must not stay open here.
     os.closerange(3, max(map(int, os.listdir("/dev/fd"))) + 1)
     schedule, sender = Schedule(), None
-    while os.getppid() == parent:
+    while _exists(parent):
         due = schedule.next_due
         if select.select([0], [], [], due and max(0.0, due - time.monotonic()))[0]:
             if not (data := os.read(0, 1 << 16)):
@@ -122,4 +137,7 @@ def _watch(parent: int, module: str) -> None:
 
 
 if __name__ == "__main__":
+    if detached := os.fork():
+        os.write(1, b"%d" % detached)
+        os._exit(0)
     _watch(int(sys.argv[1]), sys.argv[2])

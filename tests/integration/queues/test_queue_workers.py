@@ -7,7 +7,7 @@ import signal
 import sys
 import time
 from collections import Counter
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from pathlib import Path
 
 import pytest
@@ -127,10 +127,14 @@ async def test_blocked_event_loop_holds_back_neither_acks_nor_prefetched_jobs(tm
         assert blocked.returncode is None
 
 
-def descendants(pid):
-    lists = Path(f"/proc/{pid}/task").glob("*/children")
-    children = [int(each) for file in lists for each in file.read_text().split()]
-    return children + [each for child in children for each in descendants(child)]
+def standby_processes(pid):
+    """Return the detached standby of a process, and its sender."""
+    for folder in Path("/proc").glob("[0-9]*"):
+        with suppress(OSError):
+            if b"standby_watcher.py\0%d\0" % pid in (folder / "cmdline").read_bytes():
+                children = (folder / "task" / folder.name / "children").read_text().split()
+                return [int(each) for each in (folder.name, *children)]
+    return []
 
 
 @pytest.mark.rule("standby-only-repeats")
@@ -141,14 +145,14 @@ async def test_job_that_holds_the_gil_moves_only_once_its_worker_is_stopped(tmp_
         busy = await site.start("loop", **variables)
         await until(site.starts)
         other = await site.start("loop", **variables)
-        await until(lambda: len(descendants(busy.pid)) == 2)
+        await until(lambda: len(standby_processes(busy.pid)) == 2)
         leader = site.log.internals.backend.cluster.layout.leader.replica
         site.servers.process("sequencer", leader).signal(signal.SIGKILL)
         await asyncio.sleep(12)
         assert site.starts() == {0: 1}
         busy.send_signal(signal.SIGSTOP)
         await until(lambda: site.starts([other]))
-        children = descendants(busy.pid)
+        children = standby_processes(busy.pid)
         busy.kill()
         await until(lambda: not any(map(is_running, children)))
 

@@ -1,8 +1,9 @@
-"""The child process that repeats heartbeats: its schedule, its start and its end."""
+"""The process that repeats heartbeats: its schedule, its start and its end."""
 
 import marshal
 import os
 import signal
+import subprocess
 import sys
 
 import pytest
@@ -10,6 +11,7 @@ import pytest
 from corfu.runtime import standby_process
 from corfu.runtime.standby_process import StandbyProcess
 from corfu.runtime.standby_watcher import Schedule, framed, is_running
+from tests.integration.running import eventually
 
 
 def test_request_is_repeated_once_it_is_late_until_it_is_replaced_or_withdrawn():
@@ -41,19 +43,29 @@ def test_process_is_replaced_after_its_death_and_ends_with_the_last_request(stan
     standby.put(1, b"request", 1000, 1000)
     first = standby._child.pid
     assert is_running(first)
-    for number, state in ((signal.SIGSTOP, os.WSTOPPED), (signal.SIGKILL, os.WEXITED)):
-        os.kill(first, number)
-        os.waitid(os.P_PID, first, state | os.WNOWAIT)
-        assert not is_running(first)
-        # This is more than the pipe takes, and must not block.
-        standby.put(1, bytes(1 << 20), 1000, 1000)
+    os.kill(first, signal.SIGSTOP)
+    eventually(lambda: not is_running(first))
+    # This is more than the pipe takes, and must not block.
+    standby.put(1, bytes(1 << 20), 1000, 1000)
+    assert standby._child.pid == first
+    os.kill(first, signal.SIGKILL)
+    eventually(lambda: standby.put(1, b"request", 1000, 1000) or standby._child.pid != first)
     second = standby._child.pid
     standby.put(2, b"request", 1000, 1000)
     standby.remove(1)
     assert is_running(second)
     standby.remove(2)
-    with pytest.raises(ChildProcessError):
-        os.waitpid(second, os.WNOHANG)
+    eventually(lambda: not is_running(second))
+
+
+@pytest.mark.processes
+def test_program_that_waits_for_all_its_children_does_not_wait_for_the_process():
+    program = (
+        "import os; from corfu.runtime.standby_process import StandbyProcess;"
+        "StandbyProcess('unused').put(1, b'request', 1000, 1000); os.wait()"
+    )
+    ended = subprocess.run([sys.executable, "-c", program], capture_output=True, timeout=60)
+    assert ended.stderr.splitlines()[-1].startswith(b"ChildProcessError")
 
 
 def test_program_that_embeds_python_is_not_started_again(standby, monkeypatch, caplog):
