@@ -86,6 +86,13 @@ def test_check_accepts_a_pause_of_appends_only_at_the_start(monkeypatch, pauses,
 
 
 @pytest.mark.more
+def test_fault_begins_only_after_a_stall_during_the_start_has_ended():
+    options = SeedChoices("both", ()).options(950029)
+    run = passing_run(950029, replace(options, seconds=0.2, only_faults=frozenset()))
+    assert run.faults["lasting broken_link"] == 1
+
+
+@pytest.mark.more
 def test_seed_finds_loads_without_a_limit_of_bytes(monkeypatch):
     limits = ("storage_units.handlers.loads.LOAD_BYTES_MAX=5000",)
     options = replace(

@@ -19,6 +19,7 @@ from itertools import pairwise
 from corfu.client.log_client import LogClient
 from corfu.client.settings import ClientSettings
 from corfu.cluster.layout import Layout
+from corfu.sequencer.process import ReplicaProcess
 from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units.settings import UnitSettings
 from corfu.tools.lab.history.operations import Append, Operation, Outcome
@@ -80,6 +81,8 @@ async def check_availability(world: World) -> list[Operation]:
             for _ in range(2 * options.chains):
                 await client.append()
             await wait_for_redundancy(world)
+            # A disk may have stalled during the start. That would be a second fault.
+            await client.append_until(lambda: not _has_slow_units(world))
         world.count(f"lasting {kind}")
         world.note("availability", kind)
         await _LastingFaults(world, client).kinds()[kind](rng)
@@ -103,6 +106,15 @@ def _set_options(world: World, options: Options) -> None:
     world.options = options
     for host in world.hosts:
         host.set_disk_latency(options.latency)
+
+
+def _has_slow_units(world: World) -> bool:
+    """Return True if a replica would postpone a drop under rule `eviction-cannot-cascade`."""
+    return any(
+        host.process.core.tracker.slow_units(host.clock)
+        for host in world.replicas
+        if isinstance(host.process, ReplicaProcess)
+    )
 
 
 def _is_tolerable(kind: str, options: Options) -> bool:
