@@ -20,12 +20,11 @@ from corfu.api.internals import JoinedMember, LogInternals
 from corfu.api.retries import RETRY_S_MAX, RETRY_S_MIN
 from corfu.client.directory.client import checked_name
 from corfu.errors import NotAwaitedError, UnavailableError, UsageError
-from corfu.formats.labels import NewRecord
 from corfu.groups.assignment import AssignmentChange, WorkerState
 from corfu.groups.batch_assignment import BatchAssignment
 from corfu.groups.batch_iterator import BatchIterator
 from corfu.groups.batch_options import BATCH_SIZE, BATCH_WAIT_S, BatchOptions, BatchRetries
-from corfu.groups.dead_letters import MemberCrashedError, append_dead_letter, is_deleted
+from corfu.groups.dead_letters import MemberCrashedError
 from corfu.groups.group_connection import GroupConnection
 from corfu.groups.group_readers import GroupReaders
 from corfu.groups.handler_calls import (
@@ -44,6 +43,7 @@ from corfu.runtime.interrupts import is_from_stop_signal
 from corfu.runtime.loggers import LOG
 from corfu.runtime.program import call_after_fork
 from corfu.streams import Stream, StreamRecord
+from corfu.transactional.dead_letter_commit import FailedRecord, commit_dead_letter
 from corfu.transactional.processing import (
     PROCESS_BATCH_SIZE,
     BatchOwner,
@@ -917,17 +917,9 @@ class Worker:
         """Append a dead letter. Return False instead if the handler was only interrupted."""
         if await self._was_interrupted(error):
             return False
-        log, group = self._member._log, self._member._options.group
-
-        async def append(letter: NewRecord) -> None:
-            await log.backend.append((letter,), log.deadline(None))
-
-        async def append_unless_erased() -> None:
-            may_be_erased = self._assignment.may_be_erased(self.hand)
-            if not (may_be_erased and await is_deleted(log.scanner, group, record)):
-                await append_dead_letter(append, dead, group, record, error)
-
-        await self._in_loop(append_unless_erased())
+        may_be_erased = partial(self._assignment.may_be_erased, self.hand)
+        failed = FailedRecord(self._member._options.group, record, error, may_be_erased)
+        await self._in_loop(commit_dead_letter(self._member._log, dead, failed))
         return True
 
     def _skipped(self) -> None:

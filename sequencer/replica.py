@@ -541,6 +541,11 @@ class ReplicaCore:
         """The chains whose offsets are currently skipped when tokens are granted."""
         return NO_OUTAGE if self._token_handler is None else self._token_handler.outage
 
+    def raise_purge_fence(self, request: RequestId, now: float) -> bool:
+        """See `TokenHandler.raise_purge_fence`. Return False unless this replica grants tokens."""
+        handler = self._token_handler
+        return handler is not None and not self._paused and handler.raise_purge_fence(request, now)
+
     def set_full_chain(self, chain: FullChain | None) -> None:
         """Refuse tokens in the current epoch because of this chain; None grants them again."""
         if self._token_handler is not None:

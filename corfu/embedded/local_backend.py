@@ -285,7 +285,13 @@ class LocalBackend(Backend):
         # The members' heartbeats also report what they have finished.
         await self._change("purge", self.coordinator.announce_purge(), deadline)
         await self._change("purge", self._writer.cleaner.purge(ids[0] if ids else None), deadline)
-        await self._change("purge", self.coordinator.announce_purge(), deadline)
+        await self._change("purge", self._purge_consumers(), deadline)
+
+    async def _purge_consumers(self) -> None:
+        await self.coordinator.announce_purge()
+        # Dead letters are conditional appends, so those in flight end first.
+        await self._appender.condition_lock.acquire()
+        self._appender.condition_lock.release()
 
     async def without_internal(
         self, lists: AsyncGenerator[list[Value], None]

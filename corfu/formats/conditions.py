@@ -15,7 +15,7 @@ from typing import NamedTuple
 from xxhash import xxh3_64_intdigest
 
 from corfu.errors import NotAppendedError
-from corfu.formats.labels import NewRecord
+from corfu.formats.labels import NO_STREAM, NewRecord
 from corfu.messages import CONDITION_HASHES_MAX
 from corfu.types import Offset, StreamId
 
@@ -37,6 +37,9 @@ _ANY_RECORD, _EVERY_KEY = 1 << 32, 2 << 32
 Every write marks the first, which readers of the whole stream check (rule `write-marks-stream`).
 A write of too many keys marks the second instead of them, which all readers of keys check.
 """
+
+PURGE_FENCE = NO_STREAM
+"""A stream id that each purge writes and each dead letter reads (rule `purge-fences-letters`)."""
 
 PLAIN_READ_TAG = 0xFFFF_FFFE
 """The high half of a read that has a plain stream's id in its low half, instead of a hash.

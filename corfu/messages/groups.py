@@ -460,6 +460,7 @@ ANNOUNCES_PURGES_COUNTER = "announces_purges"
 class AnnouncePurge(GroupMessage, frozen=True):
     """Client to a leader with `ANNOUNCES_PURGES_COUNTER`: change the purge version of all groups.
 
+    The leader also refuses the dead letters that are in flight, so that they are checked again.
     The sender must have made sure that no server returns the erased records any more.
     """
 

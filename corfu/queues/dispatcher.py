@@ -110,6 +110,8 @@ class QueueDispatcher:
         self._answers: dict[int, tuple[Request, Answer]] = {}
         self._isolating: dict[int, float] = {}
         self._dead_streams: set[str] = set()
+        self._erased: set[Position] = set()
+        """The rejected jobs that a purge has erased since their workers last checked them."""
         self._written_until = Offset(0)
         self._written_at = -math.inf
         self._busy_since = self._probing_since = math.inf
@@ -263,7 +265,7 @@ class QueueDispatcher:
 
     async def _write_or_wait(self) -> None:
         view, now = self._table.view, self._log.wall_time()
-        batch = WriteBatch(view, self._table.offset, now)
+        batch = WriteBatch(view, self._table.offset, now, self._erased)
         for request in list(self._writes.values()):
             if (result := earlier_result(view, request)) is None:
                 batch.add(request)
@@ -293,7 +295,8 @@ class QueueDispatcher:
                 self._dead_streams.add(batch.dead)
                 return
             change = batch.change.build()
-            self._written_until = await self._table.commit(change, batch.letters, large=True)
+            check = partial(self._check_letters, batch.requests) if batch.letters else None
+            self._written_until = await self._table.commit(change, batch.letters, check, large=True)
         except UsageError as refusal:
             if not batch.letters:
                 raise
@@ -304,6 +307,7 @@ class QueueDispatcher:
                 self._answer(request, refusal)
             return
         self._written_at = self._active_at = began
+        self._erased.clear()
         await self._table.reach(self._written_until)
         self._commit_s = self._context.now() - began
         results = list(map(self._with_records, results))
@@ -312,6 +316,23 @@ class QueueDispatcher:
             if request.is_last:
                 self._isolating.pop(request.worker, None)
             self._answer(request, self._write_reply(result))
+
+    async def _check_letters(self, requests: list[WriteRequest]) -> None:
+        """Raise ChangedError if a purge has erased a job whose dead letter is being committed."""
+        has_lease_under = self._context.membership.has_lease_under
+        outdated = {
+            position
+            for each in requests
+            if each.letters and each.purge_version is not None
+            if not has_lease_under(each.purge_version)
+            for position in each.report.rejected
+        }
+        if jobs := sorted(outdated - self._erased):
+            self._reader.letter_rows = dict(self._table.view.letter_rows)
+            found = await self._reader.fetch(jobs)
+            if erased := [each for each in jobs if each not in found]:
+                self._erased.update(erased)
+                raise ChangedError("a rejected job was erased")
 
     def _write_reply(self, result: WriteResult) -> DispatcherReply:
         return DispatcherReply(self.status, result, dict(self._table.view.letter_rows))

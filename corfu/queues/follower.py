@@ -11,7 +11,7 @@ from itertools import islice
 from corfu.api.backend import TombstoneCheck
 from corfu.api.internals import LogInternals
 from corfu.errors import ChangedError, TableDroppedError, UsageError
-from corfu.formats.conditions import Condition, written_keys
+from corfu.formats.conditions import PURGE_FENCE, Condition, ReadKeys, written_keys
 from corfu.formats.labels import NewRecord, new_record
 from corfu.messages import QUEUE_PREFIX, GuardedInfo
 from corfu.places import OnLost
@@ -25,7 +25,7 @@ from corfu.transactional.contention import append_with_locks
 from corfu.transactional.guarded import check_one_append
 from corfu.transactional.table_loader import CheckpointState
 from corfu.transactional.table_reader import GAP_ERRORS, TableReader
-from corfu.types import Offset, Position
+from corfu.types import Offset, Position, StreamId
 
 _ROWS_PER_STEP = 2000
 """A load indexes this many rows at a time, so that its worker can keep polling the leader."""
@@ -126,9 +126,17 @@ class QueueFollower:
         await self.reach((await self._log.backend.edges(self._log.deadline(None))).tail)
 
     async def commit(
-        self, change: RangeChange, letters: Sequence[NewRecord] = (), *, large: bool = False
+        self,
+        change: RangeChange,
+        letters: Sequence[NewRecord] = (),
+        check_letters: Callable[[], Awaitable[None]] | None = None,
+        *,
+        large: bool = False,
     ) -> Offset:
         """Append a change of the present view with its dead letters. Return the offset after it.
+
+        `check_letters` may raise ChangedError. It is called first, and again if a purge may have
+        overtaken the append (rule `purge-fences-letters`).
 
         Raises:
             ChangedError: A row that it depends on has changed. Nothing was written.
@@ -143,8 +151,13 @@ class QueueFollower:
         check_one_append(records, large=large)
         self._reads, self._has_conflict = set(change.reads), False
         written = {guarded[name].id: keys for name, keys in written_keys(records, guarded).items()}
-        read = {self._existing_stream().id: change.reads}
-        condition = Condition(self.offset, read, written, partial(self._check_log, self._reads))
+        read: dict[StreamId, ReadKeys] = {self._existing_stream().id: change.reads}
+        if check_letters is not None:
+            read[PURGE_FENCE] = None
+        check_log = partial(self._check_log, self._reads, check_letters)
+        condition = Condition(self.offset, read, written, check_log)
+        if check_letters is not None:
+            await check_letters()
         deadline = log.deadline(None)
 
         def append() -> Awaitable[tuple[Position, ...]]:
@@ -175,13 +188,21 @@ class QueueFollower:
         return present
 
     async def _check_log(
-        self, reads: set[bytes], _start: Offset, until: Offset, _deadline: float
+        self,
+        reads: set[bytes],
+        check_letters: Callable[[], Awaitable[None]] | None,
+        _start: Offset,
+        until: Offset,
+        _deadline: float,
     ) -> Offset:
         await self.reach(until)
         # The changes are no longer tracked for an earlier commit that has timed out.
         if self._has_conflict or reads is not self._reads:
             raise ChangedError("another worker has changed the queue")
-        return self.offset
+        snapshot = self.offset
+        if check_letters is not None:
+            await check_letters()
+        return snapshot
 
     async def _read(self, until: Offset | None) -> None:
         """Read up to an offset, or load the rows again after a gap. Calls may overlap."""

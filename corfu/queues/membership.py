@@ -71,6 +71,11 @@ class QueueMembership:
         with self._lock:
             return self._lease_until if number == self.lease_number else -math.inf
 
+    def has_lease_under(self, purge_version: int) -> bool:
+        """Return True if no purge can have ended since this version was the current one."""
+        with self._lock:
+            return purge_version == self.purge_version and self.now() < self._lease_until
+
     def leased_ranges(self, slots: int) -> list[RangeCursor]:
         """Return the assigned ranges among some slots, or none if the lease has expired."""
         with self._lock:

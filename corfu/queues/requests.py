@@ -156,6 +156,7 @@ class WriteRequest(WorkerRequest, frozen=True, tag=1):
         is_last: The worker is leaving, so its row is deleted.
         dead: The worker's dead-letter stream.
         letters: The dead letters of `report.rejected`, if it has such a stream.
+        purge_version: The version under which those jobs still existed. Older workers omit it.
     """
 
     report: JobReport
@@ -163,6 +164,7 @@ class WriteRequest(WorkerRequest, frozen=True, tag=1):
     is_last: bool = False
     dead: str | None = None
     letters: tuple[NewRecord, ...] = ()
+    purge_version: int | None = None
 
 
 class WriteEffect(enum.IntEnum):

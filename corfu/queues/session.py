@@ -126,7 +126,7 @@ class QueueSession:
             for record in (await self._reader.fetch([failed])).values():
                 self._delivery.reject_for_exit(record)
             return
-        planned = self._delivery.plan()
+        planned, purge_version = self._delivery.plan(), context.membership.purge_version
         if await self._drop_erased(planned.report.rejected):
             return
         demand = Demand() if is_closing else self._demand(planned)
@@ -136,7 +136,7 @@ class QueueSession:
             is_due = self._must_write(planned, demand, is_flushing=bool(flushes))
         # The last write deletes the worker's row, which shows whether letters were stored.
         is_last = is_closing and planned.is_complete and not planned.report.rejected
-        if is_due and not await self._write(planned, demand, is_last=is_last):
+        if is_due and not await self._write(planned, demand, purge_version, is_last=is_last):
             return
         if planned.is_complete:
             self._is_done = is_last
@@ -192,7 +192,9 @@ class QueueSession:
         is_overdue = is_flushing or self._context.now() >= self._written_at + WRITE_INTERVAL_S
         return is_overdue and not planned.is_empty
 
-    async def _write(self, planned: PlannedReport, demand: Demand, *, is_last: bool) -> bool:
+    async def _write(
+        self, planned: PlannedReport, demand: Demand, purge_version: int, *, is_last: bool
+    ) -> bool:
         """Have a report stored and jobs claimed. Return False if it must be planned again."""
         context, delivery, membership = self._context, self._delivery, self._context.membership
         self._cancel_wait()
@@ -201,7 +203,7 @@ class QueueSession:
         common = *self._sender, demand, self._status, self._leased_ranges()
         has_slots = membership.keep_slots()
         request = WriteRequest(*common, planned.report, has_slots, is_last, context.options.dead)
-        reply = await self._call_with_letters(request)
+        reply = await self._call_with_letters(replace(request, purge_version=purge_version))
         assert reply.result is not None
         is_stored = reply.result.effect is not WriteEffect.REGISTERED
         # After a later change of the version, `lease` is void (rule `purge-outwaits-leases`).

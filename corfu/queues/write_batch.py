@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Container, Iterable
 
 from corfu.formats.labels import NewRecord
 from corfu.queues.change import QueueChange, share_slots
@@ -72,8 +72,13 @@ class WriteBatch:
         dead: The dead-letter stream that it writes to or registers, if any.
     """
 
-    def __init__(self, view: QueueView, snapshot: int, now: float) -> None:
-        """`view` has the rows below the offset `snapshot`, and `now` is the Unix time."""
+    def __init__(
+        self, view: QueueView, snapshot: int, now: float, erased: Container[Position] = ()
+    ) -> None:
+        """`view` has the rows below the offset `snapshot`, and `now` is the Unix time.
+
+        The jobs in `erased` are dropped instead of becoming dead letters.
+        """
         self.change = QueueChange(view, now)
         self.requests: list[WriteRequest] = []
         self.letters: list[NewRecord] = []
@@ -81,6 +86,7 @@ class WriteBatch:
         self._view = view
         self._snapshot = snapshot
         self._now = now
+        self._erased = erased
         self._effects: dict[int, WriteEffect] = {}
 
     def add(self, request: WriteRequest) -> None:
@@ -161,8 +167,10 @@ class WriteBatch:
             elif release is None:
                 # Rule `queue-late-ack-counts`: it does not matter who holds the job.
                 change.finish(position)
-                change.dropped += position in dropped
-                self.letters += [letters[position]] if position in letters else []
+                if position in dropped or position in self._erased:
+                    change.dropped += 1
+                elif position in letters:
+                    self.letters.append(letters[position])
             elif view.worker_of(position) == worker:
                 self._release(position, release)
             else:

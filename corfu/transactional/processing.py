@@ -16,15 +16,15 @@ from typing import NamedTuple, TypeVar
 from corfu.api.internals import LogInternals
 from corfu.api.retries import LASTING_ERRORS, RETRY_S_MAX, RETRY_S_MIN, ConsumerBackoff, retry
 from corfu.errors import ChangedError, CorfuError, NotAwaitedError, TooLargeError
-from corfu.formats.labels import SLOTS, NewRecord
-from corfu.groups.dead_letters import MemberCrashedError, append_dead_letter, is_deleted
+from corfu.formats.labels import SLOTS
+from corfu.groups.dead_letters import MemberCrashedError
 from corfu.groups.handler_calls import start_in_context
 from corfu.messages import GROUP_SLOTS, GuardedInfo
 from corfu.runtime.loggers import LOG
 from corfu.stream_records import StreamRecord
+from corfu.transactional.dead_letter_commit import FailedRecord, commit_dead_letter
 from corfu.transactional.done_outputs import check_outputs
 from corfu.transactional.done_streams import STREAMS_KEY, DoneStreams, decode_done_streams
-from corfu.transactional.manual_transaction import ManualTransaction
 from corfu.transactional.tables import Table
 from corfu.transactional.transactions import Caller, Transaction, run_transaction
 from corfu.transactional.turns import TurnPolicy
@@ -367,22 +367,19 @@ class Processor:
     async def _give_up(self, record: StreamRecord, error: Exception) -> _Progress | None:
         """Commit a record's dead letter, together with its row of the done table."""
         options = self._options
+        failed = FailedRecord(options.group, record, error, self._owner.may_be_erased)
 
-        async def append(letter: NewRecord) -> None:
-            with ManualTransaction(self._log) as tx:
-                if not await self._read_done(tx, [record]):
-                    tx.append_records([letter])
-                    tx.put(options.done, *done_row(record.slot, record.position))
-                    await tx.commit(large=True)
-
-        async def append_unless_erased() -> None:
-            assert options.dead is not None
-            may_be_erased = self._owner.may_be_erased()
-            if not (may_be_erased and await is_deleted(self._log.scanner, options.group, record)):
-                await append_dead_letter(append, options.dead, options.group, record, error)
+        async def mark_done(tx: Transaction) -> bool:
+            if await self._read_done(tx, [record]):
+                return False
+            tx.put(options.done, *done_row(record.slot, record.position))
+            return True
 
         async def attempt() -> _Progress:
-            await self._caller.in_loop(append_unless_erased())
+            assert options.dead is not None
+            await self._caller.in_loop(
+                commit_dead_letter(self._log, options.dead, failed, mark_done)
+            )
             return _Progress(1)
 
         return await self._until_available(attempt)

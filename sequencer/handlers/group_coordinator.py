@@ -57,7 +57,7 @@ from corfu.sequencer.state.groups import (
 )
 from corfu.sequencer.state.model import ApplyResult
 from corfu.sequencer.state.retention import OffsetAges
-from corfu.types import Address, Offset, Position
+from corfu.types import Address, Offset, Position, RequestId
 
 from .context import HandlerContext
 from .directory import DirectoryHandler
@@ -115,6 +115,10 @@ class GroupHandlerContext(HandlerContext, Protocol):
     @property
     def tail(self) -> Offset | None:
         """The first offset not yet granted; None unless this replica grants tokens."""
+        ...
+
+    def raise_purge_fence(self, request: RequestId, now: float) -> bool:
+        """Refuse the dead letters that are in flight. Return False if that is impossible now."""
         ...
 
 
@@ -458,14 +462,17 @@ class GroupCoordinator:
         version = xxh3_64_intdigest(b"%d %d %d" % (*self._ballot, self._purges)) | 1
         return PurgeHeartbeatReply(*fields, *extension, version)
 
-    def announce_purge(self) -> float:
+    def announce_purge(self, request: RequestId) -> float | None:
         """Change the purge version. Return the seconds until all earlier leases have ended.
 
         Rule `purge-outwaits-leases`. Call this only after a round has confirmed the leader.
+        Returns None if the request must be repeated.
         """
         directory = self._core.directory
         if not (has_finished_erasure(directory) and any(consumer_groups(directory))):
             return 0.0
+        if not self._core.raise_purge_fence(request, self.now):
+            return None
         self._purges += 1
         readers = [
             each

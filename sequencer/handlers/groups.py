@@ -321,8 +321,11 @@ class ConsumerGroupHandler:
             self._decide(command, message, sender, lambda: send(sender, done))
 
     def _announce_purge(self, message: AnnouncePurge, sender: Address) -> None:
-        wait_ms = math.ceil(1000 * self._coordinator.announce_purge())
-        self._directory_handler.send(sender, PurgeAnnounced(message.request, wait_ms))
+        if (wait_s := self._coordinator.announce_purge(message.request)) is None:
+            self._directory_handler.ask_to_retry(message, sender)
+        else:
+            wait_ms = math.ceil(1000 * wait_s)
+            self._directory_handler.send(sender, PurgeAnnounced(message.request, wait_ms))
 
     def _reset(self, message: ResetGroup, sender: Address) -> None:
         def then() -> None:

@@ -16,7 +16,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct
 
 from corfu.config import WINDOW_OFFSETS_MAX
-from corfu.formats.conditions import RowHashes, stream_hashes
+from corfu.formats.conditions import PURGE_FENCE, Condition, RowHashes, stream_hashes
 from corfu.messages import (
     TABLE_WAS_DROPPED,
     TOKEN_STREAMS_MAX,
@@ -275,6 +275,20 @@ class TokenHandler:
                 break
             self._with_plain_writers.add(stream)
             self.grants.add_guarded(stream, list(stream_hashes(stream)))
+
+    def raise_purge_fence(self, request: RequestId, now: float) -> bool:
+        """Refuse all dead letters with an earlier snapshot. Return False if the window is used up.
+
+        Rule `purge-fences-letters`. The skipped offset lifts the mark above every snapshot so far.
+        """
+        if not self.grants.has_room(1):
+            return False
+        hashes = Condition.always({PURGE_FENCE: ()}).hashes
+        write = GetTokenIf(request, self.epoch, 1, 0, 0, 0, 0, Offset(0), 0, hashes)
+        self.grants.mark(write, self.next)
+        self.grants.skip(1, now)
+        self._passed_over += 1
+        return True
 
     def _uses_dropped_table(self, request: GetTokenIf) -> bool:
         if not (self._dropped and self.grants.is_watched(request)):

@@ -200,15 +200,21 @@ class ErasureClient:
         endpoint = self._cluster.endpoint
         if not await self._archive.leader_counter(ANNOUNCES_PURGES_COUNTER, self._deadline()):
             return
+        if wait_s := await self._announce_purge():
+            until = endpoint.now() + wait_s
+            while endpoint.now() < until:
+                await self._pause("waiting for the leases of groups and queues", "")
+            # Rule `purge-fences-letters`: members may have begun dead letters under those leases.
+            await self._announce_purge()
+
+    async def _announce_purge(self) -> float:
+        """Return the seconds until all earlier leases have ended."""
         while True:
-            request = AnnouncePurge(endpoint.new_request())
+            request = AnnouncePurge(self._cluster.endpoint.new_request())
             reply = await self._cluster.ask_leader(request, self._deadline(), "announce the purge")
             if isinstance(reply, PurgeAnnounced):
-                break
+                return reply.wait_ms / 1e3
             await self._pause("announcing the purge", "")
-        until = endpoint.now() + reply.wait_ms / 1e3
-        while endpoint.now() < until:
-            await self._pause("waiting for the leases of groups and queues", "")
 
     async def _leader_status(self) -> StatusIs:
         while True:

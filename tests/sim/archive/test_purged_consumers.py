@@ -142,3 +142,68 @@ async def test_erased_record_in_progress_gets_no_retry_and_no_dead_letter(scenar
         await running
     assert calls.count(b"ann") == 1
     assert await letters_of(log) == [(b"bob", b"ValueError: bad")]
+
+
+def isolate_at_first_letter(scenario, log):
+    """Cut a client off when it begins to append an erased value. Return an event for that."""
+    backend, is_isolated = log.internals.backend, asyncio.Event()
+
+    def isolating(append):
+        def call(records, *args):
+            if not is_isolated.is_set() and any(each.data == SECRET for each in records):
+                scenario.network.isolate(log.endpoint.address)
+                is_isolated.set()
+            return append(records, *args)
+
+        return call
+
+    backend.append, backend.append_if = isolating(backend.append), isolating(backend.append_if)
+    return is_isolated
+
+
+async def fail_all(log, consumer):
+    def handle(*_args):
+        raise ValueError("bad")
+
+    if consumer == "queue":
+        async with worker(log, tries=1, dead="dead", idle_timeout=20) as queue:
+            await queue.run(handle)
+    else:
+        async with log.group("g", streams=["jobs"], idle_timeout=20) as member:
+            await getattr(member, consumer)(handle, dead="dead")
+
+
+@pytest.mark.rule("purge-fences-letters")
+@pytest.mark.parametrize("erased", ["ann", "nobody"])
+@pytest.mark.parametrize("consumer", ["run", "process", "queue"])
+@short_lease_test
+async def test_dead_letter_in_flight_is_not_appended_after_a_purge(scenario, consumer, erased):
+    log, own = await with_records(scenario, "ann", "bob"), await scenario.log()
+    is_isolated = isolate_at_first_letter(scenario, own)
+    failing = asyncio.create_task(fail_all(own, consumer))
+    await is_isolated.wait()
+    await log.stream("jobs").erase_key(erased, purge=True, timeout=60)
+    scenario.network.heal()
+    await failing
+    expected = [b"bob"] if erased == "ann" else [SECRET, b"bob"]
+    assert list(dict(await letters_of(log))) == expected
+
+
+@pytest.mark.rule("purge-fences-letters")
+@archive_test(members=1, member_dead_s=10)
+async def test_dead_letter_on_its_way_to_the_dispatcher_is_not_appended_after_a_purge(scenario):
+    log = await with_records(scenario, "first", "ann", "bob")
+    own, other = await scenario.log(), await scenario.log()
+    async with worker(other, dead="dead", prefetch=False) as dispatcher:
+        (await anext(dispatcher)).ack()
+        async with worker(own, dead="dead") as queue:
+            jobs = await anext(queue), await anext(queue)
+            await log.stream("jobs").erase_key("ann")
+            await asyncio.sleep(0.01)
+            scenario.network.isolate(own.endpoint.address)
+            for job in jobs:
+                job.reject("bad")
+            await purge(log)
+            scenario.network.heal()
+        assert await letters_of(log) == [(b"bob", b"bad")]
+        assert [job async for job in dispatcher] == []
