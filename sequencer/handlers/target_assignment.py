@@ -9,14 +9,21 @@ import math
 from bisect import bisect_right
 from collections.abc import Iterable, Iterator
 from itertools import groupby, pairwise, starmap
+from operator import sub
 
 from corfu.messages import GROUP_SLOTS, NO_MEMBER, MemberId, RangeCursor, SlotRange
 from corfu.sequencer.state.groups import OwnedRange
 
 NO_SLOTS = SlotRange(0, 0)
 
-_TOLERANCE = 0.25
-"""After a member leaves, each range differs from the average size by at most this fraction."""
+_TOLERANCE = 0.1
+"""Each range differs from the average size by at most this fraction, rounded up to whole slots."""
+
+
+def _size_bounds(members: int) -> tuple[int, int]:
+    """Return the fewest and the most slots that each of this many members may have."""
+    average = GROUP_SLOTS / members
+    return max(1, math.floor(average * (1 - _TOLERANCE))), math.ceil(average * (1 + _TOLERANCE))
 
 
 class TargetAssignment:
@@ -38,9 +45,7 @@ class TargetAssignment:
         self._of = longest
         self._order = sorted(longest, key=longest.__getitem__)
         self._close_gaps()
-        # Joins alone leave ranges of up to twice the average, which a failover must not move.
-        if is_even or max(map(self._size, self._order), default=0) * len(self) > 2 * GROUP_SLOTS:
-            self._rebalance()
+        self._rebalance()
 
     def __len__(self) -> int:
         return len(self._order)
@@ -60,25 +65,33 @@ class TargetAssignment:
         return self._of.get(member, NO_SLOTS)
 
     def join(self, member: MemberId) -> list[MemberId]:
-        """Give a new member half of the largest range, or an even share.
+        """Give a new member its share, from as few adjacent ranges as possible.
 
         Returns the members that must give up slots.
         """
-        if not self._order:
+        assert not self.is_full
+        order, before = self._order, dict(self._of)
+        if not order:
             self._order, self._of = [member], {member: SlotRange(0, GROUP_SLOTS)}
             return []
-        if self._is_even:
-            before = dict(self._of)
-            # A range in the middle shifts the others least.
-            self._order.insert((len(self) + 1) // 2, member)
-            self._rebalance()
-            return self._donors(before)
-        donor = max(self._order, key=self._size)
-        first, end = self._of[donor]
-        middle = (first + end) // 2
-        self._of[donor], self._of[member] = SlotRange(first, middle), SlotRange(middle, end)
-        self._order.insert(self._order.index(donor) + 1, member)
-        return [donor]
+        low, high = (0, len(order)) if self._is_even else self._find_donors()
+        slots = before[order[high - 1]].end - before[order[low]].first
+        # A range in the middle shifts the others least.
+        order.insert((low + high + 1) // 2, member)
+        self._split_evenly(order[low : high + 1], slots)
+        self._rebalance()
+        return self._donors(before)
+
+    def _find_donors(self) -> tuple[int, int]:
+        """Return the index range of the fewest adjacent members that can spare a new share."""
+        least, _ = _size_bounds(len(self) + 1)
+        borders = [0, *(self._of[each].end for each in self._order)]
+        for count in range(1, len(self)):
+            sizes = list(map(sub, borders[count:], borders))
+            if (largest := max(sizes)) >= least * (count + 1):
+                low = sizes.index(largest)
+                return low, low + count
+        return 0, len(self)
 
     def leave(self, member: MemberId) -> list[MemberId]:
         """Give a member's range, if it has one, to its neighbours, and even out the ranges.
@@ -138,8 +151,7 @@ class TargetAssignment:
             self._split_evenly(order, GROUP_SLOTS)
             return
         average = GROUP_SLOTS / len(order)
-        least = max(1, math.floor(average * (1 - _TOLERANCE)))
-        most = math.ceil(average * (1 + _TOLERANCE))
+        least, most = _size_bounds(len(order))
         for index, member in enumerate(order):
             low, high, slots = index, index + 1, self._size(member)
             while not least * (high - low) <= slots <= most * (high - low):

@@ -93,8 +93,8 @@ async def test_members_with_shared_rows_keep_the_rate_of_one(scenario, items, co
 
 @cluster_test
 async def test_rate_without_shared_rows_grows_with_the_members(scenario):
-    one, four = [await click_rate(scenario, n, 0, 1000, 4e-3) for n in (1, 4)]
-    assert four >= 3 * one
+    one, three = [await click_rate(scenario, n, 0, 1000, 4e-3) for n in (1, 3)]
+    assert three >= 2.4 * one
 
 
 @pytest.mark.long(cpu_s=4)

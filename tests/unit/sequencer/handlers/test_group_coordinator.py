@@ -296,15 +296,33 @@ def test_lag_is_reported_with_and_without_members(bench):
     assert [(each.label, each.in_progress) for each in shown.members] == [("w1", (held,))]
 
 
-def test_assignment_halves_the_largest_range_and_evens_out_neighbours():
+def test_assignment_puts_a_new_member_between_its_donors():
     targets = TargetAssignment([])
-    assert [targets.join(member) for member in (1, 2, 3, 4)] == [[], [1], [1], [2]]
-    targets.leave(3)
-    assert [targets.of(n) for n in (1, 2, 4)] == [(0, 384), (384, 768), (768, 1024)]
+    assert [targets.join(member) for member in (1, 2, 3)] == [[], [1], [1, 2]]
+    assert [targets.of(n) for n in (1, 3, 2)] == [(0, 341), (341, 682), (682, 1024)]
+    assert targets.leave(3) == []
     new_owners = [
-        (new_owner, piece[:2]) for new_owner, piece in targets.split_by_owner(run(256, 512, 1, 0))
+        (new_owner, piece[:2]) for new_owner, piece in targets.split_by_owner(run(341, 682, 1, 0))
     ]
-    assert new_owners == [(1, (256, 384)), (2, (384, 512))]
+    assert new_owners == [(1, (341, 512)), (2, (512, 682))]
+
+
+def test_assignment_is_even_after_each_join_and_moves_few_slots():
+    targets, moved, needed = TargetAssignment([]), 0, 0
+    targets.join(1)
+    for count in range(2, 101):
+        before = {member: set(range(*targets.of(member))) for member in range(1, count)}
+        donors, average = targets.join(count), 1024 / count
+        members = sorted(range(1, count + 1), key=targets.of)
+        ranges = list(map(targets.of, members))
+        assert all(a[1] == b[0] for a, b in pairwise([(0, 0), *ranges, (1024, 1024)]))
+        assert all(abs(end - first - average) < average / 10 + 1 for first, end in ranges)
+        lost = {m: slots - set(range(*targets.of(m))) for m, slots in before.items()}
+        assert set(donors) == {member for member in lost if lost[member]}
+        moved, needed = moved + sum(map(len, lost.values())), needed + average
+        owned = [OwnedRange(*targets.of(m), m, 1, Position(0, 0)) for m in members]
+        assert list(map(TargetAssignment(owned).of, members)) == ranges
+    assert moved < 2 * needed
 
 
 def test_even_assignment_stays_within_one_slot_after_joins_leaves_and_failovers():
@@ -344,27 +362,27 @@ def test_assignment_is_even_after_each_member_that_leaves(count, leaves):
         donors = targets.leave(members.pop(index))
         ranges, average = [targets.of(member) for member in members], 1024 / len(members)
         assert all(a[1] == b[0] for a, b in pairwise([(0, 0), *ranges, (1024, 1024)]))
-        assert all(abs(end - first - average) < average / 4 + 1 for first, end in ranges)
+        assert all(abs(end - first - average) < average / 10 + 1 for first, end in ranges)
         assert set(donors) == {m for m in members if before[m] - set(range(*targets.of(m)))}
 
 
-def test_assignment_of_a_new_leader_evens_out_only_a_skew_that_joins_cannot_cause():
+def test_assignment_of_a_new_leader_evens_out_only_a_skew_beyond_the_tolerance():
     def sizes(*borders):
         owned = [(*each, member) for member, each in enumerate(pairwise(borders), 1)]
         targets = TargetAssignment(OwnedRange(*each, 1, Position(0, 0)) for each in owned)
         return [len(range(*targets.of(member))) for _, _, member in owned]
 
-    assert sizes(0, 256, 512, 1024) == [256, 256, 512]
-    assert max(sizes(0, 64, 128, 192, 1024)) <= 320
+    assert sizes(0, 320, 660, 1024) == [320, 340, 364]
+    assert max(sizes(0, 64, 128, 192, 1024)) <= 282
 
 
 def test_member_that_must_give_up_slots_after_a_leave_is_prompted(bench):
     for member in (1, 2, 3, 4, 5, 1, 2, 3, 4, 5):
         bench.send_heartbeat(member)
-    assert bench.send_heartbeat(3).target == (256, 512)
+    assert bench.send_heartbeat(3).target == (192, 384)
     bench.send_heartbeat(4, leaving=True)
     assert bench.is_called(3)
-    assert bench.send_heartbeat(3).target.first > 256
+    assert bench.send_heartbeat(3).target.first > 192
 
 
 def test_heartbeats_of_many_members_share_rounds_that_start_after_them():
