@@ -24,8 +24,14 @@ T = TypeVar("T")
 _UNLOCKED_S = 0.2
 """Without a lock, the records so far are committed after this much time in the handler."""
 
+_UNLOCKED_SHARE_MIN = 1 / 8
+"""The share of that time at first, and after a conflict. Each commit without a lock doubles it.
+
+An attempt that conflicts is wasted, and may take CPU time from the member whose turn it is.
+"""
+
 _TURN_S_MIN, _TURN_S_MAX = 0.1, 1.0
-_TURN_FACTOR = 8
+_TURN_FACTOR = 16
 """Within those bounds, a turn lasts this many times as long as its first reads and a commit."""
 
 _TURNS_MIN, _TURNS_MAX = 4, 64
@@ -45,6 +51,7 @@ class TurnPolicy:
         self._log = log
         self._lock = TransactionLock(log.locks, is_batch=True)
         self._turns = self._turns_left = 0
+        self._unlocked_share = _UNLOCKED_SHARE_MIN
         self._began_at = self._turn_began_at = -math.inf
         """When the present attempt began, and when the last wait for a lock ended."""
         self._scanned: list[CachedTable] = []
@@ -73,7 +80,7 @@ class TurnPolicy:
         """Like `begin`, after a conflict. See `Transaction._next_attempt`."""
         if not self._turns_left:
             self._turns = min(max(_TURNS_MIN, _TURNS_MIN * self._turns), _TURNS_MAX)
-        self._turns_left = self._turns
+        self._turns_left, self._unlocked_share = self._turns, _UNLOCKED_SHARE_MIN
         locked = await self._wait(tx._next_attempt(pause_s), is_interrupted)
         self._began_at = self._log.now()
         return None if locked is None else locked.result()
@@ -84,7 +91,7 @@ class TurnPolicy:
         # The first record's reads may be slow, and they fetch the rows of most other records too.
         start = min(self._began_at + tx._read_s, log.now())
         if not lock.is_held:
-            return start + _UNLOCKED_S
+            return start + _UNLOCKED_S * self._unlocked_share
         if lock.turn_ends_at is None:
             turn_s = _TURN_FACTOR * (tx._read_s + log.locks.append_s)
             lock.turn_ends_at = start + min(max(_TURN_S_MIN, turn_s), _TURN_S_MAX)
@@ -96,7 +103,7 @@ class TurnPolicy:
         lock, now = self._lock, self._log.now()
         self._scanned = tx._reads.scanned_tables(self._turn_began_at, _CATCH_UP_ROWS_MIN)
         if not (lock.is_held or self._turns_left):
-            self._turns = 0
+            self._turns, self._unlocked_share = 0, min(2 * self._unlocked_share, 1.0)
         left_s = (lock.turn_ends_at or now) - now
         if has_backlog and lock.is_held and left_s > now - self._began_at:
             lock.release_after(left_s)

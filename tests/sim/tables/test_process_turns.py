@@ -75,6 +75,7 @@ async def click_rate(scenario, members, items, count, handler_s):
         rate = count / (scenario.loop.time() - began)
     counts = {key: int(value) for key, value in await log.table(f"{name}-counts").items()}
     assert counts == expected if items else sum(counts.values()) == count
+    assert calls.total() < 1.2 * count
     await asyncio.sleep(0.1)
     assert not any(each.internals.locks.leases or each.internals.locks.queue.locks for each in logs)
     return rate
@@ -88,7 +89,7 @@ async def click_rate(scenario, members, items, count, handler_s):
 @cluster_test
 async def test_members_with_shared_rows_keep_the_rate_of_one(scenario, items, count, handler_s):
     one, *many = [await click_rate(scenario, n, items, count, handler_s) for n in (1, 3, 8)]
-    assert min(many) >= 0.8 * one
+    assert min(many) >= 0.9 * one
 
 
 @cluster_test
