@@ -225,7 +225,7 @@ class ReportHistoryGap(SequencerMessage, frozen=True):
 class KeepHistory(SequencerMessage, frozen=True):
     """Client to leader: exempt a stream from the log's retention, unless it has its own policy.
 
-    The reply is a `HistoryKept`, or a refusal if the retention is set and needs an archiver.
+    The reply is a `HistoryKept`, or a refusal if the retention is set and cannot skip the stream.
     """
 
     name: str

@@ -217,5 +217,11 @@ def _incomplete(query: HistoryQuery, complete_from: Offset, cause: str) -> Trimm
         f"{complete_from}: call tx.scan with start={complete_from} if no earlier "
         "record matters, or with start=corfu.EARLIEST to accept whatever is kept"
     )
+    if cause == _TRIM and not query.first_offset:
+        text += (
+            ". Otherwise restore a backup. To stop further deletions, call "
+            f"log.stream({query.stream!r}).retain(forever=True), or run `corfu retention off` if "
+            "the cluster has no archive"
+        )
     error.args = (text,)
     return error

@@ -15,13 +15,20 @@ from corfu.messages import (
     name_problem,
 )
 from corfu.sequencer.state.history_bounds import RecordHistoryGap, bounds_of
-from corfu.sequencer.state.kept_streams import keep_command
+from corfu.sequencer.state.kept_streams import is_inheriting_topic, keep_command
 from corfu.sequencer.state.model import ApplyResult
+from corfu.sequencer.state.policies import stores_kept_streams
 from corfu.sequencer.state.retention import retention_of
 from corfu.types import Address
 
 from .context import Handler, HandlerContext
 from .directory import DirectoryHandler
+
+_IS_TOPIC = "it is a Kafka topic, so set its retention.ms to -1"
+_NEEDS_ARCHIVE = (
+    "only the archive can keep it, so start an archiver and run `corfu archive on`, or run "
+    "`corfu retention off`"
+)
 
 
 class HistoryBoundsHandler:
@@ -61,10 +68,13 @@ class HistoryBoundsHandler:
         directory = self._core.directory
         command = keep_command(directory, message.name, self._core.log_start)
         has_archiver = directory.has_archive or (directory.has_policies and self._archivers(now))
-        if command is not None and retention_of(directory).trims and not has_archiver:
+        has_retention = retention_of(directory).trims
+        if has_retention and is_inheriting_topic(directory, message.name):
+            self._directory.refuse(message, sender, _IS_TOPIC)
+        elif has_retention and command is not None and not has_archiver:
             # The retention would have to stop, and the units would fill up.
-            self._directory.refuse(message, sender, "only an archive with an archiver can keep it")
-        elif command is not None and directory.has_policies:
+            self._directory.refuse(message, sender, _NEEDS_ARCHIVE)
+        elif command is not None and stores_kept_streams(directory):
             self._directory.propose(command, done, now)
         else:
             self._directory.send(sender, HistoryKept(message.request))

@@ -152,7 +152,7 @@ class RetentionManager:
         if directory.has_idle_archive and retention_problem(directory, retention):
             # A restore has added the table whose creation activated the original's archive.
             return
-        if retention.trims and kept_streams_problem(directory):
+        if directory.has_idle_archive and retention.trims and kept_streams_problem(directory):
             # `ArchiveActivator` is about to hand the retention to the archive.
             return
         by_size, checked = Offset(0), (retention, context.state.closed_until)

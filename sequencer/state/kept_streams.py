@@ -1,19 +1,19 @@
 """The streams that the log's retention skips, because transactions read their whole history.
 
 No I/O. Such a stream has the policy of `retain(forever=True)`. It is the only policy of an admin
-that an idle archive stores, because it deletes nothing (rule `history-outlasts-retention`).
+that is stored without an active archive, as it deletes nothing (rule `history-outlasts-retention`).
 """
 
 from __future__ import annotations
 
-from corfu.messages import KEEP_FOREVER, PolicyOwner, StreamChange, is_removable
+from corfu.messages import PolicyOwner, is_removable
 from corfu.types import Offset
 
 from .directory import Directory, Kind
 from .gateways import shape_of
 from .guarded_rows import find_guarded
 from .history_bounds import bounds_of
-from .policies import ChangeStream, state_of, states_after
+from .policies import ChangeStream, keeping_change, state_of, states_after
 
 
 def keep_command(directory: Directory, name: str, log_start: Offset) -> ChangeStream | None:
@@ -34,12 +34,20 @@ def keep_command(directory: Directory, name: str, log_start: Offset) -> ChangeSt
         return None
     if max(log_start, state.start) > max(created, bounds.first_needed(Offset(0))):
         return None
-    return ChangeStream(StreamChange(stream, state.version, PolicyOwner.ADMIN, KEEP_FOREVER))
+    return ChangeStream(keeping_change(stream, state.version))
+
+
+def is_inheriting_topic(directory: Directory, name: str) -> bool:
+    """Return True if a stream is a Kafka topic to which the log's retention applies."""
+    stream = directory.stream_id(name)
+    if stream is None or shape_of(directory, name) is None:
+        return False
+    return state_of(directory, stream).policy.inherits
 
 
 def kept_streams_problem(directory: Directory, remedy: str = "") -> str | None:
-    """Return why a retention of the log needs an archive that is still idle; else None."""
-    if not directory.has_idle_archive:
+    """Return why a retention of the log needs an archive that is idle or off; else None."""
+    if directory.has_archive:
         return None
     states = states_after(directory, 0, len(directory.entries(Kind.POLICY)))
     names = directory.stream_names(each.stream for each in states if each.is_kept_forever)

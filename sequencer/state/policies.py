@@ -1,4 +1,4 @@
-"""The policies and starts of streams, which exist while the archive is on or idle.
+"""The policies and starts of streams, most of which need an active or idle archive.
 
 No I/O. Every command tolerates being applied late or twice. Each change gives a stream's state the
 next revision and moves its row to the end, so the rows are sorted by revision.
@@ -309,6 +309,16 @@ def sets_table_lag(directory: Directory, change: StreamChange) -> bool:
     return change == only_lag and _is_table(directory, change.stream)
 
 
+def keeping_change(stream: StreamId, based_on: int) -> StreamChange:
+    """Return the change that exempts a stream from the log's retention, and does nothing else."""
+    return StreamChange(stream, based_on, PolicyOwner.ADMIN, KEEP_FOREVER)
+
+
+def stores_kept_streams(directory: Directory) -> bool:
+    """Return True if a `keeping_change` can be stored. It needs no archive after the upgrade."""
+    return directory.has_policies or directory.is_enabled(ClusterFeature.RELEASE_0_6)
+
+
 class OpenTablePolicies(OpenFeature, frozen=True):
     """Command that lets tables have a maximum compaction lag, once every replica supports that."""
 
@@ -323,7 +333,8 @@ class ChangeStream(DirectoryCommand, frozen=True):
     def apply(self, directory: Directory) -> str | None:
         """Change the stream, and have the units drop the records that this deletes."""
         change, old = self.change, state_of(directory, self.change.stream)
-        if not directory.has_policies:
+        only_keeps = change == keeping_change(change.stream, change.based_on)
+        if not (stores_kept_streams(directory) if only_keeps else directory.has_policies):
             return ARCHIVE_IS_OFF
         if not directory.has_streams([change.stream]):
             return "the stream does not exist"

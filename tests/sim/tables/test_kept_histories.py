@@ -82,6 +82,33 @@ async def test_retention_is_refused_without_an_archiver(scenario):
         await log.directory.set_retention(3, 0, scenario.deadline())
 
 
+@archive_test(sequencer=IDLE["sequencer"])
+async def test_retention_is_refused_until_the_archive_is_turned_on(scenario):
+    log = await scenario.log()
+    await log.stream("clicks").append(b"expires")
+    assert await log.transact(pay, "old")
+    with pytest.raises(UsageError, match=r"transactions read \(invoices\).*corfu archive on"):
+        await log.directory.set_retention(3, 0, scenario.deadline())
+    await scenario.archive_on()
+    await log.directory.set_retention(3, 0, scenario.deadline())
+    await asyncio.sleep(10)
+    await scenario.run_archive(log)
+    fresh = await scenario.log()
+    assert not await read(fresh, "clicks")
+    assert [await fresh.transact(pay, order) for order in ("new", "old")] == [True, False]
+
+
+@pytest.mark.parametrize("configs", [{}, {"retention.ms": "-1"}])
+@archive_test(1)
+async def test_topic_with_the_retention_of_the_log_warns(scenario, configs, caplog):
+    log = await scenario.archive_on()
+    await scenario.create("invoices", configs=configs)
+    await log.directory.set_retention(1000, 0, scenario.deadline())
+    await asyncio.sleep(2)
+    assert await log.transact(pay, "old")
+    assert ("set its retention.ms to -1" in caplog.text) == (not configs)
+
+
 @archive_test(archivers=0, **IDLE)
 async def test_stream_that_cannot_be_kept_warns_and_never_pays_twice(scenario, caplog):
     log = await scenario.log()
@@ -89,7 +116,7 @@ async def test_stream_that_cannot_be_kept_warns_and_never_pays_twice(scenario, c
     assert await log.transact(pay, "old")
     assert "transactions on stream invoices will fail" in caplog.text
     await asyncio.sleep(15)
-    with pytest.raises(TrimmedError):
+    with pytest.raises(TrimmedError, match=r"restore a backup.*corfu retention off"):
         await log.transact(pay, "old")
 
 
