@@ -7,6 +7,7 @@ import pytest
 from corfu.messages import AnnouncePurge
 from tests.sim.archive.cluster import archive_test
 from tests.sim.archive.erasure import SECRET, purge
+from tests.sim.embedded.logs import embedded_test
 from tests.sim.queues.workers import letters_of, worker
 
 pytestmark = [pytest.mark.more, pytest.mark.rule("purge-outwaits-leases")]
@@ -207,3 +208,29 @@ async def test_dead_letter_on_its_way_to_the_dispatcher_is_not_appended_after_a_
             scenario.network.heal()
         assert await letters_of(log) == [(b"bob", b"bad")]
         assert [job async for job in dispatcher] == []
+
+
+@pytest.mark.rule("purge-fences-letters")
+@embedded_test()
+async def test_purge_of_an_embedded_log_waits_for_a_dead_letter_in_flight(folder):
+    log, has_begun, may_continue = await folder.log(), asyncio.Event(), asyncio.Event()
+    await log.stream("jobs").append(SECRET, key="ann")
+    writer = log.internals.backend._writer
+    wait_for_batch = writer.wait_for_batch
+
+    async def stall_once():
+        writer.wait_for_batch = wait_for_batch
+        has_begun.set()
+        await may_continue.wait()
+
+    async with worker(log, dead="dead") as queue:
+        job = await anext(queue)
+        await asyncio.sleep(1)
+        await log.stream("jobs").erase_key("ann")
+        writer.wait_for_batch = stall_once
+        job.reject("bad")
+        await has_begun.wait()
+        folder.loop.call_later(1, may_continue.set)
+        await log.purge()
+        before = await letters_of(log)
+    assert await letters_of(log) == before
