@@ -42,8 +42,8 @@ _HEARTBEAT_BUDGET_S = 3.0
 _LISTEN_S = 60.0
 """Time to keep listening for further replies; longer than any heartbeat interval."""
 
-_IDLE_PAUSE_SHARE = 0.36
-"""The pause between an idle member's heartbeats, as a fraction of the lease: usually 2.5 s."""
+_IDLE_PAUSE_SHARE = 0.5
+"""The pause between an idle member's heartbeats, as a fraction of the lease: usually 3.5 s."""
 
 _LATE_SHARE = 0.2
 """The standby takes over once a heartbeat is late by this fraction of the lease."""

@@ -20,6 +20,7 @@ FINISHED = 2**64 - 1
 """The value of `Claim.worker` for a job that was finished before the cursor had passed it."""
 
 _POSITION = struct.Struct(">QI")
+JOB_KEY_BYTES = 1 + _POSITION.size
 _CLAIM = struct.Struct(">QQI")
 _SINCE = struct.Struct(">d")
 _SPAN = struct.Struct(">QIQIQ?")
@@ -72,14 +73,14 @@ class WorkerRow(NamedTuple):
         return _WORKER.pack(*self)
 
 
-def job_key(prefix: bytes, position: Position) -> bytes:
+def job_key(prefix: bytes, position: tuple[int, int]) -> bytes:
     """Return the key of a job's parked row or claim."""
     return prefix + _POSITION.pack(*position)
 
 
 def job_position(key: bytes) -> Position:
     """Return the position in a result of `job_key`. Raises WireError."""
-    _require(len(key) == 1 + _POSITION.size, key)
+    _require(len(key) == JOB_KEY_BYTES, key)
     return Position(*_POSITION.unpack_from(key, 1))
 
 

@@ -24,6 +24,7 @@ from corfu.queues.change import QueueChange
 from corfu.queues.context import WorkerContext, queue_group
 from corfu.queues.follower import QueueFollower
 from corfu.queues.liveness import WorkerLiveness
+from corfu.queues.lookahead import Lookahead, needs_lookahead
 from corfu.queues.ranges import NO_WORKER, UNSET, slot_bits
 from corfu.queues.reading import QueueReader
 from corfu.queues.requests import (
@@ -36,7 +37,7 @@ from corfu.queues.requests import (
     pack_slots,
     streams_digest,
 )
-from corfu.queues.selection import JobSelection
+from corfu.queues.selection import PARKED_MAX, JobSelection
 from corfu.queues.state import WRITE_INTERVAL_S
 from corfu.queues.table import until_available
 from corfu.queues.tasks import WorkerTasks
@@ -45,6 +46,7 @@ from corfu.queues.waiting_workers import WaitingWorkers
 from corfu.queues.window import RecordWindow
 from corfu.queues.write_batch import WriteBatch, earlier_result, share_leased_slots
 from corfu.runtime.event_loop import ThreadSafeEvent, cancel_and_wait
+from corfu.runtime.loggers import LOG, warn_always
 from corfu.streams import Stream
 from corfu.types import Offset, Position
 
@@ -62,8 +64,11 @@ _WAKE_S_MIN, _WAKE_S_MAX, _WAKE_COMMITS = 0.1, 1.0, 3
 _STUCK_S = 2.0
 """A dispatcher that makes no progress for this long lets the leader replace it."""
 
-_LOAD_S_PER_ROW = 1e-4
-"""The time that a new dispatcher may need for each row of the table, on an overloaded machine."""
+_LOAD_S_PER_ROW = 2e-6
+"""The approximate time that a new dispatcher needs for each row of the table."""
+
+_CHECK_S_MAX = 3.0
+"""The longest pause between checks of the group, if neither a heartbeat nor a poll starts one."""
 
 
 class QueueDispatcher:
@@ -94,7 +99,7 @@ class QueueDispatcher:
         self._connection = connection
         self._on_status = on_status
         self._changed, self._window_moved = ThreadSafeEvent(), ThreadSafeEvent()
-        self._heartbeat = ThreadSafeEvent()
+        self._check_due = ThreadSafeEvent()
         self._tasks = WorkerTasks(context.buffer.fail)
         self._table = QueueFollower(
             log, options.name, options.on_lost, self._changed.set, options.streams
@@ -102,6 +107,12 @@ class QueueDispatcher:
         self._reader = QueueReader(log, options.name, options.streams, options.on_lost)
         self._window = RecordWindow()
         self._reading: asyncio.Task[None] | None = None
+        self._lookahead: Lookahead | None = None
+        self._reading_ahead: asyncio.Task[None] | None = None
+        self._lookahead_moved = ThreadSafeEvent()
+        self._claims_ahead = False
+        """Whether workers get their new jobs from the lookahead in this step."""
+        self._has_reported_limit = False
         self._read_error: CorfuError | None = None
         """The error that has stopped the reading of the streams."""
         self._liveness = WorkerLiveness(context.worker)
@@ -112,8 +123,8 @@ class QueueDispatcher:
         self._dead_streams: set[str] = set()
         self._written_until = Offset(0)
         self._written_at = -math.inf
-        self._busy_since = self._probing_since = math.inf
-        self._started_at = self._active_at = context.now()
+        self._busy_since = self._probing_since = self._next_due = math.inf
+        self._started_at = self._active_at = self._ahead_since = context.now()
         self._load_progress = self._table.progress
         self._commit_s = 0.0
         self._conflicts = 0
@@ -130,7 +141,8 @@ class QueueDispatcher:
         """The approximate time that a successor would need to get as far as this dispatcher."""
         if not self.is_loaded.is_set():
             return self._context.now() - self._started_at
-        return _LOAD_S_PER_ROW * len(self._table.view.rows)
+        ahead_s = 0.0 if self._lookahead is None else self._context.now() - self._ahead_since
+        return _LOAD_S_PER_ROW * len(self._table.view.rows) + ahead_s
 
     def check_health(self) -> bool:
         """Return False if another worker might serve the queue better."""
@@ -157,9 +169,9 @@ class QueueDispatcher:
             self._waiting.add(request)
         self._changed.set()
 
-    def on_heartbeat(self) -> None:
-        """Look for dead workers if that is necessary. Any thread may call this."""
-        self._heartbeat.notify()
+    def request_check(self) -> None:
+        """Have the group, the units and the wall clock checked. Any thread may call this."""
+        self._check_due.notify()
 
     def stop(self) -> None:
         """End `run` once the dispatcher's own worker has no unanswered write or kept request."""
@@ -209,7 +221,7 @@ class QueueDispatcher:
         """End the background tasks, and free the queue's state."""
         await self._tasks.aclose()
         self._table.close()
-        self._window = RecordWindow()
+        self._window, self._lookahead = RecordWindow(), None
 
     def _retrying(self, attempt: Callable[[], Awaitable[T]]) -> Coroutine[object, object, T]:
         return until_available(self._log, self._context.options.name, attempt)
@@ -269,6 +281,7 @@ class QueueDispatcher:
                 batch.add(request)
             else:
                 self._answer(request, self._write_reply(result))
+        self._move_lookahead(now)
         self._wake_workers(now)
         due_in_s = self._written_at + WRITE_INTERVAL_S - self._context.now()
         # Outcomes rarely conflict, so they do not wait for claims that keep failing.
@@ -326,14 +339,16 @@ class QueueDispatcher:
         return replace(result, claimed=claimed, purge_version=self._window.purge_version)
 
     def _selection(self, change: QueueChange, now: float) -> JobSelection:
-        return JobSelection(change, self._window, now, self._isolating)
+        ahead = self._lookahead.records if self._lookahead and self._claims_ahead else None
+        return JobSelection(change, self._window, now, self._isolating, ahead)
 
     async def _wait(self, planned_at: float, left_s: float) -> None:
+        self._next_due = math.inf
         if self._waiting.has_demand:
             left_s = min(left_s, self._waiting.deadline - self._context.now())
-            if (due := self._table.view.next_due(planned_at)) < math.inf:
-                # The next heartbeat ends the wait too, in case the wall clock jumps.
-                left_s = min(left_s, due - self._log.wall_time())
+            # `_watch_group` ends the wait if the wall clock jumps past this time.
+            self._next_due = self._table.view.next_due(planned_at)
+            left_s = min(left_s, self._next_due - self._log.wall_time())
         self._busy_since = math.inf
         await self._changed.wait_at_most(max(left_s, 0.001))
 
@@ -368,22 +383,38 @@ class QueueDispatcher:
             has_unread = bool(window.positions) and window.positions[-1] >= start
             is_pending = has_spans or has_unread
             cursor = view.spans[0].start if is_pending else max(start, window.reached)
+        self._report_limit(has_unread)
         due, _ = next(view.claimable(), (math.inf, None))
         self.status = QueueStatus(
             self._table.offset,
             view.reset_fence,
             _slot_sharing(view),
-            min(cursor, view.first_parked),
+            min(cursor, view.parked.first),
             has_backlog=has_unread or due <= self._log.wall_time(),
         )
         self.is_loaded.set()
         self._on_status(self.status)
+
+    def _report_limit(self, has_unread: bool) -> None:
+        """Warn once that records wait at `PARKED_MAX`, and again after half the jobs have left."""
+        parked = len(self._table.view.parked)
+        if parked < PARKED_MAX // 2:
+            self._has_reported_limit = False
+        elif parked >= PARKED_MAX and has_unread and not self._has_reported_limit:
+            self._has_reported_limit = True
+            warn_always(
+                "queue %s has reached its limit of %d delayed or retried jobs: later jobs wait "
+                "until some of these have run or are cancelled",
+                self._context.options.name,
+                PARKED_MAX,
+            )
 
     def _move_window(self) -> RecordWindow:
         start, version = self._table.view.first_unclaimed, self._context.membership.purge_version
         if version != self._window.purge_version or not self._window.move_to(start):
             if self._reading is not None:
                 self._reading.cancel()
+            self._stop_lookahead()
             self._window, self._read_error = RecordWindow(start, version), None
             self._reading = self._tasks.start(self._read(self._window))
         if not self._window.is_full:
@@ -403,12 +434,45 @@ class QueueDispatcher:
             self._read_error = error
             self._changed.set()
 
+    def _move_lookahead(self, now: float) -> None:
+        """Start a lookahead if it is needed, and keep it until the window has caught up."""
+        view, window, lookahead = self._table.view, self._window, self._lookahead
+        self._claims_ahead = needs_lookahead(view, window, now)
+        if lookahead is None and self._claims_ahead:
+            self._lookahead = lookahead = Lookahead(window, now)
+            self._ahead_since = self._context.now()
+            self._reading_ahead = self._tasks.start(self._read_ahead(lookahead))
+        if lookahead is None:
+            return
+        lookahead.drop_claimed(view)
+        self._lookahead_moved.set()
+        if not self._claims_ahead and lookahead.reached <= window.reached:
+            self._stop_lookahead()
+
+    def _stop_lookahead(self) -> None:
+        if self._reading_ahead is not None:
+            self._reading_ahead.cancel()
+        self._lookahead = self._reading_ahead = None
+
+    async def _read_ahead(self, lookahead: Lookahead) -> None:
+        batches = self._reader.follow(lookahead.reached, UNSET)
+        try:
+            async with aclosing(batches):
+                async for batch in batches:
+                    if lookahead.add(batch.records, batch.reached, self._log.wall_time()):
+                        self._changed.set()
+                    while lookahead.is_full:
+                        await self._lookahead_moved.wait_and_clear()
+        except CorfuError as error:
+            # The window reports the error when it gets there, after the jobs before it.
+            LOG.info("queue %s stops its lookahead: %s", self._context.options.name, error)
+
     async def _watch_group(self) -> None:
-        """After each heartbeat, check the group's cursors and members."""
+        """Check the group's cursors and members after each heartbeat, or each poll while idle."""
         context, liveness, held = self._context, self._liveness, UNSET
         while True:
             # An older worker, or a replay that was interrupted, may have left a job without a hold.
-            first = self._table.view.first_parked
+            first = self._table.view.parked.first
             if first < context.membership.cursor and first != held:
                 await self._retrying(partial(self._hold_jobs, held := first))
             if liveness.must_poll(self._table.view, context.now()):
@@ -416,16 +480,20 @@ class QueueDispatcher:
                 expired = context.now() - context.membership.lease_s
                 members = await self._retrying(self._list_members) if rows else frozenset()
                 liveness.on_members(rows, members, context.now(), expired)
-            self._changed.set()
+                if liveness.next_dead(self._table.view) is not None:
+                    self._changed.set()
+            # A selection also depends on the time: jobs become due, and isolations end.
+            if not self.is_idle or self.has_claims or self._next_due <= self._log.wall_time():
+                self._changed.set()
             offset = self._table.offset
-            await self._heartbeat.wait_and_clear()
-            if offset == self._table.offset and self._waiting.requests.keys() - {context.worker}:
+            await self._check_due.wait_at_most(_CHECK_S_MAX)
+            if offset == self._table.offset:
                 await self._probe_units()
 
     async def _probe_units(self) -> None:
         """Read up to the tail. To a follower, unreachable units look like an empty queue."""
         self._probing_since = self._context.now()
-        await self._retrying(self._table.catch_up)
+        await self._retrying(partial(self._table.catch_up, linearizable=False))
         self._probing_since = math.inf
 
     async def _hold_jobs(self, start: Position) -> None:

@@ -17,7 +17,6 @@ from corfu.messages import QUEUE_PREFIX, GuardedInfo
 from corfu.places import OnLost
 from corfu.queues.checkpointer import QueueCheckpointer, TableSnapshot
 from corfu.queues.ranges import RangeChange
-from corfu.queues.reading import IDLE_WAIT_S
 from corfu.queues.stream_rows import check_streams
 from corfu.queues.table import QueueTable
 from corfu.queues.view import JOB_PREFIXES, QueueView
@@ -26,6 +25,9 @@ from corfu.transactional.guarded import check_one_append
 from corfu.transactional.table_loader import CheckpointState
 from corfu.transactional.table_reader import GAP_ERRORS, TableReader
 from corfu.types import Offset, Position
+
+_IDLE_WAIT_S = 30.0
+"""How long an idle Read stays parked. If it is lost, the dispatcher's probes read the changes."""
 
 _ROWS_PER_STEP = 2000
 """A load indexes this many rows at a time, so that its worker can keep polling the leader."""
@@ -121,9 +123,10 @@ class QueueFollower:
         while self.offset < until:
             await self._read(until)
 
-    async def catch_up(self) -> None:
-        """Apply all changes that were committed before this call."""
-        await self.reach((await self._log.backend.edges(self._log.deadline(None))).tail)
+    async def catch_up(self, *, linearizable: bool = True) -> None:
+        """Apply all changes that were committed before this call. See `Backend.edges`."""
+        edges = await self._log.backend.edges(self._log.deadline(None), linearizable=linearizable)
+        await self.reach(edges.tail)
 
     async def commit(
         self, change: RangeChange, letters: Sequence[NewRecord] = (), *, large: bool = False
@@ -187,7 +190,7 @@ class QueueFollower:
         """Read up to an offset, or load the rows again after a gap. Calls may overlap."""
         table = self._existing_stream()
         reader = TableReader(
-            self._log.scanner, (table,), self.offset, TombstoneCheck.ALL, idle_wait_s=IDLE_WAIT_S
+            self._log.scanner, (table,), self.offset, TombstoneCheck.ALL, idle_wait_s=_IDLE_WAIT_S
         )
         with suppress(*GAP_ERRORS):
             async with aclosing(reader.batches(until)) as batches:

@@ -22,7 +22,7 @@ from corfu.scans.positions import read_positions
 from corfu.stream_records import StreamBatch, StreamRecord
 from corfu.types import Offset, Position, StreamId
 
-IDLE_WAIT_S = 5.0
+_IDLE_WAIT_S = 5.0
 """How long the Reads of an idle dispatcher stay parked at the units."""
 
 _SCANS_MAX = 16
@@ -49,8 +49,8 @@ class QueueReader:
         self, start: Position, expected: Position
     ) -> AsyncGenerator[StreamBatch, None]:
         """Yield the records from `start` on. Warn if some from `expected` on may be missing."""
-        log, kept = self._log, KEPT._replace(idle_wait_s=IDLE_WAIT_S)
-        rules = ScanRules(group=self._name + QUEUE_GROUP_SUFFIX, idle_wait_s=IDLE_WAIT_S)
+        log, kept = self._log, KEPT._replace(idle_wait_s=_IDLE_WAIT_S)
+        rules = ScanRules(group=self._name + QUEUE_GROUP_SUFFIX, idle_wait_s=_IDLE_WAIT_S)
         await until_available(log, self._name, partial(log.scanner.check_granted, start.offset))
         while True:
             batches = log.scanner.read_streams(

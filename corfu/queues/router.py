@@ -43,9 +43,9 @@ class DispatcherRouter:
         return (own := self._own) is None or (own[0].is_idle and not own[0].has_claims)
 
     def on_heartbeat(self) -> None:
-        """See `QueueDispatcher.on_heartbeat`."""
+        """See `QueueDispatcher.request_check`."""
         if (own := self._own) is not None:
-            own[0].on_heartbeat()
+            own[0].request_check()
 
     async def call(self, request: Request) -> DispatcherReply | UsageError:
         """Return the reply to a request, or the refusal of its dead letters.

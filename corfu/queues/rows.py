@@ -20,6 +20,7 @@ _CURSOR = struct.Struct(">QIQQ")
 """Position, generation and the number of dropped records."""
 _PARKED = struct.Struct(">QdI")
 """Generation, due time and deliveries. The mask follows, in little-endian order."""
+PARKED_BYTES_MIN = _PARKED.size + 1
 _NAME_START = len(PARKED_PREFIX) + _POSITION.size
 
 _KEY_BYTES_MAX = 40_000
@@ -67,12 +68,28 @@ def parked_value(generation: int, record: Unfinished) -> bytes:
 
 def decode_parked(key: bytes, value: bytes) -> tuple[bytes, Position, int, Unfinished]:
     """Return the queue's name, position, generation and state of a parked row. Raises WireError."""
-    if len(key) < _NAME_START or len(value) <= _PARKED.size:
-        raise WireError(f"the row {key!r:.60} is not a parked record of a queue")
-    generation, due, deliveries = _PARKED.unpack_from(value)
-    record = Unfinished(due, deliveries, int.from_bytes(value[_PARKED.size :], "little"))
+    check_parked(key, value)
+    generation, _, _ = _PARKED.unpack_from(value)
     position = Position(*_POSITION.unpack_from(key, len(PARKED_PREFIX)))
-    return key[_NAME_START:], position, generation, record
+    return key[_NAME_START:], position, generation, decode_unfinished(value)
+
+
+def check_parked(key: bytes, value: bytes) -> None:
+    """Raise WireError unless a row is a valid parked row."""
+    if len(key) < _NAME_START or len(value) < PARKED_BYTES_MIN:
+        raise WireError(f"the row {key!r:.60} is not a parked record of a queue")
+
+
+def parked_due(value: bytes) -> float:
+    """Return the due time in a valid parked row."""
+    due: float = _PARKED.unpack_from(value)[1]
+    return due
+
+
+def decode_unfinished(value: bytes) -> Unfinished:
+    """Return the state in a valid parked row."""
+    _, due, deliveries = _PARKED.unpack_from(value)
+    return Unfinished(due, deliveries, int.from_bytes(value[_PARKED.size :], "little"))
 
 
 def decode_cursor(key: bytes, value: bytes) -> tuple[bytes, QueueCursor]:

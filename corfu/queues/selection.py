@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import math
 from collections import deque
-from collections.abc import Collection
+from collections.abc import Collection, Iterable, Iterator
 from dataclasses import dataclass, field
 from functools import cached_property
 from itertools import islice, takewhile
@@ -20,6 +20,9 @@ from corfu.queues.view import ALL_SLOTS
 from corfu.queues.window import RecordWindow
 from corfu.stream_records import StreamRecord
 from corfu.types import Offset, Position
+
+PARKED_MAX = 2_000_000
+"""No new record is claimed or parked while this many jobs are parked."""
 
 SUSPECT_CRASHES, ISOLATION_S = 2, 10.0
 """After this many crashes, jobs run alone for this long in total. Each further crash doubles it."""
@@ -57,9 +60,6 @@ class Selected:
 class JobSelection:
     """Adds claims to a change: first of the parked jobs that are due, and then of new ones."""
 
-    PARKED_MAX = 2_000_000
-    """No new record is claimed or parked while this many jobs are parked."""
-
     BACKLOG_MIN = 64
     """The last jobs of a backlog are never prefetched, since other workers will be idle."""
 
@@ -67,14 +67,28 @@ class JobSelection:
     """A worker that prefetches at least this many jobs claims a span, without rows."""
 
     def __init__(
-        self, change: QueueChange, window: RecordWindow, now: float, isolating: dict[int, float]
+        self,
+        change: QueueChange,
+        window: RecordWindow,
+        now: float,
+        isolating: dict[int, float],
+        ahead: Iterable[StreamRecord] | None = None,
     ) -> None:
-        """`now` is the Unix time. `isolating` keeps the time since which a worker has suspects."""
+        """Begin a selection.
+
+        Args:
+            change: The transaction that gets the claims.
+            window: The records at the cursor.
+            now: The Unix time.
+            isolating: Keeps the time since which a worker has suspects.
+            ahead: The records of a `Lookahead`. Workers then get these instead of the window's.
+        """
         self._change = change
         self._view = change.view
         self._window = window
         self._now = now
         self._isolating = isolating
+        self._ahead = None if ahead is None else iter(ahead)
         self._spans = deque(each for each in change.spans if each.worker == NO_WORKER)
         self._due = takewhile(lambda job: job[0] <= now, change.view.claimable())
         self._next_due: deque[Position] = deque()
@@ -103,7 +117,10 @@ class JobSelection:
         skipped: list[Position] = []
         may_continue = self._claim_parked(own, skipped)
         self._next_due.extendleft(reversed(skipped))
-        may_continue &= len(self._view.parked) < self.PARKED_MAX
+        may_continue &= len(self._view.parked) < PARKED_MAX
+        if may_continue and self._ahead is not None and own.worker != NO_WORKER:
+            self._claim_ahead(own, self._ahead)
+            return
         while may_continue and self._spans[0].start >= self._window.start:
             may_continue = self._claim_unread(own)
 
@@ -166,6 +183,13 @@ class JobSelection:
             jobs += self._view.due_near(jobs[0], self._now)
         return jobs[0]
 
+    def _claim_ahead(self, own: Selected, records: Iterator[StreamRecord]) -> None:
+        """Claim jobs of the last span, which no worker holds, and leave the span as it is."""
+        while own.wanted and self._change.room and (record := next(records, None)) is not None:
+            is_free = record.position >= self._spans[-1].start
+            if is_free and self._is_new_job(record.position):
+                self._claim_with_row(own, record, due_time(record.headers))
+
     def _claim_unread(self, own: Selected) -> bool:
         """Claim the first jobs of the first free span. Return True if the next may be used too."""
         window, span = self._window, self._spans[0]
@@ -194,10 +218,11 @@ class JobSelection:
         """Return True if `_pass` would claim all these records. This is much faster."""
         view, window = self._view, self._window
         positions = window.positions[indexes.start : indexes.stop]
-        known = (view.parked.keys(), view.finished.keys(), self._change.jobs)
+        known = (view.finished.keys(), self._change.jobs)
         headers = filter(None, map(_HEADERS, window.records[indexes.start : indexes.stop]))
         return (
             all(each.cursor <= positions[0] for each in view.ranges)
+            and not view.parked.has_any(positions)
             and all(each.isdisjoint(positions) for each in known if each)
             and max(map(due_time, headers), default=0) <= self._now
         )
@@ -206,8 +231,7 @@ class JobSelection:
         """Claim, park or skip one record. Return False if it must remain in its span."""
         change = self._change
         position, record = self._window.positions[index], self._window.records[index]
-        is_job = self._view.is_shared(position) and self._view.is_unread(position)
-        if not is_job or position in change.jobs:
+        if not self._is_new_job(position):
             return True
         if not change.room:
             return False
@@ -220,6 +244,17 @@ class JobSelection:
             own.batch.append(position)
             own.records.append(record)
         else:
-            change.park(position, Unfinished(due), Claim(own.worker))
-            own.claimed.append(ClaimedJob(position, record=record))
+            self._claim_with_row(own, record, due)
         return True
+
+    def _is_new_job(self, position: Position) -> bool:
+        view = self._view
+        return (
+            view.is_shared(position)
+            and view.is_unread(position)
+            and position not in self._change.jobs
+        )
+
+    def _claim_with_row(self, own: Selected, record: StreamRecord, due: float) -> None:
+        self._change.park(record.position, Unfinished(due), Claim(own.worker))
+        own.claimed.append(ClaimedJob(record.position, record=record))

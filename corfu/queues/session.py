@@ -68,6 +68,8 @@ class QueueSession:
         """What the open `WaitRequest` waits for, and its task."""
         self._expects_jobs = False
         """Whether the last reply suggests that a claim will find a job."""
+        self._heard = SlotAssignment(), 0
+        """The assignment and the target in the last heartbeat's reply."""
         self._written_at = -math.inf
         self._is_done = False
 
@@ -97,9 +99,14 @@ class QueueSession:
         return is_quiet and self._wait is not None and not self._held and self._router.is_idle
 
     def _on_heartbeat(self) -> None:
-        if self._context.membership.lease_number != self._lease_number:
+        membership = self._context.membership
+        previous, self._heard = self._heard, (membership.assigned, membership.target)
+        if membership.lease_number != self._lease_number:
             # An embedded log's leases do not end by themselves.
             self._context.buffer.deliver_until = -math.inf
+        elif self._heard == previous and not self._status.sharing.unshared and self._is_idle():
+            # Waking the session's thread would cost as much as the heartbeat, and change nothing.
+            return
         self._changed.notify()
         self._router.on_heartbeat()
 

@@ -26,7 +26,7 @@ from corfu.queues.heaps import ascending
 from corfu.queues.position_ranges import position_after
 from corfu.types import Position
 
-PARKED_MAX = 1_000_000
+UNFINISHED_MAX = 1_000_000
 """Reading pauses at this many unfinished records."""
 
 WRITE_INTERVAL_S = 0.1
@@ -143,8 +143,8 @@ class QueueState:
 
     @property
     def is_full(self) -> bool:
-        """Whether reading must pause, because `PARKED_MAX` records are unfinished."""
-        return len(self) >= PARKED_MAX
+        """Whether reading must pause, because `UNFINISHED_MAX` records are unfinished."""
+        return len(self) >= UNFINISHED_MAX
 
     @property
     def taken(self) -> Collection[Position]:

@@ -27,7 +27,7 @@ from corfu.queues.claims import job_key
 from corfu.queues.ranges import FENCE_KEY, UNSET
 from corfu.queues.reading import QueueReader, existing_streams
 from corfu.queues.rows import decode_parked, parked_value
-from corfu.queues.state import PARKED_MAX, Unfinished
+from corfu.queues.state import Unfinished
 from corfu.queues.stream_rows import (
     STREAMS_KEY,
     SUSPENDED_PREFIX,
@@ -44,6 +44,9 @@ from corfu.stream_records import StreamRecord
 from corfu.types import Position
 
 T = TypeVar("T")
+
+ADDED_JOBS_MAX = 1_000_000
+"""The most jobs that added streams may have below the queue's cursor. Each of them needs a row."""
 
 _SUSPENDED_PER_CHANGE = 100
 """The keys of these rows include a stream's name, and an entry has 64 KB for keys."""
@@ -109,9 +112,9 @@ class QueueStreams:
         if new := frozenset(change.streams) - known:
             span = RecordSpan(change.start, _passed_until(await self._table.view()))
             (found,), _ = await self._log.counter.count(self._name, StreamSelection(new), [span])
-            if found.records > PARKED_MAX:
+            if found.records > ADDED_JOBS_MAX:
                 raise UsageError(
-                    f"queue {self._name} can add {PARKED_MAX:,} jobs that are older than its "
+                    f"queue {self._name} can add {ADDED_JOBS_MAX:,} jobs that are older than its "
                     f"cursor {span.end}, and {sorted(new)} have {found.records:,}: pass a later "
                     "start=, or give only these streams to a new queue"
                 )

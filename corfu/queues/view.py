@@ -6,7 +6,7 @@ import heapq
 import math
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
-from itertools import islice
+from itertools import filterfalse, islice
 from operator import attrgetter
 
 from corfu.messages import GROUP_SLOTS
@@ -14,6 +14,7 @@ from corfu.queues.claims import (
     CLAIM_PREFIX,
     DEAD_STREAM_PREFIX,
     FINISHED,
+    JOB_KEY_BYTES,
     NO_CLAIM,
     SPANS_KEY,
     WORKER_PREFIX,
@@ -28,6 +29,7 @@ from corfu.queues.claims import (
 )
 from corfu.queues.heaps import ascending
 from corfu.queues.letter_rows import ORIGINS_KEY
+from corfu.queues.parked_jobs import ParkedJobs
 from corfu.queues.ranges import (
     NO_WORKER,
     UNSET,
@@ -36,8 +38,7 @@ from corfu.queues.ranges import (
     slot_bits,
     stored_ranges,
 )
-from corfu.queues.rows import PARKED_PREFIX, Row, decode_parked
-from corfu.queues.state import Unfinished
+from corfu.queues.rows import PARKED_BYTES_MIN, PARKED_PREFIX, Row, check_parked, parked_due
 from corfu.types import Position
 
 ALL_SLOTS = (1 << GROUP_SLOTS) - 1
@@ -136,16 +137,11 @@ class QueueView:
             return first.start
         return next(each.start for each in self.spans if each.worker == NO_WORKER)
 
-    @property
-    def first_parked(self) -> Position:
-        """The lowest position of a parked job, or `UNSET`."""
-        heap = self._by_position
-        while heap and heap[0] not in self.parked:
-            heapq.heappop(heap)
-        return heap[0] if heap else UNSET
-
     def claimable(self) -> Iterator[tuple[float, Position]]:
         """Yield the due time and position of each parked job that may be claimed, in that order."""
+        return ((due, job_position(key)) for due, key in self._claimable_keys())
+
+    def _claimable_keys(self) -> Iterator[tuple[float, bytes]]:
         heap, last = self._due, None
         while heap and not self._is_claimable(*heap[0]):
             heapq.heappop(heap)
@@ -169,9 +165,11 @@ class QueueView:
         """Return the first due time after `now`, or infinity if it follows many that are due."""
         return next((due for due, _ in islice(self.claimable(), 100) if due > now), math.inf)
 
-    def _is_claimable(self, due: float, position: Position) -> bool:
-        job = self.parked.get(position)
-        return job is not None and job.due == due and self.claim(position).worker == NO_WORKER
+    def _is_claimable(self, due: float, key: bytes) -> bool:
+        value = self.rows.get(key)
+        if value is None or key in self.obsolete or parked_due(value) != due:
+            return False
+        return self.claim(job_position(key)).worker == NO_WORKER
 
     def _read_ranges(self) -> None:
         self.ranges = stored_ranges(self.rows)
@@ -186,7 +184,7 @@ class QueueView:
             self.spans = [Span(min((each.cursor for each in shared), default=UNSET), UNSET)]
 
     def _index_all(self) -> None:
-        self.parked: dict[Position, Unfinished] = {}
+        self.parked = ParkedJobs()
         self.held: dict[int, dict[Position, None]] = {}
         self.crashed: dict[Position, None] = {}
         self.finished: dict[Position, None] = {}
@@ -194,15 +192,14 @@ class QueueView:
         self.obsolete: dict[bytes, None] = {}
         self.letter_rows: dict[bytes, bytes] = {}
         self._claims: dict[Position, Claim] = {}
-        self._due: list[tuple[float, Position]] = []
-        """A heap of the jobs that may be claimed. It may also hold others, and duplicates."""
-        self._by_position: list[Position] = []
-        """A heap of the parked jobs. It may also hold others, and duplicates."""
+        self._due: list[tuple[float, bytes]] = []
+        """A heap of the claimable jobs' parked keys. It may also hold others, and duplicates."""
         self._index(self.rows)
 
     def _index(self, rows: Mapping[bytes, bytes | None]) -> None:
         jobs: dict[bytes, None] = {}
-        for key, value in rows.items():
+        for key in filterfalse(self._index_unclaimed(rows).__contains__, rows):
+            value = rows[key]
             if key.startswith(JOB_PREFIXES):
                 jobs[key[1:]] = None
             elif key.startswith(WORKER_PREFIX) and value is None:
@@ -215,12 +212,36 @@ class QueueView:
         for suffix in jobs:
             self._index_job(PARKED_PREFIX + suffix, CLAIM_PREFIX + suffix)
         if len(self._due) > 2 * len(self.parked) + 1000:
-            self._due = list(self.claimable())
-        if len(self._by_position) > 2 * len(self.parked) + 1000:
-            self._by_position = sorted(self.parked)
+            self._due = list(self._claimable_keys())
+        self.parked.compact()
+
+    def _index_unclaimed(self, rows: Mapping[bytes, bytes | None]) -> Mapping[bytes, bytes]:
+        """Index and return the valid and current parked rows of the jobs without a claim row.
+
+        Almost all rows of a large table are of this kind, and `_index_job` is much slower.
+        """
+        if self.shared != ALL_SLOTS:
+            return {}
+        fence = self.reset_fence.to_bytes(8)
+        unclaimed = {
+            key: value
+            for key, value in rows.items()
+            if value is not None
+            and value >= fence
+            and len(value) >= PARKED_BYTES_MIN
+            and len(key) == JOB_KEY_BYTES
+            and key[:1] == PARKED_PREFIX
+            and CLAIM_PREFIX + key[1:] not in self.rows
+            and key not in self.obsolete
+        }
+        self.parked.update(unclaimed)
+        for key, value in unclaimed.items():
+            heapq.heappush(self._due, (parked_due(value), key))
+        return unclaimed
 
     def _index_job(self, parked_key: bytes, claim_key: bytes) -> None:
         position = job_position(parked_key)
+        self.parked.discard(parked_key)
         self._forget(position)
         is_shared = self.is_shared(position)
         parked, claimed = self._current(parked_key, is_shared), self._current(claim_key, True)
@@ -232,8 +253,8 @@ class QueueView:
             self.obsolete[claim_key], claim = None, NO_CLAIM
         if parked is None:
             return
-        job = self.parked[position] = decode_parked(parked_key, parked)[3]
-        heapq.heappush(self._by_position, position)
+        check_parked(parked_key, parked)
+        self.parked.update({parked_key: parked})
         if claim != NO_CLAIM:
             self._claims[position] = claim
         if claim.crashes:
@@ -241,10 +262,9 @@ class QueueView:
         if claim.worker != NO_WORKER:
             self.held.setdefault(claim.worker, {})[position] = None
         elif is_shared:
-            heapq.heappush(self._due, (job.due, position))
+            heapq.heappush(self._due, (parked_due(parked), parked_key))
 
     def _forget(self, position: Position) -> None:
-        self.parked.pop(position, None)
         self.crashed.pop(position, None)
         self.finished.pop(position, None)
         if (worker := self._claims.pop(position, NO_CLAIM).worker) != NO_WORKER:

@@ -129,6 +129,7 @@ class Script(NamedTuple):
         in_flight_max: The number of dispatchers.
         has_delayed: Whether a dispatcher may serve a request after its worker has the result.
         crashes: How many crashes each job has seen at the start.
+        has_lookahead: Whether the second worker gets jobs from a lookahead, the last one first.
     """
 
     writes: tuple[tuple[int, ...], ...]
@@ -137,6 +138,7 @@ class Script(NamedTuple):
     in_flight_max: int = 1
     has_delayed: bool = False
     crashes: int = 0
+    has_lookahead: bool = False
 
     @property
     def jobs(self):
@@ -193,10 +195,10 @@ def with_pending(state, built, actor, **more):
     return state._replace(pending=tuple(sorted((*state.pending, new), key=lambda e: e.actor)))
 
 
-def selection(script, edited):
+def selection(script, edited, claims_ahead=False):
     window = RecordWindow(START)
     window.add(list(map(Record, script.jobs)), START, 0.0)
-    return SmallSelection(edited, window, 1.0, {})
+    return SmallSelection(edited, window, 1.0, {}, window.records[::-1] if claims_ahead else None)
 
 
 def commit(index, is_answered, state):
@@ -339,9 +341,8 @@ def serve(script, requests, state):
     for request in requests:
         batch.add(request)
     results, finishes, claims, given_up = [], set(), [], set()
-    for request, result in zip(
-        batch.requests, batch.finish(selection(script, batch.change)), strict=True
-    ):
+    chosen = selection(script, batch.change, script.has_lookahead and requests[0].worker == 2)
+    for request, result in zip(batch.requests, batch.finish(chosen), strict=True):
         # A count for each row orders its versions as offsets do, and gives fewer states.
         version = row_version(state.workers[request.worker - 1].snapshot, result.effect)
         batch.change.rows[worker_key(request.worker)] = WorkerRow(version, True).encode()
@@ -467,6 +468,7 @@ def models():
         "dead-letters": Script(((1, 0, 0), (1, 0)), (REJECT,), ("evict",), in_flight_max=2),
         "unknown-outcomes": Script(((2, 1, 1),), (ACK, RETRY, ACK), in_flight_max=2),
         "delayed-requests": Script(((2, 1, 1),), (RETRY, ACK), ("evict",), has_delayed=True),
+        "lookahead": Script(((2, 0), (1, 0)), in_flight_max=2, has_lookahead=True),
         "crashes": Script(((2, 0), (2,)), events=("evict",), crashes=1),
         "cancel": Script(((2, 2, 0),), events=("cancel",)),
         "reset": Script(((2, 1, 1),), (RETRY, ACK), ("reset", "share")),
@@ -587,6 +589,11 @@ def cancel_misses_span():
     return _edited(QueueChange, "build", "self._writes_spans or ", "")
 
 
+def lookahead_ignores_spans():
+    """A job of the lookahead is claimed although it is in a worker's span."""
+    return _edited(JobSelection, "_claim_ahead", "if is_free and", "if")
+
+
 def sharing_drops_spans():
     """Slots are shared while there are spans."""
     return _edited(write_batch, "share_slots", " or view.spans[1:]", "")
@@ -622,5 +629,6 @@ QUEUE_BUGS = {
         (cancel_misses_span, "cancel"),
         (sharing_drops_spans, "sharing"),
         (reset_under_old_fence, "reset"),
+        (lookahead_ignores_spans, "lookahead"),
     )
 }

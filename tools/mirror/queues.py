@@ -22,7 +22,7 @@ from corfu.queues.ranges import (
 )
 from corfu.queues.reading import existing_streams
 from corfu.queues.rows import Row, encode_parked
-from corfu.queues.selection import JobSelection
+from corfu.queues.selection import PARKED_MAX
 from corfu.queues.state import QueueCursor, QueueWrite, Unfinished
 from corfu.queues.view import ALL_SLOTS, QueueView
 from corfu.transactional.table_reader import Rows
@@ -127,7 +127,7 @@ async def read_queue(log: LogClient, name: str, group: MirroredGroup) -> Mirrore
     passed = [(at, Position(at.offset, at.index + 1)) for at in marked]
     if view.shared == ALL_SLOTS:
         passed += [(a.end, b.start) for a, b in pairwise(view.spans) if a.end < b.start]
-    return MirroredQueue(cursors, view.parked, passed)
+    return MirroredQueue(cursors, dict(view.parked), passed)
 
 
 async def promote_queue(
@@ -193,7 +193,7 @@ async def _translate(
             unread = [e.target for e in pairs if is_unread(e.source)]
             for at, record in (await records_at(mirror.log, streams, unread)).items():
                 parked.setdefault(at, Unfinished(due_time(record.headers)))
-            if len(parked) > JobSelection.PARKED_MAX:
+            if len(parked) > PARKED_MAX:
                 cursor = found.cursors[lowest]
                 parked = {at: job for at, job in parked.items() if at < cursor}
                 problem = "it repeats the jobs since its lowest cursor: too many are unfinished"

@@ -168,7 +168,7 @@ async def test_group_with_unequal_cursors_repeats_nothing(place, log):
 
 @embedded_test()
 async def test_refused_change_leaves_the_queue_unchanged(folder, monkeypatch):
-    monkeypatch.setattr(stream_change, "PARKED_MAX", 1)
+    monkeypatch.setattr(stream_change, "ADDED_JOBS_MAX", 1)
     await append(log := await folder.log(), "b1 b2 a1")
     await consume(log, "queue", "a")
     for streams, text in (("b", "add the new streams first"), ("ab", "pass a later start=")):

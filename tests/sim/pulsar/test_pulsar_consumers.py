@@ -437,7 +437,7 @@ async def test_failed_read_is_repeated_without_a_loss(gateway, monkeypatch, capl
 @gateway_test()
 async def test_limits_refuse_consumers_and_pause_reading_until_an_ack(gateway, monkeypatch):
     monkeypatch.setattr(subscription, "CONSUMERS_MAX", 1)
-    monkeypatch.setattr(queue_state, "PARKED_MAX", 1)
+    monkeypatch.setattr(queue_state, "UNFINISHED_MAX", 1)
     consumer = await gateway.subscribe(SubType.SHARED)
     assert await refusal(gateway.subscribe(SubType.SHARED)) is ServerError.CONSUMER_BUSY
     (first,) = await gateway.send(b"a")

@@ -7,8 +7,8 @@ import pytest
 import corfu
 from corfu.archiver.worker import reader_holds
 from corfu.messages import GetConsumerHolds
+from corfu.queues.parked_jobs import ParkedJobs
 from corfu.queues.ranges import UNSET
-from corfu.queues.view import QueueView
 from corfu.sequencer.settings import SequencerSettings
 from corfu.tools.cli.lifecycle.retention_archived import plan_stream
 from corfu.tools.cli.reports.status_consumers import hold_text
@@ -139,7 +139,7 @@ async def test_queue_without_jobs_holds_nothing_even_after_a_trim(scenario):
 async def test_worker_protects_the_jobs_that_an_older_one_has_parked(scenario, monkeypatch):
     log = await with_jobs(scenario, 1, delay=1000)
     with monkeypatch.context() as patch:
-        patch.setattr(QueueView, "first_parked", UNSET)
+        patch.setattr(ParkedJobs, "first", UNSET)
         await finish_all(log)
     await finish_all(log)
     await retain_log(log, time=1)

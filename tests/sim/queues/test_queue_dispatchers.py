@@ -7,6 +7,7 @@ import pytest
 
 from corfu.queues.dispatcher import QueueDispatcher
 from corfu.queues.follower import QueueFollower
+from corfu.queues.table import QueueTable
 from corfu.queues.waiting_workers import WaitingWorkers
 from corfu.runtime.driver import Driver
 from tests.planted.planting import ActivationCounter, _compile_edited, edit
@@ -194,10 +195,21 @@ async def test_idle_workers_send_few_requests_and_replace_their_dispatcher(scena
 
     monkeypatch.setattr(Driver, "ask", counted)
     await asyncio.sleep(10)
-    assert requests[other] <= 10
-    assert requests[dispatcher] <= 25
+    assert requests[other] <= 9
+    assert requests[dispatcher] <= 19
     process.pause()
     assert await seconds_until_start(scenario, log, started) < 3.2
+
+
+@cluster_test
+async def test_idle_worker_finds_a_change_whose_push_was_lost(scenario, monkeypatch):
+    monkeypatch.setattr(QueueFollower, "follow", lambda _: asyncio.Event().wait())
+    log, started = await with_jobs(scenario, 1), asyncio.Queue()
+    await start_workers(scenario, 1, started)
+    first = await started.get()
+    await asyncio.sleep(10)
+    await QueueTable(log.internals, "q").reset(first.position)
+    assert (await asyncio.wait_for(started.get(), 3)).position == first.position
 
 
 @cluster_test

@@ -9,7 +9,6 @@ import corfu
 from corfu.formats.table_checkpoint import CHECKPOINT_PREFIX
 from corfu.messages import GROUP_SLOTS, SlotMapping
 from corfu.queues.ranges import stored_ranges
-from corfu.queues.selection import JobSelection
 from corfu.queues.table import QueueTable
 from corfu.tools.cli.clients.group_client import GroupClient
 from corfu.tools.cli.clients.queue_client import (
@@ -130,8 +129,9 @@ async def test_job_that_kills_workers_is_the_only_one_to_run_out_of_tries(scenar
 
 
 @cluster_test
-async def test_reading_pauses_at_the_limit_of_parked_records(scenario, monkeypatch):
-    monkeypatch.setattr(JobSelection, "PARKED_MAX", 10)
+async def test_reading_pauses_at_the_limit_of_parked_records(scenario, monkeypatch, caplog):
+    for module in ("selection", "dispatcher"):
+        monkeypatch.setattr(f"corfu.queues.{module}.PARKED_MAX", 10)
     log = await with_jobs(scenario, 10, delay=8)
     async with worker(log) as queue:
         assert await ack_all(queue) == []
@@ -139,6 +139,7 @@ async def test_reading_pauses_at_the_limit_of_parked_records(scenario, monkeypat
         assert await ack_all(queue) == []
         await asyncio.sleep(8)
         assert await ack_all(queue) == list(range(11))
+    assert caplog.text.count("queue q has reached its limit of 10 delayed or retried jobs") == 1
 
 
 @pytest.mark.more

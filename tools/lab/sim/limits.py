@@ -68,6 +68,7 @@ LIMITS: dict[str, tuple[int, ...]] = {
     "transactional.processing.PROCESS_BATCH_SIZE": (2, 8),
     "groups.assignment.KEPT_BYTES": (0, 1000),
     "groups.reader_state.QUEUED_BYTES_MAX": (2000, 10_000),
+    "queues.lookahead.RUN_RECORDS": (1, 2),
     "queues.prefetch.SHORT_JOBS_MIN": (1, 4),
     "queues.prefetch.JOBS_MAX": (16, 64),
     "queues.reading.SCANS_MAX": (1, 2),
