@@ -45,6 +45,8 @@ PASS_S = 10.0
 
 _SCRUB_BYTES_PER_S = 8 << 20
 
+_DELETIONS_IN_FLIGHT_MAX = 32
+
 
 def files_of(view: ArchiveView) -> list[StoredFile]:
     """Return the manifest's root and pages, and the files that it lists."""
@@ -468,15 +470,28 @@ class Copies:
         """Delete the files that no later manifest can list (rule `garbage-by-number`)."""
         await self._known_sizes()
         self.local.follow(view)
-        garbage = sorted(self.local.unlisted, key=lambda name: not name.endswith(MANIFEST))
-        if self.is_shared:
-            # Another archiver may have built an index since the last listing.
-            garbage = [key_index_name(name) for name in garbage if name.endswith(DATA)] + garbage
-        leased = self.leases.highest_number()
-        for name in dict.fromkeys(garbage):
+        leased, garbage = self.leases.highest_number(), list[str]()
+        for name in self.local.unlisted:
             number = number_in(name, self.cluster)
             if number is not None and number > leased and number <= view.manifest.number:
+                garbage.append(name)
+        first = dict.fromkeys(name for name in garbage if name.endswith(MANIFEST))
+        if self.is_shared:
+            # Another archiver may have built an index since the last listing.
+            first |= dict.fromkeys(key_index_name(name) for name in garbage if name.endswith(DATA))
+        await self._delete_all(list(first))
+        await self._delete_all([name for name in garbage if name not in first])
+
+    async def _delete_all(self, names: Sequence[str]) -> None:
+        """Delete files. An object store has a high latency, so it gets concurrent requests."""
+        if not self.is_shared:
+            for name in names:
                 await self.delete(name)
+            return
+        for at in range(0, len(names), _DELETIONS_IN_FLIGHT_MAX):
+            deletions = map(self.delete, names[at : at + _DELETIONS_IN_FLIGHT_MAX])
+            for error in filter(None, await asyncio.gather(*deletions, return_exceptions=True)):
+                raise error
 
     async def delete_surplus(self, name: str, confirmed_in: FilePlacement) -> None:
         """Delete a data file that its owners have confirmed, unless the placement has changed."""

@@ -2,6 +2,9 @@
 
 A cut may end before its range does, because of its size or an open transaction. The rest becomes a
 new cut. After any failure, the uncommitted cuts are discarded and planned again.
+
+A cut leaves out deleted records and the gateways' own entries, so its files may be small or none.
+A commit to an object store takes many round trips, and small cuts therefore share one.
 """
 
 from __future__ import annotations
@@ -33,18 +36,25 @@ from .tasks import BuildCut, Built, RangeRead, ReadRange
 _GATEWAY_PATIENCE_S = 120
 """After this much lag, a wait for Kafka offsets is reported as a problem."""
 
+_SMALL_CUTS_MAX = 16
+"""At most this many built cuts wait for later ones, so that evictions are not delayed for long."""
+
 
 class _Cut(Struct, eq=False):
-    """An uncommitted cut of `[start, end)`. `waits_for` says why it cannot be built yet."""
+    """An uncommitted cut of `[start, end)`. `waits_for` says why it cannot be built yet.
+
+    `file_bytes` is the size of its files, once that is known.
+    """
 
     task: AssignedTask
     start: Offset
     end: Offset
     waits_for: str = ""
+    file_bytes: int | None = None
 
 
 class CutPipeline:
-    """The uncommitted cuts. There are at most as many as archivers that get tasks."""
+    """The uncommitted cuts. Except for small ones, there is at most one for each archiver."""
 
     def __init__(
         self,
@@ -92,12 +102,14 @@ class CutPipeline:
         """
         try:
             while await self._start_cuts(view := await self._follower.current()):
-                first, building = self._cuts[0]
+                cut, building = self._cuts[min(self._small_count, len(self._cuts) - 1)]
                 await asyncio.wait([building], timeout=self._settings.heartbeat_s)
-                if building.done():
+                if not cut.task.is_small and self._is_small(view.status, cut, building):
+                    cut.task.is_small = True
+                elif self._cuts[0][1].done():
                     await self._commit(view)
                     return True
-                if first.waits_for:
+                elif cut.waits_for:
                     break
         except CorfuError as error:
             self._failure = type(error)
@@ -106,6 +118,23 @@ class CutPipeline:
         if self._cuts and view.status.lag_s >= _GATEWAY_PATIENCE_S:
             raise UnavailableError(self._cuts[0][0].waits_for)
         return False
+
+    @property
+    def _small_count(self) -> int:
+        """The number of built cuts that wait to be committed with later ones. They come first."""
+        return sum(cut.task.is_small for cut, _ in self._cuts)
+
+    def _is_small(
+        self, status: ArchiveStatus, cut: _Cut, building: asyncio.Task[ManifestEdit]
+    ) -> bool:
+        """Return True if a cut has covered its range, and fits in one file with the small ones."""
+        if not status.config.store or cut.file_bytes is None or not building.done():
+            return False
+        earlier = self._cuts[: self._small_count]
+        size = cut.file_bytes + sum(each.file_bytes or 0 for each, _ in earlier)
+        has_room = size < self._settings.file_bytes and len(earlier) < _SMALL_CUTS_MAX
+        is_whole = building.result().cut == (cut.start, cut.end)
+        return has_room and is_whole and cut.end < status.closed_until
 
     async def _start_cuts(self, view: ArchiveView) -> bool:
         """Assign ranges to the free archivers. Return True if any cut is in progress."""
@@ -131,7 +160,7 @@ class CutPipeline:
         if self._failure not in (None, PeerFailedError):
             # During an outage of the store, further cuts would only load the units.
             return 1
-        return self._scheduler.archiver_count
+        return self._scheduler.archiver_count + self._small_count
 
     def _file_bytes(self, status: ArchiveStatus) -> int:
         return fitting_file_bytes(self._settings.file_bytes, status, self._log.archive.archivers)
@@ -179,6 +208,7 @@ class CutPipeline:
         while (built := await run(cut.task, step, Built)).edit is None:
             cut.waits_for = built.remark
             await asyncio.sleep(self._settings.heartbeat_s)
+        cut.file_bytes = built.cut_bytes
         return built.edit
 
     async def _ends_before(self, cut: _Cut, read: RangeRead) -> dict[PartitionKey, int]:

@@ -63,7 +63,7 @@ class TaskKind(enum.Enum):
 
 
 SLOTS = {TaskKind.CUT: 2, TaskKind.MAINTENANCE: 1}
-"""The most open tasks at one archiver. Each holds one file's data, so this bounds its memory."""
+"""The slots for open tasks at one archiver. Each holds one file's data, which bounds its memory."""
 
 
 class PeerFailedError(OutdatedError):
@@ -89,9 +89,16 @@ class _Archiver(Struct, eq=False):
     suspended_until: float = -math.inf
     suspension_s: float = _SUSPENSION_S_MIN
 
+    def used_slots(self, kind: TaskKind) -> int:
+        small = [task.is_small for task in self.tasks.values() if task.kind is kind]
+        return small.count(False) + any(small)
+
 
 class AssignedTask(Struct, eq=False):
-    """An open task at an archiver. `failure` gets a text if that archiver is suspended."""
+    """An open task at an archiver. `failure` gets a text if that archiver is suspended.
+
+    `is_small` marks built cuts that are together smaller than a file. They share one slot.
+    """
 
     id: int
     kind: TaskKind
@@ -99,6 +106,7 @@ class AssignedTask(Struct, eq=False):
     failure: asyncio.Future[str]
     steps: int = 0
     elapsed_s: float = 0.0
+    is_small: bool = False
 
 
 class TaskScheduler:
@@ -155,11 +163,8 @@ class TaskScheduler:
             tasks = len(archiver.tasks) - (archiver.address in preferred)
             return archiver.load_s + tasks * typical_s, tasks
 
-        free = [
-            each
-            for each in ([self._own] if is_local else self._ready())
-            if sum(task.kind is kind for task in each.tasks.values()) < SLOTS[kind]
-        ]
+        candidates = [self._own] if is_local else self._ready()
+        free = [each for each in candidates if each.used_slots(kind) < SLOTS[kind]]
         assert free
         chosen, failure = min(free, key=cost), asyncio.get_running_loop().create_future()
         self._last_task = next(self._task_ids)

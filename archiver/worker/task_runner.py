@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from itertools import accumulate
 from typing import assert_never
 
 from msgspec import Struct, msgpack
@@ -54,6 +55,7 @@ class _Task(Struct):
         steps: The number of steps that have begun.
         last_step: The last of them. A repeated request gets its result.
         edit: The edit whose files are not stored yet.
+        cut_bytes: The size of the files of a cut, once they are built.
     """
 
     steps: int = 0
@@ -61,6 +63,7 @@ class _Task(Struct):
     cutter: Cutter | None = None
     compaction: Compaction | None = None
     edit: ManifestEdit | None = None
+    cut_bytes: int | None = None
 
 
 class TaskRunner:
@@ -95,9 +98,11 @@ class TaskRunner:
         self.started = 0
 
     @property
-    def open_count(self) -> int:
-        """The number of open tasks."""
-        return len(self._tasks)
+    def used_slots(self) -> int:
+        """One for each open task, except that built cuts share one if they fit in one file."""
+        sizes = sorted(e.cut_bytes for e in self._tasks.values() if e.cut_bytes is not None)
+        small = sum(total < self._settings.file_bytes for total in accumulate(sizes))
+        return len(self._tasks) - max(0, small - 1)
 
     async def answer(self, query: RunTaskStep) -> FileChunk:
         """Answer a request of another archiver. May raise StoreError and UnavailableError."""
@@ -195,8 +200,8 @@ class TaskRunner:
             raise OutdatedError("the task has read no range")
         built = await task.cutter.build(await self._follower.current(), step)
         if built.edit is not None:
-            task.cutter = None
-        return built
+            task.cutter, task.cut_bytes = None, sum(len(file.data) for file in built.edit.added)
+        return replace(built, cut_bytes=task.cut_bytes)
 
     async def _rewrite(self, step: RewriteFiles) -> Built:
         view = await self._follower.current()

@@ -105,10 +105,12 @@ class Built(Struct, frozen=True, tag=3):
     Attributes:
         edit: The edit without its new files; None if there is nothing to commit.
         remark: Why a cut has to wait, or why an entry was not compacted.
+        cut_bytes: The size of the files of a cut. An earlier version does not report it.
     """
 
     edit: ManifestEdit | None
     remark: str = ""
+    cut_bytes: int | None = None
 
 
 class FilesStored(Struct, frozen=True, tag=4):

@@ -113,7 +113,7 @@ async def test_all_archivers_run_each_kind_of_task_and_leave_no_garbage(scenario
         await scenario.run_archive(log)
     assert await read(await scenario.log(), "kept") == records[-5:]
     assert [len(runners[kind]) for kind in (ReadRange, RewriteFiles, StartCompaction)] == [3, 3, 3]
-    assert not any(each.tasks.open_count for each in archives(scenario))
+    assert not any(each.tasks.used_slots for each in archives(scenario))
 
 
 @pytest.mark.more
@@ -253,9 +253,9 @@ async def test_repeated_late_and_malformed_requests_run_no_step(scenario):
     await ask(TaskRequest(2, (2,), 2, 0, steps[0]))
     assert isinstance(await ask(requests[0]), Declined)
     assert "malformed" in (await ask("nonsense")).text
-    assert host.process.archive.tasks.open_count == 1
+    assert host.process.archive.tasks.used_slots == 1
     await asyncio.sleep(2 * EXPIRY_S)
-    assert host.process.archive.tasks.open_count == 0
+    assert host.process.archive.tasks.used_slots == 0
 
 
 @pytest.mark.more

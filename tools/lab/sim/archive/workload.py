@@ -60,7 +60,7 @@ RULES = {
     "same-answers": "an eviction changes no result of a Kafka fetch or search by time",
     "counted": "before the first gateway, each archived record gets a new Kafka offset",
     "revived": "no read gets a record after a trim or delete of it has returned",
-    "tasks": "an archiver has no more open tasks than slots, which bounds its memory",
+    "tasks": "the open tasks of an archiver fit in its slots, which bounds its memory",
     "erased": "a finished erasure leaves no record of its key below its offset",
     "purged": "after a purge, no server's folder has an erased value",
     "garbage": "in the end, only the manifest's files are left, without deleted records",
@@ -169,8 +169,8 @@ class SimulatedArchive:
     def _check_tasks(self) -> None:
         for host in self._world.archiver_hosts:
             archive = host.process.archive if isinstance(host.process, ArchiverProcess) else None
-            if archive is not None and archive.tasks.open_count > sum(SLOTS.values()):
-                raise RuleBroken(f"tasks: {host.name} has {archive.tasks.open_count} open tasks")
+            if archive is not None and archive.tasks.used_slots > sum(SLOTS.values()):
+                raise RuleBroken(f"tasks: {host.name} uses {archive.tasks.used_slots} slots")
 
     def stop_writing(self) -> None:
         """Ask the admin and the writers to stop."""
