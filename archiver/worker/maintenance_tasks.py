@@ -101,7 +101,7 @@ class MaintenanceTasks:
                 built = await self._scheduler.run(task, step, Built)
                 assert built.edit is not None
                 await self._scheduler.commit(built.edit, [task])
-                if not built.edit.removed:
+                if built.ends_pass or not built.edit.removed:
                     break
                 step = ContinueCompaction()
         if built.remark:

@@ -218,7 +218,7 @@ class TaskRunner:
         return compaction
 
     async def _compact_next(self, compaction: Compaction) -> Built:
-        """Return the edit of the next file that changes. The pass's last edit removes no file."""
+        """Return the edit of the next file that changes. An edit without a file ends the pass."""
         while compaction.files:
             if compaction.stream_count > STATES_PER_MESSAGE_MAX:
                 # Among so many streams, some policy may change during every attempt of the pass.
@@ -226,9 +226,14 @@ class TaskRunner:
             compaction.now_ms, compaction.dropped = await self._now_ms(), {}
             files = [compaction.files.pop(0)]
             if edit := await self._rewriter.rewrite(compaction.view, files, compaction.compact):
-                progress = compaction.progress(is_complete=False)
-                edit = replace(edit, dropped_tombstones=compaction.dropped)
-                return Built(replace(edit, compactions=progress, based_on=compaction.based_on))
+                is_last = not compaction.files
+                edit = replace(
+                    edit,
+                    compactions=compaction.progress(is_complete=is_last),
+                    dropped_tombstones=compaction.dropped,
+                    based_on=compaction.based_on,
+                )
+                return Built(edit, compaction.unreadable, ends_pass=is_last)
         progress = compaction.progress(is_complete=True)
         return Built(ManifestEdit(compactions=progress), compaction.unreadable)
 

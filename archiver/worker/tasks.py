@@ -106,11 +106,13 @@ class Built(Struct, frozen=True, tag=3):
         edit: The edit without its new files; None if there is nothing to commit.
         remark: Why a cut has to wait, or why an entry was not compacted.
         cut_bytes: The size of the files of a cut. An earlier version does not report it.
+        ends_pass: Whether the edit completes a compaction pass, although it removes a file.
     """
 
     edit: ManifestEdit | None
     remark: str = ""
     cut_bytes: int | None = None
+    ends_pass: bool = False
 
 
 class FilesStored(Struct, frozen=True, tag=4):
