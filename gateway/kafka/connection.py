@@ -72,6 +72,9 @@ _STORAGE_ERROR_SINCE: dict[type[Response], int] = {ProduceResponse: 4, FetchResp
 _SIZE_BYTES = 4
 _API_KEY_INDEX = _SIZE_BYTES + 1
 """The position in a frame of the API key's low byte, which identifies every offered request."""
+_VERSION_END = _SIZE_BYTES + 4
+_DISCARDED_PRODUCE_BYTES_MAX = 1 << 30
+"""A larger Produce is not read to its end. Neither is any other request above Produce's limit."""
 _OVERHEAD_BYTES = 4096
 """Estimated memory use of a request in addition to its bytes."""
 _REQUEST_US = 20
@@ -139,7 +142,7 @@ class _OversizedRequest(Struct):
     """A request that is discarded as it arrives. Clients read a response only after sending."""
 
     header: wire.RequestHeader
-    kind: type[Request]
+    request: Request
     reason: str
     bytes_left: int
 
@@ -407,14 +410,22 @@ class ClientConnection(asyncio.BufferedProtocol):
         if kind is None or self.session.role is None:
             raise CloseConnectionError(reason)
         reason += f" for {kind.__name__}"
-        if size > ProduceRequest.bytes_max or not wire.has_error_code(kind):
+        is_produce = kind is ProduceRequest
+        if size > (_DISCARDED_PRODUCE_BYTES_MAX if is_produce else ProduceRequest.bytes_max):
+            raise CloseConnectionError(reason)
+        if len(self._unread) < _VERSION_END:
+            return
+        version = int.from_bytes(self._unread[_SIZE_BYTES + 2 : _VERSION_END])
+        is_offered = kind.versions[0] <= version <= kind.versions[1]
+        if not (is_offered and (is_produce or wire.has_error_code(kind, version))):
             raise CloseConnectionError(reason)
         if len(self._unread) >= SMALL_BYTES_MAX // 2:
-            header = wire.read_header(self._unread[_SIZE_BYTES:])
-            if not kind.versions[0] <= header.version <= kind.versions[1]:
+            header = wire.read_header(start := self._unread[_SIZE_BYTES:])
+            # The response to a Produce must name each of its partitions.
+            request = wire.read_produce_start(header, start) if is_produce else kind()
+            if request is None:
                 raise CloseConnectionError(reason)
-            self._manager.warn(f"refused a request from {self.session.host}: {reason}")
-            self._oversized = _OversizedRequest(header, kind, reason, _SIZE_BYTES + size)
+            self._oversized = _OversizedRequest(header, request, reason, _SIZE_BYTES + size)
 
     def _discard(self, request: _OversizedRequest) -> None:
         """Drop the received part of an oversized request, and refuse it after the last part."""
@@ -423,10 +434,21 @@ class ClientConnection(asyncio.BufferedProtocol):
         request.bytes_left -= count
         if not request.bytes_left:
             self._oversized = None
-            failed = self._loop.create_future()
-            failed.set_exception(RefusedError(Code.INVALID_REQUEST, request.reason))
-            self._in_flight.append(_InFlightRequest(request.header, request.kind(), failed, 0))
-            self.advance_soon()
+            self._refuse(request.header, request.request, request.reason)
+
+    def _refuse_items(self, header: wire.RequestHeader, error: wire.TooLargeError) -> None:
+        """Answer a request that has too many items. Raise the error if that is not possible."""
+        kind = self._manager.offered[header.api_key]
+        if self.session.role is None or not wire.has_error_code(kind, header.version):
+            raise error
+        self._refuse(header, kind(), str(error))
+
+    def _refuse(self, header: wire.RequestHeader, request: Request, reason: str) -> None:
+        self._manager.warn(f"refused a request from {self.session.host}: {reason}")
+        response = self._loop.create_future()
+        response.set_result(wire.too_large_response(request, reason))
+        self._in_flight.append(_InFlightRequest(header, request, response, 0))
+        self.advance_soon()
 
     def _awaits_certificate_login(self) -> bool:
         """Return True if the next request must wait for the login, which then calls `advance`.
@@ -498,6 +520,9 @@ class ClientConnection(asyncio.BufferedProtocol):
                 request.add_done_callback(self.advance)
             else:
                 self._handle(header, request, reserved)
+        except wire.TooLargeError as error:
+            self._release(reserved)
+            self._refuse_items(header, error)
         except BaseException:
             self._release(reserved)
             raise
@@ -513,6 +538,9 @@ class ClientConnection(asyncio.BufferedProtocol):
             # Only the shutdown of the event loop cancels the task.
             self._release(decoding.reserved_bytes)
             self.close()
+        except wire.TooLargeError as error:
+            self._release(decoding.reserved_bytes)
+            self._refuse_items(decoding.header, error)
         except BaseException:
             self._release(decoding.reserved_bytes)
             raise

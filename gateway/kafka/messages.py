@@ -312,6 +312,7 @@ class MetadataResponse(Response):
     controller_id: int = -1
     topics: Sequence[MetadataResponse.Topic] = ()
     cluster_authorized_operations: int = OPERATIONS_OMITTED
+    error_code: Code = Code.NONE
 
 
 class OffsetCommitRequest(Request):

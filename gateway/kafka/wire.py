@@ -86,7 +86,7 @@ class MalformedError(Exception):
     """The bytes are not a valid encoding of the message that they claim to be."""
 
 
-class _LimitError(Exception):
+class TooLargeError(MalformedError):
     """A request exceeds a limit of the gateway."""
 
 
@@ -131,15 +131,52 @@ def read_request(kind: type[Request], header: RequestHeader, frame: memoryview) 
     """Decode a request of a supported version. Its records are views into `frame`.
 
     Raises:
-        MalformedError: The frame is not a valid request, or exceeds a limit.
+        TooLargeError: The request has too many items or names.
+        MalformedError: The frame is not a valid request.
     """
     try:
         request: Request = yield from _reader(kind, header.version, kind)(frame, header.end)
-    except _LimitError as error:
-        raise MalformedError(f"{kind.__name__} {header.version} is too large: {error}") from None
+    except TooLargeError as error:
+        raise TooLargeError(f"{kind.__name__} {header.version} is too large: {error}") from None
     except (struct.error, IndexError, ValueError) as error:
         raise MalformedError(f"{kind.__name__} {header.version} is malformed: {error}") from None
     return request
+
+
+def read_produce_start(header: RequestHeader, start: memoryview) -> ProduceRequest | None:
+    """Decode a Produce up to its first records. Return None unless it has just one partition."""
+    is_flexible = load_request_schema(header.api_key, header.version).__flexible__
+    at = header.end
+
+    def number(layout: str) -> int:
+        nonlocal at
+        value: int = struct.unpack_from(layout, start, at)[0]
+        at += struct.calcsize(layout)
+        return value
+
+    def length(layout: str) -> int:
+        nonlocal at
+        if not is_flexible:
+            return number(layout)
+        value, at = _read_varint(start, at)
+        return value - 1
+
+    def string() -> str:
+        nonlocal at
+        size = max(0, length(">h"))
+        at += size
+        return str(start[at - size : at], "utf-8", "replace")
+
+    try:
+        has_tags = is_flexible and number(">B")
+        transactional_id, acks, timeout_ms = string() or None, number(">h"), number(">i")
+        topic_count, name, partition_count = length(">i"), string(), length(">i")
+        topic = ProduceRequest.Topic(name, [ProduceRequest.Partition(number(">i"))])
+    except (struct.error, IndexError, ValueError):
+        return None
+    if has_tags or (topic_count, partition_count) != (1, 1):
+        return None
+    return ProduceRequest(transactional_id, acks, timeout_ms, [topic])
 
 
 def write_response(
@@ -252,14 +289,24 @@ _KEY_FIELDS = {
 }
 """The fields that identify which part of the request a part of a response belongs to."""
 
+_WITH_ITEM_ERRORS = FetchResponse, MetadataResponse
+"""Clients expect errors in the items of these. Only their newer versions have a top-level code."""
 
-@functools.cache
-def has_error_code(kind: type[Request]) -> bool:
-    """Return True if the response has an error code for the whole request in every version."""
-    return "error_code" in RESPONSES[kind].__struct_fields__ and all(
-        "error_code" in load_response_schema(kind.api_key, version).__dataclass_fields__
-        for version in kind.versions
-    )
+
+def has_error_code(kind: type[Request], version: int) -> bool:
+    """Return True if a supported version's response has an error code for the whole request."""
+    schema = load_response_schema(kind.api_key, version)
+    fields = RESPONSES[kind].__struct_fields__, schema.__dataclass_fields__
+    return all("error_code" in each for each in fields)
+
+
+def too_large_response(request: Request, reason: str) -> Response:
+    """Return the response to a request that is too large, given what little of it was decoded."""
+    code = Code.MESSAGE_TOO_LARGE if isinstance(request, ProduceRequest) else Code.INVALID_REQUEST
+    response = finish(error_response(request, RefusedError(code, reason)))
+    if isinstance(response, _WITH_ITEM_ERRORS):
+        response.error_code = code
+    return response
 
 
 def error_response(request: Request, error: RefusedError) -> Steps[Response]:
@@ -279,8 +326,7 @@ def error_item(kind: type[Response], field: str, item: object, error: RefusedErr
 def _error_struct(kind: type[Struct], requested: Any, error: RefusedError) -> Steps[Any]:
     yield _ERROR_ITEM_US
     names = kind.__struct_fields__
-    # The top-level error code of Fetch is only for fetch session errors.
-    codes = [name for name in names if name.endswith("error_code") and kind is not FetchResponse]
+    codes = [n for n in names if n.endswith("error_code") and kind not in _WITH_ITEM_ERRORS]
     fields: dict[str, Any] = dict.fromkeys(codes, error.code)
     if "error_message" in names:
         fields["error_message"] = error.text or None
@@ -446,14 +492,14 @@ class _ReaderGenerator(_CodeGenerator):
             limit = self.kind.items_max
             self.add(f"items += {items}")
             reason = f"it lists more than the limit of {limit:,} items"
-            self.fail_if(f"items > {limit}", reason, _LimitError)
+            self.fail_if(f"items > {limit}", reason, TooLargeError)
 
     def count_text(self, length: str) -> None:
         """Keep the larger limit of a request for its data, because responses repeat names."""
         if not self.response and self.kind.bytes_max > (limit := Request.bytes_max):
             self.add(f"text_bytes += {length}")
             reason = f"its names exceed the limit of {limit:,} bytes"
-            self.fail_if(f"text_bytes > {limit}", reason, _LimitError)
+            self.fail_if(f"text_bytes > {limit}", reason, TooLargeError)
 
     def tags(self) -> None:
         self.add("if not data[at]: at += 1")

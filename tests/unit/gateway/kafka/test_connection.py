@@ -190,15 +190,83 @@ def test_transfers_that_pass_a_request_together_leave_room_for_it(harness):
         harness.loop.call_soon(client.connection.abort)
 
 
-@pytest.mark.parametrize("version", m.JoinGroupRequest.versions)
-def test_oversized_request_gets_an_error_code_and_the_next_one_starts(harness, caplog, version):
-    client, kind = harness.connect(), m.JoinGroupRequest
-    asked = client.ask(kind(protocols=[kind.Protocol("range", bytes(kind.bytes_max))]), version)
+def with_names(kind, names):
+    if kind is m.JoinGroupRequest:
+        return kind(protocols=[kind.Protocol(name, b"") for name in names])
+    field = "topic" if kind is m.FetchRequest else "name"
+    return kind(topics=[kind.Topic(**{field: name}) for name in names])
+
+
+@pytest.mark.parametrize(
+    ("names", "why"),
+    [(["t" * 30_000] * 300, "the limit is 8388608"), (["t"] * 125_001, "limit of 125,000 items")],
+    ids=["bytes", "items"],
+)
+@pytest.mark.parametrize(
+    ("kind", "version"),
+    [
+        *((m.JoinGroupRequest, version) for version in m.JoinGroupRequest.versions),
+        (m.FetchRequest, 7),
+        (m.FetchRequest, 12),
+        (m.MetadataRequest, 13),
+    ],
+)
+def test_oversized_request_gets_an_error_code_and_the_next_one_starts(
+    harness, monkeypatch, caplog, kind, version, names, why
+):
+    monkeypatch.undo()
+    client = harness.connect()
+    asked = client.ask(with_names(kind, names), version)
     client.send(encoded(m.HeartbeatRequest()))
     harness.wait()
     assert asked.result().error_code is Code.INVALID_REQUEST
     assert harness.started == [m.HeartbeatRequest()]
-    assert "the limit is 8388608 for JoinGroupRequest" in caplog.text
+    assert why in caplog.text
+    assert kind.__name__ in caplog.text
+
+
+def test_limit_that_is_found_in_a_later_time_slice_also_gives_an_error_code(harness, monkeypatch):
+    monkeypatch.undo()
+    topic = m.FetchRequest.Topic("t", [m.FetchRequest.Partition()] * 1000)
+    asked = harness.connect().ask(m.FetchRequest(topics=[topic] * 125), 7)
+    assert harness.wait(1) == 0
+    assert asked.result().error_code is Code.INVALID_REQUEST
+
+
+def oversized_produce(monkeypatch, partitions, acks=-1):
+    monkeypatch.setattr(m.ProduceRequest, "bytes_max", LARGE)
+    data = [m.ProduceRequest.Partition(index, memoryview(bytes(LARGE))) for index in partitions]
+    return m.ProduceRequest("id", acks, 1000, [m.ProduceRequest.Topic("t", data)])
+
+
+@pytest.mark.parametrize("version", [3, 8, 9, 12])
+def test_oversized_produce_to_one_partition_is_refused_after_earlier_requests(
+    harness, monkeypatch, caplog, version
+):
+    client = harness.connect()
+    earlier = client.ask(m.ProduceRequest(acks=-1), version)
+    asked = client.ask(oversized_produce(monkeypatch, [7]), version)
+    assert harness.wait() == 1
+    assert not asked.done()
+    harness.answer(0)
+    (topic,) = asked.result().responses
+    (partition,) = topic.partition_responses
+    assert (topic.name, partition.index, partition.error_code) == ("t", 7, Code.MESSAGE_TOO_LARGE)
+    assert version < 8 or f"the limit is {LARGE}" in partition.error_message
+    assert f"the limit is {LARGE} for ProduceRequest" in caplog.text
+    assert earlier.done()
+    assert not client.is_closing()
+
+
+@pytest.mark.parametrize(("partitions", "acks"), [([0, 1], -1), ([0], 0)])
+def test_oversized_produce_without_a_response_is_logged(
+    harness, monkeypatch, caplog, partitions, acks
+):
+    client = harness.connect()
+    client.send(encoded(oversized_produce(monkeypatch, partitions, acks)))
+    assert harness.wait() == 0
+    assert client.is_closing() == (len(partitions) > 1)
+    assert f"the limit is {LARGE} for ProduceRequest" in caplog.text
 
 
 def test_assignments_of_a_group_may_exceed_the_usual_size(harness, monkeypatch):
@@ -292,7 +360,9 @@ def test_bug_in_a_handler_is_reported_and_closes_only_its_connection(harness):
         (b"GET / HTTP/1.1\r\n", "the limit is 104857600"),
         (b"\xff" * 4, "the limit is 104857600"),
         (b"\x16\x03\x01\x02\x00", "it speaks TLS"),
-        (struct.pack(">ih", 96_000_000, 3), "the limit is 8388608 for MetadataRequest"),
+        (struct.pack(">ihh", 96_000_000, 3, 12), "the limit is 8388608 for MetadataRequest"),
+        (struct.pack(">ihh", 96_000_000, 1, 6), "the limit is 8388608 for FetchRequest"),
+        (struct.pack(">ih", 2_000_000_000, 0), "the limit is 104857600 for ProduceRequest"),
         (struct.pack(">ih", 200_000_000, 11), "the limit is 8388608 for JoinGroupRequest"),
         (struct.pack(">ihh23xihi", 37, 1, 4, 1, 0, 190_000), "the limit of 125,000 items"),
         (bytes(4), "shorter than its header"),
