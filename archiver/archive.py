@@ -284,14 +284,13 @@ class Archive:
         ages = replace(ages, retention=query.trial_retention or ages.retention)
         if (trial := query.trial) is not None:
             own = replace(trial, start=view.state_of(trial.stream).start)
-            view = ArchiveView(
-                view.status, view.manifest, {**view.states, own.stream: own}, view.revision
-            )
+            states = view.states.updated([own])
+            view = ArchiveView(view.status, view.manifest, states, view.revision)
         inventory = await Inventory.of(self.indexer, self._codec, view, {})
         readers = ReaderHolds(self._log, self.tasks.checkpoints)
         consumers = await read_consumer_cursors(self._log, view, ages, readers)
         cutoffs = await inventory.cutoffs(
-            ages, view.status.archived, self.tasks.checkpoints, consumers
+            ages, view.status.archived, self.tasks.checkpoints, consumers, of_all_streams=True
         )
         if trial is not None and trial.stream in cutoffs.streams:
             cutoffs.streams[trial.stream] = max(cutoffs.streams[trial.stream], trial.start)

@@ -168,10 +168,11 @@ class Copies:
 
     async def put(self, file: StoredFile, data: bytes, *, frees_space: bool) -> None:
         """Store a file. For a manifest with starts of partitions, first store its starts file."""
-        is_manifest = file.name.endswith(MANIFEST)
-        if is_manifest and (starts := ManifestRoot.decode(file, data).fields.partition_starts):
-            copy = encode_starts(file, starts)
-            await self._put(starts_name(file.name), copy, frees_space=frees_space)
+        if file.name.endswith(MANIFEST):
+            root = ManifestRoot.decode(file, data, self.last_root)
+            if root.fields.partition_starts:
+                copy = encode_starts(file, root.encoded["partition_starts"])
+                await self._put(starts_name(file.name), copy, frees_space=frees_space)
         await self._put(file.name, data, frees_space=frees_space)
 
     async def _put(self, name: str, data: bytes, *, frees_space: bool) -> None:
@@ -180,6 +181,11 @@ class Copies:
         self.local.on_stored(name, len(data))
 
     # Manifests.
+
+    @property
+    def last_root(self) -> ManifestRoot | None:
+        """The root of the last manifest that was loaded."""
+        return self._manifests.root
 
     async def put_pages(self, pages: Mapping[StoredFile, bytes], *, frees_space: bool) -> None:
         """Store pages and read them back. A peer copies them when it receives their manifest."""

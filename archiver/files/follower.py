@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
 
 from corfu.archiver.stores.settings import REQUEST_TIMEOUT_S
 from corfu.archiver.stores.store import BadFileError
@@ -20,12 +20,11 @@ from corfu.messages import (
     ArchiverReport,
     ArchiveStatus,
     StoredFile,
-    StreamState,
 )
 from corfu.messages.overloads import accepts_reports
-from corfu.types import StreamId
 
 from .manifest import Manifest
+from .stream_states import StreamStates
 from .view import ArchiveView
 
 
@@ -143,16 +142,15 @@ class StateFollower:
 
     async def _states(
         self, old: ArchiveView | None, status: ArchiveStatus
-    ) -> tuple[Mapping[StreamId, StreamState], int]:
-        states: Mapping[StreamId, StreamState] = {}
-        revision = 0
+    ) -> tuple[StreamStates, int]:
+        states, revision = StreamStates(), 0
         if old is not None:
             states, revision = old.states, old.revision
         if revision < status.revision:
             changed, revision = await self._log.archive.states(
                 request_deadline(self._log), revision
             )
-            states = {**states, **{state.stream: state for state in changed}}
+            states = states.updated(changed)
         if old is not None and revision == status.revision and len(states) > status.stream_count:
             # The sequencer has forgotten states, and refuses every step that is based on one.
             return await self._states(None, status)

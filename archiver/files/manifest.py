@@ -10,7 +10,7 @@ from __future__ import annotations
 
 import re
 import struct
-from collections.abc import Callable, Iterable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from typing import NamedTuple
 
@@ -94,12 +94,19 @@ class Manifest(Struct, frozen=True):
     partition_cutoffs: dict[PartitionKey, PartitionCutoff] = field(default_factory=dict)
     partition_ends: dict[PartitionKey, int] = field(default_factory=dict)
 
-    def encode(self) -> bytes:
-        """Return the bytes of the manifest's file. It lists all files unless they have pages."""
+    def encode(self, previous: ManifestRoot | None = None) -> bytes:
+        """Return the bytes of the manifest's file. It lists all files unless they have pages.
+
+        The fields that equal those of a `previous` root are not encoded again.
+        """
         fields, defaults = asdict(self), asdict(Manifest())
         for name in self.__struct_fields__[_ORIGINAL_FIELDS:]:
             if fields[name] == defaults[name]:
                 del fields[name]
+        if previous is not None:
+            for name in fields.keys() & previous.encoded.keys():
+                if fields[name] == getattr(previous.fields, name):
+                    fields[name] = previous.encoded[name]
         levels, last = [], self.files.root
         while last.children:
             *others, last = last.children
@@ -127,9 +134,11 @@ class Manifest(Struct, frozen=True):
 
         return replace(self, files=FileTree(in_root(self.files.root))), pages
 
-    def stored(self, cluster: ClusterId) -> tuple[StoredFile, bytes]:
+    def stored(
+        self, cluster: ClusterId, previous: ManifestRoot | None = None
+    ) -> tuple[StoredFile, bytes]:
         """Return the manifest's file and its content. The name also encodes a `Fingerprint`."""
-        digest = xxh3_64_intdigest(data := self.encode())
+        digest = xxh3_64_intdigest(data := self.encode(previous))
         listed = files_digest(self.files) | bool(self.partition_cutoffs)
         name = _name(cluster, self.number, digest ^ listed, MANIFEST)
         return StoredFile(name, len(data), digest), data
@@ -166,21 +175,33 @@ class ManifestRoot(NamedTuple):
         fields: The manifest without its data files.
         files: The files of the tree's last leaf, or all files if there are no pages.
         pages: The other children of each branch above that leaf, from the top down.
+        encoded: The stored form of the fields, some of which have an item for each stream.
     """
 
     fields: Manifest
     files: Sequence[DataFile]
     pages: Sequence[Sequence[StoredFile]]
+    encoded: Mapping[str, Raw]
 
     @staticmethod
-    def decode(file: StoredFile, data: bytes) -> ManifestRoot:
-        """Decode a manifest's file. Raises like `Manifest.decode`."""
+    def decode(file: StoredFile, data: bytes, previous: ManifestRoot | None = None) -> ManifestRoot:
+        """Decode a manifest's file. Raises like `Manifest.decode`.
+
+        The result shares its unchanged fields with a `previous` root.
+        """
         with _decoding(file, data, _VERSION_WITH_PAGES) as body:
-            listed = msgpack.decode(body, type=_RootFiles)
-            others = msgpack.decode(body, type=dict[str, Raw])
-            others.pop("files", None)
-            fields = msgpack.decode(msgpack.encode(others), type=Manifest)
-        return ManifestRoot(fields, listed.files, listed.pages)
+            stored = msgpack.decode(body, type=dict[str, Raw])
+            lists = {name: stored.pop(name) for name in ("files", "pages") if name in stored}
+            listed = msgpack.decode(msgpack.encode(lists), type=_RootFiles)
+            encoded = {name: stored[name] for name in Manifest.__struct_fields__ if name in stored}
+            same = {
+                name: getattr(previous.fields, name)
+                for name, raw in encoded.items()
+                if previous is not None and previous.encoded.get(name) == raw
+            }
+            changed = {name: raw for name, raw in encoded.items() if name not in same}
+            fields = msgpack.decode(msgpack.encode(changed), type=Manifest)
+        return ManifestRoot(replace(fields, **same), listed.files, listed.pages, encoded)
 
     def manifest(self, levels: Sequence[Sequence[Node]]) -> Manifest:
         """Return the whole manifest, given the nodes of `pages`."""

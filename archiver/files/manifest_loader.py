@@ -19,9 +19,14 @@ PAGES_IN_FLIGHT_MAX = 32
 
 
 class ManifestLoader:
-    """Loads the manifests of one store. Successive ones share their unchanged nodes."""
+    """Loads the manifests of one store. Successive ones share their unchanged nodes and fields.
+
+    Attributes:
+        root: The root of the last manifest that was loaded.
+    """
 
     def __init__(self) -> None:
+        self.root: ManifestRoot | None = None
         self._last: tuple[StoredFile, Manifest] | None = None
         self._tree = FileTree()
         self._nodes: dict[StoredFile, Node] = {}
@@ -47,7 +52,7 @@ class ManifestLoader:
         async with self._lock:
             if self._last is not None and self._last[0] == file:
                 return self._last[1]
-            root = ManifestRoot.decode(file, data)
+            root = ManifestRoot.decode(file, data, self.root)
             manifest = root.manifest([await self._read(level, read) for level in root.pages])
             if not root.pages and not self._nodes and self._tree:
                 # Without shared nodes, each user of the tree would compare all files again.
@@ -58,6 +63,7 @@ class ManifestLoader:
                 del self._nodes[page]
             self._nodes.update((node.page, node) for node in added if node.page)
             self._last, self._tree, self._loaded = (file, manifest), manifest.files, {}
+            self.root = root
         return manifest
 
     async def _read(self, pages: Sequence[StoredFile], read: ReadFile) -> list[Node]:

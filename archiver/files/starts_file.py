@@ -9,7 +9,7 @@ from __future__ import annotations
 import struct
 from collections.abc import Mapping
 
-from msgspec import msgpack
+from msgspec import Raw, msgpack
 from xxhash import xxh3_64_digest
 
 from corfu.archiver.stores.store import BadFileError
@@ -26,8 +26,8 @@ def starts_name(manifest: str) -> str:
     return manifest.removesuffix(MANIFEST) + "starts"
 
 
-def encode_starts(manifest: StoredFile, starts: Mapping[PartitionKey, int]) -> bytes:
-    """Return the content of a manifest's starts file."""
+def encode_starts(manifest: StoredFile, starts: Mapping[PartitionKey, int] | Raw) -> bytes:
+    """Return the content of a manifest's starts file. The starts may already be encoded."""
     data = _HEAD + msgpack.encode(starts)
     return data + xxh3_64_digest(data, manifest.digest)
 

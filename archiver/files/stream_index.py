@@ -172,6 +172,14 @@ class FileGroup(Struct, eq=False):
         for part in self.parts:
             yield from part.leaves()
 
+    def groups_below(self, offset: int) -> Iterator[FileGroup]:
+        """Yield the largest groups with only rows below an offset, and the leaves with some."""
+        if self.parts and self.contents.first < offset <= self.contents.last:
+            for part in self.parts:
+                yield from part.groups_below(offset)
+        elif self.contents.first < offset:
+            yield self
+
     def split_at(self, starts: Sequence[int]) -> Iterator[FileGroup]:
         """Yield the leaves for these sorted starts, and the largest groups between them."""
         if self.parts and _has_prefix(starts, self.key, self.shift):

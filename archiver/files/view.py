@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Mapping
 from functools import cached_property
+from operator import attrgetter
 
 from corfu.formats.archived_entry import Row
 from corfu.formats.compression import EntryCodec
@@ -15,6 +16,7 @@ from .data_file import Contents
 from .entries import OpenEntry, RecordGroup, UnreadableError, describe
 from .manifest import DataFile, Manifest, PartitionKey
 from .outline import Outline
+from .stream_states import StreamStates
 
 
 class ArchiveView:
@@ -29,7 +31,9 @@ class ArchiveView:
     ) -> None:
         self.status = status
         self.manifest = manifest
-        self.states = states
+        self.states = (
+            states if isinstance(states, StreamStates) else StreamStates().updated(states.values())
+        )
         self.revision = revision
         self.found_starts: dict[PartitionKey, int] = {}
         """The Kafka offsets of the partitions' cutoffs, as far as queries have looked them up."""
@@ -62,11 +66,9 @@ class ArchiveView:
         return {stream: max(own.values()) for stream, own in self.partition_cutoffs.items()}
 
     @cached_property
-    def _with_deletions(self) -> set[StreamId]:
+    def _with_deletions(self) -> frozenset[StreamId]:
         """The streams that have a start or cutoffs."""
-        return {each for each, state in self.states.items() if state.start} | {
-            *self._highest_cutoffs
-        }
+        return self.states.with_start.union(self._highest_cutoffs)
 
     def complete_from(self, stream: StreamId) -> Offset:
         """Return the offset from which retention and trims have deleted nothing of a stream."""
@@ -81,14 +83,14 @@ class ArchiveView:
     @cached_property
     def deleted_until(self) -> Offset:
         """No record from this offset on was deleted."""
-        starts = [state.start for state in self.states.values()]
-        passed = [each.passed for each in self.manifest.compactions.values()]
-        return max([self.status.log_start, *starts, *passed, *self._highest_cutoffs.values()])
+        passed = map(attrgetter("passed"), self.manifest.compactions.values())
+        starts = self.status.log_start, self.states.start_max
+        return max([*starts, *passed, *self._highest_cutoffs.values()])
 
     @cached_property
     def with_lag_max(self) -> list[StreamId]:
         """The streams that have a maximum compaction lag."""
-        return [stream for stream, state in self.states.items() if state.policy.lag_s_max]
+        return sorted(self.states.select(lambda state: state.policy.lag_s_max))
 
     def has_deleted(self, contents: Contents) -> bool:
         """Return True if a block or file may have deleted records."""

@@ -50,7 +50,12 @@ _INDEX_BITS = 33
 
 
 async def due_streams(
-    inventory: Inventory, ages: AgesAre, covered: Container[StreamId], *, is_forced: bool
+    inventory: Inventory,
+    ages: AgesAre,
+    uncompacted: set[StreamId],
+    covered: Container[StreamId],
+    *,
+    is_forced: bool,
 ) -> dict[StreamId, Offset]:
     """Return the streams to compact now, except `covered`, each with the end of its pass.
 
@@ -59,10 +64,8 @@ async def due_streams(
     """
     view, due = inventory.view, {}
     with_tombstones = await inventory.streams_with_tombstones() if is_forced else ()
-    for stream, found in inventory.ranges.items():
+    for stream in sorted(uncompacted.union(with_tombstones)):
         done = view.manifest.compactions.get(stream) or CompactionProgress()
-        if found.last < done.until and not done.due_ms and stream not in with_tombstones:
-            continue
         state = view.state_of(stream)
         policy, limit = state.policy, view.status.trim_mark
         if not policy.compacts or state.owner is PolicyOwner.UNADOPTED or stream in covered:

@@ -43,7 +43,7 @@ async def read_consumer_cursors(
     is_needed: bool = False,
 ) -> ConsumerCursors:
     """Return the cursors, if `is_needed` or a policy needs them. Raises UnavailableError."""
-    found, states = ConsumerCursors({}, {}), view.states.values()
+    found, states = ConsumerCursors({}, {}), view.states.by_policy
     if not (is_needed or any(e.policy.deletes_finished or limits_partitions(e) for e in states)):
         return found
     request = log.endpoint.new_request

@@ -230,7 +230,7 @@ class Cutter:
             FileWriter(block_bytes, measure, codec=self._codec),
             FileWriter(block_bytes, measure, is_for_compaction=True, codec=self._codec),
         )
-        compacts = {stream for stream, each in view.states.items() if each.policy.compacts}
+        compacts = view.states.select(lambda each: each.policy.compacts)
         internal = () if state is None else (state.streams.notes, state.streams.checkpoints)
         pacer, deleted_bytes = Pacer(), 0
         for stored in self._rows:

@@ -55,6 +55,11 @@ class Cutoffs(NamedTuple):
 _RangeOf = Callable[[Contents, StreamId], StreamRange]
 
 
+def _expired_until(ages: AgesAre, time_s: int) -> Offset:
+    """Return the offset below which a limit by time deletes. A limit of 0 deletes nothing."""
+    return older_than(ages, time_s) if time_s else Offset(0)
+
+
 def _after_known_record(start: Offset, ranges: Iterable[StreamRange], cutoff: Offset) -> Offset:
     """Raise `start` past each first or last record of these ranges that is below `cutoff`."""
     known = (each.last if each.last < cutoff else each.first for each in ranges)
@@ -68,6 +73,7 @@ class Inventory:
 
     Attributes:
         ranges: The range of each stream in all files whose summaries are known.
+        unindexed: The other files, with the reason.
         failures: The files that were needed so far and could not be read.
     """
 
@@ -84,7 +90,7 @@ class Inventory:
         self._codec = codec
         self._pacer = Pacer()
         self._root, self.ranges = index.root, index.root.contents.streams
-        self._unindexed = index.unreadable
+        self.unindexed = index.unreadable
         self.failures = failures
         failures.update(index.unreadable)
         self._cursor = IndexCursor(indexer, failures)
@@ -256,7 +262,11 @@ class Inventory:
         if not view.has_deleted(contents):
             return DeadSummary()
         # Starts only rise, so their sum changes whenever one of them does.
-        starts = sum(min(max(view.start_of(s), r.first), r.last + 1) for s, r in streams.items())
+        is_trimmed = contents.first < view.status.log_start
+        starts = sum(
+            min(max(0, view.start_of(s) - streams[s].first), streams[s].last + 1 - streams[s].first)
+            for s in (streams if is_trimmed else streams.keys() & view.states.with_start)
+        )
         cutoffs = (
             max(0, min(at, r.last + 1) - r.first)
             for stream, own in view.partition_cutoffs.items()
@@ -297,7 +307,7 @@ class Inventory:
     def _estimates(self) -> dict[StreamId, int]:
         """Divide the size of each file without a summary evenly among its streams."""
         sizes = defaultdict[StreamId, int](int)
-        for file, error in self._unindexed.items():
+        for file, error in self.unindexed.items():
             if (outline := self._catalog.known_outline(file)) is None:
                 raise error
             for stream in (streams := list(outline.stream_ids())):
@@ -344,23 +354,23 @@ class Inventory:
         limit: Offset,
         checkpoints: CheckpointReader,
         consumers: ConsumerCursors,
+        *,
+        of_all_streams: bool = False,
     ) -> Cutoffs:
-        """Return the offsets below which retention deletes, at most `limit`."""
-        view, retention = self.view, ages.retention
-        states = [view.state_of(stream) for stream in self.ranges if stream != UNKNOWN_STREAM]
-        sharing = [state.stream for state in states if state.policy.inherits]
-        by_size = await self._start_of_newest(sharing, retention.size_bytes)
-        if ages.protected_s:
-            by_size = min(by_size, older_than(ages, ages.protected_s))
-        shared = max(by_size, older_than(ages, retention.time_s) if retention.time_s else Offset(0))
+        """Return the offsets below which retention deletes, at most `limit`.
+
+        Without `of_all_streams`, a stream may be left out if it has no row below its offset.
+        """
+        view, shared = self.view, await self._shared_cutoff(ages)
+        streams = self.ranges.keys() if of_all_streams else self._may_expire(ages, shared)
+        states = [view.state_of(stream) for stream in sorted(streams) if stream != UNKNOWN_STREAM]
         found: dict[StreamId, Offset] = {}
         partitions: dict[StreamId, dict[PartitionKey, Offset]] = {}
         limited = (state for state in states if state.policy.size_bytes)
         checkpoint = await checkpoints.refresh() if any(map(limits_partitions, limited)) else None
         for state in states:
-            policy, cutoff = state.policy, shared
-            if not policy.inherits:
-                cutoff = older_than(ages, policy.time_s) if policy.time_s else Offset(0)
+            policy = state.policy
+            cutoff = shared if policy.inherits else _expired_until(ages, policy.time_s)
             if not policy.inherits and policy.size_bytes:
                 by_size = await self._start_of_newest(
                     [state.stream], policy.size_bytes, self._without_copies
@@ -389,6 +399,33 @@ class Inventory:
             found[UNKNOWN_STREAM] = min(shared, limit, self._lowest_own_cutoff(ages))
         return Cutoffs(found, partitions)
 
+    async def _shared_cutoff(self, ages: AgesAre) -> Offset:
+        """Return the offset below which the log's retention deletes the streams that inherit it."""
+        retention, by_size = ages.retention, Offset(0)
+        if retention.size_bytes:
+            own = self.view.states.select(lambda state: not state.policy.inherits)
+            sharing = sorted(self.ranges.keys() - own - {UNKNOWN_STREAM})
+            by_size = await self._start_of_newest(sharing, retention.size_bytes)
+        if ages.protected_s:
+            by_size = min(by_size, older_than(ages, ages.protected_s))
+        return max(by_size, _expired_until(ages, retention.time_s))
+
+    def _may_expire(self, ages: AgesAre, shared: Offset) -> set[StreamId]:
+        """Return the streams that retention must examine. An age needs only the older files."""
+        states, found = self.view.states, set[StreamId]()
+        for key, streams in states.by_policy.items():
+            policy = key.policy
+            if policy.size_bytes or policy.deletes_finished:
+                found |= self.ranges.keys() & streams
+            else:
+                cutoff = shared if policy.inherits else _expired_until(ages, policy.time_s)
+                for group in self._root.groups_below(cutoff):
+                    found |= group.contents.streams.keys() & streams
+        trimmed_until = self.view.state_of(NO_STREAM).trimmed_until
+        for group in self._root.groups_below(max(shared, trimmed_until)):
+            found |= set(group.contents.streams).difference(states)
+        return found
+
     def _without_copies(self, contents: Contents, stream: StreamId) -> StreamRange:
         """Return a stream's range, with a size that counts each record of a transaction once."""
         found, sizes = contents.streams[stream], contents.partition_bytes or {}
@@ -397,9 +434,8 @@ class Inventory:
 
     def _lowest_own_cutoff(self, ages: AgesAre) -> Offset:
         """Return an offset below which every stream with its own policy would keep nothing."""
-        own = [state.policy for state in self.view.states.values() if not state.policy.inherits]
-        cutoffs = (older_than(ages, each.time_s) if each.time_s else Offset(0) for each in own)
-        return min(cutoffs, default=OFFSET_MAX)
+        own = [key.policy for key in self.view.states.by_policy if not key.policy.inherits]
+        return min((_expired_until(ages, each.time_s) for each in own), default=OFFSET_MAX)
 
     async def _start_of_newest(
         self,
@@ -408,8 +444,7 @@ class Inventory:
         range_of: _RangeOf = lambda each, stream: each.streams[stream],
     ) -> Offset:
         """Return an offset from which these streams have at least `wanted` bytes; else 0."""
-        if not wanted:
-            return Offset(0)
+        assert wanted > 0
         # Everything that is counted begins at the result or later, even if files overlap.
         size, lowest = await self._newest_in(self._root, list(streams), wanted, range_of)
         return lowest if size >= wanted else Offset(0)

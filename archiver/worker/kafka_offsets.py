@@ -39,7 +39,7 @@ from corfu.gateway.kafka.state.partitions import (
 )
 from corfu.gateway.kafka.state.topics import Topic
 from corfu.messages import Cell
-from corfu.types import Offset
+from corfu.types import Offset, StreamId
 
 from .counts_cell import enable_counts
 from .marker_rows import Marker
@@ -89,6 +89,7 @@ class CheckpointReader:
 
     Attributes:
         state: The newest checkpoint that was read, if any. Its partitions have no producers.
+        with_deleted_records: The streams of its topics that have a partition with a start above 0.
     """
 
     def __init__(self, log: LogClient, codec: EntryCodec, warn: Callable[[str], None]) -> None:
@@ -98,6 +99,7 @@ class CheckpointReader:
         self._checkpoints = CheckpointStore(log)
         self._last_part = CheckpointPointer().last_part
         self.state: GatewayState | None = None
+        self.with_deleted_records: set[StreamId] = set()
         self._reading = asyncio.Lock()
         self._is_released = False
         self._requested_at = math.inf
@@ -113,6 +115,11 @@ class CheckpointReader:
                 self.state = None
                 self.state = await self._checkpoints.read(last_part, with_producers=False)
                 self._last_part, self._requested_at = last_part, math.inf
+                self.with_deleted_records = {
+                    topic.stream
+                    for topic in (() if self.state is None else self.state.topics.values())
+                    if any(each.start for each in topic.partitions)
+                }
         return self.state
 
     async def may_be_skipped(self) -> bool:

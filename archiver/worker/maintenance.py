@@ -43,6 +43,7 @@ from .merges import MergePlanner
 from .publisher import ManifestEdit, OutdatedError, Publisher
 from .reader_holds import ReaderHolds
 from .rewriter import Rewriter
+from .uncompacted_streams import UncompactedStreams
 
 _DEAD_SHARE, _DEAD_SHARE_IF_FULL = 0.5, 0.1
 """A file is rewritten when this share of it is dead. At a half, no more is written than freed."""
@@ -92,6 +93,7 @@ class Maintenance:
         self._merges = MergePlanner(settings.file_bytes, settings.merge_files)
         self._deleted = DeletedRecords()
         self._planner = DeletionPlanner()
+        self._uncompacted = UncompactedStreams(indexer.catalog.known_outline)
         self._samples = TailSamples()
         self._failures: dict[DataFile, FileError] = {}
         """The files that this pass has needed and could not read."""
@@ -179,7 +181,7 @@ class Maintenance:
             self._log, view, ages, self._readers, is_needed=bool(deleted.partitions)
         )
         cutoffs, partitions = await self._evicted_cutoffs(inventory, ages, consumers)
-        cutoffs |= {stream: max(at, cutoffs[stream]) for stream, at in deleted.streams.items()}
+        cutoffs |= {s: max(at, cutoffs.get(s, at)) for s, at in deleted.streams.items()}
         for stream, new in deleted.partitions.items():
             own = partitions.setdefault(stream, {})
             for key, at in consumers.limit_cutoffs(view, stream, new).items():
@@ -271,11 +273,15 @@ class Maintenance:
 
     async def _topics_with_deleted_records(self, inventory: Inventory) -> list[Topic]:
         """Return the topics on which Kafka's DeleteRecords was used, if their configs decide."""
-        view = inventory.view
-        managed = [s for s in inventory.ranges if view.state_of(s).owner is PolicyOwner.TOPIC]
-        state = await self._checkpoints.refresh() if managed else None
-        topics = [] if state is None else filter(None, map(state.topic_of, managed))
-        return [topic for topic in topics if any(each.start for each in topic.partitions)]
+        view, archived = inventory.view, inventory.ranges.keys()
+        managed = (s for key, s in view.states.by_policy.items() if key.owner is PolicyOwner.TOPIC)
+        has_topics = not all(map(archived.isdisjoint, managed))
+        state = await self._checkpoints.refresh() if has_topics else None
+        if state is None:
+            return []
+        streams = sorted(archived & self._checkpoints.with_deleted_records)
+        own = (stream for stream in streams if view.state_of(stream).owner is PolicyOwner.TOPIC)
+        return list(filter(None, map(state.topic_of, own)))
 
     async def _remove_deleted(self, run: ArchiveRun | None, ages: AgesAre) -> None:
         inventory = await self._inventory()
@@ -299,10 +305,9 @@ class Maintenance:
         forced = self._forced[1]
         while True:
             inventory, ages = await self._inventory(), await self._ages()
-            limits = {}
-            if run is not None:
-                limits = await due_streams(inventory, ages, covered | forced, is_forced=True)
-            limits = limits or await due_streams(inventory, ages, covered, is_forced=False)
+            due = partial(due_streams, inventory, ages, self._uncompacted.find(inventory))
+            limits = {} if run is None else await due(covered | forced, is_forced=True)
+            limits = limits or await due(covered, is_forced=False)
             if not limits:
                 return
             is_large = len(limits) > STATES_PER_MESSAGE_MAX
@@ -338,10 +343,9 @@ class Maintenance:
     async def _update_names(self, inventory: Inventory) -> None:
         """Show deleted streams that have new records, and forget removed ones that have none."""
         view, written, empty = inventory.view, [], []
-        for stream, state in view.states.items():
-            if not (state.is_hidden or state.start):
-                continue
-            found = inventory.ranges.get(stream)
+        without_rows = view.states.with_start.difference(inventory.ranges)
+        for stream in sorted(view.states.hidden | without_rows):
+            state, found = view.states[stream], inventory.ranges.get(stream)
             if state.is_hidden and found and await inventory.may_have_records(stream, state.start):
                 written.append((stream, found.last))
             is_gone = found is None and 0 < state.start <= view.status.archived

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
+from operator import attrgetter
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -163,12 +164,23 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
         if self.generations is not None:
             starts = {key: at for key, at in starts.items() if key[0] in self.generations}
         if self.cut is None:
-            # This visits every stream, so cuts leave it to the steps that remove records.
+            # This may visit many streams, so cuts leave it to the steps that remove records.
             start_of = view.start_of
-            compactions = {each: p for each, p in compactions.items() if p.passed > start_of(each)}
+            for stream in _deleted_compactions(view, compactions):
+                del compactions[stream]
             cutoffs = {k: c for k, c in cutoffs.items() if c.offset > start_of(stream_of(k[0]))}
         end = old.end if self.cut is None else self.cut[1]
         return Manifest(old.number + 1, end, files, starts, compactions, cutoffs, ends)
+
+
+def _deleted_compactions(
+    view: ArchiveView, compactions: Mapping[StreamId, CompactionProgress]
+) -> list[StreamId]:
+    """Return the streams whose starts have passed all that was compacted."""
+    lowest = min(map(attrgetter("passed"), compactions.values()), default=0)
+    is_trimmed = lowest <= view.status.log_start
+    streams = compactions.keys() if is_trimmed else compactions.keys() & view.states.with_start
+    return [stream for stream in streams if compactions[stream].passed <= view.start_of(stream)]
 
 
 FileSource = Callable[[int, int], Awaitable[list[DataFile]]]
@@ -318,7 +330,7 @@ async def _store_manifest(copies: Copies, manifest: Manifest, *, frees_space: bo
     """Store a manifest's new pages and its root, and load it from there. Return the root."""
     manifest, pages = manifest.with_pages(copies.cluster)
     await copies.put_pages(pages, frees_space=frees_space)
-    own, data = manifest.stored(copies.cluster)
+    own, data = manifest.stored(copies.cluster, copies.last_root)
     await copies.put(own, data, frees_space=frees_space)
     await copies.load_manifest(own)
     return own

@@ -3,12 +3,14 @@
 import gc
 import itertools
 import os
+import random
 import sys
 import time
 from contextlib import contextmanager
 from types import SimpleNamespace
 
 import pytest
+from msgspec import Raw, msgpack
 from msgspec.structs import replace
 
 from corfu import archiver
@@ -19,6 +21,7 @@ from corfu.archiver.files.entries import describe
 from corfu.archiver.files.manifest import Manifest
 from corfu.archiver.files.manifest_loader import ManifestLoader
 from corfu.archiver.files.stream_index import Indexer
+from corfu.archiver.files.stream_states import StreamStates
 from corfu.archiver.files.view import ArchiveView
 from corfu.archiver.reads.partition_sizes import measure_for
 from corfu.archiver.stores.settings import ArchiverSettings
@@ -33,11 +36,13 @@ from corfu.formats.entry import encode_entry
 from corfu.formats.labels import Label, encode_headers
 from corfu.formats.stream_totals import NO_DICTIONARIES as CODEC
 
-PLANNING_LINES_MAX = 80
-"""The lines that a maintenance pass may execute for a stream without due work."""
-
 KEPT = m.StreamPolicy(inherits=False)
 COMPACTED = replace(KEPT, compacts=True)
+IDLE_POLICIES = {
+    "compacted": COMPACTED,
+    "retention.ms": replace(KEPT, time_s=3600),
+    "the log's retention": m.StreamPolicy(),
+}
 
 
 async def nothing(*_, **__):
@@ -57,6 +62,10 @@ class Store:
 
     def __init__(self):
         self.files, self.loader, self.manifest = {}, ManifestLoader(), Manifest()
+
+    @property
+    def last_root(self):
+        return self.loader.root
 
     def on_shared_write(self, _):
         pass
@@ -87,7 +96,7 @@ class Leader:
 
     def change(self, states=(), **status):
         old = self.latest
-        states = old.states | {each.stream: each for each in states} if states else old.states
+        states = old.states.updated(states) if states else old.states
         self.latest = ArchiveView(replace(old.status, **status), self.store.manifest, states, 0)
 
     async def current(self):
@@ -119,6 +128,7 @@ class Worker:
 
     def __init__(self, count, policy):
         self.streams, self.store, settings = range(1, count + 1), Store(), ArchiverSettings()
+        self.with_deleted_records = set()
         self.partitions = {s: SimpleNamespace(start=0, end=0) for s in self.streams}
         states = {s: m.StreamState(s, 0, 0, m.PolicyOwner.TOPIC, policy) for s in self.streams}
         leader = self.leader = Leader(self.store, states)
@@ -191,9 +201,10 @@ def cpu_ms(costs, name):
     costs[name] = round(1000 * (time.process_time() - began), 1)
 
 
-async def costs_of_one_stream(count, measure):
-    """Return the costs of work on one stream, beside compacted streams without new records."""
-    worker, costs = Worker(count, COMPACTED), {}
+async def costs_of_one_stream(count, measure, others=COMPACTED):
+    """Return the costs of work on one compacted stream, beside others without new records."""
+    worker, costs = Worker(count, others), {}
+    worker.leader.change([replace(worker.leader.latest.state_of(1), policy=COMPACTED)])
     await worker.cut(worker.streams[1:])
     await worker.purge()
     with measure(costs, "commit"):
@@ -226,17 +237,68 @@ async def cost_of_all_streams(count, measure, cause):
     worker.leader.expired_until = 2 * count
     for partition in worker.partitions.values():
         partition.start = int(cause == "DeleteRecords")
+    worker.with_deleted_records = {s for s, each in worker.partitions.items() if each.start}
     with measure(costs, cause):
         await worker.purge()
     assert count <= await worker.count_rows() <= 3 * count
     return costs[cause]
 
 
-async def test_idle_streams_cost_a_commit_nothing_and_a_pass_only_its_planning():
-    few, many = await costs_of_one_stream(10, lines), await costs_of_one_stream(510, lines)
-    assert many["commit"] <= few["commit"] + 50
-    for name in ("compaction", "purge"):
-        assert many[name] - few[name] < 500 * PLANNING_LINES_MAX, name
+@pytest.mark.parametrize("others", IDLE_POLICIES.values(), ids=IDLE_POLICIES)
+async def test_idle_streams_add_no_lines_to_a_commit_a_compaction_or_a_purge(others):
+    few, many = [await costs_of_one_stream(count, lines, others) for count in (10, 510)]
+    for name in few:
+        assert many[name] <= few[name] + 50, name
+
+
+async def test_commit_neither_encodes_nor_decodes_the_unchanged_progress_of_streams():
+    worker = Worker(3, COMPACTED)
+    await worker.cut(worker.streams)
+    await worker.purge()
+    before = worker.store.last_root
+    await worker.cut([1])
+    assert worker.store.manifest.compactions is before.fields.compactions
+    marked = before._replace(encoded={"compactions": Raw(msgpack.encode("not encoded again"))})
+    assert b"not encoded again" in worker.store.manifest.encode(marked)
+    await worker.purge()
+    manifest = worker.store.manifest
+    assert manifest.compactions[1].until == 4
+    assert manifest.encode(before) == manifest.encode()
+
+
+async def test_stream_is_compacted_once_it_has_the_policy_and_again_after_new_records():
+    worker = Worker(2, KEPT)
+    await worker.cut([1, 1, 2, 2])
+    await worker.purge()
+    worker.leader.change([replace(worker.leader.latest.state_of(1), policy=COMPACTED)])
+    for new in ([], [], [1, 1]):
+        if new:
+            await worker.cut(new)
+        await worker.purge()
+        assert await worker.count_rows() == 3
+
+
+def test_indexes_of_states_follow_their_changes():
+    rng, states = random.Random(1), StreamStates()
+    for _ in range(100):
+        changed = [
+            m.StreamState(
+                stream,
+                policy=rng.choice(list(POLICIES.values())),
+                start=states.get(stream, m.StreamState(stream)).start + (rng.random() < 0.1),
+                is_hidden=rng.random() < 0.5,
+            )
+            for stream in rng.sample(range(20), 3)
+        ]
+        before, copy, states = states, dict(states), states.updated(changed)
+        assert before == copy
+        for policy in POLICIES.values():
+            expected = {stream for stream, each in states.items() if each.policy == policy}
+            assert states.select(lambda each, policy=policy: each.policy == policy) == expected
+        assert all(states.by_policy.values())
+        assert states.with_start == {stream for stream, each in states.items() if each.start}
+        assert states.hidden == {stream for stream, each in states.items() if each.is_hidden}
+        assert states.start_max == max(each.start for each in states.values())
 
 
 @pytest.mark.parametrize("cause", POLICIES)
@@ -249,7 +311,7 @@ async def test_cost_for_each_changed_stream_does_not_grow_with_their_number(caus
 async def test_cpu_time_beside_ten_thousand_idle_streams():
     few, many = [await costs_of_one_stream(count, cpu_ms) for count in (10, 10_000)]
     sys.stdout.write(f"ms with 10 streams: {few}, and with 10,000: {many}\n")
-    assert many["purge"] < 3 * many["compaction"]
+    assert many["purge"] < 10 * few["purge"]
 
 
 @pytest.mark.long
