@@ -206,7 +206,7 @@ class Archive:
         return await self._read_current(query, page_bytes)
 
     async def _read_current(self, query: ArchiveQuery, page_bytes: int) -> ArchiveResult:
-        view = await self._follower.current()
+        view = await self._follower.current_for_read()
         while True:
             try:
                 return await self._read(view, query, page_bytes)

@@ -5,6 +5,8 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Awaitable, Callable
 
+from msgspec.structs import replace
+
 from corfu.archiver.stores.settings import REQUEST_TIMEOUT_S
 from corfu.archiver.stores.store import BadFileError
 from corfu.client.cluster import SharedRound
@@ -58,6 +60,7 @@ class StateFollower:
         self.members = ArchiveMembership()
         self.on_change: Callable[[], None] = lambda: None
         self._confirmations = SharedRound(self._confirm)
+        self._status_checks = SharedRound(self._confirm_status)
         self._loading = asyncio.Lock()
         self.latest: ArchiveView | None = None
         self.load_manifest: Callable[[StoredFile], Awaitable[Manifest]] | None = None
@@ -70,6 +73,7 @@ class StateFollower:
     def close(self) -> None:
         """Cancel the requests in progress."""
         self._confirmations.cancel()
+        self._status_checks.cancel()
 
     async def heartbeat(self, *, confirmed: bool) -> ArchiveIs:
         """Send a heartbeat, and return the leader's reply."""
@@ -101,6 +105,28 @@ class StateFollower:
         except UnavailableError as error:
             # Nobody may be waiting any more, and a task's unretrieved exception would be logged.
             return error
+
+    async def _confirm_status(self) -> ArchiveIs | UnavailableError:
+        try:
+            return await self._log.archive.report(request_deadline(self._log))
+        except UnavailableError as error:
+            return error
+
+    async def current_for_read(self) -> ArchiveView:
+        """Like `current`, but the status may be outdated in what concerns only future cuts.
+
+        This costs less than a heartbeat, and keeps the view's caches while the log grows.
+        """
+        reply = await self._status_checks.join()
+        if isinstance(reply, UnavailableError):
+            raise UnavailableError(str(reply))
+        if (view := self.latest) is not None and (status := reply.status) is not None:
+            old = view.status
+            if old == replace(
+                status, closed_until=old.closed_until, evict_until=old.evict_until, lag_s=old.lag_s
+            ):
+                return view
+        return await self.current()
 
     async def current(self) -> ArchiveView:
         """Return a view with every change made before this call (rule `read-confirms`).

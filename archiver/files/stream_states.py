@@ -55,4 +55,6 @@ class StreamStates(dict[StreamId, StreamState]):
 
     def select(self, condition: Callable[[StreamState], object]) -> set[StreamId]:
         """Return the streams whose owner and policy meet a condition."""
-        return set[StreamId]().union(*(own for key, own in self.by_policy.items() if condition(key)))
+        return set[StreamId]().union(
+            *(own for key, own in self.by_policy.items() if condition(key))
+        )

@@ -14,7 +14,7 @@ from corfu.types import Offset, StreamId
 
 from .data_file import Contents
 from .entries import OpenEntry, RecordGroup, UnreadableError, describe
-from .manifest import DataFile, Manifest, PartitionKey
+from .manifest import CompactionProgress, DataFile, Manifest, PartitionKey
 from .outline import Outline
 from .stream_states import StreamStates
 
@@ -86,6 +86,20 @@ class ArchiveView:
         passed = map(attrgetter("passed"), self.manifest.compactions.values())
         starts = self.status.log_start, self.states.start_max
         return max([*starts, *passed, *self._highest_cutoffs.values()])
+
+    def highest_progress(self, streams: Iterable[StreamId]) -> CompactionProgress:
+        """Return the highest `passed`, `dropped_until` and `dropped_in` among some streams."""
+        own = [CompactionProgress(), *filter(None, map(self.manifest.compactions.get, streams))]
+        return CompactionProgress(
+            passed=max(each.passed for each in own),
+            dropped_until=max(each.dropped_until for each in own),
+            dropped_in=max(each.dropped_in for each in own),
+        )
+
+    @cached_property
+    def progress_of_all(self) -> CompactionProgress:
+        """The `highest_progress` among all streams."""
+        return self.highest_progress(self.manifest.compactions)
 
     @cached_property
     def with_lag_max(self) -> list[StreamId]:

@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Callable
 from contextlib import aclosing
-from functools import cache, partial
+from functools import partial
 
 from msgspec.structs import replace
 
@@ -56,8 +56,15 @@ def page_timer() -> Callable[[], bool]:
     Its first call starts `_ROWS_S_MIN`, so do not call it before the page has a row.
     """
     now = asyncio.get_running_loop().time
-    until, first_row_at = now() + _PAGE_S, cache(now)
-    return lambda: now() >= max(until, first_row_at() + _ROWS_S_MIN)
+    until, has_row = now() + _PAGE_S, False
+
+    def is_late() -> bool:
+        nonlocal until, has_row
+        if not has_row:
+            until, has_row = max(until, now() + _ROWS_S_MIN), True
+        return now() >= until
+
+    return is_late
 
 
 async def read(
@@ -160,17 +167,15 @@ async def read_page(
                 raise
             # The rows so far are valid. The next page begins with the error.
             end = Offset(last + 1)
-    compactions = view.manifest.compactions
-    compacted = compactions.keys() if streams is None else compactions.keys() & streams
-    own = [compactions[stream] for stream in compacted]
+    progress = view.progress_of_all if streams is None else view.highest_progress(streams)
     return EntryPage(
         end,
         view.revision,
         view.deleted_until,
-        max([each.passed for each in own], default=Offset(0)),
+        progress.passed,
         memoryview(b"".join(parts)),
-        max([each.dropped_until for each in own], default=Offset(0)),
-        max([each.dropped_in for each in own], default=0),
+        progress.dropped_until,
+        progress.dropped_in,
     )
 
 

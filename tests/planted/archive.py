@@ -192,9 +192,8 @@ BUGS = (
                 Archive,
                 "_read_current",
                 (
-                    "view = await self._follower.current()\n    while",
-                    "view = planted(self._follower.latest) or await self._follower.current()\n"
-                    "    while",
+                    "await self._follower.current_for_read()",
+                    "planted(self._follower.latest) or await self._follower.current_for_read()",
                 ),
             ),
         ),
