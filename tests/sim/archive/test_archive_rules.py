@@ -109,6 +109,23 @@ async def test_archiver_that_often_restarts_with_an_empty_folder_is_admitted(sce
 
 
 @pytest.mark.more
+@pytest.mark.rule("read-confirms")
+@archive_test(archivers=2, archiver={"cut_s": 1000})
+async def test_read_keeps_its_view_while_the_log_grows_and_not_after_a_trim(scenario):
+    log = await scenario.archive_on()
+    record = (await fill(log, rounds=3))[0]
+    await scenario.run_archive(log)
+    archive = next(a for e in scenario.archivers if not (a := e.process.archive).is_worker)
+    before = await archive._follower.current_for_read()
+    await log.append(b"new")
+    await asyncio.sleep(5)
+    assert (await log.archive.status(scenario.deadline())).closed_until > before.status.closed_until
+    assert await archive._follower.current_for_read() is before
+    await log.stream("a").trim(record.position.offset + 1)
+    assert (await archive._follower.current_for_read()).deleted_until > record.position.offset
+
+
+@pytest.mark.more
 @pytest.mark.rule("checked-before-named")
 @archive_test()
 async def test_file_that_lacks_a_block_is_not_committed(scenario, monkeypatch):

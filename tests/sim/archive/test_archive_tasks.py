@@ -8,9 +8,11 @@ import pytest
 from msgspec import msgpack
 
 from corfu.archiver.copies.key_indexer import KeyIndexer
+from corfu.archiver.files.manifest import key_index_name
 from corfu.archiver.stores.store import FileError, StoreError
 from corfu.archiver.worker.cut_pipeline import CutPipeline
 from corfu.archiver.worker.cutter import Cutter
+from corfu.archiver.worker.publisher import Publisher
 from corfu.archiver.worker.range_planner import RangePlanner
 from corfu.archiver.worker.task_runner import EXPIRY_S, TaskRunner
 from corfu.archiver.worker.tasks import (
@@ -312,3 +314,67 @@ async def test_archivers_divide_the_deferred_indexes_of_an_object_store(scenario
     kinds = [name.rpartition(".")[2] for name in scenario.bucket.objects]
     assert kinds.count("keys") == kinds.count("data") > len(builders) - 3
     assert len(set(builders)) == 3
+
+
+def recorded_edits(monkeypatch):
+    edits, publish = [], Publisher.publish
+
+    async def recording(self, edit, *arguments, **options):
+        edits.append(edit)
+        return await publish(self, edit, *arguments, **options)
+
+    monkeypatch.setattr(Publisher, "publish", recording)
+    return edits
+
+
+@pytest.mark.more
+@bucket_test(archivers=2, archiver=SMALL)
+async def test_small_cuts_share_commits_to_an_object_store_within_the_slots(scenario, monkeypatch):
+    slots, is_trimmed, edits = [], asyncio.Event(), recorded_edits(monkeypatch)
+
+    async def wait_for_the_trim(runner, step):
+        await is_trimmed.wait()
+        if isinstance(step, ReadRange):
+            slots.append(runner.used_slots)
+
+    before_steps(monkeypatch, wait_for_the_trim)
+    log = await scenario.bucket_on()
+    for _ in range(20):
+        await log.stream("kept").append(b"kept")
+        for _ in range(8):
+            await log.stream("gone").append(bytes(2000))
+    kept = await read(log, "kept")
+    trim = asyncio.ensure_future(log.stream("gone").trim(await log.tail()))
+    await asyncio.sleep(1)
+    is_trimmed.set()
+    await trim
+    await scenario.run_archive(log)
+    assert len(slots) >= 16
+    assert max(slots) <= 2
+    assert sum(edit.cut is not None for edit in edits) <= 4
+    assert await read(await scenario.log(), "kept") == kept
+
+
+@pytest.mark.more
+@bucket_test()
+async def test_compaction_ends_with_its_last_file_and_deletes_garbage_in_two_rounds(
+    scenario, monkeypatch
+):
+    log, began, delete = await scenario.bucket_on(), {}, scenario.bucket.delete
+    await append(log, 4, "a", keys=1)
+    await scenario.run_archive(log)
+    replaced, edits = set(scenario.bucket.objects), recorded_edits(monkeypatch)
+
+    async def slow_delete(name):
+        began.setdefault(name, scenario.loop.time())
+        await asyncio.sleep(0.1)
+        await delete(name)
+
+    monkeypatch.setattr(scenario.bucket, "delete", slow_delete)
+    await log.stream("a").retain(compact=True)
+    await asyncio.sleep(5)
+    assert all(edit.removed for edit in edits)
+    assert [each.until for each in edits[-1].compactions.values()] == [await log.tail()]
+    (file,), (manifest,) = edits[0].removed, [e for e in replaced if e.endswith(".manifest")]
+    assert began[key_index_name(file.name)] == began[manifest] < began[file.name]
+    assert len(await read(log, "a")) == 1

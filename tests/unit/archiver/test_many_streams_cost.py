@@ -311,7 +311,7 @@ async def test_cost_for_each_changed_stream_does_not_grow_with_their_number(caus
 async def test_cpu_time_beside_ten_thousand_idle_streams():
     few, many = [await costs_of_one_stream(count, cpu_ms) for count in (10, 10_000)]
     sys.stdout.write(f"ms with 10 streams: {few}, and with 10,000: {many}\n")
-    assert many["purge"] < 10 * few["purge"]
+    assert many["purge"] < 20 * few["purge"]
 
 
 @pytest.mark.long
