@@ -522,7 +522,7 @@ class ClientConnection(asyncio.BufferedProtocol):
                 self._handle(header, request, reserved)
         except wire.TooLargeError as error:
             self._release(reserved)
-            self._refuse_items(header, error)
+            self._refuse_items(wire.read_header(frame), error)
         except BaseException:
             self._release(reserved)
             raise
