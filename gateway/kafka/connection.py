@@ -436,7 +436,7 @@ class ClientConnection(asyncio.BufferedProtocol):
             self._oversized = None
             self._refuse(request.header, request.request, request.reason)
 
-    def _refuse_items(self, header: wire.RequestHeader, error: wire.TooLargeError) -> None:
+    def _refuse_items(self, header: wire.RequestHeader, error: wire.RequestLimitError) -> None:
         """Answer a request that has too many items. Raise the error if that is not possible."""
         kind = self._manager.offered[header.api_key]
         if self.session.role is None or not wire.has_error_code(kind, header.version):
@@ -520,7 +520,7 @@ class ClientConnection(asyncio.BufferedProtocol):
                 request.add_done_callback(self.advance)
             else:
                 self._handle(header, request, reserved)
-        except wire.TooLargeError as error:
+        except wire.RequestLimitError as error:
             self._release(reserved)
             self._refuse_items(wire.read_header(frame), error)
         except BaseException:
@@ -538,7 +538,7 @@ class ClientConnection(asyncio.BufferedProtocol):
             # Only the shutdown of the event loop cancels the task.
             self._release(decoding.reserved_bytes)
             self.close()
-        except wire.TooLargeError as error:
+        except wire.RequestLimitError as error:
             self._release(decoding.reserved_bytes)
             self._refuse_items(decoding.header, error)
         except BaseException:

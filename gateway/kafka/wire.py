@@ -86,7 +86,7 @@ class MalformedError(Exception):
     """The bytes are not a valid encoding of the message that they claim to be."""
 
 
-class TooLargeError(MalformedError):
+class RequestLimitError(MalformedError):
     """A request exceeds a limit of the gateway."""
 
 
@@ -131,13 +131,13 @@ def read_request(kind: type[Request], header: RequestHeader, frame: memoryview) 
     """Decode a request of a supported version. Its records are views into `frame`.
 
     Raises:
-        TooLargeError: The request has too many items or names.
+        RequestLimitError: The request has too many items or names.
         MalformedError: The frame is not a valid request.
     """
     try:
         request: Request = yield from _reader(kind, header.version, kind)(frame, header.end)
-    except TooLargeError as error:
-        raise TooLargeError(f"{kind.__name__} {header.version} is too large: {error}") from None
+    except RequestLimitError as error:
+        raise RequestLimitError(f"{kind.__name__} {header.version} is too large: {error}") from None
     except (struct.error, IndexError, ValueError) as error:
         raise MalformedError(f"{kind.__name__} {header.version} is malformed: {error}") from None
     return request
@@ -492,14 +492,14 @@ class _ReaderGenerator(_CodeGenerator):
             limit = self.kind.items_max
             self.add(f"items += {items}")
             reason = f"it lists more than the limit of {limit:,} items"
-            self.fail_if(f"items > {limit}", reason, TooLargeError)
+            self.fail_if(f"items > {limit}", reason, RequestLimitError)
 
     def count_text(self, length: str) -> None:
         """Keep the larger limit of a request for its data, because responses repeat names."""
         if not self.response and self.kind.bytes_max > (limit := Request.bytes_max):
             self.add(f"text_bytes += {length}")
             reason = f"its names exceed the limit of {limit:,} bytes"
-            self.fail_if(f"text_bytes > {limit}", reason, TooLargeError)
+            self.fail_if(f"text_bytes > {limit}", reason, RequestLimitError)
 
     def tags(self) -> None:
         self.add("if not data[at]: at += 1")
