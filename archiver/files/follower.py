@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable
+
+from msgspec.structs import replace
 
 from corfu.archiver.stores.settings import REQUEST_TIMEOUT_S
 from corfu.archiver.stores.store import BadFileError
@@ -20,12 +22,11 @@ from corfu.messages import (
     ArchiverReport,
     ArchiveStatus,
     StoredFile,
-    StreamState,
 )
 from corfu.messages.overloads import accepts_reports
-from corfu.types import StreamId
 
 from .manifest import Manifest
+from .stream_states import StreamStates
 from .view import ArchiveView
 
 
@@ -59,6 +60,7 @@ class StateFollower:
         self.members = ArchiveMembership()
         self.on_change: Callable[[], None] = lambda: None
         self._confirmations = SharedRound(self._confirm)
+        self._status_checks = SharedRound(self._confirm_status)
         self._loading = asyncio.Lock()
         self.latest: ArchiveView | None = None
         self.load_manifest: Callable[[StoredFile], Awaitable[Manifest]] | None = None
@@ -71,6 +73,7 @@ class StateFollower:
     def close(self) -> None:
         """Cancel the requests in progress."""
         self._confirmations.cancel()
+        self._status_checks.cancel()
 
     async def heartbeat(self, *, confirmed: bool) -> ArchiveIs:
         """Send a heartbeat, and return the leader's reply."""
@@ -102,6 +105,28 @@ class StateFollower:
         except UnavailableError as error:
             # Nobody may be waiting any more, and a task's unretrieved exception would be logged.
             return error
+
+    async def _confirm_status(self) -> ArchiveIs | UnavailableError:
+        try:
+            return await self._log.archive.report(request_deadline(self._log))
+        except UnavailableError as error:
+            return error
+
+    async def current_for_read(self) -> ArchiveView:
+        """Like `current`, but the status may be outdated in what concerns only future cuts.
+
+        This costs less than a heartbeat, and keeps the view's caches while the log grows.
+        """
+        reply = await self._status_checks.join()
+        if isinstance(reply, UnavailableError):
+            raise UnavailableError(str(reply))
+        if (view := self.latest) is not None and (status := reply.status) is not None:
+            old = view.status
+            if old == replace(
+                status, closed_until=old.closed_until, evict_until=old.evict_until, lag_s=old.lag_s
+            ):
+                return view
+        return await self.current()
 
     async def current(self) -> ArchiveView:
         """Return a view with every change made before this call (rule `read-confirms`).
@@ -143,16 +168,15 @@ class StateFollower:
 
     async def _states(
         self, old: ArchiveView | None, status: ArchiveStatus
-    ) -> tuple[Mapping[StreamId, StreamState], int]:
-        states: Mapping[StreamId, StreamState] = {}
-        revision = 0
+    ) -> tuple[StreamStates, int]:
+        states, revision = StreamStates(), 0
         if old is not None:
             states, revision = old.states, old.revision
         if revision < status.revision:
             changed, revision = await self._log.archive.states(
                 request_deadline(self._log), revision
             )
-            states = {**states, **{state.stream: state for state in changed}}
+            states = states.updated(changed)
         if old is not None and revision == status.revision and len(states) > status.stream_count:
             # The sequencer has forgotten states, and refuses every step that is based on one.
             return await self._states(None, status)

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from itertools import accumulate
 from typing import assert_never
 
 from msgspec import Struct, msgpack
@@ -54,6 +55,7 @@ class _Task(Struct):
         steps: The number of steps that have begun.
         last_step: The last of them. A repeated request gets its result.
         edit: The edit whose files are not stored yet.
+        cut_bytes: The size of the files of a cut, once they are built.
     """
 
     steps: int = 0
@@ -61,6 +63,7 @@ class _Task(Struct):
     cutter: Cutter | None = None
     compaction: Compaction | None = None
     edit: ManifestEdit | None = None
+    cut_bytes: int | None = None
 
 
 class TaskRunner:
@@ -95,9 +98,11 @@ class TaskRunner:
         self.started = 0
 
     @property
-    def open_count(self) -> int:
-        """The number of open tasks."""
-        return len(self._tasks)
+    def used_slots(self) -> int:
+        """One for each open task, except that built cuts share one if they fit in one file."""
+        sizes = sorted(e.cut_bytes for e in self._tasks.values() if e.cut_bytes is not None)
+        small = sum(total < self._settings.file_bytes for total in accumulate(sizes))
+        return len(self._tasks) - max(0, small - 1)
 
     async def answer(self, query: RunTaskStep) -> FileChunk:
         """Answer a request of another archiver. May raise StoreError and UnavailableError."""
@@ -195,8 +200,8 @@ class TaskRunner:
             raise OutdatedError("the task has read no range")
         built = await task.cutter.build(await self._follower.current(), step)
         if built.edit is not None:
-            task.cutter = None
-        return built
+            task.cutter, task.cut_bytes = None, sum(len(file.data) for file in built.edit.added)
+        return replace(built, cut_bytes=task.cut_bytes)
 
     async def _rewrite(self, step: RewriteFiles) -> Built:
         view = await self._follower.current()
@@ -213,7 +218,7 @@ class TaskRunner:
         return compaction
 
     async def _compact_next(self, compaction: Compaction) -> Built:
-        """Return the edit of the next file that changes. The pass's last edit removes no file."""
+        """Return the edit of the next file that changes. An edit without a file ends the pass."""
         while compaction.files:
             if compaction.stream_count > STATES_PER_MESSAGE_MAX:
                 # Among so many streams, some policy may change during every attempt of the pass.
@@ -221,9 +226,14 @@ class TaskRunner:
             compaction.now_ms, compaction.dropped = await self._now_ms(), {}
             files = [compaction.files.pop(0)]
             if edit := await self._rewriter.rewrite(compaction.view, files, compaction.compact):
-                progress = compaction.progress(is_complete=False)
-                edit = replace(edit, dropped_tombstones=compaction.dropped)
-                return Built(replace(edit, compactions=progress, based_on=compaction.based_on))
+                is_last = not compaction.files
+                edit = replace(
+                    edit,
+                    compactions=compaction.progress(is_complete=is_last),
+                    dropped_tombstones=compaction.dropped,
+                    based_on=compaction.based_on,
+                )
+                return Built(edit, compaction.unreadable, ends_pass=is_last)
         progress = compaction.progress(is_complete=True)
         return Built(ManifestEdit(compactions=progress), compaction.unreadable)
 
