@@ -26,7 +26,7 @@ class GuardedStream(Stream):
 
         backend, deadline = self._log.backend, self._log.deadline(timeout)
         if (await open_stream(backend, self._name, deadline, guarded=True)).is_plain:
-            await backend.stream_ids((self._name,), deadline, create=True)
+            await backend.create_stream(self._name, deadline)
 
 
 __all__ = ["GuardedStream"]

@@ -83,7 +83,7 @@ class Stream:
     async def create(self, *, timeout: float | None = None) -> None:
         """Create the stream if it does not exist, so it can be read before the first append."""
         deadline = self._log.deadline(timeout)
-        await self._log.backend.stream_ids((self._name,), deadline, create=True)
+        await self._log.backend.create_stream(self._name, deadline)
 
     async def retain(
         self,

@@ -295,7 +295,7 @@ class Backend(abc.ABC):
 
     @abc.abstractmethod
     def is_appendable(self, name: str) -> bool:
-        """Return True if a plain stream's id is known, and may be used in appends."""
+        """Return True if a plain stream's id may be used in a condition without a `look_up`."""
 
     @abc.abstractmethod
     async def append_if(
@@ -429,6 +429,17 @@ class Backend(abc.ABC):
     async def edges(self, deadline: float, *, linearizable: bool = True) -> Edges:
         """Return the trim mark and tail. Unless `linearizable`, the tail may be stale."""
         return Edges(self.known.trim_mark, self.known.tail)
+
+    async def create_stream(self, name: str, deadline: float) -> None:
+        """Create a plain stream, or list a deleted one again. See `Stream.create`."""
+        await self.stream_ids((name,), deadline, create=True)
+
+    async def check_names(self, names: Sequence[str], deadline: float) -> None:
+        """Forget the cached streams that have lost these names, or raise UnavailableError.
+
+        `stream_ids` does this too, but uses the cached ids if no leader answers soon.
+        """
+        return
 
     async def look_up(self, name: str, deadline: float) -> None:
         """Update `known_ids` and `guarded` for a name, which need not exist."""

@@ -399,10 +399,14 @@ class DirectoryClient:
 
     async def forget_released(self, deadline: float) -> None:
         """Forget the plain streams that have lost their names. Raises the errors of `ask`."""
+        if await self.count_reshapes(deadline) != self._reshaped:
+            await self.refresh_shapes(deadline)
+
+    async def count_reshapes(self, deadline: float) -> int:
+        """Return the leader's `ShapesAre.reshaped`. Raises the errors of `ask`."""
         doing = "check the ids of streams"
         message = LookUpShapes(self._cluster.endpoint.new_request(), ()).to_wire()
-        if (await self.expect(ShapesAre, message, deadline, doing)).reshaped != self._reshaped:
-            await self.refresh_shapes(deadline)
+        return (await self.expect(ShapesAre, message, deadline, doing)).reshaped
 
     def _forget_renamed(self, streams: Sequence[NamedStream]) -> None:
         """Like `_forget`, but also for ids that appends use (rule `table-gets-new-id`)."""

@@ -8,6 +8,7 @@ from contextlib import aclosing
 from corfu.api.backend import KEPT, Backend
 from corfu.client.cluster import Endpoint
 from corfu.client.directory.client import DirectoryClient
+from corfu.client.directory.name_check import NAME_VALID_S
 from corfu.formats.filters import Filter
 from corfu.messages import (
     FILTER_STREAMS_MAX,
@@ -39,10 +40,12 @@ class DeletedNames:
         return None
 
     async def release(self, name: str, deadline: float) -> None:
-        """Rename the stream that `find` returns, if any."""
+        """Rename the stream that `find` returns, if any, and wait until all readers know that."""
         while (stream := await self.find(name, deadline)) is not None:
             message = ReleaseName(self._endpoint.new_request(), stream)
             await self._directory.expect(StreamStatesAre, message, deadline, f"create {name!r}")
+            left_s = max(0.0, deadline - self._endpoint.now())
+            await self._endpoint.sleep(min(NAME_VALID_S, left_s))
 
     async def written(self, starts: Mapping[StreamId, Offset], deadline: float) -> set[StreamId]:
         """Return the streams that may have a record from their offsets on.
