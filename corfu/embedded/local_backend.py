@@ -262,9 +262,6 @@ class LocalBackend(Backend):
     ) -> Offset:
         """See `Backend`."""
         (id_,) = await self.stream_ids((stream,), deadline, create=False)
-        if not hides:
-            # This stores the offset. A trim below it then leaves the history whole after a restart.
-            await self._names.creation_offset(id_, deadline)
         changes, group = self._changes, self.coordinator.reader_of(stream)
         work = changes.delete(id_, start, group) if hides else changes.trim_stream(id_, start)
         await self._change("change a stream", work, deadline)
@@ -316,7 +313,7 @@ class LocalBackend(Backend):
 
     async def history_bounds(self, stream: StreamId, deadline: float) -> HistoryBounds:
         """See `Backend`."""
-        created, catalog = await self._names.creation_offset(stream, deadline), self._catalog
+        created, catalog = self._names.creation_offset(stream), self._catalog
         # A stream that was created again after the loss of the names file has earlier records.
         created = min(created, catalog.start_of(stream))
         return HistoryBounds(created, catalog.manifest.state_of(stream).deleted_at)

@@ -33,7 +33,7 @@ from corfu.messages import (
 )
 from corfu.ports import Disk, DiskWorker
 from corfu.refusals import NameTakenError, table_append_error
-from corfu.runtime.event_loop import shielded, wait_until_done
+from corfu.runtime.event_loop import shielded
 from corfu.types import Offset, StreamId
 
 STREAMS_NAME = "streams"
@@ -137,9 +137,6 @@ class LocalNames:
         self._count_deleted = count_deleted
         self._edges = edges
         self._created = dict(stored.created)
-        self._stored_created = stored.created
-        self._has_histories = bool(stored.created)
-        """Whether creation offsets are in use. A reader without them refuses such a file."""
         self.on_dropped: list[Callable[[GuardedInfo], None]] = []
         self._worker = worker
         self._writing: asyncio.Future[OSError | None] | None = None
@@ -187,15 +184,8 @@ class LocalNames:
             self.permanent.update((name, self.known[name]) for name in names)
         return tuple(self.known[name] for name in names)
 
-    async def creation_offset(self, stream: StreamId, deadline: float) -> Offset:
-        """Return the tail at a plain stream's creation, or 0 if that is unknown.
-
-        If the offset cannot be stored, the history begins at 0 after a restart, which is safe.
-        """
-        self._has_histories = True
-        if stream in self._created and stream not in self._stored_created:
-            left_s = deadline - asyncio.get_running_loop().time()
-            await wait_until_done(self._writing or self._write(), left_s)
+    def creation_offset(self, stream: StreamId) -> Offset:
+        """Return the tail at a plain stream's creation, or 0 if that is unknown."""
         return self._created.get(stream, Offset(0))
 
     async def create_guarded(
@@ -269,15 +259,13 @@ class LocalNames:
         """Start writing all names. Names added meanwhile go into the next write."""
         if self.closed:
             raise UsageError("the log was closed")
-        has_starts = self._has_histories or self._guarded or self._edges().trim_mark
-        created = dict(self._created) if has_starts else {}
-        ids, guarded, _ = names = StoredNames(dict(self._ids), dict(self._guarded), created)
+        ids, guarded = dict(self._ids), dict(self._guarded)
+        names = StoredNames(ids, guarded, self._created)
         self._writing = writing = asyncio.get_running_loop().create_future()
 
         def done(error: OSError | None) -> None:
             self._writing = None
             if error is None:
-                self._stored_created = created
                 # A table may have been dropped during the write.
                 kept = {name: id_ for name, id_ in ids.items() if self._ids.get(name) == id_}
                 self._dropping = [e for e in self._dropping if guarded.get(e.name) == e]
