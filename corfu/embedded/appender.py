@@ -64,10 +64,12 @@ class LocalAppender:
         """See `Backend`. Conditional appends take turns, so each sees all earlier ones."""
         names = {getattr(each, "stream", "") for each in records}
         written, is_locked = list(filter(None, map(self._context.names.guarded.get, names))), False
-        streams = self._pauses.streams_read(RowHashes.decode(condition.reads, condition.hashes))
+        rows, marks = RowHashes.decode(condition.reads, condition.hashes), self._writer.marks
+        streams = self._pauses.streams_read(rows)
         try:
             async with asyncio.timeout_at(deadline):
-                if streams and self._context.tail - condition.snapshot > _PAUSED_CHECK_OFFSETS_MAX:
+                is_old = self._context.tail - condition.snapshot > _PAUSED_CHECK_OFFSETS_MAX
+                if streams and is_old and marks.may_have_changed(rows.reads, condition.snapshot):
                     await condition.advance(self._context.tail, deadline)
                     condition.checks_left += 1
                 is_locked = await self.condition_lock.acquire()
@@ -75,10 +77,12 @@ class LocalAppender:
                     await self._writer.wait_for_batch()
                     if any(self._context.names.guarded.get(each.name) != each for each in written):
                         raise TableDroppedError("a table was dropped")
-                    await condition.advance(self._context.tail, deadline)
+                    if marks.may_have_changed(rows.reads, condition.snapshot):
+                        await condition.advance(self._context.tail, deadline)
                     if self._context.is_stopped or self._context.is_closing:
                         raise NotAppendedError("the log was closed")
                     call = self.enqueue(records, deadline, is_conditional=True)
+                    marks.expect(call, rows.writes)
             return await call.positions()
         except (TimeoutError, UnavailableError):
             raise NotAppendedError("not written in time: the disk is slow") from None

@@ -12,6 +12,7 @@ from corfu.embedded.cleaner import Cleaner
 from corfu.embedded.context import LocalContext
 from corfu.embedded.index import LocalIndex
 from corfu.embedded.large import LargeWrite
+from corfu.embedded.write_marks import LocalWriteMarks
 from corfu.errors import AppendUnknownError, NotAppendedError, UnavailableError
 from corfu.formats.entry import headers_of, uncompressed_bytes
 from corfu.formats.value import Value
@@ -47,6 +48,7 @@ class JournalWriter:
         self.queue = Queue(context.names.permanent, ordered=True)
         """The calls that are not in the batch yet. They leave it in order."""
         self.pauses = AppendPauses(self.queue, self.resume_appends)
+        self.marks = LocalWriteMarks(context.names.known, context.tail)
         self._batch: list[tuple[Value, list[Call]]] = []
         """The entries of the commit in flight. Their offsets ascend, and none is below the tail."""
         self._large: LargeWrite | None = None
@@ -331,7 +333,7 @@ class JournalWriter:
             offset, records = self._store.append(entry), tuple(data_of(calls))
             size, headers = uncompressed_bytes(entry), headers_of(entry)
             value = Value(offset, State.DATA, records, size, timestamp_us, headers=headers)
-            self._batch.append((value, calls))
+            self._add_to_batch(value, calls)
         if self.queue and not self._batch:
             # No room: a spare journal file is being created, or the disk is full.
             self._retry_later()
@@ -349,9 +351,13 @@ class JournalWriter:
             return False
         store.append(large.entry)
         if large.advance():
-            self._batch.append((large.value, self.queue.take(0)))
+            self._add_to_batch(large.value, self.queue.take(0))
             self._large = None
         return True
+
+    def _add_to_batch(self, value: Value, calls: list[Call]) -> None:
+        self.marks.mark(calls, value.offset)
+        self._batch.append((value, calls))
 
     def _retry_later(self) -> None:
         if self._store.journal.spare_refused:
