@@ -61,8 +61,28 @@ def due_streams(
 
 def _expired_tombstones(state: StoredStream, policy: StreamPolicy, now_us: int) -> int:
     """Return the offset below which tombstones are removed (rule `tombstone-goes-last`)."""
-    is_due = now_us - state.tombstones_since_us >= 1_000_000 * policy.tombstones_s
-    return state.tombstones_until if is_due else 0
+    expired_us = now_us - 1_000_000 * policy.tombstones_s
+    return max((until for until, since_us in _delays(state) if since_us <= expired_us), default=0)
+
+
+def _delays(state: StoredStream) -> list[tuple[Offset, int]]:
+    """Return each offset below which tombstones wait for their removal, and since when."""
+    first = state.tombstones_until, state.tombstones_since_us
+    return [first, *state.later_tombstones] if state.tombstones_until else []
+
+
+def _with_delay(
+    delays: list[tuple[Offset, int]], until: Offset, now_us: int, delay_s: int
+) -> list[tuple[Offset, int]]:
+    """Begin the delay of the tombstones below `until`.
+
+    The end of each delay costs a pass. Those that begin within a tenth of their length, or within
+    a minute, therefore end together. The oldest one is never prolonged.
+    """
+    step_us = 1_000_000 * max(1, delay_s // 10, min(delay_s, 60))
+    if len(delays) > 1 and delays[-1][1] // step_us >= now_us // step_us:
+        return [*delays[:-1], (until, max(now_us, delays[-1][1]))]
+    return [*delays, (until, now_us)]
 
 
 def _short(key: bytes) -> bytes:
@@ -82,13 +102,14 @@ class CompactionPass:
         self.unreadable: CorfuError | None = None
         self._codec = catalog.codec
         self._based_on = catalog.manifest
+        self._policies = policies
         self._latest: dict[StreamId, dict[bytes, int]] = {stream: {} for stream in policies}
         self._expired = {
             stream: _expired_tombstones(catalog.manifest.state_of(stream), policy, now_us)
             for stream, policy in policies.items()
         }
         self._changed: set[StreamId] = set()
-        self._with_tombstones: set[StreamId] = set()
+        self._last_tombstone: dict[StreamId, int] = {}
         self._dropped: dict[StreamId, Offset] = {}
 
     async def find_latest(self, reader: RowReader, start: Offset, end: Offset) -> None:
@@ -124,7 +145,7 @@ class CompactionPass:
             else:
                 kept.append(number)
                 if number in nulls:
-                    self._with_tombstones.add(stream)
+                    self._last_tombstone[stream] = max(offset, self._last_tombstone.get(stream, 0))
         return opened.with_only(kept)
 
     def _open(self, row: Row) -> OpenRow | None:
@@ -157,8 +178,15 @@ class CompactionPass:
             if state.policy.compacts:
                 # As in a cluster, transactions then refuse the history even if it is still whole.
                 manifest.update(stream, replaced_until=max(state.replaced_until, until))
-            if self._expired[stream] or not state.tombstones_until:
-                # An unreadable entry may have the key of any tombstone.
-                expires = stream in self._with_tombstones and not has_unreadable
-                until = until if expires else Offset(0)
-                manifest.update(stream, tombstones_until=until, tombstones_since_us=now_us)
+            delays = [each for each in _delays(state) if each[0] > self._expired[stream]]
+            covered = delays[-1][0] if delays else 0
+            # An unreadable entry may have the key of any tombstone.
+            if covered <= self._last_tombstone.get(stream, -1) and not has_unreadable:
+                delays = _with_delay(delays, until, now_us, self._policies[stream].tombstones_s)
+            (until, since_us), *later = delays or [(Offset(0), 0)]
+            manifest.update(
+                stream,
+                tombstones_until=until,
+                tombstones_since_us=since_us,
+                later_tombstones=tuple(later),
+            )

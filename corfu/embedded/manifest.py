@@ -64,6 +64,7 @@ class StoredStream(Struct, frozen=True, omit_defaults=True):
         has_unreadable: Whether compaction has skipped an entry that it could not decode.
         tombstones_until: The tombstones below this offset have no earlier records; 0 for none.
         tombstones_since_us: The Unix time since which that is true.
+        later_tombstones: Further pairs of such an offset and time, in ascending order.
         dropped_until: The offset after the highest tombstone that was removed.
         dropped_revision: The manifest in which a tombstone was last removed.
     """
@@ -80,6 +81,7 @@ class StoredStream(Struct, frozen=True, omit_defaults=True):
     dropped_until: Offset = Offset(0)
     dropped_revision: int = 0
     deleted_at: Offset = Offset(0)
+    later_tombstones: tuple[tuple[Offset, int], ...] = ()
 
 
 _UNCHANGED = StoredStream()
