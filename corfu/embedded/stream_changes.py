@@ -9,6 +9,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
+from corfu.cluster.trim_holds import needs_all_rows
 from corfu.embedded.cleaner import TABLE_POLICY
 from corfu.embedded.context import LocalContext
 from corfu.embedded.group_gaps import prepare_trim
@@ -83,7 +84,8 @@ class StreamChanges:
         log_start = end
         if not force:
             jobs = self._writer.cleaner.holds(only_queues=True)
-            log_start = min([end, *jobs.values(), *(each.start for each in self._names.tables)])
+            tables = [each for each in self._names.tables if needs_all_rows(each.name, each.kind)]
+            log_start = min([end, *jobs.values(), *(each.start for each in tables)])
         if log_start > catalog.journal_start:
             # This works on a full disk, and older programs understand it.
             await self._writer.trim_journal(log_start)

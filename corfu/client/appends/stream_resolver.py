@@ -87,8 +87,8 @@ class StreamResolver:
 
     async def _make(self, name: str) -> None:
         waiting = self._waiting[name]
-        while calls := [call for call in waiting if not call.future.done()]:
-            waiting[:] = calls
+        # The first attempt does not depend on how soon another stream has failed the same call.
+        while calls := list(waiting):
             deadline = max(call.deadline for call in calls)
             try:
                 await self._names.stream_ids((name,), deadline, create=True)
@@ -98,6 +98,7 @@ class StreamResolver:
                 for call in calls:
                     if not call.future.done():
                         self._refuse(call, NotAppendedError(str(error)) if late else copy(error))
+                waiting[:] = [call for call in waiting if not call.future.done()]
             else:
                 for call in waiting:
                     call.unresolved -= 1

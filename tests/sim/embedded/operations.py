@@ -10,6 +10,7 @@ import re
 from typing import NamedTuple
 
 import corfu
+from corfu.refusals import NameReleasedError
 
 STREAMS, TABLES = ("a", "b", "c"), ("t", "u")
 GROUPS, PROJECTIONS, QUEUES = ("g", "h"), ("p",), ("q", "r")
@@ -17,7 +18,9 @@ KEYS = ("k0", "k1", "k2")
 DEAD = "dead"
 IDLE_S = 0.5
 SETTLE_S = 0.25
-"""The pause between operations, in which a cluster closes the offsets that it has granted."""
+"""The pause before an operation, in which a cluster closes the offsets that it has granted."""
+
+PLAIN_APPENDS = ("append", "append_large")
 
 POLICIES = ({}, {"forever": True}, {"until_finished": True}, {"compact": True})
 
@@ -28,6 +31,14 @@ class Operation(NamedTuple):
     name: str
     client: int
     arguments: tuple
+    pauses: bool = True
+
+
+class Failure(NamedTuple):
+    """The type of an error, and its text without numbers."""
+
+    kind: str
+    text: str
 
 
 def operations(seed, count):
@@ -96,7 +107,8 @@ def operations(seed, count):
     }
     weights = [weight * rng.choice((0.2, 1, 1, 3)) for weight, _ in makers.values()]
     names = ["append"] * 4 + rng.choices(list(makers), weights, k=count - 4)
-    return [Operation(name, rng.randrange(2), makers[name][1]()) for name in names]
+    steps = [Operation(name, rng.randrange(2), makers[name][1]()) for name in names]
+    return [e._replace(pauses=e.name not in PLAIN_APPENDS or rng.random() < 0.5) for e in steps]
 
 
 def fields(record):
@@ -104,7 +116,12 @@ def fields(record):
 
 
 class Session:
-    """Runs operations on a log. `open_clients` returns two new clients, which may be the same."""
+    """Runs operations on a log.
+
+    `open_clients` restarts the log, and returns two new clients, which may be the same.
+    `may_refuse` has the transactions that have failed only because a cluster does not know
+    exactly where a stream was created.
+    """
 
     def __init__(self, open_clients):
         self._open_clients = open_clients
@@ -112,8 +129,13 @@ class Session:
         self._appended = []
         """The stream and position of each record."""
         self._has_policy = set()
-        self._deleted_until = 0
         self._deleted = set()
+        self._tables = set()
+        """The names under which rows may have been written."""
+        self._closed_until = 0
+        self._unclosed = set()
+        """Each stream, with the ends of the entries that were unclosed at an append to it."""
+        self.may_refuse = []
 
     async def run(self, steps):
         """Return the outcome of each operation."""
@@ -123,21 +145,37 @@ class Session:
 
     async def _outcome(self, step):
         log, seen = self._clients[step.client], []
-        await asyncio.sleep(SETTLE_S)
+        if step.pauses:
+            await asyncio.sleep(SETTLE_S)
+            self._closed_until = await log.tail()
         try:
-            result = await getattr(self, step.name)(log, seen, *step.arguments)
+            result = await self._call(step, log, seen)
         except corfu.CorfuError as error:
-            result = type(error).__name__, re.sub(r"\d+", "N", str(error))
-        if step.name != "reopen" and self._deleted & log.internals.backend.guarded.keys():
-            # The other client would notice only later that a table has taken a stream's name.
-            await self._clients[1 - step.client].streams()
-            self._deleted -= log.internals.backend.guarded.keys()
-        if self._has_policy or step.name in ("trim_stream", "trim_log", "delete", "erase"):
-            self._deleted_until = await self._clients[0].tail()
+            result = Failure(type(error).__name__, re.sub(r"\d+", "N", str(error)))
+            is_history = step.name == "transact" and isinstance(error, corfu.TrimmedError)
+            if is_history and (step.arguments[1], error.trim_mark) in self._unclosed:
+                self.may_refuse.append(step)
         if self._has_policy and step.name not in ("scan", "scan_log", "last", "read", "rows"):
             # Otherwise each log would apply the policies at a time of its own.
             await self._clients[0].purge()
         return seen, result
+
+    async def _call(self, step, log, seen):
+        """Repeat a plain append that a cluster has refused for a deleted stream's cached id."""
+        refused = set()
+        while True:
+            try:
+                return await getattr(self, step.name)(log, seen, *step.arguments)
+            except NameReleasedError as error:
+                name = re.search(r"the stream (\S+) \(id", str(error))[1]
+                if step.name not in PLAIN_APPENDS or name not in self._deleted - refused:
+                    raise
+                refused.add(name)
+
+    def _add_records(self, names, positions):
+        ends = range(self._closed_until + 1, positions[0].offset + 1)
+        self._unclosed.update((name, end) for name in names for end in ends)
+        self._appended += zip(names, positions, strict=True)
 
     def _record(self, number):
         return self._appended[number % len(self._appended)]
@@ -159,20 +197,17 @@ class Session:
 
     async def append(self, log, seen, records):
         new = [log.stream(name).record(data, key=key) for name, data, key in records]
-        positions = await log.append_many(new)
-        self._appended += zip((each.stream for each in new), positions, strict=True)
+        self._add_records([each.stream for each in new], await log.append_many(new))
 
     async def append_plain(self, log, seen, data):
         self._appended.append(("a", await log.append(data)))
 
     async def append_large(self, log, seen, name, data, key):
         position = await log.stream(name).append(data, key=key, headers={"long": bytes(70_000)})
-        self._appended.append((name, position))
+        self._add_records([name], [position])
 
     async def append_if(self, log, seen, name, data, key, mark):
         since = await log.tail() if mark == "latest" else self._offset(mark)
-        # Below a deletion, the outcome depends on how many writes the leader remembers.
-        since = max(since, self._deleted_until)
         position = await log.stream(name).append(data, key=key, unchanged_since=since)
         self._appended.append((name, position))
 
@@ -183,9 +218,9 @@ class Session:
         return await log.streams()
 
     async def scan(self, log, seen, name, start, key):
-        if name in TABLES:
+        if name in self._tables:
             # The time at which a table is compacted is unspecified.
-            await log.purge(name)
+            await log.purge()
         async for record in log.stream(name).scan(self._offset(start), key=key):
             seen.append(fields(record))
 
@@ -209,6 +244,7 @@ class Session:
 
     async def put(self, log, seen, name, key, value):
         await (log.table(name).delete(key) if value is None else log.table(name).put(key, value))
+        self._tables.add(name)
 
     async def rows(self, log, seen, name, key):
         return await log.table(name).get(key), await log.table(name).items()
@@ -221,7 +257,9 @@ class Session:
             tx.append(stream, value, key=key)
             return row, list(map(fields, history))
 
-        return await log.transact(change)
+        result = await log.transact(change)
+        self._tables.add(table)
+        return result
 
     # Groups and queues.
 
@@ -233,6 +271,7 @@ class Session:
 
     async def project(self, log, seen, name, streams, start, table):
         totals = log.table(table)
+        self._tables.add(table)
 
         async def add(tx, record):
             # With several rows, the order of their records would depend on the size of the batches.
@@ -300,6 +339,7 @@ class Session:
 
     async def erase_row(self, log, seen, name, key):
         await log.table(name).erase_key(key)
+        self._tables.add(name)
 
     async def purge(self, log, seen, name):
         await log.purge(name)

@@ -18,6 +18,10 @@ def stored(place):
     return b"".join(all_bytes(host.disk) for host in hosts)
 
 
+async def other_client(place, log):
+    return log if isinstance(place, Folder) else await place.log()
+
+
 @on_both
 async def test_stream_trim_keeps_the_other_records_at_their_positions(place, log):
     records, plain = await fill(log, 4), await whole(log)
@@ -86,6 +90,22 @@ async def test_compaction_keeps_last_records_and_then_drops_tombstones(place, lo
     assert await read(log, "s", start=0) == records[2:]
     await asyncio.sleep(100)
     assert await read(await place.log(), "s") == records[2:4]
+
+
+@on_both
+async def test_tombstone_does_not_wait_for_the_delay_of_an_earlier_one(place, log):
+    stream = log.stream("s")
+    await stream.create()
+    await stream.retain(compact=True, tombstones=200)
+    for key in "ab":
+        await stream.append(None, key=key)
+        await log.purge()
+        await asyncio.sleep(80)
+    for keys in ([b"a", b"b"], [b"b"], []):
+        log = await place.log()
+        await log.purge()
+        assert [each.key for each in await read(log, "s")] == keys
+        await asyncio.sleep(70)
 
 
 @on_both
@@ -216,7 +236,7 @@ async def test_append_to_a_table_names_the_remedy(place, log):
 
 @on_both
 async def test_deleted_stream_is_listed_as_soon_as_any_client_refills_it(place, log):
-    writer = log if isinstance(place, Folder) else await place.log()
+    writer = await other_client(place, log)
     removals = {
         "a": lambda: log.stream("a").trim(corfu.LATEST),
         "b": lambda: log.stream("b").erase_key("key"),
@@ -242,6 +262,101 @@ async def test_trim_below_the_creation_of_a_stream_leaves_its_history_whole(plac
     await log.stream("s").trim(first.offset + 1)
     history = await (await place.log()).transact(lambda tx: tx.scan("s"))
     assert [each.data for each in history] == [b"event"]
+
+
+@on_both
+async def test_creation_of_a_stream_is_known_after_a_restart(place, log):
+    await log.append("earlier")
+    await asyncio.sleep(3)
+    position = await log.stream("s").append("event")
+    log = await place.log()
+    await log.trim(position.offset)
+    assert [each.data for each in await log.transact(lambda tx: tx.scan("s"))] == [b"event"]
+
+
+@on_both
+async def test_condition_below_a_trim_fails_only_if_its_key_may_have_changed(place, log):
+    keyed, plain = log.stream("keyed"), log.stream("plain")
+    since = (await keyed.append("old", key="a")).offset + 1
+    await keyed.append("new", key="b", unchanged_since=since)
+    await plain.append("new", key="b")
+    await log.trim(corfu.LATEST)
+    for stream, key in ((keyed, "b"), (keyed, None), (plain, "a")):
+        with pytest.raises(corfu.ChangedError, match="may have changed"):
+            await stream.append("refused", key=key, unchanged_since=since)
+    await keyed.append("accepted", key="a", unchanged_since=since)
+
+
+@on_both
+async def test_table_of_a_queue_does_not_hold_back_the_start_of_the_log(place, log):
+    for _ in range(2):
+        position = await log.stream("jobs").append("job")
+        async with log.queue("q", streams=["jobs"], idle_timeout=0.5) as queue:
+            async for job in queue:
+                job.ack()
+    end = await log.trim(position.offset + 1)
+    with pytest.raises(corfu.TrimmedError, match=f"the log begins at {end}"):
+        await read(await place.log(), "jobs", start=position.offset)
+
+
+@pytest.mark.rule("release-outwaits-reads")
+@on_both
+async def test_no_client_reads_a_deleted_stream_after_a_table_has_taken_its_name(place, log):
+    async def scan(stream):
+        assert [each.data async for each in stream.scan()] == [b"row"]
+
+    async def scan_range(stream):
+        assert [each.data async for each in stream.scan(end=10**6)] == [b"row"]
+
+    async def last(stream):
+        assert (await stream.last()).data == b"row"
+
+    async def history(stream):
+        with pytest.raises(corfu.UsageError, match="is a table"):
+            await reader.transact(lambda tx: tx.scan(stream))
+
+    async def erase(stream):
+        with pytest.raises(corfu.UsageError, match="is a table"):
+            await stream.erase_key("key")
+
+    reader = await other_client(place, log)
+    for guarded in (False, True):
+        for use in (scan, scan_range, last, history, erase):
+            stream = reader.stream(f"{use.__name__}-{guarded}", guarded=guarded)
+            await stream.append("old", key="key")
+            await log.stream(stream.name).delete()
+            assert await stream.last() is None
+            await log.table(stream.name).put("key", "row")
+            await use(stream)
+
+
+@on_both
+async def test_follow_ends_soon_after_a_table_has_taken_its_name(place, log):
+    stream = (await other_client(place, log)).stream("s")
+    await stream.create()
+    waiting = asyncio.ensure_future(anext(stream.follow()))
+    await log.stream("s").delete()
+    await log.table("s").create()
+    with pytest.raises(corfu.UsageError, match="deleted and removed"):
+        await asyncio.wait_for(waiting, 11)
+
+
+@on_both
+async def test_create_lists_a_stream_that_another_client_has_deleted(place, log):
+    stream = (await other_client(place, log)).stream("s")
+    await stream.append("old")
+    await log.stream("s").delete()
+    await stream.create()
+    assert await log.streams() == ["s"]
+
+
+@on_both
+async def test_append_that_a_table_refuses_still_creates_its_other_streams(place, log):
+    await log.table("t").create()
+    with pytest.raises(corfu.UsageError, match="is a table"):
+        await log.append_many([log.stream(name).record("x") for name in "atb"])
+    await asyncio.sleep(1)
+    assert await log.streams() == ["a", "b", "t"]
 
 
 @on_both
