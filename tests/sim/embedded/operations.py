@@ -189,6 +189,8 @@ class Session:
         return corfu.LATEST if mark == "latest" else self._position(mark).offset + 1
 
     async def reopen(self, log, seen):
+        # A new leader skips offsets. That gap must not follow a record that operations refer to.
+        await log.append("last")
         for each in self._clients:
             await each.close()
         self._clients = await self._open_clients()
