@@ -121,6 +121,9 @@ async def test_only_a_read_of_a_known_range_uses_an_unchecked_id(scenario):
     for replica in scenario.replicas:
         replica.kill()
     assert [each.data async for each in reader.stream("other").scan(end - 1, end)] == [b"kept"]
+    began = scenario.loop.time()
+    assert [each.data async for each in reader.stream("other").scan(end - 1, end)] == [b"kept"]
+    assert scenario.loop.time() - began < 0.5
     last = asyncio.ensure_future(reader.stream("s").last())
     await asyncio.sleep(3)
     for replica in scenario.replicas:
