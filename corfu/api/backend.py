@@ -295,7 +295,7 @@ class Backend(abc.ABC):
 
     @abc.abstractmethod
     def is_appendable(self, name: str) -> bool:
-        """Return True if a plain stream's id may be used in a condition without a `look_up`."""
+        """Return True if a plain stream's id is known, and may be used in appends."""
 
     @abc.abstractmethod
     async def append_if(

@@ -167,7 +167,7 @@ class Transaction:
         if (start := checked_place(0 if start is None else start)) is LATEST:
             raise UsageError("a transaction cannot scan from LATEST: pass an offset or EARLIEST")
         query = HistoryQuery(name, checked_bytes(key, "a key"), start, on_lost)
-        opened = await self._read(self._open_stream(name, is_read=True))
+        opened = await self._read(self._open_history(name))
         stored = await self._read(self._reads.read_history(opened, query, self._deadline()))
         if self._lock is not None and self._lock.is_held:
             await asyncio.sleep(0)
@@ -220,6 +220,11 @@ class Transaction:
     def _open_stream(self, name: str, *, is_read: bool = False) -> Awaitable[OpenedStream]:
         backend, guarded = self._log.backend, name in self._guarded
         return open_stream(backend, name, self._deadline(), guarded=guarded, is_read=is_read)
+
+    async def _open_history(self, name: str) -> OpenedStream:
+        # The leader refuses only writes of an id that has lost its name.
+        await self._log.backend.check_names((name,), self._deadline())
+        return await self._open_stream(name, is_read=True)
 
     def _stream_named(self, name: str) -> Stream:
         self._log.check()

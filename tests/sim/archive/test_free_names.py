@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 
 from corfu.client.directory import guarded as guarded_directory
-from corfu.client.directory import id_expiry, name_check
+from corfu.client.directory import id_expiry
 from corfu.errors import NotAppendedError, UsageError
 from corfu.formats.batches import make_batch
 from corfu.gateway.kafka import messages as m
@@ -20,12 +20,6 @@ from tests.sim.name_uses import NATIVE_USES, delete, read, write
 pytestmark = [pytest.mark.more, pytest.mark.rule("table-gets-new-id")]
 
 USES = *NATIVE_USES, *PROTOCOLS
-
-
-@pytest.fixture
-def long_lease(monkeypatch):
-    """Conditional appends then use an old id, as they do if a name is freed while they run."""
-    monkeypatch.setattr(name_check, "NAME_VALID_S", 30)
 
 
 @pytest.mark.parametrize("old", USES)
@@ -67,7 +61,6 @@ async def test_name_of_a_topic_that_was_created_again_is_not_free(site):
         await site.log.table("t").create()
 
 
-@pytest.mark.usefixtures("long_lease")
 @pytest.mark.parametrize("use", ["stream", "guarded"])
 @archive_test()
 async def test_token_without_streams_writes_no_row_and_loses_nothing(scenario, use, monkeypatch):
@@ -129,7 +122,6 @@ async def test_only_a_read_of_a_known_range_uses_an_unchecked_id(scenario):
 
 
 @pytest.mark.rule("released-id-is-refused")
-@pytest.mark.usefixtures("long_lease")
 @pytest.mark.parametrize(("use", "fails_over"), [*((e, False) for e in APPENDS), ("plain", True)])
 @archive_test(replicas=3)
 async def test_append_with_the_old_id_is_refused(scenario, use, fails_over):

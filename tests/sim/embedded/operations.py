@@ -161,14 +161,14 @@ class Session:
         return seen, result
 
     async def _call(self, step, log, seen):
-        """Repeat a plain append that a cluster has refused for a deleted stream's cached id."""
+        """Repeat a write that a cluster has refused for a deleted stream's cached id."""
         refused = set()
         while True:
             try:
                 return await getattr(self, step.name)(log, seen, *step.arguments)
             except NameReleasedError as error:
                 name = re.search(r"the stream (\S+) \(id", str(error))[1]
-                if step.name not in PLAIN_APPENDS or name not in self._deleted - refused:
+                if name not in self._deleted - refused:
                     raise
                 refused.add(name)
 
