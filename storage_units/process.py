@@ -60,7 +60,7 @@ from .storage.identity import (
     read_identity,
     write_identity,
 )
-from .storage.incarnations import forget_incarnations, incarnations_operations
+from .storage.incarnations import forgetting_operations, incarnations_operations
 from .storage.index_pager import IndexPager
 from .storage.index_pages import PAGES_PREFIX
 from .storage.index_writer import IndexWriter
@@ -359,7 +359,7 @@ class UnitProcess:
         self.driver.send(sender, self._power_loss.reply(message))
         if self._power_loss.may_resume:
             self._stop_tasks()
-            forget_incarnations(self._disk)
+            execute_all(self._disk, forgetting_operations(self._disk))
             write_identity(self._disk, replace(self.identity, clean=True), self._version)
             self._log("the chain is recovered: this unit serves again, with its intact entries")
             self._registrar = self._spawn(self._restart(), "restart")
@@ -646,7 +646,8 @@ class UnitProcess:
     async def _record_incarnation(self) -> None:
         """Record whether the incarnation that ends has kept all its writes."""
         if not self.serves:
-            forget_incarnations(self._disk)
+            if (error := await self._execute(forgetting_operations(self._disk))) is not None:
+                raise error
             return
         unit_state = self.core.store.unit_state
         ended = SealedIncarnation(unit_state.incarnation, unit_state.sealed)

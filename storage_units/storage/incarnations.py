@@ -13,7 +13,7 @@ from xxhash import xxh3_64_digest
 
 from corfu.journal.planner import replace_file
 from corfu.messages import SealedIncarnation
-from corfu.ports import Disk, DiskOperation
+from corfu.ports import Disk, DiskOperation, Remove, SyncFolder
 from corfu.types import OFFSET_MAX, Incarnation, Offset
 
 from .identity import UnitIdentity
@@ -31,11 +31,11 @@ def incarnations_operations(intact: Iterable[SealedIncarnation]) -> tuple[DiskOp
     return replace_file(INCARNATIONS_NAME, body + xxh3_64_digest(body))
 
 
-def forget_incarnations(disk: Disk) -> None:
-    """Remove the file durably: rule `power-loss-retains-nothing`."""
+def forgetting_operations(disk: Disk) -> tuple[DiskOperation, ...]:
+    """Return the operations that remove the file durably: rule `power-loss-retains-nothing`."""
     if INCARNATIONS_NAME in disk.names():
-        disk.remove(INCARNATIONS_NAME)
-    disk.sync_folder()
+        return Remove(INCARNATIONS_NAME), SyncFolder()
+    return (SyncFolder(),)
 
 
 def read_incarnations(disk: Disk, identity: UnitIdentity) -> tuple[SealedIncarnation, ...]:
