@@ -129,6 +129,12 @@ def test_disk_callback_after_a_pause_belongs_to_its_process() -> None:
     assert simulate(730306).problem is None
 
 
+@pytest.mark.long(cpu_s=20)
+def test_crash_while_a_unit_removes_its_list_of_incarnations_ends_only_that_unit() -> None:
+    choices = SeedChoices("both", (), features=frozenset({"queue"}))
+    assert simulate(951182, choices.options(951182)).problem is None
+
+
 @pytest.mark.more
 def test_append_that_is_cancelled_during_drain_and_then_fails_breaks_no_rule() -> None:
     assert simulate(9700194, SeedChoices("both", ()).options(9700194)).problem is None
