@@ -13,6 +13,7 @@ partition has skipped to the floor, an offset that no client has seen.
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
@@ -33,6 +34,7 @@ from corfu.gateway.core.membership import live_gateways
 from corfu.gateway.core.tasks import LOG, POLL_INTERVAL_S, retry_until_available, run_until_first
 from corfu.gateway.kafka.state.commands import (
     AppliedEntry,
+    DeleteRecords,
     RequestRebuild,
     apply_entry,
     encode_command,
@@ -70,6 +72,9 @@ _LARGE_ALLOWANCE, _LOADED_BYTES_PER_WORK = 20_000, 4096
 
 _EXTENTS_PER_WORK = 8
 """Replaying this many further batches of an entry costs about as much as one more entry."""
+
+_DELETION_BYTES_PER_S = 64 << 10
+"""The checkpoints that DeleteRecords causes write at most this much on average."""
 
 _CHECKPOINT_OFFSETS = 1 << 20
 """A checkpoint is also due after this many offsets outside streams, since startup reads them."""
@@ -134,7 +139,9 @@ class RecoveringReplayer(StateReplayer):
 
         `GatewayState.work` omits them, because the gateways of all releases must agree on it.
         """
-        self.on_applied.append(self._count_extents)
+        self._deletion: tuple[Offset, float] | None = None
+        """The offset of the last DeleteRecords, and since when one has waited for a checkpoint."""
+        self.on_applied += self._count_extents, self._note_deletion
 
     async def open(self) -> None:
         """Create the gateways' internal streams and their group, unless they exist."""
@@ -250,6 +257,17 @@ class RecoveringReplayer(StateReplayer):
         if len(applied.grown) > 1:
             self._add_extents(len(applied.grown) - 1)
 
+    def _note_deletion(self, applied: AppliedEntry) -> None:
+        if any(isinstance(each, DeleteRecords) for each in applied.commands):
+            self._deletion = applied.value.offset, min(self._deleted_at, self.log.endpoint.now())
+
+    @property
+    def _deleted_at(self) -> float:
+        """The time of the first DeleteRecords that no checkpoint includes, or infinity."""
+        if self._deletion is None or self._deletion[0] < self.checkpoints.pointer.at:
+            return math.inf
+        return self._deletion[1]
+
     def _add_extents(self, count: int) -> None:
         if self._extents_since != self.checkpoints.pointer.at:
             self._extents_since = self.checkpoints.pointer.at
@@ -260,6 +278,10 @@ class RecoveringReplayer(StateReplayer):
         """Return True if enough has changed, or retention is halfway to the newest checkpoint."""
         pointer, directory = await self.checkpoints.refresh(), self.log.directory
         if self._excess_work() > 0 or self.state.at - pointer.at > _CHECKPOINT_OFFSETS:
+            return True
+        # The archivers learn of DeleteRecords only from a checkpoint, and free no space until then.
+        delay_s = self.checkpoints.state_bytes / _DELETION_BYTES_PER_S
+        if self.log.endpoint.now() >= self._deleted_at + delay_s:
             return True
         retention = (await directory.retention(request_deadline(self.log))).retention
         if not (retention.time_s or retention.size_bytes):

@@ -11,6 +11,7 @@ from corfu.backlog import counter
 from corfu.errors import TrimmedError
 from corfu.gateway.core.chunks import scan_kept
 from corfu.gateway.kafka import messages as m
+from corfu.gateway.kafka.broker import recovery
 from corfu.sequencer.settings import SequencerSettings
 from corfu.tools.cli.data import reading
 from corfu.tools.cli.streams import stream as stream_command
@@ -181,3 +182,17 @@ async def test_lag_omits_the_records_that_one_partition_has_deleted(scenario, mo
     await delete_records(scenario, -1)
     await scenario.run_archive(log)
     assert await log.group_lag("g") == 1
+
+
+@archive_test(gateways=1, archiver={"policy_s": 5})
+async def test_quiet_cluster_with_a_large_state_frees_evicted_records(scenario, monkeypatch):
+    monkeypatch.setattr(recovery, "_SMALL_BYTES", -(1 << 20))
+    log, rng = await scenario.archive_on(hot_s=3600), random.Random(0)
+    await scenario.create("t", 2)
+    await produce(scenario, (None, b"waiting", 0), partition=1)
+    await produce(scenario, *[(None, rng.randbytes(2000), 0) for _ in range(20)])
+    await scenario.run_archive(log)
+    await delete_records(scenario, -1)
+    await asyncio.sleep(40)
+    assert await values(log) == [b"waiting"]
+    assert len(scenario.stored_bytes()) < 2000
