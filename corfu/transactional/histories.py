@@ -17,7 +17,7 @@ from corfu.api.shared_calls import SharedCalls
 from corfu.errors import LostError, TrimmedError, UnavailableError, UsageError
 from corfu.messages import ErasedKey, HistoryBounds
 from corfu.places import EARLIEST, Edge, OnLost, Place, offset_of
-from corfu.runtime.loggers import LOG
+from corfu.runtime.loggers import warn_always
 from corfu.scans.scanner import Scanner
 from corfu.stream_records import StreamRecord
 from corfu.types import Offset, StreamId
@@ -112,7 +112,7 @@ class HistoryReader:
             await self._backend.keep_history(stream.name, deadline)
         except UsageError as error:
             text = "transactions on stream %s will fail once the log's retention reaches it: %s"
-            LOG.warning(text, stream.name, error)
+            warn_always(text, stream.name, error)
         return now
 
     async def read(
