@@ -350,6 +350,7 @@ class Member:
         self._entered = True
         # Resolve the streams first: this error suggests a similar name, and the readers need the
         # ids anyway.
+        await log.backend.check_names(options.streams, deadline)
         ids = await log.backend.stream_ids(options.streams, deadline, create=False)
         start = await start_position(log, ids, options.start)
         joiner = GroupJoiner(log, self._connection, options.group, options.streams, start)

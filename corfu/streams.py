@@ -186,6 +186,7 @@ class Stream:
         if (checked := checked_bytes(key, "a key")) is None:
             raise UsageError("the key to erase is None: pass bytes or a str")
         until = await self._log.trim_end(before, deadline)
+        await backend.check_names((self._name,), deadline)
         await backend.stream_ids((self._name,), deadline, create=False)
         if (guarded := backend.guarded.get(self._name)) and guarded.kind is GuardedKind.TABLE:
             raise UsageError(f"{self._name!r} is a table: use log.table(name).erase_key")

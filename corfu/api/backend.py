@@ -435,10 +435,7 @@ class Backend(abc.ABC):
         await self.stream_ids((name,), deadline, create=True)
 
     async def check_names(self, names: Sequence[str], deadline: float) -> None:
-        """Forget the cached streams that have lost these names, or raise UnavailableError.
-
-        `stream_ids` does this too, but uses the cached ids if no leader answers soon.
-        """
+        """Forget the cached streams that have lost these names, or raise UnavailableError."""
         return
 
     async def look_up(self, name: str, deadline: float) -> None:

@@ -193,6 +193,7 @@ class WorkQueue:
                 "writer key, not a reader key"
             )
         self._is_entered = True
+        await log.backend.check_names(options.streams, deadline)
         ids = await log.backend.stream_ids(options.streams, deadline, create=False)
         start = await start_position(log, ids, options.start)
         await QueueTable(log, options.name).create()

@@ -48,7 +48,7 @@ async def test_batch_waits_to_fill_and_a_cancelled_wait_loses_nothing(log, world
         assert numbers(await anext(batches)) == [0, 1, 2]
         assert log.internals.now() - began < 0.1
         assert numbers(await anext(batches)) == [3]
-        assert 2 <= log.internals.now() - began < 2.2
+        assert 2 <= round(log.internals.now() - began, 6) < 2.2
         for wrong in ({"size": 0}, {"size": 1.5}, {"wait": -1}, {"wait": None}):
             with pytest.raises(corfu.UsageError, match=next(iter(wrong))):
                 member.batches(**wrong)
