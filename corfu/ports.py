@@ -117,10 +117,12 @@ class Rename(Struct, frozen=True):
 
     old: str
     new: str
+    spare_bytes: int = 0
+    """The size of `old`, if only its space is needed. It is then allocated if it is missing."""
 
 
 class Remove(Struct, frozen=True):
-    """Disk operation: remove file `name`."""
+    """Disk operation: remove file `name`, if it exists."""
 
     name: str
 

@@ -215,8 +215,7 @@ class FolderStore:
 
     async def delete(self, name: str) -> None:
         """See `ArchiveStore`."""
-        error = await self._run([Remove(name)])
-        self._raise(None if isinstance(error, FileNotFoundError) else error, f"delete {name}")
+        self._raise(await self._run([Remove(name)]), f"delete {name}")
 
     async def _run(self, operations: Sequence[DiskOperation]) -> OSError | None:
         done: asyncio.Future[OSError | None] = asyncio.get_running_loop().create_future()

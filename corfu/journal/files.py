@@ -256,7 +256,7 @@ class Releases:
             if serial < spares.recycles_from:
                 operations += Remove(journal_name(serial)), SyncFolder()
             elif size == settings.file_bytes and not spares.enough:
-                operations.append(Rename(journal_name(serial), spare_name(serial)))
+                operations.append(Rename(journal_name(serial), spare_name(serial), size))
                 spares.add(spare_name(serial))
             else:
                 operations.append(Remove(journal_name(serial)))

@@ -612,7 +612,8 @@ class Journal:
         header = self._file_header(serial, origin)
         # The name is durable before the first byte with this serial is written. Even after a power
         # cut, the highest name in the folder thus bounds the serials used, so none is reused.
-        self._rotation_operations += [Rename(spare, journal_name(serial)), SyncFolder()]
+        rename = Rename(spare, journal_name(serial), self._settings.file_bytes)
+        self._rotation_operations += [rename, SyncFolder()]
         self._commits_before = self.tail.commits_begun
         seed = file_seed(self._identity.incarnation, serial, origin)
         self.tail.begin(serial, seed, encode_file_header(header))

@@ -5,7 +5,6 @@ from __future__ import annotations
 import errno
 from array import array
 from collections.abc import Callable
-from contextlib import suppress
 from typing import TypeVar
 
 from corfu.journal.execute import execute_all
@@ -106,9 +105,7 @@ class IndexPager:
         """Remove trimmed page files, and page out some blocks. Return True if it wrote any."""
         try:
             for name in () if is_reclaiming else self._pages.take_trimmed_files():
-                # The file does not exist if all its writes have failed.
-                with suppress(FileNotFoundError):
-                    await execute(self._worker, Remove(name))
+                await execute(self._worker, Remove(name))
             if writes := self._pages.next_writes():
                 if not has_room:
                     self._report(

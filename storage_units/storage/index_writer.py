@@ -430,5 +430,4 @@ class IndexWriter:
             while files and files[0].offsets[-1] < self._store.unit_state.trim_mark:
                 index.remove(files[0])
         while index.obsolete:
-            with suppress(FileNotFoundError):
-                await self._execute(Remove(index.obsolete.pop()))
+            await self._execute(Remove(index.obsolete.pop()))

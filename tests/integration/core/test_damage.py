@@ -205,6 +205,10 @@ async def test_deleted_journal_file_is_reported_and_its_entries_are_restored(
         await said(process, path.name, "damaged at byte" if running else "is missing")
         assert await contents(cluster) == known
         assert place_of(process.program.data, 20)[0].name != path.name
+        # The unit removes the index when it has released the file, which it then recycles.
+        index = path.with_name(path.name.replace("journal", "index"))
+        await until(lambda: not index.exists())
+        await healed(cluster)
 
 
 @pytest.mark.more

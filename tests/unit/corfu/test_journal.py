@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import errno
+import itertools
 
 import pytest
 
@@ -154,10 +155,36 @@ def test_release_is_journalled_before_the_file_is_recycled() -> None:
     assert journal.mark_wanted
     operations = journal.mark()
     assert kinds(operations) == ["WriteAt", "Sync", "Rename"]
-    assert operations[2] == Rename(journal_name(first), spare_name(first))
+    assert operations[2] == Rename(
+        journal_name(first), spare_name(first), folder.settings.file_bytes
+    )
     execute_all(folder.disk, operations)
     journal.committed()
     assert folder.recover().recovered.missing == ()
+
+
+@pytest.mark.parametrize("prefix", ["journal-", "spare-"])
+def test_unneeded_files_deleted_by_someone_else_do_not_stop_the_journal(prefix) -> None:
+    folder = Folder(settings=JournalSettings(file_bytes=4096, spares_wanted=1))
+    journal, offsets = folder.create(), itertools.count()
+    while len(journal.live) < 4:
+        folder.spare(journal)
+        folder.commit(journal, data_record(next(offsets), 700))
+    folder.spare(journal)
+    last = journal.serial
+    for name in folder.disk.names():
+        if name.startswith(prefix) and name != journal_name(last):
+            folder.disk.remove(name)
+    for serial in journal.live:
+        journal.release(serial)
+    folder.commit(journal)
+    execute_all(folder.disk, journal.mark())
+    journal.committed()
+    # This takes the spare that existed, and then the recycled file.
+    while journal.serial < last + 2:
+        folder.commit(journal, data_record(next(offsets), 700))
+    sizes = {folder.disk.size(journal_name(serial)) for serial in range(last, last + 3)}
+    assert (sizes, folder.recover().recovered.missing) == ({4096}, ())
 
 
 def test_release_with_spares_enough_removes_the_file() -> None:
