@@ -31,7 +31,7 @@ from confluent_kafka.admin import (
 
 import corfu
 from corfu.tools.cli.local.free_ports import free_base_port
-from tests.integration.archived_cluster import archived_cluster, evict_all
+from tests.integration.archived_cluster import archived_cluster, evict_all, worker_process
 from tests.integration.gateways import create_topic
 from tests.integration.redundancy import leader_process, whole
 from tests.integration.running import (
@@ -42,6 +42,7 @@ from tests.integration.running import (
     remove_journals,
     require_no_traceback,
 )
+from tests.integration.s3 import bucket, seaweed  # noqa: F401 - fixtures
 from tests.kafka import downloads
 
 pytestmark = [
@@ -105,17 +106,24 @@ class Trial:
         options = *JAVA_OPTIONS, f"-Djava.io.tmpdir={self.folder}", "-cp", f"{jars}:."
         self._run([*downloads.JAVA, *options, main, *map(str, arguments)])
 
+    def start_python(self, packages, script, *arguments):
+        """Start a script of `programs/`, with a folder of packages."""
+        source = Path(__file__).with_name("programs") / script
+        self._run(["env", f"PYTHONPATH={packages.resolve()}", sys.executable, source, *arguments])
+
     def _run(self, argv):
         program = background(argv, self.folder / "program.log", cwd=self.folder)
         self.program = self.stack.enter_context(program)
 
-    async def restart(self, by):
-        """End the program by a signal, and start it with no state but what the topics hold."""
+    async def stop(self, by):
+        """End the program by a signal, and leave it no state but what the topics hold."""
         self.program.send_signal(by)
         self.program.wait(WAIT_S_MAX)
         shutil.rmtree(self.folder / "state", ignore_errors=True)
         if self.has_archive:
             await self._compact_and_expire()
+
+    def start_again(self):
         self._run(self.program.args)
 
     @property
@@ -185,17 +193,24 @@ class Trial:
             self.arrived.append(int(message.value()))
         return len({*self.arrived}) >= count
 
-    async def carry(self, feed, target, *, restart_by=None):
-        """Feed all numbers under kills, and count what comes to "out" at the brokers `target`."""
+    async def watch_output(self, target):
+        """Start to read "out" at the brokers `target`."""
         self.consumer = self.consumer_of(target, "counting")
         await self.until("'out' is there", lambda: "out" in self.consumer.list_topics().topics)
         partitions = self.consumer.list_topics().topics["out"].partitions
         self.consumer.assign([TopicPartition("out", n, OFFSET_BEGINNING) for n in partitions])
+
+    async def carry(self, feed, target, *, restart_by=None):
+        """Feed all numbers under kills, and count what comes to "out" at the brokers `target`."""
+        await self.watch_output(target)
         for number, victim in enumerate(VICTIMS):
             began = time.monotonic()
             await self._carry_share(feed, number * SHARE, victim, restart_by)
             took_s = time.monotonic() - began
             print(f"killed {victim}: {len(self.arrived):,} records, {took_s:.0f} s")  # noqa: T201
+        await self.check_output()
+
+    async def check_output(self):
         # A double would come late.
         await asyncio.sleep(5)
         assert self.has_arrived(RECORDS)
@@ -211,7 +226,8 @@ class Trial:
                 await asyncio.gather(*(each.kill() for each in processes))
             await asyncio.sleep(0.04)
         if victim == "leader" and restart_by is not None:
-            await self.restart(restart_by)
+            await self.stop(restart_by)
+            self.start_again()
         if victim == "all":
             await asyncio.gather(*map(self.cluster.restart, processes))
         await self.until(f"all came, with {victim} killed", lambda: self.has_arrived(end))
@@ -243,8 +259,11 @@ class Trial:
 @pytest.fixture
 async def trial(tmp_path, request):
     folder = tmp_path / "log"
-    if getattr(request, "param", None) == "archive":
+    if (kind := getattr(request, "param", None)) == "archive":
         running = archived_cluster(folder, sequencers=3, replicas=3, archivers=2, gateways=3)
+    elif kind in ("folders", "s3"):
+        store = request.getfixturevalue("bucket") if kind == "s3" else ""
+        running = archived_cluster(folder, archivers=3, copies=2, gateways=1, store=store)
     else:
         running = local_cluster(folder, chains=1, gateways=3)
     async with running as cluster:
@@ -274,15 +293,43 @@ async def test_flink(trial, naming):
     await trial.until_committed(trial.gateways, "flink", "in")
 
 
-@WITH_AND_WITHOUT_ARCHIVE
-async def test_streams(trial):
+def start_kafka_streams(trial):
     jars = downloads.jars("streams", f"org.apache.kafka:kafka-streams:{downloads.KAFKA}", LOGGER)
-    feed = trial.feeder(trial.gateways, "in")
-    create_topic(trial.gateways, "out", PARTITIONS)
     trial.restores_from = "streams-KSTREAM-AGGREGATE-STATE-STORE-0000000005-changelog"
     trial.start(jars, "StreamsCount", trial.gateways, KEYS)
+
+
+def start_quix_streams(trial):
+    packages = downloads.python_packages("quix", f"quixstreams=={downloads.QUIX_STREAMS}")
+    trial.restores_from = "changelog__streams--in--default"
+    trial.start_python(packages, "quix_count.py", trial.gateways, KEYS)
+
+
+@WITH_AND_WITHOUT_ARCHIVE
+async def test_streams(trial):
+    feed = trial.feeder(trial.gateways, "in")
+    create_topic(trial.gateways, "out", PARTITIONS)
+    start_kafka_streams(trial)
     await trial.carry(feed, trial.gateways, restart_by=signal.SIGKILL)
     await trial.until_committed(trial.gateways, "streams", "in")
+
+
+@pytest.mark.parametrize("trial", ["folders", "s3"], indirect=True)
+@pytest.mark.parametrize("start", [start_kafka_streams, start_quix_streams])
+async def test_evicted_changelog_is_restored_while_an_archiver_is_down(trial, start):
+    feed = trial.feeder(trial.gateways, "in")
+    create_topic(trial.gateways, "out", PARTITIONS)
+    start(trial)
+    await trial.watch_output(trial.gateways)
+    feed(range(RECORDS // 2))
+    await trial.until("half have come", lambda: trial.has_arrived(RECORDS // 2))
+    await trial.stop(signal.SIGKILL)
+    async with corfu.connect(trial.cluster.cluster) as log:
+        await (await worker_process(trial.cluster, log)).kill()
+    trial.start_again()
+    feed(range(RECORDS // 2, RECORDS))
+    await trial.until("all have come", lambda: trial.has_arrived(RECORDS))
+    await trial.check_output()
 
 
 def free_url():
