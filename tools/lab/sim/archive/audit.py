@@ -344,7 +344,9 @@ class ArchiveAuditor:
         old, self.records = self.records, {record.position: record for record in listed}
         if len(self.records) < len(listed):
             raise RuleBroken(f"manifest: number {number} has a position twice")
-        for contents in self._contents.values():
+        for contents in (
+            each for name, each in self._contents.items() if each is not before.get(name)
+        ):
             for place, size in contents.sizes.items():
                 self._sizes[place] = max(size, self._sizes.get(place, 0))
             self._partition_sizes |= contents.partition_sizes
