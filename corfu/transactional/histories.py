@@ -95,8 +95,11 @@ class HistoryReader:
         """Return a stream's bounds. Without `refresh`, they may precede a deletion."""
         known, now = self._bounds.get(stream), self._log.now()
         if refresh or known is None or now - known[1] >= BOUNDS_VALID_S:
-            known = await self._backend.history_bounds(stream, deadline), now
-            self._bounds[stream] = known
+            bounds = await self._backend.history_bounds(stream, deadline)
+            if known is not None and bounds.deleted > known[0].deleted:
+                # The deletion has ended the stream's exemption from the retention.
+                self._kept_at.pop(stream, None)
+            known = self._bounds[stream] = bounds, now
         return known[0]
 
     async def keep(self, stream: OpenedStream, deadline: float) -> None:

@@ -20,7 +20,8 @@ def keep_command(directory: Directory, name: str, log_start: Offset) -> ChangeSt
     """Return the command that keeps a program's stream, or None if it must stay as it is.
 
     That is so if somebody has set its policy, if it is a Kafka topic, whose configs the policy
-    would override, or if its history is already incomplete.
+    would override, or if its history is already incomplete. A deleted stream exists again
+    afterwards, as after any transaction's scan: its next record must already be exempt.
     """
     guarded = find_guarded(directory, name)
     if guarded is not None and is_removable(guarded):
@@ -30,7 +31,7 @@ def keep_command(directory: Directory, name: str, log_start: Offset) -> ChangeSt
     else:
         return None
     state, bounds = state_of(directory, stream), bounds_of(directory, stream)
-    if state.owner is not PolicyOwner.NOBODY or state.is_hidden or bounds.has_gap(Offset(0)):
+    if state.owner is not PolicyOwner.NOBODY or bounds.has_gap(Offset(0)):
         return None
     if max(log_start, state.start) > max(created, bounds.first_needed(Offset(0))):
         return None

@@ -65,6 +65,19 @@ async def test_each_order_is_paid_once_under_the_retention_of_the_log(scenario, 
     assert [await pay_once(fresh, order) for order in ("new", "old", "new")] == [True, False, False]
 
 
+@pytest.mark.parametrize("pay_once", [pay_in_transaction, pay_with_condition])
+@archive_test(**IDLE)
+async def test_running_client_keeps_a_stream_again_after_its_deletion(scenario, pay_once):
+    log, other = await scenario.archive_on(), await scenario.log()
+    await log.directory.set_retention(3, 0, scenario.deadline())
+    assert await pay_once(log, "deleted")
+    await other.stream("invoices").delete(timeout=120)
+    assert await pay_once(log, "old")
+    await asyncio.sleep(SETUP_S + 8)
+    await scenario.run_archive(log)
+    assert [await pay_once(other, order) for order in ("new", "old")] == [True, False]
+
+
 @archive_test(**IDLE)
 async def test_kept_stream_leaves_the_archive_idle_without_a_retention(scenario):
     log = await scenario.log()
