@@ -158,11 +158,11 @@ class TrimmedError(LogStateError):
 
 
 class DeletedRecordError(TrimmedError):
-    """A stream's retention or compaction has deleted the record, and kept earlier ones."""
+    """An erasure, retention or compaction has deleted the record, and kept earlier ones."""
 
     def __init__(self, offset: Offset, what: str) -> None:
         super().__init__(offset, Offset(offset + 1))
-        self.args = (f"{what} was deleted by the retention or compaction of its stream",)
+        self.args = (f"{what} was erased, or deleted by the retention or compaction of its stream",)
 
 
 class LostError(LogStateError):
