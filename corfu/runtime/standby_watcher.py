@@ -138,6 +138,9 @@ def _watch(parent: int, module: str) -> None:
 
 if __name__ == "__main__":
     if detached := os.fork():
-        os.write(1, b"%d" % detached)
-        os._exit(0)
+        # The write fails if the program has been killed meanwhile, which the watcher notices.
+        try:
+            os.write(1, b"%d" % detached)
+        finally:
+            os._exit(0)
     _watch(int(sys.argv[1]), sys.argv[2])
