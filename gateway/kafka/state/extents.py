@@ -104,10 +104,12 @@ class ExtentList(Struct, frozen=True, gc=False):
     @staticmethod
     def of(extents: Sequence[Extent], before: tuple[bytes, ...] = ()) -> ExtentList:
         """Return the list of these extents, after those of the full chunks `before`."""
+        if not before and len(extents) <= _CHUNK_EXTENTS:
+            return ExtentList(len(extents), (), _chunk_of(extents) if extents else b"")
         starts = range(0, len(extents), _CHUNK_EXTENTS)
         chunks = (*before, *[_chunk_of(extents[at : at + _CHUNK_EXTENTS]) for at in starts])
         count = len(before) * _CHUNK_EXTENTS + len(extents)
-        return ExtentList(count, chunks[:-1], chunks[-1]) if count else ExtentList()
+        return ExtentList(count, chunks[:-1], chunks[-1])
 
     def __len__(self) -> int:
         return self.count

@@ -195,6 +195,9 @@ class StoredPartition(Struct, array_like=True, gc=False):
 _decode_stored = msgpack.Decoder(StoredPartition).decode
 
 
+_NO_PRODUCERS = ProducerTable()
+
+
 class Partition(Struct, gc=False):
     """One partition of a topic.
 
@@ -212,15 +215,15 @@ class Partition(Struct, gc=False):
 
     start: int = 0
     end: int = 0
-    producers: ProducerTable = ProducerTable()
+    producers: ProducerTable = _NO_PRODUCERS
     forgotten: int = -1
     open: Mapping[int, int] = field(default_factory=dict)
     levels: tuple[ExtentList, ...] = (ExtentList(),)
 
     def pack(self) -> bytes:
         """Serialize the partition as a `StoredPartition`."""
-        producers = Raw(self.producers.pack())
-        levels = [Raw(level.pack()) for level in self.levels]
+        producers = Raw(self.producers.pack()) if self.producers.rows else {}
+        levels = [Raw(level.pack()) if level.count else () for level in self.levels]
         return msgpack.encode((self.start, self.end, producers, self.forgotten, self.open, levels))
 
     @staticmethod
@@ -228,7 +231,8 @@ class Partition(Struct, gc=False):
         """Deserialize a `StoredPartition`. Raises DecodeError."""
         stored = _decode_stored(packed)
         try:
-            producers = ProducerTable.of(stored.producers if with_producers else {})
+            has_producers = with_producers and stored.producers
+            producers = ProducerTable.of(stored.producers) if has_producers else _NO_PRODUCERS
             levels = tuple(map(ExtentList.of, stored.levels))
         except (ValueError, struct.error) as error:
             raise DecodeError(f"a partition has a value that is out of range: {error}") from error
