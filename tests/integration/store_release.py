@@ -7,7 +7,7 @@ write `COMMIT_disasters.py`. Then run this file with a Python in which that comm
     RELEASE/bin/python tests/integration/store_release.py COMMIT
 
 Add the commit to `RELEASES` in releases.py, and to the tables in docs/internals/formats.md and
-docs/operate/upgrades.md. Add its new public names to `released/public_names.txt`.
+docs/operate/older-releases.md. Add its new public names to `released/public_names.txt`.
 
 This file uses only the public interface, because it runs with the code of any release.
 """

@@ -13,7 +13,12 @@ README_LINES_MAX = 150
 README_WIDTH_MAX = 120
 INTRODUCTION_SENTENCES_MAX = 3
 
-PAGES_ABOUT_RELEASES = {"operate/upgrades.md", "internals/formats.md", "internals/protocol.md"}
+PAGES_ABOUT_RELEASES = {
+    "operate/upgrades.md",
+    "operate/older-releases.md",
+    "internals/formats.md",
+    "internals/protocol.md",
+}
 RELEASE = re.compile(
     r"""\b(
         releases?\s\d+\b

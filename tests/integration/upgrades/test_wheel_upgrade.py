@@ -28,6 +28,7 @@ STEP_S_MAX = 300
 VERIFY_S = sized(5, 5, 60)
 
 UPGRADES = (ROOT / "docs" / "operate/upgrades.md").read_text()
+OLDER_RELEASES = (ROOT / "docs" / "operate/older-releases.md").read_text()
 OLD_CLIENTS = ROOT / "tests" / "integration" / "released" / "038a95d_clients.py"
 ORDERS = "mug\ntent\nlamp\n"
 
@@ -293,7 +294,7 @@ def old_read_of(site, stream, action):
 
 def require_documented(error):
     """Check that the guide has the text of an old client's error, so that a search finds it."""
-    section = UPGRADES.partition("\n## Old clients\n")[2].partition("\n## ")[0]
+    section = OLDER_RELEASES.partition("\n## Old clients\n")[2].partition("\n## ")[0]
     assert any(text in error for text in re.findall(r"`([^`]*)` \|$", section, re.M)), error
 
 

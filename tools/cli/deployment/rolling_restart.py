@@ -166,8 +166,8 @@ class RollingRestart:
             raise CommandError(
                 f"these servers are older than release 0.5: {', '.join(old)}. Servers may be at "
                 "most one release apart, so first upgrade to 0.5 with that release's corfu, or "
-                "upgrade with all servers stopped (see docs/operate/upgrades.md). Nothing was "
-                "restarted",
+                "upgrade with all servers stopped (see docs/operate/older-releases.md). Nothing "
+                "was restarted",
                 Status.NO,
             )
         names, servers = {each.name for each in services}, status.servers
