@@ -99,10 +99,14 @@ class TaskRunner:
 
     @property
     def used_slots(self) -> int:
-        """One for each open task, except that built cuts share one if they fit in one file."""
-        sizes = sorted(e.cut_bytes for e in self._tasks.values() if e.cut_bytes is not None)
+        """One for each task that holds data, but built cuts share one if they fit in one file.
+
+        After a restart or a change of the worker, tasks whose data is gone may still be open.
+        """
+        begun = [each for each in self._tasks.values() if each.steps]
+        sizes = sorted(each.cut_bytes for each in begun if each.cut_bytes is not None)
         small = sum(total < self._settings.file_bytes for total in accumulate(sizes))
-        return len(self._tasks) - max(0, small - 1)
+        return len(begun) - max(0, small - 1)
 
     async def answer(self, query: RunTaskStep) -> FileChunk:
         """Answer a request of another archiver. May raise StoreError and UnavailableError."""

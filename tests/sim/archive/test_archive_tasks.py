@@ -258,6 +258,10 @@ async def test_repeated_late_and_malformed_requests_run_no_step(scenario):
     assert host.process.archive.tasks.used_slots == 1
     await asyncio.sleep(2 * EXPIRY_S)
     assert host.process.archive.tasks.used_slots == 0
+    # The worker still lists the tasks that have expired.
+    await ask(TaskRequest(3, (1, 2, 3), 3, 0, steps[0]))
+    assert isinstance(await ask(TaskRequest(3, (1, 2, 3), 2, 1, steps[1])), Declined)
+    assert host.process.archive.tasks.used_slots == 1
 
 
 @pytest.mark.more
