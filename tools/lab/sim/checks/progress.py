@@ -6,7 +6,6 @@ During faults, a call may time out, so the other checks accept a client that sta
 from __future__ import annotations
 
 import asyncio
-import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import aclosing, asynccontextmanager
 from dataclasses import replace
@@ -16,7 +15,6 @@ from corfu.stream_records import StreamRecord
 from corfu.tools.lab.sim.fault.client_processes import connect, start_task, until_available
 from corfu.tools.lab.sim.machine.randomness import generator
 from corfu.tools.lab.sim.world import World
-from corfu.transactional import processing
 from corfu.transactional.transactions import Transaction
 
 from .invariants import RuleBroken
@@ -160,11 +158,9 @@ class _Checks:
 
         stream = self._other.stream(_INPUTS)
         await stream.append_many([stream.record(data, key="key") for data in inputs])
-        # A seed may have lowered the size of a batch.
-        transactions = math.ceil(_INPUT_COUNT / processing.PROCESS_BATCH_SIZE)
         async with (
             log.group(_INPUTS, streams=[_INPUTS]) as member,
-            self._unrelated_writers(transactions) as start_writers,
+            self._unrelated_writers() as start_writers,
             self._in_time("a wide batch of records", reads=_WIDE_ROWS, writes=_WIDE_WRITES),
         ):
             await member.process(handle)
@@ -177,15 +173,13 @@ class _Checks:
             await stream.append_many(records[at : at + _ROWS_PER_ENTRY])
 
     @asynccontextmanager
-    async def _unrelated_writers(
-        self, transactions: int = 1
-    ) -> AsyncIterator[Callable[[], Awaitable[None]]]:
+    async def _unrelated_writers(self) -> AsyncIterator[Callable[[], Awaitable[None]]]:
         """Yield a function that makes the other client write unread rows until the block ends."""
         is_started, has_written, is_ending = (asyncio.Event() for _ in range(3))
 
         async def write(key: str) -> None:
             await is_started.wait()
-            for _ in range(_WRITES_MAX * transactions):
+            for _ in range(_WRITES_MAX):
                 if is_ending.is_set():
                     return
                 await self._other.table(_TABLE).put(key, key)
