@@ -78,9 +78,7 @@ class TurnPolicy:
         self, tx: Transaction, pause_s: float, is_interrupted: Callable[[], bool]
     ) -> Transaction | None:
         """Like `begin`, after a conflict. See `Transaction._next_attempt`."""
-        if not self._turns_left:
-            self._turns = min(max(_TURNS_MIN, _TURNS_MIN * self._turns), _TURNS_MAX)
-        self._turns_left, self._unlocked_share = self._turns, _UNLOCKED_SHARE_MIN
+        self._begin_turns()
         locked = await self._wait(tx._next_attempt(pause_s), is_interrupted)
         self._began_at = self._log.now()
         return None if locked is None else locked.result()
@@ -99,8 +97,13 @@ class TurnPolicy:
 
     async def commit(self, tx: Transaction, has_backlog: bool, *, large: bool | None) -> None:
         """Commit an attempt. The turn continues if it has time for another such batch."""
+        lock, handled_at = self._lock, self._log.now()
+        was_locked = lock.is_held
         await tx._commit(large=large)
-        lock, now = self._lock, self._log.now()
+        now = self._log.now()
+        if lock.is_held and not was_locked and now - handled_at > handled_at - self._began_at:
+            # After refusals, checking the log has taken longer than running with the lock would.
+            self._begin_turns()
         self._scanned = tx._reads.scanned_tables(self._turn_began_at, _CATCH_UP_ROWS_MIN)
         if not (lock.is_held or self._turns_left):
             self._turns, self._unlocked_share = 0, min(2 * self._unlocked_share, 1.0)
@@ -113,6 +116,12 @@ class TurnPolicy:
     def end_turn(self) -> None:
         """Release the lock soon, if there is one. Any thread may call this."""
         self._lock.close()
+
+    def _begin_turns(self) -> None:
+        """Have the next batches lock their rows first."""
+        if not self._turns_left:
+            self._turns = min(max(_TURNS_MIN, _TURNS_MIN * self._turns), _TURNS_MAX)
+        self._turns_left, self._unlocked_share = self._turns, _UNLOCKED_SHARE_MIN
 
     async def _wait(
         self, locking: Coroutine[object, object, T], is_interrupted: Callable[[], bool]

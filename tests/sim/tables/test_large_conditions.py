@@ -10,7 +10,7 @@ from corfu.errors import ChangedError
 from corfu.formats import conditions
 from corfu.sequencer.settings import SequencerSettings
 from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
-from corfu.transactional import row_cache, transactions
+from corfu.transactional import processing, row_cache, transactions
 from corfu.transactional.manual_transaction import ManualTransaction
 from tests.sim.archive.cluster import archive_test
 from tests.sim.tables.wide_tables import HASHES_MAX, KEYS, fill, total, two_logs, writing
@@ -130,6 +130,25 @@ async def test_member_processes_records_that_each_read_too_many_rows(scenario):
                 assert {int((await anext(sums)).data) for _ in range(20)} == {len(KEYS)}
         member.stop()
         await working
+
+
+@pytest.mark.rule("members-take-turns")
+@cluster_test
+async def test_member_locks_first_once_its_refused_commit_has_needed_a_lock(scenario, monkeypatch):
+    monkeypatch.setattr(processing, "PROCESS_BATCH_SIZE", 1)
+    (log, other), is_locked = await two_logs(scenario), []
+    await log.stream("orders").append_many(["order"] * 4)
+
+    async def add_up(tx, _record):
+        is_locked.append(bool(log.internals.locks.leases))
+        tx.append("sums", str(await total(tx, log.table("t"))))
+
+    async with (
+        log.group("adder", streams=["orders"], idle_timeout=0.1) as member,
+        writing(lambda: other.table("t").put("other", "1")),
+    ):
+        await member.process(add_up)
+    assert is_locked == [False, True, True, True]
 
 
 @pytest.mark.parametrize("is_same_client", [False, True])
