@@ -10,7 +10,6 @@ import asyncio
 import io
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Mapping, Sequence
 from contextlib import asynccontextmanager
-from functools import partial
 
 from xxhash import xxh3_64
 
@@ -218,9 +217,22 @@ class Copies:
             self._warn(f"{page.name} was missing or damaged, and is rebuilt")
         return data is not None
 
-    async def load_manifest(self, file: StoredFile, source: Address | None = None) -> Manifest:
-        """Return a manifest. Its files are copied if necessary, preferably from `source`."""
-        manifest = await self._manifests.load(file, partial(self.read_whole, source=source))
+    async def load_manifest(
+        self,
+        file: StoredFile,
+        source: Address | None = None,
+        *,
+        verified: Mapping[StoredFile, bytes] | None = None,
+    ) -> Manifest:
+        """Return a manifest. Its files are copied if necessary, preferably from `source`.
+
+        `verified` has the pages that `put_pages` has just read back.
+        """
+
+        async def read(part: StoredFile) -> bytes:
+            return (verified or {}).get(part) or await self.read_whole(part, source)
+
+        manifest = await self._manifests.load(file, read)
         if unstored := set(self._unstored):
             for page in filter(unstored.__contains__, manifest.files.pages()):
                 await self.read_whole(page, source)
@@ -240,6 +252,8 @@ class Copies:
                         return data
                 raise
 
+        if self.is_shared and (manifest := self._manifests.loaded(file)) is not None:
+            return manifest
         return await self._manifests.load(file, read)
 
     async def read_whole(self, file: StoredFile, source: Address | None = None) -> bytes:

@@ -46,12 +46,16 @@ class ManifestLoader:
             else None
         )
 
+    def loaded(self, file: StoredFile) -> Manifest | None:
+        """Return a manifest if it is the last one that was loaded."""
+        return self._last[1] if self._last is not None and self._last[0] == file else None
+
     async def load(self, file: StoredFile, read: ReadFile) -> Manifest:
         """Return a manifest. Raises like `read` and `Manifest.decode`."""
         check_digest(file, data := await read(file))
         async with self._lock:
-            if self._last is not None and self._last[0] == file:
-                return self._last[1]
+            if (manifest := self.loaded(file)) is not None:
+                return manifest
             root = ManifestRoot.decode(file, data, self.root)
             manifest = root.manifest([await self._read(level, read) for level in root.pages])
             if not root.pages and not self._nodes and self._tree:

@@ -241,7 +241,10 @@ class Publisher:
             self._copies.on_shared_write([file.stored for file in added])
             cluster, number = self._copies.cluster, view.manifest.number + 1
             unwritten = [placeholder(cluster, number, each) for each in placeholders]
-            return await self._commit(view, edit, [*added, *unwritten])
+            view = await self._commit(view, edit, [*added, *unwritten])
+        # The next step need not wait for these round trips.
+        await self._copies.delete_garbage(view)
+        return view
 
     async def store_files(self, edit: ManifestEdit, number: int, copies_min: int) -> list[DataFile]:
         """Store an edit's files for the manifest `number`, with their copies and key indexes."""
@@ -279,9 +282,7 @@ class Publisher:
             raise OutdatedError("the minimum number of copies has risen")
         await self._ask(CommitManifest(self._log.endpoint.new_request(), commit, edit.losses))
         self.bytes_written += sum(file.stored.size for file in added)
-        view = await self._follower.current()
-        await copies.delete_garbage(view)
-        return view
+        return await self._follower.current()
 
     async def publish_move(
         self, store: str, target: Copies, copy_files: Callable[[ArchiveView], Awaitable[None]]
@@ -332,7 +333,7 @@ async def _store_manifest(copies: Copies, manifest: Manifest, *, frees_space: bo
     await copies.put_pages(pages, frees_space=frees_space)
     own, data = manifest.stored(copies.cluster, copies.last_root)
     await copies.put(own, data, frees_space=frees_space)
-    await copies.load_manifest(own)
+    await copies.load_manifest(own, verified=pages)
     return own
 
 

@@ -78,7 +78,7 @@ class Store:
     async def get(self, name, position, length):
         return self.files[name][position : position + length]
 
-    async def load_manifest(self, file):
+    async def load_manifest(self, file, **_):
         self.manifest = await self.loader.load(file, lambda f: self.get(f.name, 0, f.size))
 
 
