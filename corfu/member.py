@@ -39,7 +39,7 @@ from corfu.messages import GROUP_SLOTS, SlotMapping
 from corfu.places import EARLIEST, Edge, OnLost, Place, checked_integer, offset_of, time_us
 from corfu.runtime.call_thread import CallThread
 from corfu.runtime.event_loop import ThreadSafeEvent, background_task, call_soon_if_open
-from corfu.runtime.interrupts import is_from_stop_signal
+from corfu.runtime.interrupts import InterruptDelay, delay_interrupt, is_from_stop_signal
 from corfu.runtime.loggers import LOG
 from corfu.runtime.program import call_after_fork
 from corfu.streams import Stream, StreamRecord
@@ -288,7 +288,7 @@ class Member:
         `tx` is a `Transaction`. Its writes are appended in one entry with the fact that the record
         is done, so they take effect once, whatever fails. The handler may be called more than once
         for a record, and must have no other effects. Up to 1,000 records share a transaction.
-        `stop` and a rebalance end it after the record in progress.
+        `stop`, Ctrl-C and a rebalance end it after the record in progress.
 
         All members of the group must use this method. The group can no longer be reset backwards.
         See `run` for `tries` and `dead`. The writes of a call that raises are discarded, and writes
@@ -572,6 +572,8 @@ class Worker:
         self._in_next = False
         self._checked_slots: frozenset[int] | None = None
         """Once `process` takes batches: the member's slots when it last checked a batch's."""
+        self._delay: InterruptDelay | None = None
+        """While `process` handles a batch in the main thread: the delay of Ctrl-C."""
         self._handling: asyncio.Task[object] | None = None
         """The task that runs `work`, while it awaits a handler."""
         self._interrupted = False
@@ -676,19 +678,34 @@ class Worker:
             self._checked_slots = assignment.slots
             while is_open and (batch := await self._next_batch(processor.size, 0)):
                 records = list(batch)
-                # Rule `release-after-commit`.
-                count = await processor.process(records, hand.crashes)
-                assignment.finish_batch(hand, is_done=count > 0, rest=records[count:])
+                with delay_interrupt() as self._delay:
+                    # Rule `release-after-commit`.
+                    count = await processor.process(records, hand.crashes)
+                    assignment.finish_batch(hand, is_done=count > 0, rest=records[count:])
+                await self._wait_for_interrupt()
         finally:
             processor.close()
             member._running = False
             self.give_back()
 
+    @property
+    def _has_delayed_interrupt(self) -> bool:
+        return self._delay is not None and self._delay.is_interrupted
+
+    async def _wait_for_interrupt(self) -> None:
+        """After a delayed Ctrl-C, wait for the program's other members and for its cancellation."""
+        while self._has_delayed_interrupt:
+            if self._delay is not None and not self._delay.blocks:
+                self._delay = None
+            await self._sleep(_POLL_S)
+
     def _must_return_batch(self) -> bool:
         """Return True if `process` must begin no further record of its batch."""
         assignment, hand, slots = self._assignment, self.hand, self._assignment.slots
-        if self._member._stopped or self._checked_slots is None:
-            return self._member._stopped
+        if self._member._stopped or self._has_delayed_interrupt:
+            return True
+        if self._checked_slots is None:
+            return False
         # Each change of the assignment creates a new set, so few calls must check every slot.
         if slots is self._checked_slots and assignment.has_lease:
             return False
@@ -901,10 +918,10 @@ class Worker:
     async def _was_interrupted(self, error: Exception) -> bool:
         """Return True if the program's end may have caused an error, and not the record."""
         if not is_from_stop_signal(error):
-            return self.halted
+            return self.halted or self._has_delayed_interrupt
         # A terminal sends Ctrl-C to subprocesses too, which can end before the program reacts.
         for _ in range(round(_SIGNAL_WAIT_S / _POLL_S)):
-            if self.halted or self._member._stopped:
+            if self.halted or self._member._stopped or self._has_delayed_interrupt:
                 return True
             await self._sleep(_POLL_S)
         return False

@@ -1,12 +1,14 @@
-"""Observes the signals that stop a program."""
+"""Observes and delays the signals that stop a program."""
 
 from __future__ import annotations
 
 import signal
 import sys
+import threading
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from subprocess import CalledProcessError
 from types import FrameType
 
@@ -100,6 +102,65 @@ def observe_stop_signals(
                 signal.signal(number, last.previous)
         if deferred is not None:
             deferred.raise_pending()
+
+
+class InterruptDelay:
+    """A handler of SIGINT that calls its predecessor once no `delay_interrupt` block is open.
+
+    A second signal does not wait.
+
+    Attributes:
+        blocks: The number of open blocks.
+        is_interrupted: Whether a signal has arrived while one was open.
+    """
+
+    def __init__(self, previous: Callable[[int, FrameType | None], object]) -> None:
+        self.previous = previous
+        self.blocks = 0
+        self.is_interrupted = False
+        self._delayed: Callable[[], object] | None = None
+
+    def __call__(self, number: int, frame: FrameType | None) -> None:
+        """Handle the signal."""
+        if self.blocks and not self.is_interrupted:
+            self.is_interrupted, self._delayed = True, partial(self.previous, number, frame)
+        else:
+            self._delayed = None
+            self.previous(number, frame)
+
+    def close_block(self) -> None:
+        """End a block. The last one restores the predecessor, and passes on a delayed signal."""
+        assert self.blocks > 0
+        self.blocks -= 1
+        if not self.blocks:
+            if signal.getsignal(signal.SIGINT) is self:
+                signal.signal(signal.SIGINT, self.previous)
+            if (delayed := self._delayed) is not None:
+                self._delayed = None
+                delayed()
+
+
+@contextmanager
+def delay_interrupt() -> Iterator[InterruptDelay | None]:
+    """Delay the first Ctrl-C until this block and all concurrent ones have ended.
+
+    Yields None if the signal has no handler in Python, or if this is not the main thread.
+    """
+    current = signal.getsignal(signal.SIGINT)
+    if not callable(current) or threading.current_thread() is not threading.main_thread():
+        yield None
+        return
+    if isinstance(current, InterruptDelay):
+        # One without blocks was hidden by another handler when it should have been removed.
+        handler = current if current.blocks else InterruptDelay(current.previous)
+    else:
+        handler = InterruptDelay(current)
+    handler.blocks += 1
+    try:
+        signal.signal(signal.SIGINT, handler)
+        yield handler
+    finally:
+        handler.close_block()
 
 
 def is_from_stop_signal(error: BaseException | None) -> bool:

@@ -130,6 +130,50 @@ def test_exiting_program_commits_its_exact_cursor(cluster, name):
         assert next(iter(member)).data == b"7"
 
 
+PROCESSING = """
+import asyncio, corfu, signal, sys
+kind, signals = sys.argv[1], int(sys.argv[2])
+name = f"{kind}-{signals}"
+
+def handle(tx, record):
+    for _ in range(signals if record.data == b"7" else 0):
+        signal.raise_signal(signal.SIGINT)
+    tx.append(name, record.data)
+
+async def handle_later(tx, record):
+    handle(tx, record)
+    await asyncio.sleep(0.001)
+
+async def main():
+    async with corfu.connect() as log, log.group(name, streams=["s"]) as member:
+        await member.process(handle_later)
+
+if kind == "async":
+    asyncio.run(main())
+with corfu.sync.connect() as log, log.group(name, streams=["s"]) as member:
+    member.process(handle)
+"""
+
+
+@pytest.mark.parametrize("signals", [1, 2])
+@pytest.mark.parametrize("kind", ["sync", "async"])
+def test_only_a_second_interrupt_ends_process_within_a_record(cluster, kind, signals):
+    name = f"{kind}-{signals}"
+    with corfu.sync.connect(cluster) as log:
+        log.stream(name).create()
+        ended = subprocess.run(
+            [sys.executable, "-c", PROCESSING, kind, str(signals)],
+            env=running.environment(cluster),
+            capture_output=True,
+            timeout=running.COMMAND_S_MAX,
+            check=False,
+        )
+        committed = [int(record.data) for record in log.stream(name).scan()]
+    assert ended.returncode == -signal.SIGINT, ended.stderr
+    assert committed == list(range(len(committed)))
+    assert len(committed) == 8 if signals == 1 else len(committed) < 8
+
+
 def test_bench_group_measures_the_speed_of_a_member(cluster):
     options = "--case", "speed", "--records", "1000"
     results = running.json_of(cluster, "bench", "group", *options)["results"]
