@@ -21,6 +21,7 @@ from corfu.formats.conditions import CheckLog, Condition, ReadKeys, written_keys
 from corfu.formats.labels import NewRecord
 from corfu.messages import CONDITION_HASHES_MAX, GuardedKind
 from corfu.places import EARLIEST, checked_offset
+from corfu.refusals import NameReleasedError
 from corfu.stream_records import StreamBatch
 from corfu.transactional.contention import append_with_locks
 from corfu.transactional.guarded import check_one_append, open_guarded
@@ -125,7 +126,11 @@ async def append_if_unchanged(
         check_ids(backend, streams)
         return await backend.append_if(records, condition, deadline)
 
-    return list(await append_with_locks(log.locks, append, condition, deadline))
+    try:
+        return list(await append_with_locks(log.locks, append, condition, deadline))
+    except NameReleasedError:
+        # The refusal has removed the stream's id from the cache.
+        return await append_if_unchanged(log, records, since, deadline, guarded=guarded)
 
 
 async def check_streams(

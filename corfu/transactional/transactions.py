@@ -24,6 +24,7 @@ from corfu.formats.conditions import Condition, written_keys
 from corfu.formats.labels import NewRecord, slot_of
 from corfu.guarded import GuardedStream
 from corfu.places import LATEST, Edge, OnLost, Place, check_on_lost, checked_offset, checked_place
+from corfu.refusals import NameReleasedError
 from corfu.streams import GivenHeaders, Stream, StreamRecord, checked_bytes
 from corfu.transactional.contention import (
     PLAIN_WRITERS_ADVICE,
@@ -394,6 +395,9 @@ class Transaction:
             with suppress(UnavailableError):
                 await backend.refresh_guarded([*self._reads.table_names, *tables], deadline)
             raise
+        except NameReleasedError as error:
+            # The next attempt looks up the name again.
+            raise ChangedError(str(error)) from error
         if dropped := [each.name for each in streams if backend.guarded.get(each.name) != each]:
             self._writes = {row: v for row, v in self._writes.items() if row[0] not in dropped}
         self._reads.on_committed()

@@ -106,6 +106,7 @@ class Appender:
             process,
             flush_in=self._flush_in,
             on_progress=self._on_progress,
+            enqueue=self._enqueue,
             begin_part=lambda body, deadline: self.direct.begin_part(body, deadline),
         )
         self.direct: DirectAppender = DirectAppender(

@@ -419,6 +419,14 @@ class OutgoingEntry:
         """Return the streams that the entry's token must name. Removing calls adds none."""
         return streams_of_entry(self.body, codec)
 
+    def take_calls(self) -> list[Call]:
+        """Remove and return the unfinished calls of an entry that will not be appended."""
+        assert self.unsettled is None
+        calls, self.calls = [call for call in self.calls if not call.future.done()], []
+        for call in calls:
+            call.entry, call.collecting = None, False
+        return calls
+
     def set_condition(self, condition: Condition) -> None:
         """Make the entry conditional, which it must be before it requests or adopts a token."""
         # No queued call is ordered behind this entry, so its failure must not be passed on.

@@ -102,6 +102,12 @@ class PendingAppends:
         load = self.fast_path_load
         return self.queue.packed + self._bytes + load.queued + load.bytes
 
+    def is_only_queued_append(self, entry: OutgoingEntry) -> bool:
+        """Return True if an entry's calls came from the queue, and nothing else is pending."""
+        is_direct = entry.condition is not None or not all(call.records for call in entry.calls)
+        has_others = len(self.entries) > 1 or self.queue or any(self.fast_path_load)
+        return not (is_direct or has_others)
+
     def add(self, entry: OutgoingEntry) -> None:
         """Register an entry as in flight."""
         size = len(entry.body)

@@ -30,6 +30,7 @@ from corfu.client.cluster import Cluster
 from corfu.client.process_info import ProcessInfo
 from corfu.errors import AppendError, AppendUnknownError, NotAppendedError, UsageError
 from corfu.formats.entry import contents_of
+from corfu.refusals import NameReleasedError
 from corfu.runtime.event_loop import background_task
 from corfu.runtime.loggers import LOG
 from corfu.stats import ThroughputCounter
@@ -54,6 +55,7 @@ class EntrySender:
         *,
         flush_in: Callable[[float], None],
         on_progress: Callable[[], None],
+        enqueue: Callable[[Call], None],
         begin_part: Callable[[bytes, float], asyncio.Future[Position]],
     ) -> None:
         """Create a sender with no entries.
@@ -65,6 +67,7 @@ class EntrySender:
             process: Describes the process, for the diagnosis of its stalls.
             flush_in: Has the queued calls sent within the given number of seconds.
             on_progress: Called when an entry no longer counts against the in-flight limits.
+            enqueue: Queues a call again.
             begin_part: Starts to append a part of a large append, with a deadline.
         """
         self._cluster = cluster
@@ -73,6 +76,7 @@ class EntrySender:
         self._pending = pending
         self._flush_in = flush_in
         self._on_progress = on_progress
+        self._enqueue = enqueue
         self.tasks: set[asyncio.Task[None]] = set()
         """All unfinished tasks of the append pipeline. They are cancelled when it closes."""
         self.completed = ThroughputCounter()
@@ -179,6 +183,11 @@ class EntrySender:
             self.order_after_relays()
         if entry.is_abandoned:
             # A cancellation fails no later call, even in ordered mode.
+            return
+        if isinstance(error, NameReleasedError) and self._pending.is_only_queued_append(entry):
+            # Rule `released-id-is-refused`. The queue looks up the streams again.
+            for call in entry.take_calls():
+                self._enqueue(call)
             return
         kind = type(error)
         for call in entry.calls:

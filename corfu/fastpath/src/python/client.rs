@@ -1001,7 +1001,9 @@ fn handed_over_fields<'py>(
     let entries = handed_over.entries.into_iter().map(|mut entry| {
         let body = body_of(py, &entry)?;
         let condition = entry.calls.first_mut().and_then(|call| call.caller.condition.take());
-        let needed = if entry.calls.len() > 1 { entry.records.count() } else { 0 };
+        // Python encodes an entry again if it loses calls, or if the leader refuses its token.
+        let may_change = entry.calls.len() > 1 || token.is_none();
+        let needed = if may_change { entry.records.count() } else { 0 };
         let records = entry.records.labelled().take(needed);
         let mut records = records.map(|each| record_fields(py, streams, each));
         let calls = entry.calls.into_iter().map(|call| {
