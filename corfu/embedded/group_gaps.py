@@ -32,10 +32,14 @@ async def prepare_trim(
         if not ids or not (stream is None or stream in ids):
             continue
         # The group must still notice what earlier trims have taken from it.
-        states = map(catalog.manifest.state_of, ids)
+        states = list(map(catalog.manifest.state_of, ids))
         starts = [each.start for each in states if each.start_revision > group.revision]
         first = max(group.lowest_cursor.offset, catalog.log_start, *starts)
-        for empty in await _empty_ends(reader, ids, Range(first, end)) if first < end else ():
+        # As in a cluster, an erased record stays pending until a member has passed it.
+        erased = (each.replaced_until for each in states if not each.policy.compacts)
+        if first >= end or first < max(erased, default=0):
+            continue
+        for empty in await _empty_ends(reader, ids, Range(first, end)):
             if empty.start < empty.end and group.held_streams == names:
                 group.skip_empty(empty)
     try:

@@ -117,6 +117,7 @@ class StreamChanges:
             manifest.update(stream, is_hidden=False, replaced_until=replaced_until)
 
         if end and replace(erasure, until=end) not in self._catalog.manifest.erasures:
+            await prepare_trim(self._context, self._reader, end, stream)
             await self._catalog.commit(edit)
 
     async def written(self, streams: Iterable[StreamId], end: Offset) -> list[StreamId]:
