@@ -720,6 +720,14 @@ class ReplicaCore:
             self._redirect_waiters, lambda: self._leader_waiters.deadline
         )
 
+    def new_stream_start(self) -> Offset:
+        """See `HandlerContext`."""
+        handler, closed_until = self._token_handler, self.state.closed_until
+        if handler is None or not self.directory.is_enabled(ClusterFeature.RELEASE_0_6):
+            return Offset(0)
+        start = handler.named_until(closed_until)
+        return start if start > closed_until else Offset(0)
+
     def paxos_changed(self) -> None:
         """Reschedule the Paxos timer, and the timers that depend on leadership or chosen values."""
         self._paxos_timer.move()

@@ -51,6 +51,10 @@ class HandlerContext(Protocol):
         """Whether this replica is the leader."""
         ...
 
+    def new_stream_start(self) -> Offset:
+        """Return the `start` for a command that creates a stream; 0 stands for closed_until."""
+        ...
+
     def paxos_changed(self) -> None:
         """Reschedule the timers that depend on the Paxos node; call it after using the node."""
         ...

@@ -60,6 +60,7 @@ from corfu.sequencer.state.gateways import (
     reshaped,
     shape_of,
 )
+from corfu.sequencer.state.history_bounds import CreateStreamsAt
 from corfu.sequencer.state.model import ApplyResult
 from corfu.sequencer.state.policies import is_hidden
 from corfu.sequencer.state.removal import DeleteStreams, KeepStreams, StartRemoval
@@ -273,7 +274,8 @@ class DirectoryHandler:
             self.confirm(answer, now)
         elif message.request not in self._changing:
             self._changing.add(message.request)
-            self.propose(CreateStreams(new), created, now)
+            start = self._core.new_stream_start()
+            self.propose(CreateStreamsAt(new, start) if start else CreateStreams(new), created, now)
 
     def _on_list_streams(self, message: ListStreams, sender: Address, now: float) -> None:
         def answer(is_newest: bool) -> None:

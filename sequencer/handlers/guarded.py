@@ -82,7 +82,8 @@ class GuardedHandler:
             # The table fixes the group's mapping, so a pending change comes first.
             self._core.reject(message.request, sender, Rejection.BUSY, "the slots are changing")
         else:
-            self._propose(AddGuarded(message.name, message.kind), message, sender, now)
+            command = AddGuarded(message.name, message.kind, self._core.new_stream_start())
+            self._propose(command, message, sender, now)
 
     def _on_enable_conditions(
         self, message: EnableConditions, sender: Address, _now: float

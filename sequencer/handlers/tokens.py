@@ -72,6 +72,7 @@ class TokenHandler:
         """The epoch in which it grants tokens."""
         self._first = grants.next
         self._passed_over = 0
+        self._named_until = Offset(0)
         self._fast_handler = grants.handler()
         self._settings = settings
         self._waiting: OrderedDict[RequestId, tuple[GetToken, Address, float]] = OrderedDict()
@@ -305,6 +306,19 @@ class TokenHandler:
                 break
             ranges.append(TokenRange(first, end, streams))
         return tuple(ranges)
+
+    def named_until(self, closed_until: Offset) -> Offset:
+        """Return an offset below which each open token is known to be for existing streams only.
+
+        Rule `creation-follows-tokens`. Each call continues where the previous one has ended.
+        """
+        until = max(self._named_until, closed_until)
+        while grants := self.grants.open_tokens(until, _RANGES_MAX):
+            for first, end, streams, *_ in grants:
+                if first > until or streams is None:
+                    return until
+                until = self._named_until = end
+        return until
 
     def _has_room(self, count: int) -> bool:
         return self.grants.has_room(self.outage.next_range(self.next, count).end - self.next)

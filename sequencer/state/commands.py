@@ -7,13 +7,13 @@ from msgspec.structs import replace
 from corfu.cluster.features import ClusterFeature
 from corfu.cluster.goals import Goal
 from corfu.messages import ChainLoss
-from corfu.types import Slot
+from corfu.types import Offset, Slot
 
 from .archive import CommitCut, ConfigureArchive, RaiseLogStart, capped_trim_mark
 from .chain_loss import lose_offsets
 from .directory import CreateStreams, Directory, DirectoryCommand
 from .guarded import AddGuarded
-from .history_bounds import record_creations
+from .history_bounds import CreateStreamsAt, record_creations
 from .machine import apply, drains_departed_unit, losses_of
 from .model import (
     ACCEPTED,
@@ -52,8 +52,8 @@ def apply_command(
             return rejected(state, "offsets were declared lost after the cut's entries were read")
         case ConfigureArchive():
             command = replace(command, trim_mark=state.trim_mark)
-        case AddGuarded():
-            command = replace(command, start=state.closed_until)
+        case AddGuarded(start=start):
+            command = replace(command, start=max(start, state.closed_until))
         case CreateStreams(names):
             reveal(directory, names)
         case ForgetServers(units):
@@ -74,7 +74,8 @@ def _execute(
 ) -> tuple[ReplicaState, ApplyResult]:
     last_id = directory.last_id
     refusal = directory.execute(slot, command)
-    record_creations(directory, last_id, state.closed_until)
+    start = command.start if isinstance(command, CreateStreamsAt) else Offset(0)
+    record_creations(directory, last_id, max(start, state.closed_until))
     if isinstance(command, OpenChains):
         exempt_earlier_deletions(directory)
     return (state, ACCEPTED) if refusal is None else rejected(state, refusal)

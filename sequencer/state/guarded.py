@@ -46,7 +46,7 @@ def group_of_done_table(name: str) -> GroupId | None:
 
 
 class AddGuarded(DirectoryCommand, frozen=True):
-    """Command for `CreateGuarded`. `apply_command` sets `start` to the end of the closed log."""
+    """Command for `CreateGuarded`. `apply_command` raises `start` to at least closed_until."""
 
     name: str
     kind: GuardedKind

@@ -12,7 +12,7 @@ from corfu.cluster.features import ClusterFeature
 from corfu.messages import HistoryBounds
 from corfu.types import Offset, StreamId
 
-from .directory import Directory, DirectoryCommand, Kind
+from .directory import CreateStreams, Directory, DirectoryCommand, Kind
 
 _ROW = struct.Struct("<4Q")
 
@@ -31,12 +31,21 @@ def raise_bounds(directory: Directory, stream: StreamId, new: HistoryBounds) -> 
         directory.put(Kind.HISTORY, stream.to_bytes(8, "little"), row)
 
 
-def record_creations(directory: Directory, last_id: int, closed_until: Offset) -> None:
-    """Record that the plain streams with ids above `last_id` have no record in the closed log."""
+class CreateStreamsAt(CreateStreams, frozen=True):
+    """`CreateStreams` for streams that can have no record below `start`.
+
+    It needs `ClusterFeature.RELEASE_0_6`. The proposer must follow rule `creation-follows-tokens`.
+    """
+
+    start: Offset
+
+
+def record_creations(directory: Directory, last_id: int, start: Offset) -> None:
+    """Record that the plain streams with ids above `last_id` have no record below `start`."""
     for row in directory.newest_first(Kind.STREAM):
         if (stream := StreamId(int.from_bytes(row, "little"))) <= last_id:
             break
-        raise_bounds(directory, stream, HistoryBounds(created=closed_until))
+        raise_bounds(directory, stream, HistoryBounds(created=start))
 
 
 def limit_bounds(directory: Directory, end: Offset) -> None:

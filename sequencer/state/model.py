@@ -72,7 +72,7 @@ from .groups import (
     SwitchMapping,
 )
 from .guarded import AddGuarded, OpenGuarded
-from .history_bounds import RecordHistoryGap
+from .history_bounds import CreateStreamsAt, RecordHistoryGap
 from .idle_archive import ActivateArchive, ConfigureIdleArchive, OpenIdleArchive, OpenNewCluster
 from .mixed_writers import RecordPlainWriters
 from .policies import (
@@ -624,6 +624,7 @@ KINDS: dict[int, type[Command]] = {
     108: FinishArchiveMove,
     109: ReserveIds,
     110: ActivateWithBounds,
+    111: CreateStreamsAt,
     120: RenameDeleted,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}

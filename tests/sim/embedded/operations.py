@@ -10,7 +10,6 @@ import re
 from typing import NamedTuple
 
 import corfu
-from corfu.refusals import NameReleasedError
 
 STREAMS, TABLES = ("a", "b", "c"), ("t", "u")
 GROUPS, PROJECTIONS, QUEUES = ("g", "h"), ("p",), ("q", "r")
@@ -119,8 +118,6 @@ class Session:
     """Runs operations on a log.
 
     `open_clients` restarts the log, and returns two new clients, which may be the same.
-    `may_refuse` has the transactions that have failed only because a cluster does not know
-    exactly where a stream was created.
     """
 
     def __init__(self, open_clients):
@@ -129,13 +126,8 @@ class Session:
         self._appended = []
         """The stream and position of each record."""
         self._has_policy = set()
-        self._deleted = set()
         self._tables = set()
         """The names under which rows may have been written."""
-        self._closed_until = 0
-        self._unclosed = set()
-        """Each stream, with the ends of the entries that were unclosed at an append to it."""
-        self.may_refuse = []
 
     async def run(self, steps):
         """Return the outcome of each operation."""
@@ -147,34 +139,16 @@ class Session:
         log, seen = self._clients[step.client], []
         if step.pauses:
             await asyncio.sleep(SETTLE_S)
-            self._closed_until = await log.tail()
         try:
-            result = await self._call(step, log, seen)
+            result = await getattr(self, step.name)(log, seen, *step.arguments)
         except corfu.CorfuError as error:
             result = Failure(type(error).__name__, re.sub(r"\d+", "N", str(error)))
-            is_history = step.name == "transact" and isinstance(error, corfu.TrimmedError)
-            if is_history and (step.arguments[1], error.trim_mark) in self._unclosed:
-                self.may_refuse.append(step)
         if self._has_policy and step.name not in ("scan", "scan_log", "last", "read", "rows"):
             # Otherwise each log would apply the policies at a time of its own.
             await self._clients[0].purge()
         return seen, result
 
-    async def _call(self, step, log, seen):
-        """Repeat a write that a cluster has refused for a deleted stream's cached id."""
-        refused = set()
-        while True:
-            try:
-                return await getattr(self, step.name)(log, seen, *step.arguments)
-            except NameReleasedError as error:
-                name = re.search(r"the stream (\S+) \(id", str(error))[1]
-                if name not in self._deleted - refused:
-                    raise
-                refused.add(name)
-
     def _add_records(self, names, positions):
-        ends = range(self._closed_until + 1, positions[0].offset + 1)
-        self._unclosed.update((name, end) for name in names for end in ends)
         self._appended += zip(names, positions, strict=True)
 
     def _record(self, number):
@@ -334,7 +308,6 @@ class Session:
     async def delete(self, log, seen, name):
         await log.stream(name).delete()
         self._has_policy.discard(name)
-        self._deleted.add(name)
 
     async def erase(self, log, seen, name, key, mark):
         await log.stream(name).erase_key(key, before=self._offset(mark))

@@ -16,9 +16,7 @@ CLIENT = ClientSettings(cache_bytes=0)
 """A client's cache may keep a record that another client has deleted."""
 
 SEQUENCER = SequencerSettings(hole_sweep_s=SETTLE_S / 3)
-"""The leader closes all offsets during a pause, so the session knows which ones are unclosed."""
-
-KNOWN_DIFFERENCES = {146: "an erased job holds back a trim only in a cluster"}
+"""The leader closes all offsets during a pause."""
 
 
 def on_embedded_log(steps, seed):
@@ -32,8 +30,6 @@ def on_embedded_log(steps, seed):
 
 
 def on_cluster(steps, seed):
-    """Return the outcomes, and `Session.may_refuse`."""
-
     async def run(scenario):
         async def open_clients():
             # Like an embedded log that is opened again, a new leader has no write marks.
@@ -42,42 +38,47 @@ def on_cluster(steps, seed):
             return [await scenario.log() for _ in range(2)]
 
         await scenario.archive_on(hot_s=3600, hot_bytes=1 << 30)
-        session = Session(open_clients)
-        return await session.run(steps), session.may_refuse
+        return await Session(open_clients).run(steps)
 
     return ArchiveScenario(seed=seed, client=CLIENT, sequencer=SEQUENCER).play(run)
 
 
 def first_difference(steps, seed):
-    of_cluster, may_refuse = on_cluster(steps, seed)
-    outcomes = zip(steps, on_embedded_log(steps, seed), of_cluster, strict=True)
+    outcomes = zip(steps, on_embedded_log(steps, seed), on_cluster(steps, seed), strict=True)
     for number, (step, expected, found) in enumerate(outcomes):
-        if found == expected:
-            continue
-        if step in may_refuse and not isinstance(expected[1], Failure):
-            # Only the embedded log has committed, so the later outcomes cannot be compared.
-            return first_difference(steps[:number] + steps[number + 1 :], seed)
-        return number, step, expected, found
+        if found != expected:
+            return number, step, expected, found
     return None
 
 
 @pytest.mark.sized
 @pytest.mark.parametrize("seed", range(sized(1, 5, 300)))
-def test_random_operations_have_equal_outcomes(seed, request):
-    if reason := KNOWN_DIFFERENCES.get(seed):
-        request.applymarker(pytest.mark.xfail(reason=reason, strict=True))
+def test_random_operations_have_equal_outcomes(seed):
     assert first_difference(operations(seed, OPERATIONS), seed) is None
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("pauses", [False, True])
-def test_cluster_refuses_a_history_only_if_its_stream_began_among_unclosed_offsets(pauses):
-    transaction = Operation("transact", 0, ("t", "b", "k0", "v2"))
+@pytest.mark.rule("creation-follows-tokens")
+def test_trim_just_before_the_creation_of_a_stream_leaves_its_history_whole():
     steps = [
         Operation("append", 0, ([("a", "v0", None)],)),
-        Operation("append", 0, ([("b", "v1", "k0")],), pauses),
+        Operation("append", 0, ([("b", "v1", "k0")],), pauses=False),
         Operation("trim_log", 0, (1,)),
-        transaction,
+        Operation("transact", 0, ("t", "b", "k0", "v2")),
     ]
-    assert on_cluster(steps, 1)[1] == ([] if pauses else [transaction])
+    assert not isinstance(on_cluster(steps, 1)[-1][1], Failure)
+    assert first_difference(steps, 1) is None
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("failure", ["retry", None])
+def test_erased_job_holds_back_a_trim_in_both_logs(failure):
+    work = Operation("work", 1, ("q", ("a",), None, failure or "ack"))
+    append = Operation("append", 0, ([("a", "v0", "k0")],))
+    steps = [
+        *((append, work) if failure else (work, append)),
+        Operation("erase", 0, ("a", "k0", "latest")),
+        Operation("trim_log", 1, ("latest",)),
+        Operation("replay", 1, ("q",)),
+    ]
     assert first_difference(steps, 1) is None
