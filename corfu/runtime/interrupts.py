@@ -133,8 +133,9 @@ class InterruptDelay:
         assert self.blocks > 0
         self.blocks -= 1
         if not self.blocks:
+            previous = self.previous
             if signal.getsignal(signal.SIGINT) is self:
-                signal.signal(signal.SIGINT, self.previous)
+                signal.signal(signal.SIGINT, previous)
             if (delayed := self._delayed) is not None:
                 self._delayed = None
                 delayed()
