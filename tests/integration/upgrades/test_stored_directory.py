@@ -24,8 +24,8 @@ from corfu.sequencer.state.copies import copies_of
 from corfu.sequencer.state.directory import Kind
 from corfu.sequencer.state.erasures import erasures_of
 from corfu.sequencer.state.groups import inputs_of, letter_hold_of
-from corfu.sequencer.state.guarded_rows import internal_ids
-from corfu.sequencer.state.history_bounds import bounds_of
+from corfu.sequencer.state.guarded_rows import find_guarded, internal_ids
+from corfu.sequencer.state.history_bounds import CreateStreamsAt, bounds_of
 from corfu.sequencer.state.mixed_writers import with_plain_writers
 from corfu.sequencer.state.model import ActivateWithBounds
 from corfu.sequencer.state.older_ranges import older_ranges
@@ -105,6 +105,16 @@ def test_reserved_server_ids_stay_reserved(tmp_path):
     reserved = reserved_ids(read_survivor(disk_of(folder), SequencerSettings()).directory)
     assert (reserved.replica, reserved.unit) == (4, 7)
     assert ReserveIds in map(type, commands)
+
+
+def test_streams_keep_the_offsets_of_their_creation(tmp_path):
+    """The stream b was created after one append, and the table t after two. Neither was closed."""
+    folder = unpacked("711144a9", tmp_path) / "sequencer-1"
+    _, _, commands = read_replica(folder)
+    directory = read_survivor(disk_of(folder), SequencerSettings()).directory
+    assert CreateStreamsAt(("b",), 1) in commands
+    assert bounds_of(directory, directory.stream_id("b")).created == 1
+    assert find_guarded(directory, "t").start == 2
 
 
 def test_compaction_of_many_streams_keeps_its_revisions(tmp_path):

@@ -137,6 +137,23 @@ def test_earlier_of_two_holders_that_write_each_others_streams_commits(leader):
     assert leader.commit("b", 1, OTHER, also=[STREAM]) == "b"
 
 
+@pytest.mark.rule("creation-follows-tokens")
+def test_new_stream_starts_at_the_first_open_token_that_could_write_it(leader):
+    for number in range(100):
+        leader.plain(STREAM + number % 2)
+    leader.plain()
+    leader.plain(STREAM, tokens=2)
+    assert [leader.tokens.named_until(closed) for closed in (0, 100, 101)] == [100, 100, 103]
+
+
+@pytest.mark.rule("creation-follows-tokens")
+def test_new_stream_starts_at_a_token_that_the_leader_has_forgotten(leader):
+    leader.plain(STREAM)
+    leader.plain(OTHER)
+    leader.tokens.grants.forget_below(1)
+    assert leader.tokens.named_until(0) == 0
+
+
 @pytest.mark.rule("released-id-is-refused")
 def test_released_stream_gets_no_token_in_either_form_of_a_request(leader):
     directory = Directory()
