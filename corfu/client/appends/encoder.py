@@ -10,6 +10,7 @@ from corfu.client.appends.packing import Call, Encode, OutgoingEntry, data_of, e
 from corfu.client.cluster import Cluster
 from corfu.client.directory.client import DirectoryClient
 from corfu.client.directory.gateway_level import check_large_allowed
+from corfu.errors import NotAppendedError
 from corfu.formats.entry_ids import EntryIds
 from corfu.formats.labels import NewRecord, encode_new_headers, slot_of
 from corfu.formats.large import LargeAppend
@@ -30,12 +31,6 @@ class EntryEncoder:
         self.encode: Encode = partial(encode_calls, cluster.codec, names.known, shapes=names.shapes)
         self.check_large = partial(check_large_allowed, names)
         """The `check` of a `LargeEntry`."""
-        self.remove_abandoned_calls: Callable[[OutgoingEntry], None] = partial(
-            OutgoingEntry.remove_abandoned_calls,
-            new_id=ids.new,
-            wall_us=wall_us,
-            encode=self.encode,
-        )
 
     def large_entry(self, call: Call) -> LargeEntry:
         """Return the main entry for a call that does not fit in one entry."""
@@ -46,6 +41,19 @@ class EntryEncoder:
         contents = LargeAppend(data_of([call]), headers, now_us)
         ordered = self._cluster.settings.ordered
         return LargeEntry(call, self.ids, contents, ordered=ordered, check=self.check_large)
+
+    def remove_abandoned_calls(self, entry: OutgoingEntry) -> None:
+        """See `OutgoingEntry`. Also fail the calls whose streams have other ids by now.
+
+        The new encoding would write streams that the entry's token has not named.
+        """
+        is_changing = entry.unsettled is None and any(call.future.done() for call in entry.calls)
+        if is_changing and (streams := entry.streams(self._cluster.codec)) is not None:
+            for call in entry.calls:
+                for name in {each.stream for each in call.records if isinstance(each, NewRecord)}:
+                    if self._names.known.get(name) not in streams:
+                        call.fail(NotAppendedError(f"stream {name} was deleted during the append"))
+        entry.remove_abandoned_calls(self.ids.new, self.wall_us, self.encode)
 
     def remove_released(self, entry: OutgoingEntry, error: NameReleasedError) -> bool:
         """Fail an entry's calls that use a refused stream (rule `released-id-is-refused`).

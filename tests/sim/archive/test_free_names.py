@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from corfu.client.appends.write import Writer
 from corfu.client.directory import guarded as guarded_directory
 from corfu.client.directory import id_expiry
 from corfu.errors import NotAppendedError, UsageError
@@ -170,6 +171,27 @@ async def test_refusal_fails_later_appends_only_if_ordered(scenario, ordered, si
     for name, position in zip("ab", results[1:], strict=True):
         found = [(e.position, e.data.decode()) async for e in admin.stream(name).scan()]
         assert found == ([] if ordered else [(position, name * size)])
+
+
+@pytest.mark.rule("token-names-streams")
+@archive_test()
+async def test_entry_that_loses_a_call_never_writes_a_newer_stream(scenario, monkeypatch):
+    scenario.options = replace(scenario.options, native_share=0)
+    writer, attempt = await scenario.client()[0].open(), Writer._attempt
+    for name in ("s", "a", "newer"):
+        await writer.stream(name).create()
+    appends = [asyncio.ensure_future(writer.stream(name).append(name)) for name in "saa"]
+
+    async def attempt_later(*args):
+        appends[-1].cancel()
+        writer.directory.known["s"] = writer.directory.known["newer"]
+        return await attempt(*args)
+
+    monkeypatch.setattr(Writer, "_attempt", attempt_later)
+    with pytest.raises(NotAppendedError, match="stream s was deleted"):
+        await appends[0]
+    await appends[1]
+    assert [await read(writer, name) for name in ("a", "newer")] == [[b"a"], []]
 
 
 @pytest.mark.rule("released-id-is-refused")
