@@ -8,7 +8,7 @@ Source: CORFU, NSDI 2012, section 3.3 (the sequencer); the window makes it safe 
 
 from __future__ import annotations
 
-from collections import OrderedDict
+from collections import OrderedDict, deque
 from collections.abc import Callable, Iterable
 from functools import partial
 from typing import TYPE_CHECKING
@@ -73,6 +73,8 @@ class TokenHandler:
         self._first = grants.next
         self._passed_over = 0
         self._named_until = Offset(0)
+        self._fences: deque[Offset] = deque(maxlen=_RANGES_MAX)
+        """The offsets that the last purges have skipped."""
         self._fast_handler = grants.handler()
         self._settings = settings
         self._waiting: OrderedDict[RequestId, tuple[GetToken, Address, float]] = OrderedDict()
@@ -287,6 +289,7 @@ class TokenHandler:
         hashes = Condition.always({PURGE_FENCE: ()}).hashes
         write = GetTokenIf(request, self.epoch, 1, 0, 0, 0, 0, Offset(0), 0, hashes)
         self.grants.mark(write, self.next)
+        self._fences.append(self.next)
         self.grants.skip(1, now)
         self._passed_over += 1
         return True
@@ -313,12 +316,15 @@ class TokenHandler:
         Rule `creation-follows-tokens`. Each call continues where the previous one has ended.
         """
         until = max(self._named_until, closed_until)
-        while grants := self.grants.open_tokens(until, _RANGES_MAX):
-            for first, end, streams, *_ in grants:
-                if first > until or streams is None:
+        while True:
+            match self.grants.open_tokens(until, 1):
+                case [(first, end, streams, *_)] if first <= until and streams is not None:
+                    until = end
+                case _ if until in self._fences:
+                    until = Offset(until + 1)
+                case _:
+                    self._named_until = until
                     return until
-                until = self._named_until = end
-        return until
 
     def _has_room(self, count: int) -> bool:
         return self.grants.has_room(self.outage.next_range(self.next, count).end - self.next)

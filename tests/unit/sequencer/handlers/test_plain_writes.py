@@ -154,6 +154,13 @@ def test_new_stream_starts_at_a_token_that_the_leader_has_forgotten(leader):
     assert leader.tokens.named_until(0) == 0
 
 
+@pytest.mark.rule("creation-follows-tokens")
+def test_new_stream_starts_above_the_offset_that_a_purge_has_skipped(leader):
+    assert leader.tokens.raise_purge_fence(RequestId(bytes(16), 1), 0.0)
+    leader.plain(STREAM)
+    assert leader.tokens.named_until(0) == 2
+
+
 @pytest.mark.rule("released-id-is-refused")
 def test_released_stream_gets_no_token_in_either_form_of_a_request(leader):
     directory = Directory()
