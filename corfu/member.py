@@ -10,6 +10,7 @@ import asyncio
 import inspect
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Coroutine, Iterable, Sequence
+from contextlib import asynccontextmanager
 from contextvars import Context, copy_context
 from datetime import datetime
 from functools import partial
@@ -40,7 +41,7 @@ from corfu.places import EARLIEST, Edge, OnLost, Place, checked_integer, offset_
 from corfu.runtime.call_thread import CallThread
 from corfu.runtime.event_loop import ThreadSafeEvent, background_task, call_soon_if_open
 from corfu.runtime.interrupts import InterruptDelay, delay_interrupt, is_from_stop_signal
-from corfu.runtime.loggers import LOG
+from corfu.runtime.loggers import LOG, warn_always
 from corfu.runtime.program import call_after_fork
 from corfu.streams import Stream, StreamRecord
 from corfu.transactional.dead_letter_commit import FailedRecord, commit_dead_letter
@@ -69,6 +70,8 @@ _YIELD_INTERVAL_S = 0.002
 
 _POLL_S = 0.025
 """Between retries, how often a worker checks whether its slot is being reassigned."""
+
+_INTERRUPT_WARNING_S = 1.0
 
 _SIGNAL_WAIT_S = 2.0
 """How long a dead letter is delayed if SIGINT or SIGTERM has ended the handler's subprocess."""
@@ -678,11 +681,10 @@ class Worker:
             self._checked_slots = assignment.slots
             while is_open and (batch := await self._next_batch(processor.size, 0)):
                 records = list(batch)
-                with delay_interrupt() as self._delay:
+                async with self._delaying_interrupt():
                     # Rule `release-after-commit`.
                     count = await processor.process(records, hand.crashes)
                     assignment.finish_batch(hand, is_done=count > 0, rest=records[count:])
-                await self._wait_for_interrupt()
         finally:
             processor.close()
             member._running = False
@@ -691,6 +693,29 @@ class Worker:
     @property
     def _has_delayed_interrupt(self) -> bool:
         return self._delay is not None and self._delay.is_interrupted
+
+    @asynccontextmanager
+    async def _delaying_interrupt(self) -> AsyncIterator[None]:
+        """Let the first Ctrl-C take effect at the end of the block."""
+        try:
+            with delay_interrupt(self._on_delayed_interrupt) as self._delay:
+                yield
+        except Exception:
+            # The cancellation would otherwise interrupt the member while it leaves the group.
+            await self._wait_for_interrupt()
+            raise
+        await self._wait_for_interrupt()
+
+    def _on_delayed_interrupt(self) -> None:
+        """Explain the delay if it is long. A signal handler must not log, so a timer does."""
+
+        def warn() -> None:
+            if self._has_delayed_interrupt and self._member._running:
+                warn_always("committing the records in progress: press Ctrl-C again to end now")
+
+        if (task := self._member._heartbeat_task) is not None:
+            loop = task.get_loop()
+            call_soon_if_open(loop, partial(loop.call_later, _INTERRUPT_WARNING_S, warn))
 
     async def _wait_for_interrupt(self) -> None:
         """After a delayed Ctrl-C, wait for the program's other members and for its cancellation."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import signal
 import sys
 import threading
@@ -13,6 +14,8 @@ from subprocess import CalledProcessError
 from types import FrameType
 
 _STOP_SIGNALS = (signal.SIGINT, signal.SIGTERM)
+
+_SignalHandler = Callable[[int, FrameType | None], object]
 
 
 class DeferredExit:
@@ -60,7 +63,7 @@ class _ChainedHandler:
     """A signal handler that calls an observer, if it still has one, and then its predecessor."""
 
     observer: Callable[[], None] | None
-    previous: Callable[[int, FrameType | None], object]
+    previous: _SignalHandler
     deferred: DeferredExit | None
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
@@ -95,73 +98,103 @@ def observe_stop_signals(
     finally:
         for number, handler in installed.items():
             handler.observer = handler.deferred = None
-            # Concurrent observers end in any order, and the program may have set a new handler.
-            while is_observing and (
-                isinstance(last := signal.getsignal(number), _ChainedHandler) and not last.observer
-            ):
-                signal.signal(number, last.previous)
+            if is_observing:
+                _remove_ended_handlers(number)
         if deferred is not None:
             deferred.raise_pending()
 
 
 class InterruptDelay:
-    """A handler of SIGINT that calls its predecessor once no `delay_interrupt` block is open.
+    """A handler of SIGINT that delays the program's end until no `delay_interrupt` block is open.
 
-    A second signal does not wait.
+    It calls its predecessor at once, and keeps the KeyboardInterrupt or SystemExit. Only the
+    handler of `asyncio.run` is called later, because it cancels a task instead. A second signal
+    does not wait.
 
     Attributes:
         blocks: The number of open blocks.
-        is_interrupted: Whether a signal has arrived while one was open.
+        is_interrupted: Whether it has delayed a signal.
     """
 
-    def __init__(self, previous: Callable[[int, FrameType | None], object]) -> None:
+    def __init__(self, previous: _SignalHandler, on_delay: Callable[[], None]) -> None:
         self.previous = previous
         self.blocks = 0
         self.is_interrupted = False
-        self._delayed: Callable[[], object] | None = None
+        self._on_delay = on_delay
+        self._error: BaseException | None = None
+        self._has_cancellation = False
 
     def __call__(self, number: int, frame: FrameType | None) -> None:
         """Handle the signal."""
-        if self.blocks and not self.is_interrupted:
-            self.is_interrupted, self._delayed = True, partial(self.previous, number, frame)
-        else:
-            self._delayed = None
+        if self.is_interrupted or not self.blocks:
+            self._resume()
             self.previous(number, frame)
+            return
+        if _is_from_asyncio(self.previous):
+            self._has_cancellation = True
+        else:
+            try:
+                self.previous(number, frame)
+            except (KeyboardInterrupt, SystemExit) as error:
+                self._error = error
+            else:
+                return
+        self.is_interrupted = True
+        self._on_delay()
 
     def close_block(self) -> None:
-        """End a block. The last one restores the predecessor, and passes on a delayed signal."""
+        """End a block. The last one removes this handler, and lets a delayed signal take effect."""
         assert self.blocks > 0
         self.blocks -= 1
         if not self.blocks:
-            previous = self.previous
-            if signal.getsignal(signal.SIGINT) is self:
-                signal.signal(signal.SIGINT, previous)
-            if (delayed := self._delayed) is not None:
-                self._delayed = None
-                delayed()
+            _remove_ended_handlers(signal.SIGINT)
+            self._resume()
+
+    def _resume(self) -> None:
+        error, self._error = self._error, None
+        if error is not None:
+            raise error
+        if self._has_cancellation:
+            self._has_cancellation = False
+            self.previous(signal.SIGINT, None)
+
+
+def _is_from_asyncio(handler: _SignalHandler) -> bool:
+    """Return True if a chain of this module's handlers ends with that of `asyncio.run`."""
+    while isinstance(handler, _ChainedHandler | InterruptDelay):
+        handler = handler.previous
+    method = handler.func if isinstance(handler, partial) else handler
+    return isinstance(getattr(method, "__self__", None), asyncio.Runner)
+
+
+def _remove_ended_handlers(number: int) -> None:
+    """Concurrent users end in any order, and the program may have set a new handler."""
+    while True:
+        match signal.getsignal(number):
+            case _ChainedHandler(observer=None) | InterruptDelay(blocks=0) as last:
+                signal.signal(number, last.previous)
+            case _:
+                return
 
 
 @contextmanager
-def delay_interrupt() -> Iterator[InterruptDelay | None]:
+def delay_interrupt(on_delay: Callable[[], None]) -> Iterator[InterruptDelay | None]:
     """Delay the first Ctrl-C until this block and all concurrent ones have ended.
 
-    Yields None if the signal has no handler in Python, or if this is not the main thread.
+    The signal handler calls the first block's `on_delay`. Yields None if the signal has no handler
+    in Python, or if this is not the main thread.
     """
     current = signal.getsignal(signal.SIGINT)
     if not callable(current) or threading.current_thread() is not threading.main_thread():
         yield None
         return
-    if isinstance(current, InterruptDelay):
-        # One without blocks was hidden by another handler when it should have been removed.
-        handler = current if current.blocks else InterruptDelay(current.previous)
-    else:
-        handler = InterruptDelay(current)
-    handler.blocks += 1
+    delay = current if isinstance(current, InterruptDelay) else InterruptDelay(current, on_delay)
+    delay.blocks += 1
     try:
-        signal.signal(signal.SIGINT, handler)
-        yield handler
+        signal.signal(signal.SIGINT, delay)
+        yield delay
     finally:
-        handler.close_block()
+        delay.close_block()
 
 
 def is_from_stop_signal(error: BaseException | None) -> bool:

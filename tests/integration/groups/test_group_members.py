@@ -174,6 +174,33 @@ def test_only_a_second_interrupt_ends_process_within_a_record(cluster, kind, sig
     assert len(committed) == 8 if signals == 1 else len(committed) < 8
 
 
+FAILING = """
+import asyncio, corfu, signal
+
+async def handle(tx, record):
+    signal.raise_signal(signal.SIGINT)
+    raise ValueError("the signal has ended a subprocess")
+
+async def main():
+    async with corfu.connect() as log, log.group("failing", streams=["s"]) as member:
+        await member.process(handle)
+
+asyncio.run(main())
+"""
+
+
+def test_member_whose_handler_fails_after_an_interrupt_leaves_its_group(cluster):
+    ended = subprocess.run(
+        [sys.executable, "-c", FAILING],
+        env=running.environment(cluster),
+        capture_output=True,
+        timeout=running.COMMAND_S_MAX,
+        check=False,
+    )
+    assert ended.returncode == -signal.SIGINT, ended.stderr
+    assert not running.json_of(cluster, "group", "show", "failing")["members"]
+
+
 def test_bench_group_measures_the_speed_of_a_member(cluster):
     options = "--case", "speed", "--records", "1000"
     results = running.json_of(cluster, "bench", "group", *options)["results"]
