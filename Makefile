@@ -184,7 +184,7 @@ test-all: $(INSTALLED) ## Run all checks and tests; some need system packages, w
 		echo "not installed: the extra 'all'; the tests that need it are skipped" >&2
 	CORFU_TESTS=full $(BIN)/pytest $(SPREAD) -n 4 -m ''
 
-rules: ## List the tests that cover each rule of docs/internals/protocol.md
+rules: ## List the tests that cover each rule of the protocol
 	@"$(PYTHON)" -m tests.rules
 
 ifneq ($(wildcard $(INSTALLED)),)

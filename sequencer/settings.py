@@ -156,7 +156,7 @@ class SequencerSettings(Struct, frozen=True, kw_only=True):
     """
 
     carries: bool = True
-    """Whether the leader relays small entries for clients (docs/internals/protocol.md)."""
+    """Whether the leader relays small entries for clients (docs/internals/rules-appends.md)."""
 
     enable_all_features: bool = True
     """Whether a new cluster enables the features that the previous release lacks.

@@ -86,7 +86,7 @@ class UnitSettings(Struct, frozen=True, kw_only=True):
     """Timeout of such a wait. No reply is sent; the requester must retry."""
 
     offers: bool = True
-    """Whether the unit accepts fan-out writes (docs/internals/protocol.md)."""
+    """Whether the unit accepts fan-out writes (docs/internals/rules-appends.md)."""
 
     parallel_persist: bool = True
     """Whether entries are forwarded before the local commit, so that a chain's commits overlap."""

@@ -1,4 +1,4 @@
-"""`make rules`: prints the tests that cover each rule of docs/internals/protocol.md.
+"""`make rules`: prints the tests that cover each rule of the protocol.
 
 A test declares its rules with a marker: `@pytest.mark.rule("head-decides")`.
 """
@@ -20,8 +20,11 @@ SPECIFICATIONS = tuple(
 
 
 def section() -> str:
-    """Return the part of the page that lists the rules."""
-    return (ROOT / "docs" / "internals/protocol.md").read_text().split("\n## Rules\n")[1]
+    """Return the parts of the manual that list rules: those of the core, then the features'."""
+    folder = ROOT / "docs" / "internals"
+    core = (folder / "protocol.md").read_text().split("\n## Rules\n")[1]
+    features = "".join(page.read_text() for page in sorted(folder.glob("rules-*.md")))
+    return core + re.sub(r"(?ms)^## The trim limit$.*?(?=^# )", "", features)
 
 
 def rules() -> list[tuple[str, str]]:

@@ -2,7 +2,7 @@
 
 Some messages select another operation, or carry other data, with a special value in a field.
 Released clients send and expect those values, so they stay on the wire. Add no others: give a new
-operation a new message. docs/internals/protocol.md has the table.
+operation a new message. docs/internals/messages.md has the table.
 
 A caller builds a `NamedRequest`, and sends its `to_wire()`. A server checks the role of the wire
 message, and then passes it through `named_request` before it chooses a handler.

@@ -1,7 +1,7 @@
 """Key rules on a server: applies the leader's rules and stores them in the data folder.
 
 Both replicas and storage units use this, through ports only. The rules are described in
-docs/internals/protocol.md, "Keys in a cluster".
+docs/internals/rules-network.md, "Keys in a cluster".
 """
 
 from __future__ import annotations

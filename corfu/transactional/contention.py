@@ -2,7 +2,7 @@
 
 A retry first locks its rows among the transactions of its own client, and then gets a lease on them
 from the leader. So does a commit that the leader keeps refusing although it has no conflict. See
-"Row locks" in docs/internals/protocol.md.
+"Row locks" in docs/internals/rules-transactions.md.
 """
 
 from __future__ import annotations

@@ -1,6 +1,6 @@
 """The leader's row locks of one epoch, and the token requests that they delay. No I/O.
 
-See "Row locks" in docs/internals/protocol.md.
+See "Row locks" in docs/internals/rules-transactions.md.
 """
 
 from __future__ import annotations

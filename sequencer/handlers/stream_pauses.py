@@ -1,7 +1,7 @@
 """Pauses of a stream's plain tokens, during which the holder of a row lock commits. No I/O.
 
 Every plain token refuses the conditions on its streams, so a busy plain writer would precede each
-of the holder's requests. See "Row locks" in docs/internals/protocol.md.
+of the holder's requests. See "Row locks" in docs/internals/rules-transactions.md.
 """
 
 from __future__ import annotations

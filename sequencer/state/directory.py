@@ -3,7 +3,7 @@
 No I/O. `ReplicaState` is small, and each command replaces it. The directory may hold megabytes, so
 commands change it in place and update its digest incrementally. It is empty until `OpenDirectory`
 is applied, which replicas of release 0.1 cannot do (see "The directory" in
-docs/internals/protocol.md).
+docs/internals/rules-consumers.md).
 """
 
 from __future__ import annotations

@@ -18,6 +18,13 @@ PAGES_ABOUT_RELEASES = {
     "operate/older-releases.md",
     "internals/formats.md",
     "internals/protocol.md",
+    "internals/messages.md",
+    "internals/rules-appends.md",
+    "internals/rules-operations.md",
+    "internals/rules-consumers.md",
+    "internals/rules-transactions.md",
+    "internals/rules-archive.md",
+    "internals/rules-network.md",
 }
 RELEASE = re.compile(
     r"""\b(

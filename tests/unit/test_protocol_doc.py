@@ -1,4 +1,4 @@
-"""docs/internals/protocol.md lists every message, and every rule that a test is marked with."""
+"""The manual lists every message, and every rule that a test is marked with."""
 
 from __future__ import annotations
 
@@ -8,7 +8,7 @@ from collections import Counter
 from corfu.messages import KINDS
 from tests.rules import ROOT, index, marks, marks_of, rules, section
 
-TEXT = (ROOT / "docs" / "internals/protocol.md").read_text()
+TEXT = (ROOT / "docs" / "internals/messages.md").read_text()
 CODE = (".py", ".rs")
 CITED = re.compile(r"\b[Rr]ule `([\w-]+)`")
 

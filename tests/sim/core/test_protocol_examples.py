@@ -13,7 +13,7 @@ from tests.rules import ROOT
 from tests.sim.cluster import ClusterScenario
 from tests.sim.core.recorder import MessageRecorder
 
-PAGE = (ROOT / "docs/internals/protocol.md").read_text().partition("\n## Messages\n")[0]
+PAGE = (ROOT / "docs/internals/protocol.md").read_text().partition("\n## Rules\n")[0]
 APPEND, ELECTION, EPOCH, RETRY, CLOSE = re.findall(r"```text\n(.*?)```", PAGE, re.DOTALL)
 UNITS = "head", "middle", "tail"
 

@@ -98,12 +98,7 @@ def test_golden_datagrams_encrypt_and_decrypt_as_documented(ends):
 
 def documented_roles():
     """Return each message kind's role from the documented tables. Replies follow `->`."""
-    text = (
-        (ROOT / "docs" / "internals/protocol.md")
-        .read_text()
-        .split("## Messages\n")[1]
-        .split("\n## ")[0]
-    )
+    text = (ROOT / "docs" / "internals/messages.md").read_text()
     found = {number: Role.SERVER for number, kind in KINDS.items() if kind in REPLIES}
     for role, cell in re.findall(r"\| (reader|writer|admin|server) \| (\d[^|]*)", text):
         for number in map(int, re.findall(r"\b(\d+) [A-Z]", cell)):
