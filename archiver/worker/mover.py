@@ -6,9 +6,10 @@ this worker from committing. It reads every file back, also those that were alre
 
 from __future__ import annotations
 
+import asyncio
 import io
 import math
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from contextlib import suppress
 
 from corfu.archiver.copies.copies import Copies
@@ -29,6 +30,12 @@ _LAST_PASS_FILES = 4
 """A pass is the last if it has at most the size of this many full files."""
 
 _LAST_PASS_COUNT_MAX = 64
+
+_CONCURRENT_FILES, _CONCURRENT_COUNT_MAX = 2, 16
+"""Files are copied together up to the size of this many full ones, and up to this number.
+
+Each copy takes several round trips, which would limit the rate of small files.
+"""
 
 _CLEANUP_S = 10.0
 """Replaced files are deleted from the store this often, because a purge waits for that."""
@@ -55,6 +62,7 @@ class ArchiveMover:
         self._codec = codec
         self._now = now
         self._last_pass_bytes = _LAST_PASS_FILES * file_bytes
+        self._concurrent_bytes = _CONCURRENT_FILES * file_bytes
         self._verified: set[str] = set()
         self._bytes_left = 0
         self._finished_pass_bytes = math.inf
@@ -113,13 +121,15 @@ class ArchiveMover:
         failures: list[FileError] = []
         cleaned_at = self._now()
         self._bytes_left = sum(file.stored.size for file in files)
-        for file in files:
-            try:
-                if self._source.local.listed(file.name):
-                    await self._copy(file)
-                self._bytes_left -= file.stored.size
-            except FileError as error:
-                failures.append(error)
+        for batch in _batches(files, self._concurrent_bytes):
+            results = await asyncio.gather(*map(self._copy, batch), return_exceptions=True)
+            for file, error in zip(batch, results, strict=True):
+                if error is None:
+                    self._bytes_left -= file.stored.size
+                elif isinstance(error, FileError):
+                    failures.append(error)
+                else:
+                    raise error
             if self._now() - cleaned_at >= _CLEANUP_S:
                 await self._target.delete_garbage(await self._follower.current())
                 cleaned_at = self._now()
@@ -131,6 +141,8 @@ class ArchiveMover:
 
     async def _copy(self, file: DataFile) -> None:
         target = self._target
+        if not self._source.local.listed(file.name):
+            return
         if target.local.has(file.stored) and key_index_name(file.name) in target.local.sizes:
             with suppress(BadFileError):
                 await target.verify_or_repair(file.stored)
@@ -157,3 +169,16 @@ class ArchiveMover:
             self._source.on_damage(error)
             raise
         return data
+
+
+def _batches(files: list[DataFile], bytes_max: int) -> Iterator[list[DataFile]]:
+    """Divide files into lists that are copied concurrently. A larger file is alone in its list."""
+    batch, size = list[DataFile](), 0
+    for file in files:
+        if batch and (size + file.stored.size > bytes_max or len(batch) == _CONCURRENT_COUNT_MAX):
+            yield batch
+            batch, size = [], 0
+        batch.append(file)
+        size += file.stored.size
+    if batch:
+        yield batch

@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from corfu.archiver.stores.store import StoreError
+from corfu.archiver.worker import mover
 from corfu.client.archive.move import report_move, set_move, wait_until_moved
 from corfu.client.archive.placement import set_retiring, start_placement
 from corfu.errors import UnavailableError, UsageError
@@ -95,7 +96,8 @@ async def test_empty_archive_without_a_placement_moves_once_all_archivers_run(sc
 
 @pytest.mark.more
 @bucket_test(archivers=2, replicas=3, archiver={"merge_files": 100})
-async def test_move_resumes_after_a_failover_without_uploading_again(scenario):
+async def test_move_resumes_after_a_failover_without_uploading_again(scenario, monkeypatch):
+    monkeypatch.setattr(mover, "_CONCURRENT_COUNT_MAX", 1)
     log = await in_folders(scenario)
     uploads = slow_puts(scenario.bucket, 1)
     await change_store(log, URL)
@@ -276,6 +278,16 @@ async def test_folder_of_a_retiring_archiver_is_awaited_until_it_is_replaced(sce
     down.start()
     await asyncio.sleep(5)
     assert await moved(log) == []
+
+
+@pytest.mark.more
+@bucket_test(archiver={"merge_files": 100})
+async def test_small_files_are_copied_concurrently(scenario):
+    log = await in_folders(scenario, 32)
+    uploads, began = slow_puts(scenario.bucket, 1.0), scenario.loop.now
+    await change_store(log, URL)
+    assert await moved(log) == []
+    assert scenario.loop.now - began < len(uploads) / 2
 
 
 @pytest.mark.more
