@@ -381,7 +381,7 @@ _CANONICAL = Canonical(
         ),
     },
     left_out={
-        PaxosNode: frozenset({"_handlers", "heard_at", "_last_heartbeat"}),
+        PaxosNode: frozenset({"_handlers", "heard_at", "_last_heartbeat", "_journal_progress"}),
         PaxosContext: frozenset(
             {
                 "timeout_at",
