@@ -185,7 +185,9 @@ def check_messages(log, rounds):
         pattern = re.compile("persistent://public/default/price .*")
         consumer = client.subscribe(pattern, "s", initial_position=pulsar.InitialPosition.Earliest)
         expect([consumer.receive(base.WAIT_MS).data() for _ in rounds], named("price", *rounds))
-        consumer.unsubscribe()
+        # In a consumer of several topics, libpulsar's `unsubscribe` has a race that can crash.
+        consumer.close()
+        client.subscribe("price list", "s").unsubscribe()
     headers = [each.headers for each in log.stream("letters").scan()]
     expect(headers, [(), (), (("corfu.due", b"%d" % DUE_MS),)] * len(rounds))
 
