@@ -67,6 +67,9 @@ _STUCK_S = 2.0
 _LOAD_S_PER_ROW = 2e-6
 """The approximate time that a new dispatcher needs for each row of the table."""
 
+_LINGER_S_MIN, _LINGER_LOADS = 1.0, 10
+"""`linger` takes this long, plus the time of this many loads."""
+
 _CHECK_S_MAX = 3.0
 """The longest pause between checks of the group, if neither a heartbeat nor a poll starts one."""
 
@@ -179,6 +182,13 @@ class QueueDispatcher:
         """End `run` once the dispatcher's own worker has no unanswered write or kept request."""
         self._is_stopping = True
         self._changed.set()
+
+    async def linger(self) -> None:
+        """Wait much longer than a load takes, unless `stop` would abandon the load."""
+        if self._kept is not None or self.is_loaded.is_set():
+            await self.is_loaded.wait()
+            load_s = _LOAD_S_PER_ROW * len(self._table.view.rows)
+            await asyncio.sleep(_LINGER_S_MIN + _LINGER_LOADS * load_s)
 
     def keep(self, request: Request) -> None:
         """Serve a request of the dispatcher's own worker to its end, even after `stop`."""

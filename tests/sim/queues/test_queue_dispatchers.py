@@ -124,6 +124,8 @@ async def test_dead_letter_goes_to_the_stream_of_its_own_worker(scenario, dispat
         async with worker(await scenario.log(), dead="dead", idle_timeout=1) as queue:
             (await anext(queue)).reject("bad")
             assert await ack_all(queue) == []
+            # A dispatcher that a worker runs for itself lingers for a second.
+            await asyncio.sleep(0.5)
             assert dispatchers == [first]
     assert await letters_of(log) == [(bytes(size), b"bad")]
 
@@ -146,10 +148,33 @@ async def test_idle_worker_keeps_its_dispatcher_while_the_leader_cannot_relay(
     monkeypatch.setattr("corfu.sequencer.handlers.queue_calls.CALL_BYTES_MAX", 0)
     log, started = await with_jobs(scenario, 0), asyncio.Queue()
     await start_workers(scenario, 2, started)
-    first, second = dispatchers
     await asyncio.sleep(1)
+    first, second = dispatchers
+    await asyncio.sleep(3)
     assert dispatchers == [first, second]
     assert await seconds_until_start(scenario, log, started) < 0.1
+
+
+@cluster_test
+async def test_busy_worker_does_not_load_the_table_for_each_request_that_cannot_be_relayed(
+    scenario, monkeypatch
+):
+    new_view, loaders = QueueFollower._new_view, []
+
+    async def counted(self, rows):
+        loaders.append(self)
+        return await new_view(self, rows)
+
+    monkeypatch.setattr(QueueFollower, "_new_view", counted)
+    monkeypatch.setattr("corfu.sequencer.handlers.queue_calls.CALL_BYTES_MAX", 0)
+    log = await with_jobs(scenario, 50)
+    async with worker(log):
+        await asyncio.sleep(0.5)
+        async with worker(await scenario.log()) as queue:
+            for _ in range(50):
+                (await anext(queue)).ack()
+                await queue.flush()
+    assert len(loaders) < 6
 
 
 @pytest.mark.rule("queue-dispatcher-is-replaced")
