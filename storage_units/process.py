@@ -46,6 +46,7 @@ from corfu.runtime.resolver import Resolver
 from corfu.types import Address, ClusterId, Incarnation, Offset, SyncMode, UnitId
 
 from .hand_over import HandOver
+from .page_cache import UpstreamCacheDropper
 from .registrar import Registrar
 from .settings import UnitSettings
 from .storage.identity import (
@@ -239,6 +240,7 @@ class UnitProcess:
         self._power_loss: PowerLossHandler | None = None
         self._driver: Driver | None = None
         self._disk_thread: DiskThread | None = None
+        self._cache_dropper: UpstreamCacheDropper | None = None
 
     @property
     def serves(self) -> bool:
@@ -307,11 +309,12 @@ class UnitProcess:
             native=self._native,
         )
         self._check_space(core)
-        store.journal.spare_pool.check_space = partial(self._check_space, core)
+        store.journal.spare_pool.check_space = partial(self._check_files, core)
         core.stream_index.open(self._disk, identity.earlier)
         core.wait_for_rules(waits=not self.key_manager.is_current)
         if isinstance(self._disk, DirectDisk):
             core.read_directly(self._disk.read_cached)
+            self._cache_dropper = UpstreamCacheDropper(self._disk, self._log)
         if self._native is not None:
             self._enable_fast_commits(core, self._native, synced=synced)
         self._start_driver(core, self._worker if synced else UnsyncedWorker(self._worker))
@@ -450,6 +453,8 @@ class UnitProcess:
             self._core.close_files()
         if self._disk_thread is not None:
             self._disk_thread.close()
+        if self._cache_dropper is not None:
+            self._cache_dropper.join()
 
     def _new_incarnation(self) -> Incarnation:
         return Incarnation(self._entropy(16))
@@ -473,6 +478,13 @@ class UnitProcess:
         for task in (self._housekeeping, self._index_writing):
             if task is not None:
                 task.cancel()
+
+    def _check_files(self, core: StorageUnit) -> None:
+        """Run after each new journal file, and periodically."""
+        self._check_space(core)
+        if self._cache_dropper is not None and not self._stopped:
+            journal, unit_state = core.store.journal, core.store.unit_state
+            self._cache_dropper.poll(journal.first_unfinished, is_upstream=unit_state.is_upstream)
 
     def _check_space(self, core: StorageUnit) -> None:
         """Update the core's free space, and its spares: rule `space-in-order`."""
@@ -501,7 +513,7 @@ class UnitProcess:
         index_writer = IndexWriter(core.stream_index, core, self._worker, self.driver)
         pager = IndexPager(core.store.pages, self._worker, self._log)
         while core.store.pages.damage is None:
-            self._check_space(core)
+            self._check_files(core)
             self._restore_reserve_file()
             effects = core.maintain(self._loop.time())
             self.driver.run(effects)

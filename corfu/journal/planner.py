@@ -280,6 +280,11 @@ class Journal:
         return self.tail.serial
 
     @property
+    def first_unfinished(self) -> int:
+        """Serial of the oldest file that a commit may still write."""
+        return min(self._closing_in_commit or self._closing, default=self.tail.serial)
+
+    @property
     def live(self) -> tuple[int, ...]:
         """Serials of the finished files that are not released, ascending."""
         return tuple(sorted(self._live.files))

@@ -203,8 +203,8 @@ class ControlHandler:
     def _resize_cache(self) -> None:
         """Size the entry cache for the unit's position in its newest chain."""
         context = self._context
-        positions, size = context.unit_state.chain_positions, context.settings.cache_bytes_max
-        if positions and positions[-1].next is not None:
+        size = context.settings.cache_bytes_max
+        if context.unit_state.is_upstream:
             size = min(size, context.settings.upstream_cache_bytes_max)
         context.store.memory.resize(size)
 

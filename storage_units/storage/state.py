@@ -155,6 +155,11 @@ class UnitState(Struct):
         return _START if self.uses_archive else self.trim_mark
 
     @property
+    def is_upstream(self) -> bool:
+        """Whether another unit follows this one in its newest chain, and so serves the reads."""
+        return bool(self.chain_positions) and self.chain_positions[-1].next is not None
+
+    @property
     def serving(self) -> bool:
         """Whether the unit serves data requests, which must be of exactly the sealed epoch.
 
