@@ -35,7 +35,7 @@ from corfu.client.appends.stream_resolver import StreamResolver
 from corfu.client.cluster import Cluster
 from corfu.client.directory.client import DirectoryClient
 from corfu.client.process_info import ProcessInfo
-from corfu.config import ENTRY_BYTES_MAX
+from corfu.config import BURST_BYTES_MAX, ENTRY_BYTES_MAX
 from corfu.errors import AppendUnknownError, CorfuError, NotAppendedError
 from corfu.formats.entry_ids import EntryIds
 from corfu.runtime.event_loop import cancel_and_wait, shielded
@@ -385,7 +385,10 @@ class Appender:
             and pending.has_room()
             and not (self.barrier.is_closed or pending.waits_for_large())
         ):
-            calls = self._queue.take(self._entry_bytes_target())
+            bytes_target = self._entry_bytes_target()
+            if (first := self._queue.first()) is not None and first.packed > BURST_BYTES_MAX:
+                bytes_target = max(bytes_target, pending.long_entry_bytes())
+            calls = self._queue.take(bytes_target)
             if not calls:
                 break
             self._start_entry(calls)

@@ -7,7 +7,7 @@ limits apply to the entries of both together.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 from itertools import accumulate
 
 from corfu.client.appends.barrier import WriteBarrier
@@ -17,6 +17,9 @@ from corfu.client.appends.packing import EARLIER_APPEND_FAILED, Call, OutgoingEn
 from corfu.client.cluster import Cluster
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import NotAppendedError
+
+_LONG_ENTRY_BYTES = 512 << 10
+"""Each entry has a fixed cost in the client, the leader and every unit, so long calls share one."""
 
 _WINDOWS_IN_FLIGHT = 2
 """Entries in flight may fill the heads' congestion windows this many times.
@@ -161,6 +164,10 @@ class PendingAppends:
             and self._fits_windows(size)
         )
 
+    def long_entry_bytes(self) -> int:
+        """Return the size of an entry whose first call needs a transfer in any case."""
+        return min(_LONG_ENTRY_BYTES, min(self._windows(), default=0) // 2)
+
     def waits_for_large(self) -> bool:
         """Return True if the next call must wait for the large append that is in flight.
 
@@ -200,7 +207,10 @@ class PendingAppends:
 
     def _fits_windows(self, size: int) -> bool:
         """Return True if these bytes in flight leave room in the heads' congestion windows."""
+        totals = accumulate(self._windows())
+        return not size or any(size < _WINDOWS_IN_FLIGHT * total for total in totals)
+
+    def _windows(self) -> Iterator[int]:
         layout = self._cluster.layout
         heads = (layout.unit(chain[0]).address for chain in layout.open_segment.chains if chain)
-        windows = accumulate(map(self._cluster.endpoint.window_bytes, heads))
-        return not size or any(size < _WINDOWS_IN_FLIGHT * total for total in windows)
+        return map(self._cluster.endpoint.window_bytes, heads)

@@ -213,6 +213,25 @@ def test_long_entries_are_stored_once_and_intact_on_a_bad_network(seed):
     run(steps, seed, native_share=0.8, units_per_chain=3)
 
 
+@pytest.mark.parametrize("native_share", [0.0, pytest.param(1.0, marks=needs_fast_path)])
+@pytest.mark.parametrize(
+    ("size", "link", "per_entry"),
+    [(100_000, LinkSettings(), 2), (60_000, LinkSettings(), 1), (100_000, SMALL_WINDOW, 1)],
+    ids=["long", "one burst", "small window"],
+)
+def test_backlog_of_long_records_shares_entries_within_the_window(
+    size, link, per_entry, native_share
+):
+    async def steps(world, writer, reader):
+        await measure_round_trip(world, writer)
+        records = [bytes([number]) * size for number in range(6)]
+        positions = await asyncio.gather(*map(writer.submit, records))
+        assert [each.index for each in positions] == [n % per_entry for n in range(6)]
+        assert [each.data async for each in reader.scan(positions[0])] == records
+
+    run(steps, native_share=native_share, link=link, latency=NO_STALLS)
+
+
 @pytest.mark.parametrize("native_share", [0.0, 1.0])
 def test_long_entries_on_a_slow_link_take_no_tokens_that_they_cannot_use_in_time(native_share):
     async def steps(world, writer, _reader):

@@ -41,6 +41,10 @@ const LABEL_WIDTH_MAX: usize = 18;
 /// hold their tokens for so long on a slow link that their offsets are filled as holes.
 const WINDOWS_IN_FLIGHT: usize = 2;
 
+/// A call that needs a transfer shares an entry of up to this size, and of up to half a window,
+/// with the next calls. Each entry has a fixed cost in the client, the leader and every unit.
+const LONG_ENTRY_BYTES: usize = 512 << 10;
+
 /// After this many consecutive single-record entries, the next record is sent without batching.
 const SINGLE_RECORDS_MIN: u8 = 3;
 
@@ -437,6 +441,10 @@ impl<C> Client<C> {
         if !self.has_room() || self.needs_refill() {
             return None;
         }
+        let bytes_target = match self.queue.first_packed() {
+            0..=BURST_BYTES_MAX => bytes_target,
+            _ => bytes_target.max(self.long_entry_bytes()),
+        };
         let calls = self.queue.take(bytes_target, streams);
         if calls.is_empty() {
             self.calls_handed_over.extend(self.queue.take_placeholder());
@@ -625,6 +633,11 @@ impl<C> Client<C> {
         if bytes > entries * BURST_BYTES_MAX { bytes } else { 0 }
     }
 
+    fn long_entry_bytes(&self) -> usize {
+        let smallest = self.units.iter().map(|unit| unit.peer.window()).min();
+        LONG_ENTRY_BYTES.min(smallest.unwrap_or_default() / 2)
+    }
+
     /// Returns the sum of the heads' congestion windows. Without a known head, one initial window.
     fn window_bytes(&self) -> usize {
         let windows = self.units.iter().map(|unit| unit.peer.window());
@@ -707,10 +720,10 @@ impl<C> Client<C> {
                 let request = Request { client: self.session, sequence };
                 let (epoch, offset) = (pending.epoch, token.offset);
                 let head = Head { kind: WRITE, request, epoch, offset, ..Head::default() };
-                let [entry_head, lengths, data] = entry.pieces();
                 let window_end = token.window_end.to_be_bytes();
                 let fixed: [Piece<'_>; 2] = [entry.id[..].into(), window_end[..].into()];
-                out.send_pieces(*to, &head, &[fixed[0], fixed[1], entry_head, lengths, data]);
+                let pieces: Vec<_> = fixed.into_iter().chain(entry.pieces()).collect();
+                out.send_pieces(*to, &head, &pieces);
                 pending.number = peer.on_send(entry.size());
                 let excess = entry.size().saturating_sub(*measured_bytes);
                 let intervals = (1 + excess / INTERVAL_BYTES) as f64;

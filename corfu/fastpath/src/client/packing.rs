@@ -4,6 +4,7 @@
 //! `C` identifies the caller that waits for a call's result.
 
 use std::collections::{BTreeMap, VecDeque};
+use std::iter::once;
 
 use bytes::Bytes;
 
@@ -85,9 +86,9 @@ impl EntrySize {
 #[derive(Debug, Default, PartialEq, Eq)]
 pub struct Records {
     lengths: Vec<u8>,
+    /// The data that precedes `data` and is never copied. Each piece holds whole records.
+    shared: Vec<Bytes>,
     data: Vec<u8>,
-    /// Replaces `data` for one long record, and in a complete entry, to avoid copies.
-    shared_data: Option<Bytes>,
     /// The labels up to the last record that belongs to a stream.
     labels: Labels,
     size: EntrySize,
@@ -102,9 +103,10 @@ impl Records {
 
     /// Returns one record, without copying it.
     pub fn shared(record: Bytes, label: Option<&Label<'_>>) -> Self {
+        assert!(!record.is_empty());
         let mut records = Self::default();
         records.push_fields(record.len(), label, records.size.with(&record, label));
-        Self { shared_data: Some(record), ..records }
+        Self { shared: vec![record], ..records }
     }
 
     /// Returns true if this is the result of `placeholder`.
@@ -150,7 +152,7 @@ impl Records {
     #[inline]
     fn push_counted(&mut self, record: &[u8], label: Option<&Label<'_>>, size: EntrySize) {
         self.push_fields(record.len(), label, size);
-        self.extend_data(record);
+        self.data.extend_from_slice(record);
         prefetch::after(&self.data[self.data.len() - record.len()..]);
     }
 
@@ -164,12 +166,10 @@ impl Records {
         self.lengths.extend_from_slice(&(length as u32).to_be_bytes());
     }
 
-    #[inline]
-    fn extend_data(&mut self, data: &[u8]) {
-        if let Some(shared) = self.shared_data.take() {
-            self.data.extend_from_slice(&shared);
+    fn share_data(&mut self) {
+        if !self.data.is_empty() {
+            self.shared.push(std::mem::take(&mut self.data).into());
         }
-        self.data.extend_from_slice(data);
     }
 
     /// Returns the number of records.
@@ -179,11 +179,11 @@ impl Records {
 
     /// Returns the total size of the records' data.
     pub fn bytes(&self) -> usize {
-        self.data().len()
+        self.pieces().map(|piece| piece.len()).sum()
     }
 
-    fn data(&self) -> &[u8] {
-        self.shared_data.as_deref().unwrap_or(&self.data)
+    fn pieces(&self) -> impl Iterator<Item = Piece<'_>> {
+        self.shared.iter().map(Piece::from).chain([self.data[..].into()])
     }
 
     /// Returns the space that the records need in an entry, including keys and headers.
@@ -193,9 +193,14 @@ impl Records {
 
     /// Iterates over the records in order.
     pub fn iter(&self) -> impl Iterator<Item = &[u8]> {
-        let (mut lengths, mut rest) = (Fields(&self.lengths), self.data());
+        let (mut lengths, mut rest) = (Fields(&self.lengths), &[][..]);
+        let mut pieces = self.shared.iter().map(|piece| &piece[..]);
         (0..self.count()).map(move |_| {
-            let (record, after) = rest.split_at(lengths.u32() as usize);
+            let length = lengths.u32() as usize;
+            if length > 0 && rest.is_empty() {
+                rest = pieces.next().unwrap_or(&self.data);
+            }
+            let (record, after) = rest.split_at(length);
             rest = after;
             record
         })
@@ -219,7 +224,11 @@ impl Records {
         }
         self.size = self.size.join(others.size);
         self.lengths.extend_from_slice(&others.lengths);
-        self.extend_data(others.data());
+        if !others.shared.is_empty() {
+            self.share_data();
+            self.shared.extend_from_slice(&others.shared);
+        }
+        self.data.extend_from_slice(&others.data);
     }
 }
 
@@ -304,7 +313,7 @@ impl<C> Entry<C> {
         }
         let record_bytes = records.bytes();
         if records.data.len() >= SHARED_BYTES_MIN {
-            records.shared_data = Some(std::mem::take(&mut records.data).into());
+            records.share_data();
         }
         Self {
             id,
@@ -335,28 +344,20 @@ impl<C> Entry<C> {
         self.calls.iter().map(|call| call.deadline).fold(f64::INFINITY, f64::min)
     }
 
-    /// Returns the encoded entry in three parts.
-    pub fn parts(&self) -> [&[u8]; 3] {
-        match &self.encoding {
-            Encoding::Head(head) => [head, &self.records.lengths, self.records.data()],
-            Encoding::Whole(body) => [body, &[], &[]],
-        }
-    }
-
-    /// Like `parts`, with the owners of those that need not be copied.
-    pub fn pieces(&self) -> [Piece<'_>; 3] {
-        let mut pieces = self.parts().map(Piece::from);
-        match (&self.encoding, &self.records.shared_data) {
-            (Encoding::Whole(body), _) => pieces[0] = body.into(),
-            (Encoding::Head(_), Some(data)) => pieces[2] = data.into(),
-            (Encoding::Head(_), None) => (),
-        }
-        pieces
+    /// Returns the pieces of the encoded entry, with the owners of those that need not be copied.
+    pub fn pieces(&self) -> impl Iterator<Item = Piece<'_>> {
+        let (first, records) = match &self.encoding {
+            Encoding::Head(head) => (Piece::from(&head[..]), Some(&self.records)),
+            Encoding::Whole(body) => (Piece::from(body), None),
+        };
+        let rest =
+            records.into_iter().flat_map(|it| once(it.lengths[..].into()).chain(it.pieces()));
+        once(first).chain(rest)
     }
 
     /// Returns the size of the encoded entry.
     pub fn size(&self) -> usize {
-        self.parts().iter().map(|part| part.len()).sum()
+        self.pieces().map(|piece| piece.len()).sum()
     }
 }
 
@@ -400,6 +401,11 @@ impl<C> Queue<C> {
     /// Returns the space that the queued records need in entries.
     pub fn packed(&self) -> usize {
         self.packed
+    }
+
+    /// Returns the space that the first call needs in an entry, or 0 if there is none.
+    pub fn first_packed(&self) -> usize {
+        self.calls.front().map_or(0, |call| call.records.packed())
     }
 
     /// Returns the size of an entry that holds only the last call, or 0 if there is none.
@@ -594,6 +600,10 @@ pub(crate) mod tests {
         queue
     }
 
+    fn bytes_of(entry: &Entry<char>) -> Vec<u8> {
+        entry.pieces().flat_map(|piece| piece.to_vec()).collect()
+    }
+
     fn callers(calls: &[Call<char>]) -> String {
         calls.iter().map(|call| call.caller).collect()
     }
@@ -605,9 +615,26 @@ pub(crate) mod tests {
         records.push(b"x", None);
         let call = Call { caller: 'a', deadline: 1.0, collecting: false, records };
         let entry = Entry::new(vec![call], [1; 16], 0, &mut known);
-        assert_eq!(entry.pieces().map(Piece::is_shared), [false, false, true]);
-        assert_eq!(entry.pieces().map(|piece| piece.to_vec()), entry.parts());
+        assert_eq!(entry.pieces().filter(|piece| piece.is_shared()).count(), 1);
         assert_eq!(entry.records.iter().collect::<Vec<_>>(), [&long[..], b"x"]);
+    }
+
+    #[test]
+    fn long_records_among_others_are_packed_without_a_copy() {
+        let long = [1, 2, 3].map(|byte| Bytes::from(vec![byte; SHARED_BYTES_MIN]));
+        let shared = |record: &Bytes| Call {
+            records: Records::shared(record.clone(), None),
+            ..call('l', &[])
+        };
+        let short = || call('s', &[b"", b"one", b""]);
+        let calls = vec![shared(&long[0]), shared(&long[1]), short(), shared(&long[2]), short()];
+        let entry = Entry::new(calls, [1; 16], 0, &mut known);
+        let expected = [&long[0][..], &long[1], b"", b"one", b"", &long[2], b"", b"one", b""];
+        assert_eq!(entry.records.iter().collect::<Vec<_>>(), expected);
+        let copied = Entry::new(vec![call('c', &expected)], [1; 16], 0, &mut known);
+        assert_eq!(bytes_of(&entry), bytes_of(&copied));
+        assert_eq!((entry.size(), entry.record_bytes), (copied.size(), copied.record_bytes));
+        assert!(long.iter().all(|it| entry.pieces().any(|piece| piece.as_ptr() == it.as_ptr())));
     }
 
     #[test]
@@ -623,7 +650,7 @@ pub(crate) mod tests {
             &[0, 0, 0, 3, 0, 0, 0, 0, 0, 0, 0, 3],
             b"onetwo",
         ];
-        assert_eq!(entry.parts().concat(), expected.concat());
+        assert_eq!(bytes_of(&entry), expected.concat());
         assert_eq!(entry.size(), expected.concat().len());
         assert_eq!(entry.records.iter().collect::<Vec<_>>(), [&b"one"[..], b"", b"two"]);
         assert_eq!(entry.calls.iter().map(|call| call.count).collect::<Vec<_>>(), [2, 1]);

@@ -176,7 +176,7 @@ impl<C> PendingRelay<C> {
         let entry = &self.entry;
         let condition = entry.condition.as_ref().map(Condition::fields);
         let condition = condition.or(self.is_stalling.then(Default::default));
-        RelayAppend::send(leader, request, self.first, &entry.id, condition, entry.parts(), out);
+        RelayAppend::send(leader, request, self.first, &entry.id, condition, entry.pieces(), out);
     }
 
     /// Processes a reply from the leader or a unit. A reply from another epoch is unexpected.

@@ -973,7 +973,7 @@ fn push_record<'py>(
 /// Returns the bytes of an entry.
 fn body_of<'py>(py: Python<'py>, entry: &Entry<Waiting>) -> PyResult<Bound<'py, PyBytes>> {
     PyBytes::new_with(py, entry.size(), |mut body| {
-        entry.parts().into_iter().try_for_each(|part| body.write_all(part)).map_err(PyErr::from)
+        entry.pieces().try_for_each(|piece| body.write_all(&piece)).map_err(PyErr::from)
     })
 }
 

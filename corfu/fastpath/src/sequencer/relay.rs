@@ -7,6 +7,7 @@ use std::net::SocketAddr;
 
 use crate::link::data_messages::{DELIVER, OFFSET_MAX, pack_address};
 use crate::link::frame::{Fields, Head, Request};
+use crate::link::gather::Piece;
 use crate::link::handler::Message;
 use crate::link::outbox::Outbox;
 use crate::link::token_messages::{Condition, GetToken, Grant};
@@ -90,28 +91,31 @@ impl<'a> RelayAppend<'a> {
 
     /// Sends a `RelayAppend` whose entry is given in three parts. With the fields of a
     /// `condition`, it is a `RelayAppendIf`.
-    pub fn send(
+    pub fn send<'e>(
         to: SocketAddr,
         token_request: &GetToken,
         first: u64,
         entry_id: &[u8; 16],
         condition: Option<(u64, u64, &[u8])>,
-        entry: [&[u8]; 3],
+        entry: impl Iterator<Item = Piece<'e>>,
         out: &mut Outbox,
     ) {
         let GetToken { request, epoch, oldest, write_p99_us, tokens_lost, tokens_used, .. } =
             *token_request;
         let head = Head { kind: RELAY_APPEND, request, epoch, offset: first, ..Head::default() };
         let fields = [oldest, write_p99_us, tokens_lost, tokens_used].map(u64::to_be_bytes);
-        let [one, other, last] = entry;
-        let fields = fields.as_flattened();
+        let (fields, entry) = (fields.as_flattened(), entry.collect::<Vec<_>>());
+        let mut send = |head: &Head, fixed: &[&[u8]]| {
+            let pieces = fixed.iter().map(|part| Piece::from(*part)).chain(entry.iter().copied());
+            out.send_pieces(to, head, &pieces.collect::<Vec<_>>());
+        };
         let Some((snapshot, reads, hashes)) = condition else {
-            return out.send(to, &head, &[fields, entry_id, one, other, last]);
+            return send(&head, &[fields, entry_id]);
         };
         let own = [snapshot, reads].map(u64::to_be_bytes);
         let count = ((hashes.len() / 8) as u16).to_be_bytes();
-        let parts = [fields, entry_id, own.as_flattened(), &count, hashes, one, other, last];
-        out.send(to, &Head { kind: RELAY_APPEND_IF, ..head }, &parts);
+        let parts = [fields, entry_id, own.as_flattened(), &count, hashes];
+        send(&Head { kind: RELAY_APPEND_IF, ..head }, &parts);
     }
 }
 
