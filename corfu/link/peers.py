@@ -21,6 +21,12 @@ WINDOW_STEP_BYTES = 64 << 10
 For a far peer the window doubles instead (slow start), until it is first halved.
 """
 
+NEAR_SLOW_START_BYTES = 2 << 20
+"""For a near peer, transfers double the window up to this size.
+
+A receiver sends no acks while it works on a message, so a smaller window leaves the sender idle.
+"""
+
 QUEUE_S_MAX = 0.1
 """The window stops growing while the mean round trip exceeds the shortest by this much.
 
@@ -144,13 +150,14 @@ class Peer:
         """Count `size` bytes as in flight."""
         self.in_flight += size
 
-    def release(self, size: int, *, answered: bool) -> None:
+    def release(self, size: int, *, answered: bool, is_transfer: bool = False) -> None:
         """Remove `size` bytes from flight. If they were `answered`, the window may grow."""
         if answered:
             self._loss_allowance = min(SPARE_BYTES_MAX, self._loss_allowance + size // LOST_SHARE)
             # An underused window does not grow, because its size is untested (RFC 7661).
             if 2 * self.in_flight > self.window and not self._is_queueing:
-                slow_start = self.is_far and self.window < self._slow_start_threshold
+                may_double = self.is_far or (is_transfer and self.window < NEAR_SLOW_START_BYTES)
+                slow_start = may_double and self.window < self._slow_start_threshold
                 step = size if slow_start else max(1, WINDOW_STEP_BYTES * size // self.window)
                 self.window = min(self._settings.window_bytes_max, self.window + step)
         self.in_flight -= size

@@ -296,7 +296,7 @@ class Sender:
                 self._await_reply(transfer.pending, peer, now - transfer.started, now)
         else:
             acked, lost = transfer.acknowledge(ack, now)
-            peer.release(acked, answered=True)
+            peer.release(acked, answered=True, is_transfer=True)
             transfer.retries = 0
             if acked:
                 transfer.expires = now + transfer.budget_s
@@ -444,7 +444,7 @@ class Sender:
 
     def _end_transfer(self, transfer: BodyTransfer, peer: Peer, *, answered: bool) -> None:
         transfer.done = True
-        peer.release(transfer.in_flight, answered=answered)
+        peer.release(transfer.in_flight, answered=answered, is_transfer=True)
         wire = transfer.wire
         key = MessageKey(transfer.to, wire.kind, wire.request, wire.epoch, wire.offset)
         del self._transfers[key]

@@ -225,6 +225,25 @@ def test_window_doubles_until_first_halved_and_then_grows_additively() -> None:
 
 
 @pytest.mark.rule("window-yields")
+@pytest.mark.parametrize(
+    ("window", "is_transfer", "step"),
+    [
+        (1 << 20, True, 1 << 20),
+        (1 << 20, False, WINDOW_STEP_BYTES),
+        (2 << 20, True, WINDOW_STEP_BYTES),
+    ],
+)
+def test_window_of_a_near_peer_doubles_only_for_transfers_and_up_to_a_limit(
+    window, is_transfer, step
+):
+    peer = peer_with(window)
+    peer.sample(0.001, 1.0)
+    peer.on_send(window)
+    peer.release(window, answered=True, is_transfer=is_transfer)
+    assert peer.window == window + step
+
+
+@pytest.mark.rule("window-yields")
 def test_window_does_not_grow_while_round_trips_indicate_queueing() -> None:
     peer = peer_with(100_000)
     round_trip(peer, 10, 0.03, 1.0)

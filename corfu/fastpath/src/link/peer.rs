@@ -3,9 +3,15 @@
 
 use std::net::SocketAddr;
 
+use crate::link::outbox::BURST_BYTES_MAX;
+
 /// Growth of the window per window of acknowledged bytes. For a far peer the window doubles instead
 /// (slow start), until it is first halved.
 const WINDOW_STEP_BYTES: usize = 64 << 10;
+
+/// For a near peer, transfers double the window up to this size. A receiver sends no acks while it
+/// works on a message, so a smaller window leaves the sender idle.
+const NEAR_SLOW_START_BYTES: usize = 2 << 20;
 
 /// The window stops growing while the mean round trip exceeds the shortest by this much. That
 /// indicates queueing, and sending more would delay this and other traffic. It does not apply to
@@ -134,17 +140,18 @@ impl Peer {
     /// Records the reply to the request with send number `number`, which was sent only once.
     pub fn answered(&mut self, number: u64, size: usize, sent_at: f64, now: f64) {
         self.sample(now - sent_at, now);
-        self.on_acked(size);
+        self.on_acked(size, size > BURST_BYTES_MAX);
         self.answered_at = now;
         self.answered = self.answered.max(number);
     }
 
     /// Removes acknowledged bytes from flight. The window may grow.
-    pub fn on_acked(&mut self, size: usize) {
+    pub fn on_acked(&mut self, size: usize, is_transfer: bool) {
         self.spare = SPARE_BYTES_MAX.min(self.spare + size / LOST_SHARE);
         // An underused window does not grow (RFC 7661).
         if 2 * self.in_flight > self.window && !self.is_queueing() {
-            let doubles = self.is_far() && self.window < self.slow_start_threshold;
+            let may_double = self.is_far() || is_transfer && self.window < NEAR_SLOW_START_BYTES;
+            let doubles = may_double && self.window < self.slow_start_threshold;
             let step = if doubles { size } else { (WINDOW_STEP_BYTES * size / self.window).max(1) };
             self.window = (self.window + step).min(self.settings.window_bytes_max);
         }
@@ -276,6 +283,20 @@ pub(crate) mod tests {
         assert_eq!(peer.window, 65_000);
         answer(&mut peer, 6_500, 0.01, 1.02);
         assert_eq!(peer.window, 65_000 + WINDOW_STEP_BYTES / 10);
+    }
+
+    #[test]
+    fn window_of_a_near_peer_doubles_only_for_transfers_and_up_to_a_limit() {
+        let limit = NEAR_SLOW_START_BYTES;
+        let cases = [(limit / 2, true, limit), (limit / 2, false, 0), (limit, true, 0)];
+        for (window, is_transfer, doubled) in cases {
+            let sizes = LinkSettings { window_bytes_initial: window, ..SETTINGS };
+            let mut peer = Peer::new(LinkSettings { window_bytes_max: 4 * limit, ..sizes });
+            peer.sample(0.001, 1.0);
+            peer.on_send(window);
+            peer.on_acked(window, is_transfer);
+            assert_eq!(peer.window, doubled.max(window + WINDOW_STEP_BYTES));
+        }
     }
 
     #[test]

@@ -177,7 +177,7 @@ impl Transfers {
             peer.sample(round_trip_s.max(0.0), now);
         }
         if ack.state == AckState::Complete {
-            peer.on_acked(std::mem::take(&mut scheduled.transfer.in_flight));
+            peer.on_acked(std::mem::take(&mut scheduled.transfer.in_flight), true);
             let duration_s = Some(now - scheduled.started_at);
             if self.remove(sender, at).is_awaited {
                 self.ended.push((head.request, duration_s));
@@ -186,7 +186,7 @@ impl Transfers {
             return duration_s;
         }
         let (acked, lost) = scheduled.transfer.acknowledge(ack, now);
-        peer.on_acked(acked);
+        peer.on_acked(acked, true);
         peer.on_abandon(lost);
         peer.lost(lost, now);
         if acked > 0 {
