@@ -42,11 +42,11 @@ from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint
 from corfu.runtime.key_manager import OPEN, REQUIRED, KeyManager, rules_operations
 from corfu.runtime.known_replicas import KnownReplicas
+from corfu.runtime.page_cache import UpstreamCacheDropper
 from corfu.runtime.resolver import Resolver
 from corfu.types import Address, ClusterId, Incarnation, Offset, SyncMode, UnitId
 
 from .hand_over import HandOver
-from .page_cache import UpstreamCacheDropper
 from .registrar import Registrar
 from .settings import UnitSettings
 from .storage.identity import (

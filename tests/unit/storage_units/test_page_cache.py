@@ -7,7 +7,7 @@ import pytest
 
 from corfu.journal.format import journal_name
 from corfu.messages import Write
-from corfu.storage_units.page_cache import UpstreamCacheDropper
+from corfu.runtime.page_cache import UpstreamCacheDropper
 from corfu.tools.lab.sim.machine.disk import SimDisk
 from tests.unit.storage_units.process_bench import OWN, Machine, close_loops, formatted
 from tests.unit.storage_units.unit_bench import entry_id, layout
