@@ -6,7 +6,14 @@ from collections.abc import Callable
 from functools import partial
 
 from corfu.client.appends.large_writer import LargeEntry
-from corfu.client.appends.packing import Call, Encode, OutgoingEntry, data_of, encode_calls
+from corfu.client.appends.packing import (
+    EARLIER_APPEND_FAILED,
+    Call,
+    Encode,
+    OutgoingEntry,
+    data_of,
+    encode_calls,
+)
 from corfu.client.cluster import Cluster
 from corfu.client.directory.client import DirectoryClient
 from corfu.client.directory.gateway_level import check_large_allowed
@@ -42,18 +49,24 @@ class EntryEncoder:
         ordered = self._cluster.settings.ordered
         return LargeEntry(call, self.ids, contents, ordered=ordered, check=self.check_large)
 
-    def remove_abandoned_calls(self, entry: OutgoingEntry) -> None:
+    def remove_abandoned_calls(self, entry: OutgoingEntry) -> bool:
         """See `OutgoingEntry`. Also fail the calls whose streams have other ids by now.
 
-        The new encoding would write streams that the entry's token has not named.
+        The new encoding would write streams that the entry's token has not named. In ordered mode,
+        the entry's later calls fail too. Returns True if any call has failed.
         """
+        has_failed = False
         is_changing = entry.unsettled is None and any(call.future.done() for call in entry.calls)
         if is_changing and (streams := entry.streams(self._cluster.codec)) is not None:
             for call in entry.calls:
+                if has_failed and entry.ordered:
+                    call.fail(NotAppendedError(EARLIER_APPEND_FAILED))
                 for name in {each.stream for each in call.records if isinstance(each, NewRecord)}:
-                    if self._names.known.get(name) not in streams:
+                    if self._names.known.get(name) not in streams and not call.future.done():
                         call.fail(NotAppendedError(f"stream {name} was deleted during the append"))
+                        has_failed = True
         entry.remove_abandoned_calls(self.ids.new, self.wall_us, self.encode)
+        return has_failed
 
     def remove_released(self, entry: OutgoingEntry, error: NameReleasedError) -> bool:
         """Fail an entry's calls that use a refused stream (rule `released-id-is-refused`).

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Coroutine
+from functools import partial
 
 from corfu.client.appends.barrier import EARLIER_WRITE_UNFINISHED
 from corfu.client.appends.encoder import EntryEncoder
@@ -90,7 +91,7 @@ class EntrySender:
         self.stalls = StallMonitor(
             cluster, process, self.spawn, self._update_fast_path_relay, pending.sync_fast_path
         )
-        prune = encoder.remove_abandoned_calls
+        prune = partial(self._remove_abandoned_calls, encoder)
         self.relay = RelayWriter(cluster, self.tokens, self.round_trips, self.stalls, prune)
         self._writer = Writer(cluster, self.tokens, self._mark_stalled, self.round_trips, prune)
         self._large_writer = LargeWriter(
@@ -195,6 +196,10 @@ class EntrySender:
             call.fail(kind(str(error)))
         if self._settings.ordered and not entry.failed:
             entry.failed = True
+            self._pending.fail_queued(None)
+
+    def _remove_abandoned_calls(self, encoder: EntryEncoder, entry: OutgoingEntry) -> None:
+        if encoder.remove_abandoned_calls(entry) and self._settings.ordered:
             self._pending.fail_queued(None)
 
     def expire(self, call: Call, entry: OutgoingEntry) -> None:

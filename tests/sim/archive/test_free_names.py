@@ -194,6 +194,29 @@ async def test_entry_that_loses_a_call_never_writes_a_newer_stream(scenario, mon
     assert [await read(writer, name) for name in ("a", "newer")] == [[b"a"], []]
 
 
+@archive_test()
+async def test_call_that_fails_for_a_newer_stream_fails_later_ordered_calls(scenario, monkeypatch):
+    scenario.options = replace(scenario.options, native_share=0)
+    writer, attempt = await scenario.client(ordered=True)[0].open(), Writer._attempt
+    for name in ("s", "a", "newer"):
+        await writer.stream(name).create()
+    appends = [asyncio.ensure_future(writer.stream(name).append(name)) for name in "asaa"]
+    cancelled = appends.pop()
+
+    async def attempt_later(*args):
+        if cancelled.cancel():
+            appends.append(writer.stream("a").submit("queued"))
+        writer.directory.known["s"] = writer.directory.known["newer"]
+        return await attempt(*args)
+
+    monkeypatch.setattr(Writer, "_attempt", attempt_later)
+    await appends[0]
+    for each, text in zip(appends[1:], ("was deleted", "earlier", "earlier"), strict=True):
+        with pytest.raises(NotAppendedError, match=text):
+            await each
+    assert await read(writer, "a") == [b"a"]
+
+
 @pytest.mark.rule("released-id-is-refused")
 @archive_test(gateways=1)
 async def test_kafka_gateway_refuses_only_the_batches_of_the_old_topic(scenario):
