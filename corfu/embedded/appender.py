@@ -11,7 +11,7 @@ from corfu.client.appends.stream_resolver import StreamResolver
 from corfu.embedded.context import LocalContext
 from corfu.embedded.journal_writer import JournalWriter
 from corfu.errors import AppendUnknownError, NotAppendedError, TableDroppedError, UnavailableError
-from corfu.formats.conditions import Condition, RowHashes
+from corfu.formats.conditions import PURGE_FENCE, Condition, RowHashes, stream_hashes
 from corfu.runtime.event_loop import background_task
 from corfu.types import Offset, Position
 
@@ -37,6 +37,9 @@ class LocalAppender:
 
         A check first waits for the batch, since an earlier holder may have given up its append.
         """
+        self._dropped: set[int] = set()
+        """The `stream_hashes` of the tables that were dropped since the log was opened."""
+        context.names.on_dropped.append(lambda it: self._dropped.update(stream_hashes(it.id)))
 
     def lock_rows(
         self, rows: RowHashes, released: asyncio.Future[None]
@@ -62,8 +65,7 @@ class LocalAppender:
         self, records: tuple[AnyRecord, ...], condition: Condition, deadline: float
     ) -> tuple[Position, ...]:
         """See `Backend`. Conditional appends take turns, so each sees all earlier ones."""
-        names = {getattr(each, "stream", "") for each in records}
-        written, is_locked = list(filter(None, map(self._context.names.guarded.get, names))), False
+        is_locked = False
         rows, marks = RowHashes.decode(condition.reads, condition.hashes), self._writer.marks
         streams = self._pauses.streams_read(rows)
         try:
@@ -75,9 +77,12 @@ class LocalAppender:
                 is_locked = await self.condition_lock.acquire()
                 with self._pauses.pause(streams):
                     await self._writer.wait_for_batch()
-                    if any(self._context.names.guarded.get(each.name) != each for each in written):
+                    if not self._dropped.isdisjoint(rows.reads | rows.writes):
                         raise TableDroppedError("a table was dropped")
-                    if marks.may_have_changed(rows.reads, condition.snapshot):
+                    if not rows.reads.isdisjoint(stream_hashes(PURGE_FENCE)):
+                        # Rule `purge-fences-letters`. Here a purge leaves no mark, and no offset.
+                        await condition.check_log(condition.snapshot, self._context.tail, deadline)
+                    elif marks.may_have_changed(rows.reads, condition.snapshot):
                         await condition.advance(self._context.tail, deadline)
                     if self._context.is_stopped or self._context.is_closing:
                         raise NotAppendedError("the log was closed")

@@ -1,0 +1,63 @@
+"""Changes that leave no record, and must still end an embedded log's conditional appends."""
+
+import asyncio
+import contextvars
+
+import pytest
+
+from corfu.transactional.dead_letter_commit import FailedRecord, commit_dead_letter
+from tests.sim.embedded.logs import embedded_test
+
+
+@pytest.mark.parametrize("new_value", [None, b"denied"])
+@embedded_test()
+async def test_transaction_that_has_read_a_dropped_table_runs_again(folder, new_value):
+    log, has_read, resume = await folder.log(), asyncio.Event(), asyncio.Event()
+    grants, copies = log.table("grants"), log.table("copies")
+    await grants.put("alice", "allowed")
+
+    async def copy(tx):
+        value = await tx.get(grants, "alice")
+        has_read.set()
+        await resume.wait()
+        tx.put(copies, "alice", value or "missing")
+
+    task = asyncio.create_task(log.transact(copy))
+    await has_read.wait()
+    await grants.drop()
+    if new_value:
+        await grants.put("alice", new_value)
+    resume.set()
+    await task
+    assert await copies.get("alice") == (new_value or b"missing")
+
+
+@pytest.mark.rule("purge-fences-letters")
+@embedded_test()
+async def test_dead_letter_that_waits_for_a_lock_does_not_follow_a_purge(folder):
+    log, has_lock, resume = await folder.log(), asyncio.Event(), asyncio.Event()
+    stream, dead, scans = log.stream("s"), log.stream("dead"), []
+    await stream.append("secret", key="k")
+    await dead.append("first")
+    (record,) = [each async for each in stream.scan()]
+
+    async def count_letters(tx):
+        scans.append(await tx.scan(dead))
+        if len(scans) == 1:
+            # This conflict makes the second attempt lock the stream.
+            await asyncio.create_task(dead.append("second"), context=contextvars.Context())
+        else:
+            has_lock.set()
+            await resume.wait()
+        tx.put(log.table("t"), "count", str(len(scans[-1])))
+
+    counting = asyncio.create_task(log.transact(count_letters))
+    await has_lock.wait()
+    failed = FailedRecord("g", record, ValueError("bad"), lambda: True)
+    letter = asyncio.create_task(commit_dead_letter(log.internals, "dead", failed))
+    await asyncio.sleep(0.001)
+    await stream.erase_key("k", purge=True)
+    assert not letter.done()
+    resume.set()
+    await asyncio.gather(letter, counting)
+    assert [each.data async for each in dead.scan()] == [b"first", b"second"]
