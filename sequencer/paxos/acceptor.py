@@ -90,7 +90,7 @@ class Acceptor:
         )
 
     def accept(self, ballot: Ballot, slot: Slot, value: bytes) -> AcceptedRecord | None:
-        """Accept a value; return None if exactly this vote was already cast.
+        """Accept a value; return None if this changes neither its vote nor the promise.
 
         The caller has checked that `ballot` is at least the promised ballot, that `slot` is above
         the snapshot, and that this acceptor may vote.
@@ -98,10 +98,11 @@ class Acceptor:
         assert self.votes
         assert ballot >= self.promised
         assert slot > self.snapshot
+        # A vote that `end_doubt` has adopted may be above the promise.
+        if ballot == self.promised and self.accepted.get(slot) == (ballot, value):
+            return None
         # Accepting raises the promise; otherwise a lower ballot could be accepted afterwards.
         self.promised = ballot
-        if self.accepted.get(slot) == (ballot, value):
-            return None
         self.accepted[slot] = (ballot, value)
         return AcceptedRecord(slot, ballot, value)
 

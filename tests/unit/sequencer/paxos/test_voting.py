@@ -408,3 +408,16 @@ def test_heartbeat_ack_waits_only_for_its_promise_or_a_hung_disk() -> None:
     single.core.handle(single.accept(ballot, 1, value(40)), replica_address(2), single.now + 0.2)
     assert single.core.journal.cut()
     assert ack_waits(2.5) + ack_waits(3.5) == [False, True]
+
+
+def test_replica_campaigns_after_an_accept_that_repeats_an_adopted_vote():
+    single = SingleReplica(settled=False)
+    single.member.acceptor.doubt = AcceptorDoubt.TORN
+    prepare = single.until(Prepare)
+    high = Ballot(prepare.ballot.round + 1, ReplicaId(3))
+    single.take(single.promise(2, prepare, OpenSlot(Slot(1), high, value(40)), doubt=True))
+    assert single.doubt() is AcceptorDoubt.NONE
+    single.take(single.accept(high, 1, value(40)), 3)
+    assert single.member.acceptor.promised == high
+    assert single.member.is_promise_durable
+    single.until(PreVote)
