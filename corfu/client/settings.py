@@ -42,8 +42,8 @@ class ClientSettings(Struct, frozen=True, kw_only=True):
     """Size at which an entry is closed, before compression.
 
     The default fits in one burst of datagrams (`BURST_BYTES_MAX`). In ordered mode it applies to
-    the estimated size after compression, and an entry holds at most four times as much. A backlog
-    of calls that each exceed a burst is packed into entries of up to 512 KiB.
+    the estimated size after compression, and an entry holds at most four times as much. If an
+    entry's first call exceeds a burst, the calls that are queued behind it may fill 512 KiB.
     """
 
     compression: Compression = field(default_factory=Compression)

@@ -39,8 +39,13 @@ class UpstreamCacheDropper:
         elif serial > self._serials[-1] and not (self._thread and self._thread.is_alive()):
             finished = range(self._serials[0], serial)
             self._serials.append(serial)
-            self._thread = threading.Thread(target=self._drop, args=(finished,), daemon=True)
-            self._thread.start()
+            thread = threading.Thread(target=self._drop, args=(finished,), daemon=True)
+            try:
+                thread.start()
+            except RuntimeError as error:
+                self._report(error)
+            else:
+                self._thread = thread
 
     def join(self) -> None:
         """Wait for the round in progress."""
@@ -54,4 +59,7 @@ class UpstreamCacheDropper:
                 with suppress(FileNotFoundError):
                     self._disk.drop_cache(journal_name(serial))
         except OSError as error:
-            self._log(f"journal files stay in the page cache: {error}")
+            self._report(error)
+
+    def _report(self, error: Exception) -> None:
+        self._log(f"journal files stay in the page cache: {error}")

@@ -75,6 +75,15 @@ def test_released_file_is_skipped_and_another_error_is_logged():
     assert line.endswith("Too many open files")
 
 
+def test_refused_thread_is_logged_and_stops_nothing(monkeypatch):
+    def refuse(_thread):
+        raise RuntimeError("can't start new thread")
+
+    monkeypatch.setattr(threading.Thread, "start", refuse)
+    (line,) = run_rounds(RecordingDisk(), (1, True), (2, True))
+    assert line.endswith("can't start new thread")
+
+
 @pytest.mark.parametrize("chain", [[1], [1, 2]], ids=["tail", "head"])
 def test_process_drops_its_finished_files_unless_it_is_a_tail(chain, monkeypatch):
     dropped = []
