@@ -315,6 +315,12 @@ class Backend(abc.ABC):
         """Queue a record that fits in one entry. See `Log.submit`."""
 
     @abc.abstractmethod
+    def begin_append(
+        self, records: tuple[AnyRecord, ...], deadline: float
+    ) -> asyncio.Future[Position]:
+        """Queue records like `append`. Return a future of the first one's position."""
+
+    @abc.abstractmethod
     def new_buffer(self, first: AnyRecord) -> AnyBuffer:
         """Begin to collect records for `begin_buffer`. Any thread may call this method."""
 
@@ -330,7 +336,7 @@ class Backend(abc.ABC):
         """
 
     def withdraw(self, future: asyncio.Future[Position]) -> None:
-        """Cancel a call of `begin_buffer`. It is not appended, unless it is already in an entry."""
+        """Cancel a call that has begun. It is not appended, unless it is already in an entry."""
         future.cancel()
 
     @abc.abstractmethod

@@ -12,9 +12,9 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from corfu.api.context import LogContext
 from corfu.client.appends.large_limits import check_large, check_record_size
-from corfu.client.appends.packing import AnyRecord, chunks
+from corfu.client.appends.packing import AnyRecord, chunks, positions_from
 from corfu.config import ENTRY_BYTES_MAX
-from corfu.errors import AppendError, UsageError
+from corfu.errors import AppendError, TooLargeError
 from corfu.formats.labels import NewRecord
 from corfu.messages import SlotMapping
 from corfu.places import Edge, checked_offset, trim_end
@@ -135,7 +135,7 @@ class LogInternals(LogContext):
         parts, large = chunks(records, ENTRY_BYTES_MAX), self.backend.allows_large
         if len(parts) > 1 and len({getattr(each, "stream", None) for each in records}) > 1:
             if not large:
-                raise UsageError(
+                raise TooLargeError(
                     "records of several streams must fit in one entry (1 MiB, and 64 KB of keys "
                     f"and headers), which holds only {len(parts[0]):,} of these {len(records):,}: "
                     "append fewer at a time, or open the log with large=True"
@@ -147,12 +147,25 @@ class LogInternals(LogContext):
             if isinstance(first, NewRecord):
                 check_record_size(first, large=large)
         appended: list[Position] = []
-        for part in parts:
-            try:
-                appended += await self.backend.append(part, deadline)
-            except AppendError as error:
-                error.appended = tuple(appended)
-                raise
+        # An ordered client queues all parts now, or its later calls would be stored between them.
+        is_queued = len(parts) > 1 and self.backend.queue_rules.is_ordered
+        queued = [self.backend.begin_append(part, deadline) for part in parts if is_queued]
+        try:
+            for index, part in enumerate(parts):
+                if queued:
+                    appended += positions_from(await queued[index], len(part))
+                else:
+                    appended += await self.backend.append(part, deadline)
+        except AppendError as error:
+            error.appended = tuple(appended)
+            raise
+        finally:
+            # The last part goes first, so that no part is sent without the one before it.
+            for future in reversed(queued):
+                if future.done() and not future.cancelled():
+                    future.exception()
+                else:
+                    self.backend.withdraw(future)
         return appended
 
     async def trim_end(self, offset: int | Edge, deadline: float) -> Offset:

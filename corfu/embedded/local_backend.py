@@ -16,7 +16,7 @@ from corfu.api.backend import (
     ScanRules,
     Suffix,
 )
-from corfu.client.appends.packing import AnyRecord, Submitted
+from corfu.client.appends.packing import AnyRecord, Submitted, positions_from
 from corfu.client.appends.record_buffer import AnyBuffer, RecordBuffer
 from corfu.embedded import history
 from corfu.embedded.appender import LocalAppender
@@ -218,7 +218,7 @@ class LocalBackend(Backend):
     async def append(self, records: tuple[AnyRecord, ...], deadline: float) -> tuple[Position, ...]:
         """See `Backend`."""
         # A call that is cancelled while still queued is dropped from the queue.
-        return await self._appender.enqueue(records, deadline).positions()
+        return positions_from(await self.begin_append(records, deadline), len(records))
 
     def submit(self, record: AnyRecord, deadline: float) -> Submitted:
         """See `Backend`."""
@@ -226,6 +226,12 @@ class LocalBackend(Backend):
         return submitted or Submitted(
             self._appender.enqueue((record,), deadline, collecting=True), 0
         )
+
+    def begin_append(
+        self, records: tuple[AnyRecord, ...], deadline: float
+    ) -> asyncio.Future[Position]:
+        """See `Backend`."""
+        return self._appender.enqueue(records, deadline).future
 
     def new_buffer(self, first: AnyRecord) -> AnyBuffer:
         """See `Backend`."""
