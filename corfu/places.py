@@ -13,7 +13,7 @@ from datetime import datetime
 from numbers import Real
 from typing import Any, Literal, TypeVar, cast
 
-from corfu.errors import UsageError
+from corfu.errors import TooLargeError, UsageError
 from corfu.formats.entry import RECORD_BYTES_MAX
 from corfu.formats.labels import NewRecord
 from corfu.types import OFFSET_MAX, Offset, Position
@@ -138,7 +138,7 @@ def checked_record(data: bytes | str) -> bytes:
     if not isinstance(data, bytes):
         data = checked_data(data)
     if len(data) > RECORD_BYTES_MAX:
-        raise UsageError(
+        raise TooLargeError(
             f"a record of {len(data)} bytes exceeds the limit of {RECORD_BYTES_MAX}: only the "
             "records of a stream may have up to 16 MiB, so use log.stream(name)"
         )

@@ -5,7 +5,7 @@ from __future__ import annotations
 from corfu.api.backend import Backend
 from corfu.client.appends.large_limits import check_large
 from corfu.client.appends.packing import EntrySize
-from corfu.errors import TooLargeError, UsageError
+from corfu.errors import TooLargeError
 from corfu.formats.labels import NewRecord
 from corfu.messages import GuardedInfo, GuardedKind
 from corfu.transactional.table_reader import checked_kind
@@ -33,7 +33,4 @@ def check_one_append(records: tuple[NewRecord, ...], *, large: bool) -> None:
             f"{what if len(records) > 1 else 'the record exceeds'} one entry (1 MiB, and 64 KB of "
             "keys and headers): write less at a time, or open the log with large=True"
         )
-    try:
-        check_large(records)
-    except UsageError as error:
-        raise TooLargeError(str(error)) from None
+    check_large(records)

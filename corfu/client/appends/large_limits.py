@@ -6,7 +6,7 @@ from collections.abc import Sequence
 
 from corfu.client.appends.packing import AnyRecord, EntrySize
 from corfu.config import ENTRY_BYTES_MAX
-from corfu.errors import UsageError
+from corfu.errors import TooLargeError
 from corfu.formats.entry import RECORD_LENGTH_BYTES
 from corfu.formats.labels import HEADERS_BYTES_MAX, RUNS_MAX, NewRecord, frame_bytes
 from corfu.formats.large import LARGE_BYTES_MAX, LARGE_LABEL_BYTES_MAX, LARGE_RECORDS_MAX
@@ -17,26 +17,26 @@ _HEADER_NAME_BYTES_MAX = 2**16 - 1
 
 
 def check_record_size(record: NewRecord, *, large: bool) -> None:
-    """Raise UsageError unless a record fits in one entry or, with `large`, in a large append."""
+    """Raise TooLargeError unless a record fits in an entry or, with `large`, a large append."""
     if large or len(record.data or b"") > LARGE_BYTES_MAX:
         check_large((record,))
         return
     most = HEADERS_BYTES_MAX - frame_bytes(record.columns, 1, 1)
     if record.label_bytes > most:
-        raise UsageError(
+        raise TooLargeError(
             f"{_NEEDS_LARGE}: its key and headers of {record.label_bytes} bytes exceed the limit "
             f"of {most}"
         )
     size, over = len(record.data or b""), EntrySize((record,)).entry_bytes - ENTRY_BYTES_MAX
     if over > 0:
-        raise UsageError(
+        raise TooLargeError(
             f"{_NEEDS_LARGE}: with its key and headers, a record of {size} bytes exceeds the limit "
             f"of {size - over}"
         )
 
 
 def check_large(records: Sequence[AnyRecord]) -> None:
-    """Raise UsageError unless the records fit in one large append."""
+    """Raise TooLargeError unless the records fit in one large append."""
     size = EntrySize(records)
     data_bytes = size.packed - size.label_bytes - RECORD_LENGTH_BYTES * size.count
     label_bytes = size.label_bytes + frame_bytes(size.columns, size.count, size.runs)
@@ -50,7 +50,7 @@ def check_large(records: Sequence[AnyRecord]) -> None:
         (size.runs, RUNS_MAX, "runs of adjacent records of one stream"),
     ):
         if found > most:
-            raise UsageError(
+            raise TooLargeError(
                 f"a large append has at most {most:,} {what}, and this one has {found:,}: "
                 "append less at a time"
             )
