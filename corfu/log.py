@@ -12,6 +12,7 @@ from __future__ import annotations
 import abc
 import asyncio
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
+from contextlib import suppress
 from datetime import datetime
 from types import TracebackType
 from typing import TYPE_CHECKING, Literal, Self, TypeVar, TypeVarTuple, overload
@@ -874,8 +875,9 @@ class Log(abc.ABC):
     async def close(self, *, timeout: float | None = None) -> None:
         """Wait up to `timeout` seconds for in-flight appends, then close the log.
 
-        Appends that are still unresolved raise AppendUnknownError where they are awaited. Iterators
-        and other calls raise UsageError. Closing a closed log does nothing.
+        By default, it first waits as `drain` does, and then 5 s. Appends that are still unresolved
+        raise AppendUnknownError where they are awaited. Iterators and other calls raise UsageError.
+        Closing a closed log does nothing.
         """
         internals = self.internals
         if internals.is_closed:
@@ -895,9 +897,9 @@ class Log(abc.ABC):
                 await asyncio.gather(*(worker.leave(seconds) for worker in internals.workers))
                 seconds = until - internals.now()
         finally:
-            await self._close_backend(seconds)
+            await self._close_backend(seconds, drains=timeout is None)
 
-    async def _close_backend(self, seconds: float) -> None:
+    async def _close_backend(self, seconds: float, *, drains: bool) -> None:
         internals = self.internals
         if internals.is_closed:
             return
@@ -907,6 +909,11 @@ class Log(abc.ABC):
                 until = internals.now() + seconds
                 await asyncio.gather(*(member.leave(seconds) for member in internals.members))
                 seconds = until - internals.now()
+            if drains:
+                # A program that has never called `drain` may have queued any amount.
+                with suppress(TimeoutError):
+                    async with asyncio.timeout(internals.timeout_s):
+                        await internals.backend.drain()
         finally:
             await internals.backend.close(seconds)
             internals.free_caches()
