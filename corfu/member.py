@@ -680,11 +680,14 @@ class Worker:
             is_open = await processor.open()
             self._checked_slots = assignment.slots
             while is_open and (batch := await self._next_batch(processor.size, 0)):
-                records = list(batch)
+                left = list(batch)
+                count = len(left)
                 async with self._delaying_interrupt():
-                    # Rule `release-after-commit`.
-                    count = await processor.process(records, hand.crashes)
-                    assignment.finish_batch(hand, is_done=count > 0, rest=records[count:])
+                    try:
+                        await processor.process(left, hand.crashes)
+                    finally:
+                        # Rule `release-after-commit`.
+                        assignment.finish_batch(hand, is_done=len(left) < count, rest=left)
         finally:
             processor.close()
             member._running = False

@@ -74,7 +74,10 @@ class GroupReaders:
                     if error.stream is None:
                         self._assignment.put(feed, reading, (), Position(error.trim_mark, 0))
                     continue
-                remedy = f'run `corfu group reset {group} --to beginning` or pass on_trimmed="skip"'
+                remedy = (
+                    'pass on_trimmed="skip" or, unless the group uses `process`, run '
+                    f"`corfu group reset {group} --to beginning`"
+                )
                 error.args = (f"group {group} has fallen behind: {error}; to continue, {remedy}",)
                 self._assignment.fail(feed, reading, error)
             except Exception as error:  # noqa: BLE001 - raised where records are asked for

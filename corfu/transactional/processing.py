@@ -160,13 +160,13 @@ class Processor:
 
         return bool(await self._until_available(create))
 
-    async def process(self, batch: list[StreamRecord], crashes: int) -> int:
-        """Commit the leading records of a batch, and return their number.
+    async def process(self, left: list[StreamRecord], crashes: int) -> None:
+        """Commit the leading records of a batch, and remove them from it, even if this then raises.
 
         That usually takes one commit. `crashes` is the number of processes that have died
         while handling the first record.
         """
-        options, owner, left = self._options, self._owner, batch.copy()
+        options, owner = self._options, self._owner
         self._has_backlog, self._unfinished = len(left) >= self.size, 0
         tried = crashes if options.dead is not None else 0
         error: Exception = MemberCrashedError(
@@ -193,7 +193,6 @@ class Processor:
                     break
             elif (progress.records and not self._unfinished) or self._is_interrupted():
                 break
-        return len(batch) - len(left)
 
     def _report(self, record: StreamRecord, error: Exception, tried: int) -> None:
         """Log a failed call of the handler, or raise its error if that ends the processing."""

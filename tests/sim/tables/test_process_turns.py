@@ -276,3 +276,20 @@ async def test_running_member_notices_that_its_table_was_dropped(scenario):
         with pytest.raises(UsageError, match="the table t was dropped"):
             await running
     assert await other.table("t").get("n") is None
+
+
+@cluster_test
+async def test_records_before_a_failed_one_do_not_count_as_lag(scenario):
+    log = await scenario.log()
+    await log.stream("s").append_many([log.stream("s").record(str(n), key="k") for n in range(60)])
+
+    def handle(tx, record):
+        if record.data == b"40":
+            raise ValueError("bad record")
+        tx.append("out", record.data)
+
+    with pytest.raises(ValueError, match="bad record"):
+        async with log.group("g", streams=["s"]) as member:
+            await member.process(handle)
+    assert len(await read(log, "out")) == 40
+    assert await log.group_lag("g") == 20
