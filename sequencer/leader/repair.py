@@ -12,6 +12,7 @@ from collections.abc import Mapping
 from msgspec import Struct
 
 from corfu.cluster.layout import Layout, Segment, Unit, overlap
+from corfu.cluster.maintenance import detached_units
 from corfu.config import BLOCK_OFFSETS
 from corfu.messages import (
     Inspect,
@@ -25,6 +26,8 @@ from corfu.messages import (
     Sealed,
 )
 from corfu.sequencer.state.model import DeclareLost
+from corfu.sequencer.state.retained import ranges_at_detachment
+from corfu.sequencer.units.planner import rebuilds
 from corfu.types import JUNK_ID, OFFSET_MAX, Digest, Offset, Range, State, UnitId
 
 from .context import RetryBackoff, TermContext
@@ -35,6 +38,10 @@ _ITEM_BYTES_MAX = 2 << 20
 
 _RESOLVES_MAX = 3
 """Attempts to deliver a resolution to the head before the chain is inspected again."""
+
+_HOLDER_POLL_S = 5.0
+"""The pause between inspections while a unit outside the chain may have the only intact copy."""
+
 _INTACT = frozenset({State.DATA, State.JUNK, State.TRIMMED, State.LOST})
 
 
@@ -135,16 +142,17 @@ class DoubtResolver:
         self._layout = layout
         self._head = head
         self._sealed = sealed
+        self._closed_until = context.state.closed_until_of(head.id)
         self._named = {
             id_: frozenset(offset for block in answer.blocks for offset in block.named)
             for id_, answer in sealed.items()
         }
+        self._holders: set[UnitId] = set()
+        """The units for which the current pass has left an offset damaged."""
 
     async def run(self) -> bool:
         """Resolve every offset in doubt; return True if none is left. Waits for silent units."""
-        state = self._context.state
-        first = self._layout.first_offset
-        closed = state.closed_until_of(self._head.id)
+        first, closed = self._layout.first_offset, self._closed_until
         return not await self._settle(Range(closed, first)) or await self._settle_old(closed)
 
     async def _settle(self, offsets: Range) -> bool:
@@ -165,12 +173,21 @@ class DoubtResolver:
         be read from disk to be compared, and there may be very many.
         """
         before: list[Offset] | None = None
+        reported: set[UnitId] = set()
         while True:
             listed, mark = await self._damaged(), self._context.state.trim_mark
             left = [o for o in listed if mark <= o < closed and self._is_headed(o)]
-            if not left or left == before:
+            if not left or (left == before and not self._holders):
                 return not left
-            before = left
+            if left == before:
+                for id_ in sorted(self._holders - reported):
+                    self._context.log(
+                        f"ALARM: unit {self._head.id} has damage that only unit {id_} can repair, "
+                        "once it is in the chain again"
+                    )
+                reported |= self._holders
+                await self._context.driver.sleep(_HOLDER_POLL_S)
+            before, self._holders = left, set()
             try:
                 await self._settle_listed(left)
             except _ReinspectNeeded:
@@ -254,10 +271,34 @@ class DoubtResolver:
                 for unit, held in zip(chain, known, strict=True)
             ]
             settled = resolution(offset, reports, closed=offset < closed_until)
-            if settled is not None:
+            if settled is None:
+                continue
+            # Rule `lost-awaits-holders`.
+            may_wait = settled.state is State.LOST and offset < self._closed_until
+            if may_wait and (holders := self._absent_holders(offset)):
+                self._holders |= holders
+            else:
                 size = max((each.held.length for each in reports if each.held), default=0)
                 found.append((settled, size))
         return found, end
+
+    def _absent_holders(self, offset: Offset) -> set[UnitId]:
+        """Return the units that hold a closed offset, and are expected to join its chain."""
+        state, segment = self._context.state, self._layout.segment_of(offset)
+        place = len(segment.chains), offset % len(segment.chains)
+        detached = detached_units(state.active)
+        tasks = rebuilds(state, self._context.core.capacity.targets(state))
+        joining = [
+            e.unit for e in tasks if (e.chains, e.chain) == place and e.start <= offset < e.end
+        ]
+        expected = {(unit.id, unit.incarnation) for unit in (*detached, *joining)}
+        handed_over = [held for unit in detached for held in ranges_at_detachment(state, unit)]
+        return {
+            held.unit
+            for held in (*state.rebuilt, *handed_over)
+            if (held.chains, held.chain) == place and held.start <= offset < held.end
+            if (held.unit, held.incarnation) in expected
+        }
 
     def _report(self, unit: Unit, offset: Offset, held: InspectedOffset | None) -> OffsetReport:
         answer = self._sealed.get(unit.id)

@@ -8,7 +8,7 @@ from msgspec import structs
 
 from corfu.cluster.generations import next_generation_epoch
 from corfu.cluster.goals import Goal, GoalKind
-from corfu.errors import UnavailableError
+from corfu.errors import LostError, UnavailableError
 from corfu.messages import ChainLoss, Rebuild
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.chain_loss import lose_offsets
@@ -275,3 +275,49 @@ async def test_unit_that_stalls_during_the_restart_of_another_is_not_dropped(wor
     assert world.layout.epoch == epoch
     stalling.kill()
     await world.until(lambda: all(2 not in chain for chain in world.chains[-1:]), 3)
+
+
+async def damage_record(hosts, data):
+    """Change a byte of a record while each unit is down, so that it cannot use its cache."""
+    for host in hosts:
+        host.cut_power()
+        for name, content in host.disk.copy().files.items():
+            if data in content:
+                host.disk.flip(name, content.index(data), 0)
+        host.start()
+    await asyncio.sleep(3)
+
+
+@pytest.mark.rule("lost-awaits-holders")
+@pytest.mark.parametrize("holder", ["running", "stopped", "damaged too", "never returns"])
+@pytest.mark.parametrize("copies", [2, 3])
+def test_entry_is_not_lost_while_a_unit_in_maintenance_may_have_it(copies, holder):
+    @scenario(units_per_chain=copies)
+    async def run(world):
+        await world.append(data := b"the damaged record")
+        (position,) = [at for at, each in world.records.items() if each == data]
+        await world.append()
+        first, *others = world.units[:copies]
+        await start_maintenance(world.operator, [1], 60, 5)
+        if holder == "damaged too":
+            await damage_record([first], data)
+        elif holder != "running":
+            await first.stop()
+        await damage_record(others, data)
+        reader = await world.log()
+        with pytest.raises(UnavailableError):
+            await reader.read(position, timeout=15)
+        await world.append()
+        if holder == "stopped":
+            first.start()
+        if holder == "never returns":
+            await asyncio.sleep(60)
+        else:
+            await end_maintenance(world.operator, [1], 30)
+        if holder in ("running", "stopped"):
+            await world.recovered()
+        else:
+            with pytest.raises(LostError):
+                await reader.read(position, timeout=30)
+
+    run()
