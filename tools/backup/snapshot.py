@@ -46,6 +46,18 @@ async def fetch_snapshot(log: LogClient, timeout_s: float) -> Snapshot:
         AccessError: The client's key is not an admin's.
         UnavailableError: No leader has answered in time.
     """
+    deadline = log.endpoint.now() + timeout_s
+    while True:
+        try:
+            return await _fetch_from_leader(log, timeout_s)
+        except UnavailableError:
+            # The leader may have failed meanwhile, and the next attempt finds its successor.
+            if log.endpoint.now() >= deadline:
+                raise
+            await log.endpoint.sleep(_POLL_S)
+
+
+async def _fetch_from_leader(log: LogClient, timeout_s: float) -> Snapshot:
     endpoint = log.endpoint
     await log.tail(timeout=timeout_s)
     if (leader := log.internals.backend.cluster.leader) is None:
