@@ -58,7 +58,8 @@ class BitRot:
             # One junk record covers many offsets, and a second flip could undo the first.
             if cell in chosen.values() or len(chosen) == _RECORDS_MAX:
                 continue
-            if self._is_replicated(store, offset):
+            # An earlier fault may have hit that record, and the unit has not read it here yet.
+            if self._is_replicated(store, offset) and is_intact(host, store, cell):
                 chosen[offset] = cell
         for offset, cell in chosen.items():
             place = cell_location(cell)
