@@ -49,7 +49,9 @@ def space_levels(
     `outside` has the units of the chains that are not in the active open segment.
     """
     segment_count = len(state.active.segments)
-    if len(chains) < 2 or not spaces or segment_count >= SEGMENTS_MAX:
+    # Only a segment records a chain, so the first epoch opens even a full one.
+    is_first = not state.active.epoch
+    if is_first or len(chains) < 2 or not spaces or segment_count >= SEGMENTS_MAX:
         return [SpaceLevel.NORMAL] * len(chains)
     levels = []
     for chain, size in zip(chains, _stored_bytes(state, spaces, chains), strict=True):

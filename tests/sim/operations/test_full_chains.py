@@ -320,3 +320,19 @@ async def test_status_names_the_space_with_which_appends_resume(world):
     disk.allocate(other, disk.size(other) - round(1000 * float(missing_kb)))
     await asyncio.sleep(3)
     await world.append(RECORD)
+
+
+def test_chain_that_is_full_from_the_start_is_read_only_and_not_in_maintenance():
+    # With slow syncs, the leader hears of the disks before it plans its first epoch.
+    latency = DiskLatency(stall_probability=0, sync_s_min=0.05, sync_s_max=0.05)
+    world = Filling(chains=2, units_per_chain=2, spares=0, latency=latency)
+    world.units[0].disk.reports_full = True
+
+    async def steps(_):
+        await world.prepare()
+        assert (world.opened, world.detached) == (((3, 4),), [])
+        world.units[0].disk.reports_full = False
+        await world.until(lambda: len(world.opened) == 2)
+        await world.recovered()
+
+    world.play(steps)
