@@ -55,6 +55,8 @@ class EntryEncoder:
         The new encoding would write streams that the entry's token has not named. In ordered mode,
         the entry's later calls fail too. Returns True if any call has failed.
         """
+        if len(entry.calls) == 1 and not entry.calls[0].future.done():
+            return False
         has_failed = False
         is_changing = entry.unsettled is None and any(call.future.done() for call in entry.calls)
         if is_changing and (streams := entry.streams(self._cluster.codec)) is not None:

@@ -481,8 +481,6 @@ class OutgoingEntry:
         read. The remainder is a new entry with a new id, because one id must never have two
         digests. Removing records keeps the order of the rest; only adding could break it.
         """
-        if len(self.calls) == 1 and not self.calls[0].future.done():
-            return
         waiting = [call for call in self.calls if not call.future.done()]
         if self.unsettled is None and len(waiting) < len(self.calls):
             self.calls = waiting

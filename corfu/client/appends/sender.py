@@ -165,7 +165,8 @@ class EntrySender:
 
     def _record_stats(self, entry: OutgoingEntry, began: float) -> None:
         # Count the entry's body: records of cancelled or expired calls are in the log too.
-        began = min([began, *(call.began for call in entry.calls[:1])])
+        if entry.calls:
+            began = min(began, entry.calls[0].began)
         records, size = contents_of(entry.body)
         self.completed.add_append(self._endpoint.now(), began, records, size)
         self.entries_slow_path += 1
