@@ -61,43 +61,30 @@ impl Client {
 /// A least-recently-used cache of clients.
 #[derive(Debug, Default)]
 struct Clients {
-    /// The most recent client. It is in neither map, because a grant needs it several times.
-    latest: Option<([u8; 16], Client)>,
-    earlier: HashMap<[u8; 16], Client>,
+    known: HashMap<[u8; 16], Client>,
     by_last_use: BTreeMap<u64, [u8; 16]>,
     last_used: u64,
 }
 
 impl Clients {
-    /// Returns a client without marking it as used.
-    fn find(&self, incarnation: [u8; 16]) -> Option<&Client> {
-        match &self.latest {
-            Some((latest, client)) if *latest == incarnation => Some(client),
-            _ => self.earlier.get(&incarnation),
-        }
-    }
-
     /// Returns a client and marks it as most recently used. Adding one beyond `most` evicts the
     /// least recently used.
     fn get(&mut self, incarnation: [u8; 16], most: usize) -> &mut Client {
-        if let Some((previous, client)) = self.latest.take_if(|(it, _)| *it != incarnation) {
-            self.last_used += 1;
-            self.by_last_use.insert(self.last_used, previous);
-            self.earlier.insert(previous, Client { last_used: self.last_used, ..client });
-        }
-        let (_, client) = self.latest.get_or_insert_with(|| {
-            let found = self.earlier.remove(&incarnation);
-            if let Some(client) = &found {
+        if self.by_last_use.last_key_value().is_none_or(|(_, last)| *last != incarnation) {
+            if let Some(client) = self.known.get(&incarnation) {
                 self.by_last_use.remove(&client.last_used);
-            } else if self.earlier.len() >= most
+            } else if self.known.len() >= most
                 // An evicted client may get two grants for one request. The second has its own
                 // offsets, so it leaves a hole, but never gives one offset two owners.
                 && let Some((_, first)) = self.by_last_use.pop_first()
             {
-                self.earlier.remove(&first);
+                self.known.remove(&first);
             }
-            (incarnation, found.unwrap_or_default())
-        });
+            self.last_used += 1;
+            self.by_last_use.insert(self.last_used, incarnation);
+        }
+        let client = self.known.entry(incarnation).or_default();
+        client.last_used = self.last_used;
         client
     }
 }
@@ -397,7 +384,7 @@ impl Grants {
             relayed.send(message.sender, request, self.epoch, out);
             return true;
         }
-        let client = self.clients.find(request.client);
+        let client = self.clients.known.get(&request.client);
         let is_new = client.is_none_or(|client| {
             request.sequence >= client.floor && !client.answers.contains_key(&request.sequence)
         });
@@ -437,7 +424,7 @@ impl FastPathHandler for Grants {
             return false;
         }
         let request = token_request.request;
-        let client = self.clients.find(request.client);
+        let client = self.clients.known.get(&request.client);
         let known = client.and_then(|client| client.answers.get(&request.sequence)).copied();
         let is_forgotten = client.is_some_and(|client| request.sequence < client.floor);
         let wanted = if known.is_some() { 0 } else { token_request.count };
