@@ -22,6 +22,8 @@ from corfu.tools.lab.history.checker import check
 from corfu.tools.lab.history.files import decode_history
 from corfu.tools.lab.history.operations import Append, FinalLog, Operation, Outcome
 from corfu.tools.lab.history.options import CheckOptions
+from corfu.tools.lab.workload.clients import OPTIONS as PROCESS_OPTIONS
+from corfu.tools.lab.workload.clients import Settings
 from corfu.tools.lab.workload.final_log import compare_units, read_final_log
 from corfu.tools.lab.workload.options import WorkloadOptions
 from corfu.tools.lab.workload.recorder import Recorder
@@ -142,7 +144,14 @@ def _is_success(operation: Operation) -> bool:
 class ClientProcess:
     """One client that is a process, so that it can be stopped and killed."""
 
-    def __init__(self, cluster: LocalCluster, name: str, folder: Path) -> None:
+    def __init__(
+        self,
+        cluster: LocalCluster,
+        name: str,
+        folder: Path,
+        large_share: float = OPTIONS.large_share,
+    ) -> None:
+        self._settings = Settings(replace(PROCESS_OPTIONS, large_share=large_share))
         self._cluster = cluster
         self._name = name
         self._history = folder / f"history-{name}.jsonl"
@@ -154,7 +163,7 @@ class ClientProcess:
         with self._log_path.open("wb") as log:
             self._process = await asyncio.create_subprocess_exec(
                 *(sys.executable, "-m", "corfu.tools.lab.workload.clients", str(self._history)),
-                *(self._cluster.cluster, self._name, "1"),
+                *(self._cluster.cluster, self._name, "1", self._settings.encode()),
                 stdin=asyncio.subprocess.DEVNULL,
                 stdout=log,
                 stderr=log,

@@ -26,6 +26,7 @@ _CLONE_NEWNET = 0x40000000
 _UDP = "meta l4proto udp"
 _KIND_BITS = (8 + 3) * 8
 """Bit offset of the first frame's kind: after 8 bytes of UDP header and 3 of the frame."""
+_BODY_LENGTH_BITS = (8 + 16) * 8
 
 
 class Cut:
@@ -66,6 +67,7 @@ class OwnNetwork:
         sources: Iterable[int] = (),
         targets: Iterable[int] = (),
         message: type[Message] | None = None,
+        body_bytes_min: int = 0,
     ) -> Cut:
         """Drop datagrams between the given ports. An empty list matches any port.
 
@@ -73,6 +75,7 @@ class OwnNetwork:
             sources: Source ports.
             targets: Destination ports.
             message: Match only datagrams that begin with this kind of message.
+            body_bytes_min: Match only datagrams that begin with a message of at least this size.
         """
         self._cuts += 1
         name = f"cut{self._cuts}"
@@ -83,6 +86,8 @@ class OwnNetwork:
         ]
         if message is not None:
             matches.append(f"@th,{_KIND_BITS},8 {KIND_OF[message]}")
+        if body_bytes_min:
+            matches.append(f"@th,{_BODY_LENGTH_BITS},32 >= {body_bytes_min}")
         assert matches
         _nft(
             f"add chain inet cuts {name} {{ type filter hook input priority 0; }}; "

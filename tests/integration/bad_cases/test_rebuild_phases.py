@@ -24,8 +24,14 @@ RECORD_BYTES = 1_000_000
 
 
 def _cut(cluster: LocalCluster, network: OwnNetwork) -> Cut:
+    """Drop the copies of the long records. A fill may need the copy of a short one."""
     ports = {id_: address.port for id_, address in cluster.shape.unit_addresses().items()}
-    return network.cut(sources={ports[SOURCE], ports[OTHER]}, targets={ports[NEW]}, message=Entries)
+    return network.cut(
+        sources={ports[SOURCE], ports[OTHER]},
+        targets={ports[NEW]},
+        message=Entries,
+        body_bytes_min=RECORD_BYTES,
+    )
 
 
 async def _open(cluster: LocalCluster, cut: Cut) -> StatusIs:
@@ -54,9 +60,9 @@ async def test_rebuild_completes_after_every_role_is_killed(
         async with Clients(cluster, working=False) as first:
             for _ in range(RECORDS // 10):
                 await asyncio.gather(*(first.append(length=RECORD_BYTES) for _ in range(10)))
-        client = ClientProcess(cluster, "killed", tmp_path)
-        # Only the one that is killed trims, and little: there must be enough left to be copied.
         # The dropped copies fill the window to the new unit, so a large record would wait too.
+        client = ClientProcess(cluster, "killed", tmp_path, large_share=0)
+        # Only the one that is killed trims, and little: there must be enough left to be copied.
         async with Clients(cluster, trims=False, large_share=0) as clients:
             await client.start()
             cut = _cut(cluster, network)
