@@ -147,8 +147,9 @@ class LogInternals(LogContext):
             if isinstance(first, NewRecord):
                 check_record_size(first, large=large)
         appended: list[Position] = []
-        # An ordered client queues all parts now, or its later calls would be stored between them.
-        is_queued = len(parts) > 1 and self.backend.queue_rules.is_ordered
+        # A log that keeps the order of calls queues all parts now, so later calls stay behind them.
+        # Any other could store a part after an earlier one has failed, so it sends one at a time.
+        is_queued = len(parts) > 1 and not self.backend.queue_rules.groups_streams
         queued = [self.backend.begin_append(part, deadline) for part in parts if is_queued]
         try:
             for index, part in enumerate(parts):

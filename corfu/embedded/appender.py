@@ -141,7 +141,8 @@ class LocalAppender:
                 reason = f"no journal file can be made ({refused.strerror or refused})"
             call.fail(NotAppendedError(f"not written in time: {reason}"))
             if self._writer.large_call is not None:
-                self._writer.step()
+                # The other calls with this deadline must fail first: they may continue this one.
+                self._writer.schedule()
 
     def _on_progress(self) -> None:
         """Resume after a stream lookup. Refused calls free queue space, so wake `drain` too."""

@@ -89,6 +89,16 @@ async def test_local_append_timeout_is_certain_only_while_queued() -> None:
     await log.close()
 
 
+async def test_local_later_call_follows_all_entries_of_a_batch(tmp_path: Path) -> None:
+    records = [letter * 600_000 for letter in (b"a", b"b", b"c")]
+    async with local(tmp_path) as log:
+        batch = asyncio.create_task(log.append_many(records))
+        await asyncio.sleep(0)
+        await log.append(b"later")
+        await batch
+        assert [r.data async for r in log.scan()] == [*records, b"later"]
+
+
 async def test_local_failed_disk_fails_all_calls_with_the_right_error() -> None:
     log, worker = fake_log(SimDisk())
     worker.stalled = []
