@@ -49,7 +49,7 @@ async def fetch_snapshot(log: LogClient, timeout_s: float) -> Snapshot:
     deadline = log.endpoint.now() + timeout_s
     while True:
         try:
-            return await _fetch_from_leader(log, timeout_s)
+            return await _fetch_from_leader(log, deadline)
         except UnavailableError:
             # The leader may have failed meanwhile, and the next attempt finds its successor.
             if log.endpoint.now() >= deadline:
@@ -57,18 +57,17 @@ async def fetch_snapshot(log: LogClient, timeout_s: float) -> Snapshot:
             await log.endpoint.sleep(_POLL_S)
 
 
-async def _fetch_from_leader(log: LogClient, timeout_s: float) -> Snapshot:
+async def _fetch_from_leader(log: LogClient, deadline: float) -> Snapshot:
     endpoint = log.endpoint
-    await log.tail(timeout=timeout_s)
+    await log.tail(timeout=max(deadline - endpoint.now(), _POLL_S))
     if (leader := log.internals.backend.cluster.leader) is None:
         raise UnavailableError("get the directory: the leader has just changed")
     applied = (await _ask(log, leader, GetStatus(endpoint.new_request()), StatusIs)).applied
-    deadline = endpoint.now() + timeout_s + _ASK_S
     # A replica keeps offering an older image for as long as somebody may be downloading it.
     while (
         offer := await _ask(log, leader, GetState(endpoint.new_request()), StateIs)
     ).slot < applied:
-        if endpoint.now() >= deadline:
+        if endpoint.now() >= deadline + _ASK_S:
             raise UnavailableError(f"get the directory: {leader} is busy sending an older copy")
         await endpoint.sleep(_POLL_S)
     if offer.state:
