@@ -89,8 +89,7 @@ impl<'a> RelayAppend<'a> {
         Some(Self { token_request, first: head.offset, offsets, condition, entry_id, entry })
     }
 
-    /// Sends a `RelayAppend` whose entry is given in three parts. With the fields of a
-    /// `condition`, it is a `RelayAppendIf`.
+    /// Sends a `RelayAppend`. With the fields of a `condition`, it is a `RelayAppendIf`.
     pub fn send<'e>(
         to: SocketAddr,
         token_request: &GetToken,
@@ -104,10 +103,15 @@ impl<'a> RelayAppend<'a> {
             *token_request;
         let head = Head { kind: RELAY_APPEND, request, epoch, offset: first, ..Head::default() };
         let fields = [oldest, write_p99_us, tokens_lost, tokens_used].map(u64::to_be_bytes);
-        let (fields, entry) = (fields.as_flattened(), entry.collect::<Vec<_>>());
-        let mut send = |head: &Head, fixed: &[&[u8]]| {
-            let pieces = fixed.iter().map(|part| Piece::from(*part)).chain(entry.iter().copied());
-            out.send_pieces(to, head, &pieces.collect::<Vec<_>>());
+        let fields = fields.as_flattened();
+        let send = |head: &Head, fixed: &[&[u8]]| {
+            // An entry of short records has three pieces.
+            let mut pieces = Vec::with_capacity(fixed.len() + 3);
+            pieces.extend(fixed.iter().map(|part| Piece::from(*part)));
+            for piece in entry {
+                pieces.push(piece);
+            }
+            out.send_pieces(to, head, &pieces);
         };
         let Some((snapshot, reads, hashes)) = condition else {
             return send(&head, &[fields, entry_id]);
