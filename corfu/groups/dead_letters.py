@@ -10,6 +10,7 @@ from corfu.client.appends.large_limits import check_large
 from corfu.errors import TrimmedError, UsageError
 from corfu.formats.labels import Headers, NewRecord, new_record
 from corfu.groups.assignment import position_after
+from corfu.groups.handler_calls import error_text
 from corfu.runtime.loggers import LOG
 from corfu.scans.scanner import Scanner
 from corfu.stream_records import TIME_RANGE_US, StreamRecord
@@ -50,7 +51,7 @@ async def append_dead_letter(
 
     `append_record` must use a large append if the copy does not fit one entry.
     """
-    reason = f"{type(error).__name__}: {error}"
+    reason = error_text(error)
     try:
         letter = dead_letter(dead, group, record, reason)
         check_large([letter])

@@ -1,4 +1,4 @@
-"""What the handlers of queues and groups share: their validation, thread and context."""
+"""What the handlers of queues and groups share: their validation, thread, context and errors."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from collections.abc import Awaitable, Callable, Generator
 from typing import Any, Protocol, TypeVar, TypeVarTuple
 
 from corfu.api.context import LogContext
-from corfu.errors import NotAwaitedError, UsageError
+from corfu.errors import NotAwaitedError, PortableError, UsageError
 from corfu.runtime.bytecode import line_mentions
 from corfu.runtime.loggers import warn_always
 from corfu.runtime.threads import new_lock
@@ -34,6 +34,14 @@ class CallContext(Protocol):
 
 class LoopNeededError(Exception):
     """A call has failed only because its thread has no event loop. That must use up no try."""
+
+
+class RemoteHandlerError(PortableError):
+    """The error of a handler in another process: its `error_text`, with its traceback as a note."""
+
+    def __init__(self, text: str, traceback: str) -> None:
+        super().__init__(text)
+        self.add_note(traceback)
 
 
 class ThreadPolicy:
@@ -108,18 +116,36 @@ def refuse_coroutine(result: object) -> None:
         raise NotAwaitedError("corfu.sync cannot call an `async` function: pass a normal one")
 
 
+def error_text(error: BaseException) -> str:
+    """Return an error as the reason in a dead letter. A group stands for its members."""
+    if isinstance(error, BaseExceptionGroup):
+        return "; ".join(map(error_text, error.exceptions))
+    if isinstance(error, RemoteHandlerError):
+        return str(error)
+    try:
+        return f"{type(error).__name__}: {error}"
+    except Exception as failure:  # noqa: BLE001 - the record must still become a dead letter
+        return f"{type(error).__name__}: <its __str__ raised {type(failure).__name__}>"
+
+
 def _is_from_missing_loop(error: Exception) -> bool:
     places = list(traceback.walk_tb(error.__traceback__))
     modules = [frame.f_globals.get("__name__") for frame, _ in places]
     code, line = places[-1][0].f_code, places[-1][1]
-    if "asyncio.base_events" in modules:
-        # The handler runs a loop of its own.
+    if "asyncio.base_events" in modules or any(_runs_loop(frame.f_code) for frame, _ in places):
+        # The handler runs a loop of its own, which it cannot do inside another one either.
         return False
     if type(error) is not RuntimeError:
         return code is LogContext.enter.__code__
     is_in_asyncio = modules[-1] in ("asyncio.events", "asyncio.tasks")
     # `get_running_loop` is written in C, and has no frame.
     return is_in_asyncio or line_mentions(code, line, "get_running_loop")
+
+
+def _runs_loop(code: types.CodeType) -> bool:
+    """Return True if a function starts an event loop without checking for a running one."""
+    names = code.co_names
+    return ("run_until_complete" in names or "run_forever" in names) and "is_running" not in names
 
 
 def start_in_context(context: CallContext, work: Awaitable[object]) -> Awaitable[None] | None:

@@ -10,8 +10,8 @@ from contextvars import copy_context
 from typing import TYPE_CHECKING, NamedTuple
 
 from corfu.errors import UsageError
-from corfu.groups.handler_calls import CallContext
-from corfu.queues.jobs import Job, Outcomes, RemoteHandlerError, error_text
+from corfu.groups.handler_calls import CallContext, RemoteHandlerError, error_text
+from corfu.queues.jobs import Job, Outcomes
 from corfu.queues.runner import JobHandler, JobRunner
 from corfu.stream_records import StreamRecord
 

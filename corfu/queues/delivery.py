@@ -8,10 +8,11 @@ from collections.abc import Collection, Mapping
 from itertools import repeat, starmap
 from typing import TypeVar
 
+from corfu.groups.handler_calls import error_text
 from corfu.queues.context import WorkerContext
 from corfu.queues.dead_letters import DeadLetters
 from corfu.queues.held_jobs import HeldJob, HeldJobs, PlannedReport
-from corfu.queues.jobs import Job, error_text
+from corfu.queues.jobs import Job
 from corfu.queues.prefetch import PrefetchPolicy
 from corfu.queues.requests import Release, WriteEffect, WriteResult
 from corfu.runtime.loggers import warn_always

@@ -13,8 +13,9 @@ from contextlib import suppress
 from msgspec import Struct
 
 from corfu.api.policy_arguments import Duration, checked_delay
-from corfu.errors import PortableError, UsageError
+from corfu.errors import UsageError
 from corfu.formats.labels import Headers
+from corfu.groups.handler_calls import error_text
 from corfu.groups.reader_state import no_op
 from corfu.stream_records import StreamRecord
 from corfu.types import Position
@@ -160,23 +161,6 @@ class Job(Struct, gc=False, eq=False):
                 "jobs inside the queue's `with` block"
             )
         return outcomes
-
-
-class RemoteHandlerError(PortableError):
-    """The error of a handler in another process: its `error_text`, with its traceback as a note."""
-
-    def __init__(self, text: str, traceback: str) -> None:
-        super().__init__(text)
-        self.add_note(traceback)
-
-
-def error_text(error: BaseException) -> str:
-    """Return an error as the reason in a dead letter. A group stands for its members."""
-    if isinstance(error, BaseExceptionGroup):
-        return "; ".join(map(error_text, error.exceptions))
-    if isinstance(error, RemoteHandlerError):
-        return str(error)
-    return f"{type(error).__name__}: {error}"
 
 
 class JobBuffer:

@@ -11,11 +11,11 @@ from typing import NamedTuple
 
 from corfu.api.policy_arguments import Duration, checked_delay
 from corfu.errors import NotAwaitedError, StuckWorkerError, UsageError
-from corfu.groups.handler_calls import CallContext, check_handler
+from corfu.groups.handler_calls import CallContext, check_handler, error_text
 from corfu.member import Waker
 from corfu.places import checked_integer
 from corfu.queues.context import WorkerContext
-from corfu.queues.jobs import Job, error_text
+from corfu.queues.jobs import Job
 from corfu.runtime.interruptible_call import CallInterrupted, InterruptibleCall
 from corfu.runtime.interrupts import DeferredExit, is_from_stop_signal, observe_stop_signals
 from corfu.runtime.loggers import warn_always

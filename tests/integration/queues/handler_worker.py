@@ -23,6 +23,11 @@ CLAIM_WAIT_S = 60
 """With this extension, the idle timeout does not end a worker whose claim is slow."""
 
 
+class UnprintableError(Exception):
+    def __str__(self):
+        return self.args[0]
+
+
 def handle(job):
     try:
         match job.data:
@@ -41,6 +46,8 @@ def handle(job):
                 os.kill(os.getpid(), signal.SIGKILL)
             case b"error":
                 raise ValueError("bad")
+            case b"unprintable":
+                raise UnprintableError
             case b"retry":
                 job.retry()
             case b"async":

@@ -184,6 +184,11 @@ def test_function_is_called_once_whatever_the_text_of_its_error(tmp_path, kind):
     assert len(calls) == len(set(calls)) == 4
 
 
+def run_in_any_loop(work):
+    loop = asyncio.get_event_loop()
+    return loop.create_task(work) if loop.is_running() else loop.run_until_complete(work)
+
+
 @both_kinds
 @pytest.mark.parametrize(
     "wrap",
@@ -191,8 +196,9 @@ def test_function_is_called_once_whatever_the_text_of_its_error(tmp_path, kind):
         lambda work: asyncio.get_running_loop().create_task(work),
         lambda work: asyncio.gather(work),
         lambda work: asyncio.create_task(work),
+        run_in_any_loop,
     ],
-    ids=["get_running_loop", "gather", "create_task"],
+    ids=["get_running_loop", "gather", "create_task", "is_running"],
 )
 def test_function_that_needs_the_loop_moves_there_and_uses_no_try(tmp_path, kind, wrap, caplog):
     done, made, all_started = [], [], asyncio.Barrier(3)
@@ -211,6 +217,33 @@ def test_function_that_needs_the_loop_moves_there_and_uses_no_try(tmp_path, kind
         each.close()
     assert len(done) == len(set(done)) == 6
     assert caplog.text.count("declare it `async`") == 1
+
+
+@both_kinds
+def test_function_that_tries_to_run_a_loop_fails_once_and_stays_in_threads(tmp_path, kind):
+    threads = []
+
+    def handle(_):
+        threads.append(threading.current_thread())
+        asyncio.get_event_loop().run_until_complete(asyncio.sleep(0))
+
+    append_to_many_slots(tmp_path, 6)
+    run_consumer(tmp_path, kind, handle, parallel=2)
+    assert len(threads) == 6
+    assert threading.current_thread() not in threads
+
+
+@pytest.mark.parametrize(
+    ("kind", "options"),
+    [("queue", {}), ("queue", {"processes": True}), ("group", {}), ("group", {"parallel": 2})],
+)
+def test_error_that_cannot_be_printed_becomes_a_dead_letter(tmp_path, kind, options):
+    append(tmp_path, [b"unprintable"])
+    run_consumer(tmp_path, kind, handler_worker.handle, **options)
+    with corfu.sync.local(tmp_path) as log:
+        (letter,) = log.stream("dead").scan()
+    reason = dict(letter.headers)["corfu.error"]
+    assert reason == b"UnprintableError: <its __str__ raised IndexError>"
 
 
 def test_function_that_submits_to_the_async_log_moves_to_the_loop(tmp_path):
