@@ -7,6 +7,7 @@ import fcntl
 import os
 import time
 from collections.abc import Sequence
+from functools import partial
 from pathlib import Path
 
 from corfu.api.opening import Dictionary, LogOpener, Trace, Tracing, dictionaries_of, trace_of
@@ -27,7 +28,7 @@ from corfu.runtime.event_loop import EventLoopCheck, until_loop_ends
 from corfu.runtime.loggers import log_opened
 from corfu.runtime.portability import sync_folder
 from corfu.runtime.program import UnclosedLogGuard, process_id
-from corfu.runtime.threads import new_lock
+from corfu.runtime.threads import in_background_thread, new_lock
 from corfu.storage_units.storage.index import FILE_BYTES_MAX
 
 _FILE_BYTES_MIN = 4 << 20
@@ -60,7 +61,8 @@ class LocalLogOpener(LogOpener[LocalLog]):
 
     async def _open(self) -> LocalLog:
         loop = asyncio.get_running_loop()
-        lock, disk, store = await asyncio.to_thread(_open_folder, self._path, self._settings)
+        open_folder = partial(_open_folder, self._path, self._settings)
+        lock, disk, store = await in_background_thread("corfu-open", open_folder)
         log: LocalLog | None = None
 
         def on_disk_error(error: OSError) -> None:

@@ -12,18 +12,16 @@ from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
 from types import FrameType
-from typing import Any, Generic, TypeVar, TypeVarTuple
+from typing import Generic, TypeVar
 
 import gevent
 import gevent.hub
 import gevent.monkey
 import gevent.queue
 
-from corfu.runtime.event_loop import call_soon_if_open
 from corfu.runtime.loggers import LOG
 
 T = TypeVar("T")
-Ts = TypeVarTuple("Ts")
 
 _WAIT_S = 3600.0
 _thread_state = gevent.monkey.get_original("_thread", "_local")()
@@ -162,28 +160,6 @@ class UnpatchedEventLoop(asyncio.SelectorEventLoop):
 
     def __init__(self) -> None:
         super().__init__(_UnpatchedSelector())
-
-    async def getaddrinfo(self, *args: Any, **options: Any) -> Any:
-        """See `asyncio.AbstractEventLoop`."""
-        look_up = gevent.monkey.get_original("socket", "getaddrinfo")
-        return await self.run_in_executor(None, partial(look_up, *args, **options))
-
-    def run_in_executor(
-        self, executor: object, func: Callable[[*Ts], T], *args: *Ts
-    ) -> asyncio.Future[T]:
-        """Call `func` in a thread of its own. An executor's workers would be greenlets."""
-        assert executor is None
-        future: asyncio.Future[T] = self.create_future()
-
-        def run() -> None:
-            try:
-                resolve = partial(future.set_result, func(*args))
-            except Exception as error:  # noqa: BLE001 - the future raises it
-                resolve = partial(future.set_exception, error)
-            call_soon_if_open(self, lambda: None if future.cancelled() else resolve())
-
-        start_thread(run)
-        return future
 
 
 class CallbackGreenlet:

@@ -10,13 +10,14 @@ import socket
 import struct
 from asyncio.trsock import TransportSocket
 from collections.abc import Callable
+from functools import partial
 from pathlib import Path
 
 from msgspec import Struct
 
 from corfu.runtime.portability import is_linux
 from corfu.runtime.segmentation import enable_gro
-from corfu.runtime.threads import unpatched
+from corfu.runtime.threads import in_background_thread, unpatched
 from corfu.types import Address
 
 BUFFER_BYTES = 4 << 20
@@ -71,8 +72,8 @@ async def bound_socket(
     host: str, port: int, *, warn: Callable[[str], None] | None = None
 ) -> tuple[socket.socket, Address]:
     """Bind a non-blocking socket, and return it with its address. See `udp.bind_udp`."""
-    loop = asyncio.get_running_loop()
-    found = await loop.getaddrinfo(host, port, type=socket.SOCK_DGRAM)
+    look_up = partial(unpatched(socket, "getaddrinfo"), host, port, type=socket.SOCK_DGRAM)
+    found = await in_background_thread("corfu-lookup", look_up)
     family, _, _, _, target = found[0]
     sock = socket.socket(family, socket.SOCK_DGRAM)
     try:

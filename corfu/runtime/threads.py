@@ -14,8 +14,11 @@ import sys
 import threading
 from collections.abc import Callable, Iterator
 from contextlib import AbstractContextManager, contextmanager, suppress
+from functools import partial
 from types import ModuleType
 from typing import Any, Protocol, TypeVar
+
+from corfu.runtime.event_loop import call_soon_if_open
 
 T = TypeVar("T")
 
@@ -116,6 +119,26 @@ class BackgroundThread:
         self._has_ended = True
         for ended in self._joining:
             ended.put(None)
+
+
+async def in_background_thread(name: str, work: Callable[[], T]) -> T:
+    """Return the result of calling `work` in a new `BackgroundThread`.
+
+    An executor would refuse the call once the main thread has returned, although other threads
+    continue. Under gevent, its workers would be greenlets.
+    """
+    loop = asyncio.get_running_loop()
+    future: asyncio.Future[T] = loop.create_future()
+
+    def run() -> None:
+        try:
+            resolve = partial(future.set_result, work())
+        except Exception as error:  # noqa: BLE001 - the future raises it
+            resolve = partial(future.set_exception, error)
+        call_soon_if_open(loop, lambda: None if future.cancelled() else resolve())
+
+    BackgroundThread(name, run)
+    return await future
 
 
 @contextmanager

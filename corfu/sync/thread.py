@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
+import importlib
 import threading
 import time
 from collections.abc import Callable, Coroutine
@@ -201,8 +202,10 @@ class _Call(Generic[T]):
 def _new_loop() -> asyncio.AbstractEventLoop:
     """Return a uvloop event loop if uvloop is installed, or else a standard one."""
     try:
+        # uvloop needs this module, whose import fails once the main thread has returned.
+        importlib.import_module("concurrent.futures.thread")
         import uvloop
-    except ImportError:
+    except (ImportError, RuntimeError):
         return asyncio.new_event_loop()
 
     class PreciseLoop(uvloop.Loop):

@@ -73,6 +73,22 @@ def test_program_with_an_open_log_exits_silently(running: Dev, text: str) -> Non
     assert _program(SYNC + text, running.cluster) == (0, "")
 
 
+LATE_THREAD = """
+import threading, corfu.sync
+def work():
+    threading.main_thread().join()
+    with corfu.sync.{opening} as log:
+        log.append(b"late")
+threading.Thread(target=work).start()
+"""
+
+
+@pytest.mark.parametrize("is_embedded", [False, True])
+def test_thread_opens_a_log_after_the_main_thread_has_returned(running, tmp_path, is_embedded):
+    opening = f"local({str(tmp_path)!r}, file_bytes=4 << 20)" if is_embedded else "connect()"
+    assert _program(LATE_THREAD.format(opening=opening), running.cluster) == (0, "")
+
+
 @pytest.mark.parametrize(("end", "status"), [("", 0), ("raise SystemExit(3)", 3)])
 def test_records_submitted_just_before_exit_are_appended(
     running: Dev, end: str, status: int
