@@ -9,7 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import AsyncGenerator, Coroutine
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 
 from corfu.client.cluster import Cluster
 from corfu.client.reads.chain_reader import ReadResult, Retry
@@ -17,7 +17,6 @@ from corfu.client.reads.read import Reader
 from corfu.cluster.chain_span import ChainSpan, spans_of
 from corfu.cluster.layout import Layout
 from corfu.errors import UnavailableError
-from corfu.formats.large import is_part
 from corfu.formats.value import Value
 from corfu.runtime.event_loop import cancel_and_wait
 from corfu.types import Offset
@@ -75,7 +74,6 @@ class _TailFollower:
         self._bytes = 0
         self._error: BaseException | None = None
         self._gaps_checked_until = start
-        self._write_times_due = 0.0
         self._stalled = asyncio.Event()
         self._changed = asyncio.Event()
         self._drained = asyncio.Event()
@@ -121,21 +119,7 @@ class _TailFollower:
             if value.offset >= self._next and value.offset not in self._values:
                 self._values[value.offset] = value
                 self._bytes += value.size
-                if value.headers and is_part(value.headers):
-                    self._on_part()
         self._changed.set()
-
-    def _on_part(self) -> None:
-        """Learn the current write times, so as not to fill the offset of a slow main entry."""
-        now = self._cluster.endpoint.now()
-        if now >= self._write_times_due:
-            self._write_times_due = now + self._settings.hole_timeout_s / 2
-            self._start_task(self._ask_write_times(now + self._settings.hole_timeout_s))
-
-    async def _ask_write_times(self, deadline: float) -> None:
-        # The tail reply carries them. Without one, the previous times still apply.
-        with suppress(UnavailableError):
-            await self._cluster.unconfirmed_tail(deadline)
 
     def _start_task(self, work: Coroutine[object, object, None]) -> None:
         task = asyncio.get_running_loop().create_task(work)

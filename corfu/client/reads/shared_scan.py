@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 from bisect import bisect_left
 from collections.abc import AsyncGenerator, Callable, Iterable, Iterator
-from contextlib import aclosing, suppress
+from contextlib import aclosing
 from itertools import takewhile
 from operator import attrgetter
 
@@ -18,7 +18,7 @@ from corfu.client.cluster import Cluster, Spawn
 from corfu.client.reads.cache import memory_cost
 from corfu.client.reads.chain_reader import EvictedError
 from corfu.client.reads.read import Reader
-from corfu.errors import CorfuError, UnavailableError
+from corfu.errors import CorfuError
 from corfu.formats.compression import EntryCodec
 from corfu.formats.filters import Filter, open_streams
 from corfu.formats.record_keys import key_hash
@@ -267,7 +267,6 @@ class SharedScan:
     async def _settle(self, offset: Offset, buffers: list[FollowerBuffer]) -> None:
         """Read the final value of an open offset, once for all the followers that wait for it."""
         deadline = self._cluster.endpoint.now() + self._cluster.settings.timeout_s
-        learning = asyncio.ensure_future(self._learn_write_times(deadline))
         final = None
         try:
             final = await self._reader.read_offset(offset, deadline)
@@ -275,19 +274,11 @@ class SharedScan:
             # Each of these followers reads the offset again, and gets the error if it persists.
             LOG.debug("a shared read of the open offset %d has failed: %r", offset, error)
         finally:
-            _cancel(learning)
             for buffer in buffers:
                 if final is None or final.state in _GAPS:
                     buffer.fail_at(offset)
                 else:
                     buffer.replace_open(final)
-
-    async def _learn_write_times(self, deadline: float) -> None:
-        """If a hole persists, get the write times, so as not to fill that of a large append."""
-        await self._cluster.endpoint.sleep(self._cluster.settings.hole_timeout_s / 8)
-        # The tail reply carries them. Without one, the previous times still apply.
-        with suppress(UnavailableError):
-            await self._cluster.confirmed_tail(deadline)
 
 
 def _cancel(task: asyncio.Task[None]) -> None:

@@ -207,6 +207,27 @@ def test_follower_of_a_busy_log_learns_to_wait_for_a_slow_writer(streams):
 
 
 @pytest.mark.rule("one-large-at-a-time")
+def test_reader_of_single_offsets_learns_to_wait_for_a_slow_writer():
+    """A Kafka gateway reads open offsets in this way."""
+
+    async def steps(_world, writer, reader):
+        reads = []
+
+        async def start_reading(token):
+            # The reader knows this offset from a unit, and has no reason to ask for the tail.
+            reader.internals.backend.cluster.saw(token.offset)
+            read_range = reader.internals.scanner.range_reader(reader.internals.deadline(None))
+            reads.append(asyncio.create_task(read_range(token.offset, token.offset + 1)))
+
+        around_parts(writer, start_reading, lambda: asyncio.sleep(0.6))
+        await writer.stream("s").append(b"large", key=KEY)
+        states = [value.state for (value,) in await asyncio.gather(*reads)]
+        assert states == [State.JUNK, State.DATA]
+
+    run_large(steps)
+
+
+@pytest.mark.rule("one-large-at-a-time")
 def test_leader_learns_not_to_fill_the_offset_of_a_slow_writer():
     async def steps(_world, writer, reader):
         around_parts(writer, after=lambda: asyncio.sleep(3))
