@@ -119,7 +119,9 @@ class RequestRouter:
     def _add_transactions(self, groups: KafkaGroupHandler) -> None:
         handler = TransactionHandler(self.broker, lambda: self.connections.accepted, self._sessions)
         handler.on_offsets.append(groups.restart_expiry)
-        self._background_tasks += [handler.run, CommitCopier(self.broker).run]
+        copier = CommitCopier(self.broker)
+        handler.on_commit.append(copier.wait_for_copies)
+        self._background_tasks += [handler.run, copier.run]
         self._routes |= {
             m.InitProducerIdRequest: (handler.init_producer_id, Role.WRITER),
             m.AddPartitionsToTxnRequest: (handler.add_partitions, Role.WRITER),

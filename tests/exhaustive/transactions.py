@@ -193,6 +193,9 @@ class Gateway:
     def fence(self, _):
         return self.held
 
+    async def catch_up_on(self, resources):
+        """Both gateways share the current state."""
+
     def write(self, note, slot):
         return Written(note, slot, self.held)
 

@@ -41,6 +41,7 @@ from corfu.gateway.kafka.state.levels import UPGRADE_ADVICE, member_label
 from corfu.gateway.kafka.state.listeners import Listener, default_listener_name
 from corfu.gateway.kafka.state.model import NO_NODE, GatewayNode, GatewayState
 from corfu.gateway.kafka.state.partitions import PartitionKey
+from corfu.runtime.event_loop import wait_until_set
 from corfu.types import Offset
 
 from .archive_watch import watch_archive
@@ -263,6 +264,23 @@ class Broker:
             lambda: named_resources(self.state, names, groups).union(resources)
         )
         await self.load_topics(names)
+
+    async def wait_for_state(self, is_reached: Callable[[], bool], timeout_s: float) -> None:
+        """Replay without pauses until `is_reached` returns True, but for at most `timeout_s`."""
+        reached = asyncio.Event()
+
+        def check(_applied: AppliedEntry) -> None:
+            if is_reached():
+                reached.set()
+
+        if is_reached():
+            return
+        self._follows_until = max(self._follows_until, self.now() + _FOLLOW_S)
+        self.on_replayed.append(check)
+        try:
+            await wait_until_set(reached, timeout_s)
+        finally:
+            self.on_replayed.remove(check)
 
     async def load_topics(self, names: Iterable[str]) -> None:
         """Wait until the topics or streams with these names are loaded. See `LoadingReplayer`."""

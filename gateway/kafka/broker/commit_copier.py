@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from itertools import cycle
 
 from msgspec.structs import replace
 
@@ -22,7 +23,7 @@ from corfu.gateway.kafka.state.commands import AppliedEntry, SkipCopies
 from corfu.gateway.kafka.state.errors import Code
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.gateway.kafka.state.partitions import PartitionKey
-from corfu.gateway.kafka.state.transactions import PendingBatch
+from corfu.gateway.kafka.state.transactions import OpenTransaction, PendingBatch
 from corfu.types import Offset
 
 from .broker import Broker
@@ -30,6 +31,9 @@ from .scheduler import WorkBudget
 
 _FULL_DISK_S = 1.0
 """The pause before copies that found the disk full are tried again."""
+
+_COPY_WAIT_S = 5.0
+"""Limit on a commit's wait for its copies. It covers a failover, and is below clients' timeouts."""
 
 _LABEL_US = 2
 """Estimated cost of decoding the label of one batch."""
@@ -42,17 +46,20 @@ def next_copies(
     state: GatewayState,
     fence: Callable[[int], int | None],
     fits: Callable[[int, int], bool] = fit_entry,
+    *,
+    newest_first: bool = False,
 ) -> list[tuple[PartitionKey, int, PendingBatch]]:
     """Select the batches for the next entry of copies, as (partition, fence, batch).
 
+    Partitions are taken by the age of their first uncopied batch, and each one's batches in order.
     A batch that `fits` in no entry is selected alone.
     """
     selected: list[tuple[PartitionKey, int, PendingBatch]] = []
     entries: set[int] = set()
     size = 0
     uncopied = state.transactions.uncopied
-    # Oldest first, so that a busy partition does not starve the others.
-    for key in sorted(uncopied, key=lambda key: next(iter(uncopied[key].values())).at):
+    by_age = sorted(uncopied, key=lambda key: next(iter(uncopied[key].values())).at)
+    for key in reversed(by_age) if newest_first else by_age:
         current_fence = fence(state.topics[key[0]].slot(key[1]))
         if current_fence is None:
             continue
@@ -88,9 +95,30 @@ class CommitCopier:
 
     async def copy_all(self) -> None:
         """Copy until the partitions that this gateway leads have no uncopied batch."""
-        broker = self._broker
-        while selected := next_copies(broker.state, broker.fence, broker.writer.fits_entry):
+        broker, fits = self._broker, self._broker.writer.fits_entry
+        # The oldest partitions must not starve, and a new commit must not wait for a large one.
+        for newest_first in cycle((False, True)):
+            selected = next_copies(broker.state, broker.fence, fits, newest_first=newest_first)
+            if not selected:
+                return
             await self._copy(selected)
+
+    async def wait_for_copies(self, committed: OpenTransaction) -> None:
+        """Wait until a committed transaction's batches are copied, so later writes follow them."""
+        last_batches = [
+            ((batches[-1].generation, number), batches[-1].offset)
+            for partitions in committed.topics.values()
+            for number, batches in partitions.items()
+            if batches
+        ]
+
+        def are_copied() -> bool:
+            uncopied = self._broker.state.transactions.uncopied
+            while last_batches and last_batches[-1][1] not in uncopied.get(last_batches[-1][0], ()):
+                last_batches.pop()
+            return not last_batches
+
+        await self._broker.wait_for_state(are_copied, _COPY_WAIT_S)
 
     async def _copy(self, selected: list[tuple[PartitionKey, int, PendingBatch]]) -> None:
         broker = self._broker

@@ -49,6 +49,7 @@ from corfu.gateway.kafka.state.commands import (
     GatewayCommand,
     InitTransactionalId,
 )
+from corfu.gateway.kafka.state.conflicts import Resource, ResourceKind
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.groups import METADATA_MAX, CommittedOffset
 from corfu.gateway.kafka.state.model import slot_of_name
@@ -174,6 +175,8 @@ class TransactionHandler:
         self._broker = broker
         self.on_offsets: list[Callable[[str], Awaitable[None]]] = []
         """Callbacks that receive a group's name once a transaction has offsets for it."""
+        self.on_commit: list[Callable[[OpenTransaction], Awaitable[None]]] = []
+        """Callbacks that receive a committed transaction before its producer gets the response."""
         self._accepted = accepted
         self._sessions = sessions
         self._stale_requests = StaleRequestDetector()
@@ -282,9 +285,17 @@ class TransactionHandler:
         slot, bumps = self._slot(name), context.version >= _TRANSACTION_V2_SINCE
         if not bumps:
             self._reject_if_stale(name, by, context.session)
+        elif request.committed and name not in self._broker.state.transactions.open:
+            # In version 2, a batch that another gateway has written may begin the transaction.
+            await self._catch_up(only=[(ResourceKind.TRANSACTIONAL_ID, name)])
+        # Replay adds the remaining batches to this object, before the command removes it.
+        transaction = self._broker.state.transactions.open.get(name)
         result = await self._write(EndTransaction(name, by, request.committed, bumps), slot)
         if isinstance(result, Code):
             return EndTxnResponse(_code_for_version(result, knows_fenced=context.version >= 2))
+        if request.committed and transaction is not None:
+            for callback in self.on_commit:
+                await callback(transaction)
         return EndTxnResponse(Code.NONE, *result)
 
     async def describe(
@@ -461,12 +472,14 @@ class TransactionHandler:
 
         if len(known := await look_up()) == len(wanted):
             return known
-        await self._catch_up(topics_only=True)
+        await self._catch_up(only=())
         return await look_up()
 
-    async def _catch_up(self, *, topics_only: bool = False) -> None:
+    async def _catch_up(self, *, only: Iterable[Resource] | None = None) -> None:
+        """Make the state current: all of it, or only the list of topics and some resources."""
+        broker = self._broker
         try:
-            await (self._broker.catch_up_on() if topics_only else self._broker.catch_up())
+            await (broker.catch_up() if only is None else broker.catch_up_on(resources=only))
         except UnavailableError as error:
             raise RefusedError(Code.COORDINATOR_LOAD_IN_PROGRESS, str(error)) from error
 

@@ -50,6 +50,46 @@ async def test_open_transaction_holds_up_consumers_but_no_native_reader(scenario
 
 @pytest.mark.more
 @each_version
+@scenario_test(gateways=2)
+async def test_write_after_a_commit_follows_it_for_native_readers(scenario, version):
+    stream, written = (await scenario.log()).stream(TOPIC), []
+    # The coordinators of these ids differ, so only one of them leads the partition.
+    for name in ("a1", "a2", "b1", "b2"):
+        producer = await started(scenario, name, version)
+        for _ in range(5):
+            await producer.write(0, b"committed")
+            began = asyncio.get_running_loop().time()
+            await producer.end(commits=True)
+            assert asyncio.get_running_loop().time() - began < 0.1
+            await stream.append(b"later")
+            written += [b"committed", b"later"]
+    assert len({await scenario.coordinator(name) for name in ("a1", "a2", "b1", "b2")}) == 2
+    assert await native(scenario) == written
+
+
+@pytest.mark.more
+@scenario_test()
+async def test_commit_does_not_wait_for_the_copies_of_a_larger_one(scenario, monkeypatch):
+    large, small, copy = await started(scenario), await started(scenario, "b"), CommitCopier._copy
+
+    async def copy_slowly(self, due):
+        await asyncio.sleep(0.1)
+        await copy(self, due)
+
+    monkeypatch.setattr(copies, "_READS_MAX", 1)
+    monkeypatch.setattr(CommitCopier, "_copy", copy_slowly)
+    for _ in range(20):
+        await large.write(0, b"large")
+    committing = asyncio.create_task(large.end(commits=True))
+    await small.write(1, b"small")
+    await small.end(commits=True)
+    assert not committing.done()
+    await committing
+    assert (await native(scenario)).index(b"small") < 4
+
+
+@pytest.mark.more
+@each_version
 @scenario_test()
 async def test_another_process_commits_after_the_gateway_was_killed(scenario, version):
     first = await started(scenario, version=version)
