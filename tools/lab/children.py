@@ -66,7 +66,7 @@ async def run_module(
     """
     with tempfile.TemporaryFile() as errors:
         process = await asyncio.create_subprocess_exec(
-            *(*enter, sys.executable, "-m", module, *map(str, arguments)),
+            *(*enter, sys.executable, "-Pm", module, *map(str, arguments)),
             stdin=asyncio.subprocess.PIPE,
             stdout=stdout,
             stderr=None if shows_errors else errors,

@@ -137,7 +137,7 @@ class Demo:
 
     async def _spawn(self, name: str, *arguments: str) -> None:
         process = await asyncio.create_subprocess_exec(
-            *(sys.executable, "-m", "corfu.tools.lab.demo", *arguments),
+            *(sys.executable, "-Pm", "corfu.tools.lab.demo", *arguments),
             stdin=asyncio.subprocess.DEVNULL,
             stdout=asyncio.subprocess.PIPE,
             stderr=asyncio.subprocess.PIPE,

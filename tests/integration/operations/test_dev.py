@@ -25,6 +25,7 @@ from tests.integration.running import (
     free_shape,
     run_dev,
     shape_options,
+    succeeded,
     wait_until_gone,
 )
 
@@ -143,6 +144,17 @@ def test_killing_dev_ends_its_servers(tmp_path: Path) -> None:
     with dev(tmp_path / "log", *free_shape()) as running:
         running.stop(signal.SIGKILL)
         wait_until_gone(running.pids)
+
+
+@pytest.mark.more
+def test_servers_import_nothing_from_the_current_folder(tmp_path):
+    """In a checkout, its folder `corfu` would otherwise hide the installed package."""
+    for name in ("corfu.py", "random.py"):
+        (tmp_path / name).write_text("raise SystemExit('imported from the current folder')")
+    program = Path(sys.executable).with_name("corfu")
+    argv = program, "dev", "--data", "log", *free_shape(), "--", program, "status"
+    options = {"cwd": tmp_path, "env": environment(None), "timeout": 2 * DEADLINE_S}
+    succeeded(subprocess.run(argv, capture_output=True, check=False, **options))
 
 
 @pytest.mark.more

@@ -148,7 +148,7 @@ async def _command_outputs(cluster: str) -> Parts:
 
 async def _run_command(command: tuple[str, ...], cluster: str) -> tuple[bytes, bytes, int]:
     process = await asyncio.create_subprocess_exec(
-        *(sys.executable, "-m", "corfu.tools", *command, "--cluster", cluster),
+        *(sys.executable, "-Pm", "corfu.tools", *command, "--cluster", cluster),
         stdin=asyncio.subprocess.DEVNULL,
         stdout=asyncio.subprocess.PIPE,
         stderr=asyncio.subprocess.PIPE,

@@ -138,7 +138,7 @@ def server_program(
     module = "corfu.sequencer" if role == "sequencer" else "corfu.storage_units"
     data = folder / f"{role}-{id_}"
     start = ("start", str(data), "--listen", str(address), *more)
-    return Program(role, id_, address, data, (*enter, sys.executable, "-m", module, *start))
+    return Program(role, id_, address, data, (*enter, sys.executable, "-Pm", module, *start))
 
 
 async def wait_until_serving(
@@ -234,7 +234,7 @@ class LocalCluster:
         """Add a gateway or an archiver, which the subcommand `command` of `corfu` runs."""
         key = self._key_option(CLUSTER_KEY_FILE if role == "archiver" else ADMIN_KEY_FILE)
         options = "--listen", str(address), "--cluster", self.cluster, *key, *more
-        argv = sys.executable, "-m", "corfu.tools", *command, *options
+        argv = sys.executable, "-Pm", "corfu.tools", *command, *options
         programs = self._clients[role]
         programs.append(Program(role, len(programs) + 1, address, data or self.folder, argv))
 

@@ -48,7 +48,7 @@ class JunkSender:
         self.rates: list[float] = []
         """Datagrams per second actually sent, for each flood."""
         self._process = subprocess.Popen(  # noqa: S603 - our own command line
-            [sys.executable, "-m", __name__, name.hex(), str(rate)],
+            [sys.executable, "-Pm", __name__, name.hex(), str(rate)],
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
             bufsize=0,

@@ -139,7 +139,7 @@ async def tenant_site(spec: ClusterSpec, show_status: StatusCallback) -> AsyncIt
         site, file = Site(log), found.temporary.folder / "gateway.key"
         await site.add_gateway_key("gateway")
         write_key_file(file, parse_key(site.passwords["gateway"]))
-        argv = [sys.executable, "-m", "corfu.tools", "gateway", "kafka", "--key", str(file)]
+        argv = [sys.executable, "-Pm", "corfu.tools", "gateway", "kafka", "--key", str(file)]
         argv += ["--cluster", found.cluster, "--listen", site.address]
         process = PeerProcess("gateway", argv, found.temporary.folder, stack)
 

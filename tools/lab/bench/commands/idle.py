@@ -122,7 +122,7 @@ def idle(output: str, **settings: Any) -> None:
 def _running(shape: Shape) -> Iterator[dict[str, int]]:
     """Run `corfu dev` in a temporary folder, and yield the process ids by name."""
     with temporary_folder(None) as folder:
-        argv = [sys.executable, "-m", "corfu.tools", "dev", "--data", str(folder / "cluster")]
+        argv = [sys.executable, "-Pm", "corfu.tools", "dev", "--data", str(folder / "cluster")]
         for name in ("base_port", "sequencers", "chains", "replicas"):
             argv += ["--" + name.replace("_", "-"), str(getattr(shape, name))]
         with (

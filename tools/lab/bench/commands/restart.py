@@ -188,7 +188,7 @@ def _running(folder: Path) -> Iterator[_Running]:
     Raises:
         CommandError: The process exited or was not ready in time.
     """
-    argv = [sys.executable, "-m", "corfu.storage_units", "start", str(folder)]
+    argv = [sys.executable, "-Pm", "corfu.storage_units", "start", str(folder)]
     use_key(None)
     started = time.perf_counter()
     with subprocess.Popen(  # noqa: S603 - our own command line

@@ -228,7 +228,7 @@ class GatewayServers(KafkaServers):
         self._stack = stack
         self._cluster = CorfuServers(self.setup, self.folder)
         await self._cluster.start(stack)
-        argv = [sys.executable, "-m", "corfu.tools", "gateway", "kafka"]
+        argv = [sys.executable, "-Pm", "corfu.tools", "gateway", "kafka"]
         argv += ["--cluster", self._cluster.target["cluster"], "--listen"]
         ports = free_ports(self.setup.gateways)
         self._assign_hosts(ports)
