@@ -193,7 +193,8 @@ class CorfuClient(PeerClient):
         async def on_slots(gained: frozenset[int], lost: frozenset[int]) -> None:
             slots.difference_update(lost)
             slots.update(gained)
-            if len(slots) == SLOTS // PARALLEL_CLIENTS:
+            # The leader leaves shares slightly unequal, so that fewer slots move.
+            if 0 < len(slots) < 2 * SLOTS // PARALLEL_CLIENTS:
                 has_share.set()
 
         await self._log.stream(name).create()
