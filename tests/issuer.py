@@ -9,6 +9,11 @@ ISSUER = "https://issuer.example"
 AUDIENCE = "corfu"
 
 
+def signing_key(key, algorithm):
+    """Return a private key or a secret as a JWK, since PyJWT has deprecated raw keys."""
+    return jwt.PyJWK(jwt.get_algorithm_by_name(algorithm).to_jwk(key, as_dict=True), algorithm)
+
+
 class Issuer:
     def __init__(self, now, algorithm="ES256", key=None):
         self.now, self.published, self.key_id = now, [], ""
@@ -17,9 +22,10 @@ class Issuer:
 
     def rotate(self, algorithm="ES256", key=None):
         """Publish a new key beside the old ones, and sign with it from now on."""
-        self.algorithm, self.key = algorithm, key or ec.generate_private_key(ec.SECP256R1())
+        key = key or ec.generate_private_key(ec.SECP256R1())
+        self.algorithm, self.key = algorithm, signing_key(key, algorithm)
         self.key_id += "k"
-        public = jwt.get_algorithm_by_name(algorithm).to_jwk(self.key.public_key(), as_dict=True)
+        public = jwt.get_algorithm_by_name(algorithm).to_jwk(key.public_key(), as_dict=True)
         self.published.append(public | {"kid": self.key_id})
 
     def jwks(self):

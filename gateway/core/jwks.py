@@ -37,11 +37,10 @@ _RSA_BITS_MIN = 2048
 
 
 class IssuerKey(NamedTuple):
-    """A public key, with its `kid` and the algorithms that it may be used with."""
+    """A public key, with its `kid` and one JWK for each algorithm that it may be used with."""
 
     id: str | None
-    algorithms: tuple[str, ...]
-    jwk: jwt.PyJWK
+    by_algorithm: dict[str, jwt.PyJWK]
 
 
 class _KeySet(msgspec.Struct):
@@ -66,12 +65,13 @@ def _parse_key(entry: dict[str, Any]) -> IssuerKey | None:
     if not algorithms or is_private or entry.get("use") not in (None, "sig"):
         return None
     try:
-        jwk = jwt.PyJWK(entry, algorithms[0])
+        by_algorithm = {each: jwt.PyJWK(entry, each) for each in algorithms}
     except (jwt.PyJWTError, TypeError, ValueError):
         return None
+    jwk = by_algorithm[algorithms[0]]
     if kind == "RSA" and jwk.key.key_size < _RSA_BITS_MIN:
         return None
-    return IssuerKey(jwk.key_id, algorithms, jwk)
+    return IssuerKey(jwk.key_id, by_algorithm)
 
 
 class JwksCache:

@@ -70,13 +70,13 @@ class TokenVerifier:
     def _decode(self, token: str, key_id: object, algorithm: str) -> Mapping[str, object] | None:
         """Return the claims, or None if no known key has signed them."""
         for key in self.jwks.keys:
-            if key_id not in (None, key.id) or algorithm not in key.algorithms:
+            if key_id not in (None, key.id) or algorithm not in key.by_algorithm:
                 continue
             try:
                 return jwt.decode(
                     token,
-                    key.jwk.key,
-                    key.algorithms,
+                    key.by_algorithm[algorithm],
+                    [algorithm],
                     # PyJWT would read the system's clock, and knows only one audience claim.
                     options={
                         "verify_exp": False,

@@ -12,7 +12,7 @@ from corfu.gateway.core.identities import LoginError, MappingRule, certificate_i
 from corfu.gateway.core.jwks import JwksCache, parse_jwks
 from corfu.gateway.core.tokens import TokenVerifier, verify_token
 from corfu.gateway.jwks_source import JWKS_BYTES_MAX, JwksSource
-from tests.issuer import AUDIENCE, ISSUER, Issuer
+from tests.issuer import AUDIENCE, ISSUER, Issuer, signing_key
 
 NOW = 1000
 
@@ -73,7 +73,7 @@ async def test_malformed_unsigned_or_modified_token_is_refused(issuer):
     for token in (
         *("", "..", "é.é.é", f"{header}.{payload}.", issuer.token("shop", pad="x" * 32768)),
         f"{header}.{issuer.token('admin').split('.')[1]}.{signature}",
-        jwt.encode(issuer.claims("shop"), secret, "HS256"),
+        jwt.encode(issuer.claims("shop"), signing_key(secret, "HS256"), "HS256"),
         *(f"{urlsafe_b64encode(e).decode().strip('=')}.{payload}.{signature}" for e in headers),
     ):
         with pytest.raises(LoginError) as refusal:
