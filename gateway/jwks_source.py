@@ -2,19 +2,17 @@
 
 from __future__ import annotations
 
-import asyncio
 import http.client
 import re
 import ssl
 import urllib.request
-from concurrent.futures import Future
 from http import HTTPStatus
 from pathlib import Path
 from urllib.parse import urlsplit
 
 from corfu.cluster.addresses import LOOPBACK_HOSTS
 from corfu.errors import UsageError
-from corfu.runtime.threads import BackgroundThread
+from corfu.runtime.threads import in_background_thread
 
 JWKS_BYTES_MAX = 1 << 20
 
@@ -53,17 +51,7 @@ class JwksSource:
 
     async def read(self) -> bytes:
         """Call `read_blocking` in a daemon thread, so that a hung server cannot delay the exit."""
-        result: Future[bytes] = Future()
-        result.set_running_or_notify_cancel()
-
-        def work() -> None:
-            try:
-                result.set_result(self.read_blocking())
-            except Exception as error:  # noqa: BLE001 - raised in the caller
-                result.set_exception(error)
-
-        BackgroundThread("jwks", work)
-        return await asyncio.wrap_future(result)
+        return await in_background_thread("jwks", self.read_blocking)
 
     def read_blocking(self) -> bytes:
         """Return the document, or raise OSError."""
