@@ -27,7 +27,7 @@ from corfu.transactional.done_outputs import check_outputs
 from corfu.transactional.done_streams import STREAMS_KEY, DoneStreams, decode_done_streams
 from corfu.transactional.tables import Table
 from corfu.transactional.transactions import Caller, Transaction, run_transaction
-from corfu.transactional.turns import TurnPolicy
+from corfu.transactional.turns import SAMPLE_RECORDS, TurnPolicy
 from corfu.types import Position
 
 T = TypeVar("T")
@@ -334,7 +334,7 @@ class Processor:
         """Handle records until one fails, the time is up or the member is interrupted."""
         options, call, now = self._options, self._caller.call, self._log.now
         handled: dict[int, Position] = {}
-        count, failure, until = 0, None, math.inf
+        count, calls, failure, until = 0, 0, None, math.inf
         for record in records:
             if record.position not in processed:
                 await self._owner.yield_if_due()
@@ -355,8 +355,9 @@ class Processor:
                 tx._raise_failure()
                 if failure is not None:
                     break
-                if not handled:
-                    until = self._turns.time_limit(tx)
+                calls += 1
+                if calls in (1, SAMPLE_RECORDS):
+                    until = self._turns.time_limit(tx, calls)
                 handled[record.slot] = record.position
             count += 1
         for slot, position in handled.items():

@@ -30,6 +30,12 @@ _UNLOCKED_SHARE_MIN = 1 / 8
 An attempt that conflicts is wasted, and may take CPU time from the member whose turn it is.
 """
 
+SAMPLE_RECORDS = 32
+"""That share applies only after this many records, because a retry locks the rows that they used.
+
+The rows of a few records may not overlap. Two members would then run whole batches at once.
+"""
+
 _TURN_S_MIN, _TURN_S_MAX = 0.1, 1.0
 _TURN_FACTOR = 16
 """Within those bounds, a turn lasts this many times as long as its first reads and a commit."""
@@ -83,13 +89,14 @@ class TurnPolicy:
         self._began_at = self._log.now()
         return None if locked is None else locked.result()
 
-    def time_limit(self, tx: Transaction) -> float:
-        """Return the time at which to commit. Call this after an attempt's first record."""
+    def time_limit(self, tx: Transaction, calls: int) -> float:
+        """Return the time at which to commit. Call this after 1 and `SAMPLE_RECORDS` calls."""
+        assert calls in (1, SAMPLE_RECORDS)
         log, lock = self._log, self._lock
         # The first record's reads may be slow, and they fetch the rows of most other records too.
         start = min(self._began_at + tx._read_s, log.now())
         if not lock.is_held:
-            return start + _UNLOCKED_S * self._unlocked_share
+            return start + _UNLOCKED_S * (1 if calls == 1 else self._unlocked_share)
         if lock.turn_ends_at is None:
             turn_s = _TURN_FACTOR * (tx._read_s + log.locks.append_s)
             lock.turn_ends_at = start + min(max(_TURN_S_MIN, turn_s), _TURN_S_MAX)

@@ -53,7 +53,7 @@ async def append_clicks(log, name, count, items=1):
     return Counter([item for item, _ in clicks])
 
 
-async def click_rate(scenario, members, items, count, handler_s):
+async def click_rate(scenario, members, items, count, handler_s, first_call_s=0):
     """Return the records per second. Each one updates the row of its item, or else of its key."""
     logs, name = [await scenario.log() for _ in range(members + 1)], f"clicks-{members}"
     log, calls = logs.pop(), Counter()
@@ -62,6 +62,8 @@ async def click_rate(scenario, members, items, count, handler_s):
         await increment(tx, log.table(f"{name}-counts"), key=record.data if items else record.key)
         tx.append(f"{name}-out", b"")
         calls[log] += 1
+        if first_call_s and calls[log] == 1:
+            await asyncio.sleep(first_call_s)
         if not calls[log] % 10:
             await asyncio.sleep(10 * handler_s)
 
@@ -90,6 +92,13 @@ async def click_rate(scenario, members, items, count, handler_s):
 async def test_members_with_shared_rows_keep_the_rate_of_one(scenario, items, count, handler_s):
     one, *many = [await click_rate(scenario, n, items, count, handler_s) for n in (1, 3, 8)]
     assert min(many) >= 0.9 * one
+
+
+@pytest.mark.rule("members-take-turns")
+@cluster_test
+async def test_members_whose_first_call_is_slow_lock_overlapping_rows(scenario):
+    one, eight = [await click_rate(scenario, n, 50, 3000, 5e-4, first_call_s=0.03) for n in (1, 8)]
+    assert eight >= 0.85 * one
 
 
 @cluster_test
