@@ -110,10 +110,15 @@ def _is_async_function(handle: object) -> bool:
 
 
 def refuse_coroutine(result: object) -> None:
-    """Raise NotAwaitedError if a function that `corfu.sync` has called was `async`."""
+    """Raise NotAwaitedError if a function that `corfu.sync` has called was `async`.
+
+    So is in effect one that returns the future of a stopped loop, as `asyncio.gather` does there.
+    """
     if inspect.iscoroutine(result):
         result.close()
-        raise NotAwaitedError("corfu.sync cannot call an `async` function: pass a normal one")
+    elif not asyncio.isfuture(result) or result.done() or result.get_loop().is_running():
+        return
+    raise NotAwaitedError("corfu.sync cannot call an `async` function: pass a normal one")
 
 
 def error_text(error: BaseException) -> str:

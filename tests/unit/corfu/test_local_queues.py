@@ -4,6 +4,7 @@ import asyncio
 import logging
 import sys
 import threading
+from contextlib import closing
 from datetime import timedelta
 
 import pytest
@@ -115,6 +116,17 @@ def test_invalid_delay_is_refused_and_leaves_the_job_unfinished(log):
 def test_invalid_argument_of_run_is_refused_and_uses_no_try(log, options, text):
     with pytest.raises(corfu.UsageError, match=text), log.queue("q", streams=["jobs"]) as queue:
         queue.run(**{"handle": print} | options)
+    with log.queue("q", streams=["jobs"]) as queue:
+        assert ((job := next(queue)).data, job.deliveries) == (b"0", 1)
+
+
+def test_handler_that_returns_a_future_of_a_stopped_loop_does_not_finish_its_job(log):
+    with (
+        closing(asyncio.new_event_loop()) as loop,
+        pytest.raises(corfu.UsageError, match="cannot call an `async` function"),
+        log.queue("q", streams=["jobs"]) as queue,
+    ):
+        queue.run(lambda _job: loop.create_future())
     with log.queue("q", streams=["jobs"]) as queue:
         assert ((job := next(queue)).data, job.deliveries) == (b"0", 1)
 
