@@ -356,7 +356,7 @@ class Processor:
                 if failure is not None:
                     break
                 calls += 1
-                if calls in (1, SAMPLE_RECORDS):
+                if calls <= SAMPLE_RECORDS:
                     until = self._turns.time_limit(tx, calls)
                 handled[record.slot] = record.position
             count += 1

@@ -33,7 +33,8 @@ An attempt that conflicts is wasted, and may take CPU time from the member whose
 SAMPLE_RECORDS = 32
 """That share applies only after this many records, because a retry locks the rows that they used.
 
-The rows of a few records may not overlap. Two members would then run whole batches at once.
+The rows of a few records may not overlap. Two members would then run whole batches at once. Nor do
+their reads count towards the time: a distant member would never read enough rows to start a scan.
 """
 
 _TURN_S_MIN, _TURN_S_MAX = 0.1, 1.0
@@ -90,13 +91,13 @@ class TurnPolicy:
         return None if locked is None else locked.result()
 
     def time_limit(self, tx: Transaction, calls: int) -> float:
-        """Return the time at which to commit. Call this after 1 and `SAMPLE_RECORDS` calls."""
-        assert calls in (1, SAMPLE_RECORDS)
+        """Return the time at which to commit. Call this after each of the first calls."""
+        assert 1 <= calls <= SAMPLE_RECORDS
         log, lock = self._log, self._lock
-        # The first record's reads may be slow, and they fetch the rows of most other records too.
+        # The first reads may be slow, and they fetch the rows of most other records too.
         start = min(self._began_at + tx._read_s, log.now())
         if not lock.is_held:
-            return start + _UNLOCKED_S * (1 if calls == 1 else self._unlocked_share)
+            return start + _UNLOCKED_S * (1 if calls < SAMPLE_RECORDS else self._unlocked_share)
         if lock.turn_ends_at is None:
             turn_s = _TURN_FACTOR * (tx._read_s + log.locks.append_s)
             lock.turn_ends_at = start + min(max(_TURN_S_MIN, turn_s), _TURN_S_MAX)
