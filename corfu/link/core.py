@@ -166,10 +166,14 @@ class Link:
         """Return the smoothed round-trip time to a peer in seconds, or None without a sample."""
         return self._sender.peer(to, now).mean
 
-    def large_reply_at(self, sender: Address, now: float) -> float:
-        """Return when a fragment of a large reply last arrived from a peer, or -inf if never."""
+    def reply_fragment_at(self, sender: Address, request: RequestId, now: float) -> float:
+        """Return when a fragment of a request's reply, or of one ahead of it, last arrived.
+
+        Only a transfer can be ahead, because bursts do not wait for each other.
+        """
         self._sender.collect_reply_progress()
-        return self._sender.peer(sender, now).large_reply_at
+        peer = self._sender.peer(sender, now)
+        return peer.large_reply_at if peer.burst_request == request else peer.transfer_at
 
     def new_request(self, count: int = 1) -> RequestId:
         """Allocate `count` consecutive unused request ids, and return the first."""
@@ -183,8 +187,8 @@ class Link:
         A body above `BURST_BYTES_MAX` becomes a transfer, which is abandoned after `transfer_s_max`
         without progress. While a message (identified by peer, kind, request id, epoch and offset)
         is being transferred, sending it again has no effect. A long reply is deferred until its
-        destination is validated; see `corfu.link.address_validation`. A message whose fragments
-        could be confused with those of a recent burst always becomes a transfer.
+        destination is validated; see `corfu.link.address_validation`. A message that was
+        recently sent as a burst becomes a transfer.
 
         Raises:
             ValueError: The message exceeds the maximum message size.
@@ -348,8 +352,10 @@ class Link:
             return None
         body: memoryview | bytes | None = frame.payload
         if frame.fragments > 1:
-            if is_transfer(frame.flags) and frame.kind in REPLY_KINDS:
-                self._sender.on_reply_fragment(frame.request, sender, now)
+            if frame.kind in REPLY_KINDS:
+                self._sender.on_reply_fragment(
+                    frame.request, sender, now, is_transfer=bool(frame.flags)
+                )
             assembled, ack = self._reassembly.add(frame, sender, now)
             body = None if assembled is None else memoryview(assembled)
             if ack is not None:

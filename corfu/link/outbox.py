@@ -110,13 +110,9 @@ class FrameOutbox:
                 MessageKey(to, wire.kind, wire.request, wire.epoch, wire.offset), frames
             )
 
-    def would_mix(self, key: MessageKey, frames: list[bytes]) -> bool:
-        """Return True if a receiver could confuse these fragments with those of a recent burst.
-
-        If only the first fragments differ, any mixture is one of the two messages.
-        """
-        previous = self._sent_bursts.get(key)
-        return previous is not None and previous.frames[1:] != frames[1:]
+    def has_sent_burst(self, key: MessageKey) -> bool:
+        """Return True if a recent burst had this key."""
+        return key in self._sent_bursts
 
     def put_missing(self, key: MessageKey, gaps: list[int]) -> int:
         """Queue the fragments of a burst that a receiver reported missing. Return their bytes."""

@@ -14,6 +14,7 @@ from collections import deque
 from corfu.config import LinkSettings
 from corfu.link.read_window import ReadWindow
 from corfu.link.transfer import BodyTransfer, PendingRequest
+from corfu.types import RequestId
 
 WINDOW_STEP_BYTES = 64 << 10
 """Growth of the congestion window per window of acknowledged bytes.
@@ -83,15 +84,17 @@ class Peer:
         "_slow_start_threshold",
         "_timeout",
         "_variance",
+        "burst_at",
+        "burst_request",
         "has_long_writes",
         "heard_at",
         "in_flight",
         "is_server",
-        "large_reply_at",
         "mean",
         "reads",
         "send_count",
         "send_queue",
+        "transfer_at",
         "window",
     )
 
@@ -123,8 +126,10 @@ class Peer:
         self._retry_budget_at = now
         self.heard_at = -math.inf
         """The time of the peer's last reply or acknowledgement."""
-        self.large_reply_at = -math.inf
-        """The time at which a fragment of a large reply last arrived from the peer."""
+        self.transfer_at = self.burst_at = -math.inf
+        """When a fragment of a reply last arrived from the peer, in a transfer and in a burst."""
+        self.burst_request: RequestId | None = None
+        """The request that this burst answers."""
         self.mean: float | None = None
         """The smoothed round-trip time in seconds; None before the first sample."""
         self.window = settings.window_bytes_initial
@@ -136,6 +141,11 @@ class Peer:
     def idle(self) -> bool:
         """True if nothing is in flight or queued, so that the peer may be evicted."""
         return not self.in_flight and not self.send_queue
+
+    @property
+    def large_reply_at(self) -> float:
+        """When a fragment of any reply last arrived from the peer."""
+        return max(self.transfer_at, self.burst_at)
 
     def admit_reads(self, now: float) -> None:
         """Move the reads for which the read window has room to the send queue."""

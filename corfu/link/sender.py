@@ -105,8 +105,8 @@ class Sender:
     def collect_reply_progress(self) -> None:
         """Record the fragments of large replies that the fast path has received."""
         if self._native is not None:
-            for request, sender, at in self._native.endpoint.take_reply_progress():
-                self.on_reply_fragment(request, sender, at)
+            for request, sender, at, is_transfer in self._native.endpoint.take_reply_progress():
+                self.on_reply_fragment(request, sender, at, is_transfer=is_transfer)
 
     @property
     def pending_count(self) -> int:
@@ -133,8 +133,8 @@ class Sender:
             self._outbox.put_burst(to, wire, frames)
             return
         key = MessageKey(to, wire.kind, wire.request, wire.epoch, wire.offset)
-        # Rule `changed-reply-is-transfer`.
-        if frames and not self._outbox.would_mix(key, frames):
+        # Rule `repeated-burst-is-transfer`.
+        if frames and not self._outbox.has_sent_burst(key):
             self._outbox.put_burst(to, wire, frames)
             return
         if key in self._transfers or (self._native and self._native.begin(to, wire, None, now)):
@@ -244,15 +244,21 @@ class Sender:
                 self._finish(item, peer, now, answered=False)
         return expired
 
-    def on_reply_fragment(self, request: RequestId, sender: Address, now: float) -> None:
+    def on_reply_fragment(
+        self, request: RequestId, sender: Address, now: float, *, is_transfer: bool
+    ) -> None:
         """Record a fragment of a large reply, and postpone the request's retransmission.
 
         `now` is its arrival, which may precede a follower's next Read with the same id.
         """
         peer = self.peer(sender, now)
-        peer.large_reply_at = now
+        if is_transfer:
+            peer.transfer_at = now
+        else:
+            peer.burst_at, peer.burst_request = now, request
         pending = self._pending.get(request)
         if pending is not None and not pending.queued and now >= pending.sent_at:
+            peer.on_reply(pending.send_number, now)
             self.timers.set(pending, min(pending.expires, now + peer.interval(pending.retries)))
 
     def on_read_delayed(self, notice: ReadDelayed, sender: Address, now: float) -> None:

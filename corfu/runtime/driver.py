@@ -604,17 +604,17 @@ class Driver:
             while not parts.ended.done():
                 received, due = parts.received, self._loop.time() + gap_s
                 await wait_until_done(parts.ended, gap_s)
-                silent = parts.received == received and not self.is_receiving_transfer(to, gap_s)
+                silent = parts.received == received and not self.is_receiving(to, request, gap_s)
                 if silent and not grace.applies(self._loop.time() - due):
                     break
             return parts.ended.done() and parts.ended.result()
         finally:
             del self._multipart_replies[request]
 
-    def is_receiving_transfer(self, to: Address, within_s: float) -> bool:
+    def is_receiving(self, to: Address, request: RequestId, within_s: float) -> bool:
         """Return True if a large reply is arriving from `to`: the next part, or one ahead of it."""
         at, now = self.resolve(to), self._loop.time()
-        return at is not None and now < self.link.large_reply_at(at, now) + within_s
+        return at is not None and now < self.link.reply_fragment_at(at, request, now) + within_s
 
     # Effects.
 

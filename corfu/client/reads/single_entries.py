@@ -79,7 +79,7 @@ class SingleEntryReader:
 
         def on_timeout(extensions: int) -> None:
             nonlocal timer
-            if extensions and endpoint.is_receiving_transfer(span.tail_unit.address, _TIMEOUT_S):
+            if extensions and endpoint.is_receiving(span.tail_unit.address, request, _TIMEOUT_S):
                 # The request may have been lost. Otherwise its transfer just continues.
                 endpoint.send(span.tail_unit.address, message)
                 timer = reply.get_loop().call_later(_TIMEOUT_S, on_timeout, extensions - 1)

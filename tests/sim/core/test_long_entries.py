@@ -149,7 +149,7 @@ def test_read_that_allows_a_long_burst_gets_a_transfer(native_share):
         limits, tail = (offset, offset + 1, 1, 200), world.units[1].address
         read = ReadFiltered(endpoint.new_request(), 1, *limits, READ_BURST, ALL_SLOTS, ())
         assert (await endpoint.ask(tail, read, 1)).entries[0].entry == LONG
-        assert endpoint.is_receiving_transfer(tail, 0.01)
+        assert endpoint.is_receiving(tail, endpoint.new_request(), 0.01)
 
     run(steps, native_share=native_share, chains=1)
 

@@ -435,7 +435,7 @@ def test_fragments_of_two_attempts_at_different_offsets_never_mix() -> None:
     assert [b.link.receive(datagram, A, 0.0) for datagram in whole] == [[]] * len(whole)
 
 
-@pytest.mark.rule("changed-reply-is-transfer")
+@pytest.mark.rule("repeated-burst-is-transfer")
 @pytest.mark.parametrize("length", [3000, 3001])
 def test_changed_message_arrives_intact_after_a_part_of_its_predecessor(length):
     world = World(25)

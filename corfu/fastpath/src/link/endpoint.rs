@@ -23,7 +23,7 @@ use crate::link::outbox::Outbox;
 use crate::link::reassembly::Reassembler;
 use crate::shared::Shared;
 
-/// Maximum number of peers in `Endpoint::reply_progress`.
+/// Maximum number of items in `Endpoint::reply_progress`.
 const REPLY_SENDERS_MAX: usize = 4096;
 
 /// Maximum number of receive buffers kept for reuse.
@@ -103,9 +103,9 @@ pub struct Endpoint {
     pub cipher: Option<Shared<DatagramCipher>>,
     /// Set by a large buffer whose last fragment leaves a message incomplete. The caller clears it.
     pub expects_fragments: bool,
-    /// For each peer, the latest request whose reply it has been transferring, and when. The caller
-    /// clears it.
-    pub reply_progress: BTreeMap<SocketAddr, (Request, f64)>,
+    /// The request and time of the latest fragment of a reply, by sender and by whether it belongs
+    /// to a transfer. The caller clears it.
+    pub reply_progress: BTreeMap<(SocketAddr, bool), (Request, f64)>,
     inbox: VecDeque<(BytesMut, SocketAddr)>,
     current: Option<Received>,
     /// The ranges of decrypted frames that remain in the `current` buffer.
@@ -218,12 +218,11 @@ impl Endpoint {
                 self.counters.frames += 1;
                 let body = self.reassembler.add(&frame, sender, now);
                 let ends_buffer = received.remaining.is_empty() && self.decrypted.is_empty();
-                if flags != 0
-                    && (ends_buffer || body.is_some())
+                if (ends_buffer || body.is_some())
                     && self.outbox.transfers.settings.reply_kinds.contains(&kind)
                     && self.reply_progress.len() < REPLY_SENDERS_MAX
                 {
-                    self.reply_progress.insert(sender, (frame.head.request, now));
+                    self.reply_progress.insert((sender, flags != 0), (frame.head.request, now));
                 }
                 self.expects_fragments = body.is_none() && data.len() >= BUFFER_BYTES / 2;
                 if let Some(body) = body.map(Bytes::from) {

@@ -1,11 +1,11 @@
 //! Sends each message as a frame, a burst or a transfer. Mirrors `corfu/link/outbox.py`.
 
-use std::collections::VecDeque;
+use std::collections::{HashSet, VecDeque};
 use std::net::SocketAddr;
 
 use crate::link::control::{FRAGMENT_ACK, FragmentAck, control_head};
 use crate::link::datagrams::{DatagramQueue, Datagrams, FragmentedMessage};
-use crate::link::frame::{HEADER_BYTES, Head};
+use crate::link::frame::{HEADER_BYTES, Head, Request};
 use crate::link::gather::{GatherBuffer, Piece};
 use crate::link::path_sizes::PathSizes;
 use crate::link::proven::ProvenAddresses;
@@ -22,6 +22,13 @@ const RETAINED_BYTES_MAX: usize = 4 << 20;
 
 /// The size from which a part of a reply is sent and received on its own.
 pub const LARGE_PART_BYTES: usize = BURST_BYTES_MAX / 2;
+
+/// Identifies a message by its destination, kind, request id, epoch and offset.
+type MessageKey = (SocketAddr, u8, Request, u64, u64);
+
+fn key_of(FragmentedMessage { to, head, .. }: &FragmentedMessage) -> MessageKey {
+    (*to, head.kind, head.request, head.epoch, head.offset)
+}
 
 /// A sent burst. In total, as many fragments may be retransmitted as it has.
 #[derive(Debug)]
@@ -50,6 +57,7 @@ pub struct Outbox {
     /// The datagram size for each peer.
     pub sizes: PathSizes,
     retained: VecDeque<RetainedBurst>,
+    retained_keys: HashSet<MessageKey>,
     retained_bytes: usize,
     /// The parts of replies that have no frames yet, in order.
     replies: VecDeque<(SocketAddr, Head, GatherBuffer)>,
@@ -69,6 +77,7 @@ impl Outbox {
             reply_routes: ReplyRoutes::default(),
             sizes: PathSizes::new(datagram_bytes_max),
             retained: VecDeque::new(),
+            retained_keys: HashSet::new(),
             retained_bytes: 0,
             replies: VecDeque::new(),
         }
@@ -83,6 +92,7 @@ impl Outbox {
         };
         // The fragment numbers of these bursts refer to the previous size.
         self.retained.retain(|burst| burst.message.to != to);
+        self.retained_keys.retain(|(own, ..)| *own != to);
         self.retained_bytes = self.retained.iter().map(|burst| burst.message.body.len()).sum();
         self.transfers.limit_size(to, self.sizes.limit(to), now);
     }
@@ -116,7 +126,8 @@ impl Outbox {
             return self.queue.put(to, limit, &head, parts);
         }
         let mut message = self.fragment(to, &head, pieces);
-        if total > BURST_BYTES_MAX {
+        // Rule `repeated-burst-is-transfer`.
+        if total > BURST_BYTES_MAX || !self.retained_keys.insert(key_of(&message)) {
             return self.transfers.put(message);
         }
         message.datagram_size = HEADER_BYTES + self.sizes.burst_fragment_bytes(to, total);
@@ -127,6 +138,7 @@ impl Outbox {
         while self.retained_bytes > RETAINED_BYTES_MAX
             && let Some(oldest) = self.retained.pop_front()
         {
+            self.retained_keys.remove(&key_of(&oldest.message));
             self.retained_bytes -= oldest.message.body.len();
         }
     }

@@ -55,6 +55,9 @@ impl FastPathHandler {
 /// A datagram and its destination.
 pub type OutgoingDatagram<'py> = (Bound<'py, PyBytes>, Bound<'py, PyAny>);
 
+/// The request, sender and arrival time of a fragment, and whether it belongs to a transfer.
+type ReplyFragment<'py> = (Request, Bound<'py, PyAny>, f64, bool);
+
 /// Converts datagrams to Python.
 pub fn sent<'py>(py: Python<'py>, datagrams: &[Datagrams]) -> PyResult<Vec<OutgoingDatagram<'py>>> {
     let mut all = Vec::new();
@@ -381,14 +384,14 @@ impl Endpoint {
         Ok(self.transfer_peer(to)?.and_then(Peer::round_trip_s))
     }
 
-    /// Returns and forgets the request, sender and time of each peer's latest long reply.
-    fn take_reply_progress<'py>(
-        slf: &Bound<'py, Self>,
-    ) -> PyResult<Vec<(Request, Bound<'py, PyAny>, f64)>> {
+    /// Returns and forgets the latest fragment of a burst and of a transfer in each peer's replies.
+    fn take_reply_progress<'py>(slf: &Bound<'py, Self>) -> PyResult<Vec<ReplyFragment<'py>>> {
         let progress = std::mem::take(&mut slf.borrow_mut().endpoint.reply_progress);
         progress
             .into_iter()
-            .map(|(sender, (request, at))| Ok((request, address::to_python(slf.py(), sender)?, at)))
+            .map(|((sender, is_transfer), (request, at))| {
+                Ok((request, address::to_python(slf.py(), sender)?, at, is_transfer))
+            })
             .collect()
     }
 
