@@ -41,6 +41,18 @@ def test_scan_ends_although_a_burst_outlasts_the_timeout(native_share, queue_s, 
     cluster_test(native_share=native_share)(scan_slowly)(queue_s=queue_s, streams=streams)
 
 
+@pytest.mark.rule("slow-link-reads-single-parts")
+@cluster_test()
+async def test_long_scan_on_a_congested_link_repeats_few_replies(scenario):
+    writer = await scenario.log()
+    for _ in range(16):
+        await append_clicks(writer, range(50), bytes(1000))
+    link = SlowLink(scenario, 0.04, bytes_per_s=100_000, queue_s=0.1)
+    reader = await scenario.log()
+    assert len([record async for record in reader.scan(streams=["in"])]) == 800
+    assert link.received_bytes < 2.5 * 800_000
+
+
 @cluster_test()
 async def test_bursts_of_other_replies_do_not_prolong_the_wait_for_a_lost_part(scenario):
     log = await scenario.log()
