@@ -45,12 +45,12 @@ def test_scan_ends_although_a_burst_outlasts_the_timeout(native_share, queue_s, 
 @cluster_test()
 async def test_long_scan_on_a_congested_link_repeats_few_replies(scenario):
     writer = await scenario.log()
-    for _ in range(16):
-        await append_clicks(writer, range(50), bytes(1000))
+    for _ in range(300):
+        await append_clicks(writer, range(3), bytes(1000))
     link = SlowLink(scenario, 0.04, bytes_per_s=100_000, queue_s=0.1)
     reader = await scenario.log()
-    assert len([record async for record in reader.scan(streams=["in"])]) == 800
-    assert link.received_bytes < 2.5 * 800_000
+    assert len([record async for record in reader.scan(streams=["in"])]) == 900
+    assert link.received_bytes < 2.5 * 900_000
 
 
 @cluster_test()
