@@ -146,7 +146,11 @@ def stream_hashes(stream: StreamId) -> tuple[int, int]:
 
 
 def row_hashes(stream: StreamId, keys: Iterable[bytes]) -> list[int]:
-    """Return the hashes of some keys of a stream."""
+    """Return the hashes of some keys of a stream.
+
+    Keys of three bytes often collide with similar keys of a stream with a close id, which costs a
+    check of the log. The function cannot change: clients of all versions must agree on it.
+    """
     return [xxh3_64_intdigest(key, stream) & HASH_MASK for key in keys]
 
 
