@@ -267,7 +267,7 @@ class Appender:
         self._sender.order_after_relays()
 
     async def drain(self) -> None:
-        """Wait until fewer than `queue_bytes_max` bytes are queued or in flight.
+        """Wait until fewer than `queue_bytes_max` bytes are queued or in flight, or until `close`.
 
         Also lets full entries be sent when there is no need to wait.
         """
@@ -278,7 +278,7 @@ class Appender:
             # queue is full and then wait for all of it, so that either the program or the cluster
             # would always be idle.
             await asyncio.sleep(0)
-        while pending.unsettled_bytes >= self._settings.queue_bytes_max:
+        while self._is_full():
             if self._room is None:
                 self._room = asyncio.get_running_loop().create_future()
             await shielded(self._room)
@@ -439,9 +439,14 @@ class Appender:
         self._notify_if_room()
         self._notify_if_idle()
 
+    def _is_full(self) -> bool:
+        # The entries that `close` abandons remain in flight for ever.
+        pending = self._pending
+        return pending.unsettled_bytes >= self._settings.queue_bytes_max and not pending.is_closing
+
     def _notify_if_room(self) -> None:
         room = self._room
-        if room is not None and self._pending.unsettled_bytes < self._settings.queue_bytes_max:
+        if room is not None and not self._is_full():
             self._room = None
             room.set_result(None)
 
