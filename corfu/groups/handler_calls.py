@@ -112,7 +112,8 @@ def _is_async_function(handle: object) -> bool:
 def refuse_coroutine(result: object) -> None:
     """Raise NotAwaitedError if a function that `corfu.sync` has called was `async`.
 
-    So is in effect one that returns the future of a stopped loop, as `asyncio.gather` does there.
+    Also raise it if the function returned an unfinished future of a loop that is not running, such
+    as the result of `asyncio.gather`. Nothing would ever do that work.
     """
     if inspect.iscoroutine(result):
         result.close()
