@@ -14,8 +14,10 @@ from corfu.fastpath import native
 from corfu.runtime.portability import sync_data, sync_file
 from corfu.runtime.threads import new_reentrant_lock
 
-_ZEROS = bytes(1024 * 1024)
+_ZEROS = bytes(64 * 1024)
+"""One write of `allocate`. Linux caches it as one unit, and a larger unit slows every commit."""
 
+_ZEROS_PER_SYNC = 16 * len(_ZEROS)
 
 _OPEN_FILES_MAX = 256
 """Maximum number of cached descriptors; well below the usual limit of 1,024 per process."""
@@ -120,8 +122,10 @@ class FileDisk:
             # Write the zeros out: a sparse or merely reserved range costs a metadata commit with
             # every later sync, and the space may turn out to be unavailable. Sync after each chunk,
             # so that a concurrent commit waits for one chunk instead of the whole file.
-            for position in range(0, length, len(_ZEROS)):
-                _write_all(descriptor, position, _ZEROS[: length - position])
+            for start in range(0, length, _ZEROS_PER_SYNC):
+                end = min(start + _ZEROS_PER_SYNC, length)
+                for position in range(start, end, len(_ZEROS)):
+                    _write_all(descriptor, position, _ZEROS[: end - position])
                 sync_data(descriptor)
         except OSError as error:
             os.unlink(name, dir_fd=self._folder)
