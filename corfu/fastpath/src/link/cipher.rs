@@ -324,12 +324,14 @@ impl DatagramCipher {
         // The salt is drawn after the content is fixed, so clones of this process either encrypt
         // the same bytes or use different nonces.
         let salt = self.keys.random_bytes();
-        for Datagrams { to, data, count, .. } in datagrams {
+        for Datagrams { to, data, count } in datagrams {
             let mut data = data.into_vec();
             while !data.is_empty() {
-                let (name, end) = self.first_run(&data);
-                let rest = data.split_off(end);
-                assert!(count == 1 || rest.is_empty(), "the fragments of a message have one key");
+                // Several datagrams hold fragments of one message, so they have the same key.
+                let size = data.len() / count;
+                let (name, end) = self.first_run(&data[..size]);
+                assert!(count == 1 || end == size, "a fragment fills its datagram");
+                let rest = data.split_off(end * count);
                 let mut run = Datagrams::new(to, mem::replace(&mut data, rest));
                 run.count = count;
                 outgoing.extend(match name {

@@ -23,55 +23,42 @@ const LOOK_BACK: usize = 64;
 pub struct Datagrams {
     /// The destination.
     pub to: SocketAddr,
-    /// The frames of all datagrams.
+    /// The bytes of all datagrams.
     pub data: GatherBuffer,
     /// The number of datagrams.
     pub count: usize,
-    /// The cipher header and tag of each datagram, once the frames are encrypted.
-    envelopes: Vec<Envelope>,
 }
 
 impl Datagrams {
-    /// Creates one unencrypted datagram.
+    /// Creates one datagram.
     pub fn new(to: SocketAddr, data: impl Into<GatherBuffer>) -> Self {
-        Self { to, data: data.into(), count: 1, envelopes: Vec::new() }
+        Self { to, data: data.into(), count: 1 }
     }
 
-    /// Returns the size of each datagram without encryption.
-    pub fn plaintext_size(&self) -> usize {
+    /// Returns the size of each datagram.
+    pub fn size(&self) -> usize {
         self.data.len() / self.count
     }
 
-    /// Returns the size of each datagram on the wire.
-    pub fn size(&self) -> usize {
-        self.plaintext_size() + if self.envelopes.is_empty() { 0 } else { CIPHER_OVERHEAD_BYTES }
-    }
-
-    /// Calls `encrypt` with each datagram's frames, which it must encrypt in place.
-    pub fn encrypt(&mut self, encrypt: impl FnMut(&mut [u8]) -> Envelope) {
-        assert!(self.envelopes.is_empty());
-        let size = self.plaintext_size();
-        self.envelopes = self.data.make_contiguous().chunks_mut(size).map(encrypt).collect();
-    }
-
-    /// Calls `visit` with the non-empty parts of all datagrams, in wire order.
-    pub fn for_each_part(&self, mut visit: impl FnMut(&[u8])) {
-        if self.envelopes.is_empty() {
-            return self.data.pieces().for_each(|piece| visit(&piece));
+    /// Encrypts each datagram with `encrypt`, which works in place and returns its header and tag.
+    ///
+    /// The result is contiguous. That copy costs less than three elements of a vectored write for
+    /// each datagram.
+    pub fn encrypt(&mut self, mut encrypt: impl FnMut(&mut [u8]) -> Envelope) {
+        let size = self.size();
+        let mut all = Vec::with_capacity(self.count * (size + CIPHER_OVERHEAD_BYTES));
+        for frames in self.data.make_contiguous().chunks_mut(size) {
+            let (head, tag) = encrypt(frames);
+            all.extend_from_slice(&head);
+            all.extend_from_slice(frames);
+            all.extend_from_slice(&tag);
         }
-        let data = self.data.pieces().next().expect("encrypted frames are contiguous");
-        for (frames, (head, tag)) in data.chunks(self.plaintext_size()).zip(&self.envelopes) {
-            visit(head);
-            visit(frames);
-            visit(tag);
-        }
+        self.data = all.into();
     }
 
     /// Returns all datagrams as one string, as a receiver with UDP_GRO gets them.
     pub fn to_vec(&self) -> Vec<u8> {
-        let mut all = Vec::with_capacity(self.count * self.size());
-        self.for_each_part(|part| all.extend_from_slice(part));
-        all
+        self.data.clone().into_vec()
     }
 
     /// Returns a copy of each datagram.

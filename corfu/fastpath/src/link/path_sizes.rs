@@ -46,7 +46,7 @@ impl PathSizes {
 
     /// Records datagrams that are being sent.
     pub fn record(&mut self, datagrams: &Datagrams) {
-        let (to, size) = (datagrams.to, datagrams.plaintext_size());
+        let (to, size) = (datagrams.to, datagrams.size());
         if size <= self.base
             || self.large_sent.len() >= PATHS_MAX
             || self.large_sent.get(&to).is_some_and(|(largest, _)| size <= *largest)

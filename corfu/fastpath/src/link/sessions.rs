@@ -81,7 +81,7 @@ impl CipherHeader {
     }
 }
 
-/// The header and tag around encrypted frames. They are separate so the frames need no copy.
+/// The header and tag around encrypted frames.
 pub type Envelope = ([u8; HEAD_BYTES], [u8; TAG_BYTES]);
 
 /// AES-256-GCM under the key of one session.

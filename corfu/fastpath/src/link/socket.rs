@@ -293,11 +293,9 @@ fn send_messages(descriptor: RawFd, runs: &[&[Datagrams]]) -> Result<usize, Erro
     let mut headers = Vec::with_capacity(runs.len());
     for run in runs {
         let start = iovecs.len();
-        for datagrams in *run {
-            datagrams.for_each_part(|part| {
-                let iov_base = part.as_ptr().cast_mut().cast();
-                iovecs.push(libc::iovec { iov_base, iov_len: part.len() });
-            });
+        for piece in run.iter().flat_map(|datagrams| datagrams.data.pieces()) {
+            let iov_base = piece.as_ptr().cast_mut().cast();
+            iovecs.push(libc::iovec { iov_base, iov_len: piece.len() });
         }
         headers.push((start..iovecs.len(), raw_address(run[0].to), Control([0; 32])));
     }
