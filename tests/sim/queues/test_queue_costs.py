@@ -11,6 +11,7 @@ import pytest
 from corfu.queues.router import DispatcherRouter
 from corfu.queues.view import QueueView
 from corfu.queues.window import RecordWindow
+from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from tests.sim.archive.cluster import archive_test
 from tests.sim.queues.workers import with_jobs, worker
 
@@ -94,7 +95,8 @@ async def test_backlog_of_one_key_is_shared_at_a_constant_cost(scenario, costs, 
 
 
 @pytest.mark.parametrize("count", [32, pytest.param(256, marks=pytest.mark.long)])
-@cluster_test
+# The rate is measured for half a second, which one stall of a simulated disk could take up.
+@archive_test(archivers=0, latency=DiskLatency(stall_probability=0))
 async def test_round_trip_slows_each_worker_but_not_the_queue(scenario, costs, count):
     share, _ = await run_backlog(scenario, costs, count, 10, delay_s=0.005, prefetch=False)
     assert share > 0.3
