@@ -663,7 +663,7 @@ class Log(abc.ABC):
             on_lost: What to do at an offset with no intact copy: "raise" or "skip".
             name: This worker's name in `corfu queue show`. The default is its host and process id.
             idle_timeout: End a loop over the worker when it has waited that many seconds for a job.
-            prefetch: Whether to claim jobs in batches while they take only milliseconds and many
+            prefetch: Whether to claim jobs in batches while they take under 0.2 s and many
                 are waiting. Pass False if such jobs are mixed with ones that hold the GIL for long.
 
         Raises:

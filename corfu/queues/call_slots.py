@@ -139,7 +139,7 @@ class _ChildHandler:
 
     def __call__(self, request: tuple[StreamRecord, int]) -> _CallReport:
         # With this clock, the due time of a retry is its delay.
-        outcomes, context, failure = Outcomes(lambda: 0.0), copy_context(), None
+        outcomes, context, failure = Outcomes(lambda: 0.0, lambda: 0.0), copy_context(), None
         try:
             result = context.run(self._handle, Job(*request, 0, outcomes))
             if inspect.isawaitable(result):

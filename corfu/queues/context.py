@@ -70,7 +70,7 @@ class WorkerContext:
         self.options = options
         self.worker = connection.member
         self.now = connection.now
-        self.buffer, self.outcomes = JobBuffer(), Outcomes(log.wall_time)
+        self.buffer, self.outcomes = JobBuffer(), Outcomes(log.wall_time, connection.now)
         self.membership = QueueMembership(connection.now, connection.lock)
         self.flushes: deque[Callable[[], None]] = deque()
         self.lost_outcomes = 0

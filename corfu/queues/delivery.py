@@ -27,6 +27,7 @@ class JobDelivery:
 
     Attributes:
         pending: The committed claim whose records are being fetched, if any.
+        first_ack_at: A time that precedes all acknowledgements in `held`.
     """
 
     def __init__(self, context: WorkerContext) -> None:
@@ -34,6 +35,7 @@ class JobDelivery:
         self.letters = DeadLetters(context.options.name, context.options.dead)
         self.prefetch = PrefetchPolicy(context.now())
         self.pending: WriteResult | None = None
+        self.first_ack_at = -math.inf
         self.tries = context.options.tries or math.inf
         self._context = context
         self._buffer = context.buffer
@@ -131,6 +133,9 @@ class JobDelivery:
 
     def _collect_outcomes(self) -> None:
         context, held, fence = self._context, self.held, self.held.reset_fence
+        if not held.acks:
+            # This is read first, because the program may replace it once the deque is empty.
+            self.first_ack_at = context.outcomes.first_ack_at
         acks, retries = _popped(context.outcomes.acks), _popped(context.outcomes.retries)
         rejections = _popped(context.outcomes.rejections)
         ended = [job.record.position for job in acks if job._fence >= fence]

@@ -25,6 +25,7 @@ class Outcomes:
     """The jobs that the program has finished, until the queue's event loop applies that.
 
     Attributes:
+        first_ack_at: A time on the lease clock that precedes all of `acks`.
         retries: Jobs, each with its due time and the error of this try, which may be empty.
         rejections: Jobs, each with the reason.
         releases: Jobs to deliver again without using up a try, each with its due time.
@@ -34,8 +35,9 @@ class Outcomes:
         stuck: The jobs whose calls have outlived `run`, each with the delay and error of its retry.
     """
 
-    def __init__(self, wall_time: Callable[[], float]) -> None:
+    def __init__(self, wall_time: Callable[[], float], now: Callable[[], float]) -> None:
         self.acks: deque[Job] = deque()
+        self.first_ack_at = -math.inf
         self.retries: deque[tuple[Job, float, str]] = deque()
         self.rejections: deque[tuple[Job, str]] = deque()
         self.releases: deque[tuple[Job, float]] = deque()
@@ -43,6 +45,7 @@ class Outcomes:
         self.deferred_retries: dict[Job, tuple[float, str]] = {}
         self.stuck: dict[Job, tuple[float, str]] = {}
         self.wall_time = wall_time
+        self.now = now
         self.wake: Callable[[], None] = no_op
         self.is_open = True
 
@@ -122,7 +125,10 @@ class Job(Struct, gc=False, eq=False):
 
     def ack(self) -> None:
         """Acknowledge the job: it is done."""
-        self._finish().acks.append(self)
+        outcomes = self._finish()
+        if not outcomes.acks:
+            outcomes.first_ack_at = outcomes.now()
+        outcomes.acks.append(self)
 
     def retry(self, *, after: Duration = 0) -> None:
         """Have the job delivered again after a delay, in seconds or as a timedelta.

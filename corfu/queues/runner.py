@@ -155,7 +155,7 @@ class JobRunner:
         del self.running[job]
         self._outcomes.in_call.discard(job)
         if job._outcomes is not None:
-            job._finish().acks.append(job)
+            job.ack()
         else:
             self._outcomes.submit_retry(job, counts=not self._is_interrupted(job))
 

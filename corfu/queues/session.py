@@ -151,7 +151,7 @@ class QueueSession:
                 context.flushes.popleft()()
         if not is_due and not self._is_done:
             self._request_wake(demand)
-            await self._sleep(has_work=not planned.is_empty)
+            await self._sleep(planned)
 
     async def _drop_erased(self, rejected: Sequence[Position]) -> bool:
         """Cancel the dead letters of purged jobs. Return True if there are any."""
@@ -196,8 +196,18 @@ class QueueSession:
             return True
         if demand.waiting and (self._expects_jobs or held.releases):
             return True
-        is_overdue = is_flushing or self._context.now() >= self._written_at + WRITE_INTERVAL_S
+        is_overdue = is_flushing or self._context.now() >= self._due_at(planned)
         return is_overdue and not planned.is_empty
+
+    def _due_at(self, planned: PlannedReport) -> float:
+        """Return the time at which to begin the write of a report that is not empty."""
+        report, delivery, since = planned.report, self._delivery, self._written_at
+        has_only_acks = report.acked and len(report.acked) == len(report.ended)
+        if has_only_acks and not self._context.buffer.waiters:
+            # A busy worker's next claim may store these too, so wait for as long as a write of its
+            # own would still end in time.
+            since = max(since, delivery.first_ack_at - delivery.prefetch.claim_s)
+        return since + WRITE_INTERVAL_S
 
     async def _write(
         self, planned: PlannedReport, demand: Demand, purge_version: int, *, is_last: bool
@@ -288,13 +298,15 @@ class QueueSession:
             self._wait[1].cancel()
             self._wait = None
 
-    async def _sleep(self, *, has_work: bool) -> None:
+    async def _sleep(self, planned: PlannedReport) -> None:
         buffer, now = self._context.buffer, self._context.now()
         left_s = _QUIET_S if self._wait is None else math.inf
-        if has_work or self._held:
+        if not planned.is_empty:
+            left_s = self._due_at(planned) - now
+        elif self._held:
             # An acknowledgement wakes nobody, because that would take longer than a short job.
             left_s = self._written_at + WRITE_INTERVAL_S - now
-            left_s = left_s if has_work or left_s > 0 else WRITE_INTERVAL_S
+            left_s = left_s if left_s > 0 else WRITE_INTERVAL_S
         if buffer:
             left_s = min(left_s, buffer.deliver_until - now)
         await self._changed.wait_at_most(max(left_s, 0.001))

@@ -48,7 +48,7 @@ class Worker:
 
     def __init__(self):
         self.started, self.interrupted = [], []
-        self.outcomes, buffer, stopped = Outcomes(time.time), JobBuffer(), []
+        self.outcomes, buffer, stopped = Outcomes(time.time, time.monotonic), JobBuffer(), []
         jobs = [Job(SimpleNamespace(position=n), 1, 0, self.outcomes) for n in range(3)]
         buffer.fill([], jobs, math.inf)
         context = SimpleNamespace(

@@ -8,6 +8,7 @@ from dataclasses import replace
 
 import pytest
 
+from corfu.queues.requests import WriteRequest
 from corfu.queues.router import DispatcherRouter
 from corfu.queues.view import QueueView
 from corfu.queues.window import RecordWindow
@@ -106,6 +107,35 @@ async def test_round_trip_slows_each_worker_but_not_the_queue(scenario, costs, c
 async def test_prefetch_hides_the_round_trip(scenario, costs):
     share, _ = await run_backlog(scenario, costs, 16, 70, delay_s=0.001)
     assert share > 0.93
+
+
+@archive_test(archivers=0, latency=DiskLatency(stall_probability=0))
+async def test_prefetched_jobs_share_their_requests(scenario, costs):
+    _, per_job = await run_backlog(scenario, costs, 2, 600)
+    assert per_job["requests"] < 0.6
+
+
+@pytest.mark.parametrize("job_s", [0.01, 0.07, 0.13, 0.37])
+@archive_test(archivers=0, latency=DiskLatency(stall_probability=0))
+async def test_busy_worker_reports_each_ack_within_a_tenth_of_a_second(
+    scenario, monkeypatch, job_s
+):
+    now, call, acked_at, reported_at = scenario.loop.time, DispatcherRouter.call, {}, {}
+
+    def record(router, request):
+        if isinstance(request, WriteRequest):
+            reported_at.update(dict.fromkeys(request.report.acked, now()))
+        return call(router, request)
+
+    monkeypatch.setattr(DispatcherRouter, "call", record)
+    async with worker(await with_jobs(scenario, 5), idle_timeout=1) as queue:
+        async for job in queue:
+            await asyncio.sleep(job_s)
+            job.ack()
+            acked_at[job.position] = now()
+            await asyncio.sleep(0.5)
+    assert len(acked_at) == 5
+    assert max(reported_at[job] - at for job, at in acked_at.items()) < 0.105
 
 
 @cluster_test
