@@ -2,6 +2,8 @@
 
 import asyncio
 
+import pytest
+
 from corfu.gateway.kafka.state.errors import Code
 from corfu.tools.lab.sim.gateway.kafka_clients import Client, Observations
 from corfu.tools.lab.sim.gateway.kafka_transactions import TOPIC, Producer, read_committed
@@ -9,6 +11,12 @@ from corfu.tools.lab.sim.gateway.kafka_transactions import TOPIC, Producer, read
 
 def client(scenario):
     return Client("test", scenario.awake(), Observations(scenario))
+
+
+async def commit_without_copies(producer):
+    """Commit while the copier is disabled, so that the producer never learns of its success."""
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(producer.end(commits=True), 1)
 
 
 async def started(scenario, name="a", version=2, timeout_ms=60_000):

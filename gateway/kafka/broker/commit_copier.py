@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Sequence
+from functools import partial
 from itertools import cycle
 
 from msgspec.structs import replace
@@ -29,11 +30,17 @@ from corfu.types import Offset
 from .broker import Broker
 from .scheduler import WorkBudget
 
+CommitId = tuple[str, int]
+"""A transactional id, and the time of its commit."""
+
+_Batches = list[tuple[PartitionKey, int]]
+"""The partition and first offset of some batches."""
+
 _FULL_DISK_S = 1.0
 """The pause before copies that found the disk full are tried again."""
 
 _COPY_WAIT_S = 5.0
-"""Limit on a commit's wait for its copies. It covers a failover, and is below clients' timeouts."""
+"""Limit on one request's wait for copies. It covers a failover, and is below clients' timeouts."""
 
 _LABEL_US = 2
 """Estimated cost of decoding the label of one batch."""
@@ -79,6 +86,8 @@ class CommitCopier:
         self._broker = broker
         self._budget = WorkBudget(broker.scheduler)
         self._changed = asyncio.Event()
+        self._overdue: dict[CommitId, _Batches] = {}
+        """The batches for which a repeated commit waits. Later commits must not delay it."""
         broker.on_applied.append(self._on_applied)
         broker.on_slots.append(lambda *_: self._changed.set())
 
@@ -103,22 +112,35 @@ class CommitCopier:
                 return
             await self._copy(selected)
 
-    async def wait_for_copies(self, committed: OpenTransaction) -> None:
-        """Wait until a committed transaction's batches are copied, so later writes follow them."""
-        last_batches = [
-            ((batches[-1].generation, number), batches[-1].offset)
-            for partitions in committed.topics.values()
-            for number, batches in partitions.items()
-            if batches
-        ]
+    async def wait_for_copies(self, commit: CommitId, committed: OpenTransaction | None) -> bool:
+        """Wait until a commit's batches are copied. Return False if its client must ask again.
 
-        def are_copied() -> bool:
+        `committed` is None for a repeated commit. If another coordinator has got the first one,
+        this waits for all batches that are uncopied at the first repetition.
+        """
+        last_batches: _Batches | None
+        if committed is not None:
+            last_batches = [
+                ((batches[-1].generation, number), batches[-1].offset)
+                for partitions in committed.topics.values()
+                for number, batches in partitions.items()
+                if batches
+            ]
+        elif (last_batches := self._overdue.get(commit)) is None:
             uncopied = self._broker.state.transactions.uncopied
-            while last_batches and last_batches[-1][1] not in uncopied.get(last_batches[-1][0], ()):
-                last_batches.pop()
-            return not last_batches
+            last_batches = [(key, next(reversed(batches))) for key, batches in uncopied.items()]
+        await self._broker.wait_for_state(partial(self._are_copied, last_batches), _COPY_WAIT_S)
+        if not (is_done := self._are_copied(last_batches)):
+            self._overdue = {k: v for k, v in self._overdue.items() if not self._are_copied(v)}
+            self._overdue[commit] = last_batches
+        return is_done
 
-        await self._broker.wait_for_state(are_copied, _COPY_WAIT_S)
+    def _are_copied(self, batches: _Batches) -> bool:
+        """Remove copied batches from the end of the list, and return True if none is left."""
+        uncopied = self._broker.state.transactions.uncopied
+        while batches and batches[-1][1] not in uncopied.get(batches[-1][0], ()):
+            batches.pop()
+        return not batches
 
     async def _copy(self, selected: list[tuple[PartitionKey, int, PendingBatch]]) -> None:
         broker = self._broker

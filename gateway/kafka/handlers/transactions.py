@@ -12,6 +12,7 @@ from typing import TypeVar
 from corfu.errors import UnavailableError
 from corfu.gateway.core.tasks import LOG
 from corfu.gateway.kafka.broker.broker import Broker
+from corfu.gateway.kafka.broker.commit_copier import CommitId
 from corfu.gateway.kafka.broker.scheduler import WorkBudget
 from corfu.gateway.kafka.broker.writer import FencedError
 from corfu.gateway.kafka.messages import (
@@ -175,8 +176,8 @@ class TransactionHandler:
         self._broker = broker
         self.on_offsets: list[Callable[[str], Awaitable[None]]] = []
         """Callbacks that receive a group's name once a transaction has offsets for it."""
-        self.on_commit: list[Callable[[OpenTransaction], Awaitable[None]]] = []
-        """Callbacks that receive a committed transaction before its producer gets the response."""
+        self.on_commit: list[Callable[[CommitId, OpenTransaction | None], Awaitable[bool]]] = []
+        """A commit succeeds once these return True; see `CommitCopier.wait_for_copies`."""
         self._accepted = accepted
         self._sessions = sessions
         self._stale_requests = StaleRequestDetector()
@@ -293,9 +294,11 @@ class TransactionHandler:
         result = await self._write(EndTransaction(name, by, request.committed, bumps), slot)
         if isinstance(result, Code):
             return EndTxnResponse(_code_for_version(result, knows_fenced=context.version >= 2))
-        if request.committed and transaction is not None:
-            for callback in self.on_commit:
-                await callback(transaction)
+        for callback in self.on_commit if request.committed else ():
+            producer = self._broker.state.transactions.transactors.get(name)
+            if not await callback((name, producer.changed_ms if producer else 0), transaction):
+                # The transaction is committed, but a later write could still precede its copies.
+                return EndTxnResponse(Code.COORDINATOR_LOAD_IN_PROGRESS)
         return EndTxnResponse(Code.NONE, *result)
 
     async def describe(

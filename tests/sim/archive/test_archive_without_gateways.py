@@ -23,7 +23,7 @@ from tests.sim.archive_store import bucket_test
 from tests.sim.archived_topics import consume, produce
 from tests.sim.backup import Restored, Source, ignore
 from tests.sim.cluster import leave_out_features
-from tests.sim.kafka_transactions import consumed, native, started
+from tests.sim.kafka_transactions import commit_without_copies, consumed, native, started
 from tests.sim.kinesis.site import kinesis_test
 from tests.sim.pulsar_site import Site
 
@@ -236,7 +236,7 @@ async def test_deletion_without_a_gateway_finishes_its_transactions(scenario, mo
     with monkeypatch.context() as patch:
         patch.setattr(CommitCopier, "copy_all", do_nothing)
         await done.write(0, b"committed")
-        await done.end(commits=True)
+        await commit_without_copies(done)
         await left.write(0, b"abandoned")
         scenario.gateways[0].kill()
     assert await native(scenario) == []

@@ -68,6 +68,31 @@ async def test_write_after_a_commit_follows_it_for_native_readers(scenario, vers
 
 
 @pytest.mark.more
+@each_version
+@pytest.mark.parametrize("restarts", [False, True])
+@scenario_test()
+async def test_write_after_a_slow_commit_follows_it_for_native_readers(
+    scenario, monkeypatch, version, restarts
+):
+    producer, copy = await started(scenario, version=version), CommitCopier._copy
+
+    async def copy_slowly(self, due):
+        await asyncio.sleep(12)
+        await copy(self, due)
+
+    monkeypatch.setattr(CommitCopier, "_copy", copy_slowly)
+    await producer.write(0, b"committed")
+    committing = asyncio.create_task(producer.end(commits=True))
+    if restarts:
+        await asyncio.sleep(1)
+        scenario.gateways[0].kill()
+        scenario.gateways[0].start()
+    await committing
+    await (await scenario.log()).stream(TOPIC).append(b"later")
+    assert await native(scenario) == [b"committed", b"later"]
+
+
+@pytest.mark.more
 @scenario_test()
 async def test_commit_does_not_wait_for_the_copies_of_a_larger_one(scenario, monkeypatch):
     large, small, copy = await started(scenario), await started(scenario, "b"), CommitCopier._copy
@@ -228,10 +253,12 @@ async def test_next_leader_copies_the_rest_of_a_large_transaction(scenario, monk
     monkeypatch.setattr(CommitCopier, "_copy", copy_and_hang)
     for record in records:
         await producer.write(0, record)
-    await producer.end(commits=True)
+    committing = asyncio.create_task(producer.end(commits=True))
+    await asyncio.sleep(6)
     assert await native(scenario) == records[:1]
+    assert not committing.done()
     leader.kill()
-    await scenario.settled()
+    await committing
     assert await native(scenario) == records
 
 

@@ -26,7 +26,7 @@ from tests.sim.full_disk import fill_disk
 from tests.sim.gateways import Scenario, scenario_test
 from tests.sim.kafka.forced_trim import release_and_trim
 from tests.sim.kafka_admin import SET, alter, configs, names
-from tests.sim.kafka_transactions import client, consumed, native, started
+from tests.sim.kafka_transactions import client, commit_without_copies, consumed, native, started
 
 pytestmark = pytest.mark.rule("trim-limit")
 
@@ -139,7 +139,7 @@ async def test_trim_waits_for_a_transaction_until_it_is_copied(scenario, monkeyp
     with monkeypatch.context() as patch:
         patch.setattr(CommitCopier, "copy_all", lambda _: asyncio.sleep(0))
         if is_committed:
-            await producer.end(commits=True)
+            await commit_without_copies(producer)
         with pytest.raises(TrimHeldError, match="transaction") as held:
             await log.trim(tail, timeout=4)
     assert held.value.trim_mark == tail - 1
