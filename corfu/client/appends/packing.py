@@ -203,6 +203,7 @@ class Submitted(Struct, eq=False, gc=False):
 
     Awaiting raises the errors of `append`. Cancelling stops the wait but not the append. If no
     record of a failed entry is awaited, asyncio logs that its exception was never retrieved.
+    `asyncio.gather` accepts this object, but `asyncio.wait` needs `asyncio.ensure_future` of it.
     """
 
     _call: Call
