@@ -45,6 +45,9 @@ PEERS_MAX = 4096
 DELAY_S_MAX = 30.0
 """A Read times out after this long even if its unit keeps reporting it as queued."""
 
+_REPEATED_BURST_BYTES_MAX = 16 << 10
+"""A longer burst may overflow the queue of a slow link each time that it is sent."""
+
 _READ_KINDS = {kind for message, kind in KIND_OF.items() if issubclass(message, Read | Copy)}
 """Requests whose reply contains entries, up to 1 MiB in total."""
 
@@ -230,11 +233,11 @@ class Sender:
                 # The peer is answering earlier requests, so this one's timeout has not started.
                 item.expires = until
                 self.timers.set(item, item.expires)
-            elif item.wire.kind in _READ_KINDS and now < peer.large_reply_at + item.budget_s:
+            elif item.wire.kind in _READ_KINDS and now < (until := _reply_due_at(peer, item)):
                 # The reply is in flight, or queued behind other large replies. After a timeout the
                 # caller would request it again, and a slow path would carry the same data
                 # repeatedly.
-                item.expires = peer.large_reply_at + item.budget_s
+                item.expires = until
                 self._retransmit(item, peer, now)
             else:
                 if not item.queued:
@@ -336,15 +339,16 @@ class Sender:
 
     def _retransmit(self, pending: PendingRequest, peer: Peer, now: float) -> None:
         """Retransmit a request whose reply is overdue, if the retry budget allows."""
+        if pending.queued:
+            # It is not in flight. A gap report about an earlier request with its id set the timer.
+            self.timers.set(pending, pending.expires)
+            return
         if peer.is_behind(pending.send_number, now) and not pending.delayed:
             self.timers.set(pending, min(pending.expires, now + peer.interval(0)))
             return
-        limit = self._outbox.sizes.limit(pending.to)
-        if pending.frames and len(pending.frames[0]) > limit:
+        if pending.frames and len(pending.frames[0]) > self._outbox.sizes.limit(pending.to):
             # Repeating this burst would exceed the path's size again.
-            peer.release(pending.size, answered=False)
-            pending.frames, pending.size, pending.send_number = [], 0, 0
-            self._begin_request_transfer(pending, now)
+            self._replace_by_transfer(pending, peer, now)
             return
         # The first retransmission uses the same timeout as the original, because one lost datagram
         # does not predict the loss of the next.
@@ -358,6 +362,11 @@ class Sender:
         is_free = pending.in_read_window and peer.heard_at >= pending.sent_at
         if not (is_free or peer.spend_retry(now)):
             self._counters.deferred += 1
+        elif peer.is_far and pending.size > _REPEATED_BURST_BYTES_MAX:
+            # Rule `repeated-burst-is-transfer`.
+            pending.retries += 1
+            self._replace_by_transfer(pending, peer, now)
+            return
         elif pending.frames:
             pending.retries += 1
             wait += pending.park_s
@@ -371,15 +380,27 @@ class Sender:
             return
         self.timers.set(pending, min(pending.expires, now + wait))
 
+    def _replace_by_transfer(self, pending: PendingRequest, peer: Peer, now: float) -> None:
+        """Send a request again as a transfer, instead of its burst."""
+        assert not pending.queued
+        peer.release(pending.size, answered=False)
+        pending.frames, pending.size, pending.send_number = [], 0, 0
+        self._begin_request_transfer(pending, now)
+
     def _await_reply(
         self, pending: PendingRequest, peer: Peer, transfer_s: float, now: float
     ) -> None:
         """Start the reply timer of a request whose large body is fully acknowledged.
 
-        The timer allows for the transfer time again at each further unit of the chain.
+        The timer allows for the transfer time again at each further unit of the chain. A repeated
+        transfer only pauses the timeout, since a peer may acknowledge all and never reply.
         """
         pending.transfer = None
-        pending.expires = now + pending.budget_s
+        if pending.reply_by is None:
+            pending.reply_by = now + pending.budget_s
+        else:
+            pending.reply_by += transfer_s
+        pending.expires = pending.reply_by
         wait = peer.interval(pending.retries) + 4 * transfer_s
         self.timers.set(pending, min(pending.expires, now + wait))
 
@@ -585,6 +606,13 @@ def _leave_read_window(pending: PendingRequest, peer: Peer, now: float, *, answe
     pending.in_read_window = False
     peer.reads.remove(pending, now if answered else None)
     peer.admit_reads(now)
+
+
+def _reply_due_at(peer: Peer, read: PendingRequest) -> float:
+    """Return the time at which a read expires, given the fragments that its peer has sent."""
+    # The bursts may be those of a follower, which never end.
+    burst_at = min(peer.burst_at, read.sent_at + DELAY_S_MAX)
+    return max(peer.transfer_at, burst_at) + read.budget_s
 
 
 def _active_at(peer: Peer, queued: PendingRequest) -> float:

@@ -27,6 +27,7 @@ class PendingRequest(Scheduled):
         "in_read_window",
         "park_s",
         "queued",
+        "reply_by",
         "retries",
         "send_number",
         "sent_at",
@@ -45,6 +46,8 @@ class PendingRequest(Scheduled):
         self.budget_s = budget_s
         """The timeout in seconds, counted from the first transmission."""
         self.expires = 0.0
+        self.reply_by: float | None = None
+        """The value of `expires` between its transfers, once one of them has completed."""
         self.park_s = park_s
         """Seconds for which the peer may hold the request before it replies (a parked Read)."""
         self.delayed = False

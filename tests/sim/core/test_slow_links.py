@@ -41,6 +41,19 @@ def test_scan_ends_although_a_burst_outlasts_the_timeout(native_share, queue_s, 
     cluster_test(native_share=native_share)(scan_slowly)(queue_s=queue_s, streams=streams)
 
 
+async def append_slowly(scenario):
+    SlowLink(scenario, 0.05, bytes_per_s=125_000, queue_s=0.1)
+    log = await scenario.log()
+    for _ in range(3):
+        await log.append(bytes(64_000), timeout=15)
+
+
+@pytest.mark.rule("repeated-burst-is-transfer")
+@pytest.mark.parametrize("native_share", [0, 1])
+def test_append_succeeds_although_its_burst_overflows_the_links_queue(native_share):
+    cluster_test(native_share=native_share)(append_slowly)()
+
+
 @pytest.mark.rule("slow-link-reads-single-parts")
 @cluster_test()
 async def test_long_scan_on_a_congested_link_repeats_few_replies(scenario):

@@ -5,10 +5,12 @@ from __future__ import annotations
 import random
 
 import pytest
+from msgspec.structs import replace
 
 from corfu.codec import HEADER_BYTES, NO_CLUSTER, encode
 from corfu.config import BURST_BYTES_MAX, LinkSettings
 from corfu.link.peers import RETRIES_PER_S
+from corfu.link.sender import DELAY_S_MAX
 from corfu.messages import (
     Entries,
     Forward,
@@ -199,6 +201,48 @@ def test_reassembly_of_endless_first_fragments_stays_bounded() -> None:
     b.link.tick(world.now + settings.reassembly_s_max)
     assert b.link._reassembly.bytes_held == 0
     assert b.link.deadline is None
+
+
+@pytest.mark.parametrize("size", [30_000, 200_000])
+def test_request_expires_although_each_of_its_transfers_is_acknowledged(size) -> None:
+    world = World(9, Faults(delay_s=(0.01, 0.01)))
+    a, _ = world.host(A), world.host(B)
+    a.ask(B, write(a, bytes(size)), 5.0)
+    world.run(lambda: bool(a.expired), limit_s=20)
+    assert 5.0 <= world.now < 6.0
+
+
+def test_gap_report_does_not_send_a_request_that_waits_for_the_window() -> None:
+    world = World(9)
+    a = world.host(A, LinkSettings(window_bytes_initial=20_000, window_bytes_min=20_000))
+    b, message, datagrams = world.host(B), write(a, bytes(10_000)), []
+    world.faults.loss, world.tap = 1.0, lambda datagram, *_: datagrams.append(datagram)
+    a.ask(B, message)
+    a.link.cancel(message.request, world.now)
+    first = datagrams[:]
+    a.ask(B, write(a, bytes(15_000), offset=8))
+    a.ask(B, message)
+    for datagram in first[1:]:
+        b.link.receive(datagram, A, world.now)
+    for report, _ in b.link.outgoing():
+        a.link.receive(report, B, world.now)
+    world.flush(a)
+    assert datagrams.count(first[0]) == 2
+    world.run_for(1.0)
+    assert datagrams.count(first[1]) == 1
+
+
+def test_bursts_of_other_replies_prolong_a_read_for_a_limited_time() -> None:
+    world = World(9)
+    a, b = world.host(A), world.host(B)
+    unanswered, other = (
+        Read(a.link.new_request(), Epoch(1), Offset(0), Offset(1), 3000, 0) for _ in range(2)
+    )
+    a.ask(B, unanswered, 1.0)
+    while not a.expired and world.now < 2 * DELAY_S_MAX:
+        answer(b, replace(other, request=a.link.new_request()), A)
+        world.run_for(0.2)
+    assert DELAY_S_MAX < world.now < DELAY_S_MAX + 2
 
 
 def test_request_to_silent_peer_backs_off_and_expires() -> None:
