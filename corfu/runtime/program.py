@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-import atexit
 import contextlib
 import os
 import sys
@@ -12,6 +11,7 @@ import weakref
 from collections.abc import Callable
 
 from corfu.runtime.event_loop import shut_down_loop
+from corfu.runtime.exit_handlers import at_exit, prepare_child_exit
 
 _pid = os.getpid()
 """Cached because `os.getpid()` costs a tenth of a small append."""
@@ -62,6 +62,7 @@ class UnclosedLogGuard:
         self._process = process_id()
         self._open = True
         _watched.add(self)
+        prepare_child_exit(self._process)
 
     def closed(self) -> None:
         """Disable the warning, because the log was closed and has completed all appends."""
@@ -104,9 +105,9 @@ def print_error(line: str) -> None:
         sys.stderr.write(line + "\n")
 
 
-def _at_exit() -> None:
+def _end_logs() -> None:
     for each in list(_watched):
         each.end()
 
 
-atexit.register(_at_exit)
+at_exit(_end_logs)

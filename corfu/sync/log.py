@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import atexit
 import concurrent.futures
 import os
 import threading
@@ -18,6 +17,7 @@ from corfu.formats.labels import NewRecord
 from corfu.log import EARLIEST, LATEST, Edge, Log, LogStats, OnLost, Place
 from corfu.places import checked_record
 from corfu.read_batch import Batch
+from corfu.runtime.exit_handlers import at_exit
 from corfu.runtime.lazy_module import LazyModule
 from corfu.runtime.program import print_error
 from corfu.scans.arrow import load_pyarrow
@@ -837,7 +837,7 @@ def _close_open_logs() -> None:
 
 
 # Runs before Python stops daemon threads, and after exit handlers that the program registers later.
-atexit.register(_close_open_logs)
+at_exit(_close_open_logs)
 
 
 def _after_fork() -> None:

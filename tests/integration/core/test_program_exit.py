@@ -99,6 +99,41 @@ def test_records_submitted_just_before_exit_are_appended(
     assert _count(running) - before == RECORDS
 
 
+CHILD = """
+import multiprocessing, sys, threading, time, corfu.sync
+
+def submit(log, delay_s):
+    time.sleep(delay_s)
+    for _ in range({records}):
+        log.submit(b'x' * 1000)
+
+def child(in_thread):
+    log = corfu.sync.connect()
+    if in_thread:
+        threading.Thread(target=submit, args=(log, 0.2)).start()
+    else:
+        submit(log, 0)
+
+if __name__ == "__main__":
+    process = multiprocessing.get_context({method!r}).Process(target=child, args=({in_thread},))
+    process.start()
+    process.join()
+    sys.exit(process.exitcode)
+"""
+
+
+@pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
+@pytest.mark.parametrize("in_thread", [False, True])
+def test_records_submitted_by_a_child_of_multiprocessing_are_appended(
+    running, tmp_path, method, in_thread
+):
+    before, script = _count(running), tmp_path / "parent.py"
+    script.write_text(CHILD.format(records=RECORDS, method=method, in_thread=in_thread))
+    run_script = f"import runpy; runpy.run_path({str(script)!r}, run_name='__main__')"
+    assert _program(run_script, running.cluster) == (0, "")
+    assert _count(running) - before == RECORDS
+
+
 def test_records_that_cannot_be_appended_at_exit_are_reported_in_one_line(running: Dev) -> None:
     (unit,) = (int(str(each["pid"])) for each in running.processes if each["role"] == "storage")
     stop = f"import signal\nos.kill({unit}, signal.SIGSTOP)\nlog.submit(b'x')\nlog.submit(b'y')\n"
