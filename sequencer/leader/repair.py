@@ -11,6 +11,7 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
+from corfu.cluster.features import ClusterFeature
 from corfu.cluster.layout import Layout, Segment, Unit, overlap
 from corfu.cluster.maintenance import detached_units
 from corfu.config import BLOCK_OFFSETS
@@ -31,6 +32,7 @@ from corfu.sequencer.units.planner import rebuilds
 from corfu.types import JUNK_ID, OFFSET_MAX, Digest, Offset, Range, State, UnitId
 
 from .context import RetryBackoff, TermContext
+from .retained import RetainedTracker
 
 _ITEMS_MAX = 512
 _ITEM_BYTES_MAX = 2 << 20
@@ -136,9 +138,15 @@ class DoubtResolver:
     """Resolves the doubt of one head, in one epoch."""
 
     def __init__(
-        self, context: TermContext, layout: Layout, head: Unit, sealed: Mapping[UnitId, Sealed]
+        self,
+        context: TermContext,
+        layout: Layout,
+        head: Unit,
+        sealed: Mapping[UnitId, Sealed],
+        retained: RetainedTracker,
     ) -> None:
         self._context = context
+        self._retained = retained
         self._layout = layout
         self._head = head
         self._sealed = sealed
@@ -275,7 +283,9 @@ class DoubtResolver:
                 continue
             # Rule `lost-awaits-holders`.
             may_wait = settled.state is State.LOST and offset < self._closed_until
-            if may_wait and (holders := self._absent_holders(offset)):
+            if may_wait and (
+                holders := self._absent_holders(offset) | self._failed_holders(offset)
+            ):
                 self._holders |= holders
             else:
                 size = max((each.held.length for each in reports if each.held), default=0)
@@ -299,6 +309,16 @@ class DoubtResolver:
             if (held.chains, held.chain) == place and held.start <= offset < held.end
             if (held.unit, held.incarnation) in expected
         }
+
+    def _failed_holders(self, offset: Offset) -> set[UnitId]:
+        """Return the units whose failure has left an offset's chain short, and which may have it.
+
+        Before release 0.6 is enabled, an operator could not drain them to end the wait.
+        """
+        context, chain = self._context, self._layout.segment_of(offset).chain_of(offset)
+        is_short = len(chain) < context.state.wanted_replicas
+        can_drain = context.core.directory.is_enabled(ClusterFeature.RELEASE_0_6)
+        return self._retained.former_holders(offset) if is_short and can_drain else set()
 
     def _report(self, unit: Unit, offset: Offset, held: InspectedOffset | None) -> OffsetReport:
         answer = self._sealed.get(unit.id)

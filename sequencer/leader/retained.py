@@ -16,10 +16,16 @@ from corfu.cluster.layout import Unit
 from corfu.messages import GetRetained, OffsetRun, Retained
 from corfu.sequencer.state.model import Rebuilt, RecordRebuilt
 from corfu.sequencer.state.older_ranges import older_ranges
-from corfu.sequencer.state.retained import final_ranges, joined, ranges_at_detachment, unserved
+from corfu.sequencer.state.retained import (
+    final_ranges,
+    joined,
+    proven_ranges,
+    ranges_at_detachment,
+    unserved,
+)
 from corfu.sequencer.units.planner import UnitSurvey
 from corfu.sequencer.units.tracker import UnitKey, known_units
-from corfu.types import Epoch, Incarnation, Offset
+from corfu.types import Epoch, Incarnation, Offset, UnitId
 
 from .context import TermContext
 
@@ -107,6 +113,17 @@ class RetainedTracker:
         query = self._queries.get((unit.id, unit.incarnation))
         return query is not None and not (query.is_pending or query.ranges)
 
+    def former_holders(self, offset: Offset) -> set[UnitId]:
+        """Return the units that may retain a closed offset, and that nobody has drained."""
+        state, directory = self._context.state, self._context.core.directory
+        layouts = (*state.history, state.active)
+        proven = (*older_ranges(state, directory), *proven_ranges(state, layouts))
+        ids = {each.held.unit for each in proven if _contains(each.held, offset)}
+        for (id_, _), query in self._queries.items():
+            if not (query.is_pending or any(_contains(held, offset) for held in query.ranges)):
+                ids.discard(id_)
+        return ids.difference(state.drained, state.active.segment_of(offset).chain_of(offset))
+
     def _forget(self, key: UnitKey) -> None:
         if (query := self._queries.pop(key, None)) is not None and query.task is not None:
             query.task.cancel()
@@ -189,3 +206,7 @@ class RetainedTracker:
         if not isinstance(reply, Retained) or reply.session != query.session:
             raise _NoReplyError
         return reply
+
+
+def _contains(held: Rebuilt, offset: Offset) -> bool:
+    return held.start <= offset < held.end and offset % held.chains == held.chain

@@ -250,7 +250,9 @@ class EpochRunner:
         )
         last_reply = self._context.core.tracker.last_reply(unit)
         if doubtful or (last_reply is not None and last_reply.probed.doubt):
-            resolver = DoubtResolver(self._context, self.layout, unit, self._sealed)
+            resolver = DoubtResolver(
+                self._context, self.layout, unit, self._sealed, self._reconfigurator.retained
+            )
             if not await resolver.run():
                 # A later epoch would find out nothing more, so wait for an operator.
                 self._context.log(f"ALARM: unit {unit.id} has damage that no unit can repair")

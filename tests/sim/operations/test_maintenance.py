@@ -312,9 +312,43 @@ def test_entry_is_not_lost_while_a_unit_in_maintenance_may_have_it(copies, holde
             first.start()
         if holder == "never returns":
             await asyncio.sleep(60)
+            await set_goal(world.operator, Goal(bytes(16), GoalKind.DRAIN_UNIT, (1,)), 5)
         else:
             await end_maintenance(world.operator, [1], 30)
         if holder in ("running", "stopped"):
+            await world.recovered()
+        else:
+            with pytest.raises(LostError):
+                await reader.read(position, timeout=30)
+
+    run()
+
+
+@pytest.mark.rule("lost-awaits-holders")
+@pytest.mark.parametrize("holder", ["returns", "damaged too", "wiped", "drained"])
+@pytest.mark.parametrize(("copies", "spares"), [(2, 1), (3, 0)])
+def test_entry_is_not_lost_while_a_failed_unit_may_have_it(copies, spares, holder):
+    @scenario(units_per_chain=copies, spares=spares)
+    async def run(world):
+        await world.append(data := b"the damaged record")
+        (position,) = [at for at, each in world.records.items() if each == data]
+        await asyncio.sleep(3)
+        failed, *remaining = world.units[:copies]
+        failed.kill()
+        await world.until(lambda: all(1 not in chain for chain in world.chains))
+        await damage_record(remaining, data)
+        reader = await world.log()
+        with pytest.raises(UnavailableError):
+            await reader.read(position, timeout=30)
+        if holder == "damaged too":
+            await damage_record([failed], data)
+        elif holder == "drained":
+            await set_goal(world.operator, Goal(bytes(16), GoalKind.DRAIN_UNIT, (1,)), 5)
+        else:
+            if holder == "wiped":
+                world.wipe(failed)
+            failed.start()
+        if holder == "returns":
             await world.recovered()
         else:
             with pytest.raises(LostError):
