@@ -14,7 +14,7 @@ from corfu.tools.cli.common.tables import offset_range_text
 from corfu.tools.cli.reports.status_archive import lost_ranges
 from corfu.types import Address, Range
 
-ALL_INTACT = "all data is intact"
+ALL_INTACT = "all data is intact on the units; a scrub does not check the archive"
 
 
 @dataclass(frozen=True, slots=True)
