@@ -129,6 +129,9 @@ class CopiesDriver(LayoutGoalDriver):
                 await context.decide(LowerCopies(goal.id))
                 return
             await context.driver.sleep(_POLL_S)
+        if self._scrubbed_for == goal.id:
+            # A late copy of its request may add the replaced goal again.
+            self._scrubbed_for = None
 
     async def _is_intact(self, unit: Unit, passes: dict[Unit, int]) -> bool:
         """Start or poll a unit's scrub; return True if it has ended and no damage is left.

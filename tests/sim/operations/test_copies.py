@@ -8,6 +8,7 @@ import pytest
 from corfu.cluster.goals import Goal, GoalKind, GoalStatus
 from corfu.cluster.placement import UnitLocation
 from corfu.errors import UnavailableError
+from corfu.sequencer.leader.replication_factor import CopiesDriver
 from corfu.sequencer.settings import SequencerSettings
 from corfu.tools.cli.clients.goal_client import newest_status, set_goal, watch
 from corfu.tools.cli.cluster.copies import previous_values
@@ -129,6 +130,20 @@ async def test_fewer_copies_first_repair_damage_that_nobody_has_noticed(world):
     await world.change(1, 1)
     assert not rot.unrepaired()
     assert not world.state.lost
+
+
+@copies_test(units_per_chain=2, replicas=1)
+async def test_replaced_change_ends_after_its_request_has_arrived_again(world, monkeypatch):
+    fewer = Goal(world.entropy(16), GoalKind.SET_COPIES, (), parameters=(1, 1))
+    with monkeypatch.context() as patch:
+        patch.setattr(CopiesDriver, "_is_intact", lambda *_: asyncio.sleep(0, result=False))
+        assert (await set_goal(world.tool, fewer, 8.0)).accepted
+        await asyncio.sleep(2)
+        await world.change(2, 1)
+        await world.change(2, 2)
+    assert (await set_goal(world.tool, fewer, 8.0)).accepted
+    await asyncio.sleep(10)
+    assert world.state.wanted_replicas == 1
 
 
 @pytest.mark.rule("minimum-rises-last")
