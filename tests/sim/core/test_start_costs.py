@@ -13,6 +13,7 @@ from corfu.tools.lab.sim.gateway.kafka_hosts import GatewayHost
 from corfu.tools.lab.sim.machine.disk import SimDisk
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
 from tests.sim import kafka_partitions as kafka
+from tests.sim.archive.cluster import SETTINGS
 from tests.sim.kafka_admin import about
 from tests.sim.kinesis.site import KinesisHost, KinesisScenario
 from tests.sim.pulsar_clients import Gateway
@@ -148,6 +149,8 @@ def costs(place, entries):
 
         scenario.network._send = counting_send
         for start in STARTS:
+            # Archiving the entries of the previous start is no cost of this one.
+            await asyncio.sleep(2 * SETTINGS.cut_s)
             counts.clear()
             await start(scenario)
             found[start] = counts.copy()
