@@ -149,8 +149,9 @@ def costs(place, entries):
 
         scenario.network._send = counting_send
         for start in STARTS:
-            # Archiving the entries of the previous start is no cost of this one.
-            await asyncio.sleep(2 * SETTINGS.cut_s)
+            if place == "archive":
+                # Archiving the entries of the previous start is no cost of this one.
+                await asyncio.sleep(2 * SETTINGS.cut_s)
             counts.clear()
             await start(scenario)
             found[start] = counts.copy()
