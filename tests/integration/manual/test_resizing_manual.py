@@ -80,6 +80,11 @@ class Machines:
         for number in numbers:
             await self.run(FORMAT, number)
             await self.start(number)
+        await until(self.spares, lambda spares: spares >= set(numbers))
+
+    async def spares(self):
+        units = await run_json(self.cluster, "unit", "ls")
+        return {unit["id"] for unit in units if unit["state"] == "spare"}
 
     async def stop(self, *numbers):
         await stop_all([process for number in numbers for process in self.running.pop(number)])
