@@ -306,7 +306,7 @@ class DoubtResolver:
         return {
             held.unit
             for held in (*state.rebuilt, *handed_over)
-            if (held.chains, held.chain) == place and held.start <= offset < held.end
+            if held.chains == len(segment.chains) and held.contains(offset)
             if (held.unit, held.incarnation) in expected
         }
 

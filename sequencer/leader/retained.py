@@ -118,9 +118,9 @@ class RetainedTracker:
         state, directory = self._context.state, self._context.core.directory
         layouts = (*state.history, state.active)
         proven = (*older_ranges(state, directory), *proven_ranges(state, layouts))
-        ids = {each.held.unit for each in proven if _contains(each.held, offset)}
+        ids = {each.held.unit for each in proven if each.held.contains(offset)}
         for (id_, _), query in self._queries.items():
-            if not (query.is_pending or any(_contains(held, offset) for held in query.ranges)):
+            if not (query.is_pending or any(held.contains(offset) for held in query.ranges)):
                 ids.discard(id_)
         return ids.difference(state.drained, state.active.segment_of(offset).chain_of(offset))
 
@@ -206,7 +206,3 @@ class RetainedTracker:
         if not isinstance(reply, Retained) or reply.session != query.session:
             raise _NoReplyError
         return reply
-
-
-def _contains(held: Rebuilt, offset: Offset) -> bool:
-    return held.start <= offset < held.end and offset % held.chains == held.chain

@@ -131,6 +131,10 @@ class Rebuilt(Struct, frozen=True):
     chains: int
     chain: int
 
+    def contains(self, offset: Offset, /) -> bool:
+        """Return True if an offset is in this range, and belongs to its chain."""
+        return self.start <= offset < self.end and offset % self.chains == self.chain
+
 
 class ClosedFor(Struct, frozen=True):
     """Every offset below `until` is decided in each chain that has a unit with this id."""
