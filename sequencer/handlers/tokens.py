@@ -171,7 +171,7 @@ class TokenHandler:
         answers: list[TokenReply] = []
         while self._waiting:
             request, sender, until = next(iter(self._waiting.values()))
-            if now > until:
+            if now >= until:
                 answers.append(self._reject(request, sender, Rejection.BUSY, "no window in time"))
             elif self.outage.is_total:
                 answers.append(self._reject_for_outage(request, sender))

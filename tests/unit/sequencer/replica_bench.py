@@ -54,6 +54,7 @@ from tests.unit.sequencer.fast_path_front import FastPathFront, messages_in
 
 CLUSTER = ClusterId(b"testtest")
 CLIENT = Address("10.9.9.9", 1)
+_SIMULTANEOUS_EVENTS_MAX = 100_000
 SETTINGS = SequencerSettings(
     enable_all_features=False,
     journal=JournalSettings(file_bytes=16 << 10),
@@ -194,9 +195,13 @@ class ReplicaCluster:
     # Running.
 
     def run(self, seconds: float) -> None:
-        until = self.now + seconds
+        until, simultaneous = self.now + seconds, 0
         while self._events and self._events[0][0] <= until:
-            self.now, _, event = heapq.heappop(self._events)
+            at, _, event = heapq.heappop(self._events)
+            simultaneous = simultaneous + 1 if at == self.now else 0
+            if simultaneous > _SIMULTANEOUS_EVENTS_MAX:
+                raise TimeoutError(f"time has stopped at {at}: a timer stays due after it has run")
+            self.now = at
             event()
         self.now = until
 

@@ -135,7 +135,8 @@ def test_waiting_for_too_long_ends_busy(handler: MakeHandler) -> None:
     at = handler(10)
     assert ask(at, get(1), 0.0) == []
     assert at.deadline == SETTINGS.waiting_s
-    assert reason(at.serve(SETTINGS.waiting_s + 0.1)) is Rejection.BUSY
+    assert reason(at.serve(at.deadline)) is Rejection.BUSY
+    assert at.deadline is None
 
 
 def test_requests_beyond_the_queue_limit_are_rejected_as_busy(handler: MakeHandler) -> None:
