@@ -107,12 +107,18 @@ async def old_client(cluster, env, archived, hot):
     return json.loads(output)
 
 
+def lacks_only_gateways(status):
+    """Accept the problem that a stored cluster reports once its gateways' leases have expired."""
+    problems = json.loads(status.stdout)["problems"]
+    return all(each.startswith("no Kafka gateway is running") for each in problems)
+
+
 def test_folder_of_the_third_release_is_read_by_key_at_once_and_gains_indexes(tmp_path):
     folder = on_free_ports(unpacked("3368f5f5", tmp_path) / "cluster")
     # The archiver lacks this dictionary, so it cannot decode all entries.
     options = {"key": folder / "admin.key", "dictionary": tmp_path / "pages.dict"}
     with dev(folder) as cluster, connect(cluster.cluster, **options) as log:
-        eventually(lambda: cluster.with_key("admin", "status"), lambda done: done.returncode == 0)
+        eventually(lambda: cluster.with_key("admin", "status -o json"), lacks_only_gateways)
         records = list(log.scan(streams=log.streams()))
         first_keys = {each.stream: each.key for each in reversed(records) if each.key}
         assert len(first_keys) > 5
