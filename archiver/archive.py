@@ -359,7 +359,10 @@ class Archive:
             return False
         if offsets.start < offsets.end:
             last = offsets.end - 1
-            self._problems.warn(f"offsets {offsets.start} to {last} had no file: cut again")
+            self._problems.warn(
+                f"offsets {offsets.start} to {last} had no file: cut again; "
+                "find out what has removed the file"
+            )
         return True
 
     async def read_outlines(self) -> None:

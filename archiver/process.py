@@ -310,7 +310,10 @@ class ArchiverProcess:
 
     async def _reserve(self) -> None:
         if (error := await self._folder.reserve()) is not None:
-            self._problems.warn(f"cannot allocate the reserve for deletions: {error.strerror}")
+            self._problems.warn(
+                f"cannot allocate the reserve for deletions: {error.strerror}; "
+                "a deletion may be impossible once this disk is full"
+            )
 
     def _follow_move(self, archive: Archive, url: str) -> None:
         """Copy the archive to `url` while there is one, and this archiver is the worker."""

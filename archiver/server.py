@@ -198,7 +198,10 @@ async def _ask_cluster_id(replicas: tuple[Address, ...], log: ServerLog) -> Clus
                 if isinstance(reply, StatusIs):
                     return reply.layout.cluster
             if not is_reported:
-                log.write_line(f"waiting for a replica at {', '.join(map(str, replicas))}")
+                log.write_line(
+                    f"waiting for a replica at {', '.join(map(str, replicas))}: "
+                    "start the replicas, or correct --cluster"
+                )
             is_reported = True
             await asyncio.sleep(_STATUS_TIMEOUT_S)
 
@@ -229,6 +232,9 @@ async def _local_host(replicas: tuple[Address, ...], log: ServerLog) -> str:
         if (source := await host_towards(replicas)) is not None:
             return source
         if not is_reported:
-            log.write_line(f"waiting for a route to {', '.join(map(str, replicas))}")
+            log.write_line(
+                f"waiting for a route to {', '.join(map(str, replicas))}: "
+                "check the network, or correct --cluster"
+            )
         is_reported = True
         await asyncio.sleep(_STATUS_TIMEOUT_S)

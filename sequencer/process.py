@@ -356,7 +356,10 @@ class ReplicaProcess:
         core.backup_handler.restore(read_last_backup(self._disk), began)
         self._spawn(self._save_last_backup(wall), "last backup")
         if not core.maintenance_handler.windows.load(self._disk, began):
-            self._log("the file with the maintenance windows is damaged, and is ignored")
+            self._log(
+                "the file with the maintenance windows is damaged, and is ignored: "
+                "check corfu maintenance ls"
+            )
         self._spawn(self._save_maintenance(wall), "maintenance windows")
 
     async def drain(self) -> None:
@@ -524,7 +527,10 @@ class ReplicaProcess:
                 # Only now: the votes up to the slot are needed until the snapshot is durable.
                 driver.run(core.snapshot_saved(slot, driver.now()))
             else:
-                self._log(f"the snapshot could not be written: {error}")
+                self._log(
+                    f"the snapshot could not be written: {error}; "
+                    "the journal grows until it can: check the disk space"
+                )
                 await driver.sleep(_SNAPSHOT_RETRY_S)
 
     async def _save_past(self, wall: Callable[[], float]) -> None:
@@ -548,7 +554,10 @@ class ReplicaProcess:
             self._backup_changed.clear()
             last = self.core.backup_handler.export(self._loop.time() - wall())
             if error := await self._run_disk_operations(last_backup_operations(last)):
-                self._log(f"the time of the last backup could not be written: {error}")
+                self._log(
+                    f"the time of the last backup could not be written: {error}; "
+                    "check the disk space"
+                )
 
     async def _save_maintenance(self, wall: Callable[[], float]) -> None:
         """Save the maintenance windows, so that they survive a restart of all replicas."""
@@ -558,7 +567,7 @@ class ReplicaProcess:
             self._maintenance_changed.clear()
             operations = windows.save_operations(self._loop.time() - wall())
             if error := await self._run_disk_operations(operations):
-                self._log(f"the maintenance windows could not be written: {error}")
+                self._log(f"the maintenance windows could not be written: {error}; check the disk")
 
     async def _check_disk(self) -> None:
         error = await self._run_disk_operations(CHECK_OPERATIONS)

@@ -535,7 +535,10 @@ class UnitProcess:
                 await self.driver.sleep_coalesced(settings.housekeeping_rest_s)
             else:
                 await self.driver.sleep_coalesced(settings.housekeeping_idle_s)
-        self._log(f"{core.store.pages.damage}: the unit restarts to rebuild its offset index")
+        self._log(
+            f"{core.store.pages.damage}: the unit restarts to rebuild its offset index; "
+            "check the disk, and that nothing deletes *.tmp in its folder"
+        )
         self._stop_tasks()
         self._registrar = self._spawn(self._restart(), "restart")
 
@@ -544,7 +547,10 @@ class UnitProcess:
             return
         self._indexing = False
         if error is not None:
-            self._log(f"index file of journal file {serial}: {error}")
+            self._log(
+                f"index file of journal file {serial}: {error}; "
+                "the next start is slower: check the disk"
+            )
         self.core.index_done(serial, error)
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
@@ -665,7 +671,10 @@ class UnitProcess:
         ended = SealedIncarnation(unit_state.incarnation, unit_state.sealed)
         error = await self._write(incarnations_operations((*unit_state.intact_incarnations, ended)))
         if error is not None:
-            self._log(f"the list of incarnations is not written, so all is verified again: {error}")
+            self._log(
+                f"the list of incarnations is not written, so all is verified again: {error}; "
+                "check the disk"
+            )
 
     async def _write(self, operations: Sequence[DiskOperation]) -> OSError | None:
         """Replace a small file, in the space of the reserve file if the disk is full."""

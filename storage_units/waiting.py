@@ -56,7 +56,10 @@ class PowerLossHandler:
         try:
             offline = self._offline = self._offline or self._open_store()
         except CorruptionError as error:
-            self._log(f"the journal cannot be recovered: {error}")
+            self._log(
+                f"the journal cannot be recovered: {error}; "
+                "keep the folder, and run corfu recover chains --without ID"
+            )
             return _refused(message, Reason.LOST_STATE)
         if isinstance(message, ReadRun):
             count, held = held_offsets(message, offline.store)

@@ -214,7 +214,10 @@ class Copies:
         """Store a page from memory. Return False if the file is no page of the loaded manifest."""
         if (data := self._manifests.page_content(page)) is not None:
             await self.put_pages({page: data}, frees_space=True)
-            self._warn(f"{page.name} was missing or damaged, and is rebuilt")
+            self._warn(
+                f"{page.name} was missing or damaged, and is rebuilt; "
+                "check the disk if this repeats"
+            )
         return data is not None
 
     async def load_manifest(
@@ -355,7 +358,10 @@ class Copies:
             await self.fetch(file, self.remote.sources(file.name), frees_space=False)
         self.repaired += 1
         if was_damaged:
-            self._warn(f"{file.name} was damaged, and is repaired from another archiver")
+            self._warn(
+                f"{file.name} was damaged, and is repaired from another archiver; "
+                "check the disk if this repeats"
+            )
 
     async def verify_or_repair(self, file: StoredFile) -> None:
         """Return once the disk has returned an intact copy of a file."""

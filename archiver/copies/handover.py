@@ -86,7 +86,10 @@ class FileHandover:
         self._retry_at[owner] = self._now() + _RETRY_S
         self._failures += 1
         if self._failures == _WARNING_FAILURES:
-            self._warn(f"cannot hand {file.name} over to its owners: {problem}")
+            self._warn(
+                f"cannot hand {file.name} over to its owners: {problem}; "
+                "it stays here until those archivers can be reached"
+            )
         # The file moves to the end, so that it does not block the others.
         if (surplus := self._copies.local.surplus).pop(file.name, None) is not None:
             surplus[file.name] = file

@@ -94,7 +94,7 @@ class KeyIndexer:
             await self._copies.store_new(stored_index(file, index), index, 1, frees_space=False)
             self._cache.on_built(file, len(index))
         except StoreError as error:
-            self._warn(f"a key index is postponed: {error}")
+            self._warn(f"a key index is postponed: {error}; reads by key scan the file meanwhile")
 
     async def _put(self, file: DataFile, index: bytes) -> StoredFile:
         stored = stored_index(file, index)
@@ -176,7 +176,9 @@ class KeyIndexer:
         except FileError as error:
             self._failed.add(file.name)
             if await self._is_listed(file):
-                self._warn(f"a key index is postponed: {error}")
+                self._warn(
+                    f"a key index is postponed: {error}; reads by key scan the file meanwhile"
+                )
                 if isinstance(error, BadFileError):
                     self._copies.on_damage(error)
             return
@@ -188,7 +190,10 @@ class KeyIndexer:
             # The worker has replaced the file meanwhile, and may not know of this index.
             await self._copies.delete(stored.name)
         elif was_damaged:
-            self._warn(f"{stored.name} was missing or damaged, and is rebuilt")
+            self._warn(
+                f"{stored.name} was missing or damaged, and is rebuilt; "
+                "check the disk if this repeats"
+            )
 
     async def _is_listed(self, file: DataFile) -> bool:
         await self._follower.current()

@@ -35,4 +35,7 @@ async def warn_of_lost_files(
                     copies.store, StoredFile(name, size, digest_in(name)), set()
                 )
                 if any(each.start < file.end and file.start < each.end for each in later):
-                    warn(f"deleting {name}, which may have records that were declared lost")
+                    warn(
+                        f"deleting {name}, which may have records that were declared lost: "
+                        "only a backup can restore them"
+                    )

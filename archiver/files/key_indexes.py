@@ -134,7 +134,10 @@ class KeyIndexReader:
                 return await self._find(file, hashes, start, end, only_last=only_last)
             except StoreError as error:
                 if not isinstance(error, BadFileError):
-                    self._warn(f"a read by key does not use its index: {error}")
+                    self._warn(
+                        f"a read by key does not use its index: {error}; "
+                        "check the store if this repeats"
+                    )
         self.cache.scanned_files += 1
         return None
 

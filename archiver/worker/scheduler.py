@@ -291,7 +291,10 @@ class TaskScheduler:
         for task in peer.tasks.values():
             if not task.failure.done():
                 task.failure.set_result(f"the archiver at {peer.address} is suspended: {why}")
-                self._warn(f"the tasks of the archiver at {peer.address} are reassigned: {why}")
+                self._warn(
+                    f"the tasks of the archiver at {peer.address} are reassigned: {why}; "
+                    "check its machine if this repeats"
+                )
         self._stop_assigning(peer)
 
     def _stop_assigning(self, peer: _Archiver) -> None:

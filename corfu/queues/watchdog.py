@@ -82,7 +82,10 @@ class Watchdog:
 
     def _log_stack(self, job: Job, call: InterruptibleCall) -> None:
         stack = traceback.StackSummary.extract((each, each.f_lineno) for each in call.frames())
-        text = "queue %s: job %s has timed out, and keeps its slot until its call ends:\n%s"
+        text = (
+            "queue %s: job %s has timed out, and keeps its slot until its call ends: "
+            "give the operation below its own timeout, or use processes=True\n%s"
+        )
         arguments = self._runner.queue, job.position, "".join(stack.format()).rstrip()
         # The call may be holding the lock of a logging handler.
         BackgroundThread("corfu-warning", partial(warn_always, text, *arguments))

@@ -151,7 +151,10 @@ class KeyManager:
             if rules.required and not before.required:
                 self._log("keys are required from now on")
             elif before.required and not rules.required:
-                self._log("keys are not required: anyone who can reach this server has full access")
+                self._log(
+                    "keys are not required: anyone who can reach this server has full access; "
+                    "to change that, run corfu key require"
+                )
             self._save()
 
     def handle(self, message: SetKeyRules | GetKeyUses, sender: Address) -> None:
@@ -184,7 +187,7 @@ class KeyManager:
                 self._save()
             elif not self._failure_logged:
                 # The leader gets no reply and will retry.
-                self._log(f"the key rules could not be written: {error}")
+                self._log(f"the key rules could not be written: {error}; check the disk space")
             self._failure_logged = error is not None
 
         if self._saving or self._closed:

@@ -71,5 +71,7 @@ class KnownReplicas:
         if error is None:
             self._stored = members
         elif not self._has_failed:
-            self._log(f"the addresses of the replicas could not be written: {error}")
+            self._log(
+                f"the addresses of the replicas could not be written: {error}; check the disk"
+            )
         self._has_failed = error is not None

@@ -62,4 +62,7 @@ class UpstreamCacheDropper:
             self._report(error)
 
     def _report(self, error: Exception) -> None:
-        self._log(f"journal files stay in the page cache: {error}")
+        self._log(
+            f"journal files stay in the page cache: {error}; "
+            "check the disk, and the limits of open files and threads"
+        )

@@ -137,7 +137,8 @@ async def _report_drops(
             reported += drops
             warn(
                 f"the kernel dropped {drops} datagrams: the receive buffer was full "
-                f"({reported} since the start); they are sent again, but that takes time"
+                f"({reported} since the start); they are sent again, but that takes time; "
+                "if this repeats, give the server its own core, or add chains"
             )
 
 

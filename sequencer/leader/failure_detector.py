@@ -250,7 +250,8 @@ class FailureDetector:
             self._logged_patience_s = patience_s
             context.log(
                 "a unit that was left out of the layout was only slow: a silent unit is now left "
-                f"out after {patience_s:.1f} s, unless its process has ended"
+                f"out after {patience_s:.1f} s, unless its process has ended; "
+                "check its CPU, swapping and disk"
             )
         return patience_s
 

@@ -186,7 +186,8 @@ class PlacementRepair:
         context = self._context
         for id_ in sorted(needed.keys() - context.core.placement_bytes_needed.keys()):
             context.log(
-                f"placement repair waits until unit {id_} has {size_text(needed[id_])} of free disk"
+                f"placement repair waits until unit {id_} has {size_text(needed[id_])} of free "
+                "disk: add space or a spare, or trim the log"
             )
         context.core.placement_bytes_needed = needed
 

@@ -246,7 +246,8 @@ class Rebuilder:
         self._window = min(self._window + 1, _WINDOW_MAX) if is_fast else max(1, self._window // 2)
         if isinstance(reply, Refused) and reply.reason is not self._refused:
             self._refused = reply.reason
-            context.log(f"unit {unit.id} refuses to be rebuilt: {reply.reason.name}")
+            remedy = ": add disk space" if reply.reason is Reason.NO_SPACE else ""
+            context.log(f"unit {unit.id} refuses to be rebuilt: {reply.reason.name}{remedy}")
         if not isinstance(reply, RebuildDone) or (reply.unit, reply.incarnation) != (
             unit.id,
             unit.incarnation,

@@ -353,7 +353,10 @@ class Reconfigurator:
         if back:
             # Sealing may have taken long. An intent can still be replaced by one that keeps this
             # unit's entries, but after activation they are LOST.
-            self._log_once(f"units {sorted(back)} respond again, so they are not abandoned")
+            self._log_once(
+                f"units {sorted(back)} respond again, so they are not abandoned: "
+                "if their disks are gone, stop them first"
+            )
             return False
         problems = seal_problems(context.state, layout, sealed)
         if problems:

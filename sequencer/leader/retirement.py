@@ -69,7 +69,10 @@ class RetirementDriver(LayoutGoalDriver):
         """Log why a move waits."""
         reason = self._why_move_waits(goal)
         if reason is not None and reason != self._logged:
-            self._context.log(f"the move of a retired chain's entries waits: {reason}")
+            self._context.log(
+                f"the move of a retired chain's entries waits: {reason}; "
+                "to keep the chain, run corfu chain retire UNIT --undo"
+            )
         self._logged = reason
 
     def _why_move_waits(self, goal: Goal) -> str | None:

@@ -84,4 +84,7 @@ class SlowDiskMonitor:
         )
         is_possible = preview_goal(state, survey, goal, leader).refusal is None
         if is_possible and (await context.decide(AddGoal(goal))).accepted:
-            context.log(f"the degraded unit {id_} is drained, and a spare replaces it")
+            context.log(
+                f"the degraded unit {id_} is drained, and a spare replaces it: "
+                "repair its disk, then undo the drain"
+            )

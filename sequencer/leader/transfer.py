@@ -41,7 +41,10 @@ class LeadershipTransfer:
                 successor, reason = choice
                 if choice != logged:
                     logged = choice
-                    context.log(f"the leadership is transferred to replica {successor}: {reason}")
+                    context.log(
+                        f"the leadership is transferred to replica {successor}: {reason}; "
+                        "check this machine's network"
+                    )
                 context.driver.run(context.core.hand_over(context.now(), successor))
                 await context.driver.sleep(_POLL_S)
 

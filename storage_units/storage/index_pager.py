@@ -122,5 +122,8 @@ class IndexPager:
 
     def _report(self, error: OSError) -> None:
         if error.errno != self._logged_errno:
-            self._log(f"the offset index is not paged out, so it takes more memory: {error}")
+            self._log(
+                f"the offset index is not paged out, so it takes more memory: {error}; "
+                "check the disk space"
+            )
         self._logged_errno = error.errno

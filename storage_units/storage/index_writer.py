@@ -174,7 +174,10 @@ class IndexWriter:
                 await self._remove_obsolete()
         except OSError as error:
             if error.errno != self._logged_errno:
-                self._index.log(f"the stream index is not written, so reads may scan: {error}")
+                self._index.log(
+                    f"the stream index is not written, so reads may scan: {error}; "
+                    "check the disk space"
+                )
             self._logged_errno, self._retry_at = error.errno, self._clock.now() + _RETRY_S
             self._polled = None
             self._index.obsolete += _NEW_NAME, _MERGED_NAME

@@ -375,7 +375,8 @@ class Replayer:
             # The record may belong to any offset that appears EMPTY.
             self._damage.log(
                 f"{damage.file} is damaged at byte {damage.position}: "
-                "the affected offsets are unknown"
+                "the affected offsets are unknown, "
+                "and the chain repairs them; check the disk"
             )
             self._damage.unknown = True
             self._damage.serials.add(serial)
@@ -394,7 +395,8 @@ class Replayer:
             return
         self._damage.log(
             f"{damage.file} is damaged at byte {damage.position}: "
-            f"the entry at offset {offset} fails its digest"
+            f"the entry at offset {offset} fails its digest, "
+            "and is repaired from its chain; check the disk if this repeats"
         )
         self._index.set(offset, pack_cell(State.DAMAGED, place))
         self._file_log(serial).blocks.add(offset // INDEX_BLOCK_OFFSETS)
@@ -411,7 +413,10 @@ class Replayer:
                 f"{torn.file} is torn at byte {torn.position}: the last record is incomplete"
             )
         for serial in recovered.missing:
-            damage.log(f"{journal_name(serial)} is missing: the affected offsets are unknown")
+            damage.log(
+                f"{journal_name(serial)} is missing: the affected offsets are unknown, "
+                "and the chain repairs them; find out what deleted it"
+            )
         for header in recovered.doubt.named:
             if header.kind != RecordKind.DATA:
                 self._salvage_header(header)

@@ -183,7 +183,9 @@ class PostingIndex:
     def mark_damaged(self, file: PostingFile) -> None:
         """Stop using a file that could not be read, unless it was replaced or trimmed meanwhile."""
         if self.has(file):
-            self.log(f"{file.name} is missing or damaged: it is rebuilt")
+            self.log(
+                f"{file.name} is missing or damaged: it is rebuilt; check the disk if this repeats"
+            )
             self.remove(file)
 
     def start_scrub(self) -> None:

@@ -10,7 +10,6 @@ from pathlib import Path
 from typing import NamedTuple
 
 from corfu.sequencer import server as sequencer
-from corfu.sequencer.process import _DOUBT_TEXTS
 from corfu.storage_units import server as storage
 
 ROOT = Path(__file__).parents[2]
@@ -18,7 +17,6 @@ LOG_MESSAGES = (ROOT / "docs" / "reference/log-messages.md").read_text()
 FOLDERS = ("archiver", "sequencer", "storage_units", "corfu/runtime")
 
 LOG_FUNCTIONS = {"log", "_log", "_say", "_log_once", "_log_line", "tell", "write_line"}
-WARNING_FUNCTIONS = {"warn", "_warn"}
 ALARM_FUNCTIONS = {"alarm", "Alarm", "SealProblem"}
 """Callables whose first argument is logged with the prefix "ALARM: "."""
 
@@ -37,12 +35,11 @@ NOT_SERVING = {"sequencer/server.py", "storage_units/server.py"}
 
 class Logged(NamedTuple):
     text: str
-    function: str
     location: str
 
     @property
     def needs_row(self) -> bool:
-        return self.function in WARNING_FUNCTIONS or self.text.startswith(("ALARM", "WARNING"))
+        return self.text.startswith(("ALARM", "WARNING"))
 
 
 def _texts(node: ast.expr) -> Iterator[str]:
@@ -58,14 +55,10 @@ def _texts(node: ast.expr) -> Iterator[str]:
             for start in _texts(left):
                 for end in _texts(right):
                     yield start + end
-        case ast.Subscript(value=ast.Name(id="_DOUBT_TEXTS")):
-            yield from _DOUBT_TEXTS.values()
-        case ast.Attribute(value=ast.Name(id="built"), attr="remark"):
-            yield "offset … is not compacted, and holds back tombstones: …"
         case _ if ast.unparse(node) in PASSED_ON:
             yield "…"
         case _:
-            # No row matches this text, so an alarm or a warning with it is reported as missing.
+            # No row matches this text, so an alarm with it is reported as missing.
             yield f"<unknown text: {ast.unparse(node)}>"
 
 
@@ -81,12 +74,12 @@ def _logged() -> list[Logged]:
                 if not isinstance(node, ast.Call) or not node.args:
                     continue
                 called = ast.unparse(node.func).rpartition(".")[2]
-                if called not in LOG_FUNCTIONS | WARNING_FUNCTIONS | ALARM_FUNCTIONS:
+                if called not in LOG_FUNCTIONS | ALARM_FUNCTIONS:
                     continue
                 for text in _texts(node.args[0]):
                     line = f"ALARM: {text}" if called in ALARM_FUNCTIONS else text
                     if line.replace("ALARM: ", "") != "…":
-                        found.append(Logged(line, called, f"{name}:{node.lineno}"))
+                        found.append(Logged(line, f"{name}:{node.lineno}"))
     return found
 
 

@@ -391,7 +391,8 @@ class RecoveringReplayer(StateReplayer):
         if pointer.era and not is_exact and self.checkpoints.pointer == new:
             LOG.warning(
                 "entries were trimmed or lost before a running gateway counted them: "
-                "all partitions go on at offset %d",
+                "all partitions go on at offset %d; consumers may receive records again, "
+                "so check their commits",
                 pointer.floor,
             )
 

@@ -54,7 +54,11 @@ async def run_stream_removal(broker: StreamRemover) -> None:
                 await remove_streams(broker, _surplus(broker))
         except (UnavailableError, RefusedError) as error:
             if broker.state.deleted:
-                LOG.warning("cannot free the names of deleted topics: %s", error)
+                LOG.warning(
+                    "cannot free the names of deleted topics: %s; they count towards the limit "
+                    "of streams until the replicas run and this key has the gateway mark",
+                    error,
+                )
             await broker.log.endpoint.sleep(broker.settings.maintenance_s)
         await broker.log.endpoint.sleep(broker.settings.checkpoint_poll_s)
 

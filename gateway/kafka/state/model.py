@@ -298,7 +298,7 @@ class GatewayState(Struct, kw_only=True, dict=True):
         try:
             if is_main(headers):
                 if self.level_at(value.offset) < LARGE_LEVEL:
-                    problem = f"a large append needs gateway level {LARGE_LEVEL}"
+                    problem = f"a large append needs level {LARGE_LEVEL}: run corfu gateway upgrade"
                     return ParsedEntry(value, problem=problem)
                 value = head_of_main(value)
                 headers = value.headers
