@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import contextlib
 import itertools
 import json
 import time
@@ -34,6 +35,7 @@ from corfu.tools.lab.bench.peers.base import (
     PeerServers,
     Setup,
 )
+from corfu.tools.lab.bench.peers.corfu import CorfuClient
 from corfu.tools.lab.bench.peers.kafka import release_of
 from corfu.tools.lab.bench.peers.meters import (
     EVENT_BYTES,
@@ -316,6 +318,30 @@ def test_meter_extends_its_window_to_the_end_of_a_stall():
     assert not meter.is_done()
     meter.count(8)
     assert (meter.is_done(), meter.records, meter.seconds) == (True, 8, 4e-6)
+
+
+async def test_producer_counts_records_although_a_slow_link_keeps_its_window_empty(monkeypatch):
+    class SlowLog:
+        """Acknowledges one group of records per second."""
+
+        now_ns = 0
+
+        def submit(self, _record):
+            future = asyncio.get_running_loop().create_future()
+            future.set_result(None)
+            return future
+
+        async def drain(self):
+            self.now_ns += 10**9
+
+    log = SlowLog()
+    monkeypatch.setattr("corfu.connect", lambda *_, **__: contextlib.nullcontext(log))
+    client = CorfuClient(PeerJob(target={"cluster": ""}, inflight=3200))
+    meter = PeerMeter(0.5, 10, lambda: log.now_ns)
+    async with contextlib.AsyncExitStack() as stack:
+        await client.connect(stack)
+        await client.produce(RecordPool.random(8), meter)
+    assert (meter.records, meter.seconds) == (10 * 32, 10)
 
 
 def test_scan_meter_excludes_the_first_batch_and_the_wait_for_it():

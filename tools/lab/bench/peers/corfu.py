@@ -154,14 +154,16 @@ class CorfuClient(PeerClient):
         submit, drain, now = self._log.submit, self._log.drain, meter.now
         window: deque[tuple[int, list[Submitted]]] = deque()
         while window or not meter.is_done():
-            while len(window) < self._groups_max and not meter.is_done():
-                window.append((now(), [submit(each) for each in records.many(self._group)]))
-                await drain()
-            if window:
+            # On a slow link, `drain` can keep the window from filling for the whole measurement.
+            is_full = len(window) >= self._groups_max
+            if window and (is_full or window[0][1][-1].done() or meter.is_done()):
                 called, group = window.popleft()
                 for submitted in group:
                     await submitted
                 meter.count(self._group, called)
+            else:
+                window.append((now(), [submit(each) for each in records.many(self._group)]))
+                await drain()
 
     async def scan(self, meter: ScanMeter) -> None:
         """Scan the log in batches with a new client, and decode every record."""
