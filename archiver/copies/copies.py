@@ -10,6 +10,7 @@ import asyncio
 import io
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Mapping, Sequence
 from contextlib import asynccontextmanager
+from functools import partial
 
 from xxhash import xxh3_64
 
@@ -35,6 +36,7 @@ from corfu.messages import ArchiverInfo, StoredFile
 from corfu.ports import UnansweredError
 from corfu.types import Address, ClusterId, Incarnation
 
+from .damaged_copies import ReadCopy, assemble_file
 from .leases import FileLeases
 from .local_files import LocalFiles
 from .peers import CHUNK_BYTES, NO_COPY, Peers, PlacedFileReader, read_chunk
@@ -299,7 +301,7 @@ class Copies:
     async def fetch(
         self, file: StoredFile, sources: Sequence[Address], *, frees_space: bool
     ) -> None:
-        """Copy a file from the first source that has it intact, unless it is here."""
+        """Copy a file, unless it is here. If no source has it intact, combine the copies."""
         await self._known_sizes()
         async with self.locked(file.name):
             if self.local.has(file):
@@ -308,7 +310,11 @@ class Copies:
                 if (data := await self._read_from(source, file)) is not None:
                     await self.put(file, data, frees_space=frees_space)
                     return
-        raise BadFileError(file.name, NO_COPY)
+            if (listed := self.local.data_file(file.name)) is None:
+                raise BadFileError(file.name, NO_COPY)
+            own = [self.store.get] if file.name in self.local.sizes else []
+            data = await assemble_file(listed, [*own, *copies_at(self._log, sources)])
+            await self.put(file, data, frees_space=frees_space)
 
     async def _read_from(self, source: Address, file: StoredFile) -> bytes | None:
         try:
@@ -573,11 +579,21 @@ def _check_listed(file: StoredFile, sizes: dict[str, int]) -> None:
 
 async def read_file(log: LogClient, source: Address, file: StoredFile) -> bytes:
     """Return a whole, verified file from an archiver. May raise UnansweredError and StoreError."""
-    buffer, chunk = io.BytesIO(), TransferSize(CHUNK_BYTES)
-    while (position := buffer.tell()) < file.size:
-        length, began = min(chunk.size, file.size - position), log.endpoint.now()
-        buffer.write(await read_chunk(log, source, file.name, position, length))
-        chunk.record(length, log.endpoint.now() - began)
-    data = buffer.getvalue()
-    check_digest(file, data)
+    check_digest(file, data := await _read_range(log, source, file.name, 0, file.size))
     return data
+
+
+def copies_at(log: LogClient, sources: Sequence[Address]) -> list[ReadCopy]:
+    """Return the readers of some archivers' copies, for `assemble_file`."""
+    return [partial(_read_range, log, source) for source in sources]
+
+
+async def _read_range(
+    log: LogClient, source: Address, name: str, position: int, size: int
+) -> bytes:
+    buffer, chunk = io.BytesIO(), TransferSize(CHUNK_BYTES)
+    while (done := buffer.tell()) < size:
+        length, began = min(chunk.size, size - done), log.endpoint.now()
+        buffer.write(await read_chunk(log, source, name, position + done, length))
+        chunk.record(length, log.endpoint.now() - began)
+    return buffer.getvalue()

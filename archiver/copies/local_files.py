@@ -6,7 +6,7 @@ A commit costs only its changed files. All files are visited after a new placeme
 from __future__ import annotations
 
 from corfu.archiver.files.listed_files import ListedFiles
-from corfu.archiver.files.manifest import DATA, MANIFEST, is_placeholder, key_index_name
+from corfu.archiver.files.manifest import DATA, MANIFEST, DataFile, is_placeholder, key_index_name
 from corfu.archiver.files.placement import FilePlacement
 from corfu.archiver.files.starts_file import starts_name
 from corfu.archiver.files.view import ArchiveView
@@ -48,6 +48,10 @@ class LocalFiles:
     def listed(self, name: str) -> StoredFile | None:
         """Return the manifest's description of a file, if it lists the file."""
         return self._listed.files.get(name)
+
+    def data_file(self, name: str) -> DataFile | None:
+        """See `ListedFiles`."""
+        return self._listed.data_file(name)
 
     @property
     def listed_files(self) -> list[StoredFile]:

@@ -63,7 +63,7 @@ class Peers:
         self._log = log
         self._local = local
         self._own_id = own_id
-        self._own = own
+        self.own = own
         self._slow_until: dict[Incarnation, float] = {}
 
     def is_slow(self, peer: ArchiverInfo) -> bool:
@@ -76,7 +76,7 @@ class Peers:
         After a folder is replaced, the leader briefly lists two archivers at one address. They must
         not count as two copies, so only the later one is returned.
         """
-        placement, own = self._local.placement, self._own()
+        placement, own = self._local.placement, self.own()
         live = [e for e in self._log.archive.archivers if e.id == self._own_id or e.address != own]
         ranking = placement.ranking(name) if placement.places(name) else []
         ranks = {id_: rank for rank, id_ in enumerate(ranking)}
@@ -101,7 +101,7 @@ class Peers:
         """
         archive, address = self._log.archive, peer.address
         make = partial(
-            CopyArchiveFiles, source=self._own(), files=tuple(files), frees_space=frees_space,
+            CopyArchiveFiles, source=self.own(), files=tuple(files), frees_space=frees_space,
             owner=() if as_owner_in is None else ((peer.id, as_owner_in),),
         )  # fmt: skip
         began = self._log.endpoint.now()
@@ -139,14 +139,21 @@ class PlacedFileReader:
         self._peers = peers
         self._silent_until: dict[Address, float] = {}
         self._sources = LruCache[str, Address](_SOURCES_MAX)
-        """The peer from which each file was last read."""
-        self._avoided = LruCache[str, Address](_SOURCES_MAX)
+        """The archiver from which each file was last read, unless that was an intact own copy."""
+        self._suspected = LruCache[str, list[Address]](_SOURCES_MAX)
+        """The archivers whose copies of each file have failed a read, the latest one last."""
         self.peer_bytes = 0
 
     def on_damage(self, name: str) -> None:
-        """Prefer another peer for a file, since the last one may have returned damaged bytes."""
+        """Read the copies of a file in turn, since each may have other damaged blocks."""
         if (source := self._sources.get(name)) is not None:
-            self._avoided.put(name, source, 1)
+            others = [each for each in self._suspected.get(name) or () if each != source]
+            self._suspected.put(name, [*others, source], 1)
+
+    def _suspicion(self, name: str, source: Address) -> int:
+        """Return 0 for a copy that has not failed a read, and more for a later failure."""
+        suspected = self._suspected.get(name) or []
+        return suspected.index(source) + 1 if source in suspected else 0
 
     async def get(self, name: str, position: int, length: int) -> bytes:
         """See `ArchiveStore`."""
@@ -158,6 +165,11 @@ class PlacedFileReader:
                 # A surplus copy may just have been deleted.
                 if local.owns(name):
                     raise
+        elif name in local.sizes:
+            own = self._peers.own()
+            if min([*self._peers.sources(name), own], key=partial(self._suspicion, name)) == own:
+                self._sources.put(name, own, 1)
+                return await self._store.get(name, position, length)
         try:
             starts = range(position, end, CHUNK_BYTES)
             parts = [await self._from_peer(name, at, min(CHUNK_BYTES, end - at)) for at in starts]
@@ -170,10 +182,10 @@ class PlacedFileReader:
         return b"".join(parts)
 
     async def _from_peer(self, name: str, position: int, length: int) -> memoryview:
-        now, avoided = self._log.endpoint.now, self._avoided.get(name)
+        now = self._log.endpoint.now
         self._silent_until = {k: until for k, until in self._silent_until.items() if until > now()}
         sources = self._peers.sources(name)
-        sources.sort(key=lambda each: (each == avoided, each in self._silent_until))
+        sources.sort(key=lambda each: (self._suspicion(name, each), each in self._silent_until))
         failure = ""
         for budget_s in (_FIRST_BUDGET_S, _CHUNK_BUDGET_S):
             for source in list(sources):

@@ -40,7 +40,7 @@ from corfu.types import OFFSET_MAX, ClusterId, Offset, StreamId
 from .manifest import DATA, DataFile, PartitionKey, stored_file
 from .outline import Outline, encode_streams
 
-_HEAD = struct.pack("<8sH", b"CORFUARC", 1)
+FILE_HEAD = struct.pack("<8sH", b"CORFUARC", 1)
 
 _SHARED_STREAMS_MIN = 3
 """Entries with this many streams share their blocks, or each combination would need its own."""
@@ -238,7 +238,7 @@ def find_footer(tail: bytes, size: int) -> tuple[int, list[DataBlock]] | None:
     Only the manifest has that position. The footer is recognized by its first block, which follows
     the file's head, and by blocks that fill the file up to the footer.
     """
-    first_block, at = msgpack.encode(DataBlock(len(_HEAD), 0, 0, Contents()))[:2], len(tail)
+    first_block, at = msgpack.encode(DataBlock(len(FILE_HEAD), 0, 0, Contents()))[:2], len(tail)
     while (at := tail.rfind(first_block, 0, at)) > 0:
         # The header of a MessagePack array has one of these lengths.
         for start in [at - length for length in (1, 3, 5) if length <= at]:
@@ -247,7 +247,7 @@ def find_footer(tail: bytes, size: int) -> tuple[int, list[DataBlock]] | None:
                     _FOOTER.decode(memoryview(tail)[start:]),
                     size - len(tail) + start,
                 )
-                ends = [len(_HEAD), *(block.position + block.length for block in blocks)]
+                ends = [len(FILE_HEAD), *(block.position + block.length for block in blocks)]
                 if ends == [*(block.position for block in blocks), position]:
                     return position, blocks
     return None
@@ -431,7 +431,7 @@ class FileWriter:
         """Return the file, or nothing if no row was added. The writer must not be used again."""
         # Unlike a join, this buffer grows block by block, and returns its bytes without a copy.
         buffer, listed, pacer = io.BytesIO(), [], Pacer()
-        position, summary = buffer.write(_HEAD), Contents()
+        position, summary = buffer.write(FILE_HEAD), Contents()
         for key in sorted(self._blocks):
             for block in self._blocks.pop(key):
                 data = b"".join(block.parts)

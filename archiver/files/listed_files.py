@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from corfu.messages import StoredFile
 
-from .file_tree import Changes, FileTree
+from .file_tree import Changes, DataFile, FileTree
 from .view import ArchiveView
 
 
@@ -15,6 +15,10 @@ class ListedFiles:
         self.files: dict[str, StoredFile] = {}
         self._roots: list[StoredFile] = []
         self._tree = FileTree()
+
+    def data_file(self, name: str) -> DataFile | None:
+        """Return a data file's entry in the manifest. This visits all files."""
+        return next((file for file in self._tree if file.name == name), None)
 
     def update(self, view: ArchiveView) -> Changes[StoredFile]:
         """Change to any other view, and return the difference."""

@@ -17,10 +17,11 @@ from typing import NamedTuple, NoReturn
 from msgspec import Struct
 from msgspec.structs import replace
 
-from corfu.archiver.copies.copies import read_file
-from corfu.archiver.files.manifest import Manifest, is_placeholder
+from corfu.archiver.copies.copies import copies_at, read_file
+from corfu.archiver.copies.damaged_copies import assemble_file
+from corfu.archiver.files.manifest import DataFile, Manifest, is_placeholder
 from corfu.archiver.files.manifest_loader import ManifestLoader
-from corfu.archiver.stores.store import ArchiveStore, DiskFullError, StoreError
+from corfu.archiver.stores.store import ArchiveStore, BadFileError, DiskFullError, StoreError
 from corfu.client.archive.client import NO_ARCHIVER
 from corfu.client.journal_usage import read_journal_usage
 from corfu.client.log_client import LogClient
@@ -512,7 +513,7 @@ class BackupWriter:
         # The newest files are the first that the worker replaces.
         for file in reversed(missing):
             self._progress(f"copying the archive: {size_text(done)} of {total}")
-            data = await self._read_archive_file(file, chosen.file)
+            data = await self._read_archive_file(file, chosen.file, data_files.get(file))
             if file in data_files:
                 self._warn_of_loss(lost_offsets(data_files[file], data))
             await self._put(copy_of(file), data)
@@ -548,8 +549,13 @@ class BackupWriter:
             return None
         return _ChosenManifest(replace(own, name=own.name.removeprefix(PREFIX)), data, manifest)
 
-    async def _read_archive_file(self, file: StoredFile, manifest: StoredFile) -> bytes:
-        """Return a file of `manifest`, or the manifest itself, from any archiver."""
+    async def _read_archive_file(
+        self, file: StoredFile, manifest: StoredFile, listed: DataFile | None = None
+    ) -> bytes:
+        """Return a file of `manifest`, or the manifest itself, from any archiver.
+
+        `listed` is the entry of a data file, whose blocks may come from different archivers.
+        """
         if is_placeholder(file):
             raise UnavailableError("copy the archive: wait until it has cut its lost offsets again")
         archive, timeout_s = self._log.archive, self._settings.timeout_s
@@ -564,6 +570,10 @@ class BackupWriter:
                     problem = UnavailableError(text)
                 except StoreError as error:
                     problem = error
+            if listed is not None:
+                addresses = [each.address for each in archive.archivers]
+                with suppress(BadFileError):
+                    return await assemble_file(listed, copies_at(self._log, addresses))
             had_archivers = bool(archive.archivers)
             # `archive.status` would report the archive as off if a survey timed out.
             status = (await archive.report(self._log.endpoint.now() + timeout_s)).status

@@ -1,0 +1,78 @@
+"""A data file of which every copy is damaged."""
+
+import asyncio
+
+import pytest
+
+from corfu.archiver.files.data_file import decode_footer
+from corfu.errors import ArchiveFileError
+from tests.sim.archive.cluster import archive_test, fill, read, whole
+from tests.sim.archive.placement import copies_of, placed_archive, read_through
+from tests.sim.backup import Restored, Source
+
+
+def largest_file(scenario):
+    """Return a data file, its content, and the positions of its blocks."""
+    host = scenario.archivers[0]
+    files = host.process.archive._follower.latest.manifest.files
+    file = max(files, key=lambda each: each.stored.size)
+    data = bytes(host.disk.read(file.name, 0, file.stored.size))
+    return file, data, [block.position for block in decode_footer(file, data[file.footer_at :])]
+
+
+def damage(scenario, file, *positions):
+    """Damage each archiver's copy at its own positions, and restart it to empty its caches."""
+    for host, own in zip(scenario.archivers, positions, strict=True):
+        host.kill()
+        for position in own:
+            host.disk.flip(file.name, position, 1)
+        host.start()
+
+
+def copies(scenario, file):
+    return {bytes(host.disk.read(file.name, 0, file.stored.size)) for host in scenario.archivers}
+
+
+@pytest.mark.parametrize("part", ["head", "block", "footer"])
+@archive_test(archivers=2, units_per_chain=2)
+async def test_copies_with_damage_in_different_parts_repair_each_other(scenario, part):
+    log, records = await placed_archive(scenario, 20)
+    file, data, blocks = largest_file(scenario)
+    position = {"head": 0, "block": blocks[0], "footer": file.footer_at + 5}[part]
+    damage(scenario, file, [position], [blocks[1]])
+    await asyncio.sleep(10)
+    assert copies(scenario, file) == {data}
+    assert not any(copies_of(host).local.missing for host in scenario.archivers)
+    assert await read(log, "a") == records
+
+
+@archive_test(archivers=2, units_per_chain=2)
+async def test_read_finds_the_intact_blocks_of_a_file_that_cannot_be_repaired(scenario):
+    log, records = await placed_archive(scenario, 20)
+    file, _, blocks = largest_file(scenario)
+    damage(scenario, file, [blocks[0], blocks[-1]], [blocks[1], blocks[-1]])
+    await asyncio.sleep(10)
+    end = records[10].position.offset
+    assert await read_through(log, scenario.archivers[0], end=end) == records[:10]
+    with pytest.raises(ArchiveFileError, match=file.name):
+        await read(log, "a")
+
+
+def test_backup_takes_each_block_from_a_copy_that_has_it_intact():
+    async def write(source):
+        log = await source.archive_on()
+        await fill(log)
+        await source.run_archive(log)
+        records = await whole(log)
+        file, _, blocks = largest_file(source)
+        for host, position in zip(source.archivers, blocks, strict=False):
+            host.disk.flip(file.name, position, 1)
+        await source.back_up()
+        return records
+
+    async def everything(scenario):
+        return await whole(await scenario.log())
+
+    source = Source(archivers=2, units_per_chain=2)
+    records = source.play(write)
+    assert Restored(source).play(everything) == records
