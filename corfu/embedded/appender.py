@@ -12,6 +12,8 @@ from corfu.embedded.context import LocalContext
 from corfu.embedded.journal_writer import JournalWriter
 from corfu.errors import AppendUnknownError, NotAppendedError, TableDroppedError, UnavailableError
 from corfu.formats.conditions import PURGE_FENCE, Condition, RowHashes, stream_hashes
+from corfu.formats.labels import NewRecord
+from corfu.refusals import NameReleasedError
 from corfu.runtime.event_loop import background_task
 from corfu.types import Offset, Position
 
@@ -67,7 +69,8 @@ class LocalAppender:
         """See `Backend`. Conditional appends take turns, so each sees all earlier ones."""
         is_locked = False
         rows, marks = RowHashes.decode(condition.reads, condition.hashes), self._writer.marks
-        streams = self._pauses.streams_read(rows)
+        streams, known = self._pauses.streams_read(rows), self._context.names.known
+        ids = {e.stream: known.get(e.stream) for e in records if isinstance(e, NewRecord)}
         try:
             async with asyncio.timeout_at(deadline):
                 is_old = self._context.tail - condition.snapshot > _PAUSED_CHECK_OFFSETS_MAX
@@ -79,6 +82,9 @@ class LocalAppender:
                     await self._writer.wait_for_batch()
                     if not self._dropped.isdisjoint(rows.reads | rows.writes):
                         raise TableDroppedError("a table was dropped")
+                    for name, id_ in ids.items():
+                        if known.get(name) != id_:
+                            raise NameReleasedError(f"stream {name} (id {id_}) was deleted")
                     if not rows.reads.isdisjoint(stream_hashes(PURGE_FENCE)):
                         # Rule `purge-fences-letters`. Here a purge leaves no mark, and no offset.
                         await condition.check_log(condition.snapshot, self._context.tail, deadline)

@@ -5,6 +5,7 @@ import contextvars
 
 import pytest
 
+from corfu.errors import UsageError
 from corfu.transactional.dead_letter_commit import FailedRecord, commit_dead_letter
 from tests.sim.embedded.logs import embedded_test
 
@@ -61,3 +62,29 @@ async def test_dead_letter_that_waits_for_a_lock_does_not_follow_a_purge(folder)
     resume.set()
     await asyncio.gather(letter, counting)
     assert [each.data async for each in dead.scan()] == [b"first", b"second"]
+
+
+@embedded_test()
+async def test_conditional_append_that_waits_does_not_write_to_the_table_that_takes_its_name(
+    folder,
+):
+    log = await folder.log()
+    stream, other = log.stream("s"), log.table("other")
+    await stream.append("old")
+    await other.create()
+    await stream.delete()
+    tail = await log.tail()
+    folder.worker.pause()
+    calls = []
+    for call in (
+        other.put("delays", "the following calls"),
+        log.table("s").create(),
+        stream.append("record", key="k", unchanged_since=tail, timeout=5),
+    ):
+        calls.append(asyncio.ensure_future(call))
+        await asyncio.sleep(0.1)
+    folder.worker.resume()
+    await asyncio.gather(*calls[:2])
+    with pytest.raises(UsageError, match="is a table"):
+        await calls[2]
+    assert await log.table("s").get("k") is None
