@@ -9,14 +9,16 @@ from __future__ import annotations
 from collections.abc import AsyncGenerator
 from contextlib import aclosing
 
+from corfu.embedded.catalog import SegmentCatalog
 from corfu.embedded.context import LocalContext
+from corfu.embedded.groups import LocalGroup
 from corfu.embedded.row_reader import RowReader
 from corfu.embedded.rows import first_offset, stream_sizes
 from corfu.errors import UnavailableError
 from corfu.formats.filters import Filter
 from corfu.messages import UNKNOWN_STREAM
 from corfu.runtime.loggers import LOG
-from corfu.types import Offset, Range, StreamId
+from corfu.types import OFFSET_MAX, Offset, Range, StreamId
 
 _FIRST_WINDOW_OFFSETS = 16
 
@@ -31,22 +33,30 @@ async def prepare_trim(
         ids = frozenset(filter(None, map(context.names.known.get, names)))
         if not ids or not (stream is None or stream in ids):
             continue
-        # The group must still notice what earlier trims have taken from it.
-        states = list(map(catalog.manifest.state_of, ids))
-        starts = [each.start for each in states if each.start_revision > group.revision]
-        first = max(group.lowest_cursor.offset, catalog.log_start, *starts)
-        # As in a cluster, an erased record stays pending until a member has passed it.
-        erased = (each.replaced_until for each in states if not each.policy.compacts)
-        if first >= end or first < max(erased, default=0):
+        if (first := _first_skippable(catalog, group, ids)) >= end:
             continue
         for empty in await _empty_ends(reader, ids, Range(first, end)):
-            if empty.start < empty.end and group.held_streams == names:
-                group.skip_empty(empty)
+            # The search has not seen the records that were deleted meanwhile.
+            first = max(empty.start, _first_skippable(catalog, group, ids))
+            if first < empty.end and group.held_streams == names:
+                group.skip_empty(Range(first, empty.end))
     try:
         await coordinator.store_all()
     except UnavailableError as error:
         # A trim must work on a full disk. The next heartbeat of each group stores its cursors.
         LOG.warning("the trim continues, but idle groups may report it after a restart: %s", error)
+
+
+def _first_skippable(
+    catalog: SegmentCatalog, group: LocalGroup, streams: frozenset[StreamId]
+) -> Offset:
+    """Return the offset from which a group can have missed no deleted record, or `OFFSET_MAX`."""
+    states = list(map(catalog.manifest.state_of, streams))
+    starts = [each.start for each in states if each.start_revision > group.revision]
+    first = max(group.lowest_cursor.offset, catalog.log_start, *starts)
+    # As in a cluster, an erased record stays pending until a member has passed it.
+    erased = (each.replaced_until for each in states if not each.policy.compacts)
+    return OFFSET_MAX if first < max(erased, default=0) else first
 
 
 async def _empty_ends(

@@ -179,6 +179,8 @@ class LocalCoordinator:
         """The purge version that each member of any group has received."""
         self._groups = {name: LocalGroup(group) for name, group in stored.items()}
         self._stored = dict(stored)
+        self._written = set(stored)
+        """The groups that the file may have, even after a write with an unknown outcome."""
         self._worker = worker
         self._store_lock = asyncio.Lock()
 
@@ -284,17 +286,18 @@ class LocalCoordinator:
                     stored[name] = self._groups[name].stored
                 else:
                     stored.pop(name, None)
-            if stored == self._stored:
+            if stored == self._stored and self._written.isdisjoint(names - stored.keys()):
                 return
             if self.closed:
                 raise UnavailableError(f"{title}: the folder can no longer be written")
             results: asyncio.Queue[OSError | None] = asyncio.Queue()
             operations = replace_file(GROUPS_NAME, encode_groups(stored))
+            self._written.update(stored)
             self._worker.background(operations, results.put_nowait)
             if (error := await results.get()) is not None:
                 why = error.strerror or error
                 raise UnavailableError(f"{title}: cannot store the cursors: {why}", "unknown")
-            self._stored = stored
+            self._stored, self._written = stored, set(stored)
 
 
 class LocalGroupConnection:

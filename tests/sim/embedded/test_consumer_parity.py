@@ -1,6 +1,7 @@
 """Groups and queues beside trims and drops, in a cluster and in an embedded log."""
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
@@ -93,6 +94,23 @@ async def test_second_trim_does_not_hide_a_missed_record(place, log):
         await consume(log)
 
 
+@pytest.mark.parametrize("erases", [False, True])
+@embedded_test()
+async def test_concurrent_trim_does_not_hide_a_missed_record(folder, erases):
+    log = await folder.log()
+    await log.stream("s").create()
+    assert await consume(log) == []
+    await (stream := log.stream("s")).append("missed", key="k")
+    await log.append("unread")
+    first = asyncio.ensure_future(stream.erase_key("k") if erases else stream.trim(corfu.LATEST))
+    await asyncio.sleep(0.001)
+    assert not first.done()
+    folder.worker.latency = replace(folder.worker.latency, fetch_s_min=0.1, fetch_s_max=0.1)
+    await asyncio.gather(log.trim(corfu.LATEST), first)
+    with pytest.raises(corfu.TrimmedError, match="group g has fallen behind"):
+        await consume(log)
+
+
 @embedded_test(file_bytes=4 << 20)
 async def test_trim_fails_no_member_whose_reader_has_paused_after_the_last_record(folder):
     log = await folder.log()
@@ -120,6 +138,19 @@ async def test_dropped_group_starts_again_and_frees_its_stream(place, log):
     for _ in range(2):
         await log.drop_group("g")
     await log.stream("s").delete()
+
+
+@embedded_test()
+async def test_group_whose_creation_has_timed_out_stays_dropped(folder):
+    log = await folder.log()
+    await log.stream("s").append("1")
+    folder.worker.pause()
+    with pytest.raises(corfu.UnavailableError):
+        async with log.group("g", streams=["s"], start=corfu.LATEST):
+            pass
+    folder.worker.resume()
+    await log.drop_group("g")
+    assert await consume(await folder.log()) == [b"1"]
 
 
 @on_both
