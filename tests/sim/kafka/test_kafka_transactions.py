@@ -93,6 +93,25 @@ async def test_write_after_a_slow_commit_follows_it_for_native_readers(
 
 
 @pytest.mark.more
+@each_version
+@scenario_test()
+async def test_commit_that_has_timed_out_is_visible_and_cannot_be_aborted(
+    scenario, monkeypatch, version
+):
+    producer = await started(scenario, version=version)
+    monkeypatch.setattr(CommitCopier, "copy_all", lambda _: asyncio.sleep(0))
+    await producer.write(0, b"committed")
+    await producer.commit_offset(1)
+    with pytest.raises(TimeoutError):
+        await asyncio.wait_for(producer.end(commits=True), 12)
+    with pytest.raises(FencedError, match="INVALID_TXN_STATE"):
+        await producer.end(commits=False)
+    successor = await started(scenario, version=version)
+    assert await stable_offset(successor.client, "a") == 1
+    assert await consumed(scenario) == {0: b"committed"}
+
+
+@pytest.mark.more
 @scenario_test()
 async def test_commit_does_not_wait_for_the_copies_of_a_larger_one(scenario, monkeypatch):
     large, small, copy = await started(scenario), await started(scenario, "b"), CommitCopier._copy
