@@ -23,11 +23,12 @@ from corfu.messages import (
 from corfu.messages.overloads import SetIdleArchive
 from corfu.runtime.event_loop import wait_until_set
 from corfu.sequencer.state.archive import ConfigureArchive, config_of, eviction_target, progress_of
+from corfu.sequencer.state.archive_placement import placement_of
 from corfu.sequencer.state.guarded import retention_refusal
 from corfu.sequencer.state.idle_archive import ConfigureIdleArchive
 from corfu.sequencer.state.marks import ARCHIVED, EVICT_UNTIL, LOG_START, mark_of
 from corfu.sequencer.state.model import RaiseTrimMark
-from corfu.types import Address, Incarnation, Offset, Range, RequestId
+from corfu.types import OFFSET_MAX, Address, Incarnation, Offset, Range, RequestId
 
 from .archive_activation import ArchiveActivator
 from .archive_members import ArchiveMembers
@@ -201,7 +202,7 @@ class ArchiveManager:
         awaited = max(requested, mark_of(context.core.directory, EVICT_UNTIL))
         await request_limit(context, min(wanted, awaited))
         mark = context.state.trim_mark
-        return allowed > mark or wanted > max(mark, self.members.intact_until())
+        return allowed > mark or wanted > max(mark, self._reported_until())
 
     async def _evict_verified(self, allowed: Offset) -> None:
         """Evict as far towards `allowed` as one verification reaches (rule `evict-only-intact`)."""
@@ -221,8 +222,15 @@ class ArchiveManager:
 
     def _allowed_mark(self, wanted: Offset) -> Offset:
         """Stop at a file that is reported missing. Offsets below the log start need no copy."""
-        limit = max(self.members.intact_until(), mark_of(self._context.core.directory, LOG_START))
+        limit = max(self._reported_until(), mark_of(self._context.core.directory, LOG_START))
         return current_holds(self._context).allowed(min(wanted, limit))
+
+    def _reported_until(self) -> Offset:
+        """Return how far the archivers' reports allow an eviction."""
+        # Reports omit the copies that others hold for a full owner. A verification reads those too.
+        if self._verifier.is_supported() and placement_of(self._context.core.directory):
+            return OFFSET_MAX
+        return self.members.intact_until()
 
     async def _wanted_mark(self, config: ArchiveConfig, archived: Offset) -> Offset:
         context = self._context

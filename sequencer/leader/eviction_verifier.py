@@ -56,7 +56,7 @@ class EvictionVerifier:
         """Return how far towards `wanted` the units may evict now."""
         context, began = self._context, self._context.now()
         start = max(context.state.trim_mark, context.core.log_start)
-        if wanted <= start or not self._is_supported():
+        if wanted <= start or not self.is_supported():
             return wanted
         inputs = progress_of(context.core.directory).number, self._urgent_mark()
         is_paused = began < self._retry_at and inputs == self._failed_inputs
@@ -76,7 +76,8 @@ class EvictionVerifier:
         self._budget_s, self._pause_s = max(budget_s, _BUDGET_S_MIN), _PAUSE_S_MIN
         return min(mark, wanted)
 
-    def _is_supported(self) -> bool:
+    def is_supported(self) -> bool:
+        """Return True if `verified_mark` has the files read, which older archivers cannot do."""
         core = self._context.core
         archivers = core.archive_handler.archivers(self._context.now())
         has_old = any(precedes_0_6(each.version) for each in archivers)

@@ -68,7 +68,7 @@ BUGS = (
     Bug(
         name="eviction-without-file",
         broken="A deletion evicts records whose file no archiver has read (evict-only-intact).",
-        edits=(edit(EvictionVerifier, "_is_supported", ("not has_old", "planted(False)")),),
+        edits=(edit(EvictionVerifier, "is_supported", ("not has_old", "planted(False)")),),
         options=_LOST_FILE,
     ),
     Bug(

@@ -8,12 +8,13 @@ from corfu.archiver import process
 from corfu.archiver.copies import verification
 from corfu.archiver.files import file_tree
 from corfu.archiver.stores.store import StoreError
+from corfu.client.archive.placement import start_placement, wait_until_placed
 from corfu.errors import UnavailableError
 from corfu.formats.archive_results import VerifiedRange
 from corfu.sequencer.leader.archive import ArchiveManager
 from corfu.sequencer.leader.eviction_limits import verified_until
 from tests.sim.archive.derived_files import HOT_S, PLACES, cut, remove_files, status_of
-from tests.sim.archive.placement import health_of, placed_archive, placed_test
+from tests.sim.archive.placement import health_of, placed_archive, placed_test, write
 from tests.sim.archive_store import URL, bucket_test, data_of
 
 pytestmark = [pytest.mark.more, pytest.mark.rule("evict-only-intact")]
@@ -218,3 +219,21 @@ async def test_eviction_advances_beside_a_slow_archiver_while_manifests_change(
         await asyncio.sleep(0.5)
         marks.append((await status_of(scenario, log)).trim_mark)
     assert marks[10] < marks[50] < marks[-1], marks
+
+
+@placed_test(archivers=2, units_per_chain=1)
+async def test_deletion_relies_on_the_copies_that_are_held_for_a_full_owner(scenario):
+    log = await scenario.archive_on(hot_s=HOT_S)
+    await start_placement(log, 10, copies=1)
+    await wait_until_placed(log, 10)
+    disk = scenario.archivers[1].disk
+    disk.capacity_bytes = disk.used_bytes + 30_000
+    kept = [scenario.rng.randbytes(1000) for _ in range(60)]
+    for data in kept:
+        await log.stream("kept").append(data)
+    await write(scenario, log, 20)
+    await cut(scenario, log)
+    archived = (await status_of(scenario, log)).archived
+    await log.stream("a").delete()
+    assert (await status_of(scenario, log)).trim_mark >= archived
+    assert [each.data async for each in log.stream("kept").scan()] == kept
