@@ -4,8 +4,11 @@ import asyncio
 
 import pytest
 
+from corfu.archiver.copies.copies import Copies
 from corfu.archiver.files.data_file import decode_footer
 from corfu.errors import ArchiveFileError
+from corfu.tools.cli.common.failure import CommandError
+from corfu.tools.cli.lifecycle.archive_abandon import _find_lost_file
 from tests.sim.archive.cluster import archive_test, fill, read, whole
 from tests.sim.archive.placement import copies_of, placed_archive, read_through
 from tests.sim.backup import Restored, Source
@@ -56,6 +59,17 @@ async def test_read_finds_the_intact_blocks_of_a_file_that_cannot_be_repaired(sc
     assert await read_through(log, scenario.archivers[0], end=end) == records[:10]
     with pytest.raises(ArchiveFileError, match=file.name):
         await read(log, "a")
+
+
+@archive_test(archivers=2, units_per_chain=2)
+async def test_file_that_is_not_yet_repaired_cannot_be_abandoned(scenario, monkeypatch):
+    log, _ = await placed_archive(scenario, 20)
+    file, _, blocks = largest_file(scenario)
+    monkeypatch.setattr(Copies, "fetch", lambda *_, **__: asyncio.Event().wait())
+    for host, position in zip(scenario.archivers, blocks, strict=False):
+        host.disk.flip(file.name, position, 1)
+    with pytest.raises(CommandError, match="the archivers can repair it"):
+        await _find_lost_file(log, file.name)
 
 
 def test_backup_takes_each_block_from_a_copy_that_has_it_intact():

@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from contextlib import suppress
+
 import click
 
-from corfu.archiver.copies.copies import read_file
+from corfu.archiver.copies.copies import copies_at, read_file
+from corfu.archiver.copies.damaged_copies import assemble_file
 from corfu.archiver.files.manifest import DataFile, Manifest
 from corfu.archiver.files.manifest_loader import read_manifest
 from corfu.archiver.stores.store import BadFileError, StoreError
@@ -101,6 +104,13 @@ async def _find_lost_file(log: LogClient, name: str) -> DataFile | None:
                 f"the archiver at {archiver} has an intact copy of {name}: nothing was abandoned",
                 Status.NO,
             )
+    with suppress(BadFileError):
+        await assemble_file(file, copies_at(log, archivers))
+        raise CommandError(
+            f"each block of {name} is intact in some copy, so the archivers can repair it: nothing "
+            "was abandoned",
+            Status.NO,
+        )
     for warning in await absent_folder_warnings(log, request_deadline(log)):
         warn(warning)
     return file
