@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from itertools import chain, repeat
 
 from msgspec import Struct
 from msgspec.structs import astuple, replace
@@ -33,7 +34,7 @@ _RANGES_MAX = 16
 """Maximum parts into which damage may split a range. A rebuild verifies the rest."""
 
 _RETRY_S = (1.0, 2.0, 4.0, 8.0)
-"""Pauses between the attempts to ask a unit."""
+"""Pauses between the attempts to ask a unit. The last one is repeated."""
 
 
 class _NoReplyError(Exception):
@@ -103,7 +104,7 @@ class RetainedTracker:
             self._queries[key] = query
             if self._serves_all_segments(unit):
                 query.ranges = []
-                query.is_pending = False
+                query.is_pending = query.is_unanswered = False
             else:
                 query.task = context.spawn(self._run(unit, query), f"retained by {unit.id}")
         return any(query.is_pending for query in self._queries.values())
@@ -120,7 +121,8 @@ class RetainedTracker:
         proven = (*older_ranges(state, directory), *proven_ranges(state, layouts))
         ids = {each.held.unit for each in proven if each.held.contains(offset)}
         for (id_, _), query in self._queries.items():
-            if not (query.is_pending or any(held.contains(offset) for held in query.ranges)):
+            has_answered = not (query.is_pending or query.is_unanswered)
+            if has_answered and not any(held.contains(offset) for held in query.ranges):
                 ids.discard(id_)
         return ids.difference(state.drained, state.active.segment_of(offset).chain_of(offset))
 
@@ -131,14 +133,14 @@ class RetainedTracker:
     def _serves_all_segments(self, unit: Unit) -> bool:
         """Return True if a unit has the same place in every segment, as is usual."""
         places = {
-            next((number for number, chain in enumerate(segment.chains) if unit.id in chain), None)
+            next((number for number, each in enumerate(segment.chains) if unit.id in each), None)
             for segment in self._context.state.active.segments
         }
         return len(places) == 1 and None not in places
 
     async def _run(self, unit: Unit, query: _Query) -> None:
         context = self._context
-        for pause_s in (0.0, *_RETRY_S):
+        for pause_s in chain((0.0,), _RETRY_S, repeat(_RETRY_S[-1])):
             if query.is_unanswered:
                 known = joined((*query.ranges, *ranges_at_detachment(context.state, unit)))
                 await self._record(unit, query, known)

@@ -9,7 +9,8 @@ from msgspec import structs
 from corfu.cluster.generations import next_generation_epoch
 from corfu.cluster.goals import Goal, GoalKind
 from corfu.errors import LostError, UnavailableError
-from corfu.messages import ChainLoss, Rebuild
+from corfu.messages import ChainLoss, GetRetained, Rebuild
+from corfu.sequencer.leader.context import TermContext
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.chain_loss import lose_offsets
 from corfu.sequencer.state.retained import final_ranges
@@ -353,5 +354,43 @@ def test_entry_is_not_lost_while_a_failed_unit_may_have_it(copies, spares, holde
         else:
             with pytest.raises(LostError):
                 await reader.read(position, timeout=30)
+
+    run()
+
+
+@pytest.mark.rule("lost-awaits-holders")
+@pytest.mark.parametrize("fault", ["crashes again", "requests are lost"])
+@pytest.mark.parametrize(("copies", "spares"), [(2, 1), (3, 0)])
+def test_entry_is_not_lost_if_its_holder_does_not_answer_after_its_return(
+    copies, spares, fault, monkeypatch
+):
+    @scenario(units_per_chain=copies, spares=spares)
+    async def run(world):
+        await world.append(data := b"the damaged record")
+        await asyncio.sleep(3)
+        failed, *remaining = world.units[:copies]
+        failed.kill()
+        await world.until(lambda: all(1 not in chain for chain in world.chains))
+        await damage_record(remaining, data)
+        ask, asked = TermContext.ask, []
+
+        async def faulty(self, to, message, timeout_s):
+            if isinstance(message, GetRetained) and to == failed.address:
+                asked.append(message)
+                if fault == "requests are lost":
+                    return await asyncio.sleep(timeout_s)
+                if failed.running:
+                    failed.kill()
+            return await ask(self, to, message, timeout_s)
+
+        with monkeypatch.context() as patch:
+            patch.setattr(TermContext, "ask", faulty)
+            failed.start()
+            await asyncio.sleep(20)
+        assert asked
+        assert not newest_state(world).lost
+        if not failed.running:
+            failed.start()
+        await world.recovered(60)
 
     run()
