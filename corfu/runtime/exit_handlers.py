@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import atexit
+import os
 import sys
 import threading
 from collections.abc import Callable
@@ -18,26 +19,47 @@ def at_exit(handler: Callable[[], None]) -> None:
 
 
 @cache
-def prepare_child_exit(_process_id: int) -> None:
+def prepare_child_exit(process_id: int) -> None:
     """If this process is a child of `multiprocessing`, have it run the handlers when it ends."""
-    multiprocessing = sys.modules.get("multiprocessing")
-    if multiprocessing is not None and multiprocessing.parent_process() is not None:
-        from multiprocessing.util import Finalize
+    if "multiprocessing.util" not in sys.modules:
+        return
+    from multiprocessing import parent_process, util
 
-        Finalize(None, _on_child_exit, exitpriority=0)
+    def register(_module: object = None) -> None:
+        if os.getpid() == process_id:
+            util.Finalize(None, _on_child_exit, exitpriority=0)
+
+    if parent_process() is None:
+        # A child of the fork server imports the main module before it knows its parent.
+        util.register_after_fork(util, register)
+    elif util.is_exiting():
+        # The target has returned, and the finalizers have run.
+        _start_exit_thread()
+    else:
+        register()
 
 
 def _on_child_exit() -> None:
     if _other_threads():
-        # They may still use their logs. The process waits for all threads, including this one.
-        threading.Thread(target=_run_handlers, name="corfu-exit", daemon=False).start()
+        # They may still use their logs.
+        _start_exit_thread()
     else:
         _run_handlers()
 
 
+def _start_exit_thread() -> None:
+    """Run the handlers after all other threads. The process waits for this one too."""
+
+    def run() -> None:
+        threading.main_thread().join()
+        while threads := _other_threads():
+            threads[0].join()
+        _run_handlers()
+
+    threading.Thread(target=run, name="corfu-exit", daemon=False).start()
+
+
 def _run_handlers() -> None:
-    while threads := _other_threads():
-        threads[0].join()
     for handler in reversed(_handlers):
         handler()
 

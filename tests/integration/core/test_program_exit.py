@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import itertools
 import os
 import signal
 import subprocess
@@ -107,28 +108,44 @@ def submit(log, delay_s):
     for _ in range({records}):
         log.submit(b'x' * 1000)
 
-def child(in_thread):
-    log = corfu.sync.connect()
-    if in_thread:
-        threading.Thread(target=submit, args=(log, 0.2)).start()
+def open_late():
+    threading.main_thread().join()
+    submit(corfu.sync.connect(), 0)
+
+def child(use):
+    if use == "import":
+        submit(LOG, 0)
+    elif use == "late thread":
+        threading.Thread(target=open_late).start()
+    elif use == "thread":
+        threading.Thread(target=submit, args=(corfu.sync.connect(), 0.2)).start()
     else:
-        submit(log, 0)
+        submit(corfu.sync.connect(), 0)
+
+if {use!r} == "import":
+    LOG = corfu.sync.connect()
 
 if __name__ == "__main__":
-    process = multiprocessing.get_context({method!r}).Process(target=child, args=({in_thread},))
+    process = multiprocessing.get_context({method!r}).Process(target=child, args=({use!r},))
     process.start()
     process.join()
     sys.exit(process.exitcode)
 """
 
 
-@pytest.mark.parametrize("method", ["fork", "forkserver", "spawn"])
-@pytest.mark.parametrize("in_thread", [False, True])
+@pytest.mark.parametrize(
+    ("method", "use"),
+    [
+        *itertools.product(["fork", "forkserver", "spawn"], ["target", "thread", "late thread"]),
+        ("forkserver", "import"),
+        ("spawn", "import"),
+    ],
+)
 def test_records_submitted_by_a_child_of_multiprocessing_are_appended(
-    running, tmp_path, method, in_thread
+    running, tmp_path, method, use
 ):
     before, script = _count(running), tmp_path / "parent.py"
-    script.write_text(CHILD.format(records=RECORDS, method=method, in_thread=in_thread))
+    script.write_text(CHILD.format(records=RECORDS, method=method, use=use))
     run_script = f"import runpy; runpy.run_path({str(script)!r}, run_name='__main__')"
     assert _program(run_script, running.cluster) == (0, "")
     assert _count(running) - before == RECORDS
