@@ -69,13 +69,19 @@ class UnitFolders:
         return sorted({chain for chain, _ in found if self._members.keys().isdisjoint(chain)})
 
     def notes(self) -> list[str]:
-        """Describe why entries beyond the end may have existed."""
+        """Describe why further entries may have existed."""
         notes, end = [], self.offsets.end
         if missing := self.missing_units():
             notes.append(
                 f"the folders of units {ids_text(missing)} were not given. If the cluster has gone "
                 f"on with only those, the entries from offset {end:,} on are missing"
             )
+        chains = {chain for chain, _ in chain_offsets(self.layout, self.offsets)}
+        notes += [
+            f"units {ids_text(chain)} missed the last epoch. If their folders are old copies, "
+            f"their entries from offset {self._closed_until_of(chain):,} on may be missing"
+            for chain in sorted(filter(self._was_left_unsealed, chains))
+        ]
         return notes + [
             f"units {ids_text(chain)} were not stopped cleanly with --sync os, so entries from "
             f"offset {end:,} on may be missing"
@@ -116,7 +122,21 @@ class UnitFolders:
             each.store.state(offset) is State.EMPTY or offset in each.store.damage.doubtful
             for each in complete
         )
-        return b"" if is_unwritten and offset >= self._closed_until else None
+        return b"" if is_unwritten and offset >= self._closed_until_of(chain) else None
+
+    def _closed_until_of(self, chain: tuple[UnitId, ...]) -> Offset:
+        """Return the offset below which an empty offset shows that a folder is outdated."""
+        if self._was_left_unsealed(chain):
+            # Rule `live-chains-close`: only the other chains were closed further.
+            return max(each.store.unit_state.closed_until for each in self._folders_of(chain))
+        return self._closed_until
+
+    def _was_left_unsealed(self, chain: tuple[UnitId, ...]) -> bool:
+        """Return True if the last epoch began without any unit of a chain."""
+        layout, own = self.layout, self._folders_of(chain)
+        is_open = any(id_ in each for each in layout.open_segment.chains for id_ in chain)
+        has_last_epoch = any(each.store.unit_state.sealed >= layout.epoch for each in own)
+        return bool(own) and not (is_open or has_last_epoch)
 
 
 def _journal_bytes(folder: OfflineStore) -> int:
