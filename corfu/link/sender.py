@@ -321,8 +321,11 @@ class Sender:
         peer = self.peer(key.to, now)
         peer.on_nack(size, now)
         pending = self._pending.get(key.request)
+        if pending is None or pending.queued:
+            # The report is about an earlier request with this id.
+            return
         # Without frames, the request has become a transfer, which has its own timer.
-        if pending and pending.frames and (pending.to, pending.wire.kind) == (key.to, key.kind):
+        if pending.frames and (pending.to, pending.wire.kind) == (key.to, key.kind):
             # The peer cannot reply before the resent fragments arrive.
             pending.sent_at = now
             wait = pending.park_s + peer.interval(pending.retries)
@@ -339,8 +342,10 @@ class Sender:
 
     def _retransmit(self, pending: PendingRequest, peer: Peer, now: float) -> None:
         """Retransmit a request whose reply is overdue, if the retry budget allows."""
+        if pending.expires == math.inf:
+            # Its transfer has its own timer. A fragment of a late reply set this one.
+            return
         if pending.queued:
-            # It is not in flight. A gap report about an earlier request with its id set the timer.
             self.timers.set(pending, pending.expires)
             return
         if peer.is_behind(pending.send_number, now) and not pending.delayed:

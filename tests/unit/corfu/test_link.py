@@ -13,6 +13,7 @@ from corfu.link.peers import RETRIES_PER_S
 from corfu.link.sender import DELAY_S_MAX
 from corfu.messages import (
     Entries,
+    Entry,
     Forward,
     GetLayout,
     GetTail,
@@ -24,7 +25,7 @@ from corfu.messages import (
     Write,
     Written,
 )
-from corfu.types import Address, ClusterId, Epoch, Offset
+from corfu.types import Address, ClusterId, Digest, Epoch, Offset, State
 from tests.unit.corfu.link_world import ID, A, B, C, Faults, Host, World, answer, ping, write
 
 MIB = 1 << 20
@@ -503,3 +504,28 @@ def test_body_of_burst_size_is_no_transfer() -> None:
     assert len(b.received) == 1
     assert world.datagrams == sent
     assert sent == -(-BURST_BYTES_MAX // (1200 - HEADER_BYTES))
+
+
+def test_fragment_of_a_late_reply_does_not_begin_a_second_transfer() -> None:
+    """The Write stands for any request above 16 KiB whose reply has several fragments."""
+    world = World(9, Faults(delay_s=(0.01, 0.01)))
+    a, b = world.host(A), world.host(B, handler=answer)
+    a.ask(B, Read(a.link.new_request(), Epoch(1), Offset(0), Offset(1), 20_000, 0))
+    world.run_for(1.0)
+    a.answered.clear()
+    b.handler = None
+    message = write(a, bytes(30_000))
+    a.ask(B, message, 10.0)
+    pending = a.link._sender._pending[message.request]
+    world.run(lambda: pending.transfer is not None)
+    entry = Entry(Offset(0), State.DATA, ID, Digest(0), bytes(3000))
+    reply = Entries(message.request, Epoch(1), Offset(0), Offset(1), Offset(0), (entry,))
+    b.link.send(A, reply, world.now)
+    datagrams = list(b.link.outgoing())
+    for datagram, _ in datagrams[:-1]:
+        a.link.receive(datagram, B, world.now)
+    world.faults.loss = 1.0
+    world.run_for(1.0)
+    world.faults.loss = 0.0
+    world.run_for(30.0)
+    assert a.expired or a.answered
