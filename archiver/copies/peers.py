@@ -147,8 +147,11 @@ class PlacedFileReader:
     def on_damage(self, name: str) -> None:
         """Read the copies of a file in turn, since each may have other damaged blocks."""
         if (source := self._sources.get(name)) is not None:
-            others = [each for each in self._suspected.get(name) or () if each != source]
-            self._suspected.put(name, [*others, source], 1)
+            self._suspect(name, source)
+
+    def _suspect(self, name: str, source: Address) -> None:
+        others = [each for each in self._suspected.get(name) or () if each != source]
+        self._suspected.put(name, [*others, source], 1)
 
     def _suspicion(self, name: str, source: Address) -> int:
         """Return 0 for a copy that has not failed a read, and more for a later failure."""
@@ -193,6 +196,7 @@ class PlacedFileReader:
                     data = await read_chunk(self._log, source, name, position, length, budget_s)
                 except BadFileError:
                     sources.remove(source)
+                    self._suspect(name, source)
                 except (UnansweredError, StoreError) as error:
                     self._silent_until[source] = now() + _SILENT_S
                     failure = f"the archiver at {source}: {str(error) or 'no answer'}"

@@ -90,3 +90,22 @@ def test_backup_takes_each_block_from_a_copy_that_has_it_intact():
     source = Source(archivers=2, units_per_chain=2)
     records = source.play(write)
     assert Restored(source).play(everything) == records
+
+
+@archive_test(archivers=3, units_per_chain=2)
+async def test_owner_reads_its_intact_blocks_beside_an_archiver_without_a_copy(scenario):
+    log, records = await placed_archive(scenario, 20)
+    files = scenario.archivers[0].process.archive._follower.latest.manifest.files
+    file = max(files, key=lambda each: each.stored.size)
+    owners = [h for n, h in enumerate(scenario.archivers) if file.name in scenario.data_files(n)]
+    data = bytes(owners[0].disk.read(file.name, 0, file.stored.size))
+    blocks = [block.position for block in decode_footer(file, data[file.footer_at :])]
+    for host, own in zip(owners, blocks[:2], strict=True):
+        host.kill()
+        for position in (own, blocks[-1]):
+            host.disk.flip(file.name, position, 1)
+        host.start()
+    await asyncio.sleep(10)
+    log.archive._in_order_of_preference = lambda: [owners[0].address]
+    end = records[10].position.offset
+    assert [each async for each in log.stream("a").scan(0, end=end)] == records[:10]

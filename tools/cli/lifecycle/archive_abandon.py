@@ -104,8 +104,9 @@ async def _find_lost_file(log: LogClient, name: str) -> DataFile | None:
                 f"the archiver at {archiver} has an intact copy of {name}: nothing was abandoned",
                 Status.NO,
             )
+    # An object store has only one copy.
     with suppress(BadFileError):
-        await assemble_file(file, copies_at(log, archivers))
+        await assemble_file(file, [] if status.config.store else copies_at(log, archivers))
         raise CommandError(
             f"each block of {name} is intact in some copy, so the archivers can repair it: nothing "
             "was abandoned",
