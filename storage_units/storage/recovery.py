@@ -376,7 +376,7 @@ class Replayer:
             self._damage.log(
                 f"{damage.file} is damaged at byte {damage.position}: "
                 "the affected offsets are unknown, "
-                "and the chain repairs them; check the disk"
+                "and need another copy; check the disk"
             )
             self._damage.unknown = True
             self._damage.serials.add(serial)
@@ -396,7 +396,7 @@ class Replayer:
         self._damage.log(
             f"{damage.file} is damaged at byte {damage.position}: "
             f"the entry at offset {offset} fails its digest, "
-            "and is repaired from its chain; check the disk if this repeats"
+            "and needs another copy; check the disk if this repeats"
         )
         self._index.set(offset, pack_cell(State.DAMAGED, place))
         self._file_log(serial).blocks.add(offset // INDEX_BLOCK_OFFSETS)
@@ -415,7 +415,7 @@ class Replayer:
         for serial in recovered.missing:
             damage.log(
                 f"{journal_name(serial)} is missing: the affected offsets are unknown, "
-                "and the chain repairs them; find out what deleted it"
+                "and need another copy; find out what deleted it"
             )
         for header in recovered.doubt.named:
             if header.kind != RecordKind.DATA:

@@ -418,7 +418,7 @@ class Store:
         self.damage.log(
             f"{journal_name(location.serial)} is damaged at byte {location.position}: "
             f"the entry at offset {offset} fails its digest, "
-            "and is repaired from its chain; check the disk if this repeats"
+            "and needs another copy; check the disk if this repeats"
         )
         name = None
         if self.tentative.drop(offset) is not None:
