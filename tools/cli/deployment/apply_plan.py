@@ -97,7 +97,12 @@ def check_archive(plan: ClusterPlan, servers: Sequence[Server], status: ClusterS
     store = status.archive.store
     if store and store.rstrip("/") != (plan.archive_store or "").rstrip("/"):
         raise UsageError(f'the archive is in {store}: set archive_store = "{store}"')
-    if status.archive.paused and count != status.archive.copies_wanted:
+    # Without a placement, the number is set by `corfu archive on`, which would resume retention.
+    if (
+        status.archive.paused
+        and not status.archive.placement
+        and count != status.archive.copies_wanted
+    ):
         raise UsageError(
             "the number of archivers cannot be changed while a restore has paused retention: "
             "first resume it with corfu archive on"

@@ -185,6 +185,15 @@ def test_archiver_with_a_share_is_retired_before_it_stops(start):
     assert not any(address == "d:9900" for address in site.cluster.running.values())
 
 
+def test_paused_retention_prevents_only_the_command_that_would_resume_it(start):
+    site = start(three(d="archiver = true", e="archiver = true"))
+    site.cluster.archive = {"store": None, "paused": True, "copies_wanted": 1}
+    assert "paused retention" in refusal(site, three(d="archiver = true", e="archiver = true"))
+    site.cluster.archive["placement"] = {"copies": 1}
+    site.apply(three(d="archiver = true", e="archiver = true"))
+    assert site.cluster.commands == []
+
+
 def test_edits_on_a_machine_are_kept_or_else_refused(start):
     site = start(three())
     file = site.remote("a") / "compose.yaml"
