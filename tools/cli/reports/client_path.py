@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Sequence
 
 from corfu.cluster.address_map import ADDRESS_MAP_VARIABLE
 from corfu.health.summary import Health, is_up
@@ -49,6 +50,27 @@ async def path_problems(client: AdminClient, health: Health, budget_s: float) ->
             and each.heard_ms < 500 * budget_s
         ]
     return tuple(found)
+
+
+async def unreachable_archivers(
+    client: AdminClient, archivers: Sequence[Address], budget_s: float
+) -> tuple[Address, ...]:
+    """Return those of the archivers that do not answer the caller."""
+
+    async def answers(archiver: Address) -> bool:
+        try:
+            await client.driver.ask(archiver, GetServer(client.new_request()), budget_s)
+        except UnansweredError as error:
+            return isinstance(error, DeniedError)
+        return True
+
+    answered = await asyncio.gather(*map(answers, archivers))
+    return tuple(each for each, ok in zip(archivers, answered, strict=True) if not ok)
+
+
+def unreachable_archiver_text(archiver: Address) -> str:
+    """Describe an archiver that the leader lists, but that does not answer the caller."""
+    return f"archiver {archiver} does not answer this machine: if it runs, {_REMEDY}"
 
 
 async def _replier(client: AdminClient, unit: UnitStatus, budget_s: float) -> UnitId | None:

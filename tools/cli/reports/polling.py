@@ -77,7 +77,7 @@ from corfu.tools.cli.reports.unit_status import DepartedUnit, missing_units
 from corfu.types import Address, ClusterId, Offset, Range
 
 from .certificate_status import with_certificates
-from .client_path import path_problems
+from .client_path import path_problems, unreachable_archivers
 from .gateway_status import (
     read_cells,
     read_gateways,
@@ -447,7 +447,7 @@ async def take_snapshot(
         _ask_leader(client, snapshot),
         _holes(client, health, snapshot.tail),
         _departed_units(client, health, before, budget_s),
-        _archive(client, snapshot, before),
+        _archive(client, snapshot, before, budget_s),
     )
     snapshot = replace(snapshot, holes=holes, left=left, archive=archive)
     for check in _CHECKS:
@@ -552,10 +552,18 @@ async def _ask_leader(client: AdminClient, snapshot: ClusterSnapshot) -> Cluster
 
 
 async def _archive(
-    client: AdminClient, snapshot: ClusterSnapshot, before: ClusterSnapshot | None
+    client: AdminClient, snapshot: ClusterSnapshot, before: ClusterSnapshot | None, budget_s: float
 ) -> ArchiveReport | None:
-    archive = await read_archive(client, snapshot.health, snapshot.counts)
-    return await read_loss(client, archive, None if before is None else before.archive)
+    """Return the archive's state. The archivers are probed as often as the other servers."""
+    if (archive := await read_archive(client, snapshot.health, snapshot.counts)) is None:
+        return None
+    earlier = None if before is None else before.archive
+    live = list(dict.fromkeys(each.address for each in archive.archivers or ()))
+    if before is not None and earlier is not None and before.probes is snapshot.probes:
+        unreachable = tuple(each for each in earlier.unreachable if each in live)
+    else:
+        unreachable = await unreachable_archivers(client, live, budget_s)
+    return await read_loss(client, replace(archive, unreachable=unreachable), earlier)
 
 
 async def _holes(
