@@ -365,6 +365,12 @@ class Archive:
             )
         return True
 
+    async def probe_peers(self) -> None:
+        """Find out when an unreachable archiver answers again, until cancelled."""
+        while True:
+            await self.copies.remote.probe_unreachable(self._problems.warn)
+            await asyncio.sleep(self._settings.heartbeat_s)
+
     async def read_outlines(self) -> None:
         """Read the outlines that the manifest lacks before queries need them, until cancelled."""
         catalog = self.indexer.catalog

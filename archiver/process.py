@@ -351,6 +351,7 @@ class ArchiverProcess:
             lambda: self.address, self._open_copies, self._task_ids,
         )  # fmt: skip
         self._spawn_work(archive.keep_files(self._has_changed))
+        self._spawn_work(archive.probe_peers())
         self._spawn_work(archive.read_outlines())
         self._spawn_work(archive.index_keys())
         self._spawn_work(archive.scrub())

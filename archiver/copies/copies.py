@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import io
 from collections.abc import AsyncIterator, Awaitable, Callable, Container, Mapping, Sequence
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import partial
 
 from xxhash import xxh3_64
@@ -310,16 +310,30 @@ class Copies:
                 if (data := await self._read_from(source, file)) is not None:
                     await self.put(file, data, frees_space=frees_space)
                     return
-            if (listed := self.local.data_file(file.name)) is None:
-                raise BadFileError(file.name, NO_COPY)
+            await self.put(file, await self._assemble(file, sources), frees_space=frees_space)
+
+    async def _assemble(self, file: StoredFile, sources: Sequence[Address]) -> bytes:
+        """Return a file of which no source has sent an intact copy. Raises BadFileError."""
+        silent = [each for each in sources if each in self.remote.unreachable]
+        if (listed := self.local.data_file(file.name)) is not None:
             own = [self.store.get] if file.name in self.local.sizes else []
-            data = await assemble_file(listed, [*own, *copies_at(self._log, sources)])
-            await self.put(file, data, frees_space=frees_space)
+            others = copies_at(self._log, [each for each in sources if each not in silent])
+            with suppress(BadFileError):
+                return await assemble_file(listed, [*own, *others])
+        if silent:
+            why = f"is missing or damaged, and the archiver at {silent[0]} is unreachable from here"
+            raise BadFileError(file.name, why)
+        raise BadFileError(file.name, NO_COPY)
 
     async def _read_from(self, source: Address, file: StoredFile) -> bytes | None:
+        if source in self.remote.unreachable:
+            return None
         try:
             return await read_file(self._log, source, file)
-        except (UnansweredError, StoreError):
+        except UnansweredError:
+            self.remote.unreachable.add(source)
+            return None
+        except StoreError:
             return None
 
     async def repair(self, is_current: Callable[[], bool], urgent: Container[str] = ()) -> None:

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Sequence
 from functools import partial
 
@@ -10,8 +11,8 @@ from corfu.archiver.files.catalog import LruCache
 from corfu.archiver.stores.store import ArchiveStore, BadFileError, FileError, StoreError
 from corfu.client.log_client import LogClient
 from corfu.formats.archive_results import ArchiveProblem, Completed, FileChunk
-from corfu.messages import ArchiverInfo, CopyArchiveFiles, ReadArchiveFile, StoredFile
-from corfu.ports import UnansweredError
+from corfu.messages import ArchiverInfo, CopyArchiveFiles, GetServer, ReadArchiveFile, StoredFile
+from corfu.ports import UnansweredError, ask_or_none
 from corfu.types import Address, Incarnation
 
 from .local_files import LocalFiles
@@ -24,7 +25,10 @@ _FIRST_BUDGET_S, _CHUNK_BUDGET_S = 0.4, 5.0
 """Time for a peer to begin its reply: while other peers remain to be asked, and otherwise."""
 
 _COPY_BUDGET_S = 60.0
-"""Time for a peer to copy and sync new files. The wait ends sooner if its heartbeats stop."""
+"""Time for a peer to copy and sync new files. The wait ends sooner if it becomes unreachable."""
+
+_PROBE_BUDGET_S = 5.0
+"""A peer that answers no probe for this long is unreachable, even if it reaches the leader."""
 
 _SLOW_COPY_S, _SLOW_S = 10.0, 300.0
 """A peer whose copy of a new file exceeds the first time counts as slow for the second."""
@@ -65,10 +69,41 @@ class Peers:
         self._own_id = own_id
         self.own = own
         self._slow_until: dict[Incarnation, float] = {}
+        self.unreachable: set[Address] = set()
+        """The peers that have failed to answer. No file is copied until they answer a probe."""
+        self._reported: set[Address] = set()
 
     def is_slow(self, peer: ArchiverInfo) -> bool:
-        """Return True if a peer has recently delayed a commit, for example by a stalled disk."""
-        return peer.id in self._slow_until and self._log.endpoint.now() < self._slow_until[peer.id]
+        """Return True if a peer is unreachable, or has recently delayed a commit."""
+        slow_until = self._slow_until.get(peer.id, -math.inf)
+        return peer.address in self.unreachable or self._log.endpoint.now() < slow_until
+
+    async def probe_unreachable(self, warn: Callable[[str], None]) -> None:
+        """Probe the unreachable peers, and forget those that answer or whose heartbeats stop."""
+
+        async def probe(address: Address) -> None:
+            if await self._answers(address) or not self._is_live(address):
+                self.unreachable.discard(address)
+                self._reported.discard(address)
+            elif address not in self._reported:
+                self._reported.add(address)
+                warn(f"cannot reach the archiver at {address}: allow UDP between the archivers")
+
+        await asyncio.gather(*map(probe, sorted(self.unreachable)))
+
+    def _is_live(self, address: Address) -> bool:
+        return any(each.address == address for each in self._log.archive.archivers)
+
+    async def _answers(self, address: Address) -> bool:
+        endpoint = self._log.endpoint
+        probe = GetServer(endpoint.new_request())
+        return await ask_or_none(endpoint, address, probe, _PROBE_BUDGET_S) is not None
+
+    async def _wait_until_unreachable(self, address: Address) -> None:
+        while address not in self.unreachable:
+            await asyncio.sleep(_POLL_S)
+            if not await self._answers(address):
+                self.unreachable.add(address)
 
     def ranked(self, name: str) -> list[ArchiverInfo]:
         """Return the live archivers, including this one, with the owners of a file first.
@@ -84,8 +119,9 @@ class Peers:
         return sorted(distinct, key=lambda each: ranks.get(each.id, len(ranks)))
 
     def sources(self, name: str) -> list[Address]:
-        """Return the addresses of the other live archivers, with the owners of a file first."""
-        return [each.address for each in self.ranked(name) if each.id != self._own_id]
+        """Return the other live archivers: the owners of a file first, the unreachable last."""
+        others = [each.address for each in self.ranked(name) if each.id != self._own_id]
+        return sorted(others, key=self.unreachable.__contains__)
 
     async def ask_to_copy(
         self,
@@ -104,16 +140,24 @@ class Peers:
             CopyArchiveFiles, source=self.own(), files=tuple(files), frees_space=frees_space,
             owner=() if as_owner_in is None else ((peer.id, as_owner_in),),
         )  # fmt: skip
+        if address in self.unreachable:
+            return f"the archiver at {address} is unreachable from this one"
         began = self._log.endpoint.now()
         asking = asyncio.ensure_future(archive.connection.query(address, make, _COPY_BUDGET_S))
+        probing = asyncio.ensure_future(self._wait_until_unreachable(address))
         try:
-            while not asking.done() and any(e.address == address for e in archive.archivers):
-                await asyncio.wait([asking], timeout=_POLL_S)
+            while not (asking.done() or probing.done()) and self._is_live(address):
+                await asyncio.wait(
+                    [asking, probing], timeout=_POLL_S, return_when=asyncio.FIRST_COMPLETED
+                )
+            if probing.done():
+                probing.result()
             result = asking.result() if asking.done() else None
         except UnansweredError:
             result = None
         finally:
             asking.cancel()
+            probing.cancel()
             if as_owner_in is None and (now := self._log.endpoint.now()) - began > _SLOW_COPY_S:
                 self._slow_until[peer.id] = now + _SLOW_S
         if isinstance(result, Completed):
