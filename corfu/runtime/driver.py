@@ -814,10 +814,7 @@ class Driver:
                 self._next_denial_log_at = now + _DENIAL_LOG_INTERVAL_S
                 keyless = f"{denial.server} requires keys: start this server with --key cluster.key"
                 reason = keyless if self.handshaker is None else denial.text
-                self._log(
-                    f"another server refuses this one: {reason}; "
-                    "give all servers the same cluster.key"
-                )
+                self._log(f"another server refuses this one: {reason}")
 
     def _finish_receive(self) -> None:
         """Run the post-receive hook and flush, after all received datagrams were handled."""

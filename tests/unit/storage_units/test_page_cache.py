@@ -72,7 +72,7 @@ def test_released_file_is_skipped_and_another_error_is_logged():
     disk.errors[journal_name(3)] = OSError(errno.EMFILE, "Too many open files")
     (line,) = run_rounds(disk, (1, True), (4, True))
     assert disk.dropped == names(2)
-    assert line.endswith("Too many open files")
+    assert "Too many open files; check" in line
 
 
 def test_refused_thread_is_logged_and_stops_nothing(monkeypatch):
@@ -81,7 +81,7 @@ def test_refused_thread_is_logged_and_stops_nothing(monkeypatch):
 
     monkeypatch.setattr(threading.Thread, "start", refuse)
     (line,) = run_rounds(RecordingDisk(), (1, True), (2, True))
-    assert line.endswith("can't start new thread")
+    assert "can't start new thread; check" in line
 
 
 @pytest.mark.parametrize("chain", [[1], [1, 2]], ids=["tail", "head"])
