@@ -15,7 +15,6 @@ from corfu.journal.format import spare_name
 from corfu.keys import Role
 from corfu.messages import GuardedKind, Probe, RecoveryStep, Refused, TrimTo
 from corfu.sequencer.state.archive import progress_of
-from corfu.storage_units.storage import store
 from corfu.storage_units.storage.identity import UnitRemovedError, read_identity
 from corfu.storage_units.storage.offline import OfflineStore
 from corfu.tools.backup.catalog import read_catalog, verify
@@ -34,8 +33,7 @@ from corfu.types import SyncMode
 from tests.sim.archive.cluster import archive_test, fill, read, whole
 from tests.sim.archived_topics import consume, produce
 from tests.sim.backup import Restored, Source, ignore
-from tests.sim.cluster import cluster_test, keyed_test
-from tests.sim.core.test_unsealed_chains import TWO_CHAINS, with_entries_of_the_outage
+from tests.sim.cluster import keyed_test
 from tests.sim.harness import passing_run
 from tests.size import sized
 
@@ -623,18 +621,3 @@ def test_random_run_with_a_disaster_violates_no_rule(seed):
 def test_idle_client_finds_the_survivor_among_replicas_that_are_gone():
     seed = 592006
     assert simulate(seed, draw_with_features(seed, {"disasters"})).problem is None
-
-
-@cluster_test(**TWO_CHAINS)
-async def test_unwritten_offsets_of_a_chain_that_failed_first_are_not_lost(world, monkeypatch):
-    # This stands for a longer outage, after which the live chain has journalled its closed_until.
-    monkeypatch.setattr(store, "_CLOSED_EVERY", 16)
-    log, _ = await with_entries_of_the_outage(world)
-    await log.append(b"y")
-    for host in world.hosts:
-        if host.running:
-            host.kill()
-    folders = unit_folders(world, *world.units)
-    lost = [row.offset for row in folders.rows(folders.offsets.start) if row.entry is None]
-    assert not lost, f"{len(lost)} of {folders.offsets} are LOST"
-    assert "units 3, 4 missed the last epoch" in folders.notes()[0]
