@@ -10,6 +10,8 @@ from collections.abc import Callable
 from functools import cache
 
 _handlers: list[Callable[[], None]] = []
+_exit_threads: dict[int, threading.Thread] = {}
+"""The thread that runs the handlers, by process id, because a fork copies this."""
 
 
 def at_exit(handler: Callable[[], None]) -> None:
@@ -56,7 +58,10 @@ def _start_exit_thread() -> None:
             threads[0].join()
         _run_handlers()
 
-    threading.Thread(target=run, name="corfu-exit", daemon=False).start()
+    thread = threading.Thread(target=run, name="corfu-exit", daemon=False)
+    # Two such threads would wait for each other.
+    if _exit_threads.setdefault(os.getpid(), thread) is thread:
+        thread.start()
 
 
 def _run_handlers() -> None:

@@ -151,6 +151,35 @@ def test_records_submitted_by_a_child_of_multiprocessing_are_appended(
     assert _count(running) - before == RECORDS
 
 
+LATE_THREADS = """
+import multiprocessing, sys, threading, time, corfu.sync
+from corfu.runtime import exit_handlers
+
+# This forces a thread switch while the first log is being opened.
+start = exit_handlers._start_exit_thread
+exit_handlers._start_exit_thread = lambda: (start(), time.sleep(0.3))
+
+def open_late():
+    threading.main_thread().join()
+    corfu.sync.connect().submit(b'x')
+
+def child():
+    for _ in range(4):
+        threading.Thread(target=open_late).start()
+
+process = multiprocessing.get_context("fork").Process(target=child, daemon=True)
+process.start()
+process.join(20)
+sys.exit(process.exitcode != 0)
+"""
+
+
+def test_child_ends_after_several_threads_have_opened_logs_late(running):
+    before = _count(running)
+    assert _program(LATE_THREADS, running.cluster) == (0, "")
+    assert _count(running) - before == 4
+
+
 def test_records_that_cannot_be_appended_at_exit_are_reported_in_one_line(running: Dev) -> None:
     (unit,) = (int(str(each["pid"])) for each in running.processes if each["role"] == "storage")
     stop = f"import signal\nos.kill({unit}, signal.SIGSTOP)\nlog.submit(b'x')\nlog.submit(b'y')\n"
