@@ -49,9 +49,9 @@ def read_environment() -> S3Environment:
         from .s3_credentials import CredentialChain
     except ImportError as error:
         raise StoreError("S3 needs the package botocore: pip install 'corfu-log[s3]'") from error
-    for name in (*_ENDPOINT_VARIABLES, *_REGION_VARIABLES):
+    for name in (*_ENDPOINT_VARIABLES, *_REGION_VARIABLES, "AWS_CA_BUNDLE", "AWS_MAX_ATTEMPTS"):
         if os.environ.get(name) == "":
-            # Empty means unset, as in boto3. obstore reads the environment too, and would use it.
+            # Empty means unset. obstore and botocore read the environment too, and would use it.
             del os.environ[name]
     credentials = CredentialChain()
     profile = credentials.settings

@@ -4,6 +4,7 @@ import asyncio
 import base64
 import hashlib
 import json
+import os
 import socket
 import ssl
 import subprocess
@@ -187,6 +188,14 @@ def test_profile_provides_the_endpoint(server, config, monkeypatch, section):
     for name in ("AWS_ACCESS_KEY_ID", "AWS_SECRET_ACCESS_KEY"):
         monkeypatch.setenv(name, "made-up")
     assert s3_environment.read_environment().endpoint == endpoint
+
+
+def test_empty_variables_count_as_unset(server, config, monkeypatch):
+    config.write_text("[default]\nmax_attempts = 7\n")
+    monkeypatch.setenv("AWS_MAX_ATTEMPTS", "")
+    monkeypatch.setenv("AWS_CA_BUNDLE", "")
+    assert s3_environment.read_environment().attempts == 7
+    assert {"AWS_MAX_ATTEMPTS", "AWS_CA_BUNDLE"}.isdisjoint(os.environ)
 
 
 async def test_rotated_keys_of_a_profile_are_used_without_a_restart(server, config, monkeypatch):
