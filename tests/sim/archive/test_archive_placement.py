@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from corfu.archiver.copies.copies import Copies
 from corfu.archiver.files.placement import FilePlacement
 from corfu.archiver.rebuild import ManifestRebuild
+from corfu.archiver.stores.store import BadFileError
 from corfu.client.archive.placement import (
     retire_archivers,
     set_retiring,
@@ -372,17 +373,19 @@ async def test_evicted_files_that_vanish_from_an_archiver_are_copied_again_in_a_
 async def test_commit_with_too_few_copies_is_reported_and_not_evicted(
     scenario, monkeypatch, is_placed
 ):
-    log, read_from = await scenario.archive_on(), Copies._read_from
+    log, read_own = await scenario.archive_on(), Copies.read_own
 
-    async def read_no_data(self, source, file):
-        return None if file.name.endswith(".data") else await read_from(self, source, file)
+    async def read_no_data(self, name, position, length):
+        if name.endswith(".data"):
+            raise BadFileError(name, "is missing")
+        return await read_own(self, name, position, length)
 
     if is_placed:
         await start_placement(log, 10)
         await wait_until_placed(log, 10)
     # The worker acts as if it had not heard that `min_copies` has risen.
     monkeypatch.setattr(Copies, "_require_copies", lambda *_: None)
-    monkeypatch.setattr(Copies, "_read_from", read_no_data)
+    monkeypatch.setattr(Copies, "read_own", read_no_data)
     last = (await write(scenario, log, 1))[-1].position.offset
     await asyncio.sleep(6)
     status = await log.archive.status(scenario.deadline())
