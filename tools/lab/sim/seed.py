@@ -229,6 +229,7 @@ async def _run(
         async with asyncio.timeout(options.settle_s):
             stalled.stop_writing()
             await _end_work(options, workloads, operator, replica_changes, retirements, copies)
+            await full_chains.free_last_chain()
             await _finish_repairs(world, archive)
             await large.finish()
             await stalled.finish()

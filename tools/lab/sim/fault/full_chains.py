@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 
+from corfu.sequencer.state.retirement import writable_chain_count
 from corfu.tools.lab.sim.checks.recovery import wait_for_redundancy
 from corfu.tools.lab.sim.machine.randomness import generator
 from corfu.tools.lab.sim.options import Options
@@ -43,6 +44,14 @@ class FullChains:
             world.count("disk nearly full")
             world.note(chosen.name, "is nearly full")
             await asyncio.sleep(self._rng.uniform(0.5, 2))
+
+    async def free_last_chain(self) -> None:
+        """Give the disks room if the operator has left only one chain, which must take appends."""
+        states = self._world.states()
+        if self._task is not None and any(writable_chain_count(each) == 1 for each in states):
+            await self._task
+            for host in self._world.units:
+                host.disk.reports_full &= not self._takes_appends(host)
 
     async def finish(self) -> None:
         """Wait until all chains are repaired, also a read-only one, and then give that room."""
