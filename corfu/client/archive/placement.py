@@ -28,6 +28,10 @@ PATIENCE_S_MIN = 10.0
 _STALL_S = 180.0
 """If no file moves for this long, a wait fails even though no archiver reports a problem."""
 
+_STALLED = (
+    "no file has moved for minutes: read the archivers' logs, and check that they reach each other"
+)
+
 
 class MoveProgress(NamedTuple):
     """The state of a move of files.
@@ -103,7 +107,7 @@ async def wait_until_placed(
             moved_at = now()
         left = progress.files_left
         if now() - moved_at > max(timeout_s, PATIENCE_S_MIN if progress.problem else _STALL_S):
-            why = progress.problem or "no file has moved for minutes: read the archivers' logs"
+            why = progress.problem or _STALLED
             raise UnavailableError(f"the change is stored, but is not finished: {why}", "unknown")
         await log.endpoint.sleep(_POLL_S)
         reply = await _report(log, timeout_s)

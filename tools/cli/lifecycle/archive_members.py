@@ -52,8 +52,8 @@ Files move by themselves when archivers are added or lost, so this command usual
 that. If the archive keeps every file on every archiver, the command turns spreading on, which all
 replicas and archivers must support.
 
-If a problem stops the move for --timeout seconds, the command exits with status 4. After that, or
-after Ctrl-C, the files still move.
+If an archiver reports a problem for --timeout seconds, or no file moves for 3 minutes, the command
+exits with status 4. After that, or after Ctrl-C, the files still move.
 """
 )
 @click.option(
@@ -100,8 +100,9 @@ Examples:
 Use the addresses that `corfu status` shows. An archiver that is down can be retired too: the others
 then copy its files now, instead of after ten minutes.
 
-If a problem stops the move for --timeout seconds, the command exits with status 4. After that, or
-after Ctrl-C, the files still move: run the command again before you stop the archiver.
+If an archiver reports a problem for --timeout seconds, or no file moves for 3 minutes, the command
+exits with status 4. After that, or after Ctrl-C, the files still move: run the command again before
+you stop the archiver.
 """
 )
 @click.argument("archivers", metavar="HOST:PORT...", nargs=-1, required=True)
