@@ -105,6 +105,7 @@ class ArchiveClient:
     Attributes:
         archivers: The live archivers, as of the last report of the leader.
         connection: Sends a query to one particular archiver.
+        unanswered: Counts the attempts of `query` that an archiver has not answered.
     """
 
     def __init__(self, cluster: Cluster, directory: DirectoryClient) -> None:
@@ -115,6 +116,7 @@ class ArchiveClient:
         self.archivers: tuple[ArchiverInfo, ...] = ()
         burst_bytes_max = min(settings.read_bytes, settings.ahead_bytes // 2)
         self.connection = ArchiverConnection(cluster.endpoint, burst_bytes_max, settings.part_gap_s)
+        self.unanswered = 0
         self._preferred: Address | None = None
         self._first_budget_s = _QUERY_BUDGET_S
         self._is_on = self._was_idle = False
@@ -505,6 +507,7 @@ class ArchiveClient:
         except DeniedError as error:
             return ArchiveProblem(str(error))
         except UnansweredError:
+            self.unanswered += 1
             return ArchiveProblem(f"the archiver at {to} did not answer")
         if isinstance(result, ArchiveProblem):
             return replace(result, text=f"the archiver at {to} reports: {result.text}")

@@ -1,6 +1,7 @@
 """Gateways that reach the sequencer and their clients, but not the storage units."""
 
 import asyncio
+from contextlib import suppress
 
 import pytest
 
@@ -11,6 +12,8 @@ from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.state.errors import Code
 from corfu.health.summary import Health
 from corfu.tools.cli.reports.gateway_status import with_gateways
+from tests.sim import archived_topics
+from tests.sim.archive.cluster import archive_test
 from tests.sim.gateways import scenario_test
 from tests.sim.kafka_partitions import batch, produce, producing
 
@@ -54,7 +57,8 @@ async def test_cut_off_gateway_gives_up_its_slots_and_takes_them_again(scenario)
     reply = await cut.connect().ask(m.FindCoordinatorRequest(coordinator_keys=["g"]))
     assert reply.coordinators[0].error_code is Code.COORDINATOR_NOT_AVAILABLE
     (problem,) = await problems(scenario)
-    assert problem.startswith(f"gateway {cut.name}:9092 cannot reach the storage units, and has")
+    assert problem.startswith(f"gateway {cut.name}:9092 cannot reach the storage units")
+    assert "has given up its partitions" in problem
     scenario.network.heal()
     await rejoined(cut)
     assert slots(cut) == slots(other) == SLOTS // 2
@@ -123,3 +127,60 @@ async def test_dead_unit_moves_no_slots(scenario, caplog):
     await asyncio.sleep(20)
     assert "cannot reach the storage units" not in caplog.text
     assert [slots(host) for host in scenario.gateways] == [SLOTS // 2] * 2
+
+
+async def ask_leader_from_now_on(scenario):
+    """`scenario.ask` uses the first gateway."""
+    leader = await scenario.leader("t")
+    scenario.gateways.sort(key=lambda host: host is not leader)
+
+
+async def fetch_for(scenario, seconds):
+    """Retry a fetch that cannot succeed, as a consumer does."""
+    until = scenario.loop.time() + seconds
+    while scenario.loop.time() < until:
+        with suppress(ConnectionResetError):
+            assert isinstance(await archived_topics.consume(scenario), Code)
+        await asyncio.sleep(0.5)
+
+
+async def evicted_topic(scenario):
+    """Return the leader of a topic whose record no gateway has read, and the other gateway."""
+    log = await scenario.archive_on()
+    await scenario.create("t")
+    await ask_leader_from_now_on(scenario)
+    await archived_topics.produce(scenario, (b"k", b"old", 1))
+    await scenario.run_archive(log)
+    for host in scenario.gateways:
+        host.kill()
+        host.start()
+    await asyncio.sleep(15)
+    await ask_leader_from_now_on(scenario)
+    return tuple(scenario.gateways)
+
+
+@pytest.mark.more
+@archive_test(gateways=2, archivers=2, units_per_chain=2)
+async def test_gateway_that_reaches_no_archiver_gives_up_its_slots(scenario):
+    cut, other = await evicted_topic(scenario)
+    scenario.network.block([cut.address], [host.address for host in scenario.archivers])
+    await fetch_for(scenario, 25)
+    assert (slots(cut), slots(other)) == (0, SLOTS)
+    await ask_leader_from_now_on(scenario)
+    assert await archived_topics.consume(scenario) == {0: (b"k", b"old")}
+    (problem,) = await problems(scenario)
+    assert "or any archiver, and has given up its partitions" in problem
+    scenario.network.heal()
+    await rejoined(cut)
+    assert not await problems(scenario)
+
+
+@pytest.mark.more
+@archive_test(gateways=2, archivers=2, units_per_chain=2)
+async def test_gateway_reports_nothing_while_all_archivers_are_stopped(scenario, caplog):
+    await evicted_topic(scenario)
+    for host in scenario.archivers:
+        host.kill()
+    await fetch_for(scenario, 25)
+    assert "cannot read partition" in caplog.text
+    assert "cannot reach" not in caplog.text

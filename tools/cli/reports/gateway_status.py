@@ -107,8 +107,8 @@ def _problem(gateway: MemberStatus) -> str:
     has_slots = gateway.target.first < gateway.target.end
     effect = "its partitions are unavailable" if has_slots else "has given up its partitions"
     return (
-        f"gateway {parse_label(gateway.label)[0]} cannot reach the storage units, and {effect}: "
-        "check the network between them. It resumes by itself"
+        f"gateway {parse_label(gateway.label)[0]} cannot reach the storage units, or any archiver, "
+        f"and {effect}: its log names them, so check that network. It resumes by itself"
     )
 
 
