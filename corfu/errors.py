@@ -199,8 +199,8 @@ class TableDroppedError(ChangedError):
 class AppendUnknownError(AppendError):
     """The record may be in the log, or may still arrive there.
 
-    Raised if the call timed out before the outcome was known, or if the offset that may hold the
-    record was trimmed, evicted to the archive or lost in the meantime.
+    Raised if the call timed out, or the client closed or failed, before the outcome was known, or
+    if the offset that may hold the record was trimmed, evicted or lost in the meantime.
     """
 
     outcome: Outcome = "unknown"

@@ -52,7 +52,7 @@ Files move by themselves when archivers are added or lost, so this command usual
 that. If the archive keeps every file on every archiver, the command turns spreading on, which all
 replicas and archivers must support.
 
-If an archiver reports a problem for --timeout seconds, or no file moves for 3 minutes, the command
+If no file moves for --timeout seconds (at least 10, or 180 without a reported problem), the command
 exits with status 4. After that, or after Ctrl-C, the files still move.
 """
 )
@@ -100,7 +100,7 @@ Examples:
 Use the addresses that `corfu status` shows. An archiver that is down can be retired too: the others
 then copy its files now, instead of after ten minutes.
 
-If an archiver reports a problem for --timeout seconds, or no file moves for 3 minutes, the command
+If no file moves for --timeout seconds (at least 10, or 180 without a reported problem), the command
 exits with status 4. After that, or after Ctrl-C, the files still move: run the command again before
 you stop the archiver.
 """
