@@ -31,7 +31,9 @@ IN_PROGRESS_MAX = 16
 MEMBER_LABEL_MAX = 100
 
 CUT_OFF_SUFFIX = " units=unreachable"
-"""The end of a gateway's member label while it cannot reach the units, or any archiver."""
+"""The end of a gateway's member label while it cannot reach the storage units."""
+NO_ARCHIVER_SUFFIX = " archive=silent"
+"""The end of a Kafka gateway's label while it reaches the units, but no archiver."""
 STANDBY_SUFFIX = " state=standby"
 """Ends the label of a gateway that takes no slots because it lacks a listener."""
 

@@ -21,6 +21,7 @@ from corfu.messages import (
     CUT_OFF_SUFFIX,
     GATEWAYS_GROUP,
     MEMBER_LABEL_MAX,
+    NO_ARCHIVER_SUFFIX,
     STANDBY_SUFFIX,
     GetGroup,
     GroupHeartbeat,
@@ -90,7 +91,7 @@ class GatewayMembership:
         self._leaving = False
         """Whether the gateway is releasing all slots, because it stops or has withdrawn."""
         self._is_stopping = False
-        self._is_cut_off = False
+        self._is_cut_off = self._lacks_archivers = False
         self._is_rejoining = False
 
     def fence(self, slot: int) -> int | None:
@@ -125,8 +126,18 @@ class GatewayMembership:
     def set_cut_off(self, is_cut_off: bool) -> None:
         """Report in the member label whether this gateway is cut off from the storage units."""
         self._is_cut_off = is_cut_off
+        self._update_label()
+
+    def set_lacks_archivers(self, lacks_archivers: bool) -> None:
+        """Report in the member label whether this gateway reaches no archiver."""
+        self._lacks_archivers = lacks_archivers
+        self._update_label()
+
+    def _update_label(self) -> None:
+        suffix = CUT_OFF_SUFFIX if self._is_cut_off else NO_ARCHIVER_SUFFIX * self._lacks_archivers
         if self._heartbeats is not None:
-            self._heartbeats.label = self._label + CUT_OFF_SUFFIX * is_cut_off
+            self._heartbeats.label = self._label + suffix
+            assert len(self._heartbeats.label) <= MEMBER_LABEL_MAX
             self.wake_heartbeat()
 
     @property

@@ -1,4 +1,4 @@
-"""Detects that a gateway cannot reach the units or any archiver, and decides when it withdraws.
+"""Detects that a gateway cannot reach the storage units, and decides when it gives up its slots.
 
 Heartbeats go to the sequencer, so such a gateway would otherwise keep slots that it cannot serve.
 It first reports the problem in its member label. It withdraws only if another gateway does not
@@ -14,8 +14,8 @@ from contextlib import suppress
 
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError, UnavailableError
-from corfu.messages import CUT_OFF_SUFFIX, GetServer, Inspect
-from corfu.ports import UnansweredError, ask_or_none
+from corfu.messages import CUT_OFF_SUFFIX, Inspect
+from corfu.ports import UnansweredError
 from corfu.types import Address, Offset
 
 from .membership import GatewayMembership, live_gateways
@@ -30,9 +30,6 @@ _PROBE_S = 1.0
 _FAILURES_TO_REPORT = 4
 """Consecutive failed probes before the report. By then the leader has replaced a dead unit."""
 
-_ARCHIVER_FAILURES_IGNORED = 2
-"""After this many failed probes, the leader no longer lists an archiver that has stopped."""
-
 _FAILURES_TO_WITHDRAW = 4
 """Further failed probes before withdrawing. By then other affected gateways have reported too."""
 
@@ -44,7 +41,7 @@ _STABLE_S = 600.0
 
 
 class ReachabilityMonitor:
-    """Probes the servers, and withdraws the gateway from its group while it alone is cut off.
+    """Probes the units, and withdraws the gateway from its group while it alone is cut off.
 
     It counts probes and not time, so a stall of this process is not mistaken for a failure.
     """
@@ -61,9 +58,6 @@ class ReachabilityMonitor:
         self._membership = membership
         self._catch_up = catch_up
         self._replayed = replayed
-        self._explained = 0
-        """The value of `ArchiveClient.unanswered` when the archivers were last found reachable."""
-        self._archiver_failures = 0
 
     async def run(self) -> None:
         """Monitor the units until cancelled."""
@@ -72,14 +66,14 @@ class ReachabilityMonitor:
             await self._wait_for_failure()
             self._membership.set_cut_off(True)
             if await self._should_withdraw():
-                LOG.warning("handing all slots to the gateways that reach those servers")
+                LOG.warning("handing all slots to the gateways that reach the storage units")
                 self._membership.withdraw()
                 is_stable = now() >= stable_at
                 successes = _SUCCESSES_MIN if is_stable else min(2 * successes, _SUCCESSES_MAX)
                 await self._wait_for_recovery(successes)
                 await self._replay_backlog()
                 stable_at = now() + _STABLE_S
-            LOG.info("the storage units and archivers answer again")
+            LOG.info("the storage units answer again")
             self._membership.set_cut_off(False)
 
     async def _wait_for_failure(self) -> None:
@@ -89,9 +83,7 @@ class ReachabilityMonitor:
                 await self._log.endpoint.sleep(_PROBE_INTERVAL_S)
             silent = await self._probe()
             failures = failures + 1 if silent else 0
-        LOG.warning(
-            "cannot reach the storage units or archivers at %s", ", ".join(map(str, silent))
-        )
+        LOG.warning("cannot reach the storage units at %s", ", ".join(map(str, silent)))
 
     async def _should_withdraw(self) -> bool:
         """Return True once another gateway should take over, or False once the units answer."""
@@ -136,31 +128,6 @@ class ReachabilityMonitor:
         )
 
     async def _probe(self) -> list[Address]:
-        """Return the servers that this gateway needs, and that do not answer."""
-        return await self._silent_units() or await self._silent_archivers()
-
-    async def _silent_archivers(self) -> list[Address]:
-        """Return the live archivers if none answers. Only an unanswered read starts the probes."""
-        archive, endpoint = self._log.archive, self._log.endpoint
-        if archive.unanswered == self._explained:
-            return []
-        deadline = endpoint.now() + _PROBE_S
-        with suppress(CorfuError):
-            await archive.report(deadline)
-        addresses = [each.address for each in archive.archivers]
-        probes = (
-            ask_or_none(endpoint, each, GetServer(endpoint.new_request()), _PROBE_S)
-            for each in addresses
-        )
-        if not addresses or any(each is not None for each in await asyncio.gather(*probes)):
-            self._explained, self._archiver_failures = archive.unanswered, 0
-            return []
-        # A refusal of the key ends a probe early.
-        await endpoint.sleep(max(deadline - endpoint.now(), 0))
-        self._archiver_failures += 1
-        return addresses if self._archiver_failures > _ARCHIVER_FAILURES_IGNORED else []
-
-    async def _silent_units(self) -> list[Address]:
         """Return the heads and tail units of the current chains that do not answer."""
         cluster = self._log.internals.backend.cluster
         ends = {

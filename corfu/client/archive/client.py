@@ -504,10 +504,10 @@ class ArchiveClient:
         began = self._endpoint.now()
         try:
             result = await self.connection.query(to, make, budget_s)
-        except DeniedError as error:
-            return ArchiveProblem(str(error))
-        except UnansweredError:
+        except UnansweredError as error:
             self.unanswered += 1
+            if isinstance(error, DeniedError):
+                return ArchiveProblem(str(error))
             return ArchiveProblem(f"the archiver at {to} did not answer")
         if isinstance(result, ArchiveProblem):
             return replace(result, text=f"the archiver at {to} reports: {result.text}")

@@ -20,6 +20,7 @@ from corfu.errors import (
 from corfu.formats.labels import (
     SLOTS,
 )
+from corfu.gateway.core.archiver_monitor import monitor_archivers
 from corfu.gateway.core.catalog_entries import Interface
 from corfu.gateway.core.membership import GatewayMembership, live_gateways
 from corfu.gateway.core.reachability import ReachabilityMonitor
@@ -374,6 +375,7 @@ class Broker:
             ReachabilityMonitor(
                 self.log, self._membership, self.catch_up, lambda: self.applied_until
             ).run(),
+            monitor_archivers(self.log, self._membership.set_lacks_archivers),
             retry_until_available(self.log, self._claim),
             retry_until_available(self.log, self._run_maintenance),
             retry_until_available(self.log, lambda: watch_archive(self)),

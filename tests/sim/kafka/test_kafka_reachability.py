@@ -57,8 +57,7 @@ async def test_cut_off_gateway_gives_up_its_slots_and_takes_them_again(scenario)
     reply = await cut.connect().ask(m.FindCoordinatorRequest(coordinator_keys=["g"]))
     assert reply.coordinators[0].error_code is Code.COORDINATOR_NOT_AVAILABLE
     (problem,) = await problems(scenario)
-    assert problem.startswith(f"gateway {cut.name}:9092 cannot reach the storage units")
-    assert "has given up its partitions" in problem
+    assert problem.startswith(f"gateway {cut.name}:9092 cannot reach the storage units, and has")
     scenario.network.heal()
     await rejoined(cut)
     assert slots(cut) == slots(other) == SLOTS // 2
@@ -161,18 +160,22 @@ async def evicted_topic(scenario):
 
 @pytest.mark.more
 @archive_test(gateways=2, archivers=2, units_per_chain=2)
-async def test_gateway_that_reaches_no_archiver_gives_up_its_slots(scenario):
+async def test_gateway_that_reaches_no_archiver_is_reported_until_it_does(scenario):
     cut, other = await evicted_topic(scenario)
     scenario.network.block([cut.address], [host.address for host in scenario.archivers])
-    await fetch_for(scenario, 25)
-    assert (slots(cut), slots(other)) == (0, SLOTS)
-    await ask_leader_from_now_on(scenario)
-    assert await archived_topics.consume(scenario) == {0: (b"k", b"old")}
+    await fetch_for(scenario, 20)
     (problem,) = await problems(scenario)
-    assert "or any archiver, and has given up its partitions" in problem
+    assert problem.startswith(f"gateway {cut.name}:9092 reaches no archiver")
+    assert slots(cut) == slots(other) == SLOTS // 2
+    for step in ("kill", "start"):
+        for host in scenario.archivers:
+            getattr(host, step)()
+        await asyncio.sleep(10)
+        assert await problems(scenario) == (problem,)
     scenario.network.heal()
-    await rejoined(cut)
+    await asyncio.sleep(5)
     assert not await problems(scenario)
+    assert await archived_topics.consume(scenario) == {0: (b"k", b"old")}
 
 
 @pytest.mark.more

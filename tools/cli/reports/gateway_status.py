@@ -16,6 +16,7 @@ from corfu.health.summary import Health
 from corfu.messages import (
     CUT_OFF_SUFFIX,
     GATEWAYS_GROUP,
+    NO_ARCHIVER_SUFFIX,
     STANDBY_SUFFIX,
     Cell,
     CellsAre,
@@ -42,8 +43,14 @@ async def read_gateways(
 
 
 def with_gateways(health: Health, gateways: Sequence[MemberStatus]) -> Health:
-    """Return `health` with the gateways that are cut off from the units, or lack a listener."""
+    """Return `health` with the gateways that are cut off from servers, or lack a listener."""
     found = [_problem(each) for each in gateways if each.label.endswith(CUT_OFF_SUFFIX)]
+    found += [
+        f"gateway {parse_label(each.label)[0]} reaches no archiver, so its consumers cannot read "
+        "evicted records: check the network between them, or stop that gateway"
+        for each in gateways
+        if each.label.endswith(NO_ARCHIVER_SUFFIX)
+    ]
     found += [
         f"gateway {parse_label(each.label)[0]} is on standby, because it lacks a listener that the "
         "others have: give all gateways the same listeners"
@@ -107,8 +114,8 @@ def _problem(gateway: MemberStatus) -> str:
     has_slots = gateway.target.first < gateway.target.end
     effect = "its partitions are unavailable" if has_slots else "has given up its partitions"
     return (
-        f"gateway {parse_label(gateway.label)[0]} cannot reach the storage units, or any archiver, "
-        f"and {effect}: its log names them, so check that network. It resumes by itself"
+        f"gateway {parse_label(gateway.label)[0]} cannot reach the storage units, and {effect}: "
+        "check the network between them. It resumes by itself"
     )
 
 
