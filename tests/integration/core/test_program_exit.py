@@ -126,6 +126,8 @@ if {use!r} == "import":
     LOG = corfu.sync.connect()
 
 if __name__ == "__main__":
+    # Otherwise the fork server may import this module, and its children cannot use its log.
+    multiprocessing.set_forkserver_preload([])
     process = multiprocessing.get_context({method!r}).Process(target=child, args=({use!r},))
     process.start()
     process.join()
