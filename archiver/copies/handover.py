@@ -88,7 +88,7 @@ class FileHandover:
         if self._failures == _WARNING_FAILURES:
             self._warn(
                 f"cannot hand {file.name} over to its owners: {problem}; "
-                "it stays here until those archivers can be reached"
+                "it stays here until they have confirmed their copies"
             )
         # The file moves to the end, so that it does not block the others.
         if (surplus := self._copies.local.surplus).pop(file.name, None) is not None:
