@@ -12,7 +12,7 @@ from typing import Protocol, runtime_checkable
 from msgspec import Struct
 
 from corfu.errors import AccessError, PortableError
-from corfu.messages import CountsAre, GetCounts, Message
+from corfu.messages import CountsAre, GetCounts, GetServer, Message
 from corfu.types import Address, ClusterId, RequestId
 
 
@@ -311,6 +311,12 @@ async def ask_or_none(
         return await network.ask(to, message, budget_s)
     except UnansweredError:
         return None
+
+
+async def answers_probe(network: Network, server: Address, budget_s: float) -> bool:
+    """Return True if a server of any role replies. One that refuses the key does not."""
+    reply = await ask_or_none(network, server, GetServer(network.new_request()), budget_s)
+    return reply is not None
 
 
 async def ask_counters(network: Network, server: Address, budget_s: float) -> dict[str, int] | None:

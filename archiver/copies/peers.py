@@ -11,8 +11,8 @@ from corfu.archiver.files.catalog import LruCache
 from corfu.archiver.stores.store import ArchiveStore, BadFileError, FileError, StoreError
 from corfu.client.log_client import LogClient
 from corfu.formats.archive_results import ArchiveProblem, Completed, FileChunk
-from corfu.messages import ArchiverInfo, CopyArchiveFiles, GetServer, ReadArchiveFile, StoredFile
-from corfu.ports import UnansweredError, ask_or_none
+from corfu.messages import ArchiverInfo, CopyArchiveFiles, ReadArchiveFile, StoredFile
+from corfu.ports import UnansweredError, answers_probe
 from corfu.types import Address, Incarnation
 
 from .local_files import LocalFiles
@@ -95,9 +95,7 @@ class Peers:
         return any(each.address == address for each in self._log.archive.archivers)
 
     async def _answers(self, address: Address) -> bool:
-        endpoint = self._log.endpoint
-        probe = GetServer(endpoint.new_request())
-        return await ask_or_none(endpoint, address, probe, _PROBE_BUDGET_S) is not None
+        return await answers_probe(self._log.endpoint, address, _PROBE_BUDGET_S)
 
     async def _wait_until_unreachable(self, address: Address) -> None:
         while address not in self.unreachable:

@@ -12,8 +12,7 @@ from contextlib import suppress
 
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError
-from corfu.messages import GetServer
-from corfu.ports import ask_or_none
+from corfu.ports import answers_probe
 from corfu.types import Address
 
 from .tasks import LOG
@@ -38,7 +37,8 @@ async def monitor_archivers(log: LogClient, report: Callable[[bool], None]) -> N
         # A new leader lists no archivers at first, which proves nothing.
         if not (archivers := await _live_archivers(log)):
             continue
-        if await _any_answers(log, archivers):
+        probes = (answers_probe(log.endpoint, each, _PROBE_S) for each in archivers)
+        if any(await asyncio.gather(*probes)):
             if failures >= _FAILURES_TO_REPORT:
                 LOG.info("an archiver answers again")
                 report(False)
@@ -54,12 +54,3 @@ async def _live_archivers(log: LogClient) -> list[Address]:
         reply = await log.archive.report(log.endpoint.now() + _PROBE_S)
         return [each.address for each in reply.archivers]
     return []
-
-
-async def _any_answers(log: LogClient, archivers: list[Address]) -> bool:
-    endpoint = log.endpoint
-    probes = (
-        ask_or_none(endpoint, each, GetServer(endpoint.new_request()), _PROBE_S)
-        for each in archivers
-    )
-    return any(reply is not None for reply in await asyncio.gather(*probes))

@@ -2,8 +2,6 @@
 
 from __future__ import annotations
 
-from contextlib import suppress
-
 import click
 
 from corfu.archiver.copies.copies import copies_at, read_file
@@ -105,8 +103,7 @@ async def _find_lost_file(log: LogClient, name: str) -> DataFile | None:
                 Status.NO,
             )
     # An object store has only one copy.
-    with suppress(BadFileError):
-        await assemble_file(file, [] if status.config.store else copies_at(log, archivers))
+    if not status.config.store and await _can_assemble(log, archivers, file):
         raise CommandError(
             f"each block of {name} is intact in some copy, so the archivers can repair it: nothing "
             "was abandoned",
@@ -115,6 +112,14 @@ async def _find_lost_file(log: LogClient, name: str) -> DataFile | None:
     for warning in await absent_folder_warnings(log, request_deadline(log)):
         warn(warning)
     return file
+
+
+async def _can_assemble(log: LogClient, archivers: list[Address], file: DataFile) -> bool:
+    try:
+        await assemble_file(file, copies_at(log, archivers))
+    except BadFileError:
+        return False
+    return True
 
 
 async def _read_manifest(

@@ -50,19 +50,21 @@ class FullChains:
         states = self._world.states()
         if self._task is not None and any(writable_chain_count(each) == 1 for each in states):
             await self._task
-            for host in self._world.units:
-                host.disk.reports_full &= not self._takes_appends(host)
+            self._free_open_chains()
 
     async def finish(self) -> None:
         """Wait until all chains are repaired, also a read-only one, and then give that room."""
         if self._task is not None:
             await self._task
-            for host in self._world.units:
-                # The rebuild of a full unit that takes appends waits for space.
-                host.disk.reports_full &= not self._takes_appends(host)
+            # The rebuild of a full unit that takes appends waits for space.
+            self._free_open_chains()
             await wait_for_redundancy(self._world)
             for host in self._world.units:
                 host.disk.reports_full = False
+
+    def _free_open_chains(self) -> None:
+        for host in self._world.units:
+            host.disk.reports_full &= not self._takes_appends(host)
 
     def _takes_appends(self, host: Host) -> bool:
         id_, states = self._world.units.index(host) + 1, self._world.states()
