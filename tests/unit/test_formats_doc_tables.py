@@ -158,13 +158,25 @@ def value_rows() -> list[list[str]]:
     return sorted(rows)
 
 
+def _expanded_rows(heading: str) -> list[list[str]]:
+    """Return a table of fields with one row for each number, and with `as for` written out."""
+    rows: list[list[str]] = []
+    for members, cell in rows_of(heading):
+        fields = cell
+        if shared := re.fullmatch(r"as for (\w+), then (.+)", cell):
+            (prefix,) = (row[2] for row in rows if row[1] == shared[1])
+            fields = f"{prefix}, {shared[2]}"
+        rows += [[*member.split(), fields] for member in members.split(", ")]
+    return sorted(rows, key=lambda row: int(row[0]))
+
+
 def test_shapes_of_control_messages_are_those_of_the_code() -> None:
-    assert rows_of("Packed messages") == message_rows(packed=True)
-    assert rows_of("CBOR messages") == message_rows(packed=False)
+    assert _expanded_rows("Packed messages") == message_rows(packed=True)
+    assert _expanded_rows("CBOR messages") == message_rows(packed=False)
 
 
 def test_shapes_of_commands_are_those_of_the_code() -> None:
-    assert rows_of("Commands") == command_rows()
+    assert _expanded_rows("Commands") == command_rows()
 
 
 def test_shapes_of_values_are_those_of_the_code() -> None:

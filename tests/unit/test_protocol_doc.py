@@ -53,10 +53,7 @@ def test_index_ends_with_the_rules_that_no_test_holds() -> None:
     assert printed == "one: First.\n  a.py\n  b.py::c\n\nHeld by no test: 1\n  two: Second.\n"
 
 
-def test_protocol_doc_lists_every_message_by_its_number() -> None:
-    missing = [
-        f"{number} {message.__name__}"
-        for number, message in KINDS.items()
-        if not re.search(rf"\b{number} (\| )?{message.__name__}\b", TEXT)
-    ]
-    assert missing == []
+def test_protocol_doc_lists_every_message() -> None:
+    """`test_formats_doc_tables.py` checks their numbers."""
+    listed = set(re.findall(r"\w+", TEXT[TEXT.index("\n| to |") : TEXT.index("\nThe detail of")]))
+    assert {message.__name__ for message in KINDS.values()} - listed == set()

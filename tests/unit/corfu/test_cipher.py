@@ -100,8 +100,9 @@ def documented_roles():
     """Return each message kind's role from the documented tables. Replies follow `->`."""
     text = (ROOT / "docs" / "internals/messages.md").read_text()
     found = {number: Role.SERVER for number, kind in KINDS.items() if kind in REPLIES}
-    for role, cell in re.findall(r"\| (reader|writer|admin|server) \| (\d[^|]*)", text):
-        for number in map(int, re.findall(r"\b(\d+) [A-Z]", cell)):
+    numbers = {kind.__name__: number for number, kind in KINDS.items()}
+    for role, cell in re.findall(r"\| (reader|writer|admin|server) \| ([A-Z][^|]*)", text):
+        for number in (numbers[name] for name in re.findall(r"\w+", cell)):
             if KINDS[number] not in REPLIES:
                 # Several kinds of server may handle a message, but for the same role.
                 assert found.setdefault(number, Role[role.upper()]) is Role[role.upper()]
