@@ -15,14 +15,18 @@ import click
 
 from corfu.sequencer import server as sequencer
 from corfu.storage_units import server as storage
+from corfu.tools.cli.cluster.goals import goal_options
 from corfu.tools.cli.command_list import SECTIONS
 from corfu.tools.cli.common.common_options import change_options
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import STATUS_HELP
 from corfu.tools.cli.main import cli
+from corfu.tools.cli.streams.group_options import count_option
 
 PAGE = Path(__file__).resolve().parents[1] / "reference" / "commands.md"
 LINE_CHARACTERS_MAX = 130
+REPEATED_WORDS_MAX = 20
+"""Options that an earlier command shares are described again only if they are this short."""
 
 INTRODUCTION = """\
 # Commands
@@ -36,6 +40,9 @@ corfu stream trim --help    # show the options and examples of one command
 ```"""
 
 Row = tuple[str, str]
+
+FirstUses = dict[Row | str, str]
+"""The command whose section first has an option's row, or a paragraph of the help."""
 
 CODE = re.compile(r"(`[^`]+`|(?<![\w-])(?:-o \w+|--sync os|--?[a-z][a-z-]*)\b|docs/[\w/-]+\.md)")
 """The parts of a help text that are not prose: quoted code, an option, or a page of the manual."""
@@ -60,9 +67,14 @@ def table(heading: Row, rows: Iterable[Row]) -> str:
     return "\n".join([head, "|---|---|", *body])
 
 
-def link(path: str) -> str:
-    """Return a link to the section of a command."""
-    return f"[`{path}`](#{path.replace(' ', '-')})"
+def link(path: str, label: str = "") -> str:
+    """Return a link to the section of a command. The label defaults to its full name."""
+    return f"[`{label or path}`](#{path.replace(' ', '-')})"
+
+
+def short_links(paths: Iterable[str]) -> str:
+    """Return links to commands, each labelled with the last word of its name."""
+    return ", ".join(link(path, path.split()[-1]) for path in paths)
 
 
 def text_blocks(text: str | None) -> Iterator[str]:
@@ -127,19 +139,69 @@ def option_rows(command: click.Command) -> dict[str, Row]:
     return rows
 
 
-COMMON_OPTIONS = option_rows(click.command()(change_options(dictionary_option(lambda: None))))
+COMMON_OPTIONS = {
+    name: row
+    for add_options in (change_options, goal_options, dictionary_option, count_option)
+    for name, row in option_rows(click.command()(add_options(lambda: None))).items()
+}
+DEFAULT_OPTIONS = ("--cluster", "--key", "--timeout", "-o")
+"""The common options that a command takes unless its section says otherwise."""
 
 
-def usage(path: str, command: click.Command) -> str:
-    """Return the usage line of a command."""
-    words = [path, "[OPTIONS]"]
+def argument_names(command: click.Command) -> Iterator[str]:
+    """Yield the placeholders of a command's arguments."""
     for argument in command.params:
         if isinstance(argument, click.Argument):
             word = value_name(argument)
             if not argument.metavar:
                 word = (word if argument.required else f"[{word}]") + "..." * (argument.nargs < 0)
-            words.append(word)
-    return f"Usage: `{' '.join(words)}`"
+            yield word
+
+
+def argument_blocks(names: Iterable[str]) -> Iterator[str]:
+    """Yield the line that lists a command's arguments, if it has any."""
+    if text := " ".join(names):
+        yield f"Arguments: `{text}`"
+
+
+def shortened(path: str, block: str, first_uses: FirstUses) -> str:
+    """Return a block of the help, or a link if an earlier command has the same paragraph."""
+    first = first_uses.setdefault(block, path)
+    if first == path or block.startswith("```"):
+        return block
+    if block.startswith("Exit status"):
+        return f"The exit statuses are those of {link(first)}."
+    opening, *rest = re.split(r"(?<=\.)\s", block)
+    return f"{opening} See {link(first)} for details." if rest else block
+
+
+def option_blocks(path: str, rows: list[Row], first_uses: FirstUses) -> Iterator[str]:
+    """Yield the table of a command's options, and links for those that are described earlier."""
+    by_command: dict[str, list[Row]] = {}
+    for row in rows:
+        by_command.setdefault(first_uses.setdefault(row, path), []).append(row)
+    shared = {
+        other: same
+        for other, same in by_command.items()
+        if other != path and sum(len(text.split()) for _, text in same) > REPEATED_WORDS_MAX
+    }
+    own = [row for row in rows if first_uses[row] not in shared]
+    if len(own) == 1:
+        yield "Option {}: {}".format(*own[0])
+    elif own:
+        yield table(("Option", "Meaning"), own)
+    for other, same in shared.items():
+        names = re.findall(r"`(-[\w-]+)", " ".join(cell for cell, _ in same))
+        yield f"Options as for {link(other)}: {markdown(', '.join(names))}."
+
+
+def common_option_blocks(names: list[str]) -> Iterator[str]:
+    """Yield the line on a command's common options, unless they are the default ones."""
+    if not set(DEFAULT_OPTIONS) <= set(names):
+        listed = f"only {markdown(', '.join(names))}" if names else "none"
+        yield f"[Common options](#common-options): {listed}."
+    elif further := [name for name in names if name not in DEFAULT_OPTIONS]:
+        yield f"[Common options](#common-options): also {markdown(', '.join(further))}."
 
 
 def subcommands(path: str, group: click.Group) -> dict[str, click.Command]:
@@ -154,19 +216,18 @@ def summary(command: click.Command) -> str:
     return markdown(re.split(r"(?<=\.)\s", command.help)[0])
 
 
-def command_blocks(path: str, command: click.Command) -> Iterator[str]:
+def command_blocks(path: str, command: click.Command, first_uses: FirstUses) -> Iterator[str]:
     """Yield the section of a command of `corfu`, and those of its subcommands."""
     yield f"{'###' if path.count(' ') == 1 else '####'} {path}"
     yield from text_blocks(inspect.cleandoc(command.help))
-    if not isinstance(command, click.Group):
-        yield usage(path, command)
-    yield from text_blocks(command.epilog)
+    yield from argument_blocks(argument_names(command))
+    yield from (shortened(path, block, first_uses) for block in text_blocks(command.epilog))
     rows = option_rows(command)
     common = [name for name, row in COMMON_OPTIONS.items() if rows.get(name) == row]
-    if own := [row for name, row in rows.items() if name not in common]:
-        yield table(("Option", "Meaning"), own)
-    if common:
-        yield f"[Common options](#common-options): {markdown(', '.join(common))}."
+    own = [row for name, row in rows.items() if name not in common]
+    yield from option_blocks(path, own, first_uses)
+    if common or not isinstance(command, click.Group):
+        yield from common_option_blocks(common)
     if not isinstance(command, click.Group):
         return
     below = subcommands(path, command)
@@ -174,9 +235,9 @@ def command_blocks(path: str, command: click.Command) -> Iterator[str]:
         yield "The `--help` of each benchmark describes its workloads and options."
         yield table(("Command", "Purpose"), [(f"`{n}`", summary(e)) for n, e in below.items()])
         return
-    yield table(("Command", "Purpose"), [(link(n), summary(e)) for n, e in below.items()])
+    yield f"Subcommands: {short_links(below)}."
     for name, each in below.items():
-        yield from command_blocks(name, each)
+        yield from command_blocks(name, each, first_uses)
 
 
 def server_option_row(action: argparse.Action) -> Row:
@@ -187,7 +248,7 @@ def server_option_row(action: argparse.Action) -> Row:
     return option_row(action.option_strings, "" if action.nargs == 0 else value, text)
 
 
-def server_blocks(parser: argparse.ArgumentParser) -> Iterator[str]:
+def server_blocks(parser: argparse.ArgumentParser, first_uses: FirstUses) -> Iterator[str]:
     """Yield the section of a server, and those of its subcommands."""
     # The name alone would have the same anchor as the command `corfu sequencer`.
     yield f"### The server {parser.prog}"
@@ -198,12 +259,11 @@ def server_blocks(parser: argparse.ArgumentParser) -> Iterator[str]:
     for listed in commands._choices_actions:
         path, actions = f"{parser.prog} {listed.dest}", commands.choices[listed.dest]._actions
         shown = [each for each in actions if each.dest != "help" and each.help != argparse.SUPPRESS]
-        arguments = [each.metavar for each in shown if not each.option_strings]
         yield f"#### {path}"
         yield f"{listed.help.capitalize()}."
-        yield f"Usage: `{' '.join([path, '[OPTIONS]', *arguments])}`"
+        yield from argument_blocks(each.metavar for each in shown if not each.option_strings)
         rows = [server_option_row(each) for each in shown if each.option_strings]
-        yield table(("Option", "Meaning"), rows)
+        yield from option_blocks(path, rows, first_uses)
 
 
 def page_blocks() -> Iterator[str]:
@@ -213,24 +273,25 @@ def page_blocks() -> Iterator[str]:
     servers = sequencer.parser(), storage.parser()
     yield INTRODUCTION
     yield "## Index"
-    for title, paths in sections.items():
-        yield table((title, "Purpose"), [(link(path), summary(commands[path])) for path in paths])
-    rows = [(f"[`{e.prog}`](#the-server-{e.prog})", markdown(e.description)) for e in servers]
-    yield table(("Servers", "Purpose"), rows)
+    index = {title: short_links(paths) for title, paths in sections.items()}
+    index["Servers"] = ", ".join(f"[`{e.prog}`](#the-server-{e.prog})" for e in servers)
+    yield "\n".join(f"- **{title}:** {links}" for title, links in index.items())
     yield "## Common options"
-    yield "The section of each command says which of these options it takes."
+    defaults = markdown(", ".join(DEFAULT_OPTIONS))
+    yield f"A command of `corfu` takes these options unless its section says otherwise: {defaults}."
     yield table(("Option", "Meaning"), COMMON_OPTIONS.values())
     yield "## Exit statuses"
     yield "These are the exit statuses of `corfu`. The [servers](#servers) have their own."
     statuses = re.findall(r"^  (\d+) +(.)(.*)", STATUS_HELP, re.MULTILINE)
     yield table(("Status", "Meaning"), [(n, first.upper() + rest) for n, first, rest in statuses])
+    first_uses: FirstUses = {}
     for title, paths in sections.items():
         yield f"## {title}"
         for path in paths:
-            yield from command_blocks(path, commands[path])
+            yield from command_blocks(path, commands[path], first_uses)
     yield "## Servers"
     for server in servers:
-        yield from server_blocks(server)
+        yield from server_blocks(server, first_uses)
 
 
 def page_text() -> str:

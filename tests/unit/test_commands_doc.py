@@ -47,12 +47,24 @@ def test_summaries_in_the_list_are_those_of_the_commands():
         assert each.summary == cli.get_command(None, name).short_help
 
 
+def implied_options(section):
+    """Return the common options that a command's section does not have to name."""
+    if re.search(r"\(#common-options\): (only|none)", section):
+        return set()
+    return set(re.findall(r"`(-[\w-]+)", re.search("section says otherwise: .*", PAGE)[0]))
+
+
 def test_page_has_every_command_with_its_options():
     for path, command in list(listed("corfu", cli))[1:]:
-        assert f"`{path}`" in PAGE
-        if not path.startswith("corfu bench "):
+        if path.startswith("corfu bench "):
+            assert f"`{path}`" in PAGE
+        else:
+            assert f"](#{path.replace(' ', '-')})" in PAGE
             section = PAGE.split(f"# {path}\n")[1].partition("\n##")[0]
-            assert option_names(command) - {"--output"} <= set(re.findall(r"`(-[\w-]+)", section))
+            named = set(re.findall(r"`(-[\w-]+)", section))
+            implied = set() if isinstance(command, click.Group) else implied_options(section)
+            assert implied <= option_names(command), path
+            assert option_names(command) - {"--output"} <= named | implied, path
 
 
 def test_headings_have_distinct_anchors():
