@@ -314,7 +314,8 @@ class UnitProcess:
         core.wait_for_rules(waits=not self.key_manager.is_current)
         if isinstance(self._disk, DirectDisk):
             core.read_directly(self._disk.read_cached)
-            self._cache_dropper = UpstreamCacheDropper(self._disk, self._log)
+            file_bytes = settings.journal_file_bytes
+            self._cache_dropper = UpstreamCacheDropper(self._disk, file_bytes, self._log)
         if self._native is not None:
             self._enable_fast_commits(core, self._native, synced=synced)
         self._start_driver(core, self._worker if synced else UnsyncedWorker(self._worker))

@@ -1,4 +1,4 @@
-"""Reads how much memory Linux has left for a process. psutil would ignore a container's limit."""
+"""Reads how Linux uses its memory. psutil would ignore a container's limit."""
 
 from __future__ import annotations
 
@@ -17,6 +17,11 @@ def spare_memory_bytes(root: Path = Path("/")) -> int:
     host = 1024 * total_kb, 1024 * (total_kb - available_kb)
     limits = host, *_cgroup_limits(root), *_process_limits(root / "proc/self")
     return max(0, min(limit // 2 - used for limit, used in limits))
+
+
+def dirty_bytes(root: Path = Path("/")) -> int:
+    """Return how much of the host's page cache waits to be written to a disk; 0 if unknown."""
+    return 1024 * (_number(root / "proc/meminfo", "Dirty:") or 0)
 
 
 def _cgroup_limits(root: Path) -> Iterator[tuple[int, int]]:

@@ -7,12 +7,21 @@ import pytest
 
 from corfu.journal.format import journal_name
 from corfu.messages import Write
+from corfu.runtime import page_cache
+from corfu.runtime.memory import dirty_bytes
 from corfu.runtime.page_cache import UpstreamCacheDropper
 from corfu.tools.lab.sim.machine.disk import SimDisk
 from tests.unit.storage_units.process_bench import OWN, Machine, close_loops, formatted
 from tests.unit.storage_units.unit_bench import entry_id, layout
 
 _close_loops = pytest.fixture(autouse=True)(close_loops)
+
+FILE_BYTES = 64 << 20
+
+
+@pytest.fixture(autouse=True)
+def _nothing_is_dirty(monkeypatch):
+    monkeypatch.setattr(page_cache, "dirty_bytes", lambda: 0)
 
 
 class RecordingDisk:
@@ -34,7 +43,7 @@ def names(*serials):
 def run_rounds(disk, *polls):
     """Poll with each serial and position. Return the lines that were logged."""
     lines = []
-    dropper = UpstreamCacheDropper(disk, lines.append)
+    dropper = UpstreamCacheDropper(disk, FILE_BYTES, lines.append)
     for serial, is_upstream in polls:
         dropper.poll(serial, is_upstream=is_upstream)
         dropper.join()
@@ -47,6 +56,28 @@ def test_finished_file_is_dropped_in_four_rounds_and_the_current_one_never():
     assert [disk.dropped.count(name) for name in names(4, 5, 6, 10, 11)] == [0, 4, 4, 1, 0]
 
 
+def test_burst_stays_cached_until_the_kernel_has_written_it(monkeypatch):
+    dirty_files = iter([1, 2, 3, 0])
+    monkeypatch.setattr(page_cache, "dirty_bytes", lambda: next(dirty_files) * FILE_BYTES)
+    disk = RecordingDisk()
+    run_rounds(disk, *[(serial, True) for serial in (1, 2, 2, 3, 4, 5)])
+    assert disk.dropped == names(1, 2, 3, 4)
+
+
+def test_at_most_256_mib_of_dirty_files_stay_cached(monkeypatch):
+    monkeypatch.setattr(page_cache, "dirty_bytes", lambda: 1 << 40)
+    disk = RecordingDisk()
+    run_rounds(disk, *[(serial, True) for serial in range(1, 8)])
+    assert disk.dropped == names(1, 1, 2)
+
+
+def test_dirty_bytes_are_read_from_the_host_and_are_zero_if_unknown(tmp_path):
+    assert dirty_bytes(tmp_path) == 0
+    (tmp_path / "proc").mkdir()
+    (tmp_path / "proc/meminfo").write_text("Cached:  900 kB\nDirty:     12 kB\n")
+    assert dirty_bytes(tmp_path) == 12 * 1024
+
+
 def test_files_that_a_tail_has_written_stay_cached():
     disk = RecordingDisk()
     run_rounds(disk, (1, False), (2, False), (3, False), (4, True), (5, False), (6, False))
@@ -55,7 +86,7 @@ def test_files_that_a_tail_has_written_stay_cached():
 
 def test_busy_disk_delays_no_poll_and_its_files_get_the_next_round():
     disk = RecordingDisk()
-    dropper = UpstreamCacheDropper(disk, print)
+    dropper = UpstreamCacheDropper(disk, FILE_BYTES, print)
     disk.is_ready.clear()
     for serial in (1, 2, 3, 4):
         dropper.poll(serial, is_upstream=True)
