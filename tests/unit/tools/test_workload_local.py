@@ -42,11 +42,19 @@ def _workload(log: corfu.Log, history: list[Operation], options: WorkloadOptions
     return Workload("c1", opened, recorder, options, seed=1, ordered=False)
 
 
-async def _appended(history: list[Operation], working: asyncio.Task[None], count: int) -> None:
+async def _until(working, condition):
     async with asyncio.timeout(60):
-        while Counter(map(kind_of, history))["append"] < count:
+        while not condition():
             assert not working.done(), working
             await asyncio.sleep(0.01)
+
+
+async def _appended(history: list[Operation], working: asyncio.Task[None], count: int) -> None:
+    await _until(working, lambda: Counter(map(kind_of, history))["append"] >= count)
+
+
+def _is_cancelled_append(operation):
+    return isinstance(operation, Append) and operation.outcome is Outcome.UNKNOWN
 
 
 @pytest.mark.more
@@ -58,11 +66,10 @@ async def test_workload_of_every_kind_on_an_embedded_log_is_sound(tmp_path, opti
     workload = _workload(await corfu.local(tmp_path / "log"), history, options)
     working = asyncio.create_task(workload.run())
     await _appended(history, working, 150)
+    await _until(working, lambda: set(KINDS) == set(map(kind_of, history)))
+    await _until(working, lambda: any(map(_is_cancelled_append, history)))
     workload.end()
     await working
-    assert set(KINDS) == set(map(kind_of, history))
-    fates = {each.outcome for each in history if isinstance(each, Append)}
-    assert Outcome.UNKNOWN in fates, "some were cancelled"
     async with corfu.local(tmp_path / "log") as log:
         final = await read_final_log(log)
     assert [str(violation) for violation in check(history, final)] == []
