@@ -175,6 +175,10 @@ def _resume(
         thrown = None
         try:
             yield awaited
+        except GeneratorExit:
+            # The garbage collector may have closed `steps` first, and `throw` would then fail.
+            context.run(steps.close)
+            raise
         except BaseException as error:  # noqa: BLE001 - it is raised in the handler
             thrown = error
         # Outside the `except` block, so that its later errors are not chained to this one.
