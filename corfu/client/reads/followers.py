@@ -60,9 +60,9 @@ class _Follower:
     def needs_own_scan(self, now: float) -> bool:
         return self.at < self.own_below or now < self.own_until
 
-    def mark_busy(self, now: float) -> None:
+    def keep_own_scan(self, until: float) -> None:
         # Each new stream restarts a shared scan, so followers join together, at the end of a round.
-        self.own_until = math.ceil((now + IDLE_S) / _ROUND_S) * _ROUND_S
+        self.own_until = math.ceil(until / _ROUND_S) * _ROUND_S
 
 
 class FollowerPool:
@@ -104,12 +104,13 @@ class FollowerPool:
         assert handle.stream in only.streams
         assert handle not in followers
         follower = followers[handle] = _Follower(start, only, handle)
-        self._activate(follower)
+        # Every entry of the log wakes each own scan, and a new follower's stream may be idle.
+        self._activate(follower, self._now())
         try:
             async with aclosing(self._read(follower)) as lists:
                 async for values in lists:
                     if any(self._may_have(handle.stream, value) for value in values):
-                        follower.mark_busy(self._now())
+                        follower.keep_own_scan(self._now() + IDLE_S)
                     yield values
         finally:
             del followers[handle]
@@ -126,13 +127,13 @@ class FollowerPool:
     def wake(self, stream: StreamId) -> None:
         """Make a stream's followers with a handle report their progress up to the known tail."""
         for handle, follower in self._by_stream.get(stream, {}).items():
-            self._activate(follower)
+            self._activate(follower, self._now() + IDLE_S)
             if (buffer := self._idle.get(handle)) is not None:
                 buffer.scan.remove(buffer)
 
-    def _activate(self, follower: _Follower) -> None:
+    def _activate(self, follower: _Follower, until: float) -> None:
         follower.own_below = max(follower.own_below, self._cluster.tail)
-        follower.mark_busy(self._now())
+        follower.keep_own_scan(until)
 
     def _may_have(self, stream: StreamId, value: Value) -> bool:
         streams = streams_at(value, self._cluster.codec)

@@ -91,6 +91,15 @@ async def test_followers_get_each_entry_once_while_they_change_scans(world, seed
 
 
 @kinesis_test()
+async def test_new_followers_of_idle_streams_share_a_scan_after_one_round(world):
+    readers = await Readers().start(world, ["a", "b"])
+    for name in "ab" * 10:
+        readers.add(name)
+    await asyncio.sleep(followers._ROUND_S + 0.1)
+    assert len(readers.pool._idle) == 22
+
+
+@kinesis_test()
 async def test_large_and_interleaved_appends_wake_only_their_streams(world):
     readers = await Readers().start(world, list("abcd"))
     log = readers.log
