@@ -81,13 +81,13 @@ class LargeAppend:
         self.timestamp_us = timestamp_us
         self._record_count = len(records)
         assert 0 < len(records) <= LARGE_RECORDS_MAX
-        assert sum(map(len, records)) <= LARGE_BYTES_MAX
         assert len(headers) <= LARGE_LABEL_BYTES_MAX
         self._counted_headers = counted_headers(headers)
         self.streams = streams_of_headers(headers)
         lengths = struct.pack(f">{len(records)}I", *map(len, records))
         self._payload = b"".join((_LABELS_LENGTH.pack(len(headers)), headers, lengths, *records))
         self.size = len(self._payload)
+        assert self.size <= _PAYLOAD_BYTES_MAX
         self._digest = xxhash.xxh3_64_intdigest(self._payload)
 
     def piece_bounds(self, part_bytes: int) -> list[tuple[int, int]]:

@@ -23,7 +23,9 @@ async def open_guarded(
     return checked_kind(found, kind)
 
 
-def check_one_append(records: tuple[NewRecord, ...], *, large: bool) -> None:
+def check_one_append(
+    records: tuple[NewRecord, ...], *, large: bool, progress_bytes: int = 0
+) -> None:
     """Raise TooLargeError unless the records fit in one entry, or in an allowed `large` append."""
     if not EntrySize(records).is_large:
         return
@@ -33,4 +35,4 @@ def check_one_append(records: tuple[NewRecord, ...], *, large: bool) -> None:
             f"{what if len(records) > 1 else 'the record exceeds'} one entry (1 MiB, and 64 KB of "
             "keys and headers): write less at a time, or open the log with large=True"
         )
-    check_large(records)
+    check_large(records, progress_bytes)

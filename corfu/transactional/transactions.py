@@ -351,7 +351,7 @@ class Transaction:
             return
         try:
             may_be_large = backend.allows_large if large is None else large or bool(backend.large)
-            check_one_append(records, large=may_be_large)
+            self._check_size(records, large=may_be_large)
         except TooLargeError:
             # The writes may be this large only because the function has read outdated rows.
             if self._reads.is_unconfirmed:
@@ -361,6 +361,9 @@ class Transaction:
             self._has_ended = True
         slots = [None] * len(rows) + self._slots if self._slots else None
         await self._commit_records(records, slots)
+
+    def _check_size(self, records: tuple[NewRecord, ...], *, large: bool) -> None:
+        check_one_append(records, large=large)
 
     async def _commit_records(
         self, records: tuple[NewRecord, ...], slots: list[int | None] | None

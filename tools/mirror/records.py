@@ -32,6 +32,7 @@ from corfu.formats.origins import BatchOrigin, encode_origins, origins_of
 from corfu.formats.record_slots import keyless_slot
 from corfu.formats.value import Value
 from corfu.stream_records import StreamRecord
+from corfu.transactional.guarded import check_one_append
 from corfu.transactional.manual_transaction import ManualTransaction
 from corfu.types import Offset, Position
 
@@ -133,6 +134,7 @@ class CopyTransaction(ManualTransaction):
         self._client = log
         self._origins: list[BatchOrigin] = []
         self._allows_large = False
+        self._copied_bytes = 0
 
     def append_copies(
         self,
@@ -164,6 +166,7 @@ class CopyTransaction(ManualTransaction):
             )
             self.append_copy(copy, slot if is_topic or each.key is None else None)
             moves.append((group_slot, slot) if each.key is None and slot != group_slot else None)
+        self._copied_bytes += sum([len(each.data or b"") for each in records])
         self._origins += [replace(_remaining_batch(b, kept), first=at) for b, at, kept in sent]
         return moves
 
@@ -176,6 +179,11 @@ class CopyTransaction(ManualTransaction):
             names = sorted({each.stream for each in self._appends} - directory.guarded.keys())
             await directory.stream_ids(names, self._client.internals.deadline(None), create=True)
         await super().commit(large=large)
+
+    def _check_size(self, records: tuple[NewRecord, ...], *, large: bool) -> None:
+        total = sum([len(each.data or b"") for each in records])
+        progress_bytes = total - self._copied_bytes if self._copied_bytes else 0
+        check_one_append(records, large=large, progress_bytes=progress_bytes)
 
     async def _append_if(
         self,

@@ -35,11 +35,17 @@ def check_record_size(record: NewRecord, *, large: bool) -> None:
         )
 
 
-def check_large(records: Sequence[AnyRecord]) -> None:
-    """Raise TooLargeError unless the records fit in one large append."""
+def check_large(records: Sequence[AnyRecord], progress_bytes: int = 0) -> None:
+    """Raise TooLargeError unless the records fit in one large append.
+
+    `progress_bytes` of their data are a mirror's own records. They may use the room for labels, so
+    that the largest record can be copied.
+    """
     size = EntrySize(records)
     data_bytes = size.packed - size.label_bytes - RECORD_LENGTH_BYTES * size.count
     label_bytes = size.label_bytes + frame_bytes(size.columns, size.count, size.runs)
+    moved_bytes = min(progress_bytes, max(0, data_bytes - LARGE_BYTES_MAX))
+    data_bytes, label_bytes = data_bytes - moved_bytes, label_bytes + moved_bytes
     headers = [header for each in records if isinstance(each, NewRecord) for header in each.headers]
     name_bytes = max([len(name.encode()) for name, _ in headers], default=0)
     for found, most, what in (

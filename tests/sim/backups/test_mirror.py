@@ -7,6 +7,7 @@ import pytest
 
 import corfu
 from corfu.errors import UsageError
+from corfu.formats.large import LARGE_BYTES_MAX
 from corfu.tools.mirror.promotion import Promotion
 from corfu.tools.mirror.state import (
     STATE_KEY,
@@ -17,7 +18,16 @@ from corfu.tools.mirror.state import (
 )
 from corfu.tools.mirror.status import MirrorMonitor
 from tests.sim.archive.cluster import lose_the_chain
-from tests.sim.mirrors import SHOP, contents, opened, running, sell_all, two_clusters
+from tests.sim.mirrors import (
+    SHOP,
+    catch_up,
+    contents,
+    mirror_test,
+    opened,
+    running,
+    sell_all,
+    two_clusters,
+)
 from tests.sim.queues.workers import ack_all, ack_one_half, with_jobs, worker
 
 
@@ -48,6 +58,21 @@ async def test_two_processes_copy_each_record_once_and_in_order(east, west):
     assert await copy.table("east.t").items() == [(b"k", b"9")]
     assert await copy.streams() == ["east.a", "east.b", "east.t"]
     assert "east.b" in copy.directory.guarded
+
+
+@pytest.mark.more
+@pytest.mark.rule("entries-stay-whole")
+@mirror_test(archivers=1)
+async def test_largest_record_row_and_atomic_append_are_copied(east, west):
+    log, spec = await east.log(), MirrorSpec(("a", "b", "t"), (), "east.")
+    a, b, half = log.stream("a"), log.stream("b"), bytes(LARGE_BYTES_MAX // 2)
+    await a.append(half + half, key=b"k", headers={"h": bytes(100_000)})
+    await log.table("t").put("k", half + half)
+    await log.append_many([a.record(half), b.record(half)])
+    await catch_up(east, west, spec)
+    copy = await west.log()
+    assert await contents(copy, spec.streams, "east.") == await contents(log, spec.streams)
+    assert len({r.position.offset async for r in copy.scan(streams=["east.a", "east.b"])}) == 2
 
 
 @pytest.mark.more
