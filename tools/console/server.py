@@ -43,6 +43,16 @@ class _Server(uvicorn.Server):
     async def shutdown(self, sockets: list[socket.socket] | None = None) -> None:
         """Close everything before the signal is raised again, which cancels remaining tasks."""
         await super().shutdown(sockets)
+        await self._close_clients()
+
+    async def serve(self, sockets: list[socket.socket] | None = None) -> None:
+        """Serve until a signal. SIGTERM also cancels this task, which may skip `shutdown`."""
+        try:
+            await super().serve(sockets)
+        finally:
+            await self._close_clients()
+
+    async def _close_clients(self) -> None:
         if self._actions is not None:
             await self._actions.close()
         await self._monitor.close()

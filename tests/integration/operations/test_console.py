@@ -136,24 +136,28 @@ async def test_page_shows_a_unit_that_dies(tmp_path: Path) -> None:
         await page.until("document.querySelector('#history').textContent.includes('unit 2 left')")
 
 
-async def test_console_interrupted_at_startup_exits_silently() -> None:
+@pytest.mark.parametrize("has_served", [False, True])
+@pytest.mark.parametrize("number", [signal.SIGINT, signal.SIGTERM])
+async def test_stopped_console_exits_silently(shared_cluster, number, has_served):
     process = await asyncio.create_subprocess_exec(
         *command("console", "--listen", "127.0.0.1:0"),
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
-        env=environment("127.0.0.1:9"),
+        env=environment(shared_cluster.cluster),
     )
     assert process.stdout is not None
     try:
         async with asyncio.timeout(DEADLINE_S):
-            await process.stdout.readline()
-            process.send_signal(signal.SIGINT)
+            url = (await process.stdout.readline()).decode().strip()
+            if has_served:
+                await get(f"{url}/metrics")
+            process.send_signal(number)
             _, said = await process.communicate()
     finally:
         if process.returncode is None:
             process.kill()
             await process.wait()
-    assert (process.returncode, said) == (130, b"")
+    assert (process.returncode, said) == (128 + number, b"")
 
 
 async def test_console_outlives_its_cluster_and_follows_the_next_one(tmp_path: Path) -> None:
