@@ -65,10 +65,11 @@ def test_read_selects_by_record_key(cluster, tmp_path):
 
 @pytest.mark.long
 def test_examples_of_the_reference_page_run(cluster, tmp_path):
-    printed = shell("".join(blocks("clients/command-line.md", "sh")), cluster, tmp_path)
+    script = "".join(blocks("clients/command-line.md", "sh"))
+    printed = shell(f"OTHER_CLUSTER=$CORFU_CLUSTER\n{script}", cluster, tmp_path)
     [first_output] = blocks("clients/command-line.md", "text")
     assert first_output + "mug\nlamp\nlamp\n" in printed
-    assert (tmp_path / "clicks.txt").read_text() == "mug\ntent\nlamp\n" * 2
+    assert (tmp_path / "basket.txt").read_text() == "mug\ntent\nlamp\n" * 2
 
 
 @pytest.mark.long
