@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
+import dataclasses
 import os
 import statistics
 import time
@@ -37,6 +38,8 @@ async def measure_index(
 ) -> dict[str, Figures]:
     """Return the figures of the wanted workloads, and the size of the larger log's index."""
     results: dict[str, Figures] = {work: {} for work in (*wanted, "size")}
+    # The table would activate an idle archive as soon as the larger log exceeds `--hot`.
+    spec = dataclasses.replace(spec, settings=("idle_archive=false", *spec.settings))
     async with contextlib.AsyncExitStack() as stack:
         logs = []
         for factor in (1, sizes.factor):
