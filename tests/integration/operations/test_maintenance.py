@@ -11,8 +11,9 @@ from dataclasses import replace
 import pytest
 
 import corfu
+from corfu.cluster.maintenance import attached_units
 from tests.integration.appending import ContinuousAppender, contents
-from tests.integration.redundancy import leader_process, whole
+from tests.integration.redundancy import leader_process, status_of, whole
 from tests.integration.running import ROOT, attempt, complaint, local_cluster, run, run_json
 
 pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(1800)]
@@ -121,6 +122,8 @@ async def test_rolling_restart_fails_no_append_and_copies_little(tmp_path, megab
                 stop_ms, before = 1000 * max(took_s), await copied_bytes(cluster)
                 took_s.clear()
                 await asyncio.gather(*map(cluster.restart, processes))
+                # With the spare, the chains are complete before a returning unit has caught up.
+                await status_of(cluster, lambda status: len(attached_units(status.layout)) == 6)
                 await whole(cluster)
                 assert before <= copied, "something was copied while the servers were down"
                 copied += await copied_bytes(cluster) - before
