@@ -248,6 +248,7 @@ class ArchiverProcess:
             "archive_bytes_read": 0 if archive is None else archive.caches.bytes_read,
             "archive_bytes_written": 0 if archive is None else archive.publisher.bytes_written,
             "archive_peer_bytes_read": 0 if archive is None else archive.copies.reader.peer_bytes,
+            "archive_broken_links": 0 if archive is None else archive.copies.remote.broken_links,
             "archive_tasks": 0 if archive is None else archive.tasks.started,
             **(archive.mover.counts() if archive and archive.mover else {}),
             "archive_unindexed_reads": 0 if archive is None else archive.key_cache.scanned_files,

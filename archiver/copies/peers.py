@@ -73,6 +73,11 @@ class Peers:
         """The peers that have failed to answer. No file is copied until they answer a probe."""
         self._reported: set[Address] = set()
 
+    @property
+    def broken_links(self) -> int:
+        """The number of peers that reach the leader, but have failed a probe from here."""
+        return sum(map(self._is_live, self._reported))
+
     def is_slow(self, peer: ArchiverInfo) -> bool:
         """Return True if a peer is unreachable, or has recently delayed a commit."""
         slow_until = self._slow_until.get(peer.id, -math.inf)

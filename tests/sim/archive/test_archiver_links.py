@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from corfu.client.archive.placement import retire_archivers
 from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.cli.reports.polling import take_snapshot
 from tests.sim.archive.cluster import read
@@ -24,6 +25,11 @@ def worker_and_others(scenario):
     return worker, [host.address for host in scenario.archivers if host is not worker]
 
 
+async def problems_of(scenario, log):
+    client, cluster = AdminClient(log.endpoint), str(scenario.replicas[0].address)
+    return (await take_snapshot(client, cluster, 2)).health.problems
+
+
 async def timed_run(scenario, log):
     """Append and archive some records, and return the seconds that this took."""
     began = log.endpoint.now()
@@ -40,11 +46,12 @@ async def test_broken_link_of_the_worker_delays_only_the_first_run(scenario):
     assert await timed_run(scenario, log) < 20
     for _ in range(4):
         assert await timed_run(scenario, log) < 8
-    assert (await health_of(scenario, log)).problems == ()
+    assert any(f"{worker.address} cannot reach 1 " in e for e in await problems_of(scenario, log))
     assert sum(f"cannot reach the archiver at {others[0]}" in line for line in worker.log) == 1
     scenario.network.heal()
     await asyncio.sleep(30)
     assert copy_counts(shares(scenario)) == {3}
+    assert await problems_of(scenario, log) == ()
 
 
 @placed_test(archivers=5, units_per_chain=3)
@@ -65,15 +72,29 @@ async def test_worker_that_reaches_no_other_archiver_is_reported_and_replaced(sc
     assert (await read(log, "a"))[: len(records)] == records
 
 
+@placed_test(archivers=4, units_per_chain=3)
+async def test_status_reports_the_broken_link_that_stalls_a_retirement(scenario):
+    log, records = await placed_archive(scenario)
+    _, (leaving, staying, _) = worker_and_others(scenario)
+    scenario.network.partition([leaving], [staying])
+    retiring = asyncio.create_task(retire_archivers(log, [leaving], 10))
+    await asyncio.sleep(30)
+    assert not retiring.done()
+    assert any(f"{leaving} cannot reach 1 " in e for e in await problems_of(scenario, log))
+    scenario.network.heal()
+    await retiring
+    assert await problems_of(scenario, log) == ()
+    assert await read(log, "a") == records
+
+
 @placed_test(archivers=2, units_per_chain=2)
 async def test_status_names_the_archivers_that_its_machine_does_not_reach(scenario):
     log, _ = await placed_archive(scenario)
-    client, cluster = AdminClient(log.endpoint), str(scenario.replicas[0].address)
-    assert (await take_snapshot(client, cluster, 2)).health.problems == ()
+    assert await problems_of(scenario, log) == ()
     addresses = [host.address for host in scenario.archivers]
     scenario.network.block([log.endpoint.address], addresses)
     began = log.endpoint.now()
-    problems = (await take_snapshot(client, cluster, 2)).health.problems
+    problems = await problems_of(scenario, log)
     assert log.endpoint.now() - began < 3
     assert sorted(each.partition(": ")[0] for each in problems) == [
         f"archiver {each} does not answer this machine" for each in addresses

@@ -3,11 +3,19 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Sequence
+from collections.abc import Iterator, Mapping, Sequence
 
 from corfu.cluster.address_map import ADDRESS_MAP_VARIABLE
 from corfu.health.summary import Health, is_up
-from corfu.messages import GetServer, GetStatus, Inspected, StatusIs, UnitStatus
+from corfu.messages import (
+    CountsAre,
+    GetCounts,
+    GetServer,
+    GetStatus,
+    Inspected,
+    StatusIs,
+    UnitStatus,
+)
 from corfu.ports import DeniedError, UnansweredError
 from corfu.tools.cli.clients.admin_client import SERVER_TIMEOUT_S, AdminClient
 from corfu.types import Address, UnitId
@@ -52,25 +60,32 @@ async def path_problems(client: AdminClient, health: Health, budget_s: float) ->
     return tuple(found)
 
 
-async def unreachable_archivers(
+async def probe_archivers(
     client: AdminClient, archivers: Sequence[Address], budget_s: float
-) -> tuple[Address, ...]:
-    """Return those of the archivers that do not answer the caller."""
+) -> dict[Address, int | None]:
+    """Return how many peers each archiver cannot reach, or None if it does not answer."""
 
-    async def answers(archiver: Address) -> bool:
+    async def probe(archiver: Address) -> int | None:
         try:
-            await client.driver.ask(archiver, GetServer(client.new_request()), budget_s)
+            reply = await client.driver.ask(archiver, GetCounts(client.new_request()), budget_s)
         except UnansweredError as error:
-            return isinstance(error, DeniedError)
-        return True
+            return 0 if isinstance(error, DeniedError) else None
+        counts = reply.counts if isinstance(reply, CountsAre) else ()
+        return sum(each.value for each in counts if each.name == "archive_broken_links")
 
-    answered = await asyncio.gather(*map(answers, archivers))
-    return tuple(each for each, ok in zip(archivers, answered, strict=True) if not ok)
+    return dict(zip(archivers, await asyncio.gather(*map(probe, archivers)), strict=True))
 
 
-def unreachable_archiver_text(archiver: Address) -> str:
-    """Describe an archiver that the leader lists, but that does not answer the caller."""
-    return f"archiver {archiver} does not answer this machine: if it runs, {_REMEDY}"
+def archiver_link_problems(probes: Mapping[Address, int | None]) -> Iterator[str]:
+    """Describe the broken links that `probe_archivers` has found."""
+    for archiver, count in probes.items():
+        if count is None:
+            yield f"archiver {archiver} does not answer this machine: if it runs, {_REMEDY}"
+        elif count:
+            yield (
+                f"archiver {archiver} cannot reach {count} of the other archivers, which its log "
+                "names: allow UDP between the archivers"
+            )
 
 
 async def _replier(client: AdminClient, unit: UnitStatus, budget_s: float) -> UnitId | None:

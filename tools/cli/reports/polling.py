@@ -77,7 +77,7 @@ from corfu.tools.cli.reports.unit_status import DepartedUnit, missing_units
 from corfu.types import Address, ClusterId, Offset, Range
 
 from .certificate_status import with_certificates
-from .client_path import path_problems, unreachable_archivers
+from .client_path import path_problems, probe_archivers
 from .gateway_status import (
     read_cells,
     read_gateways,
@@ -560,10 +560,10 @@ async def _archive(
     earlier = None if before is None else before.archive
     live = list(dict.fromkeys(each.address for each in archive.archivers or ()))
     if before is not None and earlier is not None and before.probes is snapshot.probes:
-        unreachable = tuple(each for each in earlier.unreachable if each in live)
+        probes = {each: earlier.probes[each] for each in live if each in earlier.probes}
     else:
-        unreachable = await unreachable_archivers(client, live, budget_s)
-    return await read_loss(client, replace(archive, unreachable=unreachable), earlier)
+        probes = await probe_archivers(client, live, budget_s)
+    return await read_loss(client, replace(archive, probes=probes), earlier)
 
 
 async def _holes(

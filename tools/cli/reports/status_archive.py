@@ -44,7 +44,7 @@ from corfu.text.escaping import escape_name
 from corfu.tools.cli.clients.admin_client import SERVER_TIMEOUT_S, AdminClient, Counts, leader_with
 from corfu.tools.cli.clients.stream_policy import PAUSED, few_copies_text
 from corfu.tools.cli.common.tables import counted, offset_range_text
-from corfu.tools.cli.reports.client_path import unreachable_archiver_text
+from corfu.tools.cli.reports.client_path import archiver_link_problems
 from corfu.types import OFFSET_MAX, Address, Offset, Range, RequestId, StreamId
 
 LAG_S_MAX = 20 * 60
@@ -79,7 +79,7 @@ class ArchiveReport:
         kafka_warning: Names the archived records that Kafka's consumers may miss, if there are any.
         required_copies: See `REQUIRED_COPIES_COUNTER`.
         departed: See `ErasureStatus.departed_archivers`. They are read only while a repair fails.
-        unreachable: The live archivers that did not answer the caller, if it has probed them.
+        probes: The results of `probe_archivers`, if the caller has probed the live archivers.
     """
 
     status: ArchiveStatus
@@ -89,7 +89,7 @@ class ArchiveReport:
     kafka_warning: str | None = None
     required_copies: int = 0
     departed: tuple[Address, ...] = ()
-    unreachable: tuple[Address, ...] = ()
+    probes: dict[Address, int | None] = field(default_factory=dict)
 
     @property
     def copies(self) -> int | None:
@@ -297,7 +297,7 @@ async def query_archivers(
     settings, archivers = ClientSettings(), archive.archivers or ()
     connection = ArchiverConnection(client.driver, settings.read_bytes, settings.part_gap_s)
     # The worker is asked last, because it is the busiest.
-    ranked = [each for each in archivers if each.address not in archive.unreachable]
+    ranked = [each for each in archivers if archive.probes.get(each.address, 0) is not None]
     ranked.sort(key=lambda each: (archive.state_of(each) != "up", each is archivers[0]))
     result: ArchiveResult = ArchiveProblem("no archiver responds")
     for archiver in ranked[:_QUERY_TRIES]:
@@ -484,7 +484,7 @@ def _problems(archive: ArchiveReport) -> Iterator[str]:
             f"running{', so nothing is archived' if is_stopped else ''}: start the others"
         )
     yield from placement_problems(archive) if archivers else ()
-    yield from map(unreachable_archiver_text, archive.unreachable)
+    yield from archiver_link_problems(archive.probes)
     for each in archivers or ():
         if each.problem:
             yield _problem_text(each)
