@@ -28,6 +28,7 @@ from corfu.formats.labels import (
     new_record,
     partition_of,
 )
+from corfu.formats.large import LARGE_BYTES_MAX, LARGE_LABEL_BYTES_MAX
 from corfu.formats.origins import BatchOrigin, encode_origins, origins_of
 from corfu.formats.record_slots import keyless_slot
 from corfu.formats.value import Value
@@ -201,11 +202,12 @@ class CopyTransaction(ManualTransaction):
             records, directory.known, directory.shapes, 0, now_us, slots, origins
         )
         data = [each.data or b"" for each in records]
-        size = (
-            ENTRY_HEAD_BYTES + len(headers) + RECORD_LENGTH_BYTES * len(data) + sum(map(len, data))
-        )
+        data_bytes = sum(map(len, data))
+        size = ENTRY_HEAD_BYTES + len(headers) + RECORD_LENGTH_BYTES * len(data) + data_bytes
         if not self._allows_large and (size > ENTRY_BYTES_MAX or len(headers) > HEADERS_BYTES_MAX):
             raise TooLargeError("the records and their Pulsar metadata exceed one entry")
+        if len(headers) + max(0, data_bytes - LARGE_BYTES_MAX) > LARGE_LABEL_BYTES_MAX:
+            raise TooLargeError("the records and their Pulsar metadata exceed a large append")
         appender = log.internals.backend.appender
         first = await appender.direct.begin_columns_if(data, headers, now_us, condition, deadline)
         return positions_from(first, len(records))

@@ -19,7 +19,7 @@ from corfu.tools.cli.streams.deletion_warnings import deletion_warnings
 from corfu.tools.lab.sim.gateway.kafka_transactions import TOPIC
 from corfu.tools.mirror.history import Predecessor
 from corfu.tools.mirror.promotion import Promotion
-from corfu.tools.mirror.state import MirrorSpec, internal_table
+from corfu.tools.mirror.state import MirrorSpec, MirrorStoppedError, internal_table
 from tests.sim.archived_topics import commit, consume, produce
 from tests.sim.kafka_transactions import started
 from tests.sim.kinesis.site import arn
@@ -269,6 +269,15 @@ async def test_compacted_pulsar_batch_arrives_with_its_remaining_messages(east, 
     reader = await target.reader(topic="east.t")
     assert [each.data for each in await reader.deliveries()] == [[b"b", b"c"], [b"d"]]
     assert await (await target.subscribe(SubType.SHARED, topic="east.t")).data() == b"bc"
+
+
+@mirror_test()
+async def test_pulsar_batch_whose_copy_has_too_many_labels_is_a_gap(east, west, monkeypatch):
+    source, _ = await pulsar_gateways(east, west)
+    await source.send([(b"x" * 1000, b"a"), (b"y" * 1000, b"b")])
+    monkeypatch.setattr("corfu.tools.mirror.records.LARGE_LABEL_BYTES_MAX", 2000)
+    with pytest.raises(MirrorStoppedError, match="Pulsar metadata exceed a large append"):
+        await catch_up(east, west, MirrorSpec(("t",), (), "east."))
 
 
 @mirror_test()
