@@ -143,7 +143,7 @@ async def test_stopped_console_exits_silently(shared_cluster, number, has_served
         *command("console", "--listen", "127.0.0.1:0"),
         stdout=subprocess.PIPE,
         stderr=subprocess.PIPE,
-        env=environment(shared_cluster.cluster),
+        env=environment(shared_cluster.cluster if has_served else "127.0.0.1:9"),
     )
     assert process.stdout is not None
     try:
