@@ -92,12 +92,21 @@ def _roles(found: dict[str, Any]) -> dict[str, int]:
     return {use["role"]: use["processes"] for use in found["cpu"]}
 
 
-@pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dev]:
-    data = tmp_path_factory.mktemp("bench") / "data"
+def _cluster(data: Path) -> Iterator[Dev]:
     with dev(data, *shape_options(free_base_port(3), *SHAPE)) as it:
         yield it
     remove_journals(data)
+
+
+@pytest.fixture(scope="module")
+def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dev]:
+    yield from _cluster(tmp_path_factory.mktemp("bench") / "data")
+
+
+@pytest.fixture
+def for_tokens(tmp_path: Path) -> Iterator[Dev]:
+    """A separate cluster, because unused tokens leave holes that would stall later readers."""
+    yield from _cluster(tmp_path / "data")
 
 
 @pytest.fixture
@@ -198,10 +207,9 @@ def test_quiet_compares_the_followers_of_a_stream_and_of_all(running: Dev, folde
 
 
 @pytest.mark.more
-def test_tokens_are_granted_one_a_request(running: Dev, folder: Path) -> None:
-    found = _measured(
-        folder, "tokens", "--cluster", running.cluster, *SHORT, "--clients", "8", "--processes", "2"
-    )
+def test_tokens_are_granted_one_a_request(for_tokens: Dev, folder: Path) -> None:
+    clients = ("--clients", "8", "--processes", "2")
+    found = _measured(folder, "tokens", "--cluster", for_tokens.cluster, *SHORT, *clients)
     assert _row(found, "tokens")["records"] > 100
     assert found["counters"]["datagrams_in"] >= _row(found, "tokens")["records"]
     assert _roles(found)["client"] == 2
@@ -209,14 +217,14 @@ def test_tokens_are_granted_one_a_request(running: Dev, folder: Path) -> None:
 
 @pytest.mark.more
 def test_cursors_are_committed_alongside_tokens_and_leave_no_group(
-    running: Dev, folder: Path
+    for_tokens: Dev, folder: Path
 ) -> None:
     few = ("--rounds", "1", "--members", "20", "--cursors", "200")
-    found = _measured(folder, "cursors", "--cluster", running.cluster, *SHORT, *few)
+    found = _measured(folder, "cursors", "--cluster", for_tokens.cluster, *SHORT, *few)
     assert [row["what"] for row in found["results"]] == ["tokens", "cursors", "tokens alone"]
     assert _row(found, "cursors")["records"] >= 10
     assert found["ratios"]["p50 of tokens against alone"] > 0
-    assert corfu("group", "ls", "-o", "json", cluster=running.cluster).stdout == b"[]\n"
+    assert corfu("group", "ls", "-o", "json", cluster=for_tokens.cluster).stdout == b"[]\n"
 
 
 @pytest.mark.more
