@@ -6,7 +6,6 @@ import asyncio
 import errno
 import random
 from collections.abc import Callable, Coroutine, Sequence
-from contextlib import suppress
 from functools import partial
 from types import ModuleType
 from typing import TYPE_CHECKING
@@ -49,6 +48,7 @@ from corfu.types import Address, ClusterId, Incarnation, Offset, SyncMode, UnitI
 from .hand_over import HandOver
 from .registrar import Registrar
 from .settings import UnitSettings
+from .storage.background_disk import execute
 from .storage.identity import (
     FORMAT_VERSION,
     IDENTITY_NAME,
@@ -74,6 +74,7 @@ from .storage.reserve_file import (
     allocation_operations,
     release_operations,
 )
+from .storage.store import IndexWork
 from .unit import StorageUnit
 from .waiting import PowerLossHandler, WaitingCore
 
@@ -229,12 +230,12 @@ class UnitProcess:
         self._stopped = False
         self._started_at = loop.time()
         self._moved: Address | None = None
-        self._indexing = False
         self._is_reserving = False
         self._free_bytes: int | None = None
         self._registrar: asyncio.Task[None] | None = None
         self._housekeeping: asyncio.Task[None] | None = None
         self._index_writing: asyncio.Task[None] | None = None
+        self._file_indexing: asyncio.Task[None] | None = None
         self._identity: UnitIdentity | None = None
         self._core: StorageUnit | None = None
         self._power_loss: PowerLossHandler | None = None
@@ -476,7 +477,7 @@ class UnitProcess:
     # Housekeeping.
 
     def _stop_housekeeping(self) -> None:
-        for task in (self._housekeeping, self._index_writing):
+        for task in (self._housekeeping, self._index_writing, self._file_indexing):
             if task is not None:
                 task.cancel()
 
@@ -518,19 +519,13 @@ class UnitProcess:
             self._restore_reserve_file()
             effects = core.maintain(self._loop.time())
             self.driver.run(effects)
-            work = None
-            # A page that cannot be read ends this loop.
-            with suppress(OSError):
-                work = None if self._indexing else await pager.call(core.next_index)
-            if work is not None:
-                serial, operations = work
-                self._indexing = True
-                self._worker.background(operations, partial(self._on_index_written, serial))
+            if self._file_indexing is None and (work := await self._next_index(pager)):
+                self._file_indexing = self._spawn(self._update_index_files(pager, work), "index")
             if (self._index_writing is None or self._index_writing.done()) and index_writer.poll():
                 self._index_writing = self._spawn(index_writer.run(), "stream index")
             has_room = core.free_bytes >= settings.journal_file_bytes
             is_paging = await pager.step(is_reclaiming=core.store.reclaiming, has_room=has_room)
-            if effects or self._indexing or is_paging:
+            if effects or self._file_indexing is not None or is_paging:
                 await self.driver.sleep(settings.housekeeping_s)
             elif core.idle and core.free_bytes >= _HEADROOM_FILES * settings.journal_file_bytes:
                 await self.driver.sleep_coalesced(settings.housekeeping_rest_s)
@@ -543,16 +538,29 @@ class UnitProcess:
         self._stop_tasks()
         self._registrar = self._spawn(self._restart(), "restart")
 
-    def _on_index_written(self, serial: int, error: OSError | None) -> None:
-        if self._stopped:
-            return
-        self._indexing = False
-        if error is not None:
-            self._log(
-                f"index file of journal file {serial}: {error}; "
-                "the next start is slower: check the disk"
-            )
-        self.core.index_done(serial, error)
+    async def _next_index(self, pager: IndexPager) -> IndexWork | None:
+        try:
+            return await pager.call(self.core.next_index)
+        except OSError:
+            assert self.core.store.pages.damage is not None, "housekeeping restarts the unit"
+            return None
+
+    async def _update_index_files(self, pager: IndexPager, work: IndexWork | None) -> None:
+        """Write and remove index files until none is due.
+
+        One file for each housekeeping pass would fall behind fast appends, and the next start would
+        then read all the journal files that were left.
+        """
+        while work is not None:
+            serial, operations = work
+            if (error := await self._execute(operations)) is not None:
+                self._log(
+                    f"index file of journal file {serial}: {error}; "
+                    "the next start is slower: check the disk"
+                )
+            self.core.index_done(serial, error)
+            work = await self._next_index(pager)
+        self._file_indexing = None
 
     def _on_task_done(self, task: asyncio.Task[None]) -> None:
         if not task.cancelled() and (error := task.exception()) is not None:
@@ -687,9 +695,11 @@ class UnitProcess:
         return error
 
     async def _execute(self, operations: Sequence[DiskOperation]) -> OSError | None:
-        written: asyncio.Future[OSError | None] = self._loop.create_future()
-        self._worker.background(operations, written.set_result)
-        return await written
+        try:
+            await execute(self._worker, *operations)
+        except OSError as error:
+            return error
+        return None
 
     def _layout(self) -> Layout | None:
         return None if self._core is None else self._core.store.unit_state.layout

@@ -7,7 +7,7 @@ depend on the change are marked as ordered, so the driver sends them after the c
 
 from __future__ import annotations
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
 from types import ModuleType
 from typing import TYPE_CHECKING, Any
@@ -110,7 +110,7 @@ from .repair.scrub import Scrubber
 from .settings import UnitSettings
 from .storage import memory
 from .storage.index import PagedOutError, min_entry_bytes
-from .storage.store import Store
+from .storage.store import IndexWork, Store
 from .storage.stream_index import PostingIndex
 
 if TYPE_CHECKING:
@@ -399,7 +399,7 @@ class StorageUnit:
         self._commits_at_maintenance = journal.commits_done
         return self._finish_event([], now)
 
-    def next_index(self) -> tuple[int, Sequence[DiskOperation]] | None:
+    def next_index(self) -> IndexWork | None:
         """Return the next background work on index files as (serial, operations), or None.
 
         Call `index_done` when the work has finished, before calling this again.

@@ -55,6 +55,9 @@ from .records import (
 from .state import UnitState
 from .tentative import ConfirmTo, TentativeEntries, TentativeEntry
 
+IndexWork = tuple[int, Sequence[DiskOperation]]
+"""The serial of a journal file, and the operations that write or remove its index file."""
+
 _RECLAIM_BLOCKS = 8
 """Index blocks dropped per step after a trim: about 6 ms of work in Python."""
 
@@ -558,7 +561,7 @@ class Store:
         self.appended = self.appended or released > 0
         return released
 
-    def next_index(self) -> tuple[int, Sequence[DiskOperation]] | None:
+    def next_index(self) -> IndexWork | None:
         """Return (serial, operations) that write or remove an index file, or None if idle.
 
         Call `index_done` when the operations have finished, before calling this again.

@@ -12,6 +12,7 @@ from corfu.errors import CorfuError, CorruptionError
 from corfu.messages import (
     Probe,
     Probed,
+    TrimTo,
     Write,
     Written,
 )
@@ -38,6 +39,31 @@ from tests.unit.storage_units.unit_bench import (
 )
 
 _close_loops = pytest.fixture(autouse=True)(close_loops)
+
+
+def test_index_files_keep_up_with_appends_and_trims() -> None:
+    machine, count = Machine(formatted()), 400
+
+    def files(prefix: str) -> int:
+        return sum(name.startswith(prefix) for name in machine.disk.names())
+
+    async def serve() -> None:
+        machine.process.start()
+        await machine.epoch()
+        for number in range(count):
+            fields = Epoch(1), number, entry_id(number + 1), count, bytes(3000)
+            # The unit refuses writes while it prepares a journal file.
+            while not isinstance(await machine.ask(Write(machine.new_request(), *fields)), Written):
+                await machine.replica.sleep(0.005)
+        await machine.replica.sleep(0.5)
+        assert files("index-") >= files("journal-") - 2 >= 80
+        await machine.ask(TrimTo(machine.new_request(), OWN.id, OWN.incarnation, count, count))
+        await machine.replica.sleep(1.5)
+        assert files("index-") <= 1
+        machine.process.kill()
+        machine.worker.stop()
+
+    machine.loop.run(serve())
 
 
 def test_process_serves_registers_and_keeps_what_it_acknowledged() -> None:

@@ -205,19 +205,23 @@ class UnitWriteJob:
                 Offset(max(0, standalone.next_offset - _RETAINED_BYTES // entry_bytes))
             )
         standalone.unit.maintain(0.0)
-        work = None if self._indexing else standalone.unit.next_index()
-        if work is not None:
-            serial, operations = work
-            self._indexing = True
-            self._worker.background(operations, lambda error: self._indexed(serial, error))
+        if not self._indexing:
+            self._index_next()
         # Writes that wait for a spare journal file have no pending commit to resume them.
         self._refill()
         pause_s = self._settings.housekeeping_s
         self._loop.call_later(pause_s, lambda: self._guarded(self._housekeep))
 
+    def _index_next(self) -> None:
+        work = None if self._stopped else self._standalone.unit.next_index()
+        self._indexing = work is not None
+        if work is not None:
+            serial, operations = work
+            self._worker.background(operations, lambda error: self._indexed(serial, error))
+
     def _indexed(self, serial: int, error: OSError | None) -> None:
-        self._indexing = False
         self._standalone.unit.index_done(serial, error)
+        self._guarded(self._index_next)
 
     def _guarded(self, step: Callable[[], None]) -> None:
         if self._failure is not None:
