@@ -28,6 +28,7 @@ from tests.integration.redundancy import WHOLE_S
 from tests.integration.running import (
     DEADLINE_S,
     Dev,
+    attempt,
     command,
     corfu,
     environment,
@@ -191,6 +192,16 @@ async def test_chains_are_shown_and_compared(tmp_path: Path) -> None:
         told = await _until(cluster, ("chain", "check"), lambda told: told["looked_at"][1] >= 50)
         assert (told["differences"], told["silent_units"]) == ([], [])
         assert "0 differences" in await run(cluster, "chain", "check", "1", "--from", "0")
+
+
+async def test_chain_check_names_the_offsets_that_are_not_closed(tmp_path: Path) -> None:
+    shape = {"sequencers": 1, "chains": 1, "replicas": 2, "settings": ("hole_sweep_s=86400",)}
+    async with local_cluster(tmp_path / "log", **shape) as cluster:
+        await run(cluster, "append", "new")
+        check = await attempt(cluster, "chain", "check")
+        assert check.returncode == 0
+        assert b"offsets from 0 on are not compared: they are not closed yet" in check.stderr
+        assert (await attempt(cluster, "chain", "check", "--to", "0")).stderr == b""
 
 
 async def test_busy_cluster_is_shown(shared_cluster: Dev) -> None:
