@@ -118,7 +118,8 @@ def ls(kind: str | None, count_s: int, opts: CommonOptions) -> None:
 
     A native group's lag is the distance from its oldest unprocessed record to the tail, in time and
     in offsets of the whole log. Its lag in records counts the unprocessed records of its own
-    streams. Members report once a second, so a busy group lags by one or two seconds.
+    streams. Members report once a second, so a busy group lags by one or two seconds. The time
+    omits an outage of all replicas, and up to a minute before it.
 
     A Kafka group's lag is the sum of the offsets from its commits to the ends of the partitions. It
     is read from the log, so no gateway has to be running.
