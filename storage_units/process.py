@@ -430,9 +430,11 @@ class UnitProcess:
         await self._drain()
         self._upgrade_identity_version()
         if self.serves and self.identity.sync is SyncMode.OS:
+            # Cancelled tasks leave background work behind, which may rename or remove a file.
+            await self._execute(())
             # Only a fully synced folder may be started after a reboot.
             for name in self._disk.names():
-                # These files can be rebuilt, and the disk thread may just be removing one.
+                # These files can be rebuilt.
                 if not name.startswith((POSTINGS_PREFIX, PAGES_PREFIX, RESERVE_NAME)):
                     self._disk.sync(name)
             self._disk.sync_folder()

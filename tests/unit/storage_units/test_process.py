@@ -12,6 +12,8 @@ from corfu.errors import CorfuError, CorruptionError
 from corfu.messages import (
     Probe,
     Probed,
+    Reason,
+    Refused,
     TrimTo,
     Write,
     Written,
@@ -24,8 +26,10 @@ from corfu.storage_units.storage.identity import (
     write_identity,
 )
 from corfu.tools.lab.sim.machine.disk import SimDisk
+from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from corfu.types import Address, ClusterId, Epoch, Offset, State, SyncMode
 from tests.unit.storage_units.process_bench import (
+    ONE,
     OWN,
     SETTINGS,
     Machine,
@@ -41,6 +45,17 @@ from tests.unit.storage_units.unit_bench import (
 _close_loops = pytest.fixture(autouse=True)(close_loops)
 
 
+async def _append(machine: Machine, count: int) -> None:
+    for number in range(count):
+        fields = Epoch(1), number, entry_id(number + 1), count, bytes(3000)
+        while isinstance(
+            reply := await machine.ask(Write(machine.new_request(), *fields)), Refused
+        ):
+            assert reply.reason is Reason.BUSY, "it may only wait for a journal file"
+            await machine.replica.sleep(0.005)
+        assert isinstance(reply, Written)
+
+
 def test_index_files_keep_up_with_appends_and_trims() -> None:
     machine, count = Machine(formatted()), 400
 
@@ -50,11 +65,7 @@ def test_index_files_keep_up_with_appends_and_trims() -> None:
     async def serve() -> None:
         machine.process.start()
         await machine.epoch()
-        for number in range(count):
-            fields = Epoch(1), number, entry_id(number + 1), count, bytes(3000)
-            # The unit refuses writes while it prepares a journal file.
-            while not isinstance(await machine.ask(Write(machine.new_request(), *fields)), Written):
-                await machine.replica.sleep(0.005)
+        await _append(machine, count)
         await machine.replica.sleep(0.5)
         assert files("index-") >= files("journal-") - 2 >= 80
         await machine.ask(TrimTo(machine.new_request(), OWN.id, OWN.incarnation, count, count))
@@ -64,6 +75,25 @@ def test_index_files_keep_up_with_appends_and_trims() -> None:
         machine.worker.stop()
 
     machine.loop.run(serve())
+
+
+def test_clean_stop_waits_for_background_work_before_it_syncs_the_folder() -> None:
+    """A file that is renamed between the listing and its sync would make the stop fail."""
+    machine = Machine(formatted(SyncMode.OS))
+
+    async def serve() -> None:
+        machine.process.start()
+        await machine.epoch(replace(ONE, sync=SyncMode.OS))
+        await _append(machine, 12)
+        machine.worker.latency = DiskLatency(sync_s_min=60, sync_s_max=60)
+        await machine.replica.sleep(1)
+        await machine.process.drain()
+        names = sorted(machine.disk.names())
+        await machine.replica.sleep(1000)
+        assert sorted(machine.disk.names()) == names
+
+    machine.loop.run(serve())
+    assert read_identity(machine.disk).clean
 
 
 def test_process_serves_registers_and_keeps_what_it_acknowledged() -> None:
