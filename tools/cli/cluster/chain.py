@@ -262,8 +262,8 @@ async def _check(
     if archive is not None and first < archive.status.trim_mark:
         first = archive.status.trim_mark
         click.echo(f"offsets below {first:,} are not compared: only the archive has them", err=True)
-    tail = status.tail or status.closed_until
-    if last < min(tail, tail if end is None else end):
+    # Only a leader knows the tail. Without one, there may be more offsets.
+    if all(last < limit for limit in (status.tail, end) if limit is not None):
         click.echo(f"offsets from {last:,} on are not compared: they are not closed yet", err=True)
     span = Range(first, max(first, last))
     with progress_bar("querying the units", span.end - span.start) as advance:
