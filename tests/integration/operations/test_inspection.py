@@ -197,7 +197,8 @@ async def test_chains_are_shown_and_compared(tmp_path: Path) -> None:
 async def test_chain_check_names_the_offsets_that_are_not_closed(tmp_path: Path) -> None:
     shape = {"sequencers": 1, "chains": 1, "replicas": 2, "settings": ("hole_sweep_s=86400",)}
     async with local_cluster(tmp_path / "log", **shape) as cluster:
-        await run(cluster, "append", "new")
+        async with connect(cluster.cluster) as log:
+            await log.append(b"new")
         check = await attempt(cluster, "chain", "check")
         assert check.returncode == 0
         assert b"offsets from 0 on are not compared: they are not closed yet" in check.stderr
