@@ -195,14 +195,20 @@ async def test_chains_are_shown_and_compared(tmp_path: Path) -> None:
 
 
 async def test_chain_check_names_the_offsets_that_are_not_closed(tmp_path: Path) -> None:
-    shape = {"sequencers": 1, "chains": 1, "replicas": 2, "settings": ("hole_sweep_s=86400",)}
+    note = b"offsets from 0 on are not compared: they are not closed yet"
+    shape = {"sequencers": 3, "chains": 1, "replicas": 2, "settings": ("hole_sweep_s=86400",)}
     async with local_cluster(tmp_path / "log", **shape) as cluster:
         async with connect(cluster.cluster) as log:
             await log.append(b"new")
         check = await attempt(cluster, "chain", "check")
         assert check.returncode == 0
-        assert b"offsets from 0 on are not compared: they are not closed yet" in check.stderr
+        assert note in check.stderr
         assert (await attempt(cluster, "chain", "check", "--to", "0")).stderr == b""
+        # A follower does not know the tail.
+        leader = (await _until(cluster, ("sequencer", "status"), _caught_up))["leader"]
+        for id_ in (leader % 3 + 1, leader):
+            await cluster.process("sequencer", id_).kill()
+        assert note in (await attempt(cluster, "chain", "check")).stderr
 
 
 async def test_busy_cluster_is_shown(shared_cluster: Dev) -> None:
