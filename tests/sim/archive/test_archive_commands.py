@@ -13,8 +13,9 @@ from corfu.tools.cli.lifecycle.archive_settings import (
     apply_plan,
     plan_change,
 )
+from corfu.tools.cli.streams import stream_deletion
 from corfu.tools.cli.streams.stream import _last
-from tests.sim.archive.cluster import archive_test
+from tests.sim.archive.cluster import archive_test, whole
 from tests.sim.inspection import figures, meter_of, scanned
 
 
@@ -93,3 +94,17 @@ async def test_archive_is_not_reported_as_off_after_an_outage_of_all_replicas(sc
         host.kill()
         scenario.loop.call_later(10, host.start)
     assert (await log.archive.status(scenario.deadline())).config.revision == 1
+
+
+@pytest.mark.parametrize("drops", [False, True])
+@archive_test()
+async def test_no_unit_serves_deleted_records_once_trim_or_drop_returns(scenario, drops):
+    log = await scenario.archive_on(hot_s=3600)
+    for attempt in range(8):
+        old = await log.stream("a").append(b"old")
+        # The leader's probes also carry the trim mark, so try at various points of their period.
+        await asyncio.sleep(0.07 * attempt)
+        reader = await scenario.log()
+        plan = await stream_deletion._plan(log, "a", None if drops else await log.tail())
+        await stream_deletion._apply(log, plan)
+        assert await whole(reader, old.offset) == []

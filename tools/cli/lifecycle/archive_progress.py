@@ -54,6 +54,15 @@ async def wait_for_worker(
             await log.endpoint.sleep(_POLL_S)
 
 
+async def wait_for_units(log: LogClient) -> None:
+    """Wait until no unit serves the offsets that the leader has evicted.
+
+    The archive's status has the leader's trim mark, which reaches the units only with their next
+    probe. An empty trim sends it at once, and returns when they all have it.
+    """
+    await log.trim(0)
+
+
 def _report_problems(archivers: tuple[ArchiverInfo, ...]) -> str:
     """Print each new problem. Return one if every archiver has a problem, and otherwise ""."""
     problems = [

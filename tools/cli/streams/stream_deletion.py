@@ -28,7 +28,7 @@ from corfu.tools.cli.common.common_options import CommonOptions, change_options,
 from corfu.tools.cli.common.options import require_role, warn
 from corfu.tools.cli.common.prompts import confirm_or_fail
 from corfu.tools.cli.completion import complete_stream
-from corfu.tools.cli.lifecycle.archive_progress import wait_for_worker
+from corfu.tools.cli.lifecycle.archive_progress import wait_for_units, wait_for_worker
 from corfu.types import Offset
 
 from .deletion_warnings import deletion_warnings
@@ -103,13 +103,6 @@ class _Deletion:
 
 
 def _delete(name: str, offset: Offset | None, opts: CommonOptions) -> None:
-    async def apply(log: LogClient) -> None:
-        await log.archive.activate(request_deadline(log))
-        deadline, start = request_deadline(log), plan.start
-        await record_empty_range(log.internals.backend, log.directory, plan.state, start, deadline)
-        await store_deletion(log.archive, plan.state.stream, start, deadline, hides=plan.hides)
-        await wait_for_worker(log, start, lambda now: now.trim_mark >= start, "the deletion")
-
     if not opts.dry_run:
         require_role(Role.ADMIN, "deleting records")
     plan = opts.run(lambda log: _plan(log, checked_name(name), offset))
@@ -120,7 +113,7 @@ def _delete(name: str, offset: Offset | None, opts: CommonOptions) -> None:
         )
     if not opts.dry_run:
         # Even without a change, an earlier deletion may still wait for the eviction.
-        opts.run(apply)
+        opts.run(lambda log: _apply(log, plan))
     if opts.as_json:
         starts = {"start_before": plan.before, "start": plan.start}
         report = {
@@ -150,3 +143,13 @@ async def _plan(log: LogClient, name: str, offset: Offset | None) -> _Deletion:
     trial = replace(state, owner=PolicyOwner.ADMIN, policy=KEEP_FOREVER, start=start)
     size = StreamBytes.of(await measure(log, trial), state.stream)
     return _Deletion(name, state, before, start, offset is None, size, start <= status.archived)
+
+
+async def _apply(log: LogClient, plan: _Deletion) -> None:
+    """Store the deletion, and return once no unit serves its records."""
+    await log.archive.activate(request_deadline(log))
+    deadline, start = request_deadline(log), plan.start
+    await record_empty_range(log.internals.backend, log.directory, plan.state, start, deadline)
+    await store_deletion(log.archive, plan.state.stream, start, deadline, hides=plan.hides)
+    await wait_for_worker(log, start, lambda now: now.trim_mark >= start, "the deletion")
+    await wait_for_units(log)

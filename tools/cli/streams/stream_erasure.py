@@ -18,6 +18,7 @@ from corfu.tools.cli.common.common_options import CommonOptions, change_options,
 from corfu.tools.cli.common.options import require_role, warn
 from corfu.tools.cli.common.prompts import confirm_or_fail
 from corfu.tools.cli.completion import complete_stream
+from corfu.tools.cli.lifecycle.archive_progress import wait_for_units
 from corfu.tools.cli.lifecycle.erasure_progress import (
     erasure_client,
     warn_of_skipped_archivers,
@@ -56,8 +57,7 @@ def erase(
         stream, ends = (await read_state(log, name)).stream, await _ends(log, name, encoded)
         with erasure_client(log) as client:
             await client.erase(stream, ends)
-            # An empty trim returns once every unit has the trim mark.
-            await log.trim(0)
+            await wait_for_units(log)
             if purge:
                 for warning in await client.wiped_warnings(wiped):
                     warn(warning)
