@@ -19,7 +19,7 @@ from corfu.archiver.files.manifest import (
 )
 from corfu.archiver.files.manifest_loader import ManifestLoader
 from corfu.archiver.stores.store import ArchiveStore, BadFileError
-from corfu.messages import StoredFile
+from corfu.messages import UNKNOWN_STREAM, StoredFile
 from corfu.types import ClusterId, StreamId
 
 from .servers import RecoveryError
@@ -50,7 +50,8 @@ class FoundArchive:
         for store in self.stores:
             try:
                 blocks = decode_footer(file, await store.get(file.name, file.footer_at, length))
-                return {stream for block in blocks for stream in block.contents.streams}
+                streams = {stream for block in blocks for stream in block.contents.streams}
+                return streams - {UNKNOWN_STREAM}
             except BadFileError as error:
                 problems.append(error)
         raise problems[0]

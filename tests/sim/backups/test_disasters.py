@@ -435,6 +435,22 @@ def test_salvage_leaves_out_a_missing_archive_file_only_on_request():
     assert list(Restored(source).play(contents).values()) == [b"recent"]
 
 
+def test_salvage_does_not_take_the_lost_offsets_of_the_archive_for_a_stream():
+    async def lose(world):
+        log = await world.archive_on()
+        for data in (b"lost", b"kept"):
+            await log.stream("a").append(data)
+            await world.run_archive(log)
+        world.archivers[0].disk.remove(name := min(world.data_files()))
+        await log.archive.abandon(name, world.deadline())
+        assert await log.archive.wait_for(lambda status: not status.abandoned, world.deadline())
+        archives = [RecoveryOperator(world).folder_of(world.archivers[0])]
+        result = await salvage(world, *world.units, archives=archives)
+        assert [each.name for each in result.streams] == ["recovered-1"]
+
+    Source(**WITH_ARCHIVE).play(lose)
+
+
 # A chain lost power with `--sync os`.
 
 
