@@ -450,7 +450,12 @@ class ReadCache:
 
     def _charge(self, cost: int) -> None:
         self._bytes += cost
-        while self._bytes > CACHE_BYTES and len(self._items) > 1:
+        if self._bytes <= CACHE_BYTES:
+            return
+        # The newest item does not count. A large one would evict the index pages that a fetch needs
+        # to find it, and reading those again would evict it in turn.
+        bytes_max = CACHE_BYTES + next(reversed(self._items.values())).cost
+        while self._bytes > bytes_max:
             is_served_first = self._served_bytes > CACHE_BYTES // _SERVED_SHARE
             name = next(iter(self._served if is_served_first else self._items))
             self._served_bytes -= self._served.pop(name, 0)

@@ -296,6 +296,17 @@ async def test_read_ahead_does_not_starve_the_next_record(scenario, monkeypatch,
 
 
 @pytest.mark.more
+@scenario_test(settings=PAGED)
+async def test_entry_that_fills_the_cache_does_not_evict_its_index_pages(scenario, monkeypatch):
+    monkeypatch.setattr(cache, "CACHE_BYTES", 5000)
+    await scenario.create("t")
+    await produce(scenario, batch("x" * 20_000), *map(batch, range(1, 40)))
+    await restart(scenario)
+    async with asyncio.timeout(2):
+        assert offsets_in(await fetch(scenario, 0, room=1)) == [0]
+
+
+@pytest.mark.more
 @scenario_test()
 async def test_records_behind_a_fetch_are_read_ahead(scenario):
     await scenario.create("t")
