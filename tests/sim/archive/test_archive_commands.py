@@ -6,7 +6,7 @@ import pytest
 
 from corfu.messages import ArchiveConfig
 from corfu.tools.cli.clients.stream_stats import UNLIMITED, ReadBudget
-from corfu.tools.cli.common.failure import CommandError
+from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.lifecycle.archive_settings import (
     ArchiveChange,
     HotLimits,
@@ -108,3 +108,15 @@ async def test_no_unit_serves_deleted_records_once_trim_or_drop_returns(scenario
         plan = await stream_deletion._plan(log, "a", None if drops else await log.tail())
         await stream_deletion._apply(log, plan)
         assert await whole(reader, old.offset) == []
+
+
+@archive_test(chains=2)
+async def test_trim_that_a_chain_cannot_confirm_says_that_it_is_stored(scenario):
+    log = await scenario.archive_on()
+    old = await log.stream("a").append(b"old")
+    await scenario.run_archive(log)
+    plan = await stream_deletion._plan(log, "a", old.offset + 1)
+    scenario.units[-1].kill()
+    with pytest.raises(CommandError, match="is stored, but not all storage units") as raised:
+        await stream_deletion._apply(log, plan)
+    assert raised.value.status is Status.UNKNOWN

@@ -59,8 +59,18 @@ async def wait_for_units(log: LogClient) -> None:
 
     The archive's status has the leader's trim mark, which reaches the units only with their next
     probe. An empty trim sends it at once, and returns when they all have it.
+
+    Raises:
+        CommandError: That has not happened within the command's `--timeout`.
     """
-    await log.trim(0)
+    try:
+        await log.trim(0)
+    except UnavailableError as error:
+        raise CommandError(
+            "the deletion is stored, but not all storage units have confirmed it. Check `corfu "
+            f"status` for a chain that is down, and repeat the command ({error})",
+            Status.UNKNOWN,
+        ) from error
 
 
 def _report_problems(archivers: tuple[ArchiverInfo, ...]) -> str:
