@@ -110,8 +110,11 @@ class UnitSettings(Struct, frozen=True, kw_only=True):
     housekeeping_s: float = 0.05
     """Interval between housekeeping passes over finished journal files, while work is pending."""
 
-    housekeeping_idle_s: float = 0.25
-    """Housekeeping interval when no work is pending, but entries arrive or disk space is low."""
+    housekeeping_idle_s: float = 0.35
+    """Housekeeping interval when no work is pending, but entries arrive or disk space is low.
+
+    It slightly exceeds the interval of the leader's probes, so that a pass follows each of them.
+    """
 
     housekeeping_rest_s: float = 1.0
     """Housekeeping interval when no entries arrive, so that an idle unit uses almost no CPU."""

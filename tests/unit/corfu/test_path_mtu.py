@@ -1,5 +1,6 @@
 """Probing of datagram sizes, and bodies whose fragments change their size."""
 
+import math
 import random
 from itertools import pairwise
 
@@ -25,8 +26,9 @@ class LimitedWorld(World):
 
     def flush(self, host):
         super().flush(host)
-        if host.link.paths.sizes.large_sent and not host.link.paths.is_scheduled:
-            host.link.paths.schedule(self.now)
+        paths = host.link.paths
+        if paths.sizes.largest_sent >= paths.schedule_bytes_min:
+            paths.schedule(paths.sizes.largest_sent, self.now)
 
     def transmit(self, datagram, sender, to):
         if len(datagram) <= self.limit or self._is_spared():
@@ -89,7 +91,7 @@ def test_short_replies_to_an_unvalidated_address_cause_no_probe():
     for _ in range(10):
         a.link.send(B, Pong(a.link.new_request(), 1), 0)
     world.flush(a)
-    assert a.link.paths.is_scheduled
+    assert a.link.paths.deadline < math.inf
     world.run_for(5)
     assert world.datagrams == 1
 
