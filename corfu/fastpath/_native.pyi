@@ -16,7 +16,7 @@ from corfu.formats.batches import BatchInfo, Fields, Row
 from corfu.formats.conditions import Condition
 from corfu.formats.entry import EntryBody
 from corfu.formats.filters import Filter
-from corfu.formats.labels import Headers, NewRecord, Summary
+from corfu.formats.labels import BatchLabel, Headers, NewRecord, Summary
 from corfu.formats.reducer import PartialReader
 from corfu.formats.value import Value
 from corfu.groups.batch_iterator import BatchIterator as PythonBatchIterator
@@ -812,10 +812,33 @@ class ProduceCodec(Generic[_Header, _Request]):
     def write_single(
         header: tuple[int, int], partition: tuple[str, int], offset: int, start: int
     ) -> bytes: ...
-    def check_batch(self, batch: bytes) -> BatchInfo | None: ...
+    def check_batch(self, batch: bytes | memoryview) -> BatchInfo | None: ...
     def write_response(
         self, version: int, correlation_id: int, response: object
     ) -> bytes | None: ...
+
+@final
+class PlainRequests:
+    @property
+    def partition(self) -> tuple[str, int]: ...
+    @property
+    def headers(self) -> list[tuple[int, int]]: ...
+    @property
+    def batches(self) -> list[tuple[BatchLabel, bytes | memoryview]]: ...
+    @property
+    def size(self) -> int: ...
+    @property
+    def following_bytes(self) -> int: ...
+    @staticmethod
+    def open(frame: memoryview) -> PlainRequests | None: ...
+    def read(
+        self,
+        codec: ProduceCodec[_Header, _Request],
+        received: tuple[memoryview, memoryview],
+        route: tuple[tuple[int, ...], object, int],
+        bounds: tuple[int, int],
+    ) -> None: ...
+    def write_responses(self, offsets: Sequence[int], start: int) -> bytes: ...
 
 def decode_batches(headers: bytes, count: int, label: type) -> tuple[int, list[object]] | None: ...
 def accept_entries(
@@ -826,6 +849,9 @@ def accept_entries(
     bounds: tuple[int, int, int],
     limits: tuple[int, int, int],
 ) -> tuple[int, int]: ...
+def join_batches(
+    batches: Sequence[object], value_at: Callable[[Offset], Value | None]
+) -> tuple[bytes, bool] | None: ...
 def accept_batches(
     state: object,
     labels: Sequence[object],

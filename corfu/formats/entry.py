@@ -88,7 +88,9 @@ def packed_bytes(record: bytes) -> int:
     return RECORD_LENGTH_BYTES + len(record)
 
 
-def encode_entry(records: Sequence[bytes], timestamp_us: int, headers: bytes = b"") -> bytes:
+def encode_entry(
+    records: Sequence[bytes | memoryview], timestamp_us: int, headers: bytes = b""
+) -> bytes:
     """Encode one or more records as an uncompressed entry."""
     assert records
     count = len(records)

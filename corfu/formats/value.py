@@ -53,6 +53,13 @@ class Value(Struct, frozen=True, gc=False):
         """Return the lowest record index of this value whose original index is at least `index`."""
         return index if self.indexes is None else bisect_left(self.indexes, index)
 
+    def record_at(self, index: int) -> bytes | None:
+        """Return the record with an original index, or None if this value lacks it."""
+        own = self.own_index(index)
+        if own >= len(self.records) or (self.indexes is not None and self.indexes[own] != index):
+            return None
+        return self.records[own]
+
     @property
     def record_count(self) -> int:
         """Number of records in the entry, even if they are omitted from this value."""

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from bisect import bisect_left
 from collections.abc import Iterable
 
 from corfu.api.backend import Backend
 from corfu.formats.large import is_main
 from corfu.formats.partial import STORED_RECORDS, ranges_of, reader_flags
+from corfu.formats.value import Value
 from corfu.messages import SlotMapping
 from corfu.scans.scanner import Scanner
 from corfu.stream_records import RecordSelector, StreamRecord
@@ -16,24 +16,17 @@ from corfu.types import Offset, Position, StreamId
 
 async def read_stored_records(
     backend: Backend, positions: Iterable[tuple[Offset, int]], deadline: float
-) -> dict[tuple[Offset, int], bytes]:
-    """Return stored records, such as Kafka batches, by offset and index.
+) -> dict[Offset, Value]:
+    """Return entries that have the stored records, such as Kafka batches, at some positions.
 
-    The result omits the records of large appends, and those that `Backend.read_ranges` omits.
+    The result omits large appends, and the records that `Backend.read_ranges` omits.
     """
-    positions = list(positions)
     values = await backend.read_ranges(ranges_of(positions), STORED_RECORDS, deadline)
-    found: dict[tuple[Offset, int], bytes] = {}
-    for position in positions:
-        offset, index = position
-        if (value := values.get(offset)) is None:
-            continue
-        if (indexes := value.indexes) is not None:
-            if (at := bisect_left(indexes, index)) < len(indexes) and indexes[at] == index:
-                found[position] = value.records[at]
-        elif index < len(value.records) and not is_main(value.headers):
-            found[position] = value.records[index]
-    return found
+    return {
+        offset: value
+        for offset, value in values.items()
+        if value.indexes is not None or not is_main(value.headers)
+    }
 
 
 async def read_positions(

@@ -83,6 +83,10 @@ class ConnectionSet(Generic[C]):
         self.awaiting_reserve[connection] = size
         return False
 
+    def has_room(self, size: int) -> bool:
+        """Return True if some bytes may be added to `reserved_bytes` without passing anyone."""
+        return not self.awaiting_reserve and self.reserved_bytes + size <= RESERVED_BYTES_MAX
+
     def _next_in_queue(self) -> C | None:
         """Return the first queued connection that need not wait for another client's transfer.
 

@@ -34,9 +34,11 @@ from .messages import (
     ApiVersionsRequest,
     Buffer,
     ClientSession,
+    EncodedResponses,
     FetchRequest,
     FetchResponse,
     ListOffsetsRequest,
+    PlainProduce,
     ProduceRequest,
     ProduceResponse,
     Request,
@@ -77,6 +79,8 @@ _DISCARDED_PRODUCE_BYTES_MAX = 1 << 30
 """A larger Produce is not read to its end. Neither is any other request above Produce's limit."""
 _OVERHEAD_BYTES = 4096
 """Estimated memory use of a request in addition to its bytes."""
+_PLAIN_REQUESTS_MAX = 64
+"""Limit on the plain Produce requests that start together."""
 _REQUEST_US = 20
 """Estimated cost of starting a request, in addition to that of its items."""
 _PRODUCE_KEY = ProduceRequest.api_key.to_bytes(2)
@@ -97,6 +101,10 @@ _DIRECT_REQUESTS = (_DIRECT_REQUEST, ListOffsetsRequest())
 _BARE_SASL = wire.RequestHeader(SaslAuthenticateRequest.api_key, 0, 0, "", 0)
 
 _StartDirect = Callable[["ClientConnection", int, memoryview, int], bool]
+_StartPlain = Callable[
+    [ClientSession, WorkBudget, tuple[memoryview, memoryview], int],
+    PlainProduce | asyncio.Event | None,
+]
 _StartFetch = Callable[["ClientConnection", wire.RequestHeader, FetchRequest], bool]
 
 
@@ -114,6 +122,7 @@ class ConnectionManager(ConnectionSet["ClientConnection"]):
         scheduler: SliceScheduler,
         start_direct: _StartDirect = lambda *_: False,
         start_empty_fetch: _StartFetch = lambda *_: False,
+        start_plain: _StartPlain = lambda *_: None,
     ) -> None:
         super().__init__(CloseConnectionError, wire.MalformedError)
         self.scheduler = scheduler
@@ -123,6 +132,11 @@ class ConnectionManager(ConnectionSet["ClientConnection"]):
         """Starts the received bytes as a direct request with an API key, or returns False."""
         self.start_empty_fetch = start_empty_fetch
         """Lets a Fetch wait without being dispatched, or returns False."""
+        self.start_plain = start_plain
+        """Starts a plain Produce, and up to a total number of them from the following bytes.
+
+        Returns None for any other request, and an event if earlier ones must be queued first.
+        """
         self.accepted = 0
         self.fetch_codec = wire.fetch_codec() if FetchRequest in self.offered.values() else None
         self.produce_codec = (
@@ -131,7 +145,7 @@ class ConnectionManager(ConnectionSet["ClientConnection"]):
 
 
 class _DecodingRequest(Struct):
-    """A request whose decoding has exceeded the connection's budget."""
+    """A request whose decoding has exceeded the connection's budget, or has to wait."""
 
     header: wire.RequestHeader
     request: asyncio.Task[Request]
@@ -359,11 +373,8 @@ class ClientConnection(asyncio.BufferedProtocol):
         if metered is not None:
             self._charge_request(metered, size)
         end = _SIZE_BYTES + size
-        frame, self._unread = self._unread[_SIZE_BYTES:end], self._unread[end:]
-        if self._pipeline is not None:
-            self._pipeline.bytes_left -= end
-            if self._pipeline.bytes_left < 0:
-                self._pipeline = None
+        frame = self._unread[_SIZE_BYTES:end]
+        self._consume(end)
         if len(frame) == size:
             self._start(frame, reserved)
         else:
@@ -372,6 +383,13 @@ class ClientConnection(asyncio.BufferedProtocol):
             self.missing_bytes = size - len(frame)
             self._manager.begin_transfer(self, reserved)
         return True
+
+    def _consume(self, size: int) -> None:
+        self._unread = self._unread[size:]
+        if self._pipeline is not None:
+            self._pipeline.bytes_left -= size
+            if self._pipeline.bytes_left < 0:
+                self._pipeline = None
 
     def _next_size(self) -> int | None:
         """Return the next request's size, if it may start and enough of it has arrived."""
@@ -499,6 +517,8 @@ class ClientConnection(asyncio.BufferedProtocol):
             self._budget.refill()
         try:
             manager, is_bare = self._manager, self.session.sends_bare_sasl
+            if frame[:2] == _PRODUCE_KEY and not is_bare and self._start_plain(frame, reserved):
+                return
             codec = manager.fetch_codec if frame[:2] == _FETCH_KEY else manager.produce_codec
             if codec is not None and not is_bare and (decoded := codec.read_request(frame)):
                 header, decoded_request, items = decoded
@@ -526,6 +546,38 @@ class ClientConnection(asyncio.BufferedProtocol):
         except BaseException:
             self._release(reserved)
             raise
+
+    def _start_plain(self, frame: memoryview, reserved: int) -> bool:
+        """Start a plain Produce, with those that follow it if memory is free, or return False."""
+        manager, following = self._manager, self._unread
+        has_room = manager.has_room(len(following) + _PLAIN_REQUESTS_MAX * _OVERHEAD_BYTES)
+        count_max = _PLAIN_REQUESTS_MAX if has_room else 1
+        started = manager.start_plain(self.session, self._budget, (frame, following), count_max)
+        if started is None:
+            return False
+        if isinstance(started, asyncio.Event):
+            # If this request were delayed too, so would all later ones of a busy producer.
+            header = wire.read_header(frame)
+            request = self._loop.create_task(self._read_after(started, header, frame))
+            self._decoding = _DecodingRequest(header, request, reserved)
+            request.add_done_callback(self.advance)
+            return True
+        self._consume(started.following_bytes)
+        more = started.following_bytes + (started.count - 1) * _OVERHEAD_BYTES
+        manager.reserved_bytes += more
+        self._reserved_bytes += more
+        if not self._in_flight:
+            started.responses.add_done_callback(self.advance)
+        responses = cast("asyncio.Future[Response]", started.responses)
+        in_flight = _InFlightRequest(_DIRECT_HEADER, _DIRECT_REQUEST, responses, reserved + more)
+        self._in_flight.append(in_flight)
+        return True
+
+    async def _read_after(
+        self, event: asyncio.Event, header: wire.RequestHeader, frame: memoryview
+    ) -> Request:
+        await event.wait()
+        return await self._budget.run(self._read(header, frame))
 
     def _start_decoded(self, decoding: _DecodingRequest) -> bool:
         """Start the request that was being decoded. Return False if it has to wait."""
@@ -679,10 +731,14 @@ class ClientConnection(asyncio.BufferedProtocol):
     def _encode_on_fast_path(self, in_flight: _InFlightRequest) -> list[Buffer] | None:
         """Return the encoded response to a Fetch or Produce that no quota applies to, or None."""
         principal = self.session.principal
-        if in_flight.response.exception() or (principal is not None and principal.is_metered):
+        if in_flight.response.exception():
+            return None
+        if isinstance(response := in_flight.response.result(), EncodedResponses):
+            return [response.frames]
+        if principal is not None and principal.is_metered:
             return None
         request, header, manager = in_flight.request, in_flight.header, self._manager
-        fields = header.version, header.correlation_id, in_flight.response.result()
+        fields = header.version, header.correlation_id, response
         if type(request) is FetchRequest and manager.fetch_codec is not None:
             return manager.fetch_codec.write_response(*fields)
         if type(request) is ProduceRequest and request.acks and manager.produce_codec is not None:

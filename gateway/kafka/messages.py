@@ -7,6 +7,7 @@ class lacks is skipped when reading, and written with the schema's default.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Callable, Collection, Iterable, Sequence
 from typing import ClassVar, Self, TypeVar
 
@@ -131,6 +132,20 @@ class Request(Struct):
 
 class Response(Struct):
     """Base class of responses."""
+
+
+class EncodedResponses(Response):
+    """The responses to consecutive requests, each with its size prefix."""
+
+    frames: bytes
+
+
+class PlainProduce(Struct, frozen=True):
+    """`count` Produce requests that have started together, all but the first in these bytes."""
+
+    responses: asyncio.Future[EncodedResponses]
+    count: int
+    following_bytes: int
 
 
 class ProduceRequest(Request):

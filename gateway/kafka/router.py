@@ -5,6 +5,7 @@ Together with a `Broker`, this is a complete gateway except for the sockets.
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
 
@@ -13,6 +14,7 @@ from corfu.gateway.core.tasks import run_until_first
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.commit_copier import CommitCopier
 from corfu.gateway.kafka.broker.read_cache import ReadCache
+from corfu.gateway.kafka.broker.scheduler import WorkBudget
 from corfu.gateway.kafka.broker.usage_report import report_usage
 from corfu.gateway.kafka.handlers.acls import AclHandler
 from corfu.gateway.kafka.handlers.client_quotas import ClientQuotaHandler
@@ -26,6 +28,7 @@ from corfu.gateway.kafka.handlers.group_admin import GroupAdminHandler
 from corfu.gateway.kafka.handlers.groups import KafkaGroupHandler
 from corfu.gateway.kafka.handlers.metadata import MetadataHandler
 from corfu.gateway.kafka.handlers.offsets import OffsetHandler
+from corfu.gateway.kafka.handlers.plain_produce import PlainProduceHandler
 from corfu.gateway.kafka.handlers.produce import ProduceHandler
 from corfu.gateway.kafka.handlers.sasl import SaslHandler, SaslSettings
 from corfu.gateway.kafka.handlers.transactions import TransactionHandler, identify_client
@@ -77,6 +80,7 @@ class RequestRouter:
             broker.scheduler,
             self._start_direct,
             self._start_empty_fetch,
+            self._start_plain,
         )
         broker.on_slots.append(self._on_slots_changed)
         # Requests in progress have already caught up, and would report existing topics as unknown.
@@ -106,6 +110,7 @@ class RequestRouter:
         self._empty_fetches = fetch.empty
         self._direct_offsets = DirectOffsetHandler(self.broker, cache)
         self.direct_produce = DirectProduceHandler(self.broker, cache, produce)
+        self._plain_produce = PlainProduceHandler(self.broker, cache, produce)
         self._background_tasks += [cache.run, produce.run, self.direct_produce.run]
         self._routes |= {
             m.ProduceRequest: (produce.produce, Role.WRITER),
@@ -259,6 +264,19 @@ class RequestRouter:
             return False
         session.transactional_id = session.transactional_id or ""
         return True
+
+    def _start_plain(
+        self,
+        session: m.ClientSession,
+        budget: WorkBudget,
+        received: tuple[memoryview, memoryview],
+        count_max: int,
+    ) -> m.PlainProduce | asyncio.Event | None:
+        if not _needs_no_checks(session, _WRITER_ROLES):
+            return None
+        if (started := self._plain_produce.start(session, budget, received, count_max)) is not None:
+            session.transactional_id = session.transactional_id or ""
+        return started
 
     def _start_empty_fetch(
         self, connection: ClientConnection, header: RequestHeader, request: m.FetchRequest

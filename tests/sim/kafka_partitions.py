@@ -1,12 +1,15 @@
 """Test helpers: Produce and Fetch requests to simulated gateways."""
 
 import asyncio
+from contextlib import aclosing
 
 from aiokafka.record.memory_records import MemoryRecords
 
 from corfu.formats.batches import make_batch
+from corfu.formats.value import Value
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.state.errors import Code
+from corfu.types import State
 
 
 def batch(*values, times=None, **more):
@@ -77,6 +80,32 @@ async def restart(scenario, meanwhile=None):
         await meanwhile
     scenario.gateways[0].start()
     await scenario.settled()
+
+
+def lose(scenario, *offsets):
+    """Make the gateway's log report these entries as lost."""
+    log = broker_of(scenario).log
+    entry_at, heads = log.entry_at, log.heads
+
+    def told(value):
+        return Value(value.offset, State.LOST) if value.offset in offsets else value
+
+    async def one(*given, **more):
+        return told(await entry_at(*given, **more))
+
+    async def many(*given, **more):
+        async with aclosing(heads(*given, **more)) as scan:
+            async for values in scan:
+                yield list(map(told, values))
+
+    async def listed(ranges, *rest, read=log.internals.backend.read_ranges):
+        return await read([each for each in ranges if each[0] not in offsets], *rest)
+
+    def begin(offset, on_value, begin=log.begin_entry_read):
+        return offset not in offsets and begin(offset, on_value)
+
+    log.begin_entry_read = begin
+    log.entry_at, log.heads, log.internals.backend.read_ranges = one, many, listed
 
 
 async def natively(scenario):

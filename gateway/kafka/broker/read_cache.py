@@ -11,9 +11,9 @@ from bisect import bisect_left, bisect_right
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Collection, Iterable, Iterator, Sequence
 from contextlib import aclosing, suppress
-from itertools import islice
+from itertools import chain, islice
 from operator import attrgetter
-from typing import NamedTuple, cast
+from typing import NamedTuple, TypeVar, cast
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -51,6 +51,7 @@ from corfu.scans.positions import read_stored_records
 from corfu.types import Offset, State
 
 from .archived_partitions import ArchivedPartitions, PageRequest, PageRequests
+from .batch_runs import BatchRun, JoinedBatches, group_into_runs, join_batches
 from .broker import Broker
 from .index_pages import READ_TIMEOUT_S, listed_extents, read_index_page
 
@@ -72,6 +73,9 @@ _READS_IN_FLIGHT_MAX = 8
 _LISTED_BATCH_BYTES_MAX = 128 << 10
 """Batches up to this size are read by position, many in one request, and without their entries."""
 
+_RUN_BYTES_MAX = 256 << 10
+"""Limit on the size of a `BatchRun`, all of which is read for a consumer that needs any of it."""
+
 _LIST_BYTES_MAX = 1 << 20
 """Limit on the memory of the batches in one read by position."""
 
@@ -84,7 +88,7 @@ _SMALL_BYTES, _NEAR_OFFSETS = 16 << 10, 16
 _EXTENT_BYTES, _LABEL_BYTES, _BATCH_BYTES = 250, 150, 400
 """Estimated memory use of an extent, of a native record's label, and of caching a batch."""
 
-_END, _AT = attrgetter("end"), attrgetter("at")
+_END, _AT, _POSITION = attrgetter("end"), attrgetter("at"), attrgetter("at", "index")
 
 
 class LedPartition(NamedTuple):
@@ -107,21 +111,31 @@ def find_led_partition(broker: Broker, name: str, number: int) -> LedPartition |
     return LedPartition((topic.generation, number), topic, topic.partitions[number], fence)
 
 
-CacheMiss = tuple[LedPartition, Extent]
-"""An extent whose batch is not cached, or an index page whose extents are not cached."""
+ExtentOrRun = Extent | BatchRun
+
+CacheMiss = tuple[LedPartition, ExtentOrRun]
+"""An extent or a run whose batches are not cached, or an index page whose extents are not."""
 
 Starts = dict[PartitionKey, int | RefusedError]
 """The first offsets of partitions, or why they cannot be read."""
 
+_Listed = TypeVar("_Listed", bound=ExtentOrRun)
+
 _Position = tuple[Offset, int]
 
-_CacheKey = Offset | _Position | tuple[PartitionKey, int, int, Offset]
-"""Identifies an entry, a batch or an index page."""
+_CacheKey = Offset | _Position | tuple[PartitionKey | _Position, int, int, Offset]
+"""Identifies an entry, a batch, an index page or a run."""
 
 _Misses = dict[_CacheKey, CacheMiss]
 
 
-def _cache_key(key: PartitionKey, extent: Extent) -> _CacheKey:
+def _run_key(run: BatchRun) -> _CacheKey:
+    return _POSITION(run.batches[0]), run.offset, run.end, run.at
+
+
+def _cache_key(key: PartitionKey, extent: ExtentOrRun) -> _CacheKey:
+    if isinstance(extent, BatchRun):
+        return _run_key(extent)
     if isinstance(extent, BatchExtent) and extent.size <= _LISTED_BATCH_BYTES_MAX:
         return extent.at, extent.index
     return (
@@ -156,12 +170,21 @@ class _CachedBatch(Struct, gc=False):
     batch: bytes
 
 
+class _CachedRun(Struct, gc=False):
+    cost: int
+    batches: memoryview
+    has_transactions: bool
+
+
 class _CachedPage(Struct):
+    """A cached index page. `runs` has the same extents, and is built for the first Fetch."""
+
     cost: int
     extents: Sequence[Extent]
+    runs: Sequence[ExtentOrRun] = ()
 
 
-_Item = _CachedEntry | _CachedBatch | _CachedPage
+_Item = _CachedEntry | _CachedBatch | _CachedRun | _CachedPage
 
 
 class _LoadJob(Struct):
@@ -201,10 +224,26 @@ class ReadCache:
 
     def walk(self, led: LedPartition, offset: int) -> Iterator[Extent]:
         """Yield extents from the one that contains `offset` on. Cached pages are expanded."""
+        for extent in self.walk_runs(led, offset):
+            if isinstance(extent, BatchRun):
+                yield from _from_offset(extent.batches, offset)
+            else:
+                yield extent
+
+    def walk_runs(self, led: LedPartition, offset: int) -> Iterator[ExtentOrRun]:
+        """Like `walk`, but yield runs in place of their batches, unless any is trimmed or lost."""
         return self._walk(led, led.partition.extents_from(offset), offset)
 
-    def has(self, extent: Extent) -> bool:
-        """Return True if an extent's batch is available without reading the log."""
+    def has(self, extent: ExtentOrRun) -> bool:
+        """Return True if an extent's batch is available without reading the log.
+
+        For a run this is an estimate, which `run_batches` may contradict.
+        """
+        if isinstance(extent, BatchRun):
+            items = self._items
+            return _run_key(extent) in items or (
+                extent.batches[0].at in items and extent.at in items
+            )
         if isinstance(extent, BatchExtent):
             return extent.at in self._items or (extent.at, extent.index) in self._items
         if isinstance(extent, NativeExtent):
@@ -254,9 +293,18 @@ class ReadCache:
             return None
         items.move_to_end(name)
         if is_served:
-            self._served_bytes += item.cost - self._served.pop(name, 0)
-            self._served[name] = item.cost
+            self._mark_served(name, item)
         return batch if len(batch) >= BATCH_HEAD_BYTES else None
+
+    def run_batches(self, run: BatchRun, indexes: range) -> JoinedBatches | None:
+        """Return some batches of a run, or None unless it or all their entries are cached."""
+        start, stop = indexes.start, indexes.stop
+        if type(item := self._items.get(name := _run_key(run))) is not _CachedRun:
+            return join_batches(run.batches[start:stop], self._cached_value)
+        self._items.move_to_end(name)
+        if stop == len(run.batches):
+            self._mark_served(name, item)
+        return item.batches[run.bounds[start] : run.bounds[stop]], item.has_transactions
 
     async def read_batch(self, led: LedPartition, extent: LeafExtent) -> bytes | None:
         """Like `batch`, but read from the log if necessary. May raise RefusedError."""
@@ -360,6 +408,7 @@ class ReadCache:
     def load(self, misses: Sequence[CacheMiss]) -> None:
         """Start loading extents: always at least one, and the others within a byte budget."""
         batches: _Misses = {}
+        runs: _Misses = {}
         pages: _Misses = {}
         others: _Misses = {}
         name: _CacheKey
@@ -367,6 +416,8 @@ class ReadCache:
             led, extent = miss
             if type(extent) is BatchExtent and extent.size <= _LISTED_BATCH_BYTES_MAX:
                 name, group = (extent.at, extent.index), batches
+            elif type(extent) is BatchRun:
+                name, group = _run_key(extent), runs
             else:
                 is_listed = isinstance(extent, IndexPage) and extent.note is not None
                 name, group = _cache_key(led.key, extent), pages if is_listed else others
@@ -376,6 +427,8 @@ class ReadCache:
         scattered: _Misses = {}
         for group in _group_by_size(batches):
             self._queue_read(self._read_batches, group, job)
+        for group in _group_by_size(runs):
+            self._queue_read(self._read_runs, group, job)
         for group in _group_by_distance(others):
             (_, extent), *near = group.values()
             if not near and isinstance(extent, NativeExtent) and extent.size < _SMALL_BYTES:
@@ -393,7 +446,7 @@ class ReadCache:
         """Add a page's extents to the cache."""
         self._put(_cache_key(key, page), _CachedPage(_EXTENT_BYTES * len(extents), extents))
 
-    def pending_read(self, led: LedPartition, extent: Extent) -> PendingRead | None:
+    def pending_read(self, led: LedPartition, extent: ExtentOrRun) -> PendingRead | None:
         """Return the queued or running read that will load an extent, if there is one."""
         return self._pending_reads.get(_cache_key(led.key, extent))
 
@@ -405,14 +458,17 @@ class ReadCache:
 
     # Cached data.
 
-    def _walk(self, led: LedPartition, extents: Iterator[Extent], offset: int) -> Iterator[Extent]:
+    def _walk(
+        self, led: LedPartition, extents: Iterator[ExtentOrRun], offset: int
+    ) -> Iterator[ExtentOrRun]:
         for extent in extents:
-            if (
-                type(extent) is IndexPage
-                and (cached := self._cached_extents(led, extent)) is not None
+            if type(extent) is IndexPage and (page := self._cached_page(led, extent)) is not None:
+                page.runs = page.runs or group_into_runs(page.extents, _RUN_BYTES_MAX)
+                yield from self._walk(led, _from_offset(page.runs, offset), offset)
+            elif type(extent) is BatchRun and (
+                extent.is_split or extent.batches[0].at < self._broker.trim_mark
             ):
-                later = islice(cached, bisect_right(cached, offset, key=_END), None)
-                yield from self._walk(led, later, offset)
+                yield from _from_offset(extent.batches, offset)
             else:
                 yield extent
 
@@ -432,11 +488,24 @@ class ReadCache:
             extent = cached[bisect_left(cached, mark, key=_AT)]
 
     def _cached_extents(self, led: LedPartition, page: IndexPage) -> Sequence[Extent] | None:
+        return None if (cached := self._cached_page(led, page)) is None else cached.extents
+
+    def _cached_page(self, led: LedPartition, page: IndexPage) -> _CachedPage | None:
         name = _cache_key(led.key, page)
         if not isinstance(cached := self._items.get(name), _CachedPage):
             return None
         self._items.move_to_end(name)
-        return cached.extents
+        return cached
+
+    def _cached_value(self, offset: Offset) -> Value | None:
+        if type(entry := self._items.get(offset)) is not _CachedEntry:
+            return None
+        self._items.move_to_end(offset)
+        return entry.value
+
+    def _mark_served(self, name: _CacheKey, item: _Item) -> None:
+        self._served_bytes += item.cost - self._served.pop(name, 0)
+        self._served[name] = item.cost
 
     def _on_applied(self, applied: AppliedEntry) -> None:
         value = applied.value
@@ -514,7 +583,7 @@ class ReadCache:
         self._pending_reads |= dict.fromkeys(misses, asyncio.get_running_loop().create_future())
         self._jobs.put_nowait((read, misses, job))
 
-    def _begin_read(self, extent: Extent, misses: _Misses, job: _LoadJob) -> bool:
+    def _begin_read(self, extent: ExtentOrRun, misses: _Misses, job: _LoadJob) -> bool:
         """Request an extent's entry at once, or return False if its read must be queued."""
 
         def on_value(value: Value | None) -> None:
@@ -552,13 +621,34 @@ class ReadCache:
                     self._queue_read(self._read_whole, group, job)
             pending_read.set_result(is_valid)
 
-    async def _read_records(self, positions: Iterable[_Position]) -> dict[_Position, bytes]:
+    async def _read_values(self, positions: Iterable[_Position]) -> dict[Offset, Value]:
         internals = self._broker.log.internals
         deadline = internals.deadline(READ_TIMEOUT_S)
         return await read_stored_records(internals.backend, positions, deadline)
 
+    async def _read_records(self, positions: Collection[_Position]) -> dict[_Position, bytes]:
+        values = await self._read_values(positions)
+        return {
+            (offset, index): record
+            for offset, index in positions
+            if offset in values and (record := values[offset].record_at(index)) is not None
+        }
+
+    async def _read_runs(self, misses: _Misses, job: _LoadJob) -> _Misses:
+        runs = {name: run for name, (_, run) in misses.items() if isinstance(run, BatchRun)}
+        batches = chain.from_iterable([run.batches for run in runs.values()])
+        values = await self._read_values(map(_POSITION, batches))
+        # The first run is needed first, so the others must not evict it.
+        for name, run in reversed(runs.items()):
+            if (joined := join_batches(run.batches, values.get)) is None:
+                run.is_split = True
+            else:
+                job.bytes_left -= (cost := run.size + _BATCH_BYTES)
+                self._put(name, _CachedRun(cost, memoryview(joined[0]), joined[1]))
+        return {}
+
     async def _read_batches(self, misses: _Misses, job: _LoadJob) -> _Misses:
-        found = await self._read_records(cast("Iterable[_Position]", misses))
+        found = await self._read_records(cast("Collection[_Position]", misses))
         omitted, items, total = misses.copy(), self._items, 0
         for position, batch in found.items():
             if (size := len(batch)) >= BATCH_HEAD_BYTES:
@@ -643,17 +733,24 @@ class ReadCache:
         self._put(name, _CachedPage(cost, extents))
 
 
+def _from_offset(extents: Sequence[_Listed], offset: int) -> Iterator[_Listed]:
+    """Iterate from the extent or run that contains a Kafka offset on."""
+    return islice(extents, bisect_right(extents, offset, key=_END), None)
+
+
 def _slices(led: LedPartition, value: Value, columns: Columns) -> dict[int, NativeSlice]:
     return native_slices(value, columns, led.topic.stream, led.topic.partitions_at(value.offset))
 
 
 def _group_by_size(batches: _Misses) -> list[_Misses]:
-    """Divide batches into reads by position, keeping their order."""
+    """Divide batches or runs into reads by position, keeping their order."""
     groups: list[_Misses] = []
     bytes_left = 0
     for name, miss in batches.items():
-        assert isinstance(miss[1], BatchExtent)
-        if (cost := miss[1].size + _BATCH_BYTES) > bytes_left:
+        extent = miss[1]
+        assert isinstance(extent, BatchExtent | BatchRun)
+        count = len(extent.batches) if isinstance(extent, BatchRun) else 1
+        if (cost := extent.size + _BATCH_BYTES * count) > bytes_left:
             groups.append({})
             bytes_left = min(_LIST_BYTES_MAX, _LOAD_BYTES_MAX)
         groups[-1][name] = miss

@@ -79,6 +79,11 @@ class WorkBudget:
         scheduler.spent_us += cost_us
         return True
 
+    def charge(self, cost_us: int) -> None:
+        """Charge the cost of short work that is already done."""
+        self._left_us = max(self._left_us - cost_us, 0)
+        self._scheduler.spent_us += cost_us
+
     async def spend(self, cost_us: int) -> None:
         """Charge a cost, after waiting for a time slice or a later turn if necessary."""
         if self.try_spend(cost_us):
@@ -88,8 +93,7 @@ class WorkBudget:
             self._left_us = SLICE_US
         else:
             await self._scheduler.wait("suspended")
-        self._left_us = max(self._left_us - cost_us, 0)
-        self._scheduler.spent_us += cost_us
+        self.charge(cost_us)
 
     async def paced(self, items: Iterable[T], cost_us: int) -> AsyncIterator[T]:
         """Yield items, and charge `cost_us` for each. They must not change during the iteration."""

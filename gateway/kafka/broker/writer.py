@@ -25,9 +25,10 @@ from corfu.errors import (
     UnavailableError,
     WireError,
 )
+from corfu.fastpath import native
 from corfu.formats.batches import BATCH_BYTES_MAX, fit_entry
 from corfu.formats.disk_reserve import Reserve
-from corfu.formats.entry import encode_entry
+from corfu.formats.entry import decode_entry, encode_entry
 from corfu.formats.labels import (
     BATCH_COPY,
     BATCH_RECORDS_MAX,
@@ -68,6 +69,9 @@ from .recovery import BrokerSettings
 from .replay import ABANDONED
 
 V = TypeVar("V")
+
+LabelledBatch = tuple[BatchLabel, bytes | memoryview]
+"""A batch to append. A view must not change until the append has ended."""
 
 BatchResult = int | Code | DeferredOperation
 """A batch's first offset or error code, or a placeholder to pass to `on_batch_result`."""
@@ -164,6 +168,8 @@ class LogWriter:
         self._large_append = asyncio.Lock()
         self._surely_fits_bytes = min(self._settings.large_batch_bytes, BATCH_BYTES_MAX)
         self._time_us = 0
+        module = native()
+        self._decode_entry = decode_entry if module is None else module.decode_entry
         self._has_commands = asyncio.Event()
 
     async def write(self, command: GatewayCommand[V], slot: int | None = None) -> V:
@@ -207,7 +213,7 @@ class LogWriter:
         return is_within and fit_entry(count, size)
 
     async def append(
-        self, batches: Sequence[tuple[BatchLabel, bytes]], slot: int | None = None
+        self, batches: Sequence[LabelledBatch], slot: int | None = None
     ) -> list[int | Code]:
         """Append batches as one entry; return each one's first offset or error code.
 
@@ -286,7 +292,7 @@ class LogWriter:
         )
 
     def begin_append(
-        self, batches: Sequence[tuple[BatchLabel, bytes]], slot: int | None = None
+        self, batches: Sequence[LabelledBatch], slot: int | None = None
     ) -> Awaitable[list[BatchResult]]:
         """Like `append`, but do not wait for the batches that replay has deferred."""
         if len(batches) != 1 or not self._is_large(batches[0][1]):
@@ -294,17 +300,17 @@ class LogWriter:
         return self._append_large(batches, slot)
 
     async def _append_large(
-        self, batches: Sequence[tuple[BatchLabel, bytes]], slot: int | None
+        self, batches: Sequence[LabelledBatch], slot: int | None
     ) -> list[BatchResult]:
         # The log client sends one large append at a time. Waiting there would use up the lease.
         async with self._large_append:
             return await self._append(batches, slot)
 
-    def _is_large(self, batch: bytes) -> bool:
+    def _is_large(self, batch: bytes | memoryview) -> bool:
         return len(batch) > self._surely_fits_bytes and not self.fits_entry(1, len(batch))
 
     async def _append(
-        self, batches: Sequence[tuple[BatchLabel, bytes]], slot: int | None
+        self, batches: Sequence[LabelledBatch], slot: int | None
     ) -> list[BatchResult]:
         deadline = self._now() + self._log.settings.timeout_s
         while True:
@@ -340,7 +346,7 @@ class LogWriter:
         return replace(label, stream=stream, slot=first)
 
     async def _append_in_lease(
-        self, records: Sequence[bytes], labels: Sequence[BatchLabel]
+        self, records: Sequence[bytes | memoryview], labels: Sequence[BatchLabel]
     ) -> list[object] | None:
         """Attempt one append, and return None if the entry did not reach the log.
 
@@ -422,13 +428,20 @@ class LogWriter:
         return sent.results or [ABANDONED] * len(records)
 
     def _track(
-        self, records: Sequence[bytes], headers: bytes, batches: Sequence[BatchLabel] = ()
+        self,
+        records: Sequence[bytes | memoryview],
+        headers: bytes,
+        batches: Sequence[BatchLabel] = (),
     ) -> _InFlightEntry:
         time_us = self._time_us = max(self._wall_ms() * 1000, self._time_us + 1)
         is_large = len(batches) == 1 and self._is_large(records[0])
         entry = None if is_large else encode_entry(records, time_us, headers)
         size = sum(map(len, records)) if entry is None else len(entry)
-        value = Value(Offset(0), State.DATA, records, size, time_us, None, headers)
+        kept = cast("Sequence[bytes]", records)
+        if memoryview in map(type, records):
+            # The read cache will keep the records, and must not keep their requests.
+            kept = [bytes(records[0])] if entry is None else self._decode_entry(entry).records
+        value = Value(Offset(0), State.DATA, kept, size, time_us, None, headers)
         sent = self._in_flight[time_us] = _InFlightEntry(value, entry, batches)
         return sent
 

@@ -25,8 +25,9 @@ from corfu.gateway.kafka.state.partitions import PartitionKey
 from corfu.gateway.kafka.wire import RequestHeader, produce_codec
 from corfu.types import Position
 
-from .produce import ProduceHandler, set_result
+from .produce import ProduceHandler
 from .produce_routes import violations
+from .queued_batches import set_result
 
 
 class DirectConnection(Protocol):

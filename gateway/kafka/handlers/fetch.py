@@ -9,7 +9,7 @@ import asyncio
 from collections.abc import Collection, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import chain, islice, zip_longest
+from itertools import chain, zip_longest
 
 from msgspec import Struct, field
 
@@ -18,9 +18,11 @@ from corfu.core.steps import Steps
 from corfu.errors import UnavailableError
 from corfu.formats.batches import at_offset, copy_at_offset, is_transactional, make_gap_marker
 from corfu.gateway.core.access import Principal
+from corfu.gateway.kafka.broker.batch_runs import BatchRun
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.read_cache import (
     CacheMiss,
+    ExtentOrRun,
     LedPartition,
     PendingRead,
     ReadCache,
@@ -80,6 +82,9 @@ _COALESCING_TURNS = 96
 _PARTITION_US, _EXTENT_US, _NATIVE_RECORD_US = 2, 3, 1
 """Estimated costs of visiting a partition, adding a batch, and encoding a native record."""
 
+_JOINED_BYTES_PER_US = 8192
+"""Estimated speed of copying the batches of a run."""
+
 _IDLE_US = 10
 """Estimated cost of keeping the response of an idle partition."""
 
@@ -108,7 +113,7 @@ class _PartitionFetch(Struct, eq=False):
     has_transactions: bool = False
     aborted: Sequence[FetchResponse.Aborted] = ()
     pending_read: PendingRead | None = None
-    missed: tuple[Extent, ...] = ()
+    missed: tuple[ExtentOrRun, ...] = ()
 
 
 class _Fetch(Struct, eq=False):
@@ -160,6 +165,16 @@ class _Fetch(Struct, eq=False):
         """Stop waiting for `min_bytes`, which would only throttle a consumer with a backlog."""
         self.bytes_needed, part.is_full = 0, True
         self.full.append(part)
+
+    def add(self, part: _PartitionFetch, end: int, size: int, *, has_transactions: bool) -> None:
+        """Account for batches of `size` bytes that were added to a partition's records."""
+        if self.read_committed and has_transactions:
+            part.has_transactions = self.has_transactions = True
+        part.offset = end
+        part.bytes_left -= size
+        self.bytes_left -= size
+        self.bytes_needed -= size
+        self.is_empty = False
 
     def valid_parts(self) -> list[_PartitionFetch]:
         return [each for each in self.parts.values() if isinstance(each, _PartitionFetch)]
@@ -383,7 +398,7 @@ class FetchHandler:
         """Visit the changed partitions: add their cached batches, and start reading the others."""
         changed, fetch.session.changed = fetch.session.changed, {}
         fetch.active_count = max(fetch.active_count, len(changed))
-        missing: dict[_PartitionFetch, Extent] = {}
+        missing: dict[_PartitionFetch, ExtentOrRun] = {}
         for cached in changed:
             yield _PARTITION_US
             if (part := fetch.parts.get(cached) or self._resolve(fetch, cached)) is not None:
@@ -413,7 +428,9 @@ class FetchHandler:
             if not part.records:
                 self._await_read(fetch, part, pending_read)
 
-    def _read_missing(self, fetch: _Fetch, missing: dict[_PartitionFetch, Extent]) -> Steps[None]:
+    def _read_missing(
+        self, fetch: _Fetch, missing: dict[_PartitionFetch, ExtentOrRun]
+    ) -> Steps[None]:
         """Start reading each partition's next extent, and mark it as changed when that ends."""
         if any(extent in part.missed for part, extent in missing.items()):
             # The read-ahead has evicted an extent or used up its budget, and would do so again.
@@ -429,7 +446,7 @@ class FetchHandler:
                 # Another request has loaded the extent between the steps.
                 fetch.session.mark_changed(part.cached)
 
-    def _fill(self, fetch: _Fetch, part: _PartitionFetch) -> Steps[Extent | None]:
+    def _fill(self, fetch: _Fetch, part: _PartitionFetch) -> Steps[ExtentOrRun | None]:
         """Add a partition's cached batches. Return the extent that must be read, if any."""
         try:
             while not part.is_full and (part.pending_read is None or part.pending_read.done()):
@@ -458,7 +475,7 @@ class FetchHandler:
 
     def _add_cached_batches(
         self, fetch: _Fetch, part: _PartitionFetch
-    ) -> tuple[int, Extent | None]:
+    ) -> tuple[int, ExtentOrRun | None]:
         """Add batches to the response, until that has cost `ALLOWANCE_US`.
 
         Return the cost, and the first uncached extent if one was reached.
@@ -468,8 +485,7 @@ class FetchHandler:
         if part.offset < led.partition.start:
             raise RefusedError(Code.OFFSET_OUT_OF_RANGE)
         end = led.partition.last_stable_offset if fetch.read_committed else led.partition.end
-        bytes_left = min(part.bytes_left, fetch.bytes_left)
-        for extent in cache.walk(led, part.offset):
+        for extent in cache.walk_runs(led, part.offset):
             if extent.at < trim_mark:
                 if self._skip_archive(part, end):
                     return self._add_cached_batches(fetch, part)
@@ -477,34 +493,52 @@ class FetchHandler:
                 break
             if part.offset >= end or cost_us >= ALLOWANCE_US:
                 break
-            if type(extent) is BatchExtent and extent.size > bytes_left and not fetch.is_empty:
-                fetch.mark_full(part)
+            if isinstance(extent, BatchRun):
+                added_us = self._add_run(fetch, part, extent, end)
+            else:
+                added_us = self._add_batch(fetch, part, extent)
+            if added_us is None:
+                return cost_us, extent
+            cost_us += added_us
+            if part.offset < extent.end:
                 break
-            offset, is_lost = extent.offset, False
-            if type(extent) is not BatchExtent or (batch := cache.stored_batch(extent)) is None:
-                if isinstance(extent, IndexPage) or not cache.has(extent):
-                    return cost_us, extent
-                cost_us += _encoding_cost_us(extent)
-                if (batch := cache.batch(led, extent)) is None:
-                    offset, is_lost = extent.end - 1, True
-                    batch = make_gap_marker(offset)
-            if (size := len(batch)) > bytes_left and not fetch.is_empty:
-                fetch.mark_full(part)
-                break
-            cost_us += _EXTENT_US
-            bytes_left -= size
-            is_small = size <= _COPIED_BYTES_MAX
-            part.records += (
-                [copy_at_offset(batch, offset)] if is_small else at_offset(batch, offset)
-            )
-            if fetch.read_committed and is_transactional(batch) and not is_lost:
-                part.has_transactions = fetch.has_transactions = True
-            part.offset = extent.end
-            part.bytes_left -= size
-            fetch.bytes_left -= size
-            fetch.bytes_needed -= size
-            fetch.is_empty = False
         return cost_us, None
+
+    def _add_batch(self, fetch: _Fetch, part: _PartitionFetch, extent: Extent) -> int | None:
+        """Add an extent's batch if it fits. Return the cost, or None if it must be read."""
+        cache, bytes_left = self._cache, min(part.bytes_left, fetch.bytes_left)
+        if type(extent) is BatchExtent and extent.size > bytes_left and not fetch.is_empty:
+            fetch.mark_full(part)
+            return 0
+        cost_us, offset, is_lost = 0, extent.offset, False
+        if type(extent) is not BatchExtent or (batch := cache.stored_batch(extent)) is None:
+            if isinstance(extent, IndexPage) or not cache.has(extent):
+                return None
+            cost_us = _encoding_cost_us(extent)
+            if (batch := cache.batch(part.led, extent)) is None:
+                offset, is_lost = extent.end - 1, True
+                batch = make_gap_marker(offset)
+        if (size := len(batch)) > bytes_left and not fetch.is_empty:
+            fetch.mark_full(part)
+            return cost_us
+        is_small = size <= _COPIED_BYTES_MAX
+        part.records += [copy_at_offset(batch, offset)] if is_small else at_offset(batch, offset)
+        has_transactions = fetch.read_committed and not is_lost and is_transactional(batch)
+        fetch.add(part, extent.end, size, has_transactions=has_transactions)
+        return cost_us + _EXTENT_US
+
+    def _add_run(self, fetch: _Fetch, part: _PartitionFetch, run: BatchRun, end: int) -> int | None:
+        """Like `_add_batch`, for those of a run's batches that are below `end` and fit."""
+        bytes_left = min(part.bytes_left, fetch.bytes_left)
+        indexes = run.select(part.offset, end, bytes_left)
+        if (size := run.size_of(indexes)) <= bytes_left or fetch.is_empty:
+            if (joined := self._cache.run_batches(run, indexes)) is None:
+                return None
+            part.records.append(joined[0])
+            fetch.add(part, run.batches[indexes[-1]].end, size, has_transactions=joined[1])
+        if part.offset < min(end, run.end):
+            fetch.mark_full(part)
+        return _EXTENT_US + size // _JOINED_BYTES_PER_US
 
     def _skip_archive(self, part: _PartitionFetch, end: int) -> bool:
         """Skip archived offsets without records and return True, unless they extend to `end`.
@@ -564,17 +598,18 @@ class FetchHandler:
         misses: list[CacheMiss] = []
         requested_bytes = max(part.bytes_left, 0) + sum(map(len, part.records))
         bytes_left = min(_AHEAD_BYTES // partition_count, _AHEAD_REQUESTS * requested_bytes)
-        extents, end = self._cache.walk(part.led, part.offset), part.offset
+        extents_left, end = _AHEAD_EXTENTS // partition_count + 1, part.offset
         has_pages = False
-        for extent in islice(extents, _AHEAD_EXTENTS // partition_count + 1):
+        for extent in self._cache.walk_runs(part.led, part.offset):
+            extents_left -= len(extent.batches) if isinstance(extent, BatchRun) else 1
             if not self._cache.has(extent):
                 misses.append((part.led, extent))
-            if isinstance(extent, STORED_EXTENTS):
+            if isinstance(extent, (*STORED_EXTENTS, BatchRun)):
                 bytes_left, end = bytes_left - extent.size, extent.end
             elif isinstance(extent, IndexPage):
                 has_pages = True
                 bytes_left -= max(extent.size, _AHEAD_BYTES // _AHEAD_PAGES)
-            if bytes_left <= 0:
+            if bytes_left <= 0 or extents_left <= 0:
                 break
         # The window is refilled when half of it is used, or a page has revealed further extents.
         part.cached.read_ahead = range(part.offset, 0 if has_pages else (part.offset + end) // 2)

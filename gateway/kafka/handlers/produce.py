@@ -13,11 +13,13 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter, deque
-from collections.abc import Container, Iterator
+from collections.abc import Callable, Container, Iterator
 from contextlib import suppress
 from functools import partial
+from itertools import chain, islice
+from typing import cast
 
-from msgspec import Struct
+from msgspec import Struct, field
 from msgspec.structs import replace
 
 from corfu.client.directory.gateway_level import LARGE_LEVEL
@@ -41,10 +43,9 @@ from corfu.gateway.core.access import Principal
 from corfu.gateway.core.partition_quota import needs_write_check
 from corfu.gateway.core.tasks import run_until_first
 from corfu.gateway.kafka.broker.broker import Broker
-from corfu.gateway.kafka.broker.full_disk import FULL_DISK_TEXT
 from corfu.gateway.kafka.broker.partition_quota import check_produce
 from corfu.gateway.kafka.broker.read_cache import ReadCache
-from corfu.gateway.kafka.broker.writer import on_batch_result
+from corfu.gateway.kafka.broker.writer import BatchResult, LabelledBatch, on_batch_result
 from corfu.gateway.kafka.messages import (
     ClientSession,
     ProduceRequest,
@@ -64,6 +65,14 @@ from .coalescing import Coalescer
 from .guarded_topics import GuardedTopics
 from .produce_rights import authorize_batch
 from .produce_routes import BatchLimits, ProduceRoute, ProduceRoutes, violations
+from .queued_batches import (
+    RECORD_ERRORS_MAX,
+    BadRecordsError,
+    PendingRequest,
+    QueuedBatch,
+    QueuedItem,
+    QueuedRun,
+)
 from .refused_batches import RefusedBatches
 
 _ENTRIES_IN_FLIGHT_MAX = 8
@@ -82,16 +91,13 @@ A response makes the producer send another request. If the gateway received and 
 before it has handled the next entry's token, the units would be idle meanwhile.
 """
 
-_RECORD_ERRORS_MAX = 10_000
-"""Limit on the rejected records that one response lists."""
-
 _LOOKUP_US, _BATCH_US = 2, 15
 """Estimated costs of finding a partition, and of queueing a batch apart from validating it."""
 
 _TOPICS_CHECKED_AT_ONCE = 64
 """The quota check of a request with more topics is charged to the connection's budget."""
 
-_CHECKED_BYTES_PER_US = 3072
+CHECKED_BYTES_PER_US = 3072
 """Estimated speed of copying and validating an uncompressed batch on the fast path."""
 
 
@@ -99,71 +105,21 @@ _ZSTD_SINCE = 7
 """The Produce version that introduced zstd."""
 
 
-class _BadRecordsError(RefusedError):
-    """A batch is rejected because of the records at `indexes`."""
-
-    def __init__(self, code: Code, text: str, indexes: list[int]) -> None:
-        super().__init__(code, text)
-        self.indexes = indexes
-
-
-class _PendingRequest(Struct):
-    """A Produce request in progress.
-
-    `left` counts its batches that have no result yet, plus one until all have been queued.
-    """
-
-    done: asyncio.Future[ProduceResponse]
-    response: ProduceResponse
-    left: int = 1
-    record_errors_left: int = _RECORD_ERRORS_MAX
-
-    def count_down(self) -> None:
-        self.left -= 1
-        if not self.left and not self.done.done():
-            self.done.set_result(self.response)
-
-    def refuse(
-        self,
-        response: ProduceResponse.Partition,
-        error: RefusedError,
-        recording: asyncio.Task[bool] | None,
-    ) -> None:
-        """Answer an invalid batch, but not before `recording` has put the refusal in the log."""
-        response.error_code, response.error_message = error.code, error.text
-        if isinstance(error, _BadRecordsError):
-            indexes = error.indexes[: self.record_errors_left]
-            self.record_errors_left -= len(indexes)
-            response.record_errors = [ProduceResponse.RecordError(n, error.text) for n in indexes]
-
-        def recorded(task: asyncio.Task[bool]) -> None:
-            if task.cancelled() or not task.result():
-                # The client sends the batch again, so that the refusal can be recorded then.
-                response.error_code, response.record_errors = Code.NOT_LEADER_OR_FOLLOWER, ()
-            self.count_down()
-
-        if recording is not None:
-            self.left += 1
-            recording.add_done_callback(recorded)
-
-
 _Found = list[ProduceRoute | Code]
 """The partitions that a request lists, or their errors, in the order of the request."""
 
 
-class _QueuedBatch(Struct):
-    """A batch awaiting its result. `is_caught_up`: the state has caught up since it arrived."""
+class _Entry(Struct):
+    """The items of the next entry, with all their batches."""
 
-    label: BatchLabel
-    batch: bytes | memoryview
-    """The only copy or a view of the request, so that it needs only the memory that is reserved."""
-    response: ProduceResponse.Partition
-    pending: _PendingRequest
-    is_caught_up: bool = False
+    items: list[QueuedItem] = field(default_factory=list)
+    batches: list[LabelledBatch] = field(default_factory=list)
+    size: int = 0
 
-    def complete(self, result: int | Code) -> None:
-        set_result(self.response, result)
-        self.pending.count_down()
+    def add(self, item: QueuedItem) -> None:
+        self.items.append(item)
+        self.batches += item.batches
+        self.size += item.size
 
 
 class ProduceHandler:
@@ -177,14 +133,14 @@ class ProduceHandler:
         self._codec = produce_codec()
         self.routes = ProduceRoutes(broker)
         self._refused = RefusedBatches(broker)
-        self._queues: dict[PartitionKey, deque[_QueuedBatch]] = {}
+        self._queues: dict[PartitionKey, deque[QueuedItem]] = {}
         """The queues of the partitions that are ready or have an entry in flight."""
         self.active_partitions = self._queues.__len__
         self.coalescer = Coalescer(broker.now, self.active_partitions)
         self._ready: deque[PartitionKey] = deque()
         self._idle: list[asyncio.Future[None]] = []
         self._is_waking = False
-        self._delayed: dict[ClientSession, asyncio.Event] = {}
+        self.delayed: dict[ClientSession, asyncio.Event] = {}
         """Per connection, an event that is set once its last delayed request has been queued."""
         self._index_due: dict[PartitionKey, None] = {}
         self._has_index_due = asyncio.Event()
@@ -202,12 +158,10 @@ class ProduceHandler:
         self, request: ProduceRequest, context: RequestContext
     ) -> asyncio.Future[ProduceResponse]:
         """Handle Produce. Respond once every batch is durable or rejected, whatever `acks` is."""
-        loop, before, budget = self._loop, self._delayed.get(context.session), context.budget
-        pending = _PendingRequest(loop.create_future(), ProduceResponse([]))
+        loop, before, budget = self._loop, self.delayed.get(context.session), context.budget
+        pending = PendingRequest(loop.create_future(), ProduceResponse([]))
         queueing, tenant = None, context.session.tenant
         is_ready = before is None and (tenant is None or not self._needs_check(request, tenant))
-        if is_ready and self._enqueue_single(request, context, pending):
-            return pending.done
         lookups = sum([1 + len(topic.partition_data) for topic in request.topic_data])
         if is_ready and budget.try_spend(_LOOKUP_US * lookups):
             found = [
@@ -219,18 +173,23 @@ class ProduceHandler:
                 queueing = budget.start_all(self._enqueue_request(request, context, pending, found))
                 if queueing is None:
                     return pending.done
-        own = self._delayed[context.session] = asyncio.Event()
+        own = self.delayed[context.session] = asyncio.Event()
 
         async def delayed() -> ProduceResponse:
             try:
                 await (queueing or self._catch_up_and_enqueue(request, context, pending, before))
             finally:
                 own.set()
-                if self._delayed.get(context.session) is own:
-                    del self._delayed[context.session]
+                if self.delayed.get(context.session) is own:
+                    del self.delayed[context.session]
             return await pending.done
 
         return loop.create_task(delayed())
+
+    def put_run(self, key: PartitionKey, run: QueuedRun) -> None:
+        """Queue the batches of plain requests."""
+        assert len(run.batches) == 1 or self._fits(run, _Entry())
+        self._queue_of(key).append(run)
 
     def begin_direct(self, key: PartitionKey) -> None:
         """Make a partition's batches wait behind the entry of a direct Produce."""
@@ -266,29 +225,13 @@ class ProduceHandler:
                     codes[name] = await check_produce(self._broker, tenant, name)
         return codes
 
-    def _enqueue_single(
-        self, request: ProduceRequest, context: RequestContext, pending: _PendingRequest
-    ) -> bool:
-        """Queue the only batch of a request on the fast path, or return False."""
-        if len(request.topic_data) != 1 or len(request.topic_data[0].partition_data) != 1:
-            return False
-        (topic,) = request.topic_data
-        (data,) = topic.partition_data
-        route = self._find(request, topic.name, data, context.session.tenant)
-        response = ProduceResponse.Partition(data.index)
-        if not self._enqueue_on_fast_path(route, data, response, context, pending, is_single=True):
-            return False
-        pending.response.responses = [ProduceResponse.Topic(topic.name, [response])]
-        pending.left -= 1
-        return True
-
     def _enqueue_on_fast_path(
         self,
         route: ProduceRoute | Code,
         data: ProduceRequest.Partition,
         response: ProduceResponse.Partition,
         context: RequestContext,
-        pending: _PendingRequest,
+        pending: PendingRequest,
         *,
         is_single: bool,
     ) -> bool:
@@ -303,15 +246,17 @@ class ProduceHandler:
             or limits.uses_append_time
             or (led.topic.is_read_only and self._guarded.needs_lookup(led.topic))
             or is_compressed(view)
-            or not context.budget.try_spend(_BATCH_US + size // _CHECKED_BYTES_PER_US)
+            or not context.budget.try_spend(_BATCH_US + size // CHECKED_BYTES_PER_US)
         ):
             return False
-        checked, now_ms = self._codec.check_batch(batch := bytes(view)), self._broker.wall_ms()
+        checked, now_ms = self._codec.check_batch(view), self._broker.wall_ms()
         if checked is None or any(violations(checked, limits, now_ms)):
             return False
         response.log_start_offset, data.records = self._cache.start(led), None
         label = route.label_of(checked, size, context.version)
-        self._put(led.key, _QueuedBatch(label, batch if is_single else view, response, pending))
+        self._put(
+            led.key, QueuedBatch(label, bytes(view) if is_single else view, response, pending)
+        )
         return True
 
     def _find(
@@ -346,7 +291,7 @@ class ProduceHandler:
         self,
         request: ProduceRequest,
         context: RequestContext,
-        pending: _PendingRequest,
+        pending: PendingRequest,
         before: asyncio.Event | None,
     ) -> None:
         """Catch up if the client may have newer metadata, and wait for the previous request."""
@@ -379,7 +324,7 @@ class ProduceHandler:
         self,
         request: ProduceRequest,
         context: RequestContext,
-        pending: _PendingRequest,
+        pending: PendingRequest,
         found: _Found,
     ) -> Iterator[Steps[None]]:
         """Yield the computations that queue a request's batches. Run each before the next."""
@@ -396,8 +341,8 @@ class ProduceHandler:
                     authorize_batch(
                         tenant.check, self._broker.state, request, topic.name, each.records
                     )
-                if len(found) > 1 and self._enqueue_on_fast_path(
-                    route, each, response, context, pending, is_single=False
+                if self._enqueue_on_fast_path(
+                    route, each, response, context, pending, is_single=len(found) == 1
                 ):
                     continue
                 batch: bytes | memoryview = each.records or b""
@@ -413,7 +358,7 @@ class ProduceHandler:
         batch: bytes | memoryview,
         response: ProduceResponse.Partition,
         context: RequestContext,
-        pending: _PendingRequest,
+        pending: PendingRequest,
     ) -> Steps[None]:
         """Validate and queue a batch, whose result completes `response` later.
 
@@ -437,15 +382,19 @@ class ProduceHandler:
             batch, checked = stamped(bytes(batch), now_ms), replace(checked, newest_ms=now_ms)
             response.log_append_time_ms = now_ms
         label = route.label_of(checked, len(batch), context.version)
-        self._put(led.key, _QueuedBatch(label, batch, response, pending))
+        self._put(led.key, QueuedBatch(label, batch, response, pending))
 
-    def _put(self, key: PartitionKey, batch: _QueuedBatch) -> None:
+    def _put(self, key: PartitionKey, batch: QueuedBatch) -> None:
+        self._queue_of(key).append(batch)
+        batch.pending.left += 1
+
+    def _queue_of(self, key: PartitionKey) -> deque[QueuedItem]:
+        """Return a partition's queue, to which the caller must add an item."""
         if (queue := self._queues.get(key)) is None:
             queue = self._queues[key] = deque()
             self._ready.append(key)
             self._wake()
-        queue.append(batch)
-        batch.pending.left += 1
+        return queue
 
     def _wake(self) -> None:
         if self._idle and not self._is_waking and not self._idle[-1].cancelled():
@@ -464,27 +413,42 @@ class ProduceHandler:
             keys, entry = self._build_entry()
             if self._ready:
                 self._wake()
-            if entry:
-                batches = [(each.label, bytes(each.batch)) for each in entry]
-                results = await self._broker.writer.begin_append(batches)
-                deferred, queue = [], self._queues[keys[0]]
+            if entry.items:
+                results = await self._broker.writer.begin_append(entry.batches)
+                queue = self._queues[keys[0]]
                 is_delayed = len(keys) == 1 and queue and queue[0].label.size >= _LONG_BATCH_BYTES
-                for each, result in zip(entry, results, strict=True):
-                    if isinstance(result, DeferredOperation):
-                        deferred.append((each, result))
-                    elif is_delayed:
-                        self._loop.call_later(_RESPONSE_DELAY_S, each.complete, result)
-                    else:
-                        each.complete(result)
-                if deferred:
+                if deferred := self._complete(entry, results, is_delayed=bool(is_delayed)):
                     keys = self._await_deferred(keys, deferred)
             elif unverified := [key for key in keys if self._queues[key]]:
                 await self._catch_up_for(unverified)
             self._release(keys)
 
+    def _complete(
+        self, entry: _Entry, results: list[BatchResult], *, is_delayed: bool
+    ) -> list[tuple[QueuedBatch, DeferredOperation]]:
+        """Answer the batches of an appended entry. Return those that replay has deferred."""
+        assert len(results) == len(entry.batches)
+        deferred, answers, left = [], list[Callable[[], None]](), iter(results)
+        for item in entry.items:
+            own = list(islice(left, len(item.batches)))
+            if isinstance(item, QueuedRun) and set(map(type, own)) == {int}:
+                answers.append(partial(item.complete, cast("list[int]", own)))
+                continue
+            for each, result in zip(item.split(), own, strict=True):
+                if isinstance(result, DeferredOperation):
+                    deferred.append((each, result))
+                else:
+                    answers.append(partial(each.complete, result))
+        for answer in answers:
+            if is_delayed:
+                self._loop.call_later(_RESPONSE_DELAY_S, answer)
+            else:
+                answer()
+        return deferred
+
     def _should_coalesce(self) -> bool:
         """Return True if the gateway is busy, and the ready partitions would not fill an entry."""
-        sizes = (self._queues[key][0].label.size for key in self._ready)
+        sizes = (self._queues[key][0].size for key in self._ready)
         return self.coalescer.is_busy and sum(sizes) < _SHARED_BYTES
 
     def _release(self, keys: list[PartitionKey]) -> None:
@@ -496,12 +460,12 @@ class ProduceHandler:
                 del self._queues[key]
 
     def _await_deferred(
-        self, keys: list[PartitionKey], deferred: list[tuple[_QueuedBatch, DeferredOperation]]
+        self, keys: list[PartitionKey], deferred: list[tuple[QueuedBatch, DeferredOperation]]
     ) -> list[PartitionKey]:
         """Complete batches once replay applies them. Return the partitions that need not wait."""
         left = Counter((each.label.generation, each.label.partition) for each, _ in deferred)
 
-        def complete(batch: _QueuedBatch, result: int | Code) -> None:
+        def complete(batch: QueuedBatch, result: int | Code) -> None:
             batch.complete(result)
             key = batch.label.generation, batch.label.partition
             left[key] -= 1
@@ -513,36 +477,35 @@ class ProduceHandler:
             on_batch_result(operation, partial(complete, batch))
         return [key for key in keys if key not in left]
 
-    def _build_entry(self) -> tuple[list[PartitionKey], list[_QueuedBatch]]:
+    def _build_entry(self) -> tuple[list[PartitionKey], _Entry]:
         """Dequeue the next entry's batches. Also return the partitions that must wait for it."""
         keys: list[PartitionKey] = []
-        entry: list[_QueuedBatch] = []
-        size = 0
-        while self._ready and size < _SHARED_BYTES:
+        entry = _Entry()
+        while self._ready and entry.size < _SHARED_BYTES:
             key = self._ready[0]
-            if entry and not self._can_share_entry(key, len(entry), size):
+            if entry.items and not self._can_share_entry(self._queues[key][0], entry):
                 break
             keys.append(self._ready.popleft())
-            size = self._drain_partition(key, entry, size)
-            if not entry and self._queues[key]:
+            self._drain_partition(key, entry)
+            if not entry.items and self._queues[key]:
                 # The first batch waits for `_catch_up_for`, which must not delay other partitions.
                 break
         return keys, entry
 
-    def _can_share_entry(self, key: PartitionKey, count: int, size: int) -> bool:
-        label = self._queues[key][0].label
-        fits = self._broker.writer.fits_entry(count + 1, size + label.size)
-        return fits and self._broker.state.validate(label) is None
+    def _can_share_entry(self, item: QueuedItem, entry: _Entry) -> bool:
+        return self._fits(item, entry) and self._broker.state.validate(item.label) is None
 
-    def _drain_partition(self, key: PartitionKey, entry: list[_QueuedBatch], size: int) -> int:
-        """Move a partition's new batches to `entry` and answer the rest; return the new size."""
+    def _fits(self, item: QueuedItem, entry: _Entry) -> bool:
+        count = len(entry.batches) + len(item.batches)
+        return self._broker.writer.fits_entry(count, entry.size + item.size)
+
+    def _drain_partition(self, key: PartitionKey, entry: _Entry) -> None:
+        """Move a partition's new batches to `entry`, and answer the rest."""
         queue, is_led = self._queues[key], self._broker.leads(key)
         last: dict[int, BatchLabel] = {}
         # A batch that fits in no entry is appended alone, as a large append.
-        while queue and (
-            not entry or self._broker.writer.fits_entry(len(entry) + 1, size + queue[0].label.size)
-        ):
-            label = queue[0].label
+        while queue and (not entry.items or self._fits(queue[0], entry)):
+            item, label = queue[0], queue[0].label
             if label.producer >= 0 and label.producer in last:
                 if not _follows(label, last[label.producer]):
                     break
@@ -552,17 +515,18 @@ class ProduceHandler:
                     self._broker.state.validate(label) if is_led else Code.NOT_LEADER_OR_FOLLOWER
                 )
             if result is None:
-                entry.append(queue.popleft())
-                last[label.producer] = label
-                size += label.size
-            elif is_led and isinstance(result, Code) and not queue[0].is_caught_up:
+                entry.add(queue.popleft())
+                last[label.producer], _ = entry.batches[-1]
+            elif isinstance(item, QueuedRun):
+                queue.extendleft(reversed(queue.popleft().split()))
+            elif is_led and isinstance(result, Code) and not item.is_caught_up:
                 break
             else:
-                self._respond_without_append(key, queue.popleft(), result)
-        return size
+                queue.popleft()
+                self._respond_without_append(key, item, result)
 
     def _respond_without_append(
-        self, key: PartitionKey, waiting: _QueuedBatch, result: int | Code
+        self, key: PartitionKey, waiting: QueuedBatch, result: int | Code
     ) -> None:
         """Answer a rejected batch with its error, or a duplicate with the original result."""
         if waiting.response.log_append_time_ms != NO_TIME and not isinstance(result, Code):
@@ -574,7 +538,7 @@ class ProduceHandler:
 
     async def _catch_up_for(self, keys: list[PartitionKey]) -> None:
         """Catch up before rejecting: an error from a stale state could kill a correct producer."""
-        waiting = [each for key in keys for each in self._queues[key]]
+        waiting = [each for key in keys for each in self._split_runs(key)]
         try:
             await self._refused.wait()
             await self._broker.catch_up_on(
@@ -582,10 +546,17 @@ class ProduceHandler:
             )
         except UnavailableError:
             for key in keys:
-                while self._queues[key]:
-                    self._queues[key].popleft().complete(Code.NOT_LEADER_OR_FOLLOWER)
+                for each in self._split_runs(key):
+                    each.complete(Code.NOT_LEADER_OR_FOLLOWER)
+                self._queues[key].clear()
         for each in waiting:
             each.is_caught_up = True
+
+    def _split_runs(self, key: PartitionKey) -> list[QueuedBatch]:
+        """Replace the runs in a partition's queue with their batches, and return all batches."""
+        batches = list(chain.from_iterable([item.split() for item in self._queues[key]]))
+        self._queues[key] = deque(batches)
+        return batches
 
     # Index pages.
 
@@ -629,16 +600,6 @@ class ProduceHandler:
             self._has_index_due.set()
 
 
-def set_result(response: ProduceResponse.Partition, result: int | Code) -> None:
-    """Put a batch's first offset or error code into its response."""
-    if isinstance(result, Code):
-        response.error_code, response.log_append_time_ms = result, NO_TIME
-        if result is Code.KAFKA_STORAGE_ERROR:
-            response.error_message = FULL_DISK_TEXT
-    else:
-        response.base_offset = result
-
-
 def _follows(label: BatchLabel, before: BatchLabel) -> bool:
     """Return True if a batch directly continues `before`, and so will validate in the same way."""
     if (label.epoch, label.flags, label.fence) != (before.epoch, before.flags, before.fence):
@@ -674,12 +635,12 @@ def _validate_batch(
         raise RefusedError(Code.INVALID_RECORD, "a transactional batch needs a producer id")
     if is_out_of_range:
         oldest_ms, newest_ms = now_ms - limits.before_ms_max, now_ms + limits.after_ms_max
-        bad = yield from find_invalid_records(batch, _RECORD_ERRORS_MAX, (oldest_ms, newest_ms))
+        bad = yield from find_invalid_records(batch, RECORD_ERRORS_MAX, (oldest_ms, newest_ms))
         if bad:
             text = f"timestamp outside [{oldest_ms}, {newest_ms}]: see message.timestamp.*.max.ms"
-            raise _BadRecordsError(Code.INVALID_TIMESTAMP, text, bad)
+            raise BadRecordsError(Code.INVALID_TIMESTAMP, text, bad)
     if lacks_keys:
-        bad = yield from find_invalid_records(batch, _RECORD_ERRORS_MAX, needs_keys=True)
+        bad = yield from find_invalid_records(batch, RECORD_ERRORS_MAX, needs_keys=True)
         text = "Compacted topic cannot accept message without key"
-        raise _BadRecordsError(Code.INVALID_RECORD, text, bad)
+        raise BadRecordsError(Code.INVALID_RECORD, text, bad)
     return checked

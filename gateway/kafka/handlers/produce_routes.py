@@ -68,14 +68,19 @@ class ProduceRoute(Struct, frozen=True):
     """The source of `limits`. A change of configs gives the topic another dict."""
     limits: BatchLimits
 
+    @property
+    def shared_fields(self) -> tuple[StreamId, int, StreamId, int, int, int]:
+        """The first fields of a `BatchLabel`, which all batches of the partition share."""
+        return self.stream, self.slot, self.stream, *self.led.key, self.led.fence
+
     def label_of(self, checked: BatchInfo, size: int, version: int) -> BatchLabel:
         """Return a batch's label. `LogWriter.append` changes the stream of a transactional one."""
-        (generation, number), flags = self.led.key, 0
+        flags = 0
         if checked.is_transactional:
             flags = BATCH_TRANSACTIONAL | BATCH_JOINS * (version >= _JOINS_SINCE)
         return BatchLabel(
-            self.stream, self.slot, self.stream, generation, number, self.led.fence, checked.count,
-            size, checked.newest_ms, checked.producer, checked.epoch, checked.sequence, flags,
+            *self.shared_fields, checked.count, size, checked.newest_ms, checked.producer,
+            checked.epoch, checked.sequence, flags,
         )  # fmt: skip
 
 

@@ -3,7 +3,6 @@
 import asyncio
 import random
 import sys
-from contextlib import aclosing
 
 import pytest
 from msgspec.structs import replace
@@ -11,7 +10,6 @@ from msgspec.structs import replace
 from corfu.formats.batches import BATCH_BYTES_MAX, Codec, make_batch
 from corfu.formats.compression import Compression
 from corfu.formats.labels import partition_of, slot_of
-from corfu.formats.value import Value
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker import read_cache as cache
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
@@ -20,7 +18,6 @@ from corfu.gateway.kafka.handlers import fetch as fetching
 from corfu.gateway.kafka.handlers.offsets import EARLIEST, LATEST, MAX_TIMESTAMP
 from corfu.gateway.kafka.state import partitions
 from corfu.gateway.kafka.state.errors import Code
-from corfu.types import State
 from tests.sim.gateways import OPTIONS, scenario_test
 from tests.sim.kafka_partitions import (
     batch,
@@ -29,6 +26,7 @@ from tests.sim.kafka_partitions import (
     consume,
     fetch,
     fetch_all,
+    lose,
     natively,
     numbered,
     produce,
@@ -67,32 +65,6 @@ async def delete(asker, offset):
 
 def extents_of(scenario):
     return broker_of(scenario).state.topic("t").partitions[0].extents()
-
-
-def lose(scenario, *offsets):
-    """Make the gateway's log report these entries as lost."""
-    log = broker_of(scenario).log
-    entry_at, heads = log.entry_at, log.heads
-
-    def told(value):
-        return Value(value.offset, State.LOST) if value.offset in offsets else value
-
-    async def one(*given, **more):
-        return told(await entry_at(*given, **more))
-
-    async def many(*given, **more):
-        async with aclosing(heads(*given, **more)) as scan:
-            async for values in scan:
-                yield list(map(told, values))
-
-    async def listed(ranges, *rest, read=log.internals.backend.read_ranges):
-        return await read([each for each in ranges if each[0] not in offsets], *rest)
-
-    def begin(offset, on_value, begin=log.begin_entry_read):
-        return offset not in offsets and begin(offset, on_value)
-
-    log.begin_entry_read = begin
-    log.entry_at, log.heads, log.internals.backend.read_ranges = one, many, listed
 
 
 # Produce.

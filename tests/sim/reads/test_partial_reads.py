@@ -133,7 +133,8 @@ def test_listed_records_are_read_without_the_rest_of_their_entries(monkeypatch, 
         first = every[0].position.offset
         stored = await read_stored_records(inner.backend, [(first, 2), (first, 4)], deadline)
         if where in ("memory", "disk"):
-            assert stored == {(first, 2): decode_entry(entries[0]).records[2]}
+            assert stored[first].record_at(2) == decode_entry(entries[0]).records[2]
+            assert stored[first].record_at(4) is None
             assert traffic.bytes < sum(map(len, entries)) / 5
         else:
             assert not stored

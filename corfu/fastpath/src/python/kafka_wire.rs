@@ -11,6 +11,13 @@ pub const ITEMS_MAX: usize = 128;
 /// Longer strings are left to Python too. A topic name has at most 249 characters.
 pub const STRING_BYTES_MAX: usize = 1024;
 
+/// The size of a record batch without its records.
+pub const BATCH_HEAD_BYTES: usize = 61;
+/// The size of a batch's offset and length, which the length does not include.
+pub const UNCOUNTED_BYTES: usize = 12;
+/// The attribute of a batch that belongs to a transaction.
+pub const TRANSACTIONAL: u16 = 16;
+
 /// Any Python object.
 pub type Object<'py> = Bound<'py, PyAny>;
 

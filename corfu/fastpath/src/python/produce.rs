@@ -3,14 +3,17 @@
 //! Each method returns None for invalid or unusual input. The Python fallback then handles it and
 //! reports any error; see `gateway/kafka/wire.py`. Nothing here depends on gateway state.
 
-use std::ops::RangeInclusive;
+use std::ops::{Range, RangeInclusive};
 
 use pyo3::intern;
 use pyo3::prelude::*;
 use pyo3::types::{PyBytes, PyList, PyMemoryView, PySlice};
 
 use super::batches::survey_records;
-use super::kafka_wire::{Header, ITEMS_MAX, Object, Reader, STRING_BYTES_MAX, Writer};
+use super::kafka_wire::{
+    BATCH_HEAD_BYTES, Header, ITEMS_MAX, Object, Reader, STRING_BYTES_MAX, TRANSACTIONAL,
+    UNCOUNTED_BYTES, Writer,
+};
 use crate::link::frame::Fields;
 
 const VERSIONS: RangeInclusive<i16> = 3..=12;
@@ -18,11 +21,7 @@ const START_OFFSET_SINCE: i16 = 5;
 const RECORD_ERRORS_SINCE: i16 = 8;
 const FLEXIBLE_SINCE: i16 = 9;
 
-const BATCH_HEAD_BYTES: usize = 61;
-/// The size of a batch's offset and length, which the length does not include.
-const UNCOUNTED_BYTES: usize = 12;
 const CHECKSUMMED_FROM: isize = 21;
-const TRANSACTIONAL: u16 = 16;
 const NO_TIME: i64 = -1;
 
 /// A partition's index, and the start and end of its records in the frame.
@@ -30,6 +29,9 @@ type Partition = (i32, usize, usize);
 
 /// A request's version and correlation id, its topic and partition, its batch, and the `BatchInfo`.
 type Single<'py> = ((i16, i32), (String, i32), Bound<'py, PyBytes>, Object<'py>);
+
+/// The fields of a `BatchLabel` that all batches of a partition share.
+pub type SharedFields = (u32, u16, u32, u64, u16, u64);
 
 struct Request {
     header: Header,
@@ -56,17 +58,92 @@ fn read_request(frame: &[u8]) -> Option<Request> {
     Some(Request { header, transactional_id, acks, timeout_ms, topics, items: it.items })
 }
 
-/// Decodes bytes that are exactly one request, with its size prefix, for `read_single`.
-fn read_single(received: &[u8]) -> Option<(Header, String, i32, &[u8])> {
-    let (size, frame) = received.split_first_chunk()?;
-    if u32::from_be_bytes(*size) as usize != frame.len() {
-        return None;
+/// A request that has one batch and no transactional id, and expects a response.
+pub struct PlainRequest {
+    /// The version and the correlation id.
+    pub header: (i16, i32),
+    pub partition: (String, i32),
+    /// The batch's place in the frame.
+    pub batch: Range<usize>,
+}
+
+impl PlainRequest {
+    pub fn read(frame: &[u8]) -> Option<Self> {
+        let request = read_request(frame)?;
+        let [(name, partitions)] = <[_; 1]>::try_from(request.topics).ok()?;
+        let [(index, start, end)] = partitions[..] else { return None };
+        let is_plain = request.transactional_id.is_none() && matches!(request.acks, -1 | 1);
+        let header = (request.header.1, request.header.2);
+        is_plain.then_some(Self { header, partition: (name, index), batch: start..end })
     }
-    let request = read_request(frame)?;
-    let [(name, partitions)] = <[_; 1]>::try_from(request.topics).ok()?;
-    let [(index, start, end)] = partitions[..] else { return None };
-    let is_plain = request.transactional_id.is_none() && matches!(request.acks, -1 | 1);
-    is_plain.then_some((request.header, name, index, &frame[start..end]))
+}
+
+/// The fields of a `BatchInfo` without a codec, and the batch's size and checksum.
+pub struct CheckedBatch {
+    pub count: u32,
+    pub oldest_ms: i64,
+    pub newest_ms: i64,
+    pub keyless: u32,
+    pub producer: i64,
+    pub epoch: i16,
+    pub sequence: i32,
+    pub is_transactional: bool,
+    pub size: usize,
+    checksum: u32,
+}
+
+impl CheckedBatch {
+    /// Validates an uncompressed batch that is no larger than an entry, except for its checksum.
+    fn read(batch: &[u8]) -> Option<Self> {
+        let size = batch.len();
+        if !(BATCH_HEAD_BYTES..=crate::entry::ENTRY_BYTES_MAX).contains(&size) {
+            return None;
+        }
+        let (head, records) = batch.split_at(BATCH_HEAD_BYTES);
+        let mut head = Fields(head);
+        let (offset, length, _leader_epoch) = (head.u64(), head.u32() as usize, head.u32());
+        let (format, checksum, attributes, last) = (head.u8(), head.u32(), head.u16(), head.u32());
+        let (first_ms, _newest_ms, producer) = (head.u64() as i64, head.u64(), head.u64() as i64);
+        let (epoch, sequence, count) = (head.u16() as i16, head.u32() as i32, head.u32());
+        if (offset, length, format) != (0, size - UNCOUNTED_BYTES, 2)
+            || attributes & !TRANSACTIONAL != 0
+            || last.checked_add(1) != Some(count)
+            || producer >= 0 && sequence < 0
+        {
+            return None;
+        }
+        let (oldest_ms, newest_ms, keyless) = survey_records(records, 0, count, first_ms)?;
+        let is_transactional = attributes == TRANSACTIONAL;
+        Some(Self {
+            count,
+            oldest_ms,
+            newest_ms,
+            keyless,
+            producer,
+            epoch,
+            sequence,
+            is_transactional,
+            size,
+            checksum,
+        })
+    }
+}
+
+/// Encodes the response to a `PlainRequest` whose batch begins at `offset`.
+pub fn write_success(
+    header: (i16, i32),
+    partition: &(String, i32),
+    offset: i64,
+    start: i64,
+) -> Vec<u8> {
+    let mut writer = Writer::new(header.0, FLEXIBLE_SINCE, header.1.into());
+    writer.length(4, 1);
+    writer.string(&partition.0);
+    writer.length(4, 1);
+    write_partition(&mut writer, [partition.1.into(), offset, NO_TIME, start]);
+    writer.no_tags();
+    writer.number(4, 0);
+    writer.finish(0)
 }
 
 /// Writes the result of a partition that has no error.
@@ -93,8 +170,45 @@ pub struct ProduceCodec {
     topic: Py<PyAny>,
     partition: Py<PyAny>,
     batch_info: Py<PyAny>,
+    batch_label: Py<PyAny>,
     no_codec: Py<PyAny>,
     crc32c: Py<PyAny>,
+}
+
+impl ProduceCodec {
+    /// Validates the batch in a buffer, as `check_batch` does.
+    pub fn checked(&self, batch: &Object<'_>) -> PyResult<Option<CheckedBatch>> {
+        let Some(checked) = Reader::parse(batch, CheckedBatch::read)? else { return Ok(None) };
+        let range = PySlice::new(batch.py(), CHECKSUMMED_FROM, checked.size as isize, 1);
+        let checksummed = PyMemoryView::from(batch)?.get_item(range)?;
+        let checksum: u32 = self.crc32c.bind(batch.py()).call1((checksummed,))?.extract()?;
+        Ok((checksum == checked.checksum).then_some(checked))
+    }
+
+    /// Returns the `BatchLabel` of a batch outside a transaction.
+    pub fn label(
+        &self,
+        py: Python<'_>,
+        shared: SharedFields,
+        it: &CheckedBatch,
+    ) -> PyResult<Py<PyAny>> {
+        let (stream, slot, topic, generation, partition, fence) = shared;
+        let fields = (
+            stream,
+            slot,
+            topic,
+            generation,
+            partition,
+            fence,
+            it.count,
+            it.size,
+            it.newest_ms,
+            it.producer,
+            it.epoch,
+            it.sequence,
+        );
+        self.batch_label.call1(py, fields)
+    }
 }
 
 #[pymethods]
@@ -107,6 +221,11 @@ impl ProduceCodec {
             topic: request.getattr("Topic")?.unbind(),
             partition: request.getattr("Partition")?.unbind(),
             batch_info: batches.getattr("BatchInfo")?.unbind(),
+            batch_label: request
+                .py()
+                .import("corfu.formats.labels")?
+                .getattr("BatchLabel")?
+                .unbind(),
             no_codec: batches.getattr("Codec")?.getattr("NONE")?.unbind(),
             crc32c: request.py().import("crc32c")?.getattr("crc32c")?.unbind(),
             request: request.unbind(),
@@ -140,8 +259,11 @@ impl ProduceCodec {
     /// accept the batch.
     fn read_single<'py>(&self, buffer: &Object<'py>, size: usize) -> PyResult<Option<Single<'py>>> {
         let read = |received: &[u8]| {
-            let (header, name, index, batch) = read_single(received.get(..size)?)?;
-            Some(((header.1, header.2), (name, index), PyBytes::new(buffer.py(), batch)))
+            let (prefix, frame) = received.get(..size)?.split_first_chunk()?;
+            let is_whole = u32::from_be_bytes(*prefix) as usize == frame.len();
+            let request = is_whole.then(|| PlainRequest::read(frame))??;
+            let batch = PyBytes::new(buffer.py(), &frame[request.batch]);
+            Some((request.header, request.partition, batch))
         };
         let Some((header, partition, batch)) = Reader::parse(buffer, read)? else {
             return Ok(None);
@@ -152,62 +274,29 @@ impl ProduceCodec {
     /// Encodes the response to a request from `read_single`, whose batch begins at `offset`.
     #[staticmethod]
     fn write_single(
-        header: (i16, i64),
-        partition: (String, i64),
+        header: (i16, i32),
+        partition: (String, i32),
         offset: i64,
         start: i64,
     ) -> Vec<u8> {
-        let mut writer = Writer::new(header.0, FLEXIBLE_SINCE, header.1);
-        writer.length(4, 1);
-        writer.string(&partition.0);
-        writer.length(4, 1);
-        write_partition(&mut writer, [partition.1, offset, NO_TIME, start]);
-        writer.no_tags();
-        writer.number(4, 0);
-        writer.finish(0)
+        write_success(header, &partition, offset, start)
     }
 
     /// Returns the `BatchInfo` of a valid uncompressed batch that is no larger than an entry.
-    fn check_batch<'py>(&self, batch: &Bound<'py, PyBytes>) -> PyResult<Option<Object<'py>>> {
-        let (py, size) = (batch.py(), batch.as_bytes().len());
-        if !(BATCH_HEAD_BYTES..=crate::entry::ENTRY_BYTES_MAX).contains(&size) {
-            return Ok(None);
-        }
-        let (head, records) = batch.as_bytes().split_at(BATCH_HEAD_BYTES);
-        let mut head = Fields(head);
-        let (offset, length, _leader_epoch) = (head.u64(), head.u32() as usize, head.u32());
-        let (format, checksum, attributes, last) = (head.u8(), head.u32(), head.u16(), head.u32());
-        let (first_ms, _newest_ms, producer) = (head.u64() as i64, head.u64(), head.u64() as i64);
-        let (epoch, sequence, count) = (head.u16() as i16, head.u32() as i32, head.u32());
-        if (offset, length, format) != (0, size - UNCOUNTED_BYTES, 2)
-            || attributes & !TRANSACTIONAL != 0
-            || last.checked_add(1) != Some(count)
-            || producer >= 0 && sequence < 0
-        {
-            return Ok(None);
-        }
-        let range = PySlice::new(py, CHECKSUMMED_FROM, size as isize, 1);
-        let checksummed = PyMemoryView::from(batch)?.get_item(range)?;
-        if self.crc32c.bind(py).call1((checksummed,))?.extract::<u32>()? != checksum {
-            return Ok(None);
-        }
-        let Some((oldest_ms, newest_ms, keyless)) = survey_records(records, 0, count, first_ms)
-        else {
-            return Ok(None);
-        };
-        let (codec, is_transactional) = (&self.no_codec, attributes == TRANSACTIONAL);
+    fn check_batch<'py>(&self, batch: &Object<'py>) -> PyResult<Option<Object<'py>>> {
+        let Some(it) = self.checked(batch)? else { return Ok(None) };
         let fields = (
-            count,
-            oldest_ms,
-            newest_ms,
-            keyless,
-            producer,
-            epoch,
-            sequence,
-            codec,
-            is_transactional,
+            it.count,
+            it.oldest_ms,
+            it.newest_ms,
+            it.keyless,
+            it.producer,
+            it.epoch,
+            it.sequence,
+            &self.no_codec,
+            it.is_transactional,
         );
-        self.batch_info.bind(py).call1(fields).map(Some)
+        self.batch_info.bind(batch.py()).call1(fields).map(Some)
     }
 
     /// Encodes a response, with its size prefix, unless a partition has an error.
