@@ -105,7 +105,7 @@ class UnitSettings(Struct, frozen=True, kw_only=True):
     """Maximum offsets of the chain that one Read examines."""
 
     ping_interval_s: float = 0.25
-    """Interval between pings to the successor in each chain."""
+    """Base interval of pings to the successor in each chain, which follow the leader's probes."""
 
     housekeeping_s: float = 0.05
     """Interval between housekeeping passes over finished journal files, while work is pending."""

@@ -164,6 +164,8 @@ class PathProber:
         """Continue the searches, and start those that are due."""
         if now >= self._confirm_at:
             self._queue_confirmations()
+            if self.raiser is not None:
+                self.raiser.forget_idle(now)
         for to, search in list(self._searches.items()):
             self._continue(to, search, now)
         due = ((to, timer) for to, timer in self._raise_timers.items() if timer.due <= now)

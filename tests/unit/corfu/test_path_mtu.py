@@ -9,6 +9,7 @@ import pytest
 from corfu.codec import encode
 from corfu.config import CIPHER_OVERHEAD_BYTES, LinkSettings
 from corfu.link import path_raising
+from corfu.link.path_mtu import CONFIRM_S
 from corfu.link.path_sizes import PathSizes, usable_sizes
 from corfu.link.transfer import fragment_frame, fragments_of
 from corfu.messages import Pong
@@ -173,6 +174,20 @@ def test_other_paths_get_no_larger_probe(host, traffic):
     world = RaisingWorld(**host)
     world.send_for(3, **traffic)
     assert world.longest <= 1200
+
+
+def test_datagrams_that_are_not_full_set_no_timer_but_that_of_the_confirmation():
+    world = RaisingWorld()
+    world.send_for(0.1, size=1000)
+    assert world.a.link.paths.deadline == pytest.approx(world.now - 0.1 + CONFIRM_S)
+    world.raise_path()
+
+
+def test_raised_path_without_full_datagrams_is_lowered():
+    world = RaisingWorld()
+    world.raise_path()
+    world.send_for(path_raising.IDLE_S + 2 * CONFIRM_S, size=1000)
+    assert world.changes == [8972, None]
 
 
 def test_unvalidated_address_gets_no_larger_probe():
