@@ -1,7 +1,7 @@
 """The read cache, which supplies consumers with batches from memory or from the log.
 
-It keeps the most recently used entries, batches and index pages. It also builds the batches that
-are not stored in Kafka's format: those of native records, and transaction markers.
+It keeps the most recently used entries, batches, runs and index pages. It also builds the batches
+that are not stored in Kafka's format: those of native records, and transaction markers.
 """
 
 from __future__ import annotations
@@ -75,6 +75,9 @@ _LISTED_BATCH_BYTES_MAX = 128 << 10
 
 _RUN_BYTES_MAX = 256 << 10
 """Limit on the size of a `BatchRun`, all of which is read for a consumer that needs any of it."""
+
+_CACHED_RUNS_MIN = 64
+"""Runs are shorter in a small cache, where they and their index pages would evict each other."""
 
 _LIST_BYTES_MAX = 1 << 20
 """Limit on the memory of the batches in one read by position."""
@@ -177,7 +180,7 @@ class _CachedRun(Struct, gc=False):
 
 
 class _CachedPage(Struct):
-    """A cached index page. `runs` has the same extents, and is built for the first Fetch."""
+    """A cached index page. `runs` has the same extents, and is built for the first walk."""
 
     cost: int
     extents: Sequence[Extent]
@@ -231,7 +234,7 @@ class ReadCache:
                 yield extent
 
     def walk_runs(self, led: LedPartition, offset: int) -> Iterator[ExtentOrRun]:
-        """Like `walk`, but yield runs in place of their batches, unless any is trimmed or lost."""
+        """Like `walk`, but yield a run in place of its batches, unless it is split or trimmed."""
         return self._walk(led, led.partition.extents_from(offset), offset)
 
     def has(self, extent: ExtentOrRun) -> bool:
@@ -304,7 +307,9 @@ class ReadCache:
         self._items.move_to_end(name)
         if stop == len(run.batches):
             self._mark_served(name, item)
-        return item.batches[run.bounds[start] : run.bounds[stop]], item.has_transactions
+        view = item.batches[run.bounds[start] : run.bounds[stop]]
+        # A view keeps the whole run in memory, even after its eviction.
+        return view if 2 * len(view) >= run.size else bytes(view), item.has_transactions
 
     async def read_batch(self, led: LedPartition, extent: LeafExtent) -> bytes | None:
         """Like `batch`, but read from the log if necessary. May raise RefusedError."""
@@ -463,7 +468,8 @@ class ReadCache:
     ) -> Iterator[ExtentOrRun]:
         for extent in extents:
             if type(extent) is IndexPage and (page := self._cached_page(led, extent)) is not None:
-                page.runs = page.runs or group_into_runs(page.extents, _RUN_BYTES_MAX)
+                bytes_max = min(_RUN_BYTES_MAX, CACHE_BYTES // _CACHED_RUNS_MIN)
+                page.runs = page.runs or group_into_runs(page.extents, bytes_max)
                 yield from self._walk(led, _from_offset(page.runs, offset), offset)
             elif type(extent) is BatchRun and (
                 extent.is_split or extent.batches[0].at < self._broker.trim_mark

@@ -64,9 +64,10 @@ class PlainProduceHandler:
             return None
         rules = route.shared_fields, route.limits, self._broker.wall_ms()
         requests.read(self._codec, received, rules, (count_max, self._run_bytes_max))
-        if not (batches := requests.batches):
+        batches, checked_bytes = requests.batches, len(frame) + requests.following_bytes
+        budget.charge(_BATCH_US * len(batches) + checked_bytes // CHECKED_BYTES_PER_US)
+        if not batches:
             return None
-        budget.charge(_BATCH_US * len(batches) + requests.size // CHECKED_BYTES_PER_US)
         done: asyncio.Future[EncodedResponses] = asyncio.get_running_loop().create_future()
         start = self._cache.start(route.led)
         run = QueuedRun(batches[0][0], batches, requests.size, requests, start, done)

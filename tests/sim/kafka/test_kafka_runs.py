@@ -6,6 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from corfu.fastpath import native
+from corfu.gateway.kafka.broker import read_cache
 from corfu.gateway.kafka.broker.read_cache import ReadCache
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.kafka.handlers.plain_produce import PlainProduceHandler
@@ -19,6 +20,7 @@ from tests.sim.kafka_partitions import (
     broker_of,
     consume,
     fetch,
+    fetch_all,
     lose,
     natively,
     numbered,
@@ -142,3 +144,20 @@ async def test_run_ends_at_an_open_transaction_and_lists_an_aborted_one(scenario
     assert range(3) in joined
     await second.end(commits=False)
     assert await consumed(scenario) == expected
+
+
+@pytest.mark.parametrize(("partitions", "size"), [(2, 1500), (4, 400)])
+@scenario_test(settings=PAGED)
+async def test_runs_and_pages_do_not_evict_each_other_in_a_small_cache(
+    scenario, monkeypatch, partitions, size
+):
+    monkeypatch.setattr(read_cache, "CACHE_BYTES", 10_000)
+    await scenario.create("t", partitions)
+    for number in range(partitions):
+        await produce(scenario, *[batch("x" * size)] * 20, partition=number)
+    await restart(scenario)
+    offsets = dict.fromkeys(range(partitions), 0)
+    async with asyncio.timeout(3):
+        while min(offsets.values()) < 20:
+            for answer in await fetch_all(scenario, offsets):
+                offsets[answer.partition_index] += len(batches_in(answer))
