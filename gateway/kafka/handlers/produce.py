@@ -68,7 +68,7 @@ from .produce_routes import BatchLimits, ProduceRoute, ProduceRoutes, violations
 from .queued_batches import (
     RECORD_ERRORS_MAX,
     BadRecordsError,
-    PendingRequest,
+    PendingProduce,
     QueuedBatch,
     QueuedItem,
     QueuedRun,
@@ -159,7 +159,7 @@ class ProduceHandler:
     ) -> asyncio.Future[ProduceResponse]:
         """Handle Produce. Respond once every batch is durable or rejected, whatever `acks` is."""
         loop, before, budget = self._loop, self.delayed.get(context.session), context.budget
-        pending = PendingRequest(loop.create_future(), ProduceResponse([]))
+        pending = PendingProduce(loop.create_future(), ProduceResponse([]))
         queueing, tenant = None, context.session.tenant
         is_ready = before is None and (tenant is None or not self._needs_check(request, tenant))
         lookups = sum([1 + len(topic.partition_data) for topic in request.topic_data])
@@ -231,7 +231,7 @@ class ProduceHandler:
         data: ProduceRequest.Partition,
         response: ProduceResponse.Partition,
         context: RequestContext,
-        pending: PendingRequest,
+        pending: PendingProduce,
         *,
         is_single: bool,
     ) -> bool:
@@ -291,7 +291,7 @@ class ProduceHandler:
         self,
         request: ProduceRequest,
         context: RequestContext,
-        pending: PendingRequest,
+        pending: PendingProduce,
         before: asyncio.Event | None,
     ) -> None:
         """Catch up if the client may have newer metadata, and wait for the previous request."""
@@ -324,7 +324,7 @@ class ProduceHandler:
         self,
         request: ProduceRequest,
         context: RequestContext,
-        pending: PendingRequest,
+        pending: PendingProduce,
         found: _Found,
     ) -> Iterator[Steps[None]]:
         """Yield the computations that queue a request's batches. Run each before the next."""
@@ -358,7 +358,7 @@ class ProduceHandler:
         batch: bytes | memoryview,
         response: ProduceResponse.Partition,
         context: RequestContext,
-        pending: PendingRequest,
+        pending: PendingProduce,
     ) -> Steps[None]:
         """Validate and queue a batch, whose result completes `response` later.
 

@@ -32,7 +32,7 @@ class BadRecordsError(RefusedError):
         self.indexes = indexes
 
 
-class PendingRequest(Struct):
+class PendingProduce(Struct):
     """A Produce request in progress.
 
     `left` counts its batches that have no result yet, plus one until all have been queued.
@@ -80,7 +80,7 @@ class QueuedBatch(Struct):
     batch: bytes | memoryview
     """The only copy or a view of the request, so that it needs only the memory that is reserved."""
     response: ProduceResponse.Partition
-    pending: PendingRequest
+    pending: PendingProduce
     is_caught_up: bool = False
 
     @property
@@ -130,7 +130,7 @@ class QueuedRun(Struct):
             ProduceResponse.Partition(number, log_start_offset=start) for _ in self.batches
         ]
         whole = ProduceResponse([ProduceResponse.Topic(name, [each]) for each in responses])
-        pending = PendingRequest(self.done.get_loop().create_future(), whole, len(responses))
+        pending = PendingProduce(self.done.get_loop().create_future(), whole, len(responses))
         pending.done.add_done_callback(self._respond_separately)
         pairs = zip(self.batches, responses, strict=True)
         return [QueuedBatch(label, batch, response, pending) for (label, batch), response in pairs]
