@@ -518,8 +518,7 @@ class ReplicaProcess:
             if wanted is None:
                 # A snapshot becomes due only when commands are applied.
                 await self._applied.wait()
-                if core.paxos.snapshot_wanted() is not None:
-                    await driver.sleep(_SNAPSHOT_GATHER_S)
+                await driver.sleep(_SNAPSHOT_GATHER_S)
                 continue
             slot, state = wanted
             operations = core.directory_operations() + snapshot_operations(slot, state)

@@ -37,9 +37,6 @@ _RTT_DECAY = 0.9
 _EARLY_FRACTION = 0.2
 """Fraction of the time between rounds by which a round may start early, to share a wake-up."""
 
-_BUSY_INTERVALS = 1.4
-"""Ping intervals between rounds. The leader's probes come slightly sooner, and start each round."""
-
 _IDLE_INTERVALS = 20
 """Ping intervals between rounds while the unit is idle, when no client is waiting for a forward."""
 
@@ -117,7 +114,7 @@ class SuccessorMonitor:
 
     @property
     def _round_interval_s(self) -> float:
-        return self._interval_s * (_IDLE_INTERVALS if self._idle else _BUSY_INTERVALS)
+        return self._interval_s * (_IDLE_INTERVALS if self._idle else 1)
 
     def _ping_all(self, now: float) -> list[Effect]:
         self._last_round_at = now

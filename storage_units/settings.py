@@ -105,16 +105,13 @@ class UnitSettings(Struct, frozen=True, kw_only=True):
     """Maximum offsets of the chain that one Read examines."""
 
     ping_interval_s: float = 0.25
-    """Base interval of pings to the successor in each chain, which follow the leader's probes."""
+    """Interval between pings to the successor in each chain."""
 
     housekeeping_s: float = 0.05
     """Interval between housekeeping passes over finished journal files, while work is pending."""
 
-    housekeeping_idle_s: float = 0.35
-    """Housekeeping interval when no work is pending, but entries arrive or disk space is low.
-
-    It slightly exceeds the interval of the leader's probes, so that a pass follows each of them.
-    """
+    housekeeping_idle_s: float = 0.25
+    """Housekeeping interval when no work is pending, but entries arrive or disk space is low."""
 
     housekeeping_rest_s: float = 1.0
     """Housekeeping interval when no entries arrive, so that an idle unit uses almost no CPU."""

@@ -51,7 +51,7 @@ _SAMPLE_S = 0.01
 """Interval between samples while a path may be about to be raised."""
 
 _STEADY_SAMPLE_S = 0.21
-"""Interval between other samples of full datagrams: one for each probe of a raised path."""
+"""Interval between samples otherwise: one for each probe of a raised path."""
 
 _SAMPLE_S_PER_PEER = 0.0005
 """Lengthens the interval after a sample with many peers, to bound the CPU time."""
@@ -83,7 +83,7 @@ class PathProber:
 
     Attributes:
         deadline: The time at which `tick` is due.
-        schedule_bytes_min: `schedule` must be called after a datagram of this size has been sent.
+        is_scheduled: False if `schedule` must be called after a large datagram has been sent.
         take_large_sent: Returns and forgets the large datagrams that the fast path has sent.
         on_change: Called with a peer and its reduced limit, or None for the configured size.
         raiser: Probes sizes above the configured one; None if that is an upper limit.
@@ -110,7 +110,7 @@ class PathProber:
         """
         self.sizes = outbox.sizes
         self.deadline = math.inf
-        self.schedule_bytes_min: float = 1
+        self.is_scheduled = False
         self.take_large_sent: Callable[[], LargeSent] = dict
         self.on_change: Callable[[Address, int | None], None] = lambda _to, _size: None
         self.raiser = PathRaiser(outbox, admit, self._new_serial) if raises else None
@@ -128,17 +128,13 @@ class PathProber:
         self._searches: dict[Address, _Search] = {}
         self._raise_timers: dict[Address, _RaiseTimer] = {}
 
-    def schedule(self, largest_sent: int, now: float) -> None:
-        """Schedule the probes of the paths that get large datagrams from now until then.
-
-        Only full datagrams need samples, each of which would delay a serial append.
-        """
-        assert largest_sent >= self.schedule_bytes_min
+    def schedule(self, now: float) -> None:
+        """Schedule the probes of the paths that get large datagrams from now until then."""
+        self.is_scheduled = True
         self._schedule_confirmation(now)
-        if self.raiser is not None and largest_sent >= self.sizes.configured:
+        if self.raiser is not None:
             self._sample_at = now + _SAMPLE_S
         self.deadline = min(self.deadline, self._round_at, self._sample_at)
-        self._update_schedule_bytes_min()
 
     def tick(self, now: float) -> None:
         """Take a sample and send probes, if they are due."""
@@ -150,22 +146,11 @@ class PathProber:
         if self.raiser is not None:
             self.raiser.tick(now)
             self.deadline = min(self.deadline, self.raiser.deadline)
-        self._update_schedule_bytes_min()
-
-    def _update_schedule_bytes_min(self) -> None:
-        if self._sample_at < math.inf:
-            self.schedule_bytes_min = math.inf
-        elif self._confirm_at == math.inf:
-            self.schedule_bytes_min = 1
-        else:
-            self.schedule_bytes_min = math.inf if self.raiser is None else self.sizes.configured
 
     def _run_round(self, now: float) -> None:
         """Continue the searches, and start those that are due."""
         if now >= self._confirm_at:
             self._queue_confirmations()
-            if self.raiser is not None:
-                self.raiser.forget_idle(now)
         for to, search in list(self._searches.items()):
             self._continue(to, search, now)
         due = ((to, timer) for to, timer in self._raise_timers.items() if timer.due <= now)
@@ -202,11 +187,11 @@ class PathProber:
     def _sample(self, now: float) -> None:
         assert self.raiser is not None
         sent = self._collect_large_sent()
-        if sent:
-            self._schedule_confirmation(now)
-        if all(size < self.sizes.configured for size, _ in sent.values()):
+        if not sent:
+            self.is_scheduled = False
             self._sample_at = math.inf
             return
+        self._schedule_confirmation(now)
         interval_s = _SAMPLE_S if self.raiser.on_sample(sent, now) else _STEADY_SAMPLE_S
         self._sample_at = now + min(max(interval_s, len(sent) * _SAMPLE_S_PER_PEER), CONFIRM_S)
 
@@ -214,13 +199,14 @@ class PathProber:
         """Add the large datagrams since the last call to `_sampled`, and return them."""
         for to, (size, prefix) in self.take_large_sent().items():
             self.sizes.record(to, size, prefix)
-        sent = self.sizes.take_large_sent()
+        sent, self.sizes.large_sent = self.sizes.large_sent, {}
         _merge_largest(self._sampled, sent)
         return sent
 
     def _queue_confirmations(self) -> None:
-        if self._sample_at == math.inf:
+        if self.raiser is None:
             self._collect_large_sent()
+            self.is_scheduled = False
         _merge_largest(self._unconfirmed, self._sampled)
         self._sampled.clear()
         self._confirm_at = math.inf

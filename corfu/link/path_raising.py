@@ -99,7 +99,7 @@ class PathRaiser:
 
     def on_sample(self, sent: LargeSent, now: float) -> bool:
         """Handle the datagrams since the last sample. Return True if a path needs more samples."""
-        self.forget_idle(now)
+        self._forget_idle(now)
         needs_samples = False
         for to, (size, prefix) in sent.items():
             if size < self._sizes.configured or to in self._sizes.reduced:
@@ -194,8 +194,7 @@ class PathRaiser:
         path.losses = 0.0
         self.lower(to)
 
-    def forget_idle(self, now: float) -> None:
-        """Lower and forget the paths that have carried no full datagram for `IDLE_S`."""
+    def _forget_idle(self, now: float) -> None:
         while self._paths:
             to, oldest = next(iter(self._paths.items()))
             if now - oldest.used_at < IDLE_S and len(self._paths) <= PATHS_MAX:

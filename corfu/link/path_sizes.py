@@ -40,14 +40,12 @@ class PathSizes:
         reduced: The limits that are below the configured one.
         raised: The limits that are above it.
         large_sent: The large datagrams that the prober has not taken yet.
-        largest_sent: The largest size among them, or 0.
     """
 
     __slots__ = (
         "base",
         "configured",
         "large_sent",
-        "largest_sent",
         "overhead_bytes",
         "raised",
         "reduced",
@@ -62,7 +60,6 @@ class PathSizes:
         self.reduced: dict[Address, int] = {}
         self.raised: dict[Address, int] = {}
         self.large_sent: LargeSent = {}
-        self.largest_sent = 0
 
     def limit(self, to: Address) -> int:
         """Return the size limit of datagrams to a peer."""
@@ -82,9 +79,3 @@ class PathSizes:
         known = self.large_sent.get(to)
         if len(self.large_sent) < PATHS_MAX if known is None else known[0] < size:
             self.large_sent[to] = size, datagram[: HEADER_BYTES + 1]
-            self.largest_sent = max(self.largest_sent, size)
-
-    def take_large_sent(self) -> LargeSent:
-        """Return and forget the large datagrams that were recorded."""
-        sent, self.large_sent, self.largest_sent = self.large_sent, {}, 0
-        return sent

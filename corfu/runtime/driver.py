@@ -401,7 +401,7 @@ class Driver:
             self._fast_path.release(handler, self._loop.time())
             self._flush_fast_path()
             paths = self.link.paths
-            if paths.raiser and self._fast_path.largest_sent >= paths.schedule_bytes_min:
+            if paths.raiser and not paths.is_scheduled and self._fast_path.has_large_sent:
                 # A client that only appends may not flush for seconds.
                 self._arm_timer()
 
@@ -1065,11 +1065,10 @@ class Driver:
     def _arm_timer(self) -> None:
         """Set the timer for the earliest deadline of the link and the core."""
         paths = self.link.paths
-        largest_sent = paths.sizes.largest_sent
-        if self._fast_path is not None and self._fast_path.largest_sent > largest_sent:
-            largest_sent = self._fast_path.largest_sent
-        if largest_sent >= paths.schedule_bytes_min:
-            paths.schedule(largest_sent, self._loop.time())
+        if not paths.is_scheduled and (
+            paths.sizes.large_sent or (self._fast_path and self._fast_path.has_large_sent)
+        ):
+            paths.schedule(self._loop.time())
         deadline = self.link.deadline
         if deadline is not None and deadline < self._link_resumes_at:
             deadline = self._link_resumes_at

@@ -1,6 +1,6 @@
 """Sampling of the offsets that clients hold: granted, but still empty at the head of their chain.
 
-Grants and writes do no work for this. A head gets seven requests a second while the log grows.
+Grants and writes do no work for this. A head gets five requests a second while the log grows.
 """
 
 from __future__ import annotations
@@ -11,11 +11,8 @@ from corfu.types import Offset
 
 from .context import TermContext
 
-_BUSY_S = 0.16
-"""The usual interval. It is short enough to see an offset before a reader fills it.
-
-Every other sample then coincides with a round of probes.
-"""
+_BUSY_S = 0.19
+"""The usual interval. It is short enough to see an offset before a reader fills it."""
 
 _HELD_S = 0.047
 """The interval while an offset is held, which is the precision of the measured times."""

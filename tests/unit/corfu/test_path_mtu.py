@@ -1,6 +1,5 @@
 """Probing of datagram sizes, and bodies whose fragments change their size."""
 
-import math
 import random
 from itertools import pairwise
 
@@ -9,7 +8,6 @@ import pytest
 from corfu.codec import encode
 from corfu.config import CIPHER_OVERHEAD_BYTES, LinkSettings
 from corfu.link import path_raising
-from corfu.link.path_mtu import CONFIRM_S
 from corfu.link.path_sizes import PathSizes, usable_sizes
 from corfu.link.transfer import fragment_frame, fragments_of
 from corfu.messages import Pong
@@ -27,9 +25,8 @@ class LimitedWorld(World):
 
     def flush(self, host):
         super().flush(host)
-        paths = host.link.paths
-        if paths.sizes.largest_sent >= paths.schedule_bytes_min:
-            paths.schedule(paths.sizes.largest_sent, self.now)
+        if host.link.paths.sizes.large_sent and not host.link.paths.is_scheduled:
+            host.link.paths.schedule(self.now)
 
     def transmit(self, datagram, sender, to):
         if len(datagram) <= self.limit or self._is_spared():
@@ -92,7 +89,7 @@ def test_short_replies_to_an_unvalidated_address_cause_no_probe():
     for _ in range(10):
         a.link.send(B, Pong(a.link.new_request(), 1), 0)
     world.flush(a)
-    assert a.link.paths.deadline < math.inf
+    assert a.link.paths.is_scheduled
     world.run_for(5)
     assert world.datagrams == 1
 
@@ -174,20 +171,6 @@ def test_other_paths_get_no_larger_probe(host, traffic):
     world = RaisingWorld(**host)
     world.send_for(3, **traffic)
     assert world.longest <= 1200
-
-
-def test_datagrams_that_are_not_full_set_no_timer_but_that_of_the_confirmation():
-    world = RaisingWorld()
-    world.send_for(0.1, size=1000)
-    assert world.a.link.paths.deadline == pytest.approx(world.now - 0.1 + CONFIRM_S)
-    world.raise_path()
-
-
-def test_raised_path_without_full_datagrams_is_lowered():
-    world = RaisingWorld()
-    world.raise_path()
-    world.send_for(path_raising.IDLE_S + 2 * CONFIRM_S, size=1000)
-    assert world.changes == [8972, None]
 
 
 def test_unvalidated_address_gets_no_larger_probe():

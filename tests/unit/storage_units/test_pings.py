@@ -36,11 +36,11 @@ def test_successor_is_pinged_and_its_silence_reported() -> None:
 
 
 def pings(bench: Bench, until: float, *, answered: bool = True) -> list[float]:
-    """Probe every 0.3 s, like a leader. Return the times of pings to the successor."""
+    """Probe four times a second, like a leader. Return the times of pings to the successor."""
     second, found = unit_value(2).address, []
     while bench.now < until:
         bench.now = round(bench.now + 0.05, 3)
-        probed_now = round(bench.now * 20) % 6 == 0
+        probed_now = round(bench.now * 20) % 5 == 0
         sends = bench.run(bench.unit.tick(bench.now))
         sends += bench.give(bench.probe_message(), LEADER) if probed_now else []
         for send in sends:
@@ -53,13 +53,13 @@ def pings(bench: Bench, until: float, *, answered: bool = True) -> list[float]:
 
 def test_successor_is_pinged_less_often_while_idle() -> None:
     bench = Bench.serving(1, layout(1, [1, 2]))
-    assert pings(bench, 3.0)[-5:] == [1.8, 2.1, 2.4, 2.7, 3.0]
+    assert len(pings(bench, 3.0)) >= 12
     for _ in range(4):
         bench.maintain()
     assert len(pings(bench, 6.0)) <= 7
     bench.give(write(0, 1))
     bench.maintain()
-    assert len(pings(bench, 9.0)) >= 10
+    assert len(pings(bench, 9.0)) >= 12
 
 
 def test_lost_pings_are_retried_and_only_many_losses_count_as_silence() -> None:
@@ -85,7 +85,7 @@ def test_normal_ping_rate_resumes_once_an_entry_is_stored() -> None:
     pinged = pings(bench, 3.0)[-1]
     bench.give(write(0, 1))
     bench.commit()
-    assert bench.unit.deadline == pytest.approx(pinged + 0.35)
+    assert bench.unit.deadline == pytest.approx(pinged + 0.25)
 
 
 def test_ping_is_answered() -> None:

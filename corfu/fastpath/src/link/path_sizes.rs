@@ -21,22 +21,14 @@ pub struct PathSizes {
     /// The limits that differ from the configured one.
     pub limits: BTreeMap<SocketAddr, usize>,
     /// The size and the prefix of the largest datagram to each peer, if that is large.
-    large_sent: BTreeMap<SocketAddr, (usize, Vec<u8>)>,
-    /// The largest size in `large_sent`, or 0.
-    pub largest_sent: usize,
+    pub large_sent: BTreeMap<SocketAddr, (usize, Vec<u8>)>,
     configured: usize,
 }
 
 impl PathSizes {
     /// Starts with the configured size for every peer.
     pub fn new(configured: usize) -> Self {
-        Self {
-            base: configured,
-            limits: BTreeMap::new(),
-            large_sent: BTreeMap::new(),
-            largest_sent: 0,
-            configured,
-        }
+        Self { base: configured, limits: BTreeMap::new(), large_sent: BTreeMap::new(), configured }
     }
 
     /// Returns the size limit of datagrams to a peer.
@@ -66,12 +58,5 @@ impl PathSizes {
             prefix.extend_from_slice(&piece[..piece.len().min(PREFIX_BYTES - prefix.len())]);
         }
         self.large_sent.insert(to, (size, prefix));
-        self.largest_sent = self.largest_sent.max(size);
-    }
-
-    /// Returns and forgets the large datagrams that were recorded.
-    pub fn take_large_sent(&mut self) -> BTreeMap<SocketAddr, (usize, Vec<u8>)> {
-        self.largest_sent = 0;
-        std::mem::take(&mut self.large_sent)
     }
 }

@@ -163,16 +163,16 @@ impl Endpoint {
         caught(|| self.endpoint.outbox.set_path_size(address, size, now))
     }
 
-    /// The largest size that `take_large_sent` would return, or 0.
+    /// True if `take_large_sent` would return anything.
     #[getter]
-    fn largest_sent(&self) -> usize {
-        self.endpoint.outbox.sizes.largest_sent
+    fn has_large_sent(&self) -> bool {
+        !self.endpoint.outbox.sizes.large_sent.is_empty()
     }
 
     /// Returns and forgets the size and prefix of the largest large datagram to each peer.
     fn take_large_sent<'py>(slf: &Bound<'py, Self>) -> PyResult<Bound<'py, PyDict>> {
         let py = slf.py();
-        let sent = slf.borrow_mut().endpoint.outbox.sizes.take_large_sent();
+        let sent = std::mem::take(&mut slf.borrow_mut().endpoint.outbox.sizes.large_sent);
         let found = PyDict::new(py);
         for (to, (size, prefix)) in sent {
             found.set_item(address::to_python(py, to)?, (size, PyBytes::new(py, &prefix)))?;
