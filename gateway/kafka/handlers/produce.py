@@ -17,7 +17,7 @@ from collections.abc import Callable, Container, Iterator
 from contextlib import suppress
 from functools import partial
 from itertools import chain, islice
-from typing import cast
+from operator import call
 
 from msgspec import Struct, field
 from msgspec.structs import replace
@@ -428,22 +428,20 @@ class ProduceHandler:
     ) -> list[tuple[QueuedBatch, DeferredOperation]]:
         """Answer the batches of an appended entry. Return those that replay has deferred."""
         assert len(results) == len(entry.batches)
-        deferred, answers, left = [], list[Callable[[], None]](), iter(results)
+        answer: Callable[..., object] = call
+        if is_delayed:
+            answer = partial(self._loop.call_later, _RESPONSE_DELAY_S)
+        deferred, left = [], iter(results)
         for item in entry.items:
             own = list(islice(left, len(item.batches)))
             if isinstance(item, QueuedRun) and set(map(type, own)) == {int}:
-                answers.append(partial(item.complete, cast("list[int]", own)))
+                answer(item.complete, own)
                 continue
             for each, result in zip(item.split(), own, strict=True):
                 if isinstance(result, DeferredOperation):
                     deferred.append((each, result))
                 else:
-                    answers.append(partial(each.complete, result))
-        for answer in answers:
-            if is_delayed:
-                self._loop.call_later(_RESPONSE_DELAY_S, answer)
-            else:
-                answer()
+                    answer(each.complete, result)
         return deferred
 
     def _should_coalesce(self) -> bool:
