@@ -195,15 +195,21 @@ async def test_chains_are_shown_and_compared(tmp_path: Path) -> None:
 
 
 async def test_chain_check_names_the_offsets_that_are_not_closed(tmp_path: Path) -> None:
-    note = b"offsets from 0 on are not compared: they are not closed yet"
+    note = b"on are not compared: they are not closed yet"
     shape = {"sequencers": 3, "chains": 1, "replicas": 2, "settings": ("hole_sweep_s=86400",)}
     async with local_cluster(tmp_path / "log", **shape) as cluster:
-        async with connect(cluster.cluster) as log:
-            await log.append(b"new")
-        check = await attempt(cluster, "chain", "check")
-        assert check.returncode == 0
-        assert note in check.stderr
-        assert (await attempt(cluster, "chain", "check", "--to", "0")).stderr == b""
+
+        async def check_new_entry():
+            async with connect(cluster.cluster) as log:
+                offset = (await log.append(b"new")).offset
+            check = await attempt(cluster, "chain", "check", "-o", "json")
+            assert check.returncode == 0
+            return offset, json.loads(check.stdout)["looked_at"][1], check.stderr
+
+        # A new epoch closes all earlier offsets, and a slow machine may cause one at any time.
+        _, closed, stderr = await until(check_new_entry, lambda found: found[0] >= found[1])
+        assert f"offsets from {closed:,} ".encode() + note in stderr
+        assert (await attempt(cluster, "chain", "check", "--to", str(closed))).stderr == b""
         # A follower does not know the tail.
         leader = (await _until(cluster, ("sequencer", "status"), _caught_up))["leader"]
         for id_ in (leader % 3 + 1, leader):
