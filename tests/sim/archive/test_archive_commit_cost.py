@@ -23,6 +23,7 @@ from corfu.archiver.files.manifest import key_index_name
 from corfu.formats.archived_entry import NO_DETAILS, Row, decode_rows
 from corfu.formats.compression import Compression, EntryCodec
 from corfu.messages import CommitManifest, GetToken, ManifestCommit
+from corfu.tools.lab.garbage_collection import without_gc
 from corfu.tools.lab.sim.machine.disk import FolderCopy
 from tests.sim.archive.cluster import ArchiveScenario
 
@@ -81,7 +82,8 @@ def counting_lines(counts):
 
     sys.settrace(lambda frame, *_: on_line if frame.f_code.co_filename.startswith(folder) else None)
     try:
-        yield
+        with without_gc():
+            yield
     finally:
         sys.settrace(before)
 

@@ -12,6 +12,7 @@ from corfu.gateway.kafka.handlers import fetch as fetching
 from corfu.gateway.kafka.handlers import fetch_sessions
 from corfu.gateway.kafka.state.commands import CreateTopic
 from corfu.gateway.kafka.state.errors import Code
+from corfu.tools.lab.garbage_collection import without_gc
 from tests.sim.gateways import scenario_test
 from tests.sim.kafka_partitions import batch, batches_in
 
@@ -178,7 +179,7 @@ async def test_calls_for_a_record_are_independent_of_consumers_of_idle_topics(sc
     producer, consumer = gateway.connect(), gateway.connect()
 
     async def count_calls(offsets):
-        with cProfile.Profile() as profile:
+        with without_gc(), cProfile.Profile() as profile:
             for offset in offsets:
                 fetched = fetch(consumer, {("t", 0): offset}, max_wait_ms=500)
                 await asyncio.gather(fetched, produce(producer, "t", 0))

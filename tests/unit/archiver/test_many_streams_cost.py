@@ -35,6 +35,7 @@ from corfu.formats.archived_entry import NATIVE_SPAN, EntryDetails, KafkaSpan, R
 from corfu.formats.entry import encode_entry
 from corfu.formats.labels import Label, encode_headers
 from corfu.formats.stream_totals import NO_DICTIONARIES as CODEC
+from corfu.tools.lab.garbage_collection import without_gc
 
 KEPT = m.StreamPolicy(inherits=False)
 COMPACTED = replace(KEPT, compacts=True)
@@ -188,7 +189,8 @@ def lines(costs, name):
 
     sys.settrace(lambda frame, *_: on_line if frame.f_code.co_filename.startswith(folder) else None)
     try:
-        yield
+        with without_gc():
+            yield
     finally:
         sys.settrace(before)
 

@@ -10,6 +10,7 @@ from corfu.journal.files import JournalStart, LiveFile
 from corfu.journal.format import VERSION_NAME, JournalSettings, journal_name
 from corfu.journal.planner import Journal
 from corfu.ports import WriteAt
+from corfu.tools.lab.garbage_collection import without_gc
 from tests.unit.corfu.journal_folder import IDENTITY, Folder, data_record
 
 
@@ -21,6 +22,7 @@ def grow(folder, journal, files, offset=0):
     return offset
 
 
+@without_gc()
 def cost_of_rotation_and_release(files):
     """Return the bytes written, the room for records, and the lines of Python executed."""
     live = dict.fromkeys(range(1, files + 1), LiveFile(1024, 1, 8192))

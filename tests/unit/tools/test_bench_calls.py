@@ -2,10 +2,13 @@
 
 from __future__ import annotations
 
+import gc
+
 import pytest
 
+from corfu.cluster.addresses import is_loopback
 from corfu.tools.lab.bench.commands.calls import count_calls
-from corfu.types import SyncMode
+from corfu.types import Address, SyncMode
 
 APPENDS = 100
 """Enough that the count does not depend on when the servers' periodic work is due."""
@@ -19,3 +22,18 @@ def test_append_call_count_is_bounded_and_deterministic() -> None:
     assert {process for process, _ in calls} == {"client1", "replica1", "unit1", "unit2", "unit3"}
     assert calls.total() / APPENDS < CALLS_MAX
     assert count_calls(APPENDS, SyncMode.OS) == calls
+
+
+@pytest.mark.more
+def test_code_that_the_garbage_collector_runs_is_not_counted() -> None:
+    def like_a_finalizer(*_):
+        is_loopback(Address("127.0.0.1", 1))
+
+    calls, thresholds = count_calls(10, SyncMode.OS), gc.get_threshold()
+    gc.callbacks.append(like_a_finalizer)
+    gc.set_threshold(10)
+    try:
+        assert count_calls(10, SyncMode.OS) == calls
+    finally:
+        gc.set_threshold(*thresholds)
+        gc.callbacks.remove(like_a_finalizer)

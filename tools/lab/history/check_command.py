@@ -15,11 +15,12 @@ import click
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.common.options import option, output_option
 from corfu.tools.cli.common.tables import new_console
+from corfu.tools.lab.garbage_collection import without_gc
 
 from .checker import check
 from .generator import generate_history
 from .options import CheckOptions
-from .recording import Recording, without_gc
+from .recording import Recording
 from .summary import (
     NO_VIOLATIONS,
     TABLE_COLUMNS,

@@ -2,10 +2,8 @@
 
 from __future__ import annotations
 
-import gc
 from array import array
 from collections.abc import Callable, Iterator, Sequence
-from contextlib import contextmanager
 from pathlib import Path
 
 from corfu.tools.cli.common.failure import CommandError, Status
@@ -89,15 +87,3 @@ def write_recording(
     with path.open("w") as file:
         for line in encode_history(history, final, options):
             file.write(line + "\n")
-
-
-@contextmanager
-def without_gc() -> Iterator[None]:
-    """Disable the cyclic garbage collector, which is slow on millions of acyclic objects."""
-    was_enabled = gc.isenabled()
-    gc.disable()
-    try:
-        yield
-    finally:
-        if was_enabled:
-            gc.enable()

@@ -15,10 +15,10 @@ from corfu.formats.compression import CodecName
 from corfu.runtime.event_loop import wait_until_set
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.runner import first_interrupt
+from corfu.tools.lab.garbage_collection import without_gc
 from corfu.tools.lab.history.checker import check
 from corfu.tools.lab.history.operations import FinalLog, Operation
 from corfu.tools.lab.history.options import CheckOptions
-from corfu.tools.lab.history.recording import without_gc
 from corfu.tools.lab.history.violations import Violation
 from corfu.types import Offset
 

@@ -15,6 +15,7 @@ from corfu.tools.cli.common.failure import STATUS_HELP
 from corfu.tools.cli.common.options import number_option, option, output_option
 from corfu.tools.cli.common.tables import plain_table, table_console
 from corfu.tools.lab.bench.options import sync_option
+from corfu.tools.lab.garbage_collection import without_gc
 from corfu.tools.lab.sim.machine.loop import GROUP
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
@@ -81,7 +82,8 @@ def count_calls(appends: int, sync: SyncMode) -> Calls:
         await client.run(asyncio.get_running_loop().create_task, append(log))
 
     try:
-        world.loop.run(run())
+        with without_gc():
+            world.loop.run(run())
         world.check()
     finally:
         world.loop.close()
