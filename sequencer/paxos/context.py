@@ -97,8 +97,8 @@ class NodeEvents(Protocol):
         """Handle a ballot seen in a message, which may be higher than this node's own."""
         ...
 
-    def observe_leader(self, replica: ReplicaId, now: float) -> None:
-        """Handle a message from the current leader."""
+    def observe_leader(self, replica: ReplicaId, now: float, *, waits_longer: bool) -> None:
+        """Handle a message from the current leader, with the idle timeout if `waits_longer`."""
         ...
 
     def on_elected(self, attempt: ElectionAttempt, now: float) -> None:

@@ -598,7 +598,7 @@ class PaxosNode:
             return None
         return attempt.ballot
 
-    def observe_leader(self, replica: ReplicaId, now: float, *, waits_longer: bool = False) -> None:
+    def observe_leader(self, replica: ReplicaId, now: float, *, waits_longer: bool) -> None:
         """Reset the election timeout, to the longer idle timeout if `waits_longer` is set."""
         context = self._context
         context.leader = replica

@@ -103,7 +103,10 @@ class VoteHandler:
         if record is not None:
             context.journal(record)
         if message.replica != context.id:
-            self._node.observe_leader(message.replica, now)
+            # Only heartbeats show whether a leader is idle. Otherwise the commands that accompany
+            # appends would make every follower probe all units, and so delay those appends.
+            waits_longer = context.waits_longer and context.leader == message.replica
+            self._node.observe_leader(message.replica, now, waits_longer=waits_longer)
         reply = Accepted(
             message.request, context.id, context.incarnation, message.ballot, message.slot
         )

@@ -9,7 +9,7 @@ import statistics
 
 import pytest
 
-from corfu.messages import GetTail, Heartbeat, Message, PreVote
+from corfu.messages import GetTail, Heartbeat, Message, PreVote, Probe
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
 from tests.unit.sequencer.leader.term_harness import client, core, epoch, in_world, leader
@@ -132,6 +132,32 @@ def test_followers_of_an_idle_leader_learn_chosen_values_without_delay() -> None
     applied = pump.core(number).paxos.applied
     pump.run(1.5 * SETTINGS.heartbeat_s)
     assert all(pump.core(each).paxos.applied == applied for each in pump.nodes)
+
+
+def accept_one_window(pump: ReplicaCluster, number: int) -> None:
+    """Have the idle leader propose a window of offsets, shortly before its next heartbeat."""
+    pump.run(pump.core(number).paxos.deadline - pump.now + SETTINGS.pause_s)
+    pump.sent.clear()
+    reserved_until = pump.core(number).state.reserved_until
+    pump.ask_token(number, reserved_until)
+    pump.run_until(lambda: pump.core(number).state.reserved_until > reserved_until)
+
+
+def test_single_command_of_an_idle_leader_makes_no_follower_probe() -> None:
+    pump, number = settled()
+    accept_one_window(pump, number)
+    pump.run(1.0)
+    assert {source for _, source, message in pump.sent if isinstance(message, Probe)} == {number}
+
+
+def test_leader_that_dies_after_a_single_command_is_replaced_within_the_timeout() -> None:
+    for seed in range(10):
+        pump, number = settled(seed)
+        accept_one_window(pump, number)
+        killed_at = pump.now
+        pump.kill(number)
+        pump.run_until(lambda pump=pump: pump.leader() is not None)
+        assert pump.now - killed_at < SETTINGS.election_s_max
 
 
 def test_idle_cluster_sends_little() -> None:
