@@ -518,7 +518,8 @@ class ReplicaProcess:
             if wanted is None:
                 # A snapshot becomes due only when commands are applied.
                 await self._applied.wait()
-                await driver.sleep(_SNAPSHOT_GATHER_S)
+                if core.paxos.snapshot_wanted() is not None:
+                    await driver.sleep(_SNAPSHOT_GATHER_S)
                 continue
             slot, state = wanted
             operations = core.directory_operations() + snapshot_operations(slot, state)

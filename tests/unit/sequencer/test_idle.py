@@ -10,6 +10,8 @@ import statistics
 import pytest
 
 from corfu.messages import GetTail, Heartbeat, Message, PreVote, Probe
+from corfu.runtime.driver import Driver
+from corfu.sequencer import process
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
 from tests.unit.sequencer.leader.term_harness import client, core, epoch, in_world, leader
@@ -204,3 +206,27 @@ def test_snapshot_is_written_once_enough_is_applied() -> None:
         world.check()
     finally:
         world.loop.close()
+
+
+def test_replicas_set_no_timer_for_a_snapshot_that_is_not_due(monkeypatch) -> None:
+    gather_s, sleeps, sleep = 0.0517, [], Driver.sleep
+
+    async def recorded_sleep(driver, seconds):
+        sleeps.append(seconds)
+        await sleep(driver, seconds)
+
+    async def steps(world: World) -> None:
+        log, call = await client(world)
+        await call(log.append(b"first"))
+        await asyncio.sleep(3.0)
+        paxos = core(await leader(world)).paxos
+        applied, snapshot = paxos.applied, paxos.snapshot
+        sleeps.clear()
+        await call(log.append(b"second"))
+        await asyncio.sleep(3.0)
+        assert (paxos.applied > applied, paxos.snapshot) == (True, snapshot)
+        assert gather_s not in sleeps
+
+    monkeypatch.setattr(process, "_SNAPSHOT_GATHER_S", gather_s)
+    monkeypatch.setattr(Driver, "sleep", recorded_sleep)
+    in_world(steps)
