@@ -20,6 +20,7 @@ from corfu.storage_units.storage.index import cell_location
 from corfu.tools.lab.sim.fault.bit_rot import _store
 from corfu.tools.lab.sim.fault.nemesis import Nemesis
 from corfu.tools.lab.sim.first_offset import start_log_at
+from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from corfu.tools.lab.sim.machine.network import NetworkSettings
 from corfu.tools.lab.sim.operators.operator import Operator
 from corfu.tools.lab.sim.options import Options
@@ -69,7 +70,8 @@ def test_holes_time_out_concurrently_and_a_slow_writer_is_not_skipped(chains):
         await asyncio.sleep(0.35)
         assert seen.offsets == [slow.offset, own]
 
-    run(steps, chains=chains)
+    # A stalled fsync would delay a fill by longer than a second timeout.
+    run(steps, chains=chains, latency=DiskLatency(stall_probability=0))
 
 
 def test_prebuilt_entries_are_stored_unchanged_and_counted_by_their_heads():
