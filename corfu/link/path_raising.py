@@ -137,8 +137,9 @@ class PathRaiser:
             return
         if size != probe.size:
             probe.is_small_acked = True
-        elif size > self._route_limit(sender):
-            # The kernel has learnt a smaller MTU, so it may have sent the probe in IP fragments.
+        elif size != self._route_limit(sender):
+            # With a smaller MTU, the kernel may have sent the probe in IP fragments. With a larger
+            # one, the next attempt raises the path further.
             self._back_off(sender, now)
         else:
             del self._probes[sender]

@@ -198,6 +198,14 @@ def test_acknowledged_probe_above_the_kernels_path_mtu_proves_nothing():
     assert world.changes == [1472, None]
 
 
+def test_busy_path_follows_a_growing_mtu():
+    world = RaisingWorld(1472)
+    world.raise_path()
+    world.route = 8972
+    world.send_for(3)
+    assert world.changes == [1472, None, 8972]
+
+
 @pytest.mark.parametrize(
     ("limit", "share", "within_s"), [(1472, 1, 0.5), (1472, 0.5, 3), (0, 1, 1.3)]
 )
