@@ -31,7 +31,7 @@ def test_seeds_with_released_clients_break_no_rule(release):
 def test_unit_that_passes_the_tokens_of_released_clients_is_found():
     change = "self._unnamed.add(offset)", "self._streams.put_token(offset, ())"
     with plant([edit(TokenQuerier, "on_reply", change)]):
-        assert "passed: " in first_problem(range(40))
+        assert is_rule_broken("passed", range(40))
 
 
 def test_cancelled_commit_that_loses_its_condition_is_found(monkeypatch):
@@ -48,10 +48,13 @@ def test_cancelled_commit_that_loses_its_condition_is_found(monkeypatch):
         edit(OutgoingEntry, "remove_abandoned_calls", keep),
     ]
     with plant(edits):
-        assert "serializable: " in first_problem(range(31, 100), ["transactions"])
+        assert is_rule_broken("serializable", range(31, 100), ["transactions"])
 
 
-def first_problem(seeds, features=()):
-    """Run seeds with the last release whose clients do not name the streams of their tokens."""
+def is_rule_broken(rule, seeds, features=()):
+    """Run seeds with the last release whose clients do not name the streams of their tokens.
+
+    A seed reports only its first violation, which may be another effect of the planted bug.
+    """
     with released_clients("3368f5f5"):
-        return next(filter(None, (run_seed(seed, features).problem for seed in seeds)), "")
+        return any(f"{rule}: " in (run_seed(seed, features).problem or "") for seed in seeds)
