@@ -13,6 +13,7 @@ This module does no I/O. `corfu.client.appends.large_writer` and `corfu.scans.la
 from __future__ import annotations
 
 import struct
+from bisect import bisect_left, bisect_right
 from collections.abc import Sequence
 from itertools import accumulate, pairwise
 from typing import NamedTuple
@@ -159,12 +160,22 @@ def join_pieces(main: Value, parts: PartList, pieces: Sequence[bytes]) -> Value:
     Raises:
         WireError: The pieces do not match the main entry (rule `joined-is-bounded`).
     """
-    payload = b"".join(pieces)
-    if (len(payload), xxhash.xxh3_64_intdigest(payload)) != (parts.length, parts.digest):
+    digest, starts = xxhash.xxh3_64(), list(accumulate(map(len, pieces), initial=0))
+    for piece in pieces:
+        digest.update(piece)
+    if (starts[-1], digest.intdigest()) != (parts.length, parts.digest):
         raise WireError("parts that do not have the length and digest in the main entry")
-    headers, bounds = decode_index(main, parts, payload)
-    records = tuple([payload[start:end] for start, end in pairwise(bounds)])
-    size = _entry_bytes(len(payload))
+
+    def payload(start: int, end: int) -> bytes:
+        """Copy a range of the payload, without building the whole."""
+        first, stop = bisect_right(starts, start) - 1, bisect_left(starts, end)
+        placed = zip(pieces[first:stop], starts[first:stop], strict=False)
+        return b"".join([memoryview(each)[max(0, start - at) : end - at] for each, at in placed])
+
+    index = payload(0, index_bytes(main, payload(0, _LABELS_LENGTH.size)))
+    headers, bounds = decode_index(main, parts, index)
+    records = tuple([payload(start, end) for start, end in pairwise(bounds)])
+    size = _entry_bytes(parts.length)
     return Value(main.offset, State.DATA, records, size, main.timestamp_us, None, headers)
 
 

@@ -90,6 +90,14 @@ async def test_stored_sample_is_still_written_and_joins_into_the_ordinary_value(
     assert await joined(values_of(map(bytes.fromhex, STORED))) == ordinary
 
 
+async def test_records_are_joined_wherever_the_parts_end():
+    records = (b"", b"first", b"", b"", b"second record", b"3", b"")
+    headers = encode_headers([Label(7, len(record)) for record in records])
+    ordinary = data_value(0, encode_entry(records, 5, headers), CODEC)
+    for part_bytes in range(1, LargeAppend(records, headers, 5).size + 1):
+        assert await joined(values_of(entries_of(records, headers, part_bytes))) == ordinary
+
+
 def test_labels_alone_tell_the_kinds_apart_and_ordinary_decoders_refuse_them():
     main, part, _ = values_of(entries_of())
     kinds = [(is_main(h), is_part(h)) for h in (main.headers, part.headers, HEADERS, b"", b"\1")]
