@@ -515,6 +515,15 @@ class Backend(abc.ABC):
         """Like `read`, but an offset that only the archive has is TRIMMED."""
         return await self.read(offset, deadline)
 
+    async def read_written(
+        self, offsets: Sequence[Offset], record_bytes: int, deadline: float
+    ) -> dict[Offset, Value]:
+        """Return DATA values of the units, whose records have about `record_bytes` each.
+
+        Any offset may be omitted, and the caller must then use `read_stored`.
+        """
+        return {}
+
     async def read_archived(self, offset: Offset, deadline: float) -> Value | None:
         """Return the archive's value of an offset that the units lack; None if it has none."""
         return None

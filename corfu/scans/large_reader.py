@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Sequence
 from contextlib import aclosing
 
 from msgspec.structs import replace
@@ -26,6 +26,9 @@ from corfu.types import Offset, State
 
 ReadOffset = Callable[[Offset], Awaitable[Value]]
 
+ReadGroup = Callable[[tuple[Offset, ...], int], Awaitable[list[Value]]]
+"""Returns the values of some parts in their order, given their offsets and a part's size."""
+
 OpenScan = Callable[[Offset, bool], AsyncGenerator[list[Value], None]]
 """Starts a scan at an offset. The flag says whether its reader has already received an entry."""
 
@@ -36,6 +39,11 @@ _READS_MAX = 32
 
 
 async def join(main: Value, read: ReadOffset) -> Value:
+    """Like `join_groups`, with one read for each part."""
+    return await join_groups(main, lambda offsets, _part_bytes: read_all(offsets, read))
+
+
+async def join_groups(main: Value, read: ReadGroup) -> Value:
     """Return the ordinary value that a main entry represents.
 
     If a part is lost or trimmed, so is the result (rule `part-lost-all-lost`). If this process
@@ -55,12 +63,13 @@ async def join(main: Value, read: ReadOffset) -> Value:
         ) from error
 
 
-async def _join(main: Value, read: ReadOffset) -> Value:
+async def _join(main: Value, read: ReadGroup) -> Value:
     parts = parts_of(main)
     pieces: list[bytes] = []
-    size = 0
+    # The last part may be shorter than the others.
+    size, part_bytes = 0, parts.length // max(1, len(parts.offsets) - 1)
     for offsets in _groups(parts, parts.offsets):
-        for part in await _read_all(offsets, read):
+        for part in await read(offsets, part_bytes):
             if part.state in (State.LOST, State.TRIMMED):
                 return Value(main.offset, part.state)
             if not is_part(part.headers) or part.record_count != 1:
@@ -116,7 +125,7 @@ class _Payload:
         first, stop = start // step, -(-end // step)
         pieces = [] if first else [self.first_piece]
         for offsets in _groups(self._parts, self._parts.offsets[max(1, first) : stop]):
-            pieces += map(_piece_of, await _read_all(offsets, self._read))
+            pieces += map(_piece_of, await read_all(offsets, self._read))
         data = b"".join(pieces)
         if len(data) != min(stop * step, self._parts.length) - first * step:
             raise WireError("parts of unequal sizes")
@@ -169,7 +178,7 @@ def _groups(parts: PartList, offsets: tuple[Offset, ...]) -> list[tuple[Offset, 
     return [offsets[at : at + step] for at in range(0, len(offsets), step)]
 
 
-async def _read_all(offsets: tuple[Offset, ...], read: ReadOffset) -> list[Value]:
+async def read_all(offsets: Sequence[Offset], read: ReadOffset) -> list[Value]:
     """Read offsets concurrently. Raise the first error, after all reads have ended."""
     values: list[Value] = []
     for result in await asyncio.gather(*map(read, offsets), return_exceptions=True):

@@ -15,11 +15,10 @@ from corfu.formats.compression import Compression
 from corfu.formats.entry import RECORD_BYTES_MAX
 from corfu.formats.labels import Label, encode_headers
 from corfu.formats.large import LARGE_BYTES_MAX, LargeAppend, is_main, is_part, parts_of
-from corfu.formats.value import Value
 from corfu.messages import Cell
 from corfu.tools.lab.sim.machine.network import NetworkSettings
 from corfu.types import State
-from tests.sim.large_appends import KEY, run_large
+from tests.sim.large_appends import KEY, lose_offset, run_large
 
 EITHER_PATH = pytest.mark.parametrize("native_share", [0.0, 1.0])
 
@@ -244,13 +243,7 @@ def test_lost_part_makes_the_main_entry_lost():
     async def steps(_world, writer, reader):
         position = await writer.stream("s").append(b"large", key=KEY)
         await writer.stream("s").append(b"after")
-        read = reader.internals.backend.read_stored
-
-        async def lose_one(offset, deadline):
-            is_lost = offset == position.offset + 2
-            return Value(offset, State.LOST) if is_lost else await read(offset, deadline)
-
-        reader.internals.backend.read_stored = lose_one
+        lose_offset(reader, position.offset + 2)
         for reading in (reader.read(position), data_of(reader.stream("s").scan())):
             with pytest.raises(LostError) as lost:
                 await reading

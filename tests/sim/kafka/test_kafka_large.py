@@ -10,11 +10,9 @@ from corfu.formats.batches import BATCH_BYTES_MAX, make_batch
 from corfu.formats.entry import encode_entry
 from corfu.formats.labels import Label, encode_headers
 from corfu.formats.large import LARGE_BYTES_MAX, LargeAppend, is_main, parts_of
-from corfu.formats.value import Value
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.kafka.broker.upgrade import raise_level
 from corfu.gateway.kafka.state import partitions
-from corfu.types import State
 from tests.sim import kafka_transactions as transactions
 from tests.sim.gateways import OPTIONS, scenario_test
 from tests.sim.kafka_partitions import (
@@ -28,6 +26,7 @@ from tests.sim.kafka_partitions import (
     restart,
     result,
 )
+from tests.sim.large_appends import lose_offset
 
 CLIENT = replace(OPTIONS.client, large=True, part_bytes=1024)
 SMALL = {"client": CLIENT, "settings": BrokerSettings(large_batch_bytes=2000)}
@@ -152,13 +151,7 @@ async def test_consumers_skip_a_batch_with_a_lost_part(scenario, caplog):
     await produce(scenario, batch(0), batch("x" * 3000, "y"), batch(3))
     (main,) = await main_entries(await scenario.log())
     await restart(scenario)
-    backend, lost = broker_of(scenario).log.internals.backend, parts_of(main).offsets[1]
-    read = backend.read
-
-    async def read_with_loss(offset, deadline):
-        return Value(offset, State.LOST) if offset == lost else await read(offset, deadline)
-
-    backend.read_stored = read_with_loss
+    lose_offset(broker_of(scenario).log, parts_of(main).offsets[1])
     assert await values(scenario) == [(0, b"0"), (3, b"3")]
     assert "consumers skip lost offsets 1 to 2" in caplog.text
 

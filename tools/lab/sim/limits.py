@@ -52,6 +52,8 @@ LIMITS: dict[str, tuple[int, ...]] = {
     "client.reads.shared_follows.BUFFER_BYTES_MAX": (1000, 10_000),
     "client.reads.subscription.EARLY_MAX": (1, 2),
     "scans.large_reader.READS_MAX": (1, 2),
+    "scans.part_reader.MEASURED_PARTS_MIN": (1, 2),
+    "scans.scanned_parts.HELD_BYTES_MAX": (1, 50_000),
     "scans.scanner.CHUNK_BATCHES_MAX": (1, 2),
     "stream_records.EXPANDED_BYTES_PER_BATCH": (1, 1000),
     "stream_records.LAZY_RECORDS_MIN": (1, 3),
