@@ -29,7 +29,7 @@ _PAUSE_S = 5.0
 
 
 class PartReader:
-    """Reads each part once for all the readers of a client that are waiting for it."""
+    """Reads parts for all the readers of a client, whose equal requests share one call."""
 
     def __init__(self, backend: Backend, now: Callable[[], float]) -> None:
         self._backend = backend

@@ -6,6 +6,7 @@ from collections import deque
 from collections.abc import AsyncGenerator, Collection
 from contextlib import aclosing
 
+from corfu.api.retries import LASTING_ERRORS
 from corfu.errors import CorfuError, UnavailableError
 from corfu.formats.large import LARGE_BYTES_MAX
 from corfu.formats.value import Value, total_size
@@ -39,8 +40,9 @@ class ScannedParts:
     async def take(self, offsets: Collection[Offset], tail: Offset) -> dict[Offset, Value]:
         """Return the DATA values that the scan has at `offsets`, while `lists` is suspended.
 
-        The scan advances only while its next offset is one of these and is below `tail`. It
-        therefore waits neither for another writer nor for an offset that was never granted.
+        The scan advances only while its next offset is one of these and is below `tail`, so it
+        never waits for an offset that was not granted. A later hole in the same window delays the
+        parts as it delays any other value.
         """
         wanted = set(offsets)
         while (
@@ -62,10 +64,10 @@ class ScannedParts:
         """Hold the scan's next list. Return False if the scan has ended or failed."""
         try:
             values = await anext(self._scan, None)
-        except UnavailableError:
-            # Reading the parts in another way would only wait for a second timeout.
-            raise
         except CorfuError as error:
+            if isinstance(error, UnavailableError) and not isinstance(error, LASTING_ERRORS):
+                # Reading the parts in another way would only wait for a second timeout.
+                raise
             self._error = error
             return False
         if values is None:

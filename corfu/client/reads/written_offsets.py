@@ -1,4 +1,4 @@
-"""Reads of offsets that are known to be written, such as the parts of a large append.
+"""Reads of offsets that are expected to be written, such as the parts of a large append.
 
 Consecutive offsets of a chain share one Read. Nothing is retried and no hole is filled, so the
 offsets need not be below a known tail.

@@ -1,4 +1,4 @@
-"""The parts of a large append are read in ranges, and only once."""
+"""The parts of a large append are read in ranges, or taken from a scan of the whole log."""
 
 import asyncio
 import random
@@ -6,7 +6,7 @@ import random
 import pytest
 
 from corfu.client.reads.chain_reader import Retry
-from corfu.errors import ConflictError
+from corfu.errors import ConflictError, UnavailableError
 from corfu.formats.labels import Label, encode_headers
 from corfu.formats.large import LargeAppend
 from corfu.tools.lab.sim.machine.network import NetworkSettings
@@ -51,13 +51,44 @@ def test_stream_reads_consecutive_parts_together(chains):
     run_large(steps, SETTINGS, chains=chains)
 
 
-def test_parts_are_read_singly_on_a_slow_link():
+def test_range_has_no_more_parts_than_one_reply():
+    async def steps(_world, writer, reader):
+        await writer.stream("s").append(RECORD)
+        replies = record_reads(reader)
+        assert await data_of(reader.stream("s").scan()) == [RECORD]
+        assert [*map(len, replies)] == [1] * FIRST_GROUP + [12, 12]
+
+    run_large(steps, SETTINGS | {"read_bytes": 250_000})
+
+
+def test_parts_are_read_singly_once_the_link_is_slow():
     async def steps(world, writer, reader):
         await writer.stream("s").append(RECORD)
+        assert await data_of(reader.stream("s").scan()) == [RECORD]
         world.network.settings = NetworkSettings(delay_s_min=0.02, delay_s_max=0.02)
         replies = record_reads(reader)
         assert await data_of(reader.stream("s").scan()) == [RECORD]
-        assert [*map(len, replies)] == [1] * PARTS
+        assert [*map(len, replies)] == [FIRST_GROUP] + [1] * (PARTS - FIRST_GROUP)
+
+    run_large(steps, SETTINGS)
+
+
+def test_range_and_single_reads_share_the_timeout_of_a_scan():
+    async def steps(world, writer, reader):
+        await writer.stream("s").append(RECORD)
+        backend, deadlines = reader.internals.backend, []
+
+        async def wait_for_ranges(_offsets, _record_bytes, deadline):
+            deadlines.append(deadline)
+            await asyncio.sleep(deadline - reader.endpoint.now())
+            world.network.settings = NetworkSettings(loss=1.0)
+            return {}
+
+        backend.read_written = wait_for_ranges
+        with pytest.raises(UnavailableError):
+            await data_of(reader.stream("s").scan(timeout=10))
+        assert reader.endpoint.now() - deadlines[0] < 2
+        world.network.settings = NetworkSettings()
 
     run_large(steps, SETTINGS)
 
@@ -104,7 +135,7 @@ def test_parts_beyond_the_tail_are_neither_awaited_nor_filled():
         reader.internals.scanner._parts._is_link_fast = True
         for records in (reader.scan(), reader.follow(0)):
             with pytest.raises(ConflictError, match="unreadable large append"):
-                await data_of(records)
+                await asyncio.wait_for(data_of(records), 10)
         assert (await writer.append(b"next")).offset == tail
 
     run_large(steps, SETTINGS)

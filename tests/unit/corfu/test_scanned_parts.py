@@ -2,7 +2,7 @@
 
 import pytest
 
-from corfu.errors import ConflictError, UnavailableError
+from corfu.errors import ConflictError, OldReplicaError, UnavailableError
 from corfu.formats.value import Value
 from corfu.scans.scanned_parts import ScannedParts
 from corfu.types import State
@@ -44,11 +44,12 @@ async def test_held_lists_are_bounded():
     assert len(await offsets_of(lists)) == 99
 
 
-async def test_error_of_the_scan_follows_the_lists_before_it():
-    scanned, lists = await started([0], [1], error=ConflictError("malformed"))
+@pytest.mark.parametrize("error", [ConflictError("malformed"), OldReplicaError("too old")])
+async def test_error_of_the_scan_follows_the_lists_before_it(error):
+    scanned, lists = await started([0], [1], error=error)
     assert list(await scanned.take([1, 2], 9)) == [1]
     assert [value.offset for value in await anext(lists)] == [1]
-    with pytest.raises(ConflictError):
+    with pytest.raises(type(error)):
         await anext(lists)
 
 
