@@ -103,8 +103,8 @@ class VoteHandler:
         if record is not None:
             context.journal(record)
         if message.replica != context.id:
-            # Only heartbeats show whether a leader is idle. Otherwise the commands that accompany
-            # appends would make every follower probe all units, and so delay those appends.
+            # An Accept does not end the idle mode. If it did, the commands that accompany appends
+            # would make every follower probe all units, and so delay those appends.
             waits_longer = context.waits_longer and context.leader == message.replica
             self._node.observe_leader(message.replica, now, waits_longer=waits_longer)
         reply = Accepted(
