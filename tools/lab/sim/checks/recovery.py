@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+from collections.abc import Callable
 
 from corfu.cluster.goals import GoalStatus
 from corfu.cluster.maintenance import detached_units
@@ -30,9 +31,10 @@ def newest_state(world: World) -> ReplicaState:
     return max(states, key=lambda state: state.active.epoch)
 
 
-async def wait_for_redundancy(world: World) -> None:
+async def wait_for_redundancy(world: World, on_wait: Callable[[], None] = lambda: None) -> None:
     """Wait until every chain of every segment has its full width, and is well placed."""
     while (missing := missing_redundancy(world)) is not None:
+        on_wait()
         await asyncio.sleep(0.25)
         world.check()
         world.loop.note("lacking", missing)

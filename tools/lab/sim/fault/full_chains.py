@@ -6,7 +6,8 @@ import asyncio
 from dataclasses import replace
 
 from corfu.sequencer.state.retirement import writable_chain_count
-from corfu.tools.lab.sim.checks.recovery import wait_for_redundancy
+from corfu.sequencer.units.read_only import joining_units
+from corfu.tools.lab.sim.checks.recovery import newest_state, wait_for_redundancy
 from corfu.tools.lab.sim.machine.randomness import generator
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import Host, World
@@ -58,13 +59,20 @@ class FullChains:
             await self._task
             # The rebuild of a full unit that takes appends waits for space.
             self._free_open_chains()
-            await wait_for_redundancy(self._world)
+            await wait_for_redundancy(self._world, self._free_new_chains)
             for host in self._world.units:
                 host.disk.reports_full = False
 
     def _free_open_chains(self) -> None:
         for host in self._world.units:
             host.disk.reports_full &= not self._takes_appends(host)
+
+    def _free_new_chains(self) -> None:
+        """A read-only chain that replaces an abandoned one has no offsets until it has room."""
+        state = newest_state(self._world)
+        if len(joining := joining_units(state)) >= state.wanted_replicas:
+            for id_, host in enumerate(self._world.units, 1):
+                host.disk.reports_full &= id_ not in joining
 
     def _takes_appends(self, host: Host) -> bool:
         id_, states = self._world.units.index(host) + 1, self._world.states()
