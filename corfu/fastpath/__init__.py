@@ -14,11 +14,8 @@ from corfu.runtime.portability import is_free_threaded
 
 
 def is_disabled() -> bool:
-    """Return True if `CORFU_FAST_PATH` is `off`.
-
-    `CORFU_LANE`, the older name of the variable, applies if `CORFU_FAST_PATH` is unset or empty.
-    """
-    return (os.environ.get("CORFU_FAST_PATH") or os.environ.get("CORFU_LANE")) == "off"
+    """Return True if `CORFU_FAST_PATH` is `off`."""
+    return os.environ.get("CORFU_FAST_PATH") == "off"
 
 
 @cache

@@ -78,7 +78,6 @@ def test_version_attribute_is_that_of_the_installed_package():
 def test_missing_fast_path_is_reported_unless_it_is_disabled(monkeypatch, module, setting, count):
     monkeypatch.setattr(fast_path_notice, "native", lambda: module)
     monkeypatch.setenv("CORFU_FAST_PATH", setting)
-    monkeypatch.delenv("CORFU_LANE", raising=False)
     lines = []
     fast_path_notice.warn_if_fast_path_is_missing(lines.append)
     assert len(lines) == count

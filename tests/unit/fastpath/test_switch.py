@@ -1,4 +1,4 @@
-"""The environment variables that turn the fast path off."""
+"""The environment variable that turns the fast path off."""
 
 from __future__ import annotations
 
@@ -8,7 +8,6 @@ import sys
 
 import pytest
 
-VARIABLES = ("CORFU_FAST_PATH", "CORFU_LANE")
 PROGRAM = "from corfu.fastpath import native; print(native() is not None)"
 
 
@@ -18,14 +17,12 @@ PROGRAM = "from corfu.fastpath import native; print(native() is not None)"
     [
         ({}, True),
         ({"CORFU_FAST_PATH": "off"}, False),
-        ({"CORFU_LANE": "off"}, False),
-        ({"CORFU_FAST_PATH": "", "CORFU_LANE": "off"}, False),
-        ({"CORFU_FAST_PATH": "on", "CORFU_LANE": "off"}, True),
-        ({"CORFU_FAST_PATH": "off", "CORFU_LANE": "on"}, False),
+        ({"CORFU_FAST_PATH": ""}, True),
+        ({"CORFU_FAST_PATH": "on"}, True),
     ],
 )
-def test_either_variable_turns_the_fast_path_off_and_the_new_name_wins(variables, enabled):
-    inherited = {name: value for name, value in os.environ.items() if name not in VARIABLES}
+def test_fast_path_is_used_unless_the_variable_is_off(variables, enabled):
+    inherited = {name: value for name, value in os.environ.items() if name != "CORFU_FAST_PATH"}
     output = subprocess.check_output(
         [sys.executable, "-c", PROGRAM], env=inherited | variables, text=True
     )
