@@ -256,7 +256,7 @@ class Dev:
         return self.as_admin(f"key create {role} {name} --file {self.key_file(name)} {options}")
 
 
-SMALL = ("--sequencers", "1", "--chains", "1", "--replicas", "1")
+SMALL = ("--sequencers", "1", "--chains", "1", "--copies", "1")
 SMALL_SHAPE = {"sequencers": 1, "chains": 1, "replicas": 1}
 """The same shape, for `local_cluster`."""
 
@@ -268,7 +268,7 @@ def shape_options(base_port: int, *more: str) -> tuple[str, ...]:
 
 def free_shape(chains: int = 1, replicas: int = 1, spares: int = 0) -> tuple[str, ...]:
     """Return the options of `corfu dev` for one sequencer and these units, on free ports."""
-    shape = f"--sequencers 1 --chains {chains} --replicas {replicas} --spares {spares}"
+    shape = f"--sequencers 1 --chains {chains} --copies {replicas} --spares {spares}"
     return shape_options(cluster_base_port(1 + chains * replicas + spares), *shape.split())
 
 

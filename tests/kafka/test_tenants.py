@@ -71,7 +71,7 @@ class Site:
 
 @pytest.fixture
 def site(tmp_path):
-    with small_cluster(tmp_path / "log", "--keys") as cluster:
+    with small_cluster(tmp_path / "log", "--require-keys") as cluster:
         cluster.create_key("writer", "gw")
         cluster.as_admin("key gateway add gw")
         with gateway(cluster, "kafka", *ANY_PORT, "--key", cluster.key_file("gw")) as (_, address):

@@ -66,7 +66,7 @@ class Workspace:
 
 @pytest.fixture
 def site(tmp_path, options):
-    with small_cluster(tmp_path / "log", "--keys", *options) as cluster:
+    with small_cluster(tmp_path / "log", "--require-keys", *options) as cluster:
         cluster.create_key("writer", "gw")
         cluster.create_key("tenant", "shop", "--own shop.*")
         cluster.as_admin("key gateway add gw")

@@ -77,7 +77,7 @@ SUITES = {"python": python_cases, "go": go_cases}
 def gateway_command(suite, data):
     """Return the command that runs a small cluster and a gateway."""
     corfu = [sys.executable, "-m", "corfu.tools"]
-    shape = "--sequencers", "1", "--chains", "1", "--replicas", "1", "--sync", "os"
+    shape = "--sequencers", "1", "--chains", "1", "--copies", "1", "--sync", "os"
     gateway = "gateway", "pulsar", "--max-message-bytes", str(MESSAGE_BYTES_MAX[suite])
     return [*corfu, "dev", "--data", data, *shape, "--", *corfu, *gateway]
 

@@ -50,7 +50,9 @@ async def answer(cluster, reply, *arguments):
 def test_dev_with_an_archive_starts_its_archivers_again_without_the_flag(tmp_path):
     folder, shape = tmp_path / "log", free_shape()
     write = "seq 3 | corfu append --stream a && corfu archive run --purge"
-    run_dev(folder, *shape, "--keys", "--archivers", "2", "--hot", "5m", "--", "sh", "-c", write)
+    run_dev(
+        folder, *shape, "--require-keys", "--archivers", "2", "--hot", "5m", "--", "sh", "-c", write
+    )
     output = run_dev(folder, "--", "sh", "-c", "corfu read && corfu archive show -o json")
     *records, shown = output.splitlines()
     shown = json.loads(shown)
@@ -62,7 +64,7 @@ def test_dev_with_an_archive_starts_its_archivers_again_without_the_flag(tmp_pat
 def test_archiver_refuses_a_locked_folder_a_foreign_one_and_a_missing_key(tmp_path):
     def serve(cluster, folder):
         result = run_corfu(
-            "archive", "serve", "--data", str(folder), "--listen", "127.0.0.1:0", cluster=cluster
+            "archive", "start", "--data", str(folder), "--listen", "127.0.0.1:0", cluster=cluster
         )
         return result.returncode, result.stderr.decode().splitlines()[-1]
 
@@ -79,7 +81,7 @@ def test_archiver_refuses_a_locked_folder_a_foreign_one_and_a_missing_key(tmp_pa
         assert (result.returncode, "no archiver is running" in complaint(result)) == (1, True)
         result = run_corfu("retention", "set", "--stream", "a", "--forever", cluster=second.cluster)
         assert (result.returncode, "the archive is off" in complaint(result)) == (2, True)
-    with dev(tmp_path / "third", *free_shape(), "--keys") as third:
+    with dev(tmp_path / "third", *free_shape(), "--require-keys") as third:
         status, error = serve(third.cluster, tmp_path / "new")
         assert (status, "--key cluster.key" in error) == (2, True)
 
@@ -98,7 +100,12 @@ async def test_streams_expire_and_are_trimmed_and_deleted_only_when_confirmed(tm
         limit = "retention", "set", "--bytes", "300k"
         plan = await run_json(cluster, *limit, "--dry-run")
         assert 500_000 <= plan["going_bytes"] < 800_000 < plan["held_bytes"]
-        for arguments in (trim, limit, ("stream", "rm", "clicks"), (*limit, "--stream", "clicks")):
+        for arguments in (
+            trim,
+            limit,
+            ("stream", "drop", "clicks"),
+            (*limit, "--stream", "clicks"),
+        ):
             status, text = await answer(cluster, b"n", *arguments)
             assert (status, "permanently deletes" in text) == (1, True), text
         await run(cluster, "archive", "run", "--purge")
@@ -108,10 +115,10 @@ async def test_streams_expire_and_are_trimmed_and_deleted_only_when_confirmed(tm
         assert await data_of(log, "clicks") == records[2:]
         async with log.group("readers", streams=["scratch"]):
             assert (
-                "corfu group drop readers" in (await fails(cluster, "stream", "rm", "scratch"))[1]
+                "corfu group drop readers" in (await fails(cluster, "stream", "drop", "scratch"))[1]
             )
-        await run(cluster, "group", "rm", "readers")
-        await run(cluster, "stream", "rm", "scratch")
+        await run(cluster, "group", "drop", "readers")
+        await run(cluster, "stream", "drop", "scratch")
         assert await run(cluster, "stream", "ls") == "clicks\norders\n"
         assert (await fails(cluster, "stream", "show", "scratch"))[0] == 2
 
@@ -204,7 +211,7 @@ async def test_guide_runs_as_written_and_old_configs_delete_only_after_adoption(
             for name in ("clicks", "orders", "prices", "scratch"):
                 await log.stream(name).append(b"x")
         configs = {"cleanup.policy": "compact"}
-        serve = command("archive", "serve", "--data", str(tmp_path / "a"), "--listen=127.0.0.1:0")
+        serve = command("archive", "start", "--data", str(tmp_path / "a"), "--listen=127.0.0.1:0")
         env = environment(cluster.cluster)
         archiver = await asyncio.create_subprocess_exec(*serve, env=env, stdout=subprocess.PIPE)
         try:

@@ -58,7 +58,7 @@ async def test_full_disk_loses_nothing_and_appends_resume_after_stream_rm(tmp_pa
                 assert not await missing(log, name, acknowledged)
 
             async with asyncio.timeout(RESUME_S_MAX):
-                await run(cluster.cluster, "stream", "rm", "large")
+                await run(cluster.cluster, "stream", "drop", "large")
                 for _ in range(40):
                     places["small"].append(await append_when_possible(log))
             assert not await missing(log, "small", places["small"])

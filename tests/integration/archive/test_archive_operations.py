@@ -34,7 +34,7 @@ def deployed(tmp_path_factory):
         f'archiver_port = 7900\ndata = "{folder}/disk"\n[machines]\n'
         f'"{host}" = {{replica = true, units = 1, archiver = true}}'
     )
-    steps = output_of(None, "deploy", "init", str(folder / "shop.toml"), "--for", "compose")
+    steps = output_of(None, "deploy", "init", str(folder / "shop.toml"), "--platform", "compose")
     cluster, machine = steps.split("CORFU_CLUSTER=")[1].strip(), folder / "shop" / host
     services = format_folders(machine)
     with ExitStack() as running:

@@ -70,7 +70,7 @@ async def test_restore_drill_of_the_guide_runs_as_written(tmp_path):
 
 def test_stored_backup_is_restored(tmp_path):
     script = "corfu read --stream a && corfu read --stream a --group g -n 4"
-    lines = dev_shell(tmp_path / "log", script, "--restore", str(STORED), "--keys")
+    lines = dev_shell(tmp_path / "log", script, "--restore", str(STORED), "--require-keys")
     assert lines == [*"123456", *"3456"]
 
 
@@ -128,7 +128,7 @@ def test_restore_keeps_keys_required_and_the_rights_of_tenants(tmp_path):
         corfu key allow ads --read 'ads.*' > /dev/null
         corfu key quota ads --partitions 77 > /dev/null
         corfu backup {backup} > /dev/null; {show}"""
-    rights = dev_shell(tmp_path / "old", write, "--keys")
+    rights = dev_shell(tmp_path / "old", write, "--require-keys")
     assert all(text in str(rights) for text in ("ads.*", "77"))
     check = f"""
         if CORFU_KEY= corfu read; then exit 1; fi
@@ -196,7 +196,7 @@ async def test_servers_of_a_deployment_are_restored_separately(tmp_path):
         f"unit_port = {port + 1}\narchiver_port = {port + 3}\n[machines]\n"
         '"127.0.0.1" = {replica = true, units = 2, archiver = true}\n'
     )
-    status, text = outcome("deploy", "init", plan, "--restore", STORED, "--for", "compose")
+    status, text = outcome("deploy", "init", plan, "--restore", STORED, "--platform", "compose")
     assert (status, "containers cannot read the folder" in text) == (2, True)
     status, text = outcome("deploy", "init", plan, "--restore", STORED)
     assert (status, "turn on the archive" in text, "are paused" in text) == (0, False, True)
@@ -207,8 +207,8 @@ async def test_servers_of_a_deployment_are_restored_separately(tmp_path):
         status, text = outcome("deploy", "format", *options, bootstrap, name, tmp_path / name)
         assert (status, "restored" in text) == (0, True)
     at = [Address("127.0.0.1", port + n) for n in range(4)]
-    unit, data = ("--sequencers", cluster, "--journal-mb", "8"), tmp_path / "archiver-1"
-    serve = command("archive", "serve", f"--data={data}", f"--listen={at[3]}", "--cluster", cluster)
+    unit, data = ("--cluster", cluster, "--journal-mb", "8"), tmp_path / "archiver-1"
+    serve = command("archive", "start", f"--data={data}", f"--listen={at[3]}", "--cluster", cluster)
     programs = [
         server_program(tmp_path, "sequencer", 1, at[0], ()),
         *(server_program(tmp_path, "storage", n, at[n], unit) for n in (1, 2)),
@@ -231,7 +231,7 @@ def test_destroyed_cluster_is_restored_from_s3_and_its_groups_continue(tmp_path,
         corfu backup {bucket}/backup
         seq 2001 3000 | corfu append --stream a
         corfu backup {bucket}/backup --keep 7d; corfu backup verify {bucket}/backup"""
-    dev_shell(tmp_path / "old", write, "--keys", "--store", f"{bucket}/old")
+    dev_shell(tmp_path / "old", write, "--require-keys", "--store", f"{bucket}/old")
     shutil.rmtree(tmp_path / "old")
     client = S3Store(bucket.removeprefix("s3://"), client_options={"allow_http": True})
     archived = [each["path"] for each in client.list("old").collect()]
@@ -241,7 +241,7 @@ def test_destroyed_cluster_is_restored_from_s3_and_its_groups_continue(tmp_path,
     resume = """
         echo 3001 | corfu append --stream a > /dev/null 2>&1
         corfu read --stream a --group g -n 1501; corfu archive show -o json"""
-    options = "--keys", "--restore", f"{bucket}/backup", "--store", f"{bucket}/new"
+    options = "--require-keys", "--restore", f"{bucket}/backup", "--store", f"{bucket}/new"
     arguments = "--base-port", str(free_base_port(9)), *options, "--", "sh", "-ec", resume
     *records, shown = run_dev(tmp_path / "new", *arguments).splitlines()
     assert records == [str(n) for n in range(1501, 3002)]

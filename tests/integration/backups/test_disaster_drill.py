@@ -30,7 +30,7 @@ GATEWAYS = "--kafka-port", "0", "--kinesis-port", "0", "--pulsar-port", "0"
 @contextlib.contextmanager
 def site(folder, *options):
     """Run a cluster with keys and all gateways."""
-    shape = () if folder.exists() else (*free_shape(), "--keys", "--journal-mb", "4")
+    shape = () if folder.exists() else (*free_shape(), "--require-keys", "--journal-mb", "4")
     with dev(folder, *shape, *GATEWAYS, *options) as running:
         yield running
         assert running.stop() == 0
@@ -47,7 +47,7 @@ def mirror(source, target, *options):
     """Run a mirror that is named after its source until it has caught up. Return its output."""
     name, output = source.folder.name, target.folder / "mirror.out"
     output.write_text("")
-    argv = command("mirror", "run", name, "--from", source.cluster, *options)
+    argv = command("mirror", "start", name, "--from", source.cluster, *options)
     keys = "--from-key", source.key_file("admin"), "--key", target.key_file("admin")
     with background([*argv, *keys], output, env=environment(target)) as process:
         eventually(output.read_text, lambda text: "caught up; following" in text or process.poll())

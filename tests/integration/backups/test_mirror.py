@@ -23,7 +23,7 @@ def test_mirror_is_promoted_after_its_source_has_stopped(tmp_path):
                 with log.group("seller", streams=["carts"]) as member:
                     next(record for record in member if record.data == b"3")
             options = "--from", east.cluster, "--streams", "carts", "--groups", "seller"
-            argv = command("mirror", "run", "east", *options, "--cluster", west.cluster)
+            argv = command("mirror", "start", "east", *options, "--cluster", west.cluster)
             with background(argv, stderr=subprocess.PIPE) as mirror:
                 assert b"carts -> east.carts" in mirror.stderr.readline()
                 assert any(b"caught up; following" in line for line in mirror.stderr)

@@ -69,7 +69,7 @@ async def kill_under_load(source, west, copy):
     tasks = [asyncio.create_task(order(log))]
     tasks += [asyncio.create_task(sell(log, "", b"east", 0.02)) for _ in range(2)]
     options = "--streams", "carts,sold,counts", "--groups", "seller"
-    argv = command("mirror", "run", "east", "--from", source.cluster, *options)
+    argv = command("mirror", "start", "east", "--from", source.cluster, *options)
     output = west.folder / "mirror.log"
     try:
         with background(argv, output, env=environment(west)) as mirror:

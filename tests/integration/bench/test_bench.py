@@ -31,7 +31,7 @@ from tests.integration.running import (
 
 pytestmark = [pytest.mark.processes]
 
-SHAPE = ("--sequencers", "1", "--chains", "1", "--replicas", "2")
+SHAPE = ("--sequencers", "1", "--chains", "1", "--copies", "2")
 # Two ticks. A final interval shorter than half a tick gets no rate sample.
 SHORT = ("--seconds", "0.5", "--warmup", "0.1", "-o", "json")
 
@@ -382,7 +382,7 @@ def test_unreachable_cluster_is_one_line_and_status_3(folder: Path) -> None:
     assert "no replica answers at 127.0.0.1:9" in complaint(result)
 
 
-TURNS = ("--serial", "--replicas", "1", "--seconds", "0.2", "-o", "json")
+TURNS = ("--serial", "--copies", "1", "--seconds", "0.2", "-o", "json")
 
 
 @pytest.mark.more
@@ -403,7 +403,7 @@ def test_appends_continue_under_every_kind_of_junk(tmp_path):
 @pytest.mark.long
 @pytest.mark.parametrize("name", ["mixed", "tokens"])
 def test_own_cluster_may_require_keys(tmp_path, name):
-    assert _measured(tmp_path, name, "--sealed", *SHAPE, *SHORT)["target"]["sealed"]
+    assert _measured(tmp_path, name, "--require-keys", *SHAPE, *SHORT)["target"]["sealed"]
 
 
 @pytest.mark.more

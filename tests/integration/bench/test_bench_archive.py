@@ -10,7 +10,7 @@ from tests.integration.running import command, corfu, environment
 
 pytestmark = [pytest.mark.processes, pytest.mark.more]
 
-SHAPE = ("--sequencers", "1", "--chains", "1", "--replicas", "1", "--sync", "os")
+SHAPE = ("--sequencers", "1", "--chains", "1", "--copies", "1", "--sync", "os")
 
 DEADLINE_S = 150.0
 """Longer than usual, because a backup adds a restore point only every 30 s."""

@@ -10,7 +10,7 @@ from tests.integration.running import command, corfu, environment
 
 pytestmark = [pytest.mark.processes, pytest.mark.more]
 
-SHAPE = ("--sequencers", "1", "--chains", "1", "--replicas", "1", "--sync", "os")
+SHAPE = ("--sequencers", "1", "--chains", "1", "--copies", "1", "--sync", "os")
 SIZES = ("--megabytes", "1", "--keys", "20", "--rows", "25", "--factor", "2", "--samples", "2")
 
 DEADLINE_S = 280

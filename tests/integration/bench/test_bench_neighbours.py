@@ -42,7 +42,7 @@ def test_every_reader_is_measured_and_stopped_writers_hold_offsets(tmp_path):
 @pytest.mark.long
 def test_every_default_writer_runs_on_a_cluster_with_keys(tmp_path):
     pytest.importorskip("pulsar")
-    found = measure(tmp_path, "--sealed")
+    found = measure(tmp_path, "--require-keys")
     assert tuple(found) == DEFAULT_WRITERS
     assert [name for name, each in found.items() if not each["slow"]["appends_s"]] == ["killed"]
 

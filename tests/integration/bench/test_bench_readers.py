@@ -10,7 +10,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 
 def test_every_kind_of_reader_is_served_from_files_without_a_layout_change():
-    shape = ("--sequencers", "1", "--chains", "1", "--replicas", "1", "--sync", "os")
+    shape = ("--sequencers", "1", "--chains", "1", "--copies", "1", "--sync", "os")
     load = ("--kind", "scan,stream,group,follow", "--readers", "4", "--megabytes", "2")
     result = corfu("bench", "readers", *shape, *load, "--seconds", "3", "-o", "json")
     assert result.returncode == 0, complaint(result)

@@ -33,4 +33,4 @@ def test_workload_reports_a_figure_for_each_goal(tmp_path, work):
 
 
 def test_mirror_workload_with_keys_is_refused():
-    assert "omit --require-keys" in complaint(corfu("bench", "transactions", "--sealed"))
+    assert "omit --require-keys" in complaint(corfu("bench", "transactions", "--require-keys"))

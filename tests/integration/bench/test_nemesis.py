@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.more]
 RUN_S = 240.0
 """About 15 s on an idle machine."""
 
-SMALL = ("--sequencers", "3", "--chains", "2", "--replicas", "2", "--spares", "1", "--clients", "2")
+SMALL = ("--sequencers", "3", "--chains", "2", "--copies", "2", "--spares", "1", "--clients", "2")
 
 
 def _nemesis(folder: Path, *arguments: str) -> subprocess.Popen[bytes]:
@@ -174,7 +174,7 @@ def test_nemesis_refuses_what_it_cannot_do(tmp_path: Path) -> None:
 def test_nemesis_with_keys_passes(tmp_path):
     folder = tmp_path / "run"
     kinds = ("--kind", "kill-leader", "--kind", "wipe", "--cycles", "2", "--members", "1")
-    with _running(tmp_path, "--keys", "--data", str(folder), *kinds, "-o", "json") as popen:
+    with _running(tmp_path, "--require-keys", "--data", str(folder), *kinds, "-o", "json") as popen:
         out, err = popen.communicate(timeout=RUN_S)
     assert popen.returncode == 0, (out + err).decode()
     assert json.loads(out)["records_found"] > 0

@@ -88,7 +88,7 @@ class Site:
         for number, name in enumerate(UNITS, 1):
             said = self.run(
                 *server("storage"), "format", str(self.folder / name), "--id", str(number),
-                "--cluster", CLUSTER, "--journal-mb", str(JOURNAL_MB),
+                "--cluster-id", CLUSTER, "--journal-mb", str(JOURNAL_MB),
             )  # fmt: skip
             units += ["--unit", f"{number}:{said.split()[-1].decode()}={self.at(name)}"]
             chain.append(str(number))
@@ -100,7 +100,7 @@ class Site:
         for number, name in enumerate(REPLICAS, 1):
             # Separately on each machine, as an operator would.
             made = self.run(
-                *server("sequencer"), "bootstrap", "--cluster", CLUSTER, *replicas, *units,
+                *server("sequencer"), "bootstrap", "--cluster-id", CLUSTER, *replicas, *units,
                 "--chain", ",".join(chain),
             )  # fmt: skip
             bootstrap = self.folder / f"{name}.json"
@@ -119,7 +119,7 @@ class Site:
                 more += ("--journal-mb", str(JOURNAL_MB))
                 more += ("--advertise", self.at(name)) if self.by_name else ()
             if role == "storage" or not self.by_name:
-                more += ("--sequencers", self.cluster)
+                more += ("--cluster", self.cluster)
             else:
                 # What the bootstrap says is enough.
                 more = ()
@@ -171,9 +171,9 @@ async def site(folder: Path, *, by_name: bool) -> AsyncIterator[Site]:
 async def test_spare_without_an_address_gets_an_error_with_the_remedy(tmp_path: Path) -> None:
     async with site(tmp_path, by_name=False) as cluster:
         folder = str(tmp_path / "spare")
-        formatted = ("format", folder, "--id", "9", "--cluster", CLUSTER)
+        formatted = ("format", folder, "--id", "9", "--cluster-id", CLUSTER)
         await asyncio.to_thread(cluster.run, *server("storage"), *formatted)
-        start = ("start", folder, "--listen", "0.0.0.0:0", "--sequencers", cluster.cluster)
+        start = ("start", folder, "--listen", "0.0.0.0:0", "--cluster", cluster.cluster)
         said = await asyncio.to_thread(cluster.run, *server("storage"), *start, status=2)
         assert b"start it with --advertise HOST:PORT" in said.splitlines()[-1]
 

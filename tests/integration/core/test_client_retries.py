@@ -39,7 +39,7 @@ def run_through_outage(cluster, argv, outage_s, **options):
 
 def test_pulsars_older_python_client_repeats_its_login(tmp_path):
     packages = downloads.python_packages("pulsar-client-3.8", "pulsar-client==3.8.0")
-    with small_cluster(tmp_path / "log", "--keys") as cluster:
+    with small_cluster(tmp_path / "log", "--require-keys") as cluster:
         options = *ANY_PORT, "--http-listen", "127.0.0.1:0", "--key", cluster.key_file("admin")
         with gateway(cluster, "pulsar", *options) as (_, url):
             argv = sys.executable, "-c", PULSAR_PROGRAM, url, cluster.secret("admin")

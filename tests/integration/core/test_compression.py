@@ -63,12 +63,12 @@ async def test_client_reads_and_follows_what_others_compressed(cluster: str) -> 
 def test_dictionary_trained_on_a_log_can_be_used_for_it(cluster: str, tmp_path: Path) -> None:
     file = tmp_path / "clicks.zdict"
     first = _append(cluster, clicks(3000, seed=4))
-    said = output_of(cluster, "dict", "train", "--from", first, "-o", file)
+    said = output_of(cluster, "dict", "train", "--from", first, "--file", file)
     assert "trained on 2,400 records" in said
     assert "evaluated on the next 600" in said
     id_ = command("dict", "show", str(file)).stdout.decode().split()[0]
     assert f"dictionary {id_}" in said
-    options = ("--from", first, "-o", str(tmp_path / "same.zdict"), "--json")
+    options = ("--from", first, "--file", str(tmp_path / "same.zdict"), "--json")
     told = json.loads(command("dict", "train", *options, cluster=cluster).stdout)
     assert (told["id"], told["file"], told["records"]) == (id_, str(options[3]), 2400)
     assert Path(told["file"]).read_bytes() == file.read_bytes()
@@ -89,7 +89,7 @@ def test_verify_with_a_dictionary_passes_beside_other_clients(cluster: str, tmp_
     file = tmp_path / "lines.zdict"
     lines = tmp_path / "lines"
     lines.write_bytes(b"\n".join(clicks(2000, seed=6)))
-    assert command("dict", "train", "--input", str(lines), "-o", str(file)).returncode == 0
+    assert command("dict", "train", "--input", str(lines), "--file", str(file)).returncode == 0
     result = command(
         *("verify", "--seconds", "2", "--rate", "200", "--compression", "zstd", "-o", "json"),
         *("--dictionary", str(file)),

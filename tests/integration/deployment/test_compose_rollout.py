@@ -60,7 +60,7 @@ def test_runbook_upgrades_each_container_while_appends_succeed(tmp_path, monkeyp
         "keys = true\ntogether = true\njournal_mb = 4\nreplica_port = 7700\nunit_port = 7710\n"
         f'[machines]\n"{HOST}" = {{replica = true, units = 3, archiver = false}}'
     )
-    output_of(None, "deploy", "init", "clicks.toml", "--for", "compose")
+    output_of(None, "deploy", "init", "clicks.toml", "--platform", "compose")
     machine, request = tmp_path / "clicks" / HOST, tmp_path / "recreate"
     monkeypatch.setenv("CORFU_KEY", str(machine / "cluster.key"))
     monkeypatch.setenv("PATH", str(tmp_path), prepend=":")
@@ -87,7 +87,7 @@ def test_runbook_upgrades_each_container_while_appends_succeed(tmp_path, monkeyp
         for name in SERVERS:
             start(name)
         healthy_status(env["CORFU_CLUSTER"])
-        options = "deploy", "restart", "clicks.toml", "--for", "compose", "--image", "missing"
+        options = "deploy", "restart", "clicks.toml", "--platform", "compose", "--image", "missing"
         planned = json.loads(output_of(None, *options, "--dry-run", "-o", "json"))
         assert [each["name"] for each in planned["services"]] == SERVERS
         assert b"cannot get the image missing" in corfu(*options).stderr

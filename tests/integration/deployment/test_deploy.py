@@ -125,7 +125,7 @@ def test_generated_compose_commands_make_a_cluster_with_a_gateway(tmp_path: Path
         f'copies = 1\njournal_mb = 4\nreplica_port = 7700\ndata = "{tmp_path}/disk"\n[machines]\n'
         f'"{NETWORK}1" = {{replica = true, units = 1, zone = "a", gateway = true}}'
     )
-    command = ("deploy", "init", str(description), "--for", "compose")
+    command = ("deploy", "init", str(description), "--platform", "compose")
     cluster = corfu(*command).stdout.decode().split("CORFU_CLUSTER=")[1].strip()
     assert cluster == f"{NETWORK}1:7700"
     machine = tmp_path / "clicks" / f"{NETWORK}1"
@@ -146,7 +146,7 @@ def test_deploy_reports_its_results_as_json(tmp_path: Path) -> None:
     description = tmp_path / "clicks.toml"
     machines = [f'"{NETWORK}{number}" = {{replica = true, units = 2}}' for number in (1, 2, 3)]
     description.write_text("\n".join(["journal_mb = 4", "[machines]", *machines]))
-    options = ("deploy", "init", str(description), "--for", "kubernetes", "--json")
+    options = ("deploy", "init", str(description), "--platform", "kubernetes", "--json")
     assert json.loads(corfu(*options, "--dry-run").stdout)["folder"] is None
     told = json.loads(corfu(*options).stdout)
     assert told["folder"] == str(tmp_path / "clicks")

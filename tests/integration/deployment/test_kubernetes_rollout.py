@@ -40,7 +40,7 @@ REPLICA = "clicks-sequencer-z1-1"
 
 def generate(folder, name, text):
     (file := folder / f"{name}.toml").write_text(text)
-    return json.loads(output_of(None, "deploy", "init", file, "--for", "kubernetes", "--json"))
+    return json.loads(output_of(None, "deploy", "init", file, "--platform", "kubernetes", "--json"))
 
 
 def wait_until_ready(cluster, count):

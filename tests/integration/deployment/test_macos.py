@@ -32,7 +32,7 @@ with socket.create_connection(os.environ["KAFKA_BOOTSTRAP_SERVERS"].split(":")) 
 
 def test_dev_with_keys_and_a_gateway_works_and_reports_the_python_fallback_once(tmp_path):
     folder = tmp_path / "cluster"
-    options = (*free_shape(), "--keys", "--kafka-port", "0")
+    options = (*free_shape(), "--require-keys", "--kafka-port", "0")
     program = (sys.executable, "-c", PROGRAM, str(tmp_path / "embedded"))
     macos = {
         "PYTHONPATH": str(Path(__file__).parents[1] / "macos"),

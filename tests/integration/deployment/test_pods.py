@@ -83,7 +83,7 @@ class Pod:
 @pytest.mark.parametrize("keys", [True, False])
 def test_pods_make_a_cluster_and_one_that_lost_its_disk_comes_back(tmp_path, keys) -> None:
     (tmp_path / "clicks.toml").write_text(f"keys = {str(keys).lower()}{DESCRIPTION}")
-    made = corfu("deploy", "init", str(tmp_path / "clicks.toml"), "--for", "kubernetes")
+    made = corfu("deploy", "init", str(tmp_path / "clicks.toml"), "--platform", "kubernetes")
     assert made.returncode == 0, made.stderr.decode()
     manifests = list(yaml.safe_load_all((tmp_path / "clicks" / "kubernetes.yaml").read_text()))
     bootstrap, first_start = (each["data"] for each in manifests if each["kind"] == "ConfigMap")

@@ -49,7 +49,7 @@ def tls_gateway(site, name, *options, status=0):
 
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
-    with small_cluster(tmp_path_factory.mktemp("kafka") / "log", "--keys") as site:
+    with small_cluster(tmp_path_factory.mktemp("kafka") / "log", "--require-keys") as site:
         site.create_key("writer", "shop")
         site.create_key("reader", "viewer")
         with tls_gateway(site, "first") as site.gateway:

@@ -186,7 +186,7 @@ def test_gateway_explains_a_used_port_a_bad_certificate_and_a_missing_extra(site
 
 @needs_openssl
 def test_cluster_with_keys_needs_a_marked_gateway_and_signed_requests(tmp_path):
-    with small_cluster(tmp_path / "log", "--keys") as cluster:
+    with small_cluster(tmp_path / "log", "--require-keys") as cluster:
         cluster.create_key("writer", "gw")
         cluster.create_key("tenant", "shop", "--own shop.*")
         for key, advice in ((None, "key"), ("gw", "corfu key gateway add gw")):

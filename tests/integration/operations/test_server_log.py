@@ -59,7 +59,7 @@ async def test_every_line_of_a_servers_log_has_its_time(tmp_path: Path) -> None:
 def test_bootstrap_that_cannot_be_written_fails(to: str) -> None:
     bootstrap = (
         *(sys.executable, "-m", "corfu.sequencer", "bootstrap", "--open"),
-        *("--cluster", "8f3a6c11d2e94b07", "--replica", "1=10.0.0.1:9700"),
+        *("--cluster-id", "8f3a6c11d2e94b07", "--replica", "1=10.0.0.1:9700"),
         *("--unit", f"1:{'1' * 32}=10.0.0.5:9710", "--chain", "1"),
     )
     done = subprocess.run(
@@ -81,7 +81,7 @@ def test_server_exit_status_reports_the_error_when_stderr_is_unwritable(
     (tmp_path / "file").touch()
     format_ = (sys.executable, "-m", "corfu.storage_units", "format", str(tmp_path), "--id", "1")
     done = subprocess.run(
-        ["sh", "-c", f'"$@" 2>{errors}', "sh", *format_, "--cluster", "8f3a6c11d2e94b07"],
+        ["sh", "-c", f'"$@" 2>{errors}', "sh", *format_, "--cluster-id", "8f3a6c11d2e94b07"],
         capture_output=True,
         timeout=DEADLINE_S,
         check=False,

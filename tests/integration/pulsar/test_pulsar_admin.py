@@ -193,7 +193,7 @@ def test_unknown_oversized_and_malformed_requests_get_a_client_error_or_501(site
 
 
 def test_tokens_limit_a_tenant_to_its_own_topics(tmp_path):
-    with small_cluster(tmp_path / "log", "--keys", "--pulsar-port", "0") as cluster:
+    with small_cluster(tmp_path / "log", "--require-keys", "--pulsar-port", "0") as cluster:
         cluster.create_key("tenant", "shop", "--own shop.*")
         url = cluster.pulsar_admin
         root, shop = (Admin(url, cluster.secret(name)) for name in ("admin", "shop"))

@@ -101,7 +101,7 @@ def admin_status(port, certificate, token):
 @needs_openssl
 def test_cluster_with_keys_serves_a_tenant_over_tls_and_stops_on_sigterm(tmp_path):
     http_port = free_base_port(1, socket.SOCK_STREAM)
-    with small_cluster(tmp_path / "log", "--keys") as cluster:
+    with small_cluster(tmp_path / "log", "--require-keys") as cluster:
         cluster.create_key("writer", "gw")
         cluster.create_key("tenant", "shop", "--own shop.*")
         cluster.as_admin("key gateway add gw")
@@ -139,7 +139,7 @@ def test_cluster_with_keys_serves_a_tenant_over_tls_and_stops_on_sigterm(tmp_pat
 
 
 def test_benchmark_gives_a_figure_for_each_workload_of_the_gateway_alone(tmp_path):
-    short = "--records", "1000", "--sends", "10", "--rounds", "1", "--warm-up", "0", "-o", "json"
+    short = "--records", "1000", "--sends", "10", "--rounds", "1", "--warmup", "0", "-o", "json"
     done = running.corfu("bench", "pulsar", *short, *running.SMALL, "--data", str(tmp_path))
     assert done.returncode == 0, done.stderr
     assert len({each["work"] for each in json.loads(done.stdout)["results"]}) == 6

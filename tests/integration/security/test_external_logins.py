@@ -72,7 +72,7 @@ def tls_gateway(site, protocol, log, *options):
 @pytest.fixture(scope="module")
 def site(tmp_path_factory):
     folder = tmp_path_factory.mktemp("logins")
-    with small_cluster(folder / "log", "--keys") as site, issuer_server() as site.issuer:
+    with small_cluster(folder / "log", "--require-keys") as site, issuer_server() as site.issuer:
         site.create_key("writer", "gateway")
         site.as_admin("key gateway add gateway")
         site.tls, site.ca = certify(folder / "server"), CertificateAuthority(folder / "ca.pem")

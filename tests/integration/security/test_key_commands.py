@@ -21,7 +21,7 @@ def test_dev_with_keys_admits_only_clients_with_a_key(tmp_path):
         corfu read
         CORFU_KEY= corfu read"""
     options = ("--data", str(tmp_path / "log"), *free_shape())
-    done = corfu("dev", "--keys", *options, "--", "sh", "-ec", script)
+    done = corfu("dev", "--require-keys", *options, "--", "sh", "-ec", script)
     assert (done.returncode, done.stdout) == (2, b"one\n"), done.stderr
     assert b"CORFU_KEY" in done.stderr
     assert (tmp_path / "shop.key").stat().st_mode & 0o777 == 0o600
@@ -35,7 +35,7 @@ def test_dev_without_keys_ignores_the_key_of_another_cluster(tmp_path, monkeypat
     status = corfu("dev", *options, "--", "corfu", "status").stdout.splitlines()
     assert b"keys: none" in status
     assert status[-1] == b"healthy"
-    assert "made without keys" in complaint(corfu("dev", "--keys", *options))
+    assert "made without keys" in complaint(corfu("dev", "--require-keys", *options))
 
 
 @pytest.mark.more
@@ -54,7 +54,7 @@ def states(keyed):
 @pytest.fixture(scope="module")
 def keyed(tmp_path_factory):
     folder = tmp_path_factory.mktemp("keys") / "log"
-    with small_cluster(folder, "--keys", replicas=2, spares=1) as made:
+    with small_cluster(folder, "--require-keys", replicas=2, spares=1) as made:
         for role in ("reader", "writer"):
             made.create_key(role, role)
         assert made.with_key("writer", "append --stream clicks").returncode == 0
@@ -155,7 +155,7 @@ def test_require_on_a_terminal_asks_before_it_locks_somebody_out(keyed):
 @pytest.mark.more
 def test_bundle_is_complete_with_a_reader_key_and_contains_no_key(keyed, tmp_path):
     file = tmp_path / "bundle.tar.gz"
-    done = keyed.with_key("reader", f"debug bundle -o {file} --log {keyed.key_file('cluster')}")
+    done = keyed.with_key("reader", f"debug bundle --file {file} --log {keyed.key_file('cluster')}")
     assert done.returncode == 0
     with tarfile.open(file) as archive:
         assert [name for name in archive.getnames() if name.endswith(".errors")] == []

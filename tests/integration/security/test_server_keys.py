@@ -30,7 +30,7 @@ def run(tmp_path, monkeypatch, capfd):
 def test_bootstrap_beyond_loopback_warns_unless_it_has_a_key_or_is_meant_to_be_open(run):
     write_key_file("cluster.key", ClusterKey.new(bytes(8), os.urandom))
     near = f"bootstrap --chain 1 --replica 1=127.0.0.1:1 --unit 1:{'ab' * 16}=127.0.0.1:2"
-    far, cluster = near.replace("127.0.0.1:2", "192.0.2.1:2"), f"--cluster {'00' * 8}"
+    far, cluster = near.replace("127.0.0.1:2", "192.0.2.1:2"), f"--cluster-id {'00' * 8}"
     status, plain, warning = run(sequencer, f"{far} {cluster}")
     assert (status, "WARNING" in warning, "--open" in warning) == (0, True, True)
     assert run(sequencer, f"{far} {cluster} --open") == (0, plain, "")
@@ -51,7 +51,7 @@ def test_format_takes_the_cluster_from_the_key_and_refuses_a_wrong_key_or_none(r
     unit, replica = "format u --id 1 --journal-mb 4", "format r --id 1 --bootstrap first.json"
     for main, words, why in (
         (storage, f"{unit} --key admin.key", "give cluster.key"),
-        (storage, f"{unit} --key other.key --cluster {key.cluster.hex()}", "belongs to cluster"),
+        (storage, f"{unit} --key other.key --cluster-id {key.cluster.hex()}", "belongs to cluster"),
         (sequencer, f"{replica} --key other.key", "belongs to cluster"),
         (sequencer, f"{replica} --key {key.text()}", "name the file"),
         (sequencer, replica, "add --key"),

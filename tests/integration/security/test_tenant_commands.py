@@ -30,7 +30,7 @@ QUERY = "document.querySelector"
 
 @pytest.fixture
 def site(tmp_path):
-    with small_cluster(tmp_path / "log", "--keys") as made:
+    with small_cluster(tmp_path / "log", "--require-keys") as made:
         made.create_key("writer", "gateway")
         yield made
 

@@ -81,7 +81,7 @@ def cluster(tmp_path_factory):
 
 @pytest.fixture(scope="module")
 def keyed(tmp_path_factory):
-    with small_cluster(tmp_path_factory.mktemp("keyed") / "log", "--keys") as running:
+    with small_cluster(tmp_path_factory.mktemp("keyed") / "log", "--require-keys") as running:
         for role in ("reader", "writer"):
             running.create_key(role, role)
         yield running
@@ -205,7 +205,7 @@ def test_mirror_at_a_gap_names_the_remedy_and_copies_nothing_beyond_it(client, a
     name, key = f"{api}.mirrored", keyed.folder / "admin.key"
     source, target = client.connect(), client.connect(keyed.cluster, key=key)
     options = f"{api} --from {cluster.cluster} --streams {name} --cluster {keyed.cluster}".split()
-    argv = [sys.executable, "-m", "corfu.tools", "mirror", "run", *options, "--key", str(key)]
+    argv = [sys.executable, "-m", "corfu.tools", "mirror", "start", *options, "--key", str(key)]
     copy = target.stream(f"{api}.{name}")
 
     def copy_until(offset, *more):
@@ -224,9 +224,9 @@ def test_mirror_at_a_gap_names_the_remedy_and_copies_nothing_beyond_it(client, a
 
     stopped = subprocess.run(argv, capture_output=True, timeout=DEADLINE_S, check=False)
     assert stopped.returncode == 1
-    assert b"Run it with --skip" in stopped.stderr
+    assert b"Run it with --skip-lost" in stopped.stderr
     assert client.scan(copy) == [b"copied"]
-    copy_until(client.wait(target.tail()), "--skip")
+    copy_until(client.wait(target.tail()), "--skip-lost")
     assert client.scan(copy) == [b"copied", b"after the gap"]
 
 

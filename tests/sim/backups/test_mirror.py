@@ -115,7 +115,7 @@ async def test_trimmed_records_stop_the_mirror_until_they_are_skipped(east, west
         else:
             await log.trim(corfu.LATEST)
     await log.stream("a").append(b"kept")
-    with pytest.raises(MirrorStoppedError, match="Run it with --skip"):
+    with pytest.raises(MirrorStoppedError, match="Run it with --skip-lost"):
         await (await opened(east, west, spec)).run()
     async with running(east, west, spec, skips=True):
         await asyncio.sleep(2)

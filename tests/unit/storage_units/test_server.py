@@ -19,7 +19,7 @@ def test_format_then_again_is_refused_unless_forced(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     folder = tmp_path / "unit"
-    command = ["format", str(folder), "--id", "1", "--cluster", CLUSTER]
+    command = ["format", str(folder), "--id", "1", "--cluster-id", CLUSTER]
     assert main(command) == 0
     assert main(command) == STATUS_FOLDER
     assert "not empty" in capfd.readouterr().err
@@ -32,7 +32,7 @@ def test_format_then_again_is_refused_unless_forced(
 def test_format_can_be_retried_after_a_full_disk(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    command = ["format", str(tmp_path / "unit"), "--id", "1", "--cluster", CLUSTER]
+    command = ["format", str(tmp_path / "unit"), "--id", "1", "--cluster-id", CLUSTER]
     allocate = FileDisk.allocate
     made: list[str] = []
 
@@ -53,8 +53,8 @@ def test_format_can_be_retried_after_a_full_disk(
 @pytest.mark.parametrize(
     "arguments",
     [
-        ["format", "x", "--id", "0", "--cluster", CLUSTER],
-        ["format", "x", "--id", "1", "--cluster", "beef"],
+        ["format", "x", "--id", "0", "--cluster-id", CLUSTER],
+        ["format", "x", "--id", "1", "--cluster-id", "beef"],
         ["start", "x", "--listen", "10.0.0.256:9710"],
         ["start", "x", "--listen", "0.0.0.0:9710", "--advertise", "0.0.0.0:9710"],
         ["start", "x", "--listen", "127.0.0.1"],

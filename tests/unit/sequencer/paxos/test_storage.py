@@ -149,7 +149,7 @@ def test_command_bootstrap_prints_what_format_takes(
     tmp_path: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
     units = [f"--unit={n}:{n:032x}=127.0.0.1:{9800 + n}" for n in (1, 2)]
-    arguments = ["bootstrap", "--cluster", "00" * 8, "--replica=1=127.0.0.1:9700", *units]
+    arguments = ["bootstrap", "--cluster-id", "00" * 8, "--replica=1=127.0.0.1:9700", *units]
     assert main([*arguments, "--chain=1,2"]) == 0
     path = tmp_path / "b.json"
     path.write_text(capfd.readouterr().out)

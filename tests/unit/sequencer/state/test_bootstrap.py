@@ -23,7 +23,8 @@ def made(
     """Return what the command prints."""
     options = [("--replica", each) for each in replicas] + [("--unit", each) for each in units]
     assert (
-        main(["bootstrap", "--cluster", cluster, "--chain", "1,2", *itertools.chain(*options)]) == 0
+        main(["bootstrap", "--cluster-id", cluster, "--chain", "1,2", *itertools.chain(*options)])
+        == 0
     )
     return capfd.readouterr().out
 

@@ -94,7 +94,7 @@ def test_training_without_the_library_names_the_extra(monkeypatch: pytest.Monkey
 def test_train_command_writes_a_new_file_and_reports_the_gain(
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    status, out, _ = run_command(["dict", "train", "--input", "clicks", "-o", "out"], capsys)
+    status, out, _ = run_command(["dict", "train", "--input", "clicks", "--file", "out"], capsys)
     assert status == 0
     data = Path("out").read_bytes()
     assert f"dictionary {dictionary_id(data):016x}, {len(data):,} bytes: written to out" in out
@@ -107,7 +107,7 @@ def test_train_command_writes_a_new_file_and_reports_the_gain(
 
 def test_train_command_never_overwrites(capsys: pytest.CaptureFixture[str]) -> None:
     Path("out").write_bytes(b"precious")
-    status, out, err = run_command(["dict", "train", "--input", "clicks", "-o", "out"], capsys)
+    status, out, err = run_command(["dict", "train", "--input", "clicks", "--file", "out"], capsys)
     assert (status, out) == (5, "")
     assert err == "corfu: out already exists and entries may depend on it: choose another file\n"
     assert Path("out").read_bytes() == b"precious"
@@ -130,7 +130,7 @@ def test_train_command_without_a_file_only_reports(capsys: pytest.CaptureFixture
         (["train", "--size", "100", "--input", "clicks"], 2, "100"),
         (["train", "--level", "23", "--input", "clicks"], 2, "23"),
         (["train", "--input", "clicks", "-n", "10"], 1, "too few"),
-        (["train", "--input", "clicks", "-o", "no/folder/out"], 5, "no/folder/out"),
+        (["train", "--input", "clicks", "--file", "no/folder/out"], 5, "no/folder/out"),
         (["train", "--cluster", "127.0.0.1:9", "--dictionary", "missing"], 5, "cannot read"),
         (["show"], 2, "FILE"),
         (["show", "missing"], 5, "cannot read"),

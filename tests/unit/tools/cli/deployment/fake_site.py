@@ -222,7 +222,14 @@ class Site:
         return yaml.load((self.remote(host) / "compose.yaml").read_text(), LOADER)
 
     def deploy(self, verb, *options):
-        argv = verb, str(self.root / "shop.toml"), "--for", self.how, "--ssh=fake-ssh", "-ojson"
+        argv = (
+            verb,
+            str(self.root / "shop.toml"),
+            "--platform",
+            self.how,
+            "--ssh=fake-ssh",
+            "-ojson",
+        )
         return CliRunner().invoke(deploy, [*argv, *options])
 
     def attempt(self, text, *options):

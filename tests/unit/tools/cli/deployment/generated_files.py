@@ -12,7 +12,7 @@ ROOT = Path(__file__).parents[5]
 
 def generate(tmp_path, text, how, *options):
     (tmp_path / "shop.toml").write_text(text)
-    result = CliRunner().invoke(init, [str(tmp_path / "shop.toml"), "--for", how, *options])
+    result = CliRunner().invoke(init, [str(tmp_path / "shop.toml"), "--platform", how, *options])
     assert result.exit_code == 0, result.output
     return tmp_path / "shop", result.stdout
 

@@ -158,7 +158,7 @@ def test_named_machine_of_an_ipv6_cluster_listens_on_ipv6(tmp_path):
 @pytest.mark.parametrize("how", ["systemd", "compose", "kubernetes"])
 def test_init_says_to_delete_every_copy_of_the_cluster_key(tmp_path, how):
     (tmp_path / "clicks.toml").write_text(FULL)
-    result = CliRunner().invoke(init, [str(tmp_path / "clicks.toml"), "--for", how])
+    result = CliRunner().invoke(init, [str(tmp_path / "clicks.toml"), "--platform", how])
     secret = (tmp_path / "clicks" / "cluster.key").read_text()
     files = (path for path in tmp_path.rglob("*") if path.is_file())
     copies = {str(path) for path in files if secret in path.read_text()}

@@ -152,5 +152,5 @@ def test_hosts_may_all_be_loopback_and_do_not_matter_for_kubernetes(tmp_path):
     local = FILE.replace("10.0.0.", "127.0.1.").replace("db3.example", "localhost")
     assert dry_run(tmp_path, local.encode()).exit_code == 0
     mixed = FILE.replace("db3.example", "localhost").encode()
-    result = dry_run(tmp_path, mixed, "--for", "kubernetes")
+    result = dry_run(tmp_path, mixed, "--platform", "kubernetes")
     assert (result.exit_code, "Kubernetes ignores unit_data" in result.stderr) == (0, True)

@@ -97,7 +97,7 @@ def test_kubernetes_probes_every_server_and_rolls_no_pod_with_a_volume(tmp_path)
         (cluster_file().replace("backup_store", "# "), "", "set backup_store"),
         (cluster_file(store="s3://bucket/a b"), "", "backup_store must be"),
         (cluster_file(store="/home/backup"), "", "systemd hides /home"),
-        (cluster_file(store="/mnt/backup"), "--for kubernetes", "only from S3"),
+        (cluster_file(store="/mnt/backup"), "--platform kubernetes", "only from S3"),
         (cluster_file(store="/mnt/backup"), "--restore /mnt/backup/", "another backup_store"),
         (cluster_file(more=f'archive_store = "{S3}"'), "", "its own URL"),
         (cluster_file(more="console_port = 8080"), "", "the console and a gateway"),

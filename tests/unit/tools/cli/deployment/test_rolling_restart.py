@@ -167,7 +167,7 @@ def test_new_image_leaves_that_of_an_added_container():
     ("options", "error"),
     [
         ("--image a", "use --wheel with systemd"),
-        ("--for compose --image a;b", "not the name of an image"),
+        ("--platform compose --image a;b", "not the name of an image"),
         ("--wheel other-1.whl", "not a wheel of corfu-log"),
         ("--wheel corfu_log-1.whl[kafka]", "corfu_log-1.whl does not exist"),
         ("--ignore=", "--ignore needs"),
