@@ -440,7 +440,7 @@ class ReplicaCore:
             **self._gateway_reports.certificates.counts(now),
             **self._gateway_reports.logins.counts(now),
             **self._server_ids.counts(),
-            "can_upgrade": int(not self.directory.is_enabled(ClusterFeature.RELEASE_0_6)),
+            "can_upgrade": int(not self.directory.is_enabled(ClusterFeature.RELEASE_0_7)),
             UPGRADED_COUNTER: int(not self.feature_handler.missing),
             "has_archive": int(self.directory.has_archive),
             "archive_idle": int(self.directory.has_idle_archive),

@@ -35,6 +35,7 @@ class ClusterFeature(enum.Enum):
     DROPS = 9, 64, (_OWN, b"drops"), "tables that can be dropped"
     RELEASE_0_5 = 10, 66, (_OWN, b"chains"), "the features of release 0.5"
     RELEASE_0_6 = 11, 102, (_OWN, b"release-0.6"), "the features of release 0.6"
+    RELEASE_0_7 = 12, 112, (_OWN, b"release-0.7"), "the features of release 0.7"
 
     def __init__(
         self, version: int, command: int, row: tuple[int, bytes] | None, title: str
@@ -48,5 +49,5 @@ class ClusterFeature(enum.Enum):
 NEWEST_VERSION = max(feature.version for feature in ClusterFeature)
 """The version that this release's replicas report."""
 
-OLDEST_VERSION = ClusterFeature.RELEASE_0_5.version
+OLDEST_VERSION = ClusterFeature.RELEASE_0_6.version
 """The version of the previous release, which every replica needs and every leader enables."""

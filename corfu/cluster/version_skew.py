@@ -42,8 +42,8 @@ _Request = Callable[[RequestId], Message]
 def skew_text(servers: Sequence[str]) -> str:
     """Return the error for servers that are too old, each given as "unit 3 at HOST:PORT"."""
     return (
-        f"{' and '.join(servers)} {'runs' if len(servers) == 1 else 'run'} a release before 0.5, "
-        "and servers may be at most one release apart: upgrade the cluster to 0.5 first, or stop "
+        f"{' and '.join(servers)} {'runs' if len(servers) == 1 else 'run'} a release before 0.6, "
+        "and servers may be at most one release apart: upgrade the cluster to 0.6 first, or stop "
         "all servers of earlier releases and then upgrade them"
     )
 

@@ -60,7 +60,7 @@ FEATURE_UPGRADED = 1 << 29
 
 @numbered(116, Role.ADMIN)
 class EnableFeatures(SequencerMessage, frozen=True):
-    """To the leader: enable all features of its release, which one of 0.5 does only on request.
+    """To the leader: enable the features of its release, which prevent a downgrade.
 
     The reply is `DirectoryIs`, or `Rejected(BUSY)` until they are enabled.
     """

@@ -2,11 +2,11 @@
 
 | Source | Version |
 |---|---|
-| A commit with the tag `v0.6.0` | `0.6.0` |
-| Any other commit: a clone, a shallow clone or `git archive` | `0.6.0.dev20261226061205+gc61d85f` |
-| The same with uncommitted changes | `0.6.0.dev20261226061205+gc61d85f.s5e0c1a9` |
+| A commit with the tag `v0.7.0` | `0.7.0` |
+| Any other commit: a clone, a shallow clone or `git archive` | `0.7.0.dev20261226061205+gc61d85f` |
+| The same with uncommitted changes | `0.7.0.dev20261226061205+gc61d85f.s5e0c1a9` |
 | A source distribution | the version that it was built with |
-| A copy without git metadata | `0.6.0.dev0+s5e0c1a9` |
+| A copy without git metadata | `0.7.0.dev0+s5e0c1a9` |
 
 The development number is the commit's time in UTC. The usual number, the distance from a tag, is
 unknown in shallow clones and archives. `g` precedes the commit hash, and `s` a hash of the sources.
@@ -26,7 +26,7 @@ from pathlib import Path
 from packaging.version import Version
 from setuptools_scm import ScmVersion, get_version
 
-LAST_RELEASE = Version("0.5.0")
+LAST_RELEASE = Version("0.6.0")
 """Update this after tagging a release, because shallow clones and archives may lack the tag."""
 
 _SOURCE_FOLDERS = ("archiver", "corfu", "deploy", "gateway", "sequencer", "storage_units", "tools")

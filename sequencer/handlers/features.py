@@ -100,7 +100,7 @@ class FeatureHandler:
 
     def upgrade(self, message: Message, sender: Address, now: float) -> None:
         """Answer an EnableFeatures at the leader. Until they are enabled, the sender retries."""
-        if self._core.directory.is_enabled(ClusterFeature.RELEASE_0_6):
+        if self._core.directory.is_enabled(ClusterFeature.RELEASE_0_7):
             self.send_version(message, sender, now)
             return
         self._out.notify(UpgradeRequested())

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from corfu.cluster.features import NEWEST_VERSION, OLDEST_VERSION, ClusterFeature
 from corfu.cluster.version_skew import replica_version, skew_text
 from corfu.sequencer.state.directory import OpenDirectory
-from corfu.sequencer.state.idle_archive import OpenIdleArchive, OpenNewCluster
+from corfu.sequencer.state.idle_archive import OpenIdleArchive
 from corfu.sequencer.state.membership import joining_replicas
 from corfu.sequencer.state.model import enabling_command
 
@@ -30,23 +30,27 @@ async def enable_features(context: TermContext) -> None:
     if not handler.missing:
         return
     versions = await _wait_for_old_replicas(context)
-    commands = [_initial_command(context, feature, versions) for feature in handler.missing]
+    *commands, last = (_initial_command(context, feature) for feature in handler.missing)
+    if _is_new_cluster(context) and not _below(versions, NEWEST_VERSION):
+        commands.append(enabling_command(ClusterFeature.RELEASE_0_7))
     await asyncio.gather(*map(context.decide, commands))
+    # One feature stays missing until now, so a new cluster serves nothing without the newest one.
+    await context.decide(last)
     assert not handler.missing
 
 
-def _initial_command(
-    context: TermContext, feature: ClusterFeature, versions: _Versions
-) -> OpenDirectory:
-    settings, state = context.settings, context.state
+def _is_new_cluster(context: TermContext) -> bool:
     # No leader creates an epoch before the features are enabled, so a new cluster is recognized
     # after any restart. A restored cluster has offsets, and keeps the mode of its backup.
-    is_new = not (state.active.epoch or state.reserved_until) and settings.enable_all_features
-    if feature is not ClusterFeature.RELEASE_0_5 or not is_new:
-        return enabling_command(feature)
-    if not _below(versions, NEWEST_VERSION):
-        return OpenNewCluster(NEWEST_VERSION, settings.idle_archive)
-    return OpenIdleArchive(feature.version) if settings.idle_archive else enabling_command(feature)
+    state = context.state
+    return context.settings.enable_all_features and not (state.active.epoch or state.reserved_until)
+
+
+def _initial_command(context: TermContext, feature: ClusterFeature) -> OpenDirectory:
+    wants_archive = context.settings.idle_archive and _is_new_cluster(context)
+    if wants_archive and feature is OpenIdleArchive.feature:
+        return OpenIdleArchive(feature.version)
+    return enabling_command(feature)
 
 
 async def enable_newest_features(context: TermContext) -> None:
@@ -58,8 +62,8 @@ async def enable_newest_features(context: TermContext) -> None:
     elif silent := [name for name, version in versions.items() if version is None]:
         handler.upgrade_obstacle = f"every replica must run: start {' and '.join(silent)}"
     else:
-        await context.decide(enabling_command(ClusterFeature.RELEASE_0_6))
-        context.log(f"an operator has enabled {ClusterFeature.RELEASE_0_6.title}")
+        await context.decide(enabling_command(ClusterFeature.RELEASE_0_7))
+        context.log(f"an operator has enabled {ClusterFeature.RELEASE_0_7.title}")
 
 
 async def _wait_for_old_replicas(context: TermContext) -> _Versions:

@@ -32,10 +32,7 @@ def idle_config_of(directory: Directory) -> ArchiveConfig | None:
 
 
 class OpenIdleArchive(OpenFeature, frozen=True):
-    """Command that replaces `OpenChains` in a new cluster, and also creates the idle archive.
-
-    A leader of release 0.6 uses it only if another replica of the new cluster runs release 0.5.
-    """
+    """Command that replaces `OpenChains` in a new cluster, and also creates the idle archive."""
 
     feature = ClusterFeature.RELEASE_0_5
 
@@ -49,7 +46,10 @@ class OpenIdleArchive(OpenFeature, frozen=True):
 
 
 class OpenNewCluster(OpenFeature, frozen=True):
-    """Command that enables the features of releases 0.5 and 0.6 in a new cluster, atomically."""
+    """Command that enables the features of releases 0.5 and 0.6 in a new cluster, atomically.
+
+    Only leaders of release 0.6 propose it.
+    """
 
     feature = ClusterFeature.RELEASE_0_6
 

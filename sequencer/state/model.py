@@ -523,9 +523,15 @@ class OpenChains(OpenFeature, frozen=True):
 
 
 class OpenRelease06(OpenFeature, frozen=True):
-    """Command that enables `ClusterFeature.RELEASE_0_6` in an upgraded cluster."""
+    """Command that enables `ClusterFeature.RELEASE_0_6`."""
 
     feature = ClusterFeature.RELEASE_0_6
+
+
+class OpenRelease07(OpenFeature, frozen=True):
+    """Command that enables `ClusterFeature.RELEASE_0_7`."""
+
+    feature = ClusterFeature.RELEASE_0_7
 
 
 StateCommand = (
@@ -629,6 +635,7 @@ KINDS: dict[int, type[Command]] = {
     109: ReserveIds,
     110: ActivateWithBounds,
     111: CreateStreamsAt,
+    112: OpenRelease07,
     120: RenameDeleted,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}

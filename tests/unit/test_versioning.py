@@ -63,7 +63,7 @@ def test_later_commits_sort_higher_even_in_one_second_or_with_a_wrong_clock(repo
     assert [each.dev for each in versions] == [
         20300102030405, 20300102030406, 20300102030407, 20300131230000,
     ]  # fmt: skip
-    assert versions[0].base_version == "0.6.0"
+    assert versions[0].base_version == "0.7.0"
     assert versions[-1].local == f"g{git(repository, 'rev-parse', 'HEAD')[:7]}"
 
 
@@ -95,7 +95,7 @@ def test_uncommitted_changes_give_another_version(repository):
 def test_copy_without_git_is_identified_by_its_sources(repository):
     shutil.rmtree(repository / ".git")
     first = project_version(repository)
-    assert re.fullmatch(r"0\.6\.0\.dev0\+s[0-9a-f]{7}", first)
+    assert re.fullmatch(r"0\.7\.0\.dev0\+s[0-9a-f]{7}", first)
     (repository / "corfu/_native.so").write_text("built")
     assert project_version(repository) == first
     (repository / "corfu/log.py").write_text("two")

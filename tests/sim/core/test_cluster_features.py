@@ -169,7 +169,7 @@ async def test_features_of_this_release_are_enabled_only_once_every_replica_has_
     follower.start()
     await directory.enable_features(world.within())
     await asyncio.sleep(2)
-    assert world.agreed().is_enabled(ClusterFeature.RELEASE_0_6)
+    assert world.agreed().is_enabled(ClusterFeature.RELEASE_0_7)
 
 
 @pytest.mark.more

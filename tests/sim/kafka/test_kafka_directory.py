@@ -70,7 +70,7 @@ async def test_old_replica_cannot_join_a_cluster_with_gateways(world):
     await asyncio.sleep(1)
     report_version(next(host for host in world.hosts if host not in before), 2)
     goal = Goal(world.entropy(16), GoalKind.REPLACE_REPLICA, (), new, 1)
-    assert "has version 2, and needs 11" in (await set_goal(client._cluster, goal, 8.0)).reason
+    assert "has version 2, and needs 12" in (await set_goal(client._cluster, goal, 8.0)).reason
 
 
 @cluster_test(replicas=1)

@@ -142,12 +142,12 @@ async def test_stopped_unit_is_reported_as_stopped_and_not_as_old(world):
 @cluster_test(**CHAIN)
 async def test_replica_is_a_problem_if_it_is_more_than_one_release_behind(world):
     await asyncio.sleep(4)
-    report_version(world.follower, 10)
+    report_version(world.follower, 11)
     assert await Poller(world).problems() == []
-    report_version(world.follower, 9)
+    report_version(world.follower, 10)
     (problem,) = await Poller(world).problems()
     assert problem.startswith(f"replica {world.follower.name[-1]} (version ")
-    assert "runs a release before 0.5" in problem
+    assert "runs a release before 0.6" in problem
 
 
 @cluster_test(**CHAIN)
@@ -158,7 +158,7 @@ async def test_servers_that_ignore_all_newer_requests_are_of_the_first_release(w
         world, ignored=dict.fromkeys((world.follower.address, world.units[0].address), newer)
     )
     assert [
-        each.partition(" runs a release before 0.5")[0] for each in await poller.problems()
+        each.partition(" runs a release before 0.6")[0] for each in await poller.problems()
     ] == [
         f"replica {world.follower.name[-1]} (version unknown)",
         "unit 1 (version unknown)",

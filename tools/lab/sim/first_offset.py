@@ -4,12 +4,12 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from corfu.cluster.features import NEWEST_VERSION
+from corfu.cluster.features import ClusterFeature
 from corfu.sequencer.handlers.features import INITIAL_FEATURES
 from corfu.sequencer.paxos.acceptor import AcceptorDoubt
 from corfu.sequencer.paxos.storage import ReplicaIdentity, format_folder, read_snapshot
 from corfu.sequencer.state.directory import Directory
-from corfu.sequencer.state.idle_archive import OpenNewCluster
+from corfu.sequencer.state.idle_archive import OpenIdleArchive
 from corfu.sequencer.state.model import RESTORED_SLOT, enabling_command
 from corfu.storage_units.storage.identity import UnitIdentity
 from corfu.storage_units.storage.loader import UnitLoader
@@ -26,8 +26,8 @@ def start_log_at(world: World, first: Offset) -> None:
     layout, directory = state.active, Directory()
     if world.options.idle_archive:
         # A restored cluster has an idle archive, and the newest features, only if its backup has.
-        last = OpenNewCluster(NEWEST_VERSION, has_idle_archive=True)
-        for command in (*map(enabling_command, INITIAL_FEATURES), last):
+        commands = map(enabling_command, (*INITIAL_FEATURES, ClusterFeature.RELEASE_0_7))
+        for command in (*commands, OpenIdleArchive(OpenIdleArchive.feature.version)):
             directory.execute(RESTORED_SLOT, command)
     for replica, host in zip(layout.replicas, world.replicas, strict=True):
         host.disk = SimDisk()

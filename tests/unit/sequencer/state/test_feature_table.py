@@ -8,13 +8,13 @@ from corfu.sequencer.state.directory import Directory, OpenDirectory, required_v
 from corfu.sequencer.state.idle_archive import OpenIdleArchive, OpenNewCluster
 from corfu.sequencer.state.model import KINDS, enabling_command
 
-RELEASED_VERSION = 10
+RELEASED_VERSION = 11
 RELEASED_COMMANDS = {
     *(*range(17), *range(20, 29), *range(32, 37), *range(40, 51)),
     *(*range(56, 59), *range(60, 68), 70, *range(74, 77), 78, *range(80, 83), 86),
-    *(89, 90, *range(92, 96), 100, 101, 120),
+    *(89, 90, *range(92, 96), *range(100, 112), 120),
 }
-"""The version and the command kinds of the last release, 52516c63. Only a release changes them."""
+"""The version and the command kinds of the last release, 833f009a. Only a release changes them."""
 
 
 def test_at_most_one_version_is_added_after_the_last_release():
@@ -32,7 +32,7 @@ def test_commands_added_after_the_last_release_have_a_feature():
 
 def test_every_enabling_command_is_in_the_table_once():
     kinds = [kind for kind, command in KINDS.items() if issubclass(command, OpenDirectory)]
-    # A new cluster applies one of these variants instead of the last features' commands.
+    # These are variants for new clusters.
     kinds = [kind for kind in kinds if KINDS[kind] not in (OpenIdleArchive, OpenNewCluster)]
     assert sorted(each.command for each in ClusterFeature) == sorted(kinds)
 

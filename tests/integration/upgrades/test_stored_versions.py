@@ -1,0 +1,18 @@
+"""The stored folder of a replica that has enabled the newest cluster version."""
+
+from corfu.cluster.features import ClusterFeature
+from corfu.sequencer.paxos.storage import IDENTITY_NAME
+from corfu.sequencer.state.directory import required_version
+from corfu.sequencer.state.model import OpenRelease07
+from tests.integration.releases import disk_of, read_replica, unpacked
+
+
+def test_replica_keeps_version_12_and_its_streams(tmp_path):
+    """The replica ran on a simulated disk. The upgrade followed the creation of its stream."""
+    folder = unpacked("version_12", tmp_path) / "sequencer-1"
+    _, directory, commands = read_replica(folder)
+    assert OpenRelease07(12) in commands
+    assert directory.is_enabled(ClusterFeature.RELEASE_0_7)
+    assert required_version(directory) == 12
+    assert disk_of(folder).read(IDENTITY_NAME, 8, 1)[0] == 13
+    assert directory.stream_id("orders") == 1
