@@ -19,6 +19,7 @@ from tests.integration.running import (
     run,
     until,
 )
+from tests.integration.timeouts import replica_settings
 
 WAIT_S_MAX = 150.0
 
@@ -33,6 +34,7 @@ async def archived_cluster(
     copies: int = 0,
     gateways: int = 0,
     store: str = "",
+    failover: bool = False,
     options: tuple[str, ...] = ("--cut-every", "1s", "--file-bytes", "8M"),
     prepare: Callable[[LocalCluster], None] = lambda _: None,
 ) -> AsyncIterator[LocalCluster]:
@@ -44,7 +46,8 @@ async def archived_cluster(
         replicas=replicas,
         journal_mb=JOURNAL_MB,
     )
-    cluster = open_cluster(folder, lambda _: shape, ("change_gap_s=1", "sample_s=0.5"))
+    settings = (*replica_settings(sequencers, failover=failover), "sample_s=0.5")
+    cluster = open_cluster(folder, lambda _: shape, settings)
     try:
         cluster.add_gateways(gateways)
         cluster.add_archivers(archivers, options)

@@ -24,6 +24,7 @@ from corfu.tools.cli.local.local_cluster import LocalCluster, Shape, open_cluste
 from corfu.tools.cli.local.processes import Program, terminate_with_parent
 from corfu.types import SyncMode
 from tests.integration.ports import cluster_base_port
+from tests.integration.timeouts import replica_settings, set_options
 
 DEADLINE_S = 40.0
 """Deadline for one wait, which is generous because the machine may be busy."""
@@ -273,11 +274,17 @@ def free_shape(chains: int = 1, replicas: int = 1, spares: int = 0) -> tuple[str
 
 
 @contextlib.contextmanager
-def dev(folder: Path, *options: str, env: dict[str, str] | None = None) -> Iterator[Dev]:
-    """Run `corfu dev`, wait until it serves, and stop it at the end."""
+def dev(
+    folder: Path, *options: str, env: dict[str, str] | None = None, sequencers: int = 1
+) -> Iterator[Dev]:
+    """Run `corfu dev` with long failure timeouts, wait until it serves, and stop it at the end.
+
+    `sequencers` is the number of replicas that the options or the folder give it.
+    """
+    timeouts = set_options(replica_settings(sequencers))
     with (folder.parent / f"{folder.name}.out").open("w+b") as out:
         popen = subprocess.Popen(
-            command("dev", "--data", str(folder), "--set", "change_gap_s=1", *options),
+            command("dev", "--data", str(folder), *timeouts, *options),
             stdin=subprocess.DEVNULL,
             stdout=out,
             stderr=subprocess.STDOUT,
@@ -316,7 +323,8 @@ def run_dev(folder: Path, *arguments: object) -> str:
 
     A stored folder has fixed ports, so this waits while another test has one of them.
     """
-    start = functools.partial(corfu, "dev", "--data", folder, *arguments, seconds=4 * DEADLINE_S)
+    line = "dev", "--data", folder, *set_options(replica_settings()), *arguments
+    start = functools.partial(corfu, *line, seconds=4 * DEADLINE_S)
     in_use = b"cannot use UDP port"
     return succeeded(eventually(start, lambda done: in_use not in done.stderr, 5 * DEADLINE_S))
 
@@ -344,14 +352,16 @@ async def local_cluster(
     kinesis_gateways: int = 0,
     pulsar_gateways: int = 0,
     sync: SyncMode = SyncMode.ALWAYS,
-    settings: tuple[str, ...] = ("change_gap_s=1",),
+    failover: bool = False,
+    settings: tuple[str, ...] = (),
     alter: Callable[[Program], Program] = lambda program: program,
 ) -> AsyncIterator[LocalCluster]:
     """Run a cluster whose processes the test kills and restarts itself.
 
-    `settings` are for the replicas, and by default avoid the 10 s wait after a layout change.
-    `alter` can change how a process is started.
+    Only with `failover` does it detect failures within the default timeouts. `settings` are for
+    the replicas. `alter` can change how a process is started.
     """
+    settings = replica_settings(sequencers, failover=failover) + settings
     base_port = cluster_base_port(sequencers + chains * replicas + spares)
     shape = Shape(
         base_port=base_port,

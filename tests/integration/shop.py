@@ -10,6 +10,7 @@ from contextlib import asynccontextmanager
 
 from tests.integration.browser import browser
 from tests.integration.running import DEADLINE_S, ROOT, alive, command, environment, until
+from tests.integration.timeouts import replica_settings, set_options
 
 EXAMPLE = (sys.executable, "-m", "examples.recommender")
 
@@ -17,8 +18,9 @@ EXAMPLE = (sys.executable, "-m", "examples.recommender")
 @asynccontextmanager
 async def shop(folder, cluster_options, *options):
     """Yield the shop's page. Afterwards, check that Ctrl-C stops every process silently."""
+    timeouts = set_options(replica_settings())
     process = await asyncio.create_subprocess_exec(
-        *command("dev", "--data", str(folder / "log"), *cluster_options),
+        *command("dev", "--data", str(folder / "log"), *timeouts, *cluster_options),
         *("--", *EXAMPLE, "--port", "0", *options),
         cwd=ROOT,
         env=environment(None),

@@ -260,12 +260,14 @@ class Trial:
 async def trial(tmp_path, request):
     folder = tmp_path / "log"
     if (kind := getattr(request, "param", None)) == "archive":
-        running = archived_cluster(folder, sequencers=3, replicas=3, archivers=2, gateways=3)
+        running = archived_cluster(
+            folder, sequencers=3, replicas=3, archivers=2, gateways=3, failover=True
+        )
     elif kind in ("folders", "s3"):
         store = request.getfixturevalue("bucket") if kind == "s3" else ""
         running = archived_cluster(folder, archivers=3, copies=2, gateways=1, store=store)
     else:
-        running = local_cluster(folder, chains=1, gateways=3)
+        running = local_cluster(folder, chains=1, gateways=3, failover=True)
     async with running as cluster:
         with ExitStack() as stack:
             yield Trial(cluster, tmp_path, stack)

@@ -191,7 +191,9 @@ class Trial:
 @pytest.fixture
 async def trial(tmp_path):
     folder = tmp_path / "log"
-    async with running.local_cluster(folder, chains=1, kinesis_gateways=2) as cluster:
+    async with running.local_cluster(
+        folder, chains=1, kinesis_gateways=2, failover=True
+    ) as cluster:
         ports = [cluster.process("kinesis", id_).program.address.port for id_ in (1, 2)]
         balancer = await asyncio.start_server(LoadBalancer(ports).serve, "127.0.0.1", 0)
         endpoint = f"http://127.0.0.1:{balancer.sockets[0].getsockname()[1]}"

@@ -358,7 +358,9 @@ async def test_soak_keeps_disks_and_memory_flat_and_every_kept_record(
 ):
     shape = {"sequencers": 3, "replicas": 3, "archivers": 3, "gateways": 2}
     async with (
-        archived_cluster(tmp_path / "log", **shape, store=store, prepare=small_disks) as cluster,
+        archived_cluster(
+            tmp_path / "log", **shape, store=store, prepare=small_disks, failover=True
+        ) as cluster,
         corfu.connect(cluster.cluster, timeout=DEADLINE_S) as log,
     ):
         load, samples, kills, began = Load(cluster, log), {}, [], time.monotonic()

@@ -68,7 +68,9 @@ async def test_trim_under_load_frees_journal_files_and_counts_them(tmp_path: Pat
 
 
 async def test_trim_survives_its_leader_and_a_restart_of_everything(tmp_path: Path) -> None:
-    async with local_cluster(tmp_path / "log", chains=1, sequencers=3, replicas=2) as cluster:
+    async with local_cluster(
+        tmp_path / "log", chains=1, sequencers=3, replicas=2, failover=True
+    ) as cluster:
         async with corfu.connect(cluster.cluster) as log:
             await _append(log, 40)
             mark = await log.tail()
@@ -99,7 +101,9 @@ async def test_trim_survives_its_leader_and_a_restart_of_everything(tmp_path: Pa
 @pytest.mark.long
 async def test_spare_that_is_rebuilt_gets_no_trimmed_entry(tmp_path: Path) -> None:
     async with (
-        local_cluster(tmp_path / "log", chains=1, sequencers=1, replicas=2, spares=1) as cluster,
+        local_cluster(
+            tmp_path / "log", chains=1, sequencers=1, replicas=2, spares=1, failover=True
+        ) as cluster,
         corfu.connect(cluster.cluster) as log,
     ):
         await _append(log, 80)
@@ -127,7 +131,9 @@ async def test_unit_that_returns_as_a_new_incarnation_frees_what_was_trimmed(
     tmp_path: Path,
 ) -> None:
     async with (
-        local_cluster(tmp_path / "log", chains=1, sequencers=1, replicas=2, spares=1) as cluster,
+        local_cluster(
+            tmp_path / "log", chains=1, sequencers=1, replicas=2, spares=1, failover=True
+        ) as cluster,
         corfu.connect(cluster.cluster) as log,
     ):
         await _append(log, 80)

@@ -62,7 +62,7 @@ def files_in(*folders):
 
 async def test_lost_majority_is_recovered_from_a_survivor_that_is_behind(tmp_path, monkeypatch):
     data, port = tmp_path / "data", cluster_base_port(2)
-    async with local_cluster(data, chains=1, replicas=2, keys=True) as cluster:
+    async with local_cluster(data, chains=1, replicas=2, keys=True, failover=True) as cluster:
         monkeypatch.setenv("CORFU_KEY", str(data / "cluster.key"))
         survivor = data / "sequencer-1"
         assert b"stop its server" in (await attempt(None, "recover", "replicas", survivor)).stderr
@@ -124,7 +124,7 @@ def test_log_without_replicas_is_salvaged_and_restored(tmp_path):
 
 async def test_chain_that_lost_power_keeps_its_flushed_entries(tmp_path):
     data, shape = tmp_path / "data", {"sequencers": 1, "chains": 1, "replicas": 2}
-    async with local_cluster(data, sync=SyncMode.OS, **shape) as cluster:
+    async with local_cluster(data, sync=SyncMode.OS, **shape, failover=True) as cluster:
         assert b"no chain waits" in (await attempt(cluster, "recover", "chains")).stderr
         async with corfu.connect(cluster.cluster, timeout=60) as log:
             for record in (b"at-both", b"at-the-head", b"at-the-tail", b"at-neither"):

@@ -81,7 +81,7 @@ async def _open(
 async def test_every_role_killed_in_a_phase_of_an_append(tmp_path: Path, phase: str) -> None:
     stopped = PHASES[phase]
     lost: list[Operation] = []
-    async with local_cluster(tmp_path / "log", chains=1, replicas=3) as cluster:
+    async with local_cluster(tmp_path / "log", chains=1, replicas=3, failover=True) as cluster:
         async with corfu.connect(cluster.cluster) as log, Clients(cluster) as clients:
             for role in ROLES:
                 units = await units_by_place(cluster)
@@ -114,7 +114,7 @@ async def test_every_role_killed_in_a_phase_of_an_append(tmp_path: Path, phase: 
 async def test_every_role_killed_before_the_client_reads_the_acknowledgement(
     tmp_path: Path,
 ) -> None:
-    async with local_cluster(tmp_path / "log", chains=1, replicas=3) as cluster:
+    async with local_cluster(tmp_path / "log", chains=1, replicas=3, failover=True) as cluster:
         async with corfu.connect(cluster.cluster) as log:
             client = ClientProcess(cluster, "alone", tmp_path)
             await client.start()

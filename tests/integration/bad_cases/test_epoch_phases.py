@@ -150,7 +150,7 @@ def _roles_of(phase: str) -> tuple[str, ...]:
 async def test_every_role_killed_in_a_phase_of_a_new_epoch(
     tmp_path: Path, network: OwnNetwork, name: str
 ) -> None:
-    async with local_cluster(tmp_path / "log", chains=1, replicas=3) as cluster:
+    async with local_cluster(tmp_path / "log", chains=1, replicas=3, failover=True) as cluster:
         client = ClientProcess(cluster, "killed", tmp_path)
         async with Clients(cluster) as clients:
             for role in _roles_of(name):

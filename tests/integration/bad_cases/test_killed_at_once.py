@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 
 async def test_whole_cluster_killed_at_once_under_load_and_trims(tmp_path: Path) -> None:
-    async with local_cluster(tmp_path / "log", chains=1, replicas=3) as cluster:
+    async with local_cluster(tmp_path / "log", chains=1, replicas=3, failover=True) as cluster:
         async with Clients(cluster) as clients:
             for stopped in (None, 2, 3):
                 # What only the head, or all but the tail unit have is settled after the start.

@@ -46,7 +46,7 @@ def _leader_cuts(cluster: LocalCluster, network: OwnNetwork, leader: int, case: 
 async def test_two_leaders_by_a_one_way_partition_do_no_harm(
     tmp_path: Path, network: OwnNetwork, case: str
 ) -> None:
-    async with local_cluster(tmp_path / "log", chains=1, replicas=3) as cluster:
+    async with local_cluster(tmp_path / "log", chains=1, replicas=3, failover=True) as cluster:
         async with Clients(cluster) as clients:
             before = await status_of(cluster)
             cuts = _leader_cuts(cluster, network, before.replica, case)
@@ -71,7 +71,7 @@ def _links(status: StatusIs) -> set[tuple[int, int]]:
 async def test_partition_between_chain_neighbours_removes_one_of_them(
     tmp_path: Path, network: OwnNetwork, before: int, after: int
 ) -> None:
-    async with local_cluster(tmp_path / "log", chains=1, replicas=3) as cluster:
+    async with local_cluster(tmp_path / "log", chains=1, replicas=3, failover=True) as cluster:
         async with Clients(cluster) as clients:
             addresses = cluster.shape.unit_addresses()
             one, other = {addresses[before].port}, {addresses[after].port}

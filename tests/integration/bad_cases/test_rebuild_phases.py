@@ -56,7 +56,9 @@ async def _victim(cluster: LocalCluster, role: str) -> Process:
 async def test_rebuild_completes_after_every_role_is_killed(
     tmp_path: Path, network: OwnNetwork
 ) -> None:
-    async with local_cluster(tmp_path / "log", chains=1, replicas=3, spares=1) as cluster:
+    async with local_cluster(
+        tmp_path / "log", chains=1, replicas=3, spares=1, failover=True
+    ) as cluster:
         async with Clients(cluster, working=False) as first:
             for _ in range(RECORDS // 10):
                 await asyncio.gather(*(first.append(length=RECORD_BYTES) for _ in range(10)))

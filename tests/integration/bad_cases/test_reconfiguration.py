@@ -45,7 +45,9 @@ async def _says(leader: Process, text: str, said_before: int) -> None:
 async def test_leader_killed_while_it_removes_a_dead_unit(
     tmp_path: Path, died: int, text: str, delay_ms: int
 ) -> None:
-    async with local_cluster(tmp_path / "log", chains=1, replicas=3, spares=1) as cluster:
+    async with local_cluster(
+        tmp_path / "log", chains=1, replicas=3, spares=1, failover=True
+    ) as cluster:
         async with Clients(cluster) as clients:
             leader = await leader_process(cluster)
             said = len(leader.output())

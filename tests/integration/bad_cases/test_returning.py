@@ -27,7 +27,7 @@ def _lists(status: StatusIs, unit: int) -> bool:
 async def test_returning_unit_never_serves_its_superseded_value(
     tmp_path: Path,
 ) -> None:
-    async with local_cluster(tmp_path / "log", chains=1, replicas=3) as cluster:
+    async with local_cluster(tmp_path / "log", chains=1, replicas=3, failover=True) as cluster:
         before = (await status_of(cluster)).layout.unit(UnitId(HEAD)).incarnation
         async with (
             corfu.connect(cluster.cluster) as log,
@@ -67,7 +67,7 @@ async def test_returning_unit_never_serves_its_superseded_value(
 async def test_disk_wiped_and_wiped_again_on_the_same_address_during_a_failover(
     tmp_path: Path,
 ) -> None:
-    async with local_cluster(tmp_path / "log", chains=1, replicas=3) as cluster:
+    async with local_cluster(tmp_path / "log", chains=1, replicas=3, failover=True) as cluster:
         before = (await status_of(cluster)).layout.unit(UnitId(MIDDLE)).incarnation
         async with Clients(cluster) as clients:
             leader = await leader_process(cluster)

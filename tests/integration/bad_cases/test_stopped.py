@@ -31,7 +31,7 @@ async def _process(cluster: LocalCluster, role: str) -> Process:
 async def test_paused_and_resumed_process_loses_nothing(
     tmp_path: Path, role: str, stopped_s: float
 ) -> None:
-    async with local_cluster(tmp_path / "log", chains=1, replicas=3) as cluster:
+    async with local_cluster(tmp_path / "log", chains=1, replicas=3, failover=True) as cluster:
         async with Clients(cluster) as clients:
             before = await status_of(cluster)
             process = await _process(cluster, role)
@@ -56,7 +56,7 @@ async def test_paused_and_resumed_process_loses_nothing(
 async def test_unit_paused_for_less_than_the_failure_timeout_stays_in_its_chain(
     tmp_path: Path,
 ) -> None:
-    async with local_cluster(tmp_path / "log", chains=1, replicas=3) as cluster:
+    async with local_cluster(tmp_path / "log", chains=1, replicas=3, failover=True) as cluster:
         async with Clients(cluster) as clients:
             for unit in (1, 2, 3):
                 process = cluster.process("storage", unit)

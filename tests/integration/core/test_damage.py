@@ -117,7 +117,7 @@ async def said(process: Process, *words: str) -> None:
 async def test_bit_flip_in_a_stopped_units_journal_is_reported_and_repaired(
     tmp_path: Path, unit: int
 ) -> None:
-    async with local_cluster(tmp_path / "log", sequencers=1, chains=1) as cluster:
+    async with local_cluster(tmp_path / "log", sequencers=1, chains=1, failover=True) as cluster:
         known = await written(cluster)
         process = cluster.process("storage", unit)
         await process.kill()
@@ -191,7 +191,9 @@ async def test_damaged_or_missing_index_file_is_reported_and_rebuilt(tmp_path: P
 async def test_deleted_journal_file_is_reported_and_its_entries_are_restored(
     tmp_path: Path, unit: int, running: bool
 ) -> None:
-    async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=2) as cluster:
+    async with local_cluster(
+        tmp_path / "log", sequencers=1, chains=1, replicas=2, failover=True
+    ) as cluster:
         known = await written(cluster)
         await restarted_whole(cluster)
         process = cluster.process("storage", unit)
@@ -213,7 +215,9 @@ async def test_deleted_journal_file_is_reported_and_its_entries_are_restored(
 
 @pytest.mark.more
 async def test_scrub_fails_until_a_dropped_unit_is_rebuilt(tmp_path: Path) -> None:
-    async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=2) as cluster:
+    async with local_cluster(
+        tmp_path / "log", sequencers=1, chains=1, replicas=2, failover=True
+    ) as cluster:
         known = await written(cluster)
         await restarted_whole(cluster)
         process = cluster.process("storage", 1)
@@ -235,7 +239,7 @@ async def test_scrub_fails_until_a_dropped_unit_is_rebuilt(tmp_path: Path) -> No
 async def test_unit_that_lost_its_journal_refuses_to_start_until_reformatted(
     tmp_path: Path,
 ) -> None:
-    async with local_cluster(tmp_path / "log", sequencers=1, chains=1) as cluster:
+    async with local_cluster(tmp_path / "log", sequencers=1, chains=1, failover=True) as cluster:
         known = await written(cluster)
         process = cluster.process("storage", 2)
         await process.kill()
@@ -266,7 +270,7 @@ def holds(data: Path, number: int) -> bool:
 
 @pytest.mark.more
 async def test_torn_end_of_a_journal_is_reported_and_loses_nothing(tmp_path: Path) -> None:
-    async with local_cluster(tmp_path / "log", sequencers=1, chains=1) as cluster:
+    async with local_cluster(tmp_path / "log", sequencers=1, chains=1, failover=True) as cluster:
         process = cluster.process("storage", 2)
         async with ContinuousAppender(cluster) as appending:
             await appending.more(100)
@@ -357,7 +361,7 @@ def flip_identity(data: Path) -> str:
 async def test_replica_with_a_damaged_file_refuses_to_start_and_the_others_continue(
     tmp_path: Path, harm: Callable[[Path], str]
 ) -> None:
-    async with local_cluster(tmp_path / "log", chains=1, replicas=1) as cluster:
+    async with local_cluster(tmp_path / "log", chains=1, replicas=1, failover=True) as cluster:
         async with ContinuousAppender(cluster) as appending:
             await appending.more(20)
             process = cluster.process("sequencer", 2)
@@ -376,7 +380,7 @@ async def test_unit_with_a_damaged_identity_refuses_to_start_and_is_replaced(
     tmp_path: Path,
 ) -> None:
     async with local_cluster(
-        tmp_path / "log", sequencers=1, chains=1, replicas=2, spares=1
+        tmp_path / "log", sequencers=1, chains=1, replicas=2, spares=1, failover=True
     ) as cluster:
         async with ContinuousAppender(cluster) as appending:
             await appending.more(20)

@@ -26,7 +26,7 @@ pytestmark = pytest.mark.processes
 
 @pytest.fixture
 async def cluster(tmp_path: Path) -> AsyncIterator[LocalCluster]:
-    async with local_cluster(tmp_path / "log", chains=2, replicas=2) as running:
+    async with local_cluster(tmp_path / "log", chains=2, replicas=2, failover=True) as running:
         yield running
 
 
@@ -43,7 +43,9 @@ async def test_leader_killed_during_appends_loses_nothing(cluster: LocalCluster)
 
 @pytest.mark.more
 async def test_permanently_killed_unit_is_replaced_by_a_spare(tmp_path: Path) -> None:
-    async with local_cluster(tmp_path / "log", chains=1, replicas=3, spares=1) as cluster:
+    async with local_cluster(
+        tmp_path / "log", chains=1, replicas=3, spares=1, failover=True
+    ) as cluster:
         async with ContinuousAppender(cluster) as appending:
             await appending.more(200)
             await cluster.process("storage", 1).kill()  # the head
@@ -140,7 +142,9 @@ async def test_unit_reports_an_address_in_use(tmp_path: Path) -> None:
 async def test_unit_of_another_cluster_at_the_same_address_is_not_accepted(
     tmp_path: Path,
 ) -> None:
-    async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=2) as cluster:
+    async with local_cluster(
+        tmp_path / "log", sequencers=1, chains=1, replicas=2, failover=True
+    ) as cluster:
         other = replace(cluster.shape, base_port=free_base_port(3))
         open_cluster(tmp_path / "other", lambda _: other).close()
         async with ContinuousAppender(cluster) as appending:

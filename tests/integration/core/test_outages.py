@@ -25,7 +25,9 @@ async def status_when(cluster: LocalCluster, condition: Callable[[str], bool]) -
 async def test_appends_continue_and_status_gives_advice_while_a_chain_is_down(
     tmp_path: Path,
 ) -> None:
-    async with local_cluster(tmp_path / "log", sequencers=1, chains=2, replicas=1) as cluster:
+    async with local_cluster(
+        tmp_path / "log", sequencers=1, chains=2, replicas=1, failover=True
+    ) as cluster:
         async with connect(cluster.cluster, timeout=10) as log:
             before = [await log.append(b"%d" % number) for number in range(4)]
             gone = cluster.process("storage", 1 + before[1].offset % 2)
@@ -49,7 +51,9 @@ async def test_appends_continue_and_status_gives_advice_while_a_chain_is_down(
 
 
 async def test_read_without_a_majority_prints_what_units_hold(tmp_path: Path) -> None:
-    async with local_cluster(tmp_path / "log", sequencers=3, chains=1, replicas=1) as cluster:
+    async with local_cluster(
+        tmp_path / "log", sequencers=3, chains=1, replicas=1, failover=True
+    ) as cluster:
         async with connect(cluster.cluster) as log:
             last = [await log.append(b"%d" % number) for number in range(9)][-1]
         for id_ in (1, 2):
@@ -62,7 +66,9 @@ async def test_read_without_a_majority_prints_what_units_hold(tmp_path: Path) ->
 
 
 async def test_status_names_a_unit_that_left_and_when(tmp_path: Path) -> None:
-    async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=3) as cluster:
+    async with local_cluster(
+        tmp_path / "log", sequencers=1, chains=1, replicas=3, failover=True
+    ) as cluster:
         await cluster.process("storage", 2).kill()
         said = await status_when(cluster, lambda text: "left the layout" in text)
         (line,) = [each for each in said.stdout.decode().splitlines() if "left the layout" in each]

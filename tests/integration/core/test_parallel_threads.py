@@ -21,7 +21,7 @@ from corfu.runtime.disk import FileDisk
 from corfu.runtime.disk_worker import ThreadDiskWorker
 from corfu.runtime.portability import is_free_threaded
 from corfu.stats import INTERVAL_S, ThroughputCounter
-from tests.integration.running import eventually, output_of, small_cluster
+from tests.integration.running import eventually, output_of
 
 pytestmark = [pytest.mark.processes, pytest.mark.more]
 
@@ -46,13 +46,12 @@ def in_threads(function):
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
+def cluster(shared_cluster):
     """A cluster. On free-threaded Python, no import may enable the GIL here or in a server."""
-    with small_cluster(tmp_path_factory.mktemp("threads") / "log") as running:
-        yield running
+    yield shared_cluster
     if is_free_threaded():
         assert not sys._is_gil_enabled()
-        logs = "".join(path.read_text() for path in running.folder.rglob("*.log"))
+        logs = "".join(path.read_text() for path in shared_cluster.folder.rglob("*.log"))
         assert "does not support free-threaded Python" in logs
         assert "global interpreter lock" not in logs
 

@@ -7,7 +7,6 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
 
 import pytest
 
@@ -15,9 +14,7 @@ from tests.integration.running import (
     DEADLINE_S,
     Dev,
     corfu,
-    dev,
     environment,
-    free_shape,
     output_of,
 )
 
@@ -32,13 +29,11 @@ RECORDS = 1000
 
 
 @pytest.fixture(scope="module")
-def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dev]:
-    folder = tmp_path_factory.mktemp("ends") / "log"
-    with dev(folder, *free_shape()) as running:
-        # So much that a scan reads ahead.
-        lines = b"".join(b"%0200d\n" % number for number in range(10_000))
-        assert corfu("append", cluster=running.cluster, stdin=lines).returncode == 0
-        yield running
+def running(shared_cluster):
+    # So much that a scan reads ahead.
+    lines = b"".join(b"%0200d\n" % number for number in range(10_000))
+    assert corfu("append", cluster=shared_cluster.cluster, stdin=lines).returncode == 0
+    return shared_cluster
 
 
 def _count(running: Dev) -> int:

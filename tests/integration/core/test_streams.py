@@ -3,12 +3,11 @@
 from __future__ import annotations
 
 import subprocess
-from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
-from tests.integration.running import DEADLINE_S, command, corfu, environment, small_cluster
+from tests.integration.running import DEADLINE_S, command, corfu, environment
 
 pytestmark = pytest.mark.processes
 
@@ -17,11 +16,9 @@ LINE = b"x" * 999 + b"\n"
 
 
 @pytest.fixture(scope="module")
-def cluster(tmp_path_factory: pytest.TempPathFactory) -> Iterator[str]:
-    folder = tmp_path_factory.mktemp("streams") / "log"
-    with small_cluster(folder) as running:
-        assert corfu("append", cluster=running.cluster, stdin=LINE * LINES).returncode == 0
-        yield running.cluster
+def cluster(shared_cluster):
+    assert corfu("append", cluster=shared_cluster.cluster, stdin=LINE * LINES).returncode == 0
+    return shared_cluster.cluster
 
 
 def _shell(text: str, cluster: str) -> tuple[int, str]:

@@ -11,7 +11,7 @@ import pytest
 import corfu.sync
 from corfu.tools.cli.local.free_ports import free_base_port
 from tests.integration.manual.pages import blocks
-from tests.integration.running import DEADLINE_S, background, environment, eventually, small_cluster
+from tests.integration.running import DEADLINE_S, background, environment, eventually
 
 pytestmark = [pytest.mark.more, pytest.mark.processes]
 
@@ -27,12 +27,6 @@ SERVERS = {
 }
 
 
-@pytest.fixture(scope="module")
-def running(tmp_path_factory):
-    with small_cluster(tmp_path_factory.mktemp("web") / "log") as cluster:
-        yield cluster
-
-
 def is_listening(port):
     with socket.socket() as probe:
         return probe.connect_ex(("127.0.0.1", port)) == 0
@@ -45,13 +39,13 @@ def order(port, user):
 
 
 @pytest.mark.parametrize("name", SERVERS)
-def test_server_appends_concurrent_requests_and_stops_cleanly(running, tmp_path, name):
+def test_server_appends_concurrent_requests_and_stops_cleanly(shared_cluster, tmp_path, name):
     command, files = SERVERS[name]
     for text in files:
         (tmp_path / text.split()[1]).write_text(text)
     port, output = free_base_port(1, socket.SOCK_STREAM), tmp_path / "output"
     # gunicorn creates its control socket in one of these folders.
-    env = environment(running) | dict.fromkeys(("HOME", "XDG_RUNTIME_DIR"), str(tmp_path))
+    env = environment(shared_cluster) | dict.fromkeys(("HOME", "XDG_RUNTIME_DIR"), str(tmp_path))
     argv = command.replace("8000", str(port)).split()
     with background(argv, output, cwd=tmp_path, env=env) as server:
         try:
@@ -62,6 +56,6 @@ def test_server_appends_concurrent_requests_and_stops_cleanly(running, tmp_path,
             server.terminate()
             status = server.wait(2 * DEADLINE_S)
     assert (status, "Traceback" in output.read_text()) == (0, False), output.read_text()
-    with corfu.sync.connect(running.cluster) as log:
+    with corfu.sync.connect(shared_cluster.cluster) as log:
         stored = {each.position: (each.key, each.data) for each in log.stream("orders").scan()}
     assert [stored[each] for each in positions] == [(b"%d" % n, b"mug") for n in range(100)]

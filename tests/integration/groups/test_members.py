@@ -61,7 +61,7 @@ async def test_replica_that_joins_fetches_a_directory_of_many_parts(tmp_path):
 
 async def test_replica_replaced_under_appends_counts_for_a_majority(tmp_path: Path) -> None:
     async with (
-        local_cluster(tmp_path / "log", chains=1, replicas=2) as cluster,
+        local_cluster(tmp_path / "log", chains=1, replicas=2, failover=True) as cluster,
         _joined(cluster, 4, tmp_path / "replica-4") as new,
         ContinuousAppender(cluster) as appending,
     ):
@@ -130,7 +130,7 @@ async def test_commands_grow_a_cluster_of_one_and_remove_its_first_replica(tmp_p
 # The replacement of a dead replica; the simulator's members do it amid faults.
 @pytest.mark.long
 async def test_permanently_killed_replica_is_replaced(tmp_path: Path) -> None:
-    async with local_cluster(tmp_path / "log", chains=1, replicas=2) as cluster:
+    async with local_cluster(tmp_path / "log", chains=1, replicas=2, failover=True) as cluster:
         async with ContinuousAppender(cluster) as appending:
             await appending.more(20)
             await cluster.process("sequencer", 2).kill()

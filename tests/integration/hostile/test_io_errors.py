@@ -43,7 +43,7 @@ async def test_unit_whose_sync_fails_exits_and_loses_nothing(
     require_failing_calls()
     calls = FailingCalls(tmp_path, "storage")
     async with local_cluster(
-        tmp_path / "log", sequencers=1, chains=1, replicas=2, alter=calls.alter
+        tmp_path / "log", sequencers=1, chains=1, replicas=2, alter=calls.alter, failover=True
     ) as cluster:
         async with Clients(cluster) as clients:
             unit = cluster.process("storage", 2)
@@ -73,7 +73,9 @@ async def test_cluster_survives_a_process_whose_disk_fails_and_it_rejoins(
 ) -> None:
     require_failing_calls()
     calls = FailingCalls(tmp_path, "storage", "sequencer")
-    async with local_cluster(tmp_path / "log", chains=1, alter=calls.alter) as cluster:
+    async with local_cluster(
+        tmp_path / "log", chains=1, alter=calls.alter, failover=True
+    ) as cluster:
         async with Clients(cluster) as clients:
             process = await _process(cluster, place)
             await _fails(process, calls, call, number)
@@ -90,7 +92,9 @@ async def test_unit_with_read_errors_keeps_running_and_readers_use_other_copies(
 ) -> None:
     require_failing_calls()
     calls = FailingCalls(tmp_path, "storage")
-    async with local_cluster(tmp_path / "log", chains=1, alter=calls.alter) as cluster:
+    async with local_cluster(
+        tmp_path / "log", chains=1, alter=calls.alter, failover=True
+    ) as cluster:
         async with Clients(cluster) as clients:
             await clients.more(50)
             tail = cluster.process("storage", UNITS["tail"])

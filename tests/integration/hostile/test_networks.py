@@ -40,7 +40,9 @@ async def test_network_that_loses_and_duplicates_datagrams_does_no_harm(
     tmp_path: Path, network: OwnNetwork, figures: Figures
 ) -> None:
     _lossy(network)
-    async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=2) as cluster:
+    async with local_cluster(
+        tmp_path / "log", sequencers=1, chains=1, replicas=2, failover=True
+    ) as cluster:
         async with Clients(cluster) as clients:
             await clients.more(200)
         await judge(cluster, clients.history)
@@ -54,7 +56,7 @@ async def test_lossy_network_with_three_replicas_and_two_chains_does_no_harm(
     tmp_path: Path, network: OwnNetwork, figures: Figures
 ) -> None:
     _lossy(network)
-    async with local_cluster(tmp_path / "log") as cluster:
+    async with local_cluster(tmp_path / "log", failover=True) as cluster:
         async with Clients(cluster) as clients:
             for _ in range(LARGE_APPENDS):
                 await clients.append(length=LARGE_BYTES)
@@ -68,7 +70,7 @@ async def test_datagrams_longer_than_the_mtu_are_fragmented_and_delivered(
 ) -> None:
     """The kernel cuts what is too long for the link itself: no send fails (EMSGSIZE)."""
     network.set_mtu(NARROW_BYTES)
-    async with local_cluster(tmp_path / "log") as cluster:
+    async with local_cluster(tmp_path / "log", failover=True) as cluster:
         async with Clients(cluster) as clients:
             for _ in range(LARGE_APPENDS):
                 assert await clients.append(length=LARGE_BYTES) is not None
@@ -112,7 +114,7 @@ async def test_mtu_black_hole_does_not_affect_datagrams_of_the_default_length(
     def alter(program: Program) -> Program:
         return replace(program, argv=(*program.argv, "--datagram-bytes", "1200"))
 
-    async with local_cluster(tmp_path / "log", alter=alter) as cluster:
+    async with local_cluster(tmp_path / "log", alter=alter, failover=True) as cluster:
         async with Clients(cluster, link=LinkSettings()) as clients:
             for _ in range(20):
                 assert await clients.append(length=LARGE_BYTES) is not None
@@ -126,7 +128,7 @@ async def test_mtu_black_hole_is_detected_and_all_appends_succeed(
     tmp_path: Path, network: OwnNetwork, figures: Figures
 ) -> None:
     """With too large a datagram size, long datagrams are dropped until the size is reduced."""
-    async with local_cluster(tmp_path / "log", chains=1) as cluster:
+    async with local_cluster(tmp_path / "log", chains=1, failover=True) as cluster:
         async with Clients(cluster, working=False) as clients:
             assert await clients.append(length=LARGE_BYTES) is not None
             network.swallow_longer_than(NARROW_BYTES)

@@ -44,7 +44,7 @@ async def test_hostile_path_between_all_processes_does_no_harm(
 ) -> None:
     options = PATHS[name]
     with chaos(network, options) as path:
-        async with local_cluster(tmp_path / "log") as cluster:
+        async with local_cluster(tmp_path / "log", failover=True) as cluster:
             async with Clients(cluster) as clients:
                 await clients.more(APPENDS, APPENDS_S_MAX)
                 for _ in range(5):

@@ -39,7 +39,9 @@ async def test_power_cut_of_a_whole_small_cluster_loses_nothing_acknowledged(
 ) -> None:
     with power(tmp_path) as disks:
         folder = disks.mount / "log"
-        async with local_cluster(folder, sequencers=1, chains=1, replicas=2) as cluster:
+        async with local_cluster(
+            folder, sequencers=1, chains=1, replicas=2, failover=True
+        ) as cluster:
             disks.settle()
             async with Clients(cluster) as clients:
                 seeds = [None, *range(1, CUTS_MAX)]
@@ -62,7 +64,9 @@ async def test_power_cuts_one_after_the_other_lose_nothing_acknowledged(
 ) -> None:
     rng = random.Random(seed)
     with power(tmp_path) as disks:
-        async with local_cluster(disks.mount / "log", chains=2, replicas=3) as cluster:
+        async with local_cluster(
+            disks.mount / "log", chains=2, replicas=3, failover=True
+        ) as cluster:
             disks.settle()
             async with Clients(cluster) as clients:
                 for number in range(CUTS):
@@ -114,7 +118,9 @@ async def test_data_loss_on_disks_that_ignore_syncs_is_detected(tmp_path: Path, 
     sync = SyncMode.OS if cause == "--sync os" else SyncMode.ALWAYS
     with power(tmp_path, lies=cause == "the disk syncs nothing") as disks:
         folder = disks.mount / "log"
-        async with local_cluster(folder, sequencers=1, chains=1, replicas=2, sync=sync) as cluster:
+        async with local_cluster(
+            folder, sequencers=1, chains=1, replicas=2, sync=sync, failover=True
+        ) as cluster:
             disks.settle()
             async with Clients(cluster, trims=False) as clients:
                 await clients.more(20)

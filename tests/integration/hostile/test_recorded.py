@@ -119,7 +119,9 @@ async def gain_of_copies(cluster, datagrams, recorded):
 
 
 def small_cluster(folder, *, keys):
-    return running.local_cluster(folder, sequencers=3, chains=1, replicas=2, keys=keys)
+    return running.local_cluster(
+        folder, sequencers=3, chains=1, replicas=2, keys=keys, failover=True
+    )
 
 
 @pytest.mark.rule("three-times-at-most")

@@ -67,7 +67,7 @@ class Group:
 @pytest.mark.timeout(400)
 @pytest.mark.parametrize("assignor", ["range", "cooperative-sticky"])
 async def test_group_reads_each_record_once_through_kills_and_protocols(tmp_path, assignor):
-    async with local_cluster(tmp_path, gateways=3) as cluster:
+    async with local_cluster(tmp_path, gateways=3, failover=True) as cluster:
         with contextlib.closing(Group(cluster.kafka)) as group:
             group.send()
             assert group.producer.flush(STEP_S_MAX) == 0

@@ -23,7 +23,6 @@ from tests.integration.running import (
     program_output,
     remove_journals,
     require_no_traceback,
-    small_cluster,
     until,
 )
 
@@ -156,13 +155,12 @@ async def test_counter_is_linearizable_and_fenced_while_processes_and_servers_fa
             await anext(replica.commands.scan(0))
 
 
-async def test_programs_and_snippets_of_the_guides_run_as_written(tmp_path):
-    with small_cluster(tmp_path / "log") as cluster:
-        printed = program_output(cluster, sys.executable, ROOT / "examples/event_sourcing.py")
-        assert printed == "payment-1 True\npayment-1 True\npayment-2 False\n"
-        async with corfu.connect(cluster.cluster) as log:
-            for page in ("python/event-sourcing.md", "python/state-machines.md"):
-                await started(blocks(page, "python")[0], {"log": log})
-        argv, output = (sys.executable, ROOT / "examples/state_machine.py"), tmp_path / "output"
-        with background(argv, output, env=environment(cluster)):
-            await until(output.read_text, lambda text: "total=8" in text)
+async def test_programs_and_snippets_of_the_guides_run_as_written(shared_cluster, tmp_path):
+    printed = program_output(shared_cluster, sys.executable, ROOT / "examples/event_sourcing.py")
+    assert printed == "payment-1 True\npayment-1 True\npayment-2 False\n"
+    async with corfu.connect(shared_cluster.cluster) as log:
+        for page in ("python/event-sourcing.md", "python/state-machines.md"):
+            await started(blocks(page, "python")[0], {"log": log})
+    argv, output = (sys.executable, ROOT / "examples/state_machine.py"), tmp_path / "output"
+    with background(argv, output, env=environment(shared_cluster)):
+        await until(output.read_text, lambda text: "total=8" in text)

@@ -15,17 +15,10 @@ from tests.integration.running import (
     environment,
     eventually,
     program_output,
-    small_cluster,
     until,
 )
 
 pytestmark = [pytest.mark.processes, pytest.mark.more]
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
-    with small_cluster(tmp_path_factory.mktemp("guides") / "log") as running:
-        yield running
 
 
 def run_until_printed(cluster, program, expected, output):
@@ -55,42 +48,44 @@ def run_commands(cluster, page):
     return program_output(cluster, "sh", "-ec", "".join(blocks(page, "sh")))
 
 
-async def test_guide_to_streams(cluster):
+async def test_guide_to_streams(shared_cluster):
     program, atomic, submit, follow, by_key = blocks("python/streams.md", "python")
-    assert program_output(cluster, sys.executable, "-c", program) == "b'user-9' b'mug'\n"
-    async with corfu.connect(cluster.cluster) as log:
+    assert program_output(shared_cluster, sys.executable, "-c", program) == "b'user-9' b'mug'\n"
+    async with corfu.connect(shared_cluster.cluster) as log:
         names = {"corfu": corfu, "log": log, "clicks": log.stream("clicks")}
         await started(atomic + submit, names)
         assert len(set(names["positions"])) == 1000
         records = ("clicks", b"mug"), ("clicks", b"tent"), ("orders", b"tent")
         await check_snippet(follow.replace("=5", "=None"), names, *records)
         await check_snippet(by_key, names, ([b"mug", b"tent"],), ends=True)
-    assert "mug\ntent\nlamp\n" in run_commands(cluster, "python/streams.md")
+    assert "mug\ntent\nlamp\n" in run_commands(shared_cluster, "python/streams.md")
 
 
-async def test_guide_to_groups(cluster, tmp_path):
+async def test_guide_to_groups(shared_cluster, tmp_path):
     program, retries, batches = blocks("python/groups.md", "python")
     # A reader of the quick start already has its group, with other streams.
     quick_start = "".join(blocks("start/quick-start.md", "python"))
     assert re.findall(r'log\.group\("\w+"', program)[0] not in quick_start
-    run_until_printed(cluster, program, {"confirm b'mug'", "confirm b'tent'"}, tmp_path / "output")
-    async with corfu.connect(cluster.cluster) as log:
+    run_until_printed(
+        shared_cluster, program, {"confirm b'mug'", "confirm b'tent'"}, tmp_path / "output"
+    )
+    async with corfu.connect(shared_cluster.cluster) as log:
         await check_snippet(retries, {"log": log}, ("reserve", b"tent"))
         assert [each.data async for each in log.stream("sales.dead").scan()] == [b"mug"]
         await check_snippet(batches, {"log": log}, ("insert", 2))
-    assert "warehouse" in run_commands(cluster, "python/groups.md")
+    assert "warehouse" in run_commands(shared_cluster, "python/groups.md")
 
 
-async def test_guide_to_queues(cluster, tmp_path):
+async def test_guide_to_queues(shared_cluster, tmp_path):
     program, loop, converter, backlog = blocks("python/queues.md", "python")
     sent = {"send b'welcome'", "send b'reminder'"}
-    run_until_printed(cluster, program, sent, tmp_path / "output")
-    run_until_printed(cluster, converter, {"convert b'welcome'"}, tmp_path / "converted")
-    async with corfu.connect(cluster.cluster) as log:
+    run_until_printed(shared_cluster, program, sent, tmp_path / "output")
+    run_until_printed(shared_cluster, converter, {"convert b'welcome'"}, tmp_path / "converted")
+    async with corfu.connect(shared_cluster.cluster) as log:
         await check_snippet(loop, {"log": log}, ("audit", b"welcome", 2))
         printed = ("cancelled", True), ("dead", 0, "replayed", 0)
         await check_snippet(backlog, {"log": log}, *printed, ends=True)
-    assert "auditor" in run_commands(cluster, "python/queues.md")
+    assert "auditor" in run_commands(shared_cluster, "python/queues.md")
 
 
 @pytest.mark.parametrize(
@@ -101,9 +96,9 @@ async def test_guide_to_queues(cluster, tmp_path):
         ("reference/api.md", " b'hello'\n"),
     ],
 )
-def test_first_program_of_a_page(cluster, page, printed):
+def test_first_program_of_a_page(shared_cluster, page, printed):
     program = blocks(page, "python")[0]
-    assert program_output(cluster, sys.executable, "-c", program).endswith(printed)
+    assert program_output(shared_cluster, sys.executable, "-c", program).endswith(printed)
 
 
 def test_guide_to_the_embedded_log(tmp_path):

@@ -61,7 +61,7 @@ def test_quick_start_prints_what_the_page_shows(tmp_path):
     records, *outputs = blocks(QUICK_START, "text")
     assert start == "corfu dev\n"
     base_port = cluster_base_port(9)
-    with dev(tmp_path / "log", "--base-port", str(base_port)) as cluster:
+    with dev(tmp_path / "log", "--base-port", str(base_port), sequencers=3) as cluster:
         export = export.replace(":970", f":{base_port // 10}")
         assert export == f"export CORFU_CLUSTER={cluster.cluster}\n"
         assert program_output(cluster, "sh", "-euc", append).endswith(records)

@@ -61,7 +61,9 @@ async def test_copies_are_raised_under_appends_and_the_change_is_undone(tmp_path
 
 
 async def test_unit_drained_and_one_replaced_under_appends_lose_nothing(tmp_path: Path) -> None:
-    async with local_cluster(tmp_path / "log", chains=1, replicas=2, spares=2) as cluster:
+    async with local_cluster(
+        tmp_path / "log", chains=1, replicas=2, spares=2, failover=True
+    ) as cluster:
         await _spares(cluster, 2)
         async with ContinuousAppender(cluster) as appending:
             await appending.more(100)
@@ -109,7 +111,9 @@ async def test_chain_added_takes_a_third_of_the_appends(tmp_path: Path) -> None:
 
 @pytest.mark.more
 async def test_retired_chain_is_moved_and_its_unit_can_be_removed(tmp_path: Path) -> None:
-    async with local_cluster(tmp_path / "log", sequencers=1, chains=2, replicas=1) as cluster:
+    async with local_cluster(
+        tmp_path / "log", sequencers=1, chains=2, replicas=1, failover=True
+    ) as cluster:
         async with ContinuousAppender(cluster) as appending:
             await appending.more(50)
             assert "are trimmed or evicted, or run" in await _done(cluster, "chain", "retire", "1")
@@ -122,7 +126,7 @@ async def test_retired_chain_is_moved_and_its_unit_can_be_removed(tmp_path: Path
 
 
 async def test_chain_whose_disks_are_gone_is_abandoned_and_appends_continue(tmp_path: Path) -> None:
-    async with local_cluster(tmp_path / "log", chains=2, replicas=2) as cluster:
+    async with local_cluster(tmp_path / "log", chains=2, replicas=2, failover=True) as cluster:
         async with ContinuousAppender(cluster) as appending:
             await appending.more(100)
         assert "nothing to abandon" in await _refused(
@@ -161,7 +165,9 @@ async def test_chain_whose_disks_are_gone_is_abandoned_and_appends_continue(tmp_
 async def test_interrupted_command_can_be_repeated_after_a_leader_kill(
     tmp_path: Path,
 ) -> None:
-    async with local_cluster(tmp_path / "log", chains=1, replicas=2, spares=1) as cluster:
+    async with local_cluster(
+        tmp_path / "log", chains=1, replicas=2, spares=1, failover=True
+    ) as cluster:
         await _spares(cluster, 1)
         async with ContinuousAppender(cluster) as appending:
             await appending.more(50)
@@ -198,7 +204,9 @@ async def test_interrupted_command_can_be_repeated_after_a_leader_kill(
 
 
 async def test_impossible_requests_are_refused_and_change_nothing(tmp_path: Path) -> None:
-    async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=2) as cluster:
+    async with local_cluster(
+        tmp_path / "log", sequencers=1, chains=1, replicas=2, failover=True
+    ) as cluster:
         async with ContinuousAppender(cluster) as appending:
             await appending.more(10)
         before = await status_of(cluster)

@@ -42,7 +42,7 @@ pytestmark = pytest.mark.processes
 def running(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Dev]:
     """A cluster that all tests of this file share; each knows only its own records."""
     folder = tmp_path_factory.mktemp("dev") / "log"
-    with dev(folder, "--base-port", str(free_base_port(9))) as it:
+    with dev(folder, "--base-port", str(free_base_port(9)), sequencers=3) as it:
         yield it
     remove_journals(folder)
 

@@ -121,7 +121,9 @@ async def test_page_shows_chains_and_records_in_a_browser(tmp_path: Path) -> Non
 @pytest.mark.skipif(CHROMIUM is None, reason="needs a browser: install chromium")
 async def test_page_shows_a_unit_that_dies(tmp_path: Path) -> None:
     async with (
-        local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=2) as cluster,
+        local_cluster(
+            tmp_path / "log", sequencers=1, chains=1, replicas=2, failover=True
+        ) as cluster,
         console(cluster.cluster) as url,
         browser(tmp_path / "profile") as page,
     ):

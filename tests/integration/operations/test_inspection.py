@@ -63,7 +63,9 @@ def _caught_up(told: Any) -> bool:
 
 @pytest.mark.long
 async def test_unit_replaced_by_a_spare_shows_in_units_and_layouts(tmp_path: Path) -> None:
-    async with local_cluster(tmp_path / "log", chains=1, replicas=2, spares=1) as cluster:
+    async with local_cluster(
+        tmp_path / "log", chains=1, replicas=2, spares=1, failover=True
+    ) as cluster:
         rows = await _until(cluster, ("unit", "ls"), _three_up)
         assert [row["state"] for row in rows] == ["up", "up", "spare"]
         assert [row["sync"] for row in rows] == ["always"] * 3
@@ -101,7 +103,9 @@ async def test_unit_replaced_by_a_spare_shows_in_units_and_layouts(tmp_path: Pat
 
 
 async def test_history_survives_a_restart_of_all_replicas(tmp_path: Path) -> None:
-    async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=1) as cluster:
+    async with local_cluster(
+        tmp_path / "log", sequencers=1, chains=1, replicas=1, failover=True
+    ) as cluster:
         for _ in range(2):
             process = cluster.process("sequencer", 1)
             await process.kill()
@@ -114,7 +118,7 @@ async def test_history_survives_a_restart_of_all_replicas(tmp_path: Path) -> Non
 
 
 async def test_replica_that_is_down_shows_in_the_sequencers_status(tmp_path: Path) -> None:
-    async with local_cluster(tmp_path / "log", chains=1, replicas=1) as cluster:
+    async with local_cluster(tmp_path / "log", chains=1, replicas=1, failover=True) as cluster:
         told = await _until(cluster, ("sequencer", "status"), _caught_up)
         roles = sorted(each["role"] for each in told["replicas"])
         assert roles == ["follows", "follows", "leads"]
@@ -157,7 +161,9 @@ async def test_holes_of_a_unit_that_hangs_are_listed_with_their_age(tmp_path: Pa
 
 
 async def test_entry_is_explained_unit_by_unit(tmp_path: Path) -> None:
-    async with local_cluster(tmp_path / "log", sequencers=1, chains=1, replicas=2) as cluster:
+    async with local_cluster(
+        tmp_path / "log", sequencers=1, chains=1, replicas=2, failover=True
+    ) as cluster:
         async with connect(cluster.cluster) as log:
             place = await log.append(b"first")
             client = log.client_id

@@ -75,7 +75,7 @@ async def follow(cluster, block):
 async def test_runbook_restarts_a_unit_and_a_machine_without_copying_a_disk(tmp_path):
     unit, machine = runbook_blocks()
     shape = {"chains": 1, "spares": 1, "settings": SETTINGS, "alter": on_own_machine}
-    async with local_cluster(tmp_path, **shape) as cluster:
+    async with local_cluster(tmp_path, **shape, failover=True) as cluster:
         await whole(cluster)
         await store(cluster, 10)
         async with ContinuousAppender(cluster) as appender:
@@ -106,7 +106,7 @@ async def test_rolling_restart_fails_no_append_and_copies_little(tmp_path, megab
             took_s.append(time.monotonic() - began)
             await asyncio.sleep(0.005)
 
-    async with local_cluster(tmp_path, spares=1, settings=SETTINGS) as cluster:
+    async with local_cluster(tmp_path, spares=1, settings=SETTINGS, failover=True) as cluster:
         await whole(cluster)
         await store(cluster, megabytes)
         async with corfu.connect(cluster.cluster) as log, asyncio.TaskGroup() as tasks:

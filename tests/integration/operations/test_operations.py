@@ -82,7 +82,7 @@ async def test_unit_whose_machine_lost_power_under_sync_os_comes_back_by_itself(
 ) -> None:
     """The machine's boot id stands in the identity file: another one there is another boot."""
     async with local_cluster(
-        tmp_path / "log", sequencers=1, chains=1, replicas=3, sync=SyncMode.OS
+        tmp_path / "log", sequencers=1, chains=1, replicas=3, sync=SyncMode.OS, failover=True
     ) as cluster:
         async with ContinuousAppender(cluster) as appending:
             await appending.more(50)

@@ -98,7 +98,10 @@ async def owner_of(cluster, log):
 
 async def run_faults(folder):
     shape = {"sequencers": 3, "chains": 1, "replicas": 3, "spares": 1, "pulsar_gateways": 2}
-    async with local_cluster(folder, **shape) as cluster, corfu.connect(cluster.cluster) as log:
+    async with (
+        local_cluster(folder, **shape, failover=True) as cluster,
+        corfu.connect(cluster.cluster) as log,
+    ):
         service = await PulsarService.open(log, GatewayUrls("pulsar://unused:1"), 1, int)
         await service.catalog.create(parse_topic(TOPIC), 2)
         await service.catalog.set_deduplication(parse_topic(TOPIC), True)

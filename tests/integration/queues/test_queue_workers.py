@@ -139,7 +139,9 @@ def standby_processes(pid):
 
 @pytest.mark.rule("standby-only-repeats")
 async def test_job_that_holds_the_gil_moves_only_once_its_worker_is_stopped(tmp_path):
-    async with queue_site(tmp_path, "member_dead_s=8", sequencers=3, keys=True) as site:
+    async with queue_site(
+        tmp_path, "member_dead_s=8", sequencers=3, keys=True, failover=True
+    ) as site:
         variables = {"CORFU_KEY": str(site.servers.key), "CORFU_FAST_PATH": "off"}
         await site.append(["gil 1000"])
         busy = await site.start("loop", **variables)

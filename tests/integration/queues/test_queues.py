@@ -61,9 +61,11 @@ async def test_no_job_is_lost_when_workers_a_unit_and_the_leader_are_killed(tmp_
             workers[number] = await asyncio.create_subprocess_exec(*argv, env=env)
             await workers[number].wait()
 
-    settings = ("change_gap_s=1", "member_dead_s=2")
+    settings = ("member_dead_s=2",)
     async with (
-        local_cluster(tmp_path / "log", chains=1, spares=1, settings=settings) as cluster,
+        local_cluster(
+            tmp_path / "log", chains=1, spares=1, settings=settings, failover=True
+        ) as cluster,
         connect(cluster.cluster, compression="zstd", timeout=60) as log,
     ):
         jobs = log.stream("jobs")

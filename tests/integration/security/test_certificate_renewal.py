@@ -20,19 +20,12 @@ from tests.integration.running import (
     command,
     corfu,
     eventually,
-    small_cluster,
 )
 
 pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 PAST, FUTURE = 1_600_000_000, 4_000_000_000
 UNVERIFIED = ssl._create_unverified_context()
-
-
-@pytest.fixture(scope="module")
-def cluster(tmp_path_factory):
-    with small_cluster(tmp_path_factory.mktemp("renewal") / "log") as running:
-        yield running
 
 
 def port_of(address):
@@ -48,18 +41,20 @@ def served(port):
         return fetch()
 
 
-def test_every_listener_serves_a_renewed_certificate_and_reports_its_expiry(cluster, tmp_path):
+def test_every_listener_serves_a_renewed_certificate_and_reports_its_expiry(
+    shared_cluster, tmp_path
+):
     file, admin_port = tmp_path / "tls.pem", free_base_port(1)
     issue(file, PAST)
     options = *ANY_PORT, "--tls-cert", file
     with (
-        gateway(cluster, "kafka", *options) as (_, kafka),
-        gateway(cluster, "kinesis", *options) as (_, kinesis),
-        gateway(cluster, "pulsar", *options, f"--http-listen=127.0.0.1:{admin_port}") as (
+        gateway(shared_cluster, "kafka", *options) as (_, kafka),
+        gateway(shared_cluster, "kinesis", *options) as (_, kinesis),
+        gateway(shared_cluster, "pulsar", *options, f"--http-listen=127.0.0.1:{admin_port}") as (
             _,
             pulsar,
         ),
-        gateway(cluster, "console", *options, program=command()) as (process, console),
+        gateway(shared_cluster, "console", *options, program=command()) as (process, console),
     ):
 
         def expiries():
@@ -70,7 +65,7 @@ def test_every_listener_serves_a_renewed_certificate_and_reports_its_expiry(clus
             return {listener: float(value) for listener, value in found}
 
         def notes():
-            return corfu("status", cluster=cluster).stdout.count(b"has expired: renew")
+            return corfu("status", cluster=shared_cluster).stdout.count(b"has expired: renew")
 
         listeners = kafka, kinesis, pulsar, "console"
         eventually(expiries, dict.fromkeys(listeners, PAST).__eq__)
@@ -116,12 +111,17 @@ def kinesis_call(port, operation, **arguments):
         return json.loads(complete().read() or "{}")
 
 
-def test_https_renewal_completes_open_requests_and_refuses_an_unsupported_key(cluster, tmp_path):
+def test_https_renewal_completes_open_requests_and_refuses_an_unsupported_key(
+    shared_cluster, tmp_path
+):
     file, log = tmp_path / "tls.pem", tmp_path / "log"
     first = issue(file, FUTURE)
     with (
         log.open("w") as errors,
-        gateway(cluster, "kinesis", *ANY_PORT, "--tls-cert", file, stderr=errors) as (process, url),
+        gateway(shared_cluster, "kinesis", *ANY_PORT, "--tls-cert", file, stderr=errors) as (
+            process,
+            url,
+        ),
     ):
         port, stream = port_of(url), {"StreamName": "clicks"}
         issue(file, FUTURE, ec.generate_private_key(ec.SECP521R1()))

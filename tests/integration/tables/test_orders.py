@@ -20,7 +20,7 @@ from tests.size import sized
 pytestmark = [pytest.mark.processes, pytest.mark.more]
 
 PROGRAM = Path(__file__).with_name("orders.py")
-SETTINGS = ("change_gap_s=1", f"member_dead_s={sized(2, 2, 10)}")
+SETTINGS = (f"member_dead_s={sized(2, 2, 10)}",)
 
 
 class Shop:
@@ -96,7 +96,9 @@ async def kill_one_after_the_other(shop, cluster):
 
 
 async def test_kills_of_members_units_and_leaders_skip_no_order_and_swap_none(tmp_path):
-    async with local_cluster(tmp_path / "log", replicas=2, spares=2, settings=SETTINGS) as cluster:
+    async with local_cluster(
+        tmp_path / "log", replicas=2, spares=2, settings=SETTINGS, failover=True
+    ) as cluster:
         async with corfu.connect(cluster.cluster) as log:
             await log.stream("orders").create()
         with closing(Shop(tmp_path, cluster.cluster)) as shop:
