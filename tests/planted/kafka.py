@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from corfu.formats import labels
-from corfu.gateway.kafka.broker import trim_limit, upgrade
+from corfu.gateway.kafka.broker import trim_limit
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.read_cache import ReadCache
 from corfu.gateway.kafka.broker.recovery import RecoveringReplayer
@@ -266,29 +266,5 @@ BUGS = (
             ),
         ),
         options=gateway_options("trim_to_tail", transactions=True),
-    ),
-    Bug(
-        name="counted-at-level-1",
-        broken="A gateway counts a large append at level 1, where older gateways skip it.",
-        edits=(
-            edit(
-                GatewayState,
-                "parse_entry",
-                ("< LARGE_LEVEL:", "< LARGE_LEVEL and planted(False):"),
-            ),
-        ),
-        options=gateway_options(gateway_level=1, large_writers=1),
-    ),
-    Bug(
-        name="level-in-pointer-alone",
-        broken="An upgrade changes only the pointer, which running gateways seldom read.",
-        edits=(
-            edit(
-                upgrade,
-                "raise_level",
-                ("range(before.level + 1, LATEST_LEVEL + 1)", "planted(())"),
-            ),
-        ),
-        options=gateway_options(gateway_level=1, gateway_upgrade=True, produce_gap_s=0.1),
     ),
 )

@@ -25,12 +25,6 @@ def test_seeds_commit_records_of_every_kind_of_writer():
     assert {f"shared stream: {kind}" for kind in KINDS} <= counted
 
 
-@pytest.mark.more
-def test_guarded_stream_has_no_kafka_writer_at_the_first_gateway_level():
-    sets = ("starvation_check=true", "shared_stream_guarded=true", "gateway_level=1", "gateways=1")
-    assert "shared stream: kafka" not in passing_run(2, options_of(2, sets=sets)).faults
-
-
 @pytest.mark.long(cpu_s=10)
 @pytest.mark.parametrize("seed", range(100, 103))
 def test_seed_with_an_archive_breaks_no_rule(seed):

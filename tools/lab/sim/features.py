@@ -14,7 +14,6 @@ from msgspec import structs
 
 from corfu.archiver.stores.settings import ArchiverSettings
 from corfu.formats.compression import Compression
-from corfu.gateway.kafka.state.levels import FIRST_LEVEL, LATEST_LEVEL
 from corfu.tools.lab.sim.machine.randomness import generator
 from corfu.tools.lab.sim.operators.disasters import with_disasters
 
@@ -185,8 +184,6 @@ def draw_with_gateways(seed: int) -> Options:
         # Some runs must keep every record, so that the final read can check all of them.
         trim_clients=rng.choice((0.0, 0.0, 1.0)),
         transactions=rng.random() < 0.5,
-        gateway_level=rng.choice((FIRST_LEVEL, LATEST_LEVEL, LATEST_LEVEL)),
-        gateway_upgrade=rng.random() < 0.8,
         clients=1,
         members=0,
         append_gap_s=0.3,
@@ -256,8 +253,6 @@ def _draw_with_idle_gateways(seed: int) -> Options:
         kafka_clients=False,
         transactions=False,
         gateways=rng.choice((1, 1, 2)),
-        gateway_level=LATEST_LEVEL,
-        gateway_upgrade=False,
         gateway_fault_share=0.25,
         clients=0,
         streams=False,
@@ -363,8 +358,6 @@ def with_archive(options: Options, seed: int) -> Options:
         kinds=tuple(kind for kind in options.kinds if kind != "reader_storm"),
         read_stall_s_max=0.0,
         minority_stops=False,
-        gateway_level=LATEST_LEVEL,
-        gateway_upgrade=False,
         large_writers=0,
     )
     options = _with_lost_files(options, generator("lost-files", seed))

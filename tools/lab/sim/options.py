@@ -7,7 +7,6 @@ from dataclasses import dataclass, field
 from corfu.archiver.stores.settings import ArchiverSettings
 from corfu.client.settings import ClientSettings
 from corfu.config import LinkSettings
-from corfu.gateway.kafka.state.levels import LATEST_LEVEL
 from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units.settings import UnitSettings
 from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
@@ -427,12 +426,6 @@ class Options:
 
     transactions: bool = False
     """Whether some of the Kafka clients use transactions."""
-
-    gateway_level: int = LATEST_LEVEL
-    """Gateway level at the start."""
-
-    gateway_upgrade: bool = False
-    """Whether the gateway level is raised during the run, as by `corfu gateway upgrade`."""
 
     produce_gap_s: float = 0.8
     gateway_kinds: tuple[str, ...] = GATEWAY_KINDS

@@ -11,13 +11,11 @@ from contextlib import AsyncExitStack, suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
-from corfu.client.directory.gateway_level import LARGE_LEVEL
 from corfu.client.log_client import LogClient
 from corfu.errors import AppendError, TrimmedError, UnavailableError
 from corfu.formats.batches import make_batch
 from corfu.formats.conditions import Condition, RowHashes
 from corfu.formats.labels import HEADERS_BYTES_MAX, encode_new_headers
-from corfu.gateway.kafka.state.levels import FIRST_LEVEL
 from corfu.stream_records import StreamRecord
 from corfu.tools.lab.sim.checks.availability import without_stalls
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
@@ -78,10 +76,6 @@ class SharedStreamWorkload:
         self._rows = TransactionHistory(world, _AUDIT)
         self._clients = ClientProcesses(world, "writer")
         self._canceller = Canceller(world, "stream calls")
-        self._allows_large = gateways is None or world.options.gateway_level >= LARGE_LEVEL
-        if world.options.shared_stream_guarded and world.options.gateway_level == FIRST_LEVEL:
-            # At this level, a guarded stream has no topic.
-            gateways = None
         self._gateways = gateways
         self._producer = None if gateways is None else gateways.client("entities")
         self._gap_s = world.options.shared_stream_gap_s
@@ -108,7 +102,7 @@ class SharedStreamWorkload:
         """Start the writers."""
         options = self._world.options
         plain: list[_Call] = [self._append, self._submit, self._append_without_hashes]
-        plain += [self._append_large] * self._allows_large
+        plain.append(self._append_large)
         conditional: list[_Call] = [self._append_if_unchanged, self._transact]
         for _ in range(options.conditional_writers):
             self._clients.start(partial(self._run, [*conditional * 3, self._read, self._overlap]))
@@ -194,7 +188,7 @@ class SharedStreamWorkload:
         await self._pause()
 
     def _headers(self) -> dict[str, bytes]:
-        is_large = self._allows_large and self._rng.random() < _LARGE_SHARE
+        is_large = self._rng.random() < _LARGE_SHARE
         return {"padding": bytes(HEADERS_BYTES_MAX)} if is_large else {}
 
     # Plain writers. Every call may raise AppendError or UnavailableError.

@@ -50,12 +50,10 @@ from .kafka_hosts import GatewayHost
 from .kafka_sessions import consume_in_sessions
 from .kafka_transactions import CounterWorkload
 from .kafka_trims import TopicChanges, TrimFaults
-from .levels import LevelChecker
 
 RULES = {
     "ledger": "gateways of one era have equal state at equal offsets, also after a checkpoint",
     "claim": "a slot's fence never decreases, and no write takes effect after a newer claim",
-    "level": "no large append is counted at level 1, and an upgrade reaches running gateways",
     "one-offset": "an offset always refers to the same record, at every gateway",
     "once": "a record has one offset, however often it was sent",
     "order": "each partition has a producer's records in the order in which they were sent",
@@ -95,7 +93,6 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
             maintenance_s=rng.choice((1.0, 30.0)),
             checkpoint_poll_s=0.3,
             page_extents=rng.choice((3, 16, 128)),
-            initial_level=world.options.gateway_level,
             # At the lower sizes, some or all batches become large appends.
             large_batch_bytes=rng.choice((0, 120, LARGE_BYTES_MAX, LARGE_BYTES_MAX)),
             wide_fetch_partitions=rng.choice((1, 1, 16)),
@@ -107,7 +104,6 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
         for host in self.hosts:
             host.on_broker = self._watch
         self.observed = Observations(world)
-        self._levels = LevelChecker(world)
         self._counting = CounterWorkload(self.hosts) if world.options.transactions else None
         self._trims = TrimFaults(world, recorder, self._outage)
         self._changes = TopicChanges()
@@ -129,11 +125,9 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
         violation = "liveness: no gateway created the topic"
         async with self._world.within(self._world.options.settle_s, violation):
             await retry(create)
-        log = await self._world.client()[0].open()
-        await self._levels.begin(log)
         if not self._world.options.kafka_clients:
-            await log.close()
             return
+        log = await self._world.client()[0].open()
         programs = [*[Client.producing, Client.consuming] * 2, Client.watching, Client.remaking]
         for number, program in enumerate(programs):
             self.launch(f"{program.__name__}{number}", program)
@@ -142,8 +136,6 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
         for number in range(self._world.options.stalled_writers):
             self.launch(f"stalling{number}x", partial(_append_with_stalls, self._world))
         self.launch("configuring", self._changes.run)
-        if self._world.options.gateway_upgrade:
-            self.launch("upgrade", self._levels.upgrade)
         if self._counting is not None:
             await self._counting.begin(self.client("admin"), self.launch)
 
@@ -271,8 +263,6 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
         if applied.value.offset <= self._audited.get(state.era, -1):
             return None
         self._audited[state.era] = applied.value.offset
-        if violation := self._levels.find_violation(state):
-            return violation
         before = self._fences.get(state.era, [0] * len(state.fences))
         if any(isinstance(note, ClaimSlots) for note in applied.commands):
             self._fences[state.era] = list(state.fences)

@@ -11,7 +11,6 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import NamedTuple
 
-from corfu.client.directory.gateway_level import LARGE_LEVEL
 from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError
 from corfu.gateway.pulsar.protocol.wire import (
     ACK_CUMULATIVE,
@@ -217,8 +216,7 @@ class SimProducer(PulsarClient):
         for sequence_id in itertools.islice(self._sequence_ids, self._rng.randint(1, 3)):
             messages.append(Sent(self.name, sequence_id, self._last_of_key.get(key, -1)))
             self._last_of_key[key] = sequence_id
-        allows_large = self._world.options.gateway_level >= LARGE_LEVEL
-        is_large = self._rng.random() < _LARGE_SHARE and allows_large
+        is_large = self._rng.random() < _LARGE_SHARE
         return messages, batch_body(messages, key, is_large=is_large)
 
     def _send(self, connection: PulsarTransport, messages: list[Sent], body: bytes) -> None:
