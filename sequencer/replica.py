@@ -32,9 +32,7 @@ from corfu.messages import (
     CONSUMER_HOLDS_COUNTER,
     FEATURE_RELAY,
     FEATURE_RELAY_IF,
-    FEATURE_UPGRADED,
     MOVING_COUNTER,
-    REPLICA_BASE_FEATURES,
     REPLICA_LAG_COUNTER,
     REQUIRED_COPIES_COUNTER,
     SLOW_CLIENTS_COUNTER,
@@ -835,12 +833,7 @@ class ReplicaCore:
     # Requests from clients, units and tools.
 
     def _on_get_features(self, message: GetFeatures, sender: Address, _now: float) -> None:
-        features = REPLICA_BASE_FEATURES
-        if self._relay_handler is not None:
-            features |= FEATURE_RELAY | FEATURE_RELAY_IF
-        # A follower of a leader of release 0.5 may still lack the features.
-        if self.directory.is_enabled(ClusterFeature.RELEASE_0_5):
-            features |= FEATURE_UPGRADED
+        features = 0 if self._relay_handler is None else FEATURE_RELAY | FEATURE_RELAY_IF
         self._out.send(sender, FeaturesAre(message.request, features), ordered=False)
 
     def _on_get_token_streams(self, message: GetTokenStreams, sender: Address, _now: float) -> None:

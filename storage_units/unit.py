@@ -29,7 +29,6 @@ from corfu.journal.planner import Journal
 from corfu.messages import (
     FEATURE_FAN_OUT,
     FEATURE_PARTIAL,
-    UNIT_BASE_FEATURES,
     ArchiveUsed,
     Copy,
     Deliver,
@@ -584,7 +583,7 @@ class StorageUnit:
         return [Send(sender, used, ordered=False)]
 
     def _get_features(self, message: GetFeatures, sender: Address, _now: float) -> list[Effect]:
-        features = UNIT_BASE_FEATURES | FEATURE_PARTIAL
+        features = FEATURE_PARTIAL
         if self._context.settings.offers:
             features |= FEATURE_FAN_OUT
         return [Send(sender, FeaturesAre(message.request, features), ordered=False)]

@@ -101,11 +101,10 @@ def _is_pending(cells: Mapping[str, Cell], wanted: Offset) -> bool:
     """Return True if something waits for a checkpoint, or for a higher trim limit."""
     limit = cells.get(LIMIT_CELL)
     if is_released(limit) and COUNTS_CELL not in cells:
-        # Only the cuts of an upgraded cluster want checkpoints after a release.
+        # Only cuts want checkpoints after a release, and the first cut creates that cell.
         return False
     if POINTER_CELL not in cells:
-        # An older gateway cannot write the first checkpoint after counted cuts.
-        return wanted > 0 or (limit is not None and COUNTS_CELL in cells)
+        return wanted > 0
     if limit is None or is_released(limit):
         return CheckpointPointer.of_cell(cells[POINTER_CELL]).at < wanted
     return TrimLimit.from_cell(limit).offset < wanted

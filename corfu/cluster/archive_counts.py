@@ -15,7 +15,7 @@ from corfu.types import Offset
 COUNTS_CELL = "archive-counts"
 
 FIRST_POINTER_NUMBER = 2
-"""The number of the first checkpoint pointer's cell. Gateways that ignore the counts use 1."""
+"""The number of the first checkpoint pointer's cell. A leader of release 0.6 refuses 1."""
 
 _VALUE = struct.Struct(">QQ")
 

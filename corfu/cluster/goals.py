@@ -135,20 +135,11 @@ class GoalRecord(Struct, frozen=True):
     detail: str
 
 
-def wrap_for_status(record: GoalRecord) -> GoalRecord:
-    """Return a record in a form that every release decodes.
-
-    Older tools drop a whole status that has an unknown goal kind, but ignore cancelled goals. A
-    newer goal is therefore sent as the detail of a cancelled ADD_CHAIN without units.
-    """
-    if record.goal.feature is None:
-        return record
-    wrapper = Goal(record.goal.id, GoalKind.ADD_CHAIN, ())
-    return GoalRecord(wrapper, GoalStatus.CANCELLED, schema.pack(record).hex())
-
-
 def unwrap_from_status(record: GoalRecord) -> GoalRecord:
-    """Reverse `wrap_for_status`. A goal of a later release stays wrapped."""
+    """Return the record that a replica of release 0.6 has wrapped, or else `record` itself.
+
+    It sends a goal with a `feature` as the detail of a cancelled ADD_CHAIN without units.
+    """
     if record.goal.kind is not GoalKind.ADD_CHAIN or record.goal.units:
         return record
     try:

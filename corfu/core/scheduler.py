@@ -29,7 +29,6 @@ from corfu.messages import (
     GetStatus,
     ListAllKeys,
     ListGroups,
-    ListKeys,
     ListRights,
     ListStreams,
     Message,
@@ -56,7 +55,7 @@ _CLIENT_FILLS_MAX = 4
 REPLICA_INSPECTIONS: frozenset[type[Message]] = frozenset(
     {
         *(GetStatus, GetHistory, GetState, GetHoles, ListStreams, ListGroups, GetGroup),
-        *(ListKeys, ListAllKeys, ListRights, GetSlowClients),
+        *(ListAllKeys, ListRights, GetSlowClients),
     }
 )
 """Requests with long replies. They yield to tokens and Paxos: rule `bulk-work-yields`."""

@@ -152,7 +152,6 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.ReadArchiveFile: "copying archive files",
     messages.ResetGroup: "moving a group's cursor",
     messages.RemoveGroup: "removing a group",
-    messages.ListKeys: "listing the keys",
     messages.ListAllKeys: "listing the keys",
     messages.FindLogins: "running a gateway",
     messages.GetSigningKeys: "running a gateway",

@@ -279,9 +279,6 @@ READ_HEADS = 1
 For other entries, the unit may send only `corfu.formats.entry.head_of`, with the digest of that.
 """
 
-READ_BURST = 2
-"""A `ReadFiltered` flag that older gateways send. It has no effect."""
-
 READ_OPEN = 4
 """A `ReadFiltered` flag: the reply may continue after an EMPTY offset whose token matches.
 
@@ -294,9 +291,6 @@ READ_PUSH = 8
 Each push starts at the end of the previous one, and uses up some of `bytes_max`. An empty part ends
 the Read. The flag has no effect unless `end` is `OFFSET_MAX`.
 """
-
-READ_SLOTS = 16
-"""A `ReadFiltered` flag that older clients send. Units accept it, and it has no effect."""
 
 
 @numbered(21, Role.READER)

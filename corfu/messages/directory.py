@@ -54,10 +54,6 @@ class DirectoryIs(SequencerMessage, frozen=True):
     is_open: bool
 
 
-FEATURE_UPGRADED = 1 << 29
-"""The replica has applied the command of `EnableFeatures`, as a new cluster does at its start."""
-
-
 @numbered(116, Role.ADMIN)
 class EnableFeatures(SequencerMessage, frozen=True):
     """To the leader: enable the features of its release, which prevent a downgrade.

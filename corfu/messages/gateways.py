@@ -6,7 +6,7 @@ import enum
 
 from msgspec import Struct
 
-from corfu.keys import KeyName, Role, ScramHash
+from corfu.keys import KeyName, Role
 from corfu.messages.directory import NamedStream, name_problem
 from corfu.messages.groups import GROUP_SLOTS
 from corfu.messages.kinds import numbered
@@ -82,10 +82,7 @@ class ShapeStreams(SequencerMessage, frozen=True):
 
 @numbered(191, Role.READER)
 class GetShapes(SequencerMessage, frozen=True):
-    """Client to leader: look up the ids and shapes of these streams.
-
-    The leader first makes the streams permanent, for older clients. Also carries `LookUpShapes`.
-    """
+    """Client to leader: carries `LookUpShapes`. It is refused in any other form."""
 
     names: tuple[str, ...]
 
@@ -135,32 +132,12 @@ class CellsAre(SequencerMessage, frozen=True):
     cells: tuple[Cell, ...]
 
 
-@numbered(196, Role.WRITER)
-class GetLogins(SequencerMessage, frozen=True):
-    """Gateway to leader: return the SCRAM verifiers of the access key named `label`."""
-
-    label: str
-    hash: ScramHash
-
-
 class Login(Struct, frozen=True):
     """An unrevoked access key, and the `ScramHash.verifiers` of its text."""
 
     name: KeyName
     stored_key: bytes
     server_key: bytes
-
-
-@numbered(197, reply=True)
-class LoginsAre(SequencerMessage, frozen=True):
-    """Reply to `GetLogins`: at most one login per cluster key, as of this `KeyRules.revision`.
-
-    The list is empty if the request was not authenticated.
-    """
-
-    revision: int
-    salt: bytes
-    logins: tuple[Login, ...]
 
 
 @numbered(204, Role.WRITER)

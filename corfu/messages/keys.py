@@ -117,11 +117,6 @@ class GetKeyStatus(SequencerMessage, frozen=True):
     """Tool to any replica: collect the key status of all servers, without listing access keys."""
 
 
-@numbered(165, Role.ADMIN)
-class ListKeys(SequencerMessage, frozen=True):
-    """Tool to leader: like `GetKeyStatus`, but also list the access keys."""
-
-
 @numbered(166, reply=True)
 class KeysAre(SequencerMessage, frozen=True):
     """Replica to tool: the status of the cluster's keys.

@@ -195,7 +195,7 @@ class EnableConditions(NamedRequest, frozen=True):
 
 
 class LookUpShapes(NamedRequest, frozen=True):
-    """Like `GetShapes`, but no stream becomes permanent. It has room for one name fewer."""
+    """Client to leader: look up the ids and shapes of these streams. The empty name counts too."""
 
     names: tuple[str, ...]
 

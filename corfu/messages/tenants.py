@@ -8,7 +8,6 @@ from __future__ import annotations
 from corfu.cluster.rights import KeyRights, Quotas, RightsChange
 from corfu.keys import KeyName, Role, ScramHash
 from corfu.messages.gateways import Login
-from corfu.messages.keys import ListKeys
 from corfu.messages.kinds import numbered
 from corfu.messages.sequencer import SequencerMessage
 
@@ -49,9 +48,10 @@ class RightsStatusIs(SequencerMessage, frozen=True):
 
 @numbered(182, Role.WRITER)
 class FindLogins(SequencerMessage, frozen=True):
-    """Gateway to leader: like `GetLogins`, but with quotas, and with tenants for a marked key.
+    """Gateway to leader: return the SCRAM verifiers and quotas of the access key named `label`.
 
-    If `name` is given, `label` is ignored, and only the key with that name is returned.
+    Only a marked key gets those of tenants, and a request without a key gets none. If `name` is
+    given, `label` is ignored, and only the key with that name is returned.
     """
 
     label: str
@@ -124,5 +124,5 @@ class MarkGateway(SequencerMessage, frozen=True):
 
 
 @numbered(188, Role.ADMIN)
-class ListAllKeys(ListKeys, frozen=True):
-    """Tool to leader: like `ListKeys`, but with tenant keys, which older tools cannot show."""
+class ListAllKeys(SequencerMessage, frozen=True):
+    """Tool to leader: like `GetKeyStatus`, but also list the access keys."""

@@ -383,20 +383,10 @@ FEATURE_RELAY_IF = 1 << 12
 FEATURE_PARTIAL = 1 << 24
 """A `FeaturesAre` bit: the unit accepts `ReadPartial` and `LoadDictionary`."""
 
-UNIT_BASE_FEATURES = 0x53_AD0C
-REPLICA_BASE_FEATURES = 0x1800_4200
-"""The `FeaturesAre` bits that every server sets, and that only clients before release 0.6 test.
-
-docs/internals/formats.md lists their meanings.
-"""
-
 
 @numbered(50, Role.READER)
 class GetFeatures(UnitMessage, frozen=True):
-    """Client to unit or leader: report the optional features beyond `Write` and `Read`.
-
-    A server that does not know this message does not reply, and supports none of them.
-    """
+    """Client to unit or leader: report the optional features beyond `Write` and `Read`."""
 
 
 @numbered(51, reply=True)

@@ -21,12 +21,10 @@ from corfu.messages import (
     FindLogins,
     FindStreams,
     GetCells,
-    GetLogins,
     GetRetention,
     GetShapes,
     GetSigningKeys,
     ListAllKeys,
-    ListKeys,
     ListStreams,
     Message,
     NamedStream,
@@ -56,14 +54,13 @@ from corfu.sequencer.state.gateways import (
     ChangeCell,
     ChangeShapes,
     cell_of,
-    ignores_archive_counts,
     reshaped,
     shape_of,
 )
 from corfu.sequencer.state.history_bounds import CreateStreamsAt
 from corfu.sequencer.state.model import ApplyResult
 from corfu.sequencer.state.policies import is_hidden
-from corfu.sequencer.state.removal import DeleteStreams, KeepStreams, StartRemoval
+from corfu.sequencer.state.removal import DeleteStreams, StartRemoval
 from corfu.types import Address, RequestId
 
 from .context import Handler, HandlerContext
@@ -99,15 +96,15 @@ class DirectoryHandler:
             EnableRemoval: self._on_remove_streams,
             RemoveStreams: self._on_remove_streams,
             GetShapes: self._on_get_shapes,
-            LookUpShapes: self._on_get_shapes,
+            LookUpShapes: self._on_look_up_shapes,
             RaiseCell: self._on_raise_cell,
             RaiseArchiveCell: self._on_raise_cell,
             GetCells: self._on_get_cells,
-            **dict.fromkeys((GetLogins, FindLogins, ListAllKeys), self._on_keys),
+            **dict.fromkeys((FindLogins, ListAllKeys), self._on_keys),
             GetSigningKeys: self._on_keys,
             GetRetention: self._on_retention,
             SetRetention: self._on_retention,
-            **dict.fromkeys((ListKeys, CreateKey, RequireKeys, RevokeKey), self._on_keys),
+            **dict.fromkeys((CreateKey, RequireKeys, RevokeKey), self._on_keys),
         }
 
     # Helpers for all handlers that keep data in the directory.
@@ -338,42 +335,21 @@ class DirectoryHandler:
             command = DeleteStreams(streams) if is_removing else StartRemoval()
             self.propose(command, done, now)
 
-    def _on_get_shapes(
-        self, message: GetShapes | LookUpShapes, sender: Address, now: float
-    ) -> None:
-        def kept(outcome: ApplyResult | None) -> None:
-            self._changing.discard(message.request)
-            if outcome is None:
-                self.ask_to_retry(message, sender)
-            else:
-                # Omit a stream that was created after the command was proposed.
-                names = list(filter(self._core.directory.is_permanent, message.names))
-                self.send(sender, self._shapes(message, names))
+    def _on_get_shapes(self, message: GetShapes, sender: Address, _now: float) -> None:
+        # Rule `used-streams-stay`: this sender would append with an id that it has only read.
+        self.refuse(message, sender, "this client is too old for the cluster: upgrade corfu-log")
 
+    def _on_look_up_shapes(self, message: LookUpShapes, sender: Address, now: float) -> None:
         def proceed(leads: bool) -> None:
-            if not leads:
-                self.ask_to_retry(message, sender)
-            elif not (names := self._names_to_keep(message)):
+            if leads:
                 self.send(sender, self._shapes(message, message.names))
-            elif message.request not in self._changing:
-                self._changing.add(message.request)
-                self.propose(KeepStreams(names), kept, now)
+            else:
+                self.ask_to_retry(message, sender)
 
         if len(message.names) > NAMES_PER_MESSAGE_MAX:
             self.refuse(message, sender, f"more than {NAMES_PER_MESSAGE_MAX} names")
         else:
             self.confirm(proceed, now)
-
-    def _names_to_keep(self, message: GetShapes | LookUpShapes) -> tuple[str, ...]:
-        """Return the streams that must become permanent before the reply (`used-streams-stay`).
-
-        In a cluster with gateways, an older client caches only the ids in replies to `GetShapes`.
-        """
-        directory = self._core.directory
-        if isinstance(message, LookUpShapes) or not directory.is_removing:
-            return ()
-        existing = filter(directory.stream_id, message.names)
-        return tuple(name for name in existing if not directory.is_permanent(name))
 
     def _shapes(self, message: Message, names: Sequence[str]) -> ShapesAre:
         directory = self._core.directory
@@ -384,10 +360,7 @@ class DirectoryHandler:
     def _on_raise_cell(self, message: RaiseCell, sender: Address, now: float) -> None:
         command = ChangeCell(message.cell)
         names = [command.stored_name(self._core.directory)]
-        if self._core.leads and ignores_archive_counts(self._core.directory, message.cell):
-            self.ask_to_retry(message, sender)
-        else:
-            self._change(command, message, sender, lambda: self._cells(message, names), now)
+        self._change(command, message, sender, lambda: self._cells(message, names), now)
 
     def _on_get_cells(self, message: GetCells, sender: Address, now: float) -> None:
         def proceed(leads: bool) -> None:

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from corfu.cluster.goals import wrap_for_status
 from corfu.cluster.placement import Chain
 from corfu.messages import (
     EpochReason,
@@ -92,7 +91,7 @@ def status_of(
         wanted_chains=state.wanted_chains,
         wanted_replicas=state.wanted_replicas,
         rebuilds=tuple(_rebuild_status(each, state.trim_mark) for each in rebuilds(state, targets)),
-        goals=tuple(map(wrap_for_status, state.goals)),
+        goals=state.goals,
         drained=state.drained,
     )
 

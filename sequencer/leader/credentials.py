@@ -41,7 +41,6 @@ from corfu.messages import (
     FindLogins,
     GetKeyStatus,
     GetKeyUses,
-    GetLogins,
     GetSigningKeys,
     KeyOrder,
     KeyRules,
@@ -52,9 +51,7 @@ from corfu.messages import (
     KeyUsesAre,
     ListAllKeys,
     ListedKey,
-    ListKeys,
     Login,
-    LoginsAre,
     LoginsFound,
     MarkGateway,
     Message,
@@ -200,10 +197,8 @@ class KeyHandler:
         term = self._term
         if isinstance(message, SetKeyRules | GetKeyUses):
             self._key_manager.handle(message, sender)
-        elif isinstance(message, GetKeyStatus | ListKeys):
+        elif isinstance(message, GetKeyStatus | ListAllKeys):
             self._answer(message, sender, partial(self._status, message))
-        elif isinstance(message, GetLogins):
-            self._context.driver.send(sender, self._get_logins(message))
         elif isinstance(message, FindLogins):
             self._context.driver.send(sender, self._find_logins(message))
         elif isinstance(message, GetSigningKeys):
@@ -242,11 +237,6 @@ class KeyHandler:
         task.add_done_callback(lambda _: self._requests.discard(message.request))
         return task
 
-    def _get_logins(self, message: GetLogins) -> LoginsAre:
-        # Rule `old-gateways-know-none`: they would give a tenant access to everything.
-        salt, logins = self._logins(message, message.label, with_tenants=False)
-        return LoginsAre(message.request, self._key_manager.rules.revision, salt, logins)
-
     def _find_logins(self, message: FindLogins) -> LoginsFound:
         directory, name = self._context.core.directory, message.name
         label = message.label if name is None else label_of(directory, name) or ""
@@ -281,7 +271,7 @@ class KeyHandler:
         return ScramHash.SHA256.of(self._context.state.cluster + label.encode())[:16]
 
     def _logins(
-        self, message: GetLogins | FindLogins, label: str, *, with_tenants: bool
+        self, message: FindLogins, label: str, *, with_tenants: bool
     ) -> tuple[bytes, tuple[Login, ...]]:
         """Return the salt of a label, and the verifiers of its valid keys."""
         salt = self._salt(label)
@@ -305,15 +295,13 @@ class KeyHandler:
             and name not in key_manager.rules.revoked
         )
 
-    async def _status(self, message: GetKeyStatus | ListKeys) -> KeysAre:
+    async def _status(self, message: GetKeyStatus | ListAllKeys) -> KeysAre:
         inventory, rules = await collect_inventory(self._context), self._key_manager.rules
         keys: tuple[ListedKey, ...] = ()
-        if isinstance(message, ListKeys):
+        if isinstance(message, ListAllKeys):
             keys = KeyPlan(
                 self._context.core.directory, rules, self._key_manager.ids, inventory
             ).listed()
-        if not isinstance(message, ListAllKeys):
-            keys = tuple(each for each in keys if role_of(each.name) is not Role.TENANT)
         retired = tuple(ClusterKeyId(each) for each in rules.revoked if len(each) == 4)
         return KeysAre(
             message.request, rules.required, rules.current, retired,

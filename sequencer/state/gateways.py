@@ -11,7 +11,6 @@ import struct
 
 from msgspec.structs import replace
 
-from corfu.cluster.archive_counts import COUNTS_CELL, FIRST_POINTER_NUMBER
 from corfu.cluster.features import ClusterFeature
 from corfu.cluster.trim_holds import POINTER_CELL, TOPICS_CELL
 from corfu.keys import Role
@@ -136,16 +135,6 @@ def cell_of(directory: Directory, name: str) -> Cell | None:
 def is_old_pointer(cell: Cell, level: int = ARCHIVE_LEVEL) -> bool:
     """Return True for the checkpoint pointer of gateways below `level`."""
     return cell.name == POINTER_CELL and int.from_bytes(cell.value[:2]) < level
-
-
-def ignores_archive_counts(directory: Directory, cell: Cell) -> bool:
-    """Return True for an older gateway's first pointer, if it would reuse archived Kafka offsets.
-
-    That gateway must wait for the checkpoint of an archiver (rule `first-gateway-continues`).
-    """
-    if cell.name != POINTER_CELL or cell.number >= FIRST_POINTER_NUMBER or is_old_pointer(cell):
-        return False
-    return cell_of(directory, POINTER_CELL) is None and cell_of(directory, COUNTS_CELL) is not None
 
 
 def admits_old_gateways(directory: Directory) -> bool:

@@ -3,9 +3,6 @@
 No I/O. A native writer caches a stream's id for its lifetime, and a group stores it. A stream that
 either of them may use is therefore *permanent* (rule `used-streams-stay`). Ids are never reused, so
 a topic that is created again after the removal gets a new stream.
-
-An older client appends with any id that it has cached, even from a read or a listing. Every stream
-whose id such a client may know is permanent too: see `StartRemoval` and `KeepStreams`.
 """
 
 from __future__ import annotations
@@ -61,7 +58,7 @@ class StartRemoval(DirectoryCommand, frozen=True):
 
 
 class KeepStreams(DirectoryCommand, frozen=True):
-    """Command that makes streams permanent before an older client learns their ids."""
+    """Command that makes streams permanent. It occurs only in stored logs."""
 
     names: tuple[str, ...]
 

@@ -20,11 +20,9 @@ from corfu.formats.token_streams import (
     encode_streams,
 )
 from corfu.messages import (
-    READ_BURST,
     READ_HEADS,
     READ_OPEN,
     READ_PUSH,
-    READ_SLOTS,
     READ_SPARSE,
     TOKEN_STREAMS_MAX,
     Copy,
@@ -347,7 +345,7 @@ class FilteredReadHandler(BaseReadHandler):
 
     def _read(self, message: ReadFiltered, sender: Address, now: float) -> list[Effect]:
         sparse = READ_SPARSE if isinstance(message, ReadKeyed) else 0
-        if message.flags & ~(READ_HEADS | READ_BURST | READ_OPEN | READ_PUSH | READ_SLOTS | sparse):
+        if message.flags & ~(READ_HEADS | READ_OPEN | READ_PUSH | sparse):
             return self._context.refuse(message, Reason.MALFORMED, sender)
         if isinstance(message, ReadPartial):
             choice = RecordChoice.decode(message.choice)

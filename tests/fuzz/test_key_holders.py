@@ -9,7 +9,7 @@ import pytest
 from msgspec import structs
 
 from corfu.keys import Role
-from corfu.messages import KINDS, CreateKey, ListKeys, RequireKeys, RevokeKey
+from corfu.messages import KINDS, CreateKey, ListAllKeys, RequireKeys, RevokeKey
 from corfu.messages.kinds import ROLES
 from corfu.sequencer.state.directory import Kind
 from tests.sim.cluster import ClusterScenario
@@ -77,7 +77,7 @@ def test_servers_restart_and_serve_after_any_key_order_from_an_admin(seed):
     async def test_body(scenario):
         log = await scenario.log()
         await log.tail()
-        await send_wild(scenario, Role.ADMIN, [CreateKey, ListKeys, RequireKeys, RevokeKey], 100)
+        await send_wild(scenario, Role.ADMIN, [CreateKey, ListAllKeys, RequireKeys, RevokeKey], 100)
         assert scenario.leader.process.key_manager.rules.revision > 2
         for host in scenario.hosts:
             host.cut_power()

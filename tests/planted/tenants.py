@@ -28,11 +28,6 @@ BUGS = (
         *(KeyHandler, "_find_logins", "with_tenants=with_tenants", "with_tenants=planted()"),
     ),
     _bug(
-        "tenant-in-get-logins",
-        "GetLogins returns tenants, to which an older gateway would apply no rules.",
-        *(KeyHandler, "_get_logins", "with_tenants=False", "with_tenants=planted()"),
-    ),
-    _bug(
         "mark-lost-by-rotation",
         "Creating a writer's key removes the mark that its name had under the old cluster key.",
         *(ChangeKeys, "apply", "for key in self.made:\n"),

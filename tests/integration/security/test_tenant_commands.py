@@ -131,7 +131,7 @@ def test_rules_quotas_and_marks_are_changed_shown_and_refused_with_reasons(site)
     assert len(site.as_admin("key allow ads --remove --all")["steps"]) == 3
 
 
-@pytest.mark.rule("no-way-around", "old-gateways-know-none")
+@pytest.mark.rule("no-way-around")
 def test_gateway_of_038a95d_runs_until_the_level_rises_and_admits_no_tenant(site, old):
     create = f"key create tenant ads --own ads.* --file {site.key_file('ads')}"
     with start_gateway(site, **old) as (process, address):

@@ -12,7 +12,7 @@ from corfu.client.settings import ClientSettings
 from corfu.cluster.archive_counts import COUNTS_CELL, missing_offsets_warning
 from corfu.cluster.features import ClusterFeature
 from corfu.gateway.kafka import messages as m
-from corfu.gateway.kafka.broker import checkpoints, recovery
+from corfu.gateway.kafka.broker import checkpoints
 from corfu.gateway.kafka.broker.commit_copier import CommitCopier
 from corfu.gateway.kafka.broker.headless import HeadlessBroker
 from corfu.gateway.pulsar.protocol.wire import Command
@@ -112,22 +112,6 @@ def test_first_gateway_that_starts_during_cuts_misses_nothing(seed):
         await check_complete(scenario, log)
 
     ArchiveScenario(archivers=2, seed=seed, archiver={"file_bytes": 1000}).play(run)
-
-
-@pytest.mark.more
-@pytest.mark.rule("first-gateway-continues")
-@archive_test()
-async def test_older_first_gateway_gets_its_checkpoint_from_an_archiver(scenario, monkeypatch):
-    log = await scenario.archive_on(hot_s=3600)
-    await archive_twice(scenario, log)
-    with monkeypatch.context() as older:
-        older.setattr(checkpoints, "FIRST_POINTER_NUMBER", 1)
-        older.setattr(recovery, "continue_from_archive", do_nothing)
-        starting = asyncio.create_task(start_gateway(scenario))
-        await asyncio.sleep(3)
-    assert not starting.done()
-    await starting
-    await check_complete(scenario, log)
 
 
 @pytest.mark.more

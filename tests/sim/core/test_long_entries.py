@@ -12,11 +12,10 @@ from corfu.config import LinkSettings
 from corfu.errors import AppendError
 from corfu.fastpath import native
 from corfu.formats.entry import encode_entry, headers_of
-from corfu.formats.filters import ALL_SLOTS
 from corfu.link.control import is_transfer
 from corfu.link.reassembly import Reassembly
 from corfu.link.transfer import BodyTransfer
-from corfu.messages import KIND_OF, READ_BURST, ReadFiltered, Write
+from corfu.messages import KIND_OF, Write
 from corfu.storage_units.settings import UnitSettings
 from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from corfu.tools.lab.sim.machine.network import NetworkSettings
@@ -140,18 +139,6 @@ def test_long_entry_is_read_with_one_request_even_through_a_small_buffer(buffer)
         assert bool(world.network.counters.overflowed) == (buffer == 20)
 
     run(steps, native_share=1.0, chains=1)
-
-
-@pytest.mark.parametrize("native_share", [0.0, 1.0])
-def test_read_that_allows_a_long_burst_gets_a_transfer(native_share):
-    async def steps(world, log, _reader):
-        offset, endpoint = await log.append_entry(LONG), log.endpoint
-        limits, tail = (offset, offset + 1, 1, 200), world.units[1].address
-        read = ReadFiltered(endpoint.new_request(), 1, *limits, READ_BURST, ALL_SLOTS, ())
-        assert (await endpoint.ask(tail, read, 1)).entries[0].entry == LONG
-        assert endpoint.is_receiving(tail, endpoint.new_request(), 0.01)
-
-    run(steps, native_share=native_share, chains=1)
 
 
 @needs_fast_path

@@ -11,7 +11,8 @@ from corfu.gateway.core.access import POLL_EVERY_S
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.state.errors import Code
 from corfu.keys import Role, ScramHash
-from corfu.messages import GATEWAYS_GROUP, GetLogins, GroupHeartbeat
+from corfu.messages import GATEWAYS_GROUP, FindLogins, GroupHeartbeat
+from corfu.messages.overloads import first_heartbeat_number
 from corfu.sequencer.state.groups import find_group
 from corfu.tools.cli.gateways.gateway import MECHANISMS
 from corfu.tools.lab.sim.gateway.kafka_hosts import GatewayHost
@@ -163,13 +164,24 @@ async def test_only_a_writer_key_gets_verifiers_or_gateway_membership(world):
         with pytest.raises(AccessError, match="takes a writer's key"):
             await driver.ask(world.leader.address, kind(driver.new_request(), *fields), 1)
 
-    ask = GetLogins, "admin", ScramHash.SHA256
+    ask = FindLogins, "admin", None, ScramHash.SHA256
     assert (await world.answers(world.leader, None, *ask)).logins == ()
     await world.order("require")
     await is_denied(*ask)
     assert len((await world.answers(world.leader, writer, *ask)).logins) == 1
     await started(world)
     group, _ = find_group(world.agreed(), GATEWAYS_GROUP)
-    heartbeat = GroupHeartbeat, GATEWAYS_GROUP, group, 7, 1, "", (), (), (), False
+    heartbeat = (
+        GroupHeartbeat,
+        GATEWAYS_GROUP,
+        group,
+        7,
+        first_heartbeat_number(0),
+        "",
+        (),
+        (),
+        (),
+        False,
+    )
     await is_denied(*heartbeat)
     assert (await world.answers(world.leader, writer, *heartbeat)).lease_ms == 2100

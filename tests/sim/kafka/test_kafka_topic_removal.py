@@ -4,13 +4,10 @@ import asyncio
 import random
 
 import pytest
-from msgspec import structs
 
 from corfu.client.directory.client import SHAPES_EVERY_S
 from corfu.client.directory.stream_listing import StreamListing
-from corfu.errors import UnknownStreamError
-from corfu.formats.entry import encode_entry
-from corfu.formats.labels import Label, encode_headers
+from corfu.errors import UnknownStreamError, UsageError
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.kafka.broker.stream_removal import remove_streams
@@ -192,25 +189,13 @@ def test_group_is_not_created_on_a_stream_that_was_removed_after_the_request():
     assert CreateGroup("g", (stream,), Position(0, 0)).apply(directory) == GroupProblem.NO_STREAM
 
 
-async def ids_for_older_client(log, *topics):
-    """Look up streams as a client of 038a95d does, which appends with any id that it has cached."""
-    request = GetShapes(log.endpoint.new_request(), topics)
-    return dict(map(structs.astuple, (await log.directory.ask(request, 1e9, "find")).streams))
-
-
-@pytest.mark.more
 @pytest.mark.rule("used-streams-stay")
-@scenario_test(settings=KEEP_NONE)
-async def test_stream_whose_id_an_older_client_has_read_stays(scenario):
+@scenario_test()
+async def test_client_that_would_append_with_ids_that_it_has_only_read_gets_none(scenario):
     log = await scenario.log()
-    for name in ("t", "unused"):
-        await scenario.create(name)
-    cached = await ids_for_older_client(log, "t", "missing")
-    await delete(scenario, "t", "unused")
-    await asyncio.sleep(REMOVED_S)
-    assert streams(scenario) == ["t"]
-    await log.append_entry(encode_entry([b"late"], 1, encode_headers([Label(cached["t"])])))
-    assert await read(await scenario.log(), "t") == [b"late"]
+    await scenario.create("t")
+    with pytest.raises(UsageError, match="upgrade corfu-log"):
+        await log.directory.ask(GetShapes(log.endpoint.new_request(), ("t",)), 1e9, "find")
 
 
 @pytest.mark.more

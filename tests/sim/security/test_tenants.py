@@ -27,8 +27,6 @@ from corfu.messages import (
     TENANTS_LEVEL,
     Cell,
     ChangeRights,
-    GetLogins,
-    ListKeys,
     ListRights,
 )
 from tests.sim.cluster import keyed_test
@@ -60,7 +58,7 @@ def pointer(level, number):
     return Cell(POINTER_CELL, number, level.to_bytes(2) + bytes(40))
 
 
-@pytest.mark.rule("password-only", "old-gateways-know-none", "mark-is-checked")
+@pytest.mark.rule("password-only", "mark-is-checked")
 @keyed_test(replicas=1)
 async def test_only_a_marked_key_gets_a_tenants_login_and_no_server_accepts_the_tenant(world):
     shop, gateway = await with_shop(world), await marked_gateway(world)
@@ -83,10 +81,6 @@ async def test_only_a_marked_key_gets_a_tenants_login_and_no_server_accepts_the_
     with pytest.raises(NotMarkedError):
         await unmarked.change([RightsChange("shop", (PRICES,))], world.within(), admin="admin")
 
-    admin = world.first.first_admin()
-    assert not (await world.answers(world.leader, admin, GetLogins, "shop", SHA256)).logins
-    old_listing = await world.answers(world.leader, admin, ListKeys)
-    assert "shop" not in [each.label for each in old_listing.keys]
     assert "shop" in [each.label for each in (await world.order("list")).keys]
     assert shop.secret != derive(world.first.secret, b"corfu key", shop.cluster + shop.name[4:])
     name = key_name(world.first.id, Role.WRITER, number_of(shop.name))

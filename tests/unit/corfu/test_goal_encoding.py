@@ -1,4 +1,4 @@
-"""The encoding of goals, which older releases must still read."""
+"""The encoding of goals, in stored logs and in a status."""
 
 import cbor2
 import pytest
@@ -9,7 +9,6 @@ from corfu.cluster.goals import (
     GoalRecord,
     GoalStatus,
     unwrap_from_status,
-    wrap_for_status,
 )
 from corfu.errors import WireError
 from corfu.formats import schema
@@ -29,14 +28,14 @@ def test_goal_without_parameters_has_only_the_released_encoding():
 
 @pytest.mark.parametrize("parameters", [(), (3, 2)])
 @pytest.mark.parametrize("kind", list(GoalKind)[5:])
-def test_new_goal_in_a_status_is_a_cancelled_one_for_older_tools(kind, parameters):
+def test_goal_in_a_status_is_read_with_and_without_a_wrapper(kind, parameters):
     record = GoalRecord(Goal(ID, kind, (1,), parameters=parameters), GoalStatus.ACTIVE, "")
-    sent = wrap_for_status(record)
-    assert cbor2.loads(schema.pack(sent))[:2] == [[ID, 3, [], None, 0], 3]
-    assert unwrap_from_status(sent) == record
+    detail = schema.pack(record).hex()
+    wrapped = GoalRecord(Goal(ID, GoalKind.ADD_CHAIN, ()), GoalStatus.CANCELLED, detail)
+    assert unwrap_from_status(wrapped) == unwrap_from_status(record) == record
 
 
-def test_goal_of_a_later_release_in_a_status_stays_cancelled():
+def test_wrapped_goal_of_an_unknown_kind_stays_cancelled():
     detail = cbor2.dumps([[ID, 99, [], None, 0], 1, ""]).hex()
     sent = GoalRecord(Goal(ID, GoalKind.ADD_CHAIN, ()), GoalStatus.CANCELLED, detail)
     assert unwrap_from_status(sent) == sent

@@ -10,7 +10,6 @@ from corfu.cluster.goals import (
     GoalRecord,
     GoalStatus,
     unwrap_from_status,
-    wrap_for_status,
 )
 from corfu.formats.archive_filter import ArchiveFilter
 from corfu.messages import overloads as o
@@ -147,7 +146,6 @@ def test_newer_goal_is_the_hexadecimal_detail_of_a_cancelled_one():
     id_, detail = bytes(16), "838550" + "00" * 16 + "06820102f6000160"
     record = GoalRecord(Goal(id_, GoalKind.RETIRE_CHAIN, (1, 2)), GoalStatus.ACTIVE, "")
     wrapped = GoalRecord(Goal(id_, GoalKind.ADD_CHAIN, ()), GoalStatus.CANCELLED, detail)
-    assert wrap_for_status(record) == wrapped
     assert unwrap_from_status(wrapped) == record
 
 

@@ -17,9 +17,6 @@ const READ_OPEN: u32 = 4;
 /// The flag of a `ReadFiltered` that stays parked after a reply.
 const READ_PUSH: u32 = 8;
 
-/// The `ReadFiltered` flags that older clients send. They have no effect.
-const READ_IGNORED: u32 = 2 | 16;
-
 /// Decodes the body of a `ReadFiltered` or `ReadPartial`. Returns None if it is malformed or
 /// needs Python. The last result is true if the read asks for pushes.
 pub fn decode(message: &Message<'_>) -> Option<(Read, Filter, bool)> {
@@ -29,7 +26,6 @@ pub fn decode(message: &Message<'_>) -> Option<(Read, Filter, bool)> {
     let (flags, slots, count) = (fixed.u32(), fixed.u64(), usize::from(fixed.u16()));
     let (flags, lists_open) = (flags & !READ_OPEN, flags & READ_OPEN != 0);
     let (flags, pushes) = (flags & !READ_PUSH, flags & READ_PUSH != 0);
-    let flags = flags & !READ_IGNORED;
     let (streams, choice) = streams.split_at_checked(4 * count)?;
     let is_supported = if message.head.kind == READ_PARTIAL {
         let choice = RecordChoice::decode(choice)?;

@@ -118,8 +118,7 @@ def give_all(chain: Chain, message: Write, *, to: tuple[int, ...] = (1, 2, 3)) -
 
 def test_unit_reports_its_features_also_if_offers_are_disabled() -> None:
     query = GetFeatures(request())
-    bits_of_release_0_5 = (0, 2, 3, 8, 10, 11, 13, 15, 16, 17, 20, 22, 24)
-    features = sum(1 << bit for bit in bits_of_release_0_5)
+    features = 1 | 1 << 24
     assert Bench.fresh(1).reply(query) == FeaturesAre(query.request, features)
     older = Bench.fresh(1, replace(SETTINGS, offers=False))
     older.epoch(THREE)

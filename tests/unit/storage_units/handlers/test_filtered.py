@@ -15,7 +15,6 @@ from corfu.formats.partial import NO_RECORDS, RecordChoice, encode_partial
 from corfu.messages import (
     READ_HEADS,
     READ_PUSH,
-    READ_SLOTS,
     Durable,
     Entries,
     Forward,
@@ -287,11 +286,11 @@ SHARED_RECORDS = [bytes([number]) * (400 + number) for number in range(4)]
 
 
 @WHERE
-@pytest.mark.parametrize("flags", [READ_SLOTS, READ_SLOTS | READ_HEADS])
-def test_slots_flag_of_older_clients_is_accepted_and_entries_are_sent_whole(where, flags):
+@pytest.mark.parametrize("flags", [2, 16, 16 | READ_HEADS])
+def test_unused_flag_is_refused(where, flags):
     whole = encode_entry(SHARED_RECORDS, 7, SHARED)
     sends = unit_with(whole, where=where).give(filtered_read(flags=flags, slots=1))
-    assert [each.entry for send in sends for each in send.message.entries] == [whole]
+    assert [send.message.reason for send in sends] == [Reason.MALFORMED]
 
 
 def partial_read(choice=RecordChoice(0, 1 | 1 << 15), **changes):  # noqa: B008 - it is immutable

@@ -15,7 +15,7 @@ from corfu.client.settings import ClientSettings
 from corfu.cluster.rights import Operation, QuotaChange, QuotaKind, ResourceType, RightsChange, Rule
 from corfu.errors import NotMarkedError
 from corfu.keys import AccessKey, Role, ScramHash, cluster_key_of, number_of
-from corfu.messages import FindLogins, GetLogins, LoginsAre, LoginsFound
+from corfu.messages import FindLogins, LoginsFound
 from corfu.tools.lab.sim.machine.randomness import generator
 from corfu.tools.lab.sim.world import World
 
@@ -23,7 +23,7 @@ from .invariants import RuleBroken
 
 T = TypeVar("T")
 
-RULES = ("mark-is-checked", "old-gateways-know-none", "rights-in-directory")
+RULES = ("mark-is-checked", "rights-in-directory")
 """Rule names. Each violation message starts with one."""
 
 _TENANT, _MARKED, _UNMARKED = "tenant", "marked", "unmarked"
@@ -96,9 +96,6 @@ class TenantAuditor:
         rights = set(found.rules.rules), found.quotas.produce_bytes_per_s
         if rights != (self._rules, self._rate):
             raise RuleBroken(f"rights-in-directory: {rights}, not {self._rules, self._rate}")
-        message = GetLogins(cluster.endpoint.new_request(), _TENANT, ScramHash.SHA256)
-        if (await directory.expect(LoginsAre, message, deadline, "check a login")).logins:
-            raise RuleBroken("old-gateways-know-none: GetLogins returns a tenant")
 
     async def _check_unmarked(
         self, keys: dict[str, AccessKey], _: KeyAdmin, deadline: float
