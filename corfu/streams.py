@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, cast
 
 from corfu.api.internals import LogInternals
 from corfu.api.policy_arguments import Duration, checked_delay, checked_policy
-from corfu.client.appends.large_limits import check_record_size
+from corfu.client.appends.large_limits import check_large
 from corfu.client.appends.packing import Call, EntrySize, Submitted
 from corfu.client.directory.client import checked_streams
 from corfu.errors import UnwrittenError, UsageError
@@ -226,7 +226,7 @@ class Stream:
             data, key, headers, time_us
         )
         if record.label_bytes + len(record.data or b"") > _SMALL_BYTES:
-            check_record_size(record, large=self._log.backend.allows_large)
+            check_large((record,))
         return record
 
     def _delayed(self, headers: GivenHeaders, delay: Duration) -> Headers:
@@ -332,10 +332,9 @@ class Stream:
             data, key, headers, time_us
         )
         if record.label_bytes + len(record.data or b"") > _SMALL_BYTES:
-            backend = self._log.backend
-            check_record_size(record, large=backend.allows_large)
+            check_large((record,))
             if EntrySize((record,)).is_large:
-                deadline = self._log.deadline(timeout)
+                backend, deadline = self._log.backend, self._log.deadline(timeout)
                 future = backend.begin_buffer(backend.new_buffer(record), deadline)
                 return Submitted(Call((), deadline, future, self._log.now()), 0)
         return self._log.backend.submit(record, self._log.deadline(timeout))

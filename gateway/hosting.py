@@ -48,14 +48,11 @@ class ClusterOptions:
     dictionaries: tuple[bytes, ...]
 
     @asynccontextmanager
-    async def connect(
-        self, *, large: bool = False, link: LinkSettings | None = None
-    ) -> AsyncIterator[LogClient]:
+    async def connect(self, *, link: LinkSettings | None = None) -> AsyncIterator[LogClient]:
         """Provide the gateway's client. See `corfu.connect`."""
         log = await corfu.connect(
             self.cluster,
             timeout=self.timeout_s,
-            large=large,
             dictionary=self.dictionaries or None,
             link=link,
         )

@@ -213,19 +213,12 @@ class Backend(abc.ABC):
     """Callbacks for each table that has been removed from `guarded`."""
     on_removed: list[Callable[[StreamId], None]]
     """Callbacks for each known stream that has lost its name (rule `removal-waits`)."""
-    large: bool | None = None
-    """See `ClientSettings`."""
     has_write_marks = False
     """Whether `write_marks` can validate cached rows."""
     row_cache_bytes: int | None = None
     """See `ClientSettings`."""
     is_read_only = False
     """Whether the log was opened with a reader's key."""
-
-    @property
-    def allows_large(self) -> bool:
-        """Whether calls may need a large append (`corfu.formats.large`)."""
-        return self.large is not False
 
     @property
     @abc.abstractmethod

@@ -11,10 +11,10 @@ from functools import cached_property
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from corfu.api.context import LogContext
-from corfu.client.appends.large_limits import check_large, check_record_size
+from corfu.client.appends.large_limits import check_large
 from corfu.client.appends.packing import AnyRecord, chunks, positions_from
 from corfu.config import ENTRY_BYTES_MAX
-from corfu.errors import AppendError, TooLargeError
+from corfu.errors import AppendError
 from corfu.formats.labels import NewRecord
 from corfu.messages import SlotMapping
 from corfu.places import Edge, checked_offset, trim_end
@@ -132,20 +132,14 @@ class LogInternals(LogContext):
 
     async def append_all(self, records: tuple[AnyRecord, ...], deadline: float) -> list[Position]:
         """Append validated records, entry by entry. See `Log.append_many`."""
-        parts, large = chunks(records, ENTRY_BYTES_MAX), self.backend.allows_large
+        parts = chunks(records, ENTRY_BYTES_MAX)
         if len(parts) > 1 and len({getattr(each, "stream", None) for each in records}) > 1:
-            if not large:
-                raise TooLargeError(
-                    "records of several streams must fit in one entry (1 MiB, and 64 KB of keys "
-                    f"and headers), which holds only {len(parts[0]):,} of these {len(records):,}: "
-                    "append fewer at a time, or open the log with large=True"
-                )
             check_large(records)
             parts = [records]
         for first in [part[0] for part in parts if len(part) == 1]:
-            # The record may come from the `Stream.record` of a log that allows large appends.
+            # A caller may have built the record without `Stream.record`.
             if isinstance(first, NewRecord):
-                check_record_size(first, large=large)
+                check_large((first,))
         appended: list[Position] = []
         # A log that keeps the order of calls queues all parts now, so later calls stay behind them.
         # Any other could store a part after an earlier one has failed, so it sends one at a time.

@@ -329,7 +329,6 @@ def connect(
     *,
     key: KeyFile | AccessKey | None = None,
     ordered: bool = False,
-    large: bool | None = None,
     timeout: float | None = None,
     compression: CodecName | Compression | None = None,
     dictionary: Dictionary | Sequence[Dictionary] | None = None,
@@ -350,9 +349,6 @@ def connect(
             credential corfu.key, then to no key.
         ordered: Keep one entry in flight at a time, so that log order is call order even across
             failures. If an append fails, those queued behind it are not appended.
-        large: Allow a record of a stream, or one call with records of several streams, to have up
-            to 16 MiB. That is the default. With False, the limit is one entry of 1 MiB. Followers
-            wait while such an append is sent, which must take at most a few seconds.
         timeout: Default timeout of each call in seconds, including opening. Defaults to 30.
         compression: "zstd" or "lz4" to compress each appended entry, or a `Compression` for more
             options. It helps when the network is the bottleneck. Any client with the `compression`
@@ -386,8 +382,6 @@ def connect(
     settings = settings or ClientSettings()
     if ordered:
         settings = replace(settings, ordered=True)
-    if large is not None:
-        settings = replace(settings, large=bool(large))
     if (timeout_s := checked_timeout(timeout)) is not None:
         settings = replace(settings, timeout_s=timeout_s)
     chosen = compression_of(settings.compression, compression, dictionaries_of(dictionary))

@@ -16,9 +16,6 @@ class ClientSettings(Struct, frozen=True, kw_only=True):
     ordered: bool = False
     """Keep one entry in flight at a time, so log order is call order even across failures."""
 
-    large: bool | None = None
-    """Allow appends to streams that do not fit in one entry. See `corfu.connect`."""
-
     part_bytes: int = 60_000
     """Size of the parts of a large append, before compression. It has at most 1,024 parts."""
 

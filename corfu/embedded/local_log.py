@@ -40,7 +40,6 @@ class LocalLog(Log):
         new_lock: Callable[[], AbstractContextManager[object]] = nullcontext,
         lease_clock: Callable[[], float] | None = None,
         row_cache_bytes: int | None = None,
-        large: bool | None = None,
     ) -> None:
         """Create a log on an opened store. Programs use `corfu.local` instead.
 
@@ -57,12 +56,10 @@ class LocalLog(Log):
             new_lock: Returns a lock for a group member that other threads use.
             lease_clock: The clock of group members. The default is that of `loop`.
             row_cache_bytes: See `ClientSettings`.
-            large: See `corfu.connect`.
         """
         context = LocalContext(store, worker, loop, wall_us, codec or EntryCodec(Compression()))
         self._backend = LocalBackend(context, on_close)
         self._backend.row_cache_bytes = row_cache_bytes
-        self._backend.large = large
         internals = LogInternals(
             self._backend,
             now=loop.time,

@@ -50,14 +50,12 @@ class LocalLogOpener(LogOpener[LocalLog]):
         codec: EntryCodec,
         trace: Trace | None,
         row_cache_bytes: int | None = None,
-        large: bool | None = None,
     ) -> None:
         self._path = path
         self._settings = settings
         self._codec = codec
         self._trace = trace
         self._row_cache_bytes = row_cache_bytes
-        self._large = large
 
     async def _open(self) -> LocalLog:
         loop = asyncio.get_running_loop()
@@ -96,7 +94,6 @@ class LocalLogOpener(LogOpener[LocalLog]):
             new_lock=new_lock,
             lease_clock=time.monotonic,
             row_cache_bytes=self._row_cache_bytes,
-            large=self._large,
         )
         guard = UnclosedLogGuard(lambda: log.appending)
         log.lifetime = lifetime
@@ -115,7 +112,6 @@ def local(
     dictionary: Dictionary | Sequence[Dictionary] | None = None,
     tracing: Tracing = False,
     row_cache_bytes: int | None = None,
-    large: bool | None = None,
 ) -> LocalLogOpener:
     """Open an embedded log in a folder, creating it if needed. Only one process can use it.
 
@@ -130,7 +126,6 @@ def local(
         dictionary: See `corfu.connect`.
         tracing: See `corfu.connect`.
         row_cache_bytes: See `ClientSettings`.
-        large: See `corfu.connect`. By default, large appends are allowed.
 
     Raises:
         UsageError: A size or a dictionary is invalid, or a library for `compression` or
@@ -155,7 +150,6 @@ def local(
         EntryCodec(chosen, native()),
         trace_of(tracing),
         row_cache_bytes,
-        large,
     )
 
 

@@ -44,7 +44,6 @@ def connect(
     *,
     key: KeyFile | AccessKey | None = None,
     ordered: bool = False,
-    large: bool | None = None,
     timeout: float | None = None,
     compression: CodecName | Compression | None = None,
     dictionary: Dictionary | Sequence[Dictionary] | None = None,
@@ -59,7 +58,6 @@ def connect(
         cluster,
         key=key,
         ordered=ordered,
-        large=large,
         timeout=timeout,
         compression=compression,
         dictionary=dictionary,
@@ -80,14 +78,12 @@ def local(
     dictionary: Dictionary | Sequence[Dictionary] | None = None,
     tracing: Tracing = False,
     row_cache_bytes: int | None = None,
-    large: bool | None = None,
 ) -> SyncLog:
     """Open the embedded log in a folder. See `corfu.local`."""
     opening = corfu.local(
         path,
         file_bytes=file_bytes,
         row_cache_bytes=row_cache_bytes,
-        large=large,
         compression=compression,
         dictionary=dictionary,
         tracing=tracing,

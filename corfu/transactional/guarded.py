@@ -24,15 +24,15 @@ async def open_guarded(
 
 
 def check_one_append(
-    records: tuple[NewRecord, ...], *, large: bool, progress_bytes: int = 0
+    records: tuple[NewRecord, ...], *, large: bool = True, progress_bytes: int = 0
 ) -> None:
-    """Raise TooLargeError unless the records fit in one entry, or in an allowed `large` append."""
+    """Raise TooLargeError unless the records fit in one entry or, with `large`, one append."""
     if not EntrySize(records).is_large:
         return
     if not large:
         what = f"these {len(records):,} records must be appended atomically, but exceed"
         raise TooLargeError(
             f"{what if len(records) > 1 else 'the record exceeds'} one entry (1 MiB, and 64 KB of "
-            "keys and headers): write less at a time, or open the log with large=True"
+            "keys and headers): write less at a time"
         )
     check_large(records, progress_bytes)

@@ -256,8 +256,8 @@ class Processor:
             with tx._running():
                 progress = await self._handle(tx, records, processed)
             await self._caller.in_loop(self._check_outputs(tx))
-            # A large append delays readers, so by default it is used only for a single record.
-            large = None if progress.records <= 1 else False
+            # A large append delays readers, so it is used only for a single record.
+            large = progress.records <= 1
             await self._caller.in_loop(self._turns.commit(tx, self._has_backlog, large=large))
         except TooLargeError as error:
             # Rule `one-entry`.

@@ -98,7 +98,7 @@ async def append_if_unchanged(
     backend, snapshot = log.backend, Offset(0) if since is None else checked_offset(since)
     if not records:
         return []
-    check_one_append(records, large=backend.allows_large)
+    check_one_append(records)
     keys = written_keys(records, {each.stream for each in records})
     try:
         streams = [

@@ -258,7 +258,7 @@ class Table:
     async def _write(self, key: bytes, value: bytes | None, timeout: float | None) -> Position:
         log, record, open_table = self._log, self._record(key, value), self._open
         deadline = log.deadline(timeout)
-        check_one_append((record,), large=log.backend.allows_large)
+        check_one_append((record,))
         while True:
             try:
                 stream = (await open_table(deadline)).stream

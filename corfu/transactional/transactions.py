@@ -333,16 +333,13 @@ class Transaction:
         self._has_ended = True
         self._reads.end()
 
-    async def _commit(self, *, large: bool | None = None) -> None:
-        """Append the writes, if any.
-
-        With `large`, that may be a large append whatever the log's setting is. If it is False, the
-        caller can split its work, so only a log with `large=True` makes one.
+    async def _commit(self, *, large: bool = True) -> None:
+        """Append the writes, if any, in one entry, or with `large` in a large append.
 
         Without writes, the transaction took effect in its snapshot. Raises TooLargeError, and the
         errors of `Log.append`.
         """
-        backend, tables = self._log.backend, self._written_tables
+        tables = self._written_tables
         rows = [tables[name]._record(key, value) for (name, key), value in self._writes.items()]
         if not (records := (*rows, *self._appends)):
             if self._reads.is_unconfirmed:
@@ -350,8 +347,7 @@ class Transaction:
             await self._reads.confirm_tables(self._deadline())
             return
         try:
-            may_be_large = backend.allows_large if large is None else large or bool(backend.large)
-            self._check_size(records, large=may_be_large)
+            self._check_size(records, large=large)
         except TooLargeError:
             # The writes may be this large only because the function has read outdated rows.
             if self._reads.is_unconfirmed:

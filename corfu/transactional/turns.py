@@ -103,7 +103,7 @@ class TurnPolicy:
             lock.turn_ends_at = start + min(max(_TURN_S_MIN, turn_s), _TURN_S_MAX)
         return lock.turn_ends_at
 
-    async def commit(self, tx: Transaction, has_backlog: bool, *, large: bool | None) -> None:
+    async def commit(self, tx: Transaction, has_backlog: bool, *, large: bool) -> None:
         """Commit an attempt. The turn continues if it has time for another such batch."""
         lock, handled_at = self._lock, self._log.now()
         was_locked = lock.is_held

@@ -11,7 +11,7 @@ from .planting import edit
 
 
 def _large_options(**changes):
-    client = ClientSettings(large=True, part_bytes=1024, hole_timeout_s=0.01)
+    client = ClientSettings(part_bytes=1024, hole_timeout_s=0.01)
     own = {"large_writers": 2, "clients": 1, "append_gap_s": 0.2, "seconds": 1.0, **changes}
     return sim_options(client=client, **own)
 

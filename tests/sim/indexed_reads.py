@@ -52,7 +52,6 @@ def describe_difference(call, result, expected):
 def new_scenario(seed, *, archive, kafka, native_share, chains=None):
     rng = random.Random(f"cluster-{seed}")
     client = ClientSettings(
-        large=True,
         part_bytes=8000,
         compression=Compression(rng.choice((None, "zstd", "lz4"))),
         read_bytes=rng.choice((2000, 60_000)),

@@ -14,7 +14,7 @@ KEY = random.Random(1).randbytes(70_000)
 
 
 def run_large(steps, settings=None, **options):
-    client = ClientSettings(**{"large": True, "part_bytes": 20_000, **(settings or {})})
+    client = ClientSettings(**{"part_bytes": 20_000, **(settings or {})})
     run(steps, **{"client": client, "datagram_bytes_max": 32 << 10, "chains": 1, **options})
 
 

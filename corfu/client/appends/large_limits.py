@@ -1,38 +1,16 @@
-"""Size checks for stream records, with and without large appends (`corfu.formats.large`)."""
+"""The size limits of a large append (`corfu.formats.large`)."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
 from corfu.client.appends.packing import AnyRecord, EntrySize
-from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import TooLargeError
 from corfu.formats.entry import RECORD_LENGTH_BYTES
-from corfu.formats.labels import HEADERS_BYTES_MAX, RUNS_MAX, NewRecord, frame_bytes
+from corfu.formats.labels import RUNS_MAX, NewRecord, frame_bytes
 from corfu.formats.large import LARGE_BYTES_MAX, LARGE_LABEL_BYTES_MAX, LARGE_RECORDS_MAX
 
-_NEEDS_LARGE = "this record needs large=True"
-
 _HEADER_NAME_BYTES_MAX = 2**16 - 1
-
-
-def check_record_size(record: NewRecord, *, large: bool) -> None:
-    """Raise TooLargeError unless a record fits in an entry or, with `large`, a large append."""
-    if large or len(record.data or b"") > LARGE_BYTES_MAX:
-        check_large((record,))
-        return
-    most = HEADERS_BYTES_MAX - frame_bytes(record.columns, 1, 1)
-    if record.label_bytes > most:
-        raise TooLargeError(
-            f"{_NEEDS_LARGE}: its key and headers of {record.label_bytes} bytes exceed the limit "
-            f"of {most}"
-        )
-    size, over = len(record.data or b""), EntrySize((record,)).entry_bytes - ENTRY_BYTES_MAX
-    if over > 0:
-        raise TooLargeError(
-            f"{_NEEDS_LARGE}: with its key and headers, a record of {size} bytes exceeds the limit "
-            f"of {size - over}"
-        )
 
 
 def check_large(records: Sequence[AnyRecord], progress_bytes: int = 0) -> None:

@@ -59,7 +59,7 @@ def erase_synchronously(address):
 async def test_purge_leaves_no_value_in_any_folder(tmp_path):
     async with (
         archived_cluster(tmp_path, replicas=2, archivers=2, gateways=1) as cluster,
-        corfu.connect(cluster.cluster, large=True) as log,
+        corfu.connect(cluster.cluster) as log,
         corfu.connect(cluster.cluster, compression="lz4") as compressing,
     ):
         orders = log.stream("orders")

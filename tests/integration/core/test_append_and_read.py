@@ -24,7 +24,7 @@ def shell(script, cluster, folder):
 
 
 def test_jsonl_copies_records_exactly(cluster, tmp_path):
-    with corfu.sync.connect(cluster, large=True) as log:
+    with corfu.sync.connect(cluster) as log:
         one, other = log.stream("one"), log.stream("other")
         headers = [("h", b"\xff"), ("h", None), ("é\n", b"")]
         log.append_many(
@@ -37,7 +37,7 @@ def test_jsonl_copies_records_exactly(cluster, tmp_path):
         one.append(b"\0" * 1_100_000)
         one.append("\ufeff\u202e".encode())
         end = log.tail()
-        copy = f"corfu read -o jsonl --to {end} | corfu append --jsonl --large -o json"
+        copy = f"corfu read -o jsonl --to {end} | corfu append --jsonl -o json"
         assert json.loads(shell(copy, cluster, tmp_path))["records"] == 5
 
         def contents(*bounds):

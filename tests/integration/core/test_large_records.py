@@ -28,7 +28,6 @@ def test_commands_append_and_read_a_long_line_only_in_a_stream(cluster):
     lines = b"first\n" + b"x" * 2_000_000 + b"\nlast\n"
     refused = command("append", cluster=cluster, stdin=lines[6:])
     assert "--stream allows" in complaint(refused)
-    assert b"add --stream" in command("append", "--large", cluster=cluster).stderr
     totals = json.loads(told("append --stream lines -o json", lines))
     assert totals["records"] == 3
     assert told("read --stream lines") == told(f"read --from {start}") == lines

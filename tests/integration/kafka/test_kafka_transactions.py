@@ -73,7 +73,7 @@ async def test_records_of_10_mb_pass_between_kafka_and_native_clients(tmp_path):
             producer.produce("t", value)
             assert producer.flush(DEADLINE_S) == 0
             end(DEADLINE_S)
-        async with asyncio.timeout(DEADLINE_S), corfu.connect(cluster.cluster, large=True) as log:
+        async with asyncio.timeout(DEADLINE_S), corfu.connect(cluster.cluster) as log:
             following = log.stream("t").follow(corfu.EARLIEST)
             assert [(await anext(following)).data for _ in range(2)] == [plain, committed]
             await following.aclose()

@@ -107,19 +107,17 @@ def test_transaction_that_is_too_large_names_the_remedy_and_writes_nothing(clien
         for _ in range(2 * megabytes):
             tx.append(f"{api}.blobs", bytes(500_000))
 
-    log, large = client.connect(large=False), client.connect()
+    log = client.connect()
     client.wait(log.transact(write, log, 1))
     tail = client.wait(log.tail())
-    with pytest.raises(corfu.TooLargeError, match="write less at a time, or open the log with"):
-        client.wait(log.transact(write, log, 2))
     with pytest.raises(corfu.TooLargeError, match="append less at a time"):
-        client.wait(large.transact(write, large, 20))
-    with pytest.raises(corfu.TooLargeError, match="large=True"):
-        client.wait(log.table(f"{api}.sizes").put("megabytes", bytes(2_000_000)))
+        client.wait(log.transact(write, log, 20))
+    with pytest.raises(corfu.TooLargeError, match="append less at a time"):
+        client.wait(log.table(f"{api}.sizes").put("megabytes", bytes(20_000_000)))
     assert client.wait(log.tail()) == tail
     assert client.wait(log.table(f"{api}.sizes").get("megabytes")) == b"1"
 
-    client.wait(large.transact(write, large, 2))
+    client.wait(log.transact(write, log, 2))
     assert client.wait(log.table(f"{api}.sizes").get("megabytes")) == b"2"
     assert len(client.scan(log.stream(f"{api}.blobs"))) == 6
 

@@ -123,4 +123,4 @@ def dictionary_client():
     """Return the settings of a client that compresses with a dictionary, which archivers lack."""
     rows = [b'{"number": %d, "item": "%s"}' % (n, b"ab" * (n % 20)) for n in range(1000)]
     dictionary = zstandard.train_dictionary(1024, rows).as_bytes()
-    return ClientSettings(large=True, compression=Compression("zstd", dictionaries=(dictionary,)))
+    return ClientSettings(compression=Compression("zstd", dictionaries=(dictionary,)))

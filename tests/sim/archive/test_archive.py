@@ -8,7 +8,6 @@ from msgspec.structs import replace
 
 import corfu
 from corfu.client.directory.keys import KeyAdmin
-from corfu.client.settings import ClientSettings
 from corfu.errors import ArchiveFileError, JunkError, LostError, TrimmedError, UsageError
 from corfu.keys import ClusterKey
 from corfu.tools.cli.reports.key_status import key_lines
@@ -77,7 +76,7 @@ async def test_seek_and_junk_are_answered_from_the_archive(scenario):
 
 
 @pytest.mark.more
-@archive_test(client=ClientSettings(large=True))
+@archive_test()
 async def test_large_append_is_joined_in_the_archive(scenario):
     log = await scenario.archive_on()
     data = bytes(range(256)) * 6000

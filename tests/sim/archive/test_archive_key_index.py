@@ -185,7 +185,7 @@ async def test_key_of_a_missing_or_abandoned_file_is_an_error(scenario):
     assert key_index_name(name) not in indexes_in(scenario.bucket.objects)
 
 
-@bucket_test(gateways=1, client=ClientSettings(large=True, compression=Compression("zstd")))
+@bucket_test(gateways=1, client=ClientSettings(compression=Compression("zstd")))
 async def test_kafka_batches_and_large_and_compressed_entries_are_indexed(scenario):
     log = await scenario.bucket_on()
     await scenario.create("t", 2)

@@ -8,7 +8,6 @@ from unittest.mock import patch
 import pytest
 
 from corfu.archiver.worker.compaction import Compaction
-from corfu.client.settings import ClientSettings
 from corfu.errors import TrimmedError, WireError
 from corfu.formats.archive_results import FileChunk, decode_result, encode_result
 from corfu.places import LATEST
@@ -52,7 +51,7 @@ async def test_trim_of_a_stream_returns_only_when_every_unit_has_evicted(scenari
 @pytest.mark.more
 @pytest.mark.parametrize("deletion", ["compaction", "trim"])
 def test_scan_turns_to_the_archive_when_the_parts_of_a_large_append_are_evicted(deletion):
-    @archive_test(client=ClientSettings(large=True))
+    @archive_test()
     async def play(scenario):
         log = await scenario.archive_on(hot_s=3600)
         stream = log.stream("s")
@@ -76,7 +75,7 @@ def test_scan_turns_to_the_archive_when_the_parts_of_a_large_append_are_evicted(
 
 
 @pytest.mark.more
-@archive_test(client=ClientSettings(large=True))
+@archive_test()
 async def test_scan_keeps_its_extended_end_when_it_turns_to_the_archive_again(scenario):
     log = await scenario.archive_on(hot_s=3600)
     stream = log.stream("s")

@@ -8,7 +8,6 @@ from corfu.archiver.rebuild import ManifestRebuild
 from corfu.archiver.worker import native_offsets
 from corfu.archiver.worker.checkpointer import Checkpointer
 from corfu.client.directory.trim_holds import release_trim_limit
-from corfu.client.settings import ClientSettings
 from corfu.cluster.archive_counts import COUNTS_CELL, missing_offsets_warning
 from corfu.cluster.features import ClusterFeature
 from corfu.gateway.kafka import messages as m
@@ -91,7 +90,7 @@ def test_offsets_do_not_depend_on_when_the_first_gateway_starts():
         await start_gateway(scenario)
         return await partitions(scenario), await partitions(scenario, "b")
 
-    options = {"archivers": 3, "client": ClientSettings(large=True)}
+    options = {"archivers": 3}
     late, early = (ArchiveScenario(gateways, **options).play(run) for gateways in (0, 1))
     assert late == early
     assert [sum(map(len, each)) for each in late] == [28, 3]

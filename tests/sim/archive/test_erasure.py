@@ -9,7 +9,6 @@ from corfu.archiver.worker.erased_records import ErasedRecords
 from corfu.archiver.worker.eraser import Eraser
 from corfu.archiver.worker.rewriter import Rewriter
 from corfu.client.archive.placement import start_placement
-from corfu.client.settings import ClientSettings
 from corfu.errors import AccessError, ConflictError, TrimmedError, UnavailableError, UsageError
 from corfu.formats.batches import Codec
 from corfu.keys import Role
@@ -46,7 +45,7 @@ def holders(scenario):
 
 @pytest.mark.more
 @pytest.mark.rule("erased-from-every-file")
-@archive_test(archivers=2, client=ClientSettings(large=True))
+@archive_test(archivers=2)
 async def test_erasure_removes_only_the_earlier_records_of_its_key(scenario):
     log = await scenario.archive_on(hot_s=3600)
     a, b = log.stream("a"), log.stream("b")

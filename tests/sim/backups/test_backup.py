@@ -6,7 +6,6 @@ from contextlib import suppress
 import pytest
 
 from corfu.archiver.stores.store import StoreError
-from corfu.client.settings import ClientSettings
 from corfu.errors import JunkError, LostError, TrimmedError, UsageError
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.messages import PolicyOwner
@@ -139,7 +138,7 @@ def test_restored_group_has_no_cursor_above_the_end_and_continues(has_earlier_po
 
 @more
 def test_large_append_that_the_end_would_cut_keeps_its_parts():
-    options, data = {"client": ClientSettings(large=True)}, bytes(range(256)) * 6000
+    data = bytes(range(256)) * 6000
 
     async def write(source):
         log, other = await source.log(), await source.log()
@@ -150,10 +149,10 @@ def test_large_append_that_the_end_would_cut_keeps_its_parts():
         await source.back_up()
         return large.result().offset, await whole(log)
 
-    source = Source(chains=2, **options)
+    source = Source(chains=2)
     main, records = source.play(write)
     for end in (main, main + 1):
-        restored = Restored(source, offset=end, **options)
+        restored = Restored(source, offset=end)
         assert (restored.plan.tail > end) == (end > main)
         assert restored.play(everything) == below(records, end)
 

@@ -7,7 +7,6 @@ from datetime import datetime
 import pytest
 
 from corfu.archiver.worker.cutter import Cutter
-from corfu.client.settings import ClientSettings
 from corfu.errors import LostError, UsageError
 from corfu.formats.archived_entry import NO_DETAILS, TransactionSpan
 from corfu.gateway.kafka import messages as m
@@ -32,7 +31,6 @@ async def everything(restored):
 
 @pytest.mark.parametrize("is_on_first", [True, False])
 def test_time_before_a_deletion_restores_all_streams_and_names_the_gap(is_on_first):
-    options = {"client": ClientSettings(large=True)}
 
     async def write(source):
         log = await (source.archive_on(hot_s=3600) if is_on_first else source.log())
@@ -54,9 +52,9 @@ def test_time_before_a_deletion_restores_all_streams_and_names_the_gap(is_on_fir
         kept = [r for r in records if r[0].offset < first.end or not r[1].startswith(b"secret")]
         return kept, time, first.end
 
-    source = Source(**options)
+    source = Source()
     kept, time, start = source.play(write)
-    restored = Restored(source, time=time, chains=2, **options)
+    restored = Restored(source, time=time, chains=2)
     assert restored.play(everything) == kept
     (warning,) = restored.warnings
     assert warning.endswith(f"any records of b at offsets {start} to {restored.plan.end - 1}")

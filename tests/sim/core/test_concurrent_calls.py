@@ -112,7 +112,7 @@ async def test_read_of_one_row_transfers_only_that_row(scenario, is_archived, co
 
 @reliable_test
 async def test_read_of_one_row_omits_most_parts_of_a_large_append(scenario):
-    rows = await fill(await open_log(scenario, large=True, part_bytes=10_000), 1000, size=1500)
+    rows = await fill(await open_log(scenario, part_bytes=10_000), 1000, size=1500)
     log = await scenario.log()
     assert await log.table("t").get("500") == rows["500"]
     await asyncio.sleep(1)

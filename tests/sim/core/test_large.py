@@ -288,7 +288,7 @@ def test_gateway_level_1_refuses_before_a_token_is_taken():
 
 @EITHER_PATH
 def test_appends_beyond_the_limits_are_refused_and_name_the_limit(native_share):
-    async def steps(_world, writer, reader):
+    async def steps(_world, writer, _reader):
         a, b, big = writer.stream("a"), writer.stream("b"), bytes(RECORD_BYTES_MAX + 1)
         await a.append(b"lets the fast path learn the stream")
         large = a.record(big)
@@ -301,10 +301,6 @@ def test_appends_beyond_the_limits_are_refused_and_name_the_limit(native_share):
             (writer.append(big), "only the records of a stream"),
         ]:
             with pytest.raises(UsageError, match=text):
-                await call
-        reader.internals.backend.large = False
-        for call in (reader.stream("a").append(big), reader.append_many([large])):
-            with pytest.raises(UsageError, match="large=True"):
                 await call
         assert await writer.tail() == 1
 

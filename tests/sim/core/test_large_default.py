@@ -1,15 +1,15 @@
-"""Large appends without `large=True`: in a new cluster, an older one and an embedded log."""
+"""Large appends through each call of the API, in a cluster and in an embedded log."""
 
 import asyncio
+import re
 from contextlib import aclosing
 
 import pytest
 
 import corfu
-from corfu.client.settings import ClientSettings
-from corfu.errors import UsageError
+from corfu.errors import TooLargeError
 from corfu.formats.labels import HEADERS_BYTES_MAX
-from corfu.formats.large import is_main
+from corfu.formats.large import LARGE_BYTES_MAX, LARGE_LABEL_BYTES_MAX, is_main
 from tests.sim.archive.cluster import archive_test
 from tests.sim.embedded.logs import embedded_test
 
@@ -42,12 +42,20 @@ async def check_accepted(log):
     assert await log.table("t").get(KEY) == b"row"
 
 
-async def check_refused(log, kind, text):
-    tail = await log.tail()
-    for call in large_calls(log):
-        with pytest.raises(kind, match=text):
-            await call()
-    assert await log.tail() == tail
+async def check_limits(log):
+    """The largest record and the largest key are what the errors say."""
+    stream = log.stream("limits")
+    with pytest.raises(TooLargeError, match=f"at most {LARGE_BYTES_MAX:,} bytes of data"):
+        await stream.append(bytes(LARGE_BYTES_MAX + 1))
+    assert len(stream.record(bytes(LARGE_BYTES_MAX), key=b"k", time=1).data) == LARGE_BYTES_MAX
+    with pytest.raises(TooLargeError, match=f"at most {LARGE_LABEL_BYTES_MAX:,} bytes") as refused:
+        await stream.append(b"", key=bytes(LARGE_LABEL_BYTES_MAX))
+    found = int(re.search(r"this one has ([\d,]+)", str(refused.value))[1].replace(",", ""))
+    key = bytes(LARGE_LABEL_BYTES_MAX - (found - LARGE_LABEL_BYTES_MAX))
+    with pytest.raises(TooLargeError):
+        await stream.append(b"", key=key + b"k")
+    await stream.append(b"", key=key)
+    assert [each.key async for each in stream.scan()] == [key]
 
 
 async def check_dead_letters(log, key):
@@ -79,17 +87,14 @@ async def check_dead_letters(log, key):
 async def test_new_cluster_accepts_large_appends(scenario):
     await check_accepted(log := await scenario.log())
     await check_dead_letters(log, KEY)
+    await check_limits(log)
 
 
 @embedded_test()
 async def test_embedded_log_accepts_large_appends(folder):
     await check_accepted(log := await folder.log())
     await check_dead_letters(log, KEY)
-
-
-@archive_test(**SMALL, client=ClientSettings(large=False))
-async def test_large_false_refuses(scenario):
-    await check_refused(await scenario.log(), UsageError, "large=True")
+    await check_limits(log)
 
 
 @pytest.mark.parametrize("native_share", [0.0, 1.0])

@@ -175,13 +175,13 @@ async def test_compressed_record_survives_a_move_without_its_dictionary(folder):
 
 
 @pytest.mark.more
-def test_blocking_log_takes_16_mib_unless_large_is_false(tmp_path):
+def test_blocking_log_takes_16_mib_and_no_more(tmp_path):
     values = [b"first", bytes(LARGE_BYTES_MAX), b"last"]
     with corfu.sync.local(tmp_path, file_bytes=4 << 20) as log:
         for data in values:
             log.stream("a").submit(data)
         log.append(b"waits for them")
-    with corfu.sync.local(tmp_path, large=False) as log:
+    with corfu.sync.local(tmp_path) as log:
         assert [record.data for record in log.stream("a").scan()] == values
-        with pytest.raises(UsageError, match="large=True"):
-            log.stream("a").append(BIG)
+        with pytest.raises(UsageError, match="16,777,216 bytes of data"):
+            log.stream("a").append(bytes(LARGE_BYTES_MAX + 1))

@@ -28,7 +28,7 @@ from tests.sim.kafka_partitions import (
 )
 from tests.sim.large_appends import lose_offset
 
-CLIENT = replace(OPTIONS.client, large=True, part_bytes=1024)
+CLIENT = replace(OPTIONS.client, part_bytes=1024)
 SMALL = {"client": CLIENT, "settings": BrokerSettings(large_batch_bytes=2000)}
 """Options under which a batch of a few kilobytes is a large append of several parts."""
 

@@ -291,7 +291,7 @@ class KinesisScenario(ArchiveScenario):
     def gateway_log(self, key):
         """Return an unopened client with the settings of `corfu gateway kinesis`."""
         options = self.options
-        settings = structs.replace(options.client, large=True, timeout_s=10.0)
+        settings = structs.replace(options.client, timeout_s=10.0)
         self.options = replace(options, client=settings)
         self.client_key = lambda _role: key
         try:

@@ -109,5 +109,5 @@ def test_client_killed_with_its_first_token_delays_no_other_stream(kind, codec, 
         assert seen.offsets == [own.offset]
         assert await reader.internals.backend.fill(first, reader.endpoint.now() + 1) is State.JUNK
 
-    client = ClientSettings(large=True, compression=Compression(codec))
+    client = ClientSettings(compression=Compression(codec))
     run(steps, client=client, native_share=fast_path_share, spread_share=0.0)

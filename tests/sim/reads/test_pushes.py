@@ -7,7 +7,6 @@ import asyncio
 import pytest
 
 from corfu.client.reads.filtered import _SegmentScan
-from corfu.client.settings import ClientSettings
 from corfu.errors import UsageError
 from corfu.fastpath import native
 from corfu.messages import Entries, ReadFiltered
@@ -72,7 +71,7 @@ def follow(steps, native_share=1.0, chains=1):
     async def started(_world, writer, reader):
         await steps(await Follower(writer, reader).start(), writer, reader)
 
-    run(started, chains=chains, native_share=native_share, client=ClientSettings(large=True))
+    run(started, chains=chains, native_share=native_share)
 
 
 @pytest.mark.more

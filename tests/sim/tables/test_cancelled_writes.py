@@ -5,7 +5,6 @@ import contextlib
 
 import pytest
 
-from corfu.client.settings import ClientSettings
 from corfu.errors import AppendError
 from tests.sim.archive.cluster import archive_test
 from tests.sim.stalls import append, stalls_test
@@ -63,7 +62,7 @@ async def check_order(log, last):
 
 @pytest.mark.rule("abandoned-takes-no-token")
 @pytest.mark.parametrize("kind", WRITES)
-@stalls_test(client=ClientSettings(large=True))
+@stalls_test()
 async def test_cancelled_write_with_a_late_token_or_a_filled_offset_keeps_its_order(world, kind):
     log, other, write = await world.log(), await world.log(), WRITES[kind]
     await write(log, "0")

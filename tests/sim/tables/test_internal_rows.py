@@ -6,7 +6,6 @@ import base64
 import pytest
 
 import corfu
-from corfu.client.settings import ClientSettings
 from corfu.sequencer.handlers import guarded
 from corfu.tools.cli.data.labelled_records import RecordLabeller
 from corfu.tools.cli.data.reading import last_place
@@ -83,7 +82,7 @@ async def process(log, outputs):
 
 
 @pytest.mark.parametrize("outputs", [[b"%d" % n for n in range(70)], [bytes(600_000)] * 2])
-@archive_test(archivers=0, client=ClientSettings(large=True))
+@archive_test(archivers=0)
 async def test_outputs_stay_and_done_rows_are_hidden_after_the_group_is_removed(scenario, outputs):
     log = await scenario.log()
     await process(log, outputs)

@@ -10,7 +10,6 @@ from msgspec.structs import replace
 
 from corfu.api.backend import ScanRules, TombstoneCheck
 from corfu.client.reads.chain_reader import EvictedError
-from corfu.client.settings import ClientSettings
 from corfu.errors import MissedTombstoneError
 from corfu.formats.value import Value
 from corfu.messages import DONE_PREFIX, CreateGuarded, GuardedKind, OpenGroup
@@ -124,7 +123,7 @@ async def test_load_fails_if_a_unit_has_served_a_row_that_the_archive_has_droppe
 
 @pytest.mark.more
 @pytest.mark.rule("dropped-tombstone-is-loud")
-@archive_test(client=ClientSettings(large=True))
+@archive_test()
 async def test_deleted_row_does_not_return_if_a_large_row_is_evicted_during_the_load(
     scenario, monkeypatch
 ):

@@ -9,7 +9,7 @@ import pytest
 
 import corfu
 from corfu import NotAppendedError, Position, UnknownStreamError, UsageError
-from corfu.formats.entry import RECORD_BYTES_MAX, encode_entry, headers_of
+from corfu.formats.entry import encode_entry, headers_of
 from corfu.formats.labels import slot_of, summary_of
 from corfu.messages import FindStreams, GetToken, StreamsAre, Write
 from corfu.types import State
@@ -21,13 +21,13 @@ def with_log(request, tmp_path, each_way):
     """Runs a test with a log of each kind."""
 
     async def embedded(test):
-        async with corfu.local(tmp_path, file_bytes=4 << 20, large=False) as log:
+        async with corfu.local(tmp_path, file_bytes=4 << 20) as log:
             await test(log)
 
     if request.param == "embedded":
         return lambda test: asyncio.run(embedded(test))
     compression = corfu.Compression("zstd" if request.param == "zstd" else None)
-    return lambda test: run(lambda _, log: test(log), compression=compression, large=False)
+    return lambda test: run(lambda _, log: test(log), compression=compression)
 
 
 pytestmark = pytest.mark.usefixtures("each_way")
@@ -105,35 +105,14 @@ def test_records_without_a_key_share_one_slot_in_an_entry_and_not_across_entries
     with_log(test)
 
 
-def test_keys_beyond_the_room_of_one_entry_go_into_several_but_not_those_of_two_streams(with_log):
+def test_keys_beyond_the_room_of_one_entry_go_into_several(with_log):
     async def test(log):
-        a, b = await created(log, "ab")
+        (a,) = await created(log, "a")
         keys = [b"%1000d" % n for n in range(150)]
         records = [a.record(b"", key=key) for key in keys]
-        with pytest.raises(UsageError, match="holds only 65 of these 151"):
-            await log.append_many([*records, b.record(b"")])
-        assert await log.tail() == 0
         assert len({each.offset for each in await a.append_many(records)}) == 3
         await asyncio.gather(*[a.submit(b"", key=key) for key in keys])
         assert [each.key async for each in a.scan()] == keys * 2
-
-    with_log(test)
-
-
-def test_largest_record_and_largest_key_are_what_the_errors_say(with_log):
-    async def test(log):
-        (a,) = await created(log, "a")
-        for make, size in [
-            (lambda n: a.append(bytes(n), key=b"k", time=1), RECORD_BYTES_MAX),
-            (lambda n: a.append(b"", key=bytes(n)), 70_000),
-        ]:
-            with pytest.raises(UsageError, match="the limit of") as refused:
-                await make(size)
-            most = int(str(refused.value).split()[-1])
-            with pytest.raises(UsageError):
-                await make(most + 1)
-            await make(most)
-        assert len(await all_of(a.scan())) == 2
 
     with_log(test)
 

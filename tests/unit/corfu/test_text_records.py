@@ -5,6 +5,7 @@ import pytest
 import corfu.sync
 from corfu.errors import UsageError
 from corfu.formats.entry import RECORD_BYTES_MAX
+from corfu.formats.large import LARGE_BYTES_MAX
 
 
 def test_blocking_appends_store_text_in_call_order(tmp_path):
@@ -22,12 +23,12 @@ def test_blocking_appends_store_text_in_call_order(tmp_path):
 
 
 def test_invalid_text_is_refused(tmp_path):
-    with corfu.sync.local(tmp_path, large=False) as log:
-        for handle in (log, log.stream("s")):
+    with corfu.sync.local(tmp_path) as log:
+        for handle, most in ((log, RECORD_BYTES_MAX), (log.stream("s"), LARGE_BYTES_MAX)):
             with pytest.raises(UsageError, match="a record is not valid Unicode"):
                 handle.append("\ud800")
-            with pytest.raises(UsageError, match="exceeds the limit"):
-                handle.append("é" * (RECORD_BYTES_MAX // 2 + 1))
+            with pytest.raises(UsageError, match=r"exceeds the limit|bytes of data"):
+                handle.append("é" * (most // 2 + 1))
             with pytest.raises(UsageError, match="list of records, not str"):
                 handle.append_many("text")
         assert log.tail() == 0

@@ -46,15 +46,12 @@ class CommonOptions:
         """Whether the user is asked before an irreversible change."""
         return not (self.dry_run or self.yes) and on_terminal()
 
-    def run(self, work: Callable[[LogClient], Awaitable[Result]], *, large: bool = False) -> Result:
+    def run(self, work: Callable[[LogClient], Awaitable[Result]]) -> Result:
         """Open the log, and return the result of `work`."""
 
         async def connected() -> Result:
             async with corfu.connect(
-                self.cluster,
-                timeout=self.timeout,
-                dictionary=self.dictionaries,
-                large=large or None,
+                self.cluster, timeout=self.timeout, dictionary=self.dictionaries
             ) as log:
                 return await work(log)
 

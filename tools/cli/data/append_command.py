@@ -51,7 +51,6 @@ class _InputOptions:
     binary: bool
     frames: bool
     jsonl: bool
-    large: bool
 
 
 @click.command(
@@ -107,11 +106,6 @@ replaces the stream or table of every record.
 @click.option("--binary", is_flag=True, help="Split at LF, and store every other byte unchanged.")
 @click.option("--frames", is_flag=True, help="Read the output of `corfu read -o frames`.")
 @click.option("--jsonl", is_flag=True, help="Read the output of `corfu read -o jsonl`.")
-@click.option(
-    "--large",
-    is_flag=True,
-    help="Allow records above 1 MiB, which is also the default.",
-)
 @compression_options
 @dictionary_option
 @common_options
@@ -129,7 +123,6 @@ def append(
         opts.cluster,
         key=key,
         ordered=True,
-        large=options.large or None,
         timeout=opts.timeout,
         compression=chosen,
     )
@@ -162,7 +155,6 @@ def _check_combination(options: _InputOptions) -> None:
         checked_name(options.stream)
     elif not options.jsonl:
         for is_given, what in (
-            (options.large, "can be large"),
             (options.record_key is not None, "have keys"),
             (options.headers, "have headers"),
         ):

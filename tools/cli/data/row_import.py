@@ -44,7 +44,7 @@ class RowImporter:
         while len(records) > 1 and EntrySize(records).is_large:
             del records[len(records) // 2 :]
         backend, deadline = self._backend, self._log.internals.deadline(None)
-        check_one_append(tuple(records), large=backend.allows_large)
+        check_one_append(tuple(records))
         if not (keys := written_keys(records, backend.guarded)):
             return await backend.append(tuple(records), deadline)
         condition = Condition.always({backend.guarded[name].id: keys[name] for name in keys})

@@ -99,16 +99,11 @@ def get(name: str, row: str | None, prefix: str, skip_lost: bool, opts: CommonOp
 @click.argument("name")
 @click.argument("row", metavar="KEY")
 @click.argument("value")
-@click.option(
-    "--large",
-    is_flag=True,
-    help="Allow a value above 1 MiB, which is also the default.",
-)
 @common_options
-def put(name: str, row: str, value: str, large: bool, opts: CommonOptions) -> None:
+def put(name: str, row: str, value: str, opts: CommonOptions) -> None:
     """Set a row, and create the table if necessary. A VALUE of - is read from stdin."""
     data = sys.stdin.buffer.read() if value == "-" else os.fsencode(value)
-    _report(opts.run(lambda log: log.table(name).put(os.fsencode(row), data), large=large), opts)
+    _report(opts.run(lambda log: log.table(name).put(os.fsencode(row), data)), opts)
 
 
 @table.command(epilog="\b\nExamples:\n  corfu table rm stock mug")

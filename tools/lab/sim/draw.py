@@ -255,7 +255,7 @@ def _with_large(seed: int, options: Options) -> Options:
     rng = generator("large", seed)
     if rng.random() >= LARGE_SHARE or options.kinds == STORM_KINDS or not options.streams:
         return options
-    client = structs.replace(options.client, large=True, part_bytes=rng.choice((1024, 4096)))
+    client = structs.replace(options.client, part_bytes=rng.choice((1024, 4096)))
     return replace(options, large_writers=rng.randint(1, 2), client=client, streams_first=True)
 
 

@@ -119,7 +119,7 @@ async def _run_writer(cluster: str, name: str, size: str, records: str) -> None:
     """Run a writer process: print a line, wait for one from the parent, and print the report."""
     data = os.urandom(int(size))
     report: WriterReport = {"append_s": [], "cpu_s": [], "read_s": []}
-    async with corfu.connect(cluster, large=True, cache_bytes=0) as log:
+    async with corfu.connect(cluster, cache_bytes=0) as log:
         stream, position = log.stream(name), None
         await stream.create()
         click.echo()

@@ -141,9 +141,7 @@ def _report(line: str) -> None:
 async def _run_client(turn: WriterTurn, data: bytes, count: int, *, is_first: bool) -> None:
     # By default, a client of loopback addresses never treats its cluster as distant.
     settings = ClientSettings(spread_path_s=ROUND_TRIP_S / 2) if turn.address_map else None
-    async with corfu.connect(
-        turn.cluster, large=True, settings=settings, address_map=turn.address_map
-    ) as log:
+    async with corfu.connect(turn.cluster, settings=settings, address_map=turn.address_map) as log:
         assert isinstance(log, LogClient)
         writer = _Writer(log, turn, await log.tail())
         # After this look-up of the stream, an append's first request is the one for its token.

@@ -153,7 +153,7 @@ class LargeWorkload:
         append = self._appends[records[0]] = _Append(records)
         timeout = rng.choice((rng.uniform(0.005, 1.0), 30.0))
         try:
-            if rng.random() < _KEYED_SHARE and log.settings.large and len({*names}) > 1:
+            if rng.random() < _KEYED_SHARE and len({*names}) > 1:
                 keys = [bytes(HEADERS_BYTES_MAX), None, None]
                 rows = zip(names, records, keys, strict=False)
                 made = [log.stream(name).record(data, key=key) for name, data, key in rows]
