@@ -39,8 +39,8 @@ from tests.integration.running import (
 
 RELEASED = Path(__file__).parent / "released"
 
-RELEASES = ("3368f5f5", "8c6af613", "52516c63")
-"""The commits whose folders and pickles store_release.py has written, oldest first."""
+RELEASES = ("3368f5f5", "8c6af613", "52516c63", "833f009a")
+"""The commits whose folders store_release.py has written, oldest first."""
 
 LAST_RELEASE = RELEASES[-1]
 """The only release whose servers may run beside the current ones."""

@@ -1,13 +1,14 @@
 """Writes the sample folder and the pickles of a release to `released/`.
 
-Write `released/COMMIT_program.py` and `COMMIT_pickles.py`, which extend those of the last release
-with the new release's calls and formats. If formats of disaster recovery have changed, also
-write `COMMIT_disasters.py`. Then run this file with a Python in which that commit is installed:
+Write `released/COMMIT_program.py`, which extends that of the last release with the new release's
+calls and formats, and rename and extend `COMMIT_pickles.py`. If formats of disaster recovery have
+changed, also write `COMMIT_disasters.py`. Then run this file with a Python in which that commit is
+installed:
 
     RELEASE/bin/python tests/integration/store_release.py COMMIT
 
-Add the commit to `RELEASES` in releases.py, and to the tables in docs/internals/formats.md and
-docs/operate/older-releases.md. Add its new public names to `released/public_names.txt`.
+Add the commit to `RELEASES` in releases.py, and to the table in docs/internals/formats.md.
+Delete the pickles of the release before it.
 
 This file uses only the public interface, because it runs with the code of any release.
 """
@@ -27,8 +28,8 @@ import corfu
 
 RELEASED = Path(__file__).resolve().parent / "released"
 
-SOURCE = "--keys --sequencers 1 --replicas 1 --chains 1 --journal-mb 4"
-CLUSTER = "--keys --sequencers 1 --replicas 1 --chains 2 --journal-mb 4"
+SOURCE = "--require-keys --sequencers 1 --copies 1 --chains 1 --journal-mb 4"
+CLUSTER = "--require-keys --sequencers 1 --copies 1 --chains 2 --journal-mb 4"
 GATEWAYS = "--kafka-port 0 --kinesis-port 0 --pulsar-port 0"
 SERVERS_MAX = 6
 DEADLINE_S = 1200

@@ -36,6 +36,7 @@ FILTER_MODULES = {
     "3368f5f5": "filters",
     "8c6af613": "formats.filters",
     "52516c63": "formats.filters",
+    "833f009a": "formats.filters",
 }
 """The releases, and the module in which each defines `Filter`."""
 

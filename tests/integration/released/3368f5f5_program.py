@@ -3,15 +3,16 @@
     PROGRAM write                 rounds 0 and 1 of every feature, and a backup after each
     PROGRAM check FEATURE...      compare what is stored with what `write` has written
     PROGRAM resume FEATURE...     round 2, and the comparison again
+    PROGRAM recheck FEATURE...    only the comparison, after `resume`
     PROGRAM promote               promote the mirror, after `resume mirror`
 
 In each round a feature appends, consumes what the previous round has left, and leaves some records
 unconsumed. Round 0 ends up only in the archive, and round 1 stays on the storage units.
 
-`corfu dev --keys` must run in two subfolders of the working directory: in `cluster` with the
-archive and all three gateways, and in `source` for the mirror. `3368f5f5.tar.xz` is the working
+`corfu dev --require-keys` must run in two subfolders of the working directory: in `cluster` with
+the archive and all three gateways, and in `source` for the mirror. `3368f5f5.tar.xz` is the working
 directory that `write` left, with the servers and client of that commit; see ../store_release.py.
-Its keys protect nothing else.
+Its keys protect nothing else. The calls follow the upgrade steps of the later releases.
 """
 
 import contextlib
@@ -167,9 +168,8 @@ def video(n):
 
 
 def write_large(log, n):
-    with connect(large=True) as writer:
-        videos = writer.stream("videos")
-        videos.append_many([videos.record(video(n), key="film"), videos.record(b"title")])
+    videos = log.stream("videos")
+    videos.append_many([videos.record(video(n), key="film"), videos.record(b"title")])
 
 
 def check_large(log, rounds):
@@ -194,7 +194,8 @@ def check_groups(log, rounds):
 
 
 def write_tables(log, n):
-    accounts, payments = log.table("accounts"), log.stream("payments", guarded=True)
+    """In the stored folders, `payments` is a guarded stream."""
+    accounts, payments = log.table("accounts"), log.stream("payments")
 
     def transfer(tx):
         tx.put(accounts, "ada", b"%d" % (int(tx.get(accounts, "ada", b"100")) - 10))
@@ -308,7 +309,7 @@ def check_embedded(_, rounds):
 
 def write_mirror(log, n):
     """Cart a is processed and copied, b is only copied, and c is neither."""
-    line = f"mirror run east --from {address('cluster', 'source')} --from-key source/admin.key"
+    line = f"mirror start east --from {address('cluster', 'source')} --from-key source/admin.key"
     if n == 0:
         line += " --streams carts,sold,totals --groups seller"
     with connect(folder="source") as source:
@@ -744,7 +745,18 @@ def resume_features(log, *names):
         check(log, range(3))
 
 
-STEPS = {"write": write_all, "check": check_features, "resume": resume_features, "promote": promote}
+def recheck_features(log, *names):
+    for _, check in (FEATURES[name] for name in names):
+        check(log, range(3))
+
+
+STEPS = {
+    "write": write_all,
+    "check": check_features,
+    "resume": resume_features,
+    "recheck": recheck_features,
+    "promote": promote,
+}
 
 if __name__ == "__main__":
     os.environ.pop("CORFU_KEY", None)

@@ -71,7 +71,6 @@ def check_conditions(log, rounds):
 
 
 def write_films(log, n):
-    """Make a large append without the option `large`."""
     log.stream("films").append(base.video(n), key="film")
 
 

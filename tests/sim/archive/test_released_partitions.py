@@ -1,4 +1,4 @@
-"""Partitions that earlier releases have archived, without markers and aborted batches.
+"""Partitions that releases 0.3 to 0.5 have archived, without markers and aborted batches.
 
 `tests/integration/released/store_partitions.py` has written the folders.
 """
@@ -6,7 +6,7 @@
 import pytest
 
 from corfu.tools.lab.sim.gateway.kafka_transactions import TOPIC, read_committed
-from tests.integration.releases import RELEASES, disk_of, unpacked
+from tests.integration.releases import disk_of, unpacked
 from tests.sim.archive.cluster import ArchiveScenario
 from tests.sim.archived_topics import consume
 from tests.sim.kafka_transactions import started
@@ -34,7 +34,7 @@ async def read_and_continue(scenario):
             assert await read_committed(producer.client, number) == expected
 
 
-@pytest.mark.parametrize("release", RELEASES)
+@pytest.mark.parametrize("release", ["3368f5f5", "8c6af613", "52516c63"])
 def test_consumers_reach_the_end_from_every_offset(release, tmp_path):
     folder, scenario = unpacked(f"{release}_partitions", tmp_path), ArchiveScenario(gateways=1)
     for host in (*scenario.replicas, *scenario.units, *scenario.archivers):

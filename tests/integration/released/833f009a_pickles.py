@@ -1,8 +1,8 @@
-"""Pickles the public values of commit 3368f5f5. Usage: PROGRAM FILE
+"""Pickles the public values of commit 833f009a. Usage: PROGRAM FILE
 
-It runs in the working directory of 3368f5f5_program.py after `write`, and only reads the cluster.
+It runs in the working directory of 833f009a_program.py after `write`, and only reads the cluster.
 FILE gets a pickled dict from each value's name to its pickle and to the result of `describe`.
-`3368f5f5_pickles.tar.xz` has one such file made with the fast path, and one made without it.
+`833f009a_pickles.tar.xz` has one such file made with the fast path, and one made without it.
 """
 
 import dataclasses
@@ -160,8 +160,17 @@ def cluster_values(open_log):
                     yield f"batch {offset}, {raw=}, after its labels were used", batch
 
 
+def stored_values():
+    """Yield values of the embedded logs that the program has written."""
+    with corfu.sync.local("embedded") as log:
+        yield "queue stats", log.queue_stats("printer")
+    with corfu.sync.local("embedded-3", file_bytes=4 << 20) as log:
+        yield "history", log.transact(lambda tx: tx.scan("wiki", key="home"))
+
+
 def values():
     yield from constructed_values()
+    yield from stored_values()
     for codec in (None, "zstd", "lz4"):
         with (
             tempfile.TemporaryDirectory() as path,
