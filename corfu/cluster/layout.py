@@ -15,6 +15,7 @@ from msgspec import Struct
 
 from corfu.formats import schema
 from corfu.types import (
+    OFFSET_MAX,
     Address,
     Ballot,
     ClusterId,
@@ -111,6 +112,12 @@ class Layout(Struct, frozen=True):
         count = bisect_right(self.segments, offset, key=_START)
         assert count, f"offset {offset} lies below the first segment"
         return self.segments[count - 1]
+
+    def stride_end(self, offset: Offset) -> Offset:
+        """Return the next offset at which the number of chains changes, or else `OFFSET_MAX`."""
+        stride = len(self.segment_of(offset).chains)
+        later = (each for each in self.segments if each.start > offset)
+        return next((each.start for each in later if len(each.chains) != stride), OFFSET_MAX)
 
     @property
     def open_segment(self) -> Segment:

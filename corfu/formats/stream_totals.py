@@ -110,14 +110,16 @@ def add_totals(totals: Totals, more: Iterable[Total]) -> Totals:
     return totals
 
 
-def total_from(total: Total, start: int) -> Total | None:
-    """Return the part of a total from an offset on. It is None only if that has no record."""
+def total_within(total: Total, start: int, end: int) -> Total | None:
+    """Return the part of a total in `[start, end)`. It is None only if that has no record."""
     stream, _, records, size, first, last = total
-    if not first < start <= last:
-        return total if start <= first else None
-    share = (last + 1 - start) / (last + 1 - first)
-    kept = max(1, round(records * share))
-    return stream, ESTIMATED, kept, size * kept // max(1, records), start, last
+    if start <= first and last < end:
+        return total
+    start, end = max(start, first), min(end, last + 1)
+    if start >= end:
+        return None
+    kept = max(1, round(records * (end - start) / (last + 1 - first)))
+    return stream, ESTIMATED, kept, size * kept // max(1, records), start, end - 1
 
 
 def encode_totals(totals: Iterable[Total]) -> bytes:

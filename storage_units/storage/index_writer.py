@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Iterable, Sequence
 from contextlib import suppress
 from functools import partial
-from itertools import pairwise
+from itertools import groupby, pairwise
 from typing import Protocol
 
 from xxhash import xxh3_64_intdigest
@@ -233,9 +233,14 @@ class IndexWriter:
             for start in gap[:_UNSTORED_OFFSETS_MAX]:
                 if offset_index.get(start) & STATE_MASK in (State.DATA, State.JUNK):
                     count = min(self._step_postings, SPAN_MAX // gap.step)
-                    end = min(gap.stop, start + count * gap.step)
+                    end = min(gap.stop, start + count * gap.step, self._stride_end(start))
                     return clip(gap, start, offset_index.stored_until(start, end, gap.step))
         return None
+
+    def _stride_end(self, offset: int) -> Offset:
+        """Return where a file that has an offset must end, so that its totals can be added up."""
+        layout = self._store.unit_state.layout
+        return OFFSET_MAX if layout is None else layout.stride_end(Offset(offset))
 
     # Rebuilding from the journal.
 
@@ -309,17 +314,20 @@ class IndexWriter:
     async def _merge(self) -> bool:
         """Merge some files into one. Return False if none need that."""
         for chain in self._index.chains.values():
-            # A partly trimmed file is left alone, so that the next trim can delete it.
+            # A partly trimmed file is left alone, so that the next trim can delete it. So is one
+            # within which a restriping has changed the stride, which makes its totals estimates.
             whole = [
                 file
                 for file in chain
                 if file.totals is not None
                 and file.offsets.start >= self._store.unit_state.trim_mark
+                and file.offsets[-1] < self._stride_end(file.offsets.start)
             ]
-            files = choose_merge(whole, idle=self._owner.idle)
-            if files and self._has_room(sum(file.size for file in files)):
-                await self._merge_files(files)
-                return True
+            for _, alike in groupby(whole, lambda file: self._stride_end(file.offsets.start)):
+                files = choose_merge(list(alike), idle=self._owner.idle)
+                if files and self._has_room(sum(file.size for file in files)):
+                    await self._merge_files(files)
+                    return True
         return False
 
     async def _merge_files(self, files: Sequence[PostingFile]) -> None:

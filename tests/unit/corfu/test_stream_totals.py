@@ -11,7 +11,7 @@ from corfu.formats.compression import Compression, EntryCodec
 from corfu.formats.entry import decode_entry, encode_entry
 from corfu.formats.labels import Label, encode_headers
 from corfu.formats.large import PART_HEADERS, LargeAppend
-from corfu.formats.stream_totals import ESTIMATED, SIZE_ESTIMATED, decode_totals, total_from
+from corfu.formats.stream_totals import ESTIMATED, SIZE_ESTIMATED, decode_totals, total_within
 from corfu.formats.value import data_value
 from corfu.messages import UNKNOWN_STREAM
 from corfu.scans.internal_rows import label_streams, streams_of, without_streams
@@ -79,9 +79,11 @@ def test_malformed_entries_raise_no_error(module):
 
 def test_part_of_a_total_is_empty_only_above_its_last_record():
     total = 1, 0, 2, 20, 10, 1000
-    assert total_from(total, 10) == total
-    assert total_from(total, 1000) == (1, ESTIMATED, 1, 10, 1000, 1000)
-    assert total_from(total, 1001) is None
+    assert total_within(total, 10, 1001) == total
+    assert total_within(total, 1000, 2000) == (1, ESTIMATED, 1, 10, 1000, 1000)
+    assert total_within(total, 1001, 2000) is None
+    assert total_within(total, 0, 11) == (1, ESTIMATED, 1, 10, 10, 10)
+    assert total_within(total, 0, 10) is None
 
 
 def test_posting_file_with_totals_has_its_documented_bytes():

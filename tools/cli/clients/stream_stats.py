@@ -19,11 +19,11 @@ from corfu.client.archive.client import NO_ARCHIVER
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError
 from corfu.formats.labels import NO_STREAM
-from corfu.formats.stream_totals import COUNT_ESTIMATED, ESTIMATED, add_totals, total_from
+from corfu.formats.stream_totals import COUNT_ESTIMATED, ESTIMATED, add_totals, total_within
 from corfu.formats.value import Value
 from corfu.messages import StreamState
 from corfu.tools.cli.common.tables import counted
-from corfu.types import Offset, State, StreamId
+from corfu.types import OFFSET_MAX, Offset, State, StreamId
 
 from .index_totals import UnitTotals, archive_totals
 from .record_counts import RangeTotals, read_totals, scan_kept
@@ -180,7 +180,8 @@ class StreamMeter:
         """Remove the records below each stream's start, which units keep until an eviction."""
         states = self._states or {}
         kept = (
-            total_from(e, states[s].start) if s in states else e for s, e in stored.totals.items()
+            total_within(e, states[s].start, OFFSET_MAX) if s in states else e
+            for s, e in stored.totals.items()
         )
         return replace(stored, totals=add_totals({}, filter(None, kept)))
 
