@@ -1,8 +1,5 @@
-"""The public module of `Compression`, which programs import and pickles name.
+"""The public module of `Compression`."""
 
-Older pickles of a `Batch` also name `EntryCodec` here.
-"""
+from corfu.formats.compression import Compression
 
-from corfu.formats.compression import Compression, EntryCodec
-
-__all__ = ["Compression", "EntryCodec"]
+__all__ = ["Compression"]

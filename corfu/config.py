@@ -95,7 +95,7 @@ class LinkSettings(Struct, frozen=True, kw_only=True):
     """
 
     long_bursts: bool = False
-    """Has no effect: every long message is a transfer."""
+    """Has no effect. The settings that release 0.6 has pickled cannot be loaded without it."""
 
     asks_max: int = 65536
     """The maximum number of requests awaiting a reply. Further requests are refused."""

@@ -1,4 +1,4 @@
-"""The public module of `NewRecord`, which programs import and pickles name."""
+"""The public module of `NewRecord`."""
 
 from corfu.formats.labels import NewRecord
 

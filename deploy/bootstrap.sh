@@ -34,14 +34,14 @@ for unit in $UNITS; do
     [ ! -e "$folder/identity" ] || refuse "$folder is formatted, but $records/unit-$id is missing"
     # A folder without an identity file is left over from an interrupted format, and was never used.
     rm -rf "$folder"
-    output=$(corfu-storage format "$folder" --id "$id" --cluster "$cluster" --sync "$sync_mode")
+    output=$(corfu-storage format "$folder" --id "$id" --cluster-id "$cluster" --sync "$sync_mode")
     echo "$output"
     echo "${output##* }" > "$records/unit-$id.new"
     mv "$records/unit-$id.new" "$records/unit-$id"
 done
 
 if [ ! -s "$records/bootstrap.json" ]; then
-    set -- --cluster "$cluster" --sync "$sync_mode" --open
+    set -- --cluster-id "$cluster" --sync "$sync_mode" --open
     for replica in $REPLICAS; do set -- "$@" --replica "$replica"; done
     for chain in $CHAINS; do
         set -- "$@" --chain "$chain"

@@ -100,55 +100,55 @@ services:
   # The first chain: 1, 2, 3; the second: 4, 5, 6; spares: 7, 8.
   storage-1:
     <<: *server
-    command: [corfu-storage, start, /data/unit, --listen, "172.28.9.21:9710", --sequencers, "172.28.9.11:9700,172.28.9.12:9700,172.28.9.13:9700"]
+    command: [corfu-storage, start, /data/unit, --listen, "172.28.9.21:9710", --cluster, "172.28.9.11:9700,172.28.9.12:9700,172.28.9.13:9700"]
     volumes: ["storage-1:/data"]
     networks: {log: {ipv4_address: 172.28.9.21}}
 
   storage-2:
     <<: *server
-    command: [corfu-storage, start, /data/unit, --listen, "172.28.9.22:9710", --sequencers, "172.28.9.11:9700,172.28.9.12:9700,172.28.9.13:9700"]
+    command: [corfu-storage, start, /data/unit, --listen, "172.28.9.22:9710", --cluster, "172.28.9.11:9700,172.28.9.12:9700,172.28.9.13:9700"]
     volumes: ["storage-2:/data"]
     networks: {log: {ipv4_address: 172.28.9.22}}
 
   storage-3:
     <<: *server
-    command: [corfu-storage, start, /data/unit, --listen, "172.28.9.23:9710", --sequencers, "172.28.9.11:9700,172.28.9.12:9700,172.28.9.13:9700"]
+    command: [corfu-storage, start, /data/unit, --listen, "172.28.9.23:9710", --cluster, "172.28.9.11:9700,172.28.9.12:9700,172.28.9.13:9700"]
     volumes: ["storage-3:/data"]
     networks: {log: {ipv4_address: 172.28.9.23}}
 
   storage-4:
     <<: *server
-    command: [corfu-storage, start, /data/unit, --listen, "172.28.9.24:9710", --sequencers, "172.28.9.11:9700,172.28.9.12:9700,172.28.9.13:9700"]
+    command: [corfu-storage, start, /data/unit, --listen, "172.28.9.24:9710", --cluster, "172.28.9.11:9700,172.28.9.12:9700,172.28.9.13:9700"]
     volumes: ["storage-4:/data"]
     networks: {log: {ipv4_address: 172.28.9.24}}
 
   storage-5:
     <<: *server
-    command: [corfu-storage, start, /data/unit, --listen, "172.28.9.25:9710", --sequencers, "172.28.9.11:9700,172.28.9.12:9700,172.28.9.13:9700"]
+    command: [corfu-storage, start, /data/unit, --listen, "172.28.9.25:9710", --cluster, "172.28.9.11:9700,172.28.9.12:9700,172.28.9.13:9700"]
     volumes: ["storage-5:/data"]
     networks: {log: {ipv4_address: 172.28.9.25}}
 
   storage-6:
     <<: *server
-    command: [corfu-storage, start, /data/unit, --listen, "172.28.9.26:9710", --sequencers, "172.28.9.11:9700,172.28.9.12:9700,172.28.9.13:9700"]
+    command: [corfu-storage, start, /data/unit, --listen, "172.28.9.26:9710", --cluster, "172.28.9.11:9700,172.28.9.12:9700,172.28.9.13:9700"]
     volumes: ["storage-6:/data"]
     networks: {log: {ipv4_address: 172.28.9.26}}
 
   storage-7:
     <<: *server
-    command: [corfu-storage, start, /data/unit, --listen, "172.28.9.27:9710", --sequencers, "172.28.9.11:9700,172.28.9.12:9700,172.28.9.13:9700"]
+    command: [corfu-storage, start, /data/unit, --listen, "172.28.9.27:9710", --cluster, "172.28.9.11:9700,172.28.9.12:9700,172.28.9.13:9700"]
     volumes: ["storage-7:/data"]
     networks: {log: {ipv4_address: 172.28.9.27}}
 
   storage-8:
     <<: *server
-    command: [corfu-storage, start, /data/unit, --listen, "172.28.9.28:9710", --sequencers, "172.28.9.11:9700,172.28.9.12:9700,172.28.9.13:9700"]
+    command: [corfu-storage, start, /data/unit, --listen, "172.28.9.28:9710", --cluster, "172.28.9.11:9700,172.28.9.12:9700,172.28.9.13:9700"]
     volumes: ["storage-8:/data"]
     networks: {log: {ipv4_address: 172.28.9.28}}
 
   archiver-1:
     <<: *server
-    command: [corfu, archive, serve, --data, /data/archive, --listen, "172.28.9.41:9900", --cluster, "172.28.9.11:9700,172.28.9.12:9700,172.28.9.13:9700"]
+    command: [corfu, archive, start, --data, /data/archive, --listen, "172.28.9.41:9900", --cluster, "172.28.9.11:9700,172.28.9.12:9700,172.28.9.13:9700"]
     volumes: ["archiver-1:/data"]
     networks: {log: {ipv4_address: 172.28.9.41}}
 

@@ -34,7 +34,6 @@ from corfu.runtime.server_command import (
     STATUS_REFUSED,
     STATUS_USAGE,
     ExitError,
-    add_aliased_argument,
     add_cluster_id_argument,
     add_key_argument,
     add_start_arguments,
@@ -229,10 +228,8 @@ def _add_bootstrap(command: argparse.ArgumentParser) -> None:
         help="choose whether units acknowledge an entry once it is on disk (always, the "
         "default), or in the page cache (os)",
     )
-    add_aliased_argument(
-        command,
+    command.add_argument(
         "--min-copies",
-        alias="--min-replicas",
         type=int,
         metavar="N",
         help="set the fewest units that a chain needs to accept appends (default: 2, or 1 if "

@@ -5,7 +5,7 @@ from __future__ import annotations
 import argparse
 from collections.abc import Callable
 from pathlib import Path
-from typing import Any, TypeVar
+from typing import TypeVar
 
 from corfu.cluster.addresses import parse_reachable, parse_server_address
 from corfu.errors import CorfuError, PortableError, UsageError
@@ -13,7 +13,6 @@ from corfu.keys import ClusterKey
 from corfu.runtime.key_manager import check_cluster
 from corfu.runtime.server_log import ServerLog, report_error
 from corfu.runtime.standard_streams import write_fully
-from corfu.text.aliases import aliased_value
 from corfu.types import Address, ClusterId
 
 STATUS_CLEAN = 0
@@ -76,47 +75,6 @@ class _StoreOnce(argparse.Action):
         setattr(namespace, self.dest, values)
 
 
-def add_aliased_argument(
-    command: argparse.ArgumentParser,
-    name: str,
-    alias: str,
-    to_text: Callable[[Any], str] = str,
-    **options: Any,
-) -> None:
-    """Add an option with one value, and an alias that the help omits.
-
-    Args:
-        command: The parser of a server's command.
-        name: The documented name.
-        alias: The hidden name.
-        to_text: Formats a value, for the error if the two names are given different values.
-        options: The keyword arguments of `add_argument`.
-    """
-
-    class Store(argparse.Action):
-        def __call__(
-            self,
-            parser: argparse.ArgumentParser,
-            namespace: argparse.Namespace,
-            values: object,
-            option_string: str | None = None,
-        ) -> None:
-            given = vars(namespace).setdefault(f"{self.dest}_by_name", {})
-            given[name if option_string == name else alias] = to_text(values)
-            try:
-                aliased_value(name, given)
-            except UsageError as error:
-                parser.error(str(error))
-            setattr(namespace, self.dest, values)
-
-    documented = command.add_argument(name, action=Store, **options)
-    options |= {"dest": documented.dest, "help": argparse.SUPPRESS}
-    # argparse would refuse an abbreviation that fits both names as ambiguous.
-    abbreviations = (alias[:length] for length in range(len("--x"), len(alias)))
-    for hidden in (alias, *filter(name.startswith, abbreviations)):
-        command.add_argument(hidden, action=Store, **options)
-
-
 def add_key_argument(add_argument: Callable[..., argparse.Action], purpose: str) -> None:
     """Add the `--key` option to a server's command."""
     add_argument(
@@ -130,11 +88,8 @@ def add_key_argument(add_argument: Callable[..., argparse.Action], purpose: str)
 
 def add_cluster_id_argument(command: argparse.ArgumentParser) -> None:
     """Add the `--cluster-id` option, which `cluster_to_make` evaluates."""
-    add_aliased_argument(
-        command,
+    command.add_argument(
         "--cluster-id",
-        alias="--cluster",
-        to_text=bytes.hex,
         metavar="ID",
         type=lambda text: ClusterId(parse_hex(text, 8, "cluster id")),
         help="set the cluster id, 16 hex digits (default: the id in the cluster key)",
@@ -163,17 +118,16 @@ def add_start_arguments(command: argparse.ArgumentParser, cluster_help: str) -> 
         "again whenever it stops replying",
     )
     # Servers ignore CORFU_CLUSTER, which may name another cluster in an operator's shell.
-    add_aliased_argument(
-        command,
+    command.add_argument(
         "--cluster",
-        alias="--sequencers",
-        to_text=lambda addresses: ",".join(map(str, addresses)),
         dest="sequencers",
         type=server_addresses,
         default=(),
         metavar="HOST:PORT,...",
         help=f"{cluster_help}; CORFU_CLUSTER is not read",
     )
+    # The service files that release 0.6 has generated use this name.
+    command.add_argument("--sequencers", type=server_addresses, default=(), help=argparse.SUPPRESS)
     command.add_argument(
         "--datagram-bytes",
         metavar="BYTES",

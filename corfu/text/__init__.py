@@ -1,1 +1,1 @@
-"""The formatting of values for people, and the older names of commands and options."""
+"""The formatting of values for people."""

@@ -37,7 +37,7 @@ spec:
   replicas: $count
   ordinals: {start: 1}
   podManagementPolicy: Parallel
-  # A change takes effect with: corfu deploy restart FILE --for kubernetes
+  # A change takes effect with: corfu deploy restart FILE --platform kubernetes
   updateStrategy: {type: OnDelete, rollingUpdate: null}
   selector:
     matchLabels: {corfu-log/set: $name-archiver}
@@ -68,7 +68,7 @@ $apart          preferredDuringSchedulingIgnoredDuringExecution:
       containers:
         - name: server
           image: $image
-          command: [corfu, archive, serve, --data, /data/archive, --listen, "$wildcard:$port",
+          command: [corfu, archive, start, --data, /data/archive, --listen, "$wildcard:$port",
                     --advertise, "$$(POD).$name-archiver.$namespace.svc:$port"$machine_option]
           env:
             - name: POD

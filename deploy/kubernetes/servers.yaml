@@ -14,7 +14,7 @@ spec:
   # No pod is ready until all are running.
   podManagementPolicy: Parallel
   # Kubernetes would roll all StatefulSets at once, whatever the disruption budget says. A change
-  # therefore stops no pod, and takes effect with: corfu deploy restart FILE --for kubernetes
+  # therefore stops no pod, and takes effect with: corfu deploy restart FILE --platform kubernetes
   updateStrategy: {type: OnDelete, rollingUpdate: null}
   selector:
     matchLabels: $selector

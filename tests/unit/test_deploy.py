@@ -52,7 +52,7 @@ def test_compose_service_listens_where_the_bootstrap_says(name: str) -> None:
     assert f"{name}:/data/{name}" in SERVICES["bootstrap"]["volumes"]
     assert name in COMPOSE["volumes"]
     if name.startswith("storage"):
-        assert command[command.index("--sequencers") + 1] == REPLICAS
+        assert command[command.index("--cluster") + 1] == REPLICAS
     else:
         assert service["environment"]["CORFU_CLUSTER"] == REPLICAS
         assert service["healthcheck"]["test"] == ["CMD", "corfu", "status"]

@@ -1,7 +1,6 @@
-"""The import paths that the docs show, or that a release has offered, exist."""
+"""The import paths that the docs show exist."""
 
 import importlib
-import pkgutil
 import re
 import subprocess
 import sys
@@ -10,7 +9,6 @@ from pathlib import Path
 import pytest
 
 import corfu
-from tests.integration.releases import RELEASED
 
 API = (Path(__file__).parents[2] / "docs/reference/api.md").read_text()
 SECTION = API.partition("\n## Public modules\n")[2].partition("\n## ")[0]
@@ -54,10 +52,3 @@ def test_documented_loggers_are_those_of_the_code(tmp_path):
     existing = python("-c", f"{imports}; print(*logging.root.manager.loggerDict)", cwd=tmp_path)
     listed = re.findall(r"`([\w.]+)`", SECTION.partition("logger names")[2].partition("\n\n")[0])
     assert listed == sorted(name for name in existing.split() if name.startswith("corfu"))
-
-
-def test_names_of_earlier_releases_still_import():
-    _comment, *paths = (RELEASED / "public_names.txt").read_text().splitlines()
-    for path in paths:
-        pkgutil.resolve_name(path)
-    assert {path.partition(":")[0] for path in paths} >= MODULES.keys()

@@ -21,11 +21,10 @@ from corfu.runtime.startup import imports_without_gc
 from corfu.version import installed_version
 
 from .command_list import COMMANDS, SECTIONS
-from .common.aliases import AliasedGroup
 from .common.failure import STATUS_HELP, CommandError, SilentExit, Status, status_of, text_of
 
 
-class LazyGroup(AliasedGroup):
+class LazyGroup(click.Group):
     """A command group that imports each command's module on first use.
 
     `locations` maps each command name to `module:attribute`.
@@ -94,7 +93,6 @@ def _show_version(context: click.Context, _option: click.Parameter, wanted: bool
 @click.command(
     cls=Commands,
     locations={name: each.location for name, each in COMMANDS.items()},
-    aliases={"explain": "entry"},
     context_settings={"help_option_names": ["-h", "--help"], "max_content_width": 100},
     epilog=f"""\
 \b

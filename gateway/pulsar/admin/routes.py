@@ -117,10 +117,7 @@ def find_route(method: str, path: str) -> tuple[Route, dict[str, str]] | None:
         pairs = list(zip(pattern, parts, strict=True)) if len(pattern) == len(parts) else []
         if pairs and all(wanted[0] == "{" or wanted == given for wanted, given in pairs):
             variables = {name[1:-1]: given for name, given in pairs if name[0] == "{"}
-            decoded = {name: _decode(name, given) for name, given in variables.items()}
-            if "subscription" in variables:
-                decoded["subscription_decoded_once"] = unquote(variables["subscription"])
-            return route, decoded
+            return route, {name: _decode(name, given) for name, given in variables.items()}
     return None
 
 

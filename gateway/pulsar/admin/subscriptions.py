@@ -271,9 +271,6 @@ async def _with_subscription(
     """Require a right on the path's subscription. Return its name, and the partitions with it."""
     name, rights = call.path["subscription"], await _rights(call)
     subscriptions, partitions = await _subscriptions(call)
-    if not any(name in subscriptions.names(each) for each in partitions):
-        # Scripts that were written for earlier releases encode the name only once.
-        name = call.path["subscription_decoded_once"]
     rights.require(operation, name, subscriptions.owner(name))
     if not (found := [each for each in partitions if name in subscriptions.names(each)]):
         raise not_found(f"subscription {name[:300]} of {call.topic}")

@@ -97,7 +97,7 @@ def test_cluster_grows_to_six_machines_and_shrinks_to_three_others(tmp_path, mon
         assert {(each["location"], each["name"]) for each in listed} == servers
         check_added_replica_cannot_return_with_an_empty_folder(ssh, *min(servers))
     options = [each.read_text() for each in machines.glob("*/upper/corfu/storage-*.env")]
-    assert [f"--sequencers {result['cluster']} " in each for each in options] == [True] * 3
+    assert [f"--cluster {result['cluster']} " in each for each in options] == [True] * 3
     assert len(list(machines.glob("*/lib/corfu/*/identity"))) == 11
     remove_journals(machines)
 

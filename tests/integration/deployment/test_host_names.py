@@ -56,8 +56,8 @@ def test_ipv6_cluster_is_reached_by_name(tmp_path):
         site.publish_names("fd00::")
         site.start({
             "sequencer-1": "",
-            "storage-1": "--listen [::]:9710 --advertise node1:9710 --sequencers node1:9700",
-            "storage-2": "--listen node2:9710 --sequencers node1:9700",
+            "storage-1": "--listen [::]:9710 --advertise node1:9710 --cluster node1:9700",
+            "storage-2": "--listen node2:9710 --cluster node1:9700",
         })  # fmt: skip
         assert unit_addresses(site.healthy(site.pod)) == ["[fd00::2]:9710", "[fd00::3]:9710"]
         site.python(site.node1, APPEND, "node1:9700")

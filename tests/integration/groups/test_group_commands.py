@@ -67,10 +67,10 @@ async def test_running_member_is_shown_skipped_and_reset(tmp_path):
             await until(lambda: handled == [0, 1, 2])
             await shop.text("reset", "mail", "--to", "-1h")
             await until(lambda: handled == [0, 1, 2] * 2)
-            assert "has 1 member" in await shop.refusal(1, "rm", "mail")
+            assert "has 1 member" in await shop.refusal(1, "drop", "mail")
             member.stop()
             await running
-        await shop.text("rm", "mail")
+        await shop.text("drop", "mail")
         assert await shop.json("ls") == []
 
 
@@ -80,7 +80,7 @@ async def test_dry_runs_and_refusals_change_nothing(tmp_path):
         first, _, last = shop.places
         assert "would reset" in await shop.text("reset", "mail", "--to", "end", "--dry-run")
         assert "would skip" in await shop.text("skip", "mail", first, "--dry-run")
-        assert (await shop.json("rm", "mail", "--dry-run"))["dry_run"] is True
+        assert (await shop.json("drop", "mail", "--dry-run"))["dry_run"] is True
         assert "did you mean 'mail'" in await shop.refusal(1, "show", "mial")
         assert "outside the log" in await shop.refusal(2, "reset", "mail", "--to", "99999")
         assert "beginning, end" in await shop.refusal(2, "reset", "mail", "--to", "soon")

@@ -292,5 +292,4 @@ def test_commands_take_a_prefix_and_drop_tables_and_removed_queues(cluster):
         log.stream("drop.jobs").append(b"job")
         with log.queue("drop.queue", streams=["drop.jobs"]) as queue:
             next(queue).ack()
-        verbs = "rm", "drop", "drop"
-        assert [run("queue", each, "drop.queue", "--yes").returncode for each in verbs] == [0, 0, 1]
+        assert [run("queue", "drop", "drop.queue", "--yes").returncode for _ in range(2)] == [0, 1]

@@ -52,10 +52,10 @@ async def test_escaped_stream_name_is_no_second_name_of_its_topic(scenario):
 
 
 @kinesis_test()
-async def test_subscription_name_that_is_encoded_once_is_the_second_choice(scenario):
+async def test_subscription_name_in_a_path_is_decoded_twice(scenario):
     site, path = await Site.open(scenario), "admin/v2/persistent/public/default/t"
     for created in ("", "/subscription/a%252Bb", "/subscription/a%2Bb"):
         assert (await site.rest(None, "PUT", path + created))[0] == 204
-    for left in (["a+b"], []):
-        assert (await site.rest(None, "DELETE", f"{path}/subscription/a%2Bb"))[0] == 204
-        assert await site.rest(None, "GET", f"{path}/subscriptions") == (200, left)
+    for status in (204, 404):
+        assert (await site.rest(None, "DELETE", f"{path}/subscription/a%2Bb"))[0] == status
+        assert await site.rest(None, "GET", f"{path}/subscriptions") == (200, ["a+b"])

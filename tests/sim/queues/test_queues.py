@@ -8,16 +8,10 @@ import pytest
 import corfu
 from corfu.formats.table_checkpoint import CHECKPOINT_PREFIX
 from corfu.messages import GROUP_SLOTS, SlotMapping
-from corfu.queues.ranges import stored_ranges
+from corfu.queues.ranges import UNSET, stored_ranges
 from corfu.queues.table import QueueTable
 from corfu.tools.cli.clients.group_client import GroupClient
-from corfu.tools.cli.clients.queue_client import (
-    find_queue,
-    is_half_removed,
-    queue_status,
-    remove_queue,
-    reset_queue,
-)
+from corfu.tools.cli.clients.queue_client import find_queue, queue_status, reset_queue
 from corfu.tools.lab.sim.features import draw_with_features
 from corfu.tools.lab.sim.seed import simulate
 from corfu.types import Position
@@ -188,17 +182,6 @@ async def test_trim_drops_parked_jobs_and_repeats_no_other(scenario):
         assert await ack_all(queue) == [5]
 
 
-@cluster_test
-async def test_removed_queue_leaves_no_table_if_tables_are_scarce(scenario, monkeypatch):
-    monkeypatch.setattr("corfu.sequencer.handlers.limits.GUARDED_MAX", 2)
-    log = await with_jobs(scenario, 1)
-    groups = GroupClient(log)
-    async with worker(log) as queue:
-        assert await ack_all(queue) == [0]
-    await remove_queue(groups, "q", (await find_queue(groups, "q")).summary, lambda *_: None)
-    assert await log.guarded.list_all(log.internals.deadline(None)) == []
-
-
 @pytest.mark.more
 @archive_test()
 async def test_parked_jobs_are_read_from_the_archive_unless_their_stream_has_deleted_them(scenario):
@@ -234,11 +217,12 @@ async def test_reset_reaches_an_idle_worker_and_voids_its_jobs_in_progress(scena
     async with worker(log, start=corfu.LATEST) as queue:
         await log.stream("jobs").append_many([b"3", b"4"])
         (await anext(queue)).retry(after=1000)
+    # A stored log may have a queue that was removed in this way, which keeps its table.
     await groups.remove((await find_queue(groups, "q")).summary)
-    assert await is_half_removed(groups, "q")
-    await remove_queue(groups, "q", None, lambda *_: None)
-    assert not await is_half_removed(groups, "q")
-    assert len(await QueueTable(log.internals, "q").rows()) == 2
+    table = QueueTable(log.internals, "q")
+    await table.reset(UNSET)
+    await table.delete_obsolete_rows(lambda *_: None)
+    assert len(await table.rows()) == 2
     async with worker(log, start=corfu.LATEST) as queue:
         await log.stream("jobs").append(b"5")
         assert await ack_all(queue) == [5]

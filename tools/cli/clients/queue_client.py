@@ -1,4 +1,4 @@
-"""Reads the status of work queues, and resets and removes them."""
+"""Reads the status of work queues, and resets them."""
 
 from __future__ import annotations
 
@@ -11,17 +11,13 @@ from corfu.backlog.queue_lookup import queue_info
 from corfu.backlog.statistics import QueueStats, queue_stats
 from corfu.client.directory.client import nearest
 from corfu.client.log_client import LogClient
-from corfu.cluster.limits import ClusterLimit, usage_in
 from corfu.messages import (
     QUEUE_GROUP_SUFFIX,
     QUEUE_PREFIX,
-    CountsAre,
-    GetCounts,
     GroupIs,
     GroupSummary,
 )
 from corfu.queues.context import queue_group
-from corfu.queues.ranges import UNSET, parked_records, stored_ranges
 from corfu.queues.table import QueueTable
 from corfu.queues.view import QueueView
 from corfu.tools.cli.common.failure import CommandError, Status
@@ -186,15 +182,6 @@ async def find_queue(groups: GroupClient, name: str) -> GroupIs:
     raise CommandError(f"there is no queue {name!r}: {hint}", Status.NO)
 
 
-async def is_half_removed(groups: GroupClient, name: str) -> bool:
-    """Return True if an interrupted removal has left a queue's rows without its group."""
-    if await groups.find(queue_group(name)) is not None:
-        return False
-    rows = await QueueTable(groups.log.internals, name, "skip").rows()
-    ranges = stored_ranges(rows)
-    return any(each.cursor != UNSET for each in ranges) or any(parked_records(rows, ranges))
-
-
 async def reset_queue(groups: GroupClient, info: GroupIs, to: Position, progress: Progress) -> None:
     """Forget a queue's outcomes, and have it deliver all records from `to` on."""
     table = QueueTable(
@@ -203,21 +190,4 @@ async def reset_queue(groups: GroupClient, info: GroupIs, to: Position, progress
     await table.reset(to)
     # The group's new fence makes idle workers claim their slots again, and so find the reset.
     await groups.reset(info, to)
-    await table.delete_obsolete_rows(progress)
-
-
-async def remove_queue(
-    groups: GroupClient, name: str, group: GroupSummary | None, progress: Progress
-) -> None:
-    """Remove a queue that has no workers. Its table remains, unless tables are scarce."""
-    reply = await groups.ask(GetCounts(groups.log.endpoint.new_request()), "count the tables")
-    counts = reply.counts if isinstance(reply, CountsAre) else ()
-    tables = usage_in({each.name: each.value for each in counts}).get(ClusterLimit.TABLES)
-    if group is not None:
-        await groups.remove(group)
-    if tables is not None and 2 * tables.used >= tables.maximum:
-        await groups.log.drop_queue(name)
-        return
-    table = QueueTable(groups.log.internals, name, "skip")
-    await table.reset(UNSET)
     await table.delete_obsolete_rows(progress)

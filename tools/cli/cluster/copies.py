@@ -11,7 +11,6 @@ from corfu.config import CHAIN_UNITS_MAX, MIN_REPLICAS_DEFAULT
 from corfu.messages import StatusIs
 from corfu.tools.cli.clients.goal_client import new_goal
 from corfu.tools.cli.clients.goal_text import goal_as_json, goal_progress
-from corfu.tools.cli.common.aliases import AliasedOption
 from corfu.tools.cli.common.common_options import CommonOptions
 from corfu.tools.cli.common.failure import CommandError, Status
 
@@ -36,8 +35,6 @@ Examples:
 @click.argument("count", type=_COUNT, required=False, metavar="[N]")
 @click.option(
     "--min-copies",
-    cls=AliasedOption,
-    aliases=["--min-replicas"],
     type=_COUNT,
     metavar="M",
     help="Require M units in a chain that takes appends. The default is 2, or 1 with one copy.",

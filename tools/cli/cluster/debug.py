@@ -17,7 +17,6 @@ import click
 
 from corfu.fastpath import native
 from corfu.keys import TEXT_PREFIX
-from corfu.tools.cli.common.aliases import AliasedOption
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import cluster_option, json_option
 from corfu.tools.cli.common.runner import run
@@ -68,8 +67,6 @@ written and includes the errors.
 @click.option(
     "--file",
     "output",
-    cls=AliasedOption,
-    aliases=["-o", "--output"],
     type=click.Path(dir_okay=False, path_type=Path),
     metavar="FILE",
     help="Write the bundle to FILE.  [default: corfu-bundle-TIME.tar.gz]",

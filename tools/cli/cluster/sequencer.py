@@ -16,7 +16,6 @@ from corfu.tools.cli.clients.sequencer_client import (
     transfer_leadership,
     transfer_plan,
 )
-from corfu.tools.cli.common.aliases import AliasedGroup
 from corfu.tools.cli.common.common_options import (
     CommonOptions,
     common_options,
@@ -32,8 +31,6 @@ from .membership import add, replace, rm
 
 
 @click.group(
-    cls=AliasedGroup,
-    aliases={"remove": "rm"},
     epilog="""\
 \b
 Examples:

@@ -14,7 +14,6 @@ from corfu.errors import UsageError
 from corfu.keys import AccessKey, Role
 from corfu.runtime.key_files import KEY_VARIABLE, KeyFile, find_key
 
-from .aliases import AliasedOption
 from .failure import CommandError, Status
 from .single_option import SingleOption
 
@@ -29,9 +28,7 @@ POSITIVE = click.FloatRange(min=0, min_open=True)
 option = functools.partial(click.option, show_default=True, metavar="N", type=click.IntRange(1))
 """Decorator for an option that shows its default, and is a positive integer unless typed."""
 
-copies_option = functools.partial(
-    option, "--copies", "replicas", cls=AliasedOption, aliases=["--replicas"]
-)
+copies_option = functools.partial(option, "--copies", "replicas")
 """Decorator for `--copies`. The command receives it as `replicas`, its key in JSON results."""
 
 
@@ -138,4 +135,4 @@ output_option = click.option(
 json_option = click.option(
     "--json", "as_json", is_flag=True, help="Print the result as one line of JSON."
 )
-"""Add `--json`, passed as `as_json`, for commands in which `-o` is an alias for a path."""
+"""Add `--json`, passed as `as_json`, for commands that write files and have no `-o`."""

@@ -23,7 +23,6 @@ from corfu.formats.compression import (
     dictionary_id,
 )
 from corfu.runtime.portability import sync_file
-from corfu.tools.cli.common.aliases import AliasedOption
 from corfu.tools.cli.common.arguments import PLACE, InputFile, PlaceArgument, range_options
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import CommandError, Status
@@ -102,8 +101,6 @@ may depend on it.
 @click.option(
     "--file",
     "target",
-    cls=AliasedOption,
-    aliases=["-o", "--output"],
     type=click.Path(path_type=Path, dir_okay=False),
     metavar="FILE",
     help="Write the dictionary to this new file. Without it, only the gain is reported.",

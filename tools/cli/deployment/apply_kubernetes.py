@@ -304,7 +304,9 @@ def _check_unchanged(server: Server, current: str, generated: str) -> None:
             )
     if server.role in MEMBER_ROLES:
         return
-    old, new = (command_words(each, server.host) for each in (current, generated))
+    # The manifests of release 0.6 begin with `corfu archive serve` and `corfu mirror run`.
+    first = 3 if server.role in ("archiver", "mirror") else 0
+    old, new = (command_words(each, server.host)[first:] for each in (current, generated))
     if added := " ".join(word for word in new if word not in old):
         raise UsageError(
             f"the options of {server.host} cannot be changed to have {added}: remove the service "

@@ -12,7 +12,7 @@ _CLUSTER = re.compile(
     r"""(CORFU_CLUSTER(?:=|: |, value: )["']?"""
     r"""|--(?:sequencers|cluster)(?:[= ]|", "|"\n +- ")(?=\S+:\d))([^\s"'}]+)"""
 )
-"""A cluster string and the text before it. An operator may replace --sequencers by --cluster."""
+"""A cluster string and the text before it. The files of release 0.6 have --sequencers."""
 
 
 def find(pattern: str, text: str, subject: str) -> str:
@@ -38,7 +38,7 @@ def with_cluster(text: str, cluster: str) -> str:
 
 def options_text(words: Iterable[str]) -> str:
     """Return a server's options, without its cluster string."""
-    # Only a unit's --cluster replaces a generated option. On another server, it is an edit.
+    # Only a unit's --cluster is a generated option. On another server, it is an edit.
     return re.sub(r" --sequencers \S+| --cluster \S+(?= --journal-mb)", "", " ".join(words))
 
 

@@ -13,7 +13,6 @@ import click
 from corfu.cluster.addresses import parse_addresses
 from corfu.sequencer.state.model import decode_bootstrap
 from corfu.storage_units.settings import JOURNAL_MB, JOURNAL_MB_DEFAULT
-from corfu.tools.cli.common.aliases import AliasedOption
 from corfu.tools.cli.common.arguments import POINT_IN_TIME
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import json_option, key_option, output_option, warn
@@ -159,8 +158,6 @@ For Kubernetes, only the numbers of servers and the zones in [machines] matter:
 @click.option(
     "--folder",
     "output",
-    cls=AliasedOption,
-    aliases=["-o", "--output"],
     type=click.Path(file_okay=False, path_type=Path),
     metavar="DIR",
     help="Write into this new folder.  [default: FILE without its extension]",

@@ -9,7 +9,6 @@ from pathlib import Path
 import click
 
 from corfu.errors import UsageError
-from corfu.tools.cli.common.aliases import AliasedOption
 from corfu.tools.cli.common.failure import CommandError, Status
 
 from .deploy_archive import with_new_defaults
@@ -25,8 +24,6 @@ platform_option = partial(
     click.option,
     "--platform",
     "how",
-    cls=AliasedOption,
-    aliases=["--for"],
     type=click.Choice(PLATFORMS),
     default=PLATFORMS[0],
     show_default=True,

@@ -215,7 +215,7 @@ def manifests(
         text += template("kubernetes/mirror").substitute(
             values,
             server=f"mirror-{mirror_name}",
-            command=json.dumps(["corfu", "mirror", "run", *mirror.arguments(mirror_name)]),
+            command=json.dumps(["corfu", "mirror", "start", *mirror.arguments(mirror_name)]),
             is_source_open=json.dumps(not plan.needs_source_key(mirror_name)),
         )
     if plan.backup_store:
@@ -357,7 +357,7 @@ def _template_values(
     ]
     command += ["--advertise", f"$(POD).{domain}:{port}"]
     if is_unit:
-        command += ["--sequencers", placement.cluster, "--journal-mb", str(plan.journal_mb)]
+        command += ["--cluster", placement.cluster, "--journal-mb", str(plan.journal_mb)]
         command += ["--machine", "$(NODE)", *(("--zone", group.zone) if group.zone else ())]
     else:
         command += plan.replica_options

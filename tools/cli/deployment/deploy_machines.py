@@ -79,7 +79,7 @@ class Process(NamedTuple):
         if self.role == "backup":
             return "corfu", "backup", "create"
         if self.role == "archiver":
-            return "corfu", "archive", "serve", "--data"
+            return "corfu", "archive", "start", "--data"
         return f"corfu-{self.role}", "start"
 
     def tls_file(self, plan: ClusterPlan) -> str | None:
@@ -257,7 +257,7 @@ def _compose_service(plan: ClusterPlan, server: Process) -> str:
             volumes=json.dumps([f"{server.data}:{each}" for each in folder]),
         )
     if server.local is None:
-        command = json.dumps(["corfu", "mirror", "run", *server.options])
+        command = json.dumps(["corfu", "mirror", "start", *server.options])
         return template("compose/mirror").substitute(server=server.name, command=command)
     if not server.has_folder:
         kind, words = "console", []
@@ -386,7 +386,7 @@ def unit_process(
     """Return the process of a storage unit."""
     address = address_of(host, port)
     options, local = _listen(plan, address, address)
-    options += ("--sequencers", cluster, "--journal-mb", str(plan.journal_mb))
+    options += ("--cluster", cluster, "--journal-mb", str(plan.journal_mb))
     if zone := plan.machines[host].zone:
         options += ("--zone", zone)
     return Process("storage", f"storage-{id_}", options, local, data)

@@ -10,8 +10,6 @@ import msgspec
 
 from corfu.cluster.addresses import parse_addresses, parse_reachable
 from corfu.config import MIN_REPLICAS_DEFAULT
-from corfu.errors import UsageError
-from corfu.text.aliases import aliased_value
 from corfu.tools.cli.common.tables import counted
 from corfu.types import Address, SyncMode
 
@@ -188,8 +186,6 @@ class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     gateway_tls: bool | None = None
     logins: LoginPlan = LoginPlan()
     min_copies: int | None = None
-    min_replicas: int | None = None
-    """An alias of `min_copies`."""
     archive: bool | None = None
     defaults: ArchiveDefaults | None = None
 
@@ -208,7 +204,7 @@ class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     @property
     def chain_units_min(self) -> int:
         """The fewest units that a chain needs to accept appends: `min_copies` or its default."""
-        return self.min_copies or self.min_replicas or min(MIN_REPLICAS_DEFAULT, self.copies)
+        return self.min_copies or min(MIN_REPLICAS_DEFAULT, self.copies)
 
     @property
     def is_ipv6(self) -> bool:
@@ -323,14 +319,9 @@ def parse_plan(
 
 
 def _check_min_copies(plan: ClusterPlan) -> None:
-    name = "min_copies" if plan.min_replicas is None else "min_replicas"
-    given = {"min_copies": plan.min_copies, "min_replicas": plan.min_replicas}
-    try:
-        least = aliased_value("min_copies", given)
-    except UsageError as error:
-        raise PlanError(str(error), (name,)) from error
-    if least is not None and least > plan.copies:
-        raise PlanError(f"{name} is {least}, but cannot exceed copies ({plan.copies})", (name,))
+    if plan.min_copies is not None and plan.min_copies > plan.copies:
+        text = f"min_copies is {plan.min_copies}, but cannot exceed copies ({plan.copies})"
+        raise PlanError(text, ("min_copies",))
 
 
 def _check_logins(plan: ClusterPlan) -> None:

@@ -248,9 +248,6 @@ _SECTIONS = (
     (_MIRROR, "a mirror: move it under a line such as [mirrors.east]"),
 )
 
-_ALIASES = {"min_replicas": "min_copies"}
-"""Other names that are accepted for settings, but never suggested."""
-
 _SYNONYMS = {
     "replicas": "copies",
     "replication_factor": "copies",
@@ -337,7 +334,7 @@ def _check_machine(host: str, machine: object) -> None:
 
 def _check_table(table: Mapping[str, object], rules: Mapping[str, _Rule], path: KeyPath) -> None:
     for name, value in table.items():
-        rule = rules.get(_ALIASES.get(name, name))
+        rule = rules.get(name)
         if rule is None:
             raise PlanError(_unknown(name, value, rules), (*path, name))
         if not rule.accepts(value):
@@ -347,7 +344,7 @@ def _check_table(table: Mapping[str, object], rules: Mapping[str, _Rule], path: 
 def _misplaced(name: str) -> str | None:
     """Return the message for a setting that is in the wrong section, or None if it is unknown."""
     for rules, where in _SECTIONS:
-        if _ALIASES.get(name, name) in rules:
+        if name in rules:
             return f"{name} is a setting of {where}"
     return None
 

@@ -17,7 +17,7 @@ from corfu.tools.cli.common.options import key_option, output_option, require_ro
 from corfu.tools.cli.common.runner import exit_on_sigterm
 from corfu.tools.cli.common.tables import counted
 
-from .deploy_file import load_cluster_file, platform_option
+from .deploy_file import PLATFORMS, load_cluster_file, platform_option
 from .restart_kubernetes import KubernetesPlatform
 from .restart_machines import ComposePlatform, SystemdPlatform, parse_wheel
 from .rolling_restart import Platform, RollingRestart
@@ -92,6 +92,8 @@ failed. To roll back, give it the previous wheel or image. Run only one at a tim
 )
 @click.argument("file", type=click.Path(dir_okay=False, path_type=Path), metavar="FILE")
 @platform_option(help="Restart the services of this platform.")
+# A comment in the Kubernetes manifests of release 0.6 tells the operator to use --for.
+@click.option("--for", "how", type=click.Choice(PLATFORMS), default=PLATFORMS[0], hidden=True)
 @click.option("--wheel", metavar="FILE[EXTRAS]", help="Install this wheel first (systemd).")
 @click.option("--image", metavar="IMAGE", help="Change to this image (Compose and Kubernetes).")
 @ssh_option

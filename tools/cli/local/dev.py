@@ -24,7 +24,6 @@ from corfu.messages import ARCHIVERS_MAX, StatusIs
 from corfu.runtime.fast_path_notice import warn_if_fast_path_is_missing
 from corfu.text.display import timestamp_text
 from corfu.tools.cli.clients.admin_client import ask_replicas
-from corfu.tools.cli.common.aliases import AliasedOption
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import copies_option, option, output_option, use_key
 from corfu.tools.cli.common.tables import counted
@@ -121,8 +120,6 @@ it. Later runs start the folder's archivers, if it has any.
 @click.option(
     "--require-keys",
     "keys",
-    cls=AliasedOption,
-    aliases=["--keys"],
     is_flag=True,
     help="Create a cluster that requires keys (see corfu key).",
 )

@@ -179,7 +179,7 @@ class LocalCluster:
         first_port = free_base_port(count)
         for port in range(first_port, first_port + count):
             data = self.folder / f"archiver-{len(self._clients['archiver']) + 1}"
-            command = "archive", "serve", "--data", str(data)
+            command = "archive", "start", "--data", str(data)
             self._add_client("archiver", Address(HOST, port), command, more, data)
 
     def stored_archivers(self) -> int:
@@ -275,7 +275,7 @@ class LocalCluster:
     def programs(self) -> list[Program]:
         """Return the `Program` of each process. Units come first, because replicas probe them."""
         key = self._key_option(CLUSTER_KEY_FILE)
-        more = ("--sequencers", self.cluster, "--journal-mb", str(self.shape.journal_mb), *key)
+        more = ("--cluster", self.cluster, "--journal-mb", str(self.shape.journal_mb), *key)
         storage = [
             server_program(self.folder, "storage", id_, address, more)
             for id_, address in self.shape.unit_addresses().items()

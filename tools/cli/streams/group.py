@@ -30,7 +30,6 @@ from corfu.tools.cli.clients.group_listing import (
 from corfu.tools.cli.clients.group_starts import PassedStart
 from corfu.tools.cli.clients.queue_client import queue_of_group
 from corfu.tools.cli.clients.record_lag import count_text, lag_fields, record_lags
-from corfu.tools.cli.common.aliases import AliasedGroup
 from corfu.tools.cli.common.arguments import PLACE, PlaceArgument, position_of
 from corfu.tools.cli.common.common_options import CommonOptions, change_options, common_options
 from corfu.tools.cli.common.compression_options import dictionary_option
@@ -68,8 +67,6 @@ _WARNINGS_MAX = 10
 
 
 @click.group(
-    cls=AliasedGroup,
-    aliases={"rm": "drop"},
     epilog="""\
 \b
 Examples:

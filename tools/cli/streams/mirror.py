@@ -19,7 +19,7 @@ from corfu.keys import Role
 from corfu.refusals import without_remedy
 from corfu.runtime.key_files import CREDENTIALS_VARIABLE, KEY_VARIABLE, find_credential_key
 from corfu.tools.cli.clients.room_checks import check_mirror_room
-from corfu.tools.cli.common.aliases import AliasedGroup, AliasedOption
+from corfu.tools.cli.common.aliases import AliasedGroup
 from corfu.tools.cli.common.common_options import CommonOptions, common_options, yes_option
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import CommandError, SilentExit, Status
@@ -106,8 +106,6 @@ Examples:
 @click.option(
     "--skip-lost",
     "skip",
-    cls=AliasedOption,
-    aliases=["--skip"],
     is_flag=True,
     help="Skip the records that the source has trimmed or lost so far, and oversized ones.",
 )

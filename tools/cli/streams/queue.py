@@ -19,11 +19,9 @@ from corfu.tools.cli.clients.queue_client import (
     Progress,
     QueueStatus,
     find_queue,
-    is_half_removed,
     list_queues,
     queue_of_group,
     queue_status,
-    remove_queue,
     reset_queue,
 )
 from corfu.tools.cli.clients.record_lag import count_text
@@ -245,31 +243,6 @@ def reset(name: str, to: ResetTarget, opts: CommonOptions) -> None:
             **position_fields(info.summary.cursor, "cursor_before"),
             "parked_before": status.parked,
         },
-    )
-
-
-# Not an alias of `drop`: it has another result, and also works while tables cannot be dropped.
-@queue.command(hidden=True, epilog="\b\nExamples:\n  corfu queue rm trial")
-@click.argument("name", shell_complete=complete_queue)
-@change_options
-def rm(name: str, opts: CommonOptions) -> None:
-    """Remove a queue that has no workers, and its parked jobs. No records are deleted.
-
-    Its empty table remains, unless half of the limit of tables is used: see corfu queue drop.
-    """
-
-    async def plan(groups: GroupClient) -> QueueStatus | None:
-        return None if await is_half_removed(groups, name) else (await _find(groups, name))[1]
-
-    status = run_with_groups(opts, plan)
-    group, parked = (None, 0) if status is None else (status.group, status.parked)
-    _require_no_workers(name, group)
-    execute_change(
-        opts,
-        _with_progress(lambda groups, progress: remove_queue(groups, name, group, progress)),
-        ("remove", "removed"),
-        f"queue {name}, with {counted(parked, 'parked job')}",
-        {"name": name, "parked": parked},
     )
 
 

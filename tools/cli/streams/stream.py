@@ -28,7 +28,6 @@ from corfu.tools.cli.clients.group_listing import (
 )
 from corfu.tools.cli.clients.stream_policy import policy_json, policy_text, read_state
 from corfu.tools.cli.clients.stream_stats import UNLIMITED, ReadBudget, StreamMeter, StreamReport
-from corfu.tools.cli.common.aliases import AliasedGroup
 from corfu.tools.cli.common.common_options import CommonOptions, common_options, request_deadline
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.options import warn
@@ -46,8 +45,6 @@ _NO_STREAMS = "there is no stream yet: corfu stream create NAME"
 
 
 @click.group(
-    cls=AliasedGroup,
-    aliases={"rm": "drop"},
     epilog="""\
 \b
 Examples:

@@ -12,7 +12,6 @@ import click
 from corfu.client.directory.client import checked_name
 from corfu.client.settings import ClientSettings
 from corfu.config import Scalar, parse_settings
-from corfu.tools.cli.common.aliases import AliasedOption
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import (
     copies_option,
@@ -160,8 +159,6 @@ temporary_cluster_options = combine(
     click.option(
         "--require-keys",
         "sealed",
-        cls=AliasedOption,
-        aliases=["--sealed"],
         is_flag=True,
         help="Make the temporary cluster require keys, as corfu dev --require-keys does.",
     ),

@@ -6,7 +6,6 @@ import enum
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
-from typing import Self
 
 from msgspec import Struct
 
@@ -115,12 +114,6 @@ class Scan:
     to_tail: bool = False
     streams: tuple[str, ...] = ()
     slot: int | None = None
-
-    def __new__(cls, *_args: object, **_fields: object) -> Self:
-        """Set the default of `slot`, which the pickles of earlier releases lack."""
-        scan = object.__new__(cls)
-        object.__setattr__(scan, "slot", None)
-        return scan
 
 
 @dataclass(frozen=True, slots=True)

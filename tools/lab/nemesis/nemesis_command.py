@@ -16,7 +16,6 @@ from pathlib import Path
 
 import click
 
-from corfu.tools.cli.common.aliases import AliasedOption
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, SilentExit, Status
 from corfu.tools.cli.common.options import POSITIVE, copies_option, option, output_option, use_key
 from corfu.tools.cli.common.runner import run
@@ -141,8 +140,6 @@ history are then kept.
 @click.option(
     "--require-keys",
     "keys",
-    cls=AliasedOption,
-    aliases=["--keys"],
     is_flag=True,
     help="Create keys for the cluster and require them.",
 )

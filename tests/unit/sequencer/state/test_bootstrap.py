@@ -58,3 +58,10 @@ def test_other_arguments_give_other_replicas(capfd: pytest.CaptureFixture[str]) 
     ]
     for other in others:
         assert not {*known} & {*incarnations(other)}
+
+
+def test_bootstrap_file_has_the_given_minimum_of_copies(capfd):
+    units = [f"--unit={n}:{n:032}=127.0.0.1:{n}" for n in (1, 2)]
+    line = ["bootstrap", f"--cluster-id={1:016}", "--replica=1=127.0.0.1:3", *units, "--chain=1,2"]
+    assert main([*line, "--min-copies", "1"]) == 0
+    assert json.loads(capfd.readouterr().out)["min_replicas"] == 1

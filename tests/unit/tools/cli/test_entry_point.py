@@ -61,9 +61,9 @@ from corfu.tools.__main__ import main
 main()
 """
 HELP_MODULES = """
-errors text text.aliases text.escaping types version
+errors text text.escaping types version
 runtime runtime.startup runtime.standard_streams tools
-tools.cli tools.cli.main tools.cli.command_list tools.cli.common tools.cli.common.aliases
+tools.cli tools.cli.main tools.cli.command_list tools.cli.common
 tools.cli.common.failure tools.__main__
 """
 COMPLETION = {"_CORFU_COMPLETE": "zsh_complete", "COMP_WORDS": "corfu ", "COMP_CWORD": "1"}

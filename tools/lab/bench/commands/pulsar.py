@@ -10,7 +10,6 @@ from typing import Any
 
 import click
 
-from corfu.tools.cli.common.aliases import AliasedOption
 from corfu.tools.cli.common.failure import STATUS_HELP
 from corfu.tools.cli.common.options import number_option, option, output_option
 from corfu.tools.cli.gateways.gateway_options import require_packages
@@ -66,8 +65,6 @@ Requires `pip install 'corfu-log[bench,pulsar]'`.
 @option(
     "--warmup",
     "warm_up",
-    cls=AliasedOption,
-    aliases=["--warm-up"],
     type=click.IntRange(0),
     default=180,
     help="Warm Apache Pulsar up for N seconds.",

@@ -86,7 +86,7 @@ class CorfuServers(PeerServers):
         stack.push_async_callback(stop_all, self._processes)
         try:
             # The units start first, because the leader would drop a unit that does not respond.
-            await self._run("storage", unit_hosts, units, "--sequencers", cluster, *key_option)
+            await self._run("storage", unit_hosts, units, "--cluster", cluster, *key_option)
             await self._run("sequencer", setup.hosts, replicas, *key_option)
             await wait_until_serving(cluster, self.folder)
         except CommandError as error:

@@ -8,7 +8,9 @@ import pytest
 from corfu.tools.cli.common.options import warn
 from corfu.tools.cli.deployment import deploy
 from corfu.tools.cli.deployment.deploy_file import load_cluster_file
+from tests.unit.tools.cli.deployment import fake_site
 from tests.unit.tools.cli.deployment.fake_site import Site
+from tests.unit.tools.cli.deployment.generated_files import generate
 
 pytestmark = pytest.mark.more
 both_platforms = pytest.mark.parametrize("how", ["compose", "kubernetes"])
@@ -49,14 +51,14 @@ def test_cluster_grows_and_shrinks_although_every_change_is_interrupted(start, h
     cluster = site.cluster
     site.apply(three("chains = 2", d=SERVER, e=SERVER, f="units = 1"))
     assert (list(cluster.replicas), list(map(len, cluster.chains))) == ([1, 2, 3, 4, 5], [3, 3])
-    small = described("min_replicas = 3", f=SERVER, c=SERVER, b=SERVER)
+    small = described("min_copies = 3", f=SERVER, c=SERVER, b=SERVER)
     result = site.apply(small)
     assert (len(cluster.replicas), len(cluster.chains), cluster.min_replicas) == (3, 1, 3)
     assert len(cluster.running) == 9
     assert len({*cluster.commands}) == len(cluster.commands)
     assert site.apply(small)["steps"] == []
     deployed = json.dumps([*site.containers.values(), *site.objects.values()])
-    pattern = r'(?:--sequencers", |CORFU_CLUSTER", "value": )"(.*?)"'
+    pattern = r'(?:--cluster", |CORFU_CLUSTER", "value": )"(.*?)"'
     assert {*re.findall(pattern, deployed)} == {result["cluster"]}
     assert "configmap/shop-first-start" not in site.objects
     assert site.deploy("restart", "--dry-run").exit_code == 0
@@ -99,7 +101,7 @@ def test_dry_run_changes_nothing_and_predicts_the_steps(start, how):
             )
         ),
         ("compose", "data = '/srv'"),
-        ("compose", "min_replicas = 4"),
+        ("compose", "min_copies = 4"),
         ("kubernetes", "journal_mb = 4"),
         ("kubernetes", "kubernetes.namespace = 'b'"),
         ("kubernetes", "kubernetes.disk = '1Gi'"),
@@ -198,7 +200,7 @@ def test_edits_on_a_machine_are_kept_or_else_refused(start):
     site = start(three())
     file = site.remote("a") / "compose.yaml"
     added = "  agent:\n    environment: {CORFU_CLUSTER: 'other:1'}\nvolumes:\n  own: {}"
-    file.write_text(file.read_text().replace('"--seq', '"--edited", "--seq') + added)
+    file.write_text(file.read_text().replace('"--cluster"', '"--edited", "--cluster"') + added)
     assert "were edited" in refusal(site, three("journal_mb = 8"))
     site.apply(three(a="replica = true, units = 2", d=SERVER, e=SERVER))
     assert "--edited" in site.containers["a", "storage-1"]["command"]
@@ -206,14 +208,39 @@ def test_edits_on_a_machine_are_kept_or_else_refused(start):
     assert site.compose("a")["volumes"] == {"own": {}}
 
 
-def test_unit_whose_option_was_renamed_to_cluster_gets_new_replicas_and_options(start):
+def generate_with_names_of_0_6(*arguments):
+    folder, printed = generate(*arguments)
+    for file in folder.rglob("*.yaml"):
+        text = file.read_text().replace('"--cluster"', '"--sequencers"')
+        text = re.sub(r'(archive"?, "?)start', r"\1serve", text)
+        file.write_text(text.replace('"mirror", "start"', '"mirror", "run"'))
+    return folder, printed
+
+
+@both_platforms
+def test_files_of_release_0_6_need_no_change_and_get_new_replicas(start, how, monkeypatch):
+    monkeypatch.setattr(fake_site, "generate", generate_with_names_of_0_6)
+    mirror = f"{SERVER}, mirrors = ['east']"
+    settings = 'mirrors.east = {from = "east:9700", streams = ["a"]}'
+    site = start(three(settings, a=mirror), how)
+    file = (
+        site.remote("a") / "compose.yaml" if how == "compose" else site.folder / "kubernetes.yaml"
+    )
+    before = file.read_text()
+    assert all(re.search(each, before) for each in ('"--sequencers"', r'serve"?, ', '"run"'))
+    result = site.attempt(three(settings, a=mirror))
+    assert (result.exit_code, file.read_text(), site.cluster.commands) == (0, before, [])
+    assert "keeps options" not in result.output
+    cluster = site.apply(three(settings, a=mirror, d=SERVER, e=SERVER))["cluster"]
+    assert {*re.findall(r'"--sequencers"[-,\s]+"(.*?)"', file.read_text())} == {cluster}
+
+
+def test_unit_of_release_0_6_gets_new_options(start, monkeypatch):
+    monkeypatch.setattr(fake_site, "generate", generate_with_names_of_0_6)
     site = start(three())
-    file = site.remote("a") / "compose.yaml"
-    file.write_text(file.read_text().replace("--sequencers", "--cluster"))
-    cluster = site.apply(three(d=SERVER, e=SERVER))["cluster"]
-    assert f'"--cluster", "{cluster}"' in file.read_text()
-    site.apply(three("journal_mb = 8", d=SERVER, e=SERVER))
-    assert site.containers["a", "storage-1"]["command"][-1] == "8"
+    cluster = site.apply(three("journal_mb = 8"))["cluster"]
+    command = site.containers["a", "storage-1"]["command"]
+    assert command[-4:] == ["--cluster", cluster, "--journal-mb", "8"]
 
 
 def test_changed_options_restart_only_their_servers(start):

@@ -152,7 +152,7 @@ def test_named_machine_of_an_ipv6_cluster_listens_on_ipv6(tmp_path):
     plan = parse_plan(THREE.replace("10.0.0.", "FD00:0::"))
     write_for_systemd(plan, place(plan), tmp_path / "clicks")
     options = (tmp_path / "clicks/seq-3.example/etc/storage-6.env").read_text()
-    assert "--listen [::]:9710 --advertise seq-3.example:9710 --sequencers [fd00::1]:" in options
+    assert "--listen [::]:9710 --advertise seq-3.example:9710 --cluster [fd00::1]:" in options
 
 
 @pytest.mark.parametrize("how", ["systemd", "compose", "kubernetes"])

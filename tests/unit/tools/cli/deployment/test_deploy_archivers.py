@@ -42,7 +42,7 @@ def all_text(folder):
 
 def served(command):
     """Parse an archiver's command line as `corfu archive start` does."""
-    assert [Path(command[0]).name, *command[1:3]] == ["corfu", "archive", "serve"]
+    assert [Path(command[0]).name, *command[1:3]] == ["corfu", "archive", "start"]
     options = start.make_context("start", [*command[3:], "--cluster", "a:1"]).params
     return str(options["folder"]), options["listen"], options["advertise"]
 

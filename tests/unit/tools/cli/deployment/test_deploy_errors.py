@@ -10,6 +10,8 @@ from click.testing import CliRunner
 
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.deployment.deploy import init
+from corfu.tools.cli.deployment.deploy_plan import parse_plan
+from corfu.tools.cli.deployment.deploy_toml import PlanError
 
 TOML_1_0 = pytest.mark.skipif(
     sys.version_info >= (3, 15), reason="TOML 1.1 allows line breaks and a last comma in a table"
@@ -154,3 +156,10 @@ def test_hosts_may_all_be_loopback_and_do_not_matter_for_kubernetes(tmp_path):
     mixed = FILE.replace("db3.example", "localhost").encode()
     result = dry_run(tmp_path, mixed, "--platform", "kubernetes")
     assert (result.exit_code, "Kubernetes ignores unit_data" in result.stderr) == (0, True)
+
+
+def test_min_copies_cannot_exceed_copies():
+    rest = "\nchains = 1\ncopies = 3\n[machines]\na = {replica = true, units = 3}"
+    assert parse_plan(f"min_copies = 3{rest}").chain_units_min == 3
+    with pytest.raises(PlanError, match="min_copies is 4, but cannot exceed"):
+        parse_plan(f"min_copies = 4{rest}")

@@ -29,8 +29,8 @@ EXPECTED = "us-east", "10.1.0.1:9700,10.1.0.2:9700", "carts,stock", "seller", ""
 
 
 def parsed(command):
-    assert [Path(command[0]).name, *command[1:3]] == ["corfu", "mirror", "run"]
-    options = run_mirror.make_context("run", [*command[3:], "--cluster", "a:1"]).params
+    assert [Path(command[0]).name, *command[1:3]] == ["corfu", "mirror", "start"]
+    options = run_mirror.make_context("start", [*command[3:], "--cluster", "a:1"]).params
     return tuple(options[name] for name in ("name", "source", "streams", "groups", "prefix"))
 
 
@@ -77,7 +77,7 @@ def test_options_reach_the_command_and_deletions_get_an_admin_key(tmp_path):
     options = 'failback = "east"\ndeletions = true\nkafka_groups = false\n'
     manifest, printed = kubernetes_mirror(tmp_path, PLAN.partition("streams")[0] + options)
     command = manifest["spec"]["template"]["spec"]["containers"][0]["command"]
-    found = run_mirror.make_context("run", [*command[3:], "--cluster", "a:1"]).params
+    found = run_mirror.make_context("start", [*command[3:], "--cluster", "a:1"]).params
     names = "streams", "failback", "policies", "deletions", "kafka_groups"
     assert [found[each] for each in names] == [None, "east", None, True, False]
     assert "key create admin mirror " in printed

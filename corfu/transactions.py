@@ -1,5 +1,0 @@
-"""The public import path of `Transaction`."""
-
-from corfu.transactional.transactions import Transaction
-
-__all__ = ["Transaction"]
