@@ -30,7 +30,6 @@ from corfu.groups.reader_state import ORIGIN, ReaderState, ReadPlan, no_op, reco
 from corfu.messages import (
     GROUP_SLOTS,
     IN_PROGRESS_MAX,
-    ExtendedHeartbeatReply,
     GroupHeartbeatReply,
     GroupMapping,
     InProgressRecord,
@@ -261,7 +260,7 @@ class Assignment:
             expired_fences = self._fences.copy() if self.now() >= self._lease_until else None
             # The leader starts its timeout on receiving the heartbeat, which is after `sent`.
             self._lease_until = sent + reply.lease_ms / 1e3
-            self._apply_extension(reply)
+            self._apply_to_all_slots(reply)
             self._apply_purge_version(purge_version_of(reply))
             ownership = reply.target, [(run.first, run.end, run.fence) for run in reply.ranges]
             if ownership == self._ownership and not self._has_stuck_record():
@@ -486,18 +485,14 @@ class Assignment:
 
     # Helpers, called with the lock held.
 
-    def _apply_extension(self, reply: GroupHeartbeatReply) -> None:
+    def _apply_to_all_slots(self, reply: GroupHeartbeatReply) -> None:
         """Apply the parts of a reply that concern all slots."""
         self._answered = self._heartbeats
         cursors = (run.cursor for run in reply.ranges)
         self._lowest_cursor = min(cursors, default=ORIGIN)
         # The mapping changes only together with the fences of all slots.
-        if isinstance(reply, ExtendedHeartbeatReply):
-            self.mapping, self._empty = reply.mapping, reply.empty
-            self._isolation.on_reply(reply.suspects)
-        else:
-            self.mapping, self._empty = GroupMapping(), None
-            self._isolation.on_reply(None)
+        self.mapping, self._empty = reply.mapping, reply.empty
+        self._isolation.on_reply(reply.suspects)
         self._is_serial &= self.mapping.is_leaving_stored
 
     def _apply_purge_version(self, version: int) -> None:

@@ -73,12 +73,10 @@ class Isolation:
 
     def on_heartbeat(self, now: float) -> SlotPosition | None:
         """Return the record that the next heartbeat reports as isolated, if any."""
-        # A stuck record must not hold up the other slots beyond the period. And after a heartbeat
-        # without a reply, the leader may be an older one that ignores an `IsolatedHeartbeat`.
+        # A stuck record must not hold up the other slots beyond the period.
         if now >= self._ends_at:
             self.wanted = None
-        is_unanswered = self.sent is not None and self.confirmed is None
-        self.sent, self.confirmed = None if is_unanswered else self.wanted, None
+        self.sent, self.confirmed = self.wanted, None
         self._is_announced |= self.sent is not None
         return self.sent
 

@@ -21,7 +21,6 @@ from corfu.messages import (
     KIND_OF,
     NUMBER_OF,
     Entries,
-    ExtendedHeartbeatReply,
     GroupHeartbeatReply,
     GroupHeartbeatWanted,
     Probed,
@@ -60,9 +59,7 @@ _SERIAL_PERIOD_S = 60.0
 
 _ENTRIES = KIND_OF[Entries]
 _PROBED = KIND_OF[Probed]
-_HEARTBEAT_REPLIES = tuple(
-    NUMBER_OF[reply] for reply in (GroupHeartbeatReply, ExtendedHeartbeatReply, PurgeHeartbeatReply)
-)
+_HEARTBEAT_REPLIES = NUMBER_OF[GroupHeartbeatReply], NUMBER_OF[PurgeHeartbeatReply]
 _HEARTBEAT_WANTED = KIND_OF[GroupHeartbeatWanted]
 _EXTENDED_REPLY = EXTENDED_KINDS[0]
 

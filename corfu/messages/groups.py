@@ -45,7 +45,7 @@ class SlotMapping(enum.IntEnum):
     """
 
     STORED = 0
-    """The slot in the record's label. Older members support only this mapping."""
+    """The slot in the record's label."""
     KEY = 1
     """The native hash of the record's key, which the reader computes."""
 
@@ -96,7 +96,7 @@ class OpenGroup(GroupMessage, frozen=True):
 
     `start` is used only on creation. None means the beginning of the log.
 
-    A group whose streams have ever changed answers OTHER_STREAMS, which locks out older members.
+    A group whose streams have ever changed answers OTHER_STREAMS. Use `GetGroupInputs` for it.
 
     Also carries `GetGroupInputs` and `HoldJobs`.
     """
@@ -161,25 +161,6 @@ class GroupHeartbeat(GroupMessage, frozen=True):
     leaving: bool
 
 
-@numbered(149, reply=True)
-class GroupHeartbeatReply(Message, frozen=True):
-    """Reply to a heartbeat, sent after a quorum round that began after the heartbeat arrived.
-
-    Attributes:
-        ranges: All slots that the member owns in the replicated state, in ascending order.
-        target: The slots that it should own. It must release all others.
-        lease_ms: How long it may deliver records of `ranges`, counted from when it first sent the
-            heartbeat.
-        next_heartbeat_ms: The time from now until the next heartbeat is due.
-    """
-
-    number: int
-    ranges: tuple[RangeCursor, ...]
-    target: SlotRange
-    lease_ms: int
-    next_heartbeat_ms: int
-
-
 @numbered(150, reply=True)
 class GroupHeartbeatWanted(Message, frozen=True):
     """An extra reply to a member's last heartbeat: send the next one now, to get an update."""
@@ -208,15 +189,25 @@ class Suspects(NamedTuple):
 
 
 @numbered(157, reply=True)
-class ExtendedHeartbeatReply(GroupHeartbeatReply, frozen=True):
-    """Reply to a heartbeat that `asks_extended_reply`.
+class GroupHeartbeatReply(Message, frozen=True):
+    """Reply to a heartbeat, sent after a quorum round that began after the heartbeat arrived.
 
     Attributes:
+        ranges: All slots that the member owns in the replicated state, in ascending order.
+        target: The slots that it should own. It must release all others.
+        lease_ms: How long it may deliver records of `ranges`, counted from when it first sent the
+            heartbeat.
+        next_heartbeat_ms: The time from now until the next heartbeat is due.
         mapping: The mapping to which `ranges` refer.
         suspects: The records that the member should process in isolation, if any.
         empty: Trimmed offsets that had no record of the member's slots, if any are known.
     """
 
+    number: int
+    ranges: tuple[RangeCursor, ...]
+    target: SlotRange
+    lease_ms: int
+    next_heartbeat_ms: int
     mapping: GroupMapping
     suspects: Suspects | None
     empty: Range | None
@@ -475,8 +466,8 @@ class PurgeAnnounced(Message, frozen=True):
 
 
 @numbered(267, reply=True)
-class PurgeHeartbeatReply(ExtendedHeartbeatReply, frozen=True):
-    """Reply to a heartbeat that `asks_purge_version`, once the cluster has finished an erasure.
+class PurgeHeartbeatReply(GroupHeartbeatReply, frozen=True):
+    """Reply to a heartbeat, once the cluster has finished an erasure.
 
     Attributes:
         purge_version: Differs after each purge, and under each leader. The lease does not cover

@@ -385,13 +385,8 @@ def first_heartbeat_number(inputs_version: int) -> int:
     return version_bits | _PURGE_VERSION_BIT | _EXTENDED_NUMBER_MIN
 
 
-def asks_extended_reply(heartbeat: GroupHeartbeat) -> bool:
-    """Return True if a member expects an `ExtendedHeartbeatReply`, and so knows slot mappings."""
-    return heartbeat.number >= _EXTENDED_NUMBER_MIN
-
-
-def asks_purge_version(heartbeat: GroupHeartbeat) -> bool:
-    """Return True if a member understands a `PurgeHeartbeatReply`."""
+def knows_purge_versions(heartbeat: GroupHeartbeat) -> bool:
+    """Return True if a member understands a `PurgeHeartbeatReply`, and so also slot mappings."""
     return bool(heartbeat.number & _PURGE_VERSION_BIT)
 
 

@@ -32,6 +32,7 @@ from corfu.messages import (
     MemberStatus,
     RangeCursor,
 )
+from corfu.messages.overloads import first_heartbeat_number
 from corfu.runtime.loggers import LOG
 from corfu.types import Offset, Position
 
@@ -242,7 +243,7 @@ async def report_standby(log: LogClient, member: int, label: str) -> None:
     """
     group = (await _get_group(log, log.endpoint.now() + _REQUEST_TIMEOUT_S)).summary.group
     identity = GATEWAYS_GROUP, group, MemberId(member)
-    for number in count(1):
+    for number in count(first_heartbeat_number(0)):
         heartbeat = GroupHeartbeat(
             log.endpoint.new_request(), *identity, number, label + STANDBY_SUFFIX, (), (), (), True
         )

@@ -24,7 +24,6 @@ from corfu.messages import (
     MEMBER_LABEL_MAX,
     NO_MEMBER,
     SLOT_RANGES_MAX,
-    ExtendedHeartbeatReply,
     GroupHeartbeat,
     GroupHeartbeatReply,
     GroupHeartbeatWanted,
@@ -35,8 +34,9 @@ from corfu.messages import (
     MemberId,
     PurgeHeartbeatReply,
     RangeCursor,
+    SlotMapping,
 )
-from corfu.messages.overloads import asks_extended_reply, asks_purge_version
+from corfu.messages.overloads import knows_purge_versions
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.erasures import has_finished_erasure
 from corfu.sequencer.state.groups import (
@@ -289,7 +289,7 @@ class GroupCoordinator:
 
     def _remove_target(self, member: MemberSession) -> None:
         """Give a member's target to the others, and prompt those that must release slots."""
-        for donor in member.group.leave(member.id):
+        for donor in member.group.targets.leave(member.id):
             self.request_heartbeat(member.group.members.get(donor))
 
     def tick(self, now: float) -> None:
@@ -320,6 +320,11 @@ class GroupCoordinator:
         self, heartbeat: GroupHeartbeat, sender: Address
     ) -> tuple[GroupRefusal, str] | None:
         """Handle a member's heartbeat, replying later; or return why it is refused."""
+        if _is_too_old(heartbeat):
+            return GroupRefusal.MALFORMED, (
+                f"this member of group {heartbeat.name!r} is too old for the cluster: "
+                "upgrade corfu-log"
+            )
         group = self.group(heartbeat.group)
         # The role that a heartbeat requires depends on its group name, so name and id must agree.
         if group is None or group.of_gateways != (heartbeat.name in GATEWAY_GROUPS):
@@ -335,7 +340,7 @@ class GroupCoordinator:
             member = group.members[heartbeat.member] = MemberSession(group, heartbeat.member)
             self._by_silence[member] = None
         if member.last is None and not heartbeat.leaving:
-            for donor in group.join(heartbeat):
+            for donor in group.join(member.id):
                 self.request_heartbeat(group.members.get(donor))
             self._unsettled[group.id] = None
         number = -1 if member.last is None else member.last[0].number
@@ -402,7 +407,7 @@ class GroupCoordinator:
             self._released[member] = heartbeat.released
         if stored and (moved := [slots for slots in heartbeat.cursors if slots not in stored]):
             self._cursors[member] = moved
-        if group.is_paused or group.next_step(has_gateways=self._core.directory.has_gateways):
+        if group.is_paused or group.is_switch_due(has_gateways=self._core.directory.has_gateways):
             self._unsettled[group.id] = None
 
     def _on_round(self, member: MemberSession, heartbeat: GroupHeartbeat, *, leads: bool) -> None:
@@ -451,16 +456,15 @@ class GroupCoordinator:
             group.target_of(heartbeat.member),
             round(dead_ms * _LEASE_SHARE),
             round(dead_ms * min(share, _HEARTBEAT_SHARE_MAX)),
+            group.mapping,
+            group.crashes.suspects(owned),
+            group.gaps.trimmed_without(owned, group.uses_stored_slots),
         )
-        if not asks_extended_reply(heartbeat):
+        if not has_finished_erasure(self._core.directory):
             return GroupHeartbeatReply(*fields)
-        empty = group.gaps.trimmed_without(owned, group.uses_stored_slots)
-        extension = group.mapping, group.crashes.suspects(owned), empty
-        if not (asks_purge_version(heartbeat) and has_finished_erasure(self._core.directory)):
-            return ExtendedHeartbeatReply(*fields, *extension)
         # The count is not replicated, so a new leader must assume that a member has missed one.
         version = xxh3_64_intdigest(b"%d %d %d" % (*self._ballot, self._purges)) | 1
-        return PurgeHeartbeatReply(*fields, *extension, version)
+        return PurgeHeartbeatReply(*fields, version)
 
     def announce_purge(self, request: RequestId) -> float | None:
         """Change the purge version. Return the seconds until all earlier leases have ended.
@@ -557,17 +561,16 @@ class GroupCoordinator:
         while self._switching and self._gives_leases():
             id_, _ = self._switching.popitem()
             group = self.group(id_)
-            if group is not None and (step := group.next_step(has_gateways=True)):
-                return SwitchMapping(self._ballot, id_, *step)
+            if group is not None and group.is_switch_due(has_gateways=True):
+                return SwitchMapping(self._ballot, id_, SlotMapping.KEY, rewind=False)
             self._unsettled[id_] = None
         return None
 
     def _plan_mapping(self, group: GroupSessions) -> None:
         """Pause a group while its slot mapping is due to change, and resume it afterwards."""
         directory = self._core.directory
-        group.update_legacy_targets()
         self._polling.pop(group.id, None)
-        pauses = group.next_step(has_gateways=directory.has_gateways) is not None
+        pauses = group.is_switch_due(has_gateways=directory.has_gateways)
         if pauses and not directory.has_removal:
             self._first_polled_at = min(self._first_polled_at, self.now)
             if self.now >= self._polled_at + _POLL_EVERY_S:
@@ -652,6 +655,13 @@ def _other_streams(heartbeat: GroupHeartbeat) -> tuple[GroupRefusal, str]:
         f"the streams of group {heartbeat.name!r} were changed while this member was unreachable: "
         "restart it"
     )
+
+
+def _is_too_old(heartbeat: GroupHeartbeat) -> bool:
+    """Return True if a member might misread its slots or lease (rule `members-know-purges`)."""
+    # A gateway of release 0.6 on standby numbers its heartbeats from 1, but takes no slots.
+    is_standby = heartbeat.leaving and heartbeat.name in GATEWAY_GROUPS
+    return not (knows_purge_versions(heartbeat) or is_standby)
 
 
 def _is_valid(heartbeat: GroupHeartbeat) -> bool:

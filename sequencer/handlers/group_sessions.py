@@ -5,7 +5,6 @@ from __future__ import annotations
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
 from operator import attrgetter
-from typing import NamedTuple
 
 from corfu.messages import (
     GROUP_SLOTS,
@@ -18,7 +17,7 @@ from corfu.messages import (
     SlotMapping,
     SlotRange,
 )
-from corfu.messages.overloads import asks_extended_reply, has_inputs_version
+from corfu.messages.overloads import has_inputs_version
 from corfu.sequencer.state.directory import Directory
 from corfu.sequencer.state.groups import RangeTable, letter_hold_of
 from corfu.sequencer.state.guarded_rows import readable_id
@@ -29,13 +28,6 @@ from .group_gaps import Frontier, GroupGaps
 from .target_assignment import NO_SLOTS, TargetAssignment
 
 _FIRST = attrgetter("first")
-
-
-class MappingStep(NamedTuple):
-    """The arguments of the `SwitchMapping` command that a group needs next."""
-
-    to: SlotMapping
-    rewind: bool = False
 
 
 class GroupSessions:
@@ -66,10 +58,6 @@ class GroupSessions:
         """The ranges after the last reset or change of mapping, or at the start of the term."""
         self.read(row, mapping)
         self.targets = TargetAssignment(self.table.ranges, is_even=of_gateways)
-        self._unheard = set(filter(None, self.owned))
-        """Owners that have sent no heartbeat in this term, so that their version is unknown."""
-        self._legacy: dict[MemberId, None] = {}
-        """Members that support only `SlotMapping.STORED`, and no barrier."""
 
     def read(self, row: bytes, mapping: GroupMapping) -> None:
         """Take over the group's directory rows."""
@@ -157,53 +145,23 @@ class GroupSessions:
             return NO_MEMBER
         return self.targets.first_member if self.mapping.is_leaving_stored else None
 
-    def join(self, heartbeat: GroupHeartbeat) -> list[MemberId]:
+    def join(self, member: MemberId) -> list[MemberId]:
         """Handle a member's first heartbeat of this term. Return the members that lose slots."""
-        self._unheard.discard(heartbeat.member)
-        if not asks_extended_reply(heartbeat):
-            self._legacy[heartbeat.member] = None
-            if self.mapping != GroupMapping():
-                return []
-        if self.targets.of(heartbeat.member) != NO_SLOTS:
-            return []
-        return self.targets.join(heartbeat.member)
+        return self.targets.join(member) if self.targets.of(member) == NO_SLOTS else []
 
-    def leave(self, member: MemberId) -> list[MemberId]:
-        """Remove a member's target. Return the other members that must give up slots."""
-        self._unheard.discard(member)
-        self._legacy.pop(member, None)
-        return self.targets.leave(member)
-
-    def update_legacy_targets(self) -> None:
-        """Give targets to legacy members only while the group's mapping is one that they support.
-
-        Rule `legacy-needs-stored`. The mapping changes only while no member owns a slot.
-        """
-        for member in self._legacy:
-            if self.mapping != GroupMapping():
-                self.targets.leave(member)
-            elif self.targets.of(member) == NO_SLOTS and not self.targets.is_full:
-                self.targets.join(member)
-
-    def next_step(self, *, has_gateways: bool) -> MappingStep | None:
-        """Return the step that is due towards the mapping that the members need, if any.
+    def is_switch_due(self, *, has_gateways: bool) -> bool:
+        """Return True if the group needs a `SwitchMapping` towards `SlotMapping.KEY` now.
 
         Without gateways the mappings agree, and only the stored one is in the summaries of entries.
         """
-        if not has_gateways or self.of_gateways or self._unheard or self.is_mapping_fixed:
-            return None
-        if not (self._legacy or self.targets):
-            return None
-        wanted = SlotMapping.STORED if self._legacy else SlotMapping.KEY
+        if not has_gateways or self.of_gateways or self.is_mapping_fixed or not self.targets:
+            return False
         current, barrier = self.mapping
-        if wanted is current:
-            return None if barrier is None else MappingStep(wanted)
-        if not self.targets:
-            # Only legacy members are left, and they cannot bring the cursors to a barrier.
-            return MappingStep(wanted, rewind=True)
+        if current is SlotMapping.KEY:
+            # A stored log may end with the barrier of a switch in the other direction.
+            return barrier is not None
         cursors = {slots.cursor for slots in self.table.ranges}
-        is_due = barrier is None or len(cursors) == 1 or min(cursors) >= barrier
-        return MappingStep(wanted) if is_due else None
+        return barrier is None or len(cursors) == 1 or min(cursors) >= barrier
 
 
 class MemberSession:

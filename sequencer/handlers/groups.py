@@ -240,7 +240,7 @@ class ConsumerGroupHandler:
         """Return True if a group's slot mapping is about to change. Only a leader may call this."""
         self.mark_leading(now)
         group, has_gateways = self._coordinator.group(id_), self._core.directory.has_gateways
-        return group is not None and group.next_step(has_gateways=has_gateways) is not None
+        return group is not None and group.is_switch_due(has_gateways=has_gateways)
 
     def _open(self, message: OpenGroup, sender: Address) -> None:
         directory, names = self._core.directory, tuple(sorted(set(message.streams)))

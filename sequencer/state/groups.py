@@ -597,7 +597,7 @@ class SwitchMapping(DirectoryCommand, frozen=True):
     """Command of the leader of `ballot` that takes one step towards the slot mapping `to`.
 
     It needs `ClusterFeature.REMOVAL`, so no leader that ignores the mapping can be elected later.
-    With `rewind`, all cursors first go back to the lowest.
+    With `rewind`, which occurs only in stored logs, all cursors first go back to the lowest.
     """
 
     ballot: Ballot

@@ -21,7 +21,6 @@ from corfu.messages import (
     FeaturesAre,
     FindStreams,
     GetDirectory,
-    GetFeatures,
     KeyHash,
     Rejection,
     Shape,
@@ -62,15 +61,6 @@ def test_new_cluster_enables_its_features_and_has_no_gateway(replicas):
         assert {h.disk.read(IDENTITY_NAME, 8, 1)[0] for h in world.replicas} == {FORMAT_VERSION_MAX}
 
     ClusterScenario(replicas=replicas).play(test_body)
-
-
-@cluster_test()
-async def test_leader_reports_the_features_that_clients_of_earlier_releases_test(world):
-    log = await world.log()
-    await log.append(b"first")
-    request = GetFeatures(log.endpoint.new_request())
-    reply = await log.endpoint.ask(log.internals.backend.cluster.leader, request, 1.0)
-    assert all(reply.features >> bit & 1 for bit in (9, 14, 27, 28, 29))
 
 
 @pytest.mark.parametrize("role", ["leader", "follower"])

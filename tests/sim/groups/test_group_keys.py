@@ -3,15 +3,13 @@
 import asyncio
 import random
 from collections import defaultdict
-from contextlib import suppress
+from contextlib import contextmanager, suppress
 
 import pytest
-from msgspec.structs import replace
 
 from corfu.formats.labels import slot_of
-from corfu.groups.heartbeat import HeartbeatLoop
-from corfu.messages import GroupHeartbeatReply, KeyHash, SlotMapping
-from corfu.messages.overloads import first_heartbeat_number
+from corfu.messages import KeyHash, SlotMapping
+from corfu.sequencer.handlers.group_sessions import GroupSessions
 from corfu.tools.cli.clients.group_client import GroupClient
 from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.cli.streams.group import _skipped
@@ -20,21 +18,12 @@ from tests.sim.members import join, produce, shape, simulated
 from tests.unit.corfu.batching import entry_of
 
 
-@pytest.fixture(autouse=True)
-def legacy_members(monkeypatch):
-    """Make the members named "old" send the heartbeats of a version without slot mappings."""
-    send = HeartbeatLoop._send
-
-    async def send_as_legacy(self, message):
-        if message.label != "old":
-            return await send(self, message)
-        reply = await send(
-            self, replace(message, number=message.number - first_heartbeat_number(0))
-        )
-        is_reply = isinstance(reply, GroupHeartbeatReply)
-        return replace(reply, number=message.number) if is_reply else reply
-
-    monkeypatch.setattr(HeartbeatLoop, "_send", send_as_legacy)
+@contextmanager
+def stored_slots():
+    """Keep the groups from switching to slots by key, as in a cluster without gateways."""
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(GroupSessions, "is_switch_due", lambda self, has_gateways: False)
+        yield
 
 
 async def produce_batches(log, numbers, keys, rng):
@@ -53,14 +42,14 @@ class Workers:
         self.log, self.streams, self.rng = log, streams, random.Random(1)
         self.seen, self.owners, self.tasks = [], defaultdict(set), {}
 
-    async def start(self, name="new"):
+    async def start(self):
         async def handle(record):
             assert record.slot in member.slots
             await asyncio.sleep(self.rng.expovariate(20))
             self.seen.append(int(record.data))
             self.owners[record.key].add(member)
 
-        member = await self.log.group("g", streams=self.streams, name=name).__aenter__()
+        member = await self.log.group("g", streams=self.streams).__aenter__()
         self.tasks[member] = asyncio.create_task(member.run(handle, parallel=4))
         return member
 
@@ -117,36 +106,30 @@ async def test_keyless_records_of_small_topics_spread_but_keep_one_slot_per_part
     assert {slot // 256 for _, slot in slots} == {0, 1, 2, 3}
 
 
-@pytest.mark.rule("switch-at-equal-cursors", "legacy-needs-stored")
+@pytest.mark.rule("switch-at-equal-cursors")
 @pytest.mark.more
 @simulated
-async def test_rolling_upgrade_with_a_backlog_skips_and_repeats_nothing(log, world):
+async def test_switch_with_a_backlog_skips_and_repeats_nothing(log, world):
     await shape(log, 4)
     workers, groups = Workers(log), GroupClient(log)
     await produce(log, range(200), keys=10)
     await produce_batches(log, range(200, 230), 10, workers.rng)
-    old = await workers.start("old")
-    await workers.reach(20)
-    await workers.start()
-    await workers.reach(40)
-    assert await groups.mapping("g") is SlotMapping.STORED
-    # A scan beside a member shows the slots of that member's group.
-    assert {r.slot async for r in log.stream("s").scan()} == {0, 256, 512, 768}
-    await workers.stop(old)
+    with stored_slots():
+        await workers.start()
+        await workers.reach(20)
+        await workers.start()
+        await workers.reach(40)
+        assert await groups.mapping("g") is SlotMapping.STORED
+        # A scan beside a member shows the slots of that member's group.
+        assert {r.slot async for r in log.stream("s").scan()} == {0, 256, 512, 768}
     await workers.reach(230)
     await asyncio.sleep(1)
     assert await groups.mapping("g") is SlotMapping.KEY
 
     await produce_batches(log, range(230, 330), 10, workers.rng)
-    await workers.reach(250)
-    old = await workers.start("old")
-    assert not old.slots
-    await produce_batches(log, range(330, 400), 10, workers.rng)
-    await workers.reach(400)
-    assert await groups.mapping("g") is SlotMapping.STORED
-    assert any(old in owners for owners in workers.owners.values())
+    await workers.reach(330)
     await workers.stop()
-    assert sorted(workers.seen) == list(range(400))
+    assert sorted(workers.seen) == list(range(330))
     assert workers.is_ordered(range(200), 10)
 
 
@@ -157,8 +140,8 @@ async def test_backlog_under_stored_slots_has_one_owner_and_keeps_key_order(log,
     await shape(log, 4)
     workers = Workers(log)
     await produce_batches(log, range(60), 3, workers.rng)
-    with suppress(TimeoutError):
-        async with asyncio.timeout(0.5), join(log, name="old") as member:
+    with stored_slots(), suppress(TimeoutError):
+        async with asyncio.timeout(0.5), join(log) as member:
             backlog = [int(each.data) async for each in log.stream("s").scan() if each.slot]
             # Only the first of the four stored slots makes progress.
             await member.run(lambda record: asyncio.sleep(record.slot), parallel=4)
@@ -170,22 +153,6 @@ async def test_backlog_under_stored_slots_has_one_owner_and_keeps_key_order(log,
     assert all(member.slots for member in members)
     await workers.stop()
     assert workers.is_ordered([*backlog, *range(60, 90)], 3)
-
-
-@pytest.mark.more
-@pytest.mark.rule("legacy-needs-stored")
-@simulated
-async def test_legacy_member_alone_continues_from_the_lowest_cursor(log, world):
-    await shape(log, 4)
-    workers = Workers(log)
-    await produce(log, range(60), keys=10)
-    with pytest.raises(TimeoutError):
-        async with asyncio.timeout(0.5), join(log) as member:
-            await member.run(lambda record: asyncio.sleep(record.data == b"13"), parallel=4)
-    await workers.start("old")
-    await workers.reach(60 - 13)
-    await workers.stop()
-    assert sorted(workers.seen) == list(range(13, 60))
 
 
 @pytest.mark.more

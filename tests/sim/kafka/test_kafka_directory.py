@@ -17,6 +17,7 @@ from corfu.messages import (
     COMMANDS_STREAM,
     GATEWAYS_GROUP,
     GROUP_SLOTS,
+    STANDBY_SUFFIX,
     STREAMS_MAX,
     Cell,
     GetShapes,
@@ -28,7 +29,7 @@ from corfu.messages import (
     Retention,
     Shape,
 )
-from corfu.messages.overloads import LookUpShapes
+from corfu.messages.overloads import LookUpShapes, first_heartbeat_number
 from corfu.refusals import RetentionSetError
 from corfu.sequencer.state.groups import find_group
 from corfu.tools.cli.clients.goal_client import set_goal
@@ -96,9 +97,26 @@ async def test_streams_and_group_of_gateways_are_out_of_users_reach(world):
     assert not (await log.directory.ask(ListGroups(request(), ""), world.within(), "")).groups
     for message in (
         RemoveGroup(request(), GATEWAYS_GROUP, group),
-        GroupHeartbeat(request(), "mine", group, 7, 1, "", (), (), (), False),
+        GroupHeartbeat(
+            request(), "mine", group, 7, first_heartbeat_number(0), "", (), (), (), False
+        ),
     ):
         assert isinstance(await log.directory.ask(message, world.within(), ""), GroupRefused)
+
+
+@pytest.mark.rule("members-know-purges")
+@cluster_test(replicas=1)
+async def test_gateway_without_bit_43_may_only_report_a_standby(world):
+    client, log = await opened(world), await world.log()
+    group, _ = find_group(world.agreed(), GATEWAYS_GROUP)
+
+    async def send(leaving):
+        fields = GATEWAYS_GROUP, group, 7, 1, STANDBY_SUFFIX, (), (), (), leaving
+        message = GroupHeartbeat(log.endpoint.new_request(), *fields)
+        return await client.ask(message, world.within(), "")
+
+    assert "upgrade corfu-log" in (await send(leaving=False)).detail
+    assert (await send(leaving=True)).ranges == ()
 
 
 @cluster_test()

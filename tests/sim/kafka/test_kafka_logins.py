@@ -171,17 +171,7 @@ async def test_only_a_writer_key_gets_verifiers_or_gateway_membership(world):
     assert len((await world.answers(world.leader, writer, *ask)).logins) == 1
     await started(world)
     group, _ = find_group(world.agreed(), GATEWAYS_GROUP)
-    heartbeat = (
-        GroupHeartbeat,
-        GATEWAYS_GROUP,
-        group,
-        7,
-        first_heartbeat_number(0),
-        "",
-        (),
-        (),
-        (),
-        False,
-    )
+    number = first_heartbeat_number(0)
+    heartbeat = GroupHeartbeat, GATEWAYS_GROUP, group, 7, number, "", (), (), (), False
     await is_denied(*heartbeat)
     assert (await world.answers(world.leader, writer, *heartbeat)).lease_ms == 2100

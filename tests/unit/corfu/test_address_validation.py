@@ -140,7 +140,10 @@ def test_parked_read_costs_a_silent_address_one_probe_however_much_is_pushed(siz
 @pytest.mark.rule("three-times-at-most")
 @pytest.mark.parametrize(
     ("kind", "extension"),
-    [(GroupHeartbeatReply, ()), (PurgeHeartbeatReply, (GroupMapping(), None, None, 1))],
+    [
+        (GroupHeartbeatReply, (GroupMapping(), None, None)),
+        (PurgeHeartbeatReply, (GroupMapping(), None, None, 1)),
+    ],
 )
 def test_heartbeat_is_requested_only_from_a_validated_address(kind, extension):
     world = World(1)

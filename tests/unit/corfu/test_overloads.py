@@ -103,8 +103,8 @@ def heartbeat(number):
 def test_heartbeat_number_carries_the_reply_form_and_the_inputs_version():
     assert o.first_heartbeat_number(0) == (first := 2**43 + 2**32)
     assert o.first_heartbeat_number(3) == o.first_heartbeat_number(2**19 + 3) == 3 * 2**44 + first
-    assert [o.asks_purge_version(heartbeat(n)) for n in (3 * 2**44 + 2**32, first)] == [False, True]
-    assert [o.asks_extended_reply(heartbeat(n)) for n in (2**32 - 1, 2**32)] == [False, True]
+    numbers = 2**32 - 1, 3 * 2**44 + 2**32, first
+    assert [o.knows_purge_versions(heartbeat(n)) for n in numbers] == [False, False, True]
     later = heartbeat(3 * 2**44 + 2**32 + 500)
     assert [o.has_inputs_version(later, v) for v in (2, 3, 2**19 + 3)] == [False, True, True]
 

@@ -7,7 +7,7 @@ import pytest
 
 from corfu.groups.assignment import Assignment, WorkerState
 from corfu.groups.reader_state import QUEUED_BYTES_MAX
-from corfu.messages.groups import GroupHeartbeatReply, RangeCursor, SlotRange
+from corfu.messages.groups import GroupHeartbeatReply, GroupMapping, RangeCursor, SlotRange
 from corfu.streams import StreamRecord
 from corfu.types import Position
 
@@ -27,9 +27,8 @@ class Bench:
         self.log = [StreamRecord("s", at(n), data, None, (), 0.0, s) for n, s in enumerate(slots)]
 
     def hear(self, *runs, stretch=(0, 1024), sent=None):
-        answer = GroupHeartbeatReply(
-            None, 1, tuple(RangeCursor(*r) for r in runs), SlotRange(*stretch), 7000, 1000
-        )
+        owned = tuple(RangeCursor(*r) for r in runs), SlotRange(*stretch)
+        answer = GroupHeartbeatReply(None, 1, *owned, 7000, 1000, GroupMapping(), None, None)
         self.assignment.handle_reply(answer, self.now if sent is None else sent)
 
     def read(self, count=1000, feed=None):

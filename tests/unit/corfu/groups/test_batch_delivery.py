@@ -7,7 +7,7 @@ import pytest
 
 from corfu.groups.assignment import BATCH_S, STUCK_S, Assignment, WorkerState
 from corfu.groups.batch_iterator import BatchIterator
-from corfu.messages.groups import GroupHeartbeatReply, RangeCursor, SlotRange
+from corfu.messages.groups import GroupHeartbeatReply, GroupMapping, RangeCursor, SlotRange
 from corfu.streams import StreamRecord
 from corfu.types import Position
 
@@ -42,7 +42,9 @@ class Consumer:
 
     def reply(self, *ranges, target=(0, 1024), sent=None):
         ranges = tuple(RangeCursor(*each) for each in ranges)
-        reply = GroupHeartbeatReply(None, 1, ranges, SlotRange(*target), 7000, 1000)
+        reply = GroupHeartbeatReply(
+            None, 1, ranges, SlotRange(*target), 7000, 1000, GroupMapping(), None, None
+        )
         self.assignment.handle_reply(reply, self.now if sent is None else sent)
 
     def read(self, count=1000, readers=None):

@@ -23,6 +23,7 @@ from corfu.messages import (
     RemoveGroup,
     ResetGroup,
 )
+from corfu.messages.overloads import first_heartbeat_number
 from corfu.sequencer.handlers.target_assignment import TargetAssignment
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state import groups
@@ -65,8 +66,9 @@ class Bench(ReplicaCluster):
 
     def send(self, member, cursors=(), released=(), in_progress=(), leaving=False):
         request = self.request()
+        number = first_heartbeat_number(0) + request.sequence
         self.last[member] = heartbeat = GroupHeartbeat(
-            request, "g", self.group, member, request.sequence, f"w{member}",
+            request, "g", self.group, member, number, f"w{member}",
             tuple(cursors), tuple(released), tuple(in_progress), leaving,
         )  # fmt: skip
         self.deliver(self.leader(), heartbeat)
@@ -210,6 +212,16 @@ def test_heartbeat_during_reassignment_gets_no_slots(bench):
     assert (bench.owners(), bench.replies(late)) == ({1, 2}, [])
     bench.dropped = lambda source, to, message: False
     assert bench.answer(late).ranges == ()
+
+
+@pytest.mark.rule("members-know-purges")
+@pytest.mark.parametrize("leaving", [False, True])
+@pytest.mark.parametrize("number", [1, 2**32, 2**44 + 2**32])
+def test_heartbeat_without_bit_43_is_refused_and_takes_no_slots(bench, number, leaving):
+    refused = bench.ask(GroupHeartbeat, "g", bench.group, 2, number, "old", (), (), (), leaving)
+    assert refused.reason is GroupRefusal.MALFORMED
+    assert refused.detail.endswith("upgrade corfu-log")
+    assert bench.send_heartbeat(1).ranges == (run(0, 1024, 1, 0),)
 
 
 def test_retransmitted_heartbeat_is_answered_again(bench):

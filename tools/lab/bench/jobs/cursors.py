@@ -18,6 +18,7 @@ from corfu.messages import (
     RangeCursor,
     RemoveGroup,
 )
+from corfu.messages.overloads import first_heartbeat_number
 from corfu.runtime.event_loop import wait_until_set
 from corfu.tools.cli.clients.group_client import GroupClient, expected
 from corfu.tools.cli.common.failure import CommandError
@@ -65,6 +66,7 @@ class _Member:
         cursors: tuple[RangeCursor, ...] = (),
         released: tuple[RangeCursor, ...] = (),
     ) -> GroupHeartbeatReply:
+        number += first_heartbeat_number(0)
         heartbeat = GroupHeartbeat(
             self._request(), self._name, self._group, MemberId(1), number, "corfu bench",
             cursors, released, (), leaving=bool(released),

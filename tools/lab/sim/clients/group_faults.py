@@ -110,10 +110,7 @@ class GroupFaults(Faults):
             await admin.join_with_other_streams(rng.choice(self._groups.names), rng)
 
     async def mapping_changes(self, rng: random.Random) -> None:
-        """Make the groups map by key. Then start a legacy member, or repartition the streams.
-
-        A run does only one of the two, because the checker expects each key in its native slot.
-        """
+        """Make the groups map by key. Then replace a member, or repartition the streams."""
         groups, options = self._groups, self._world.options
         if options.gateways or options.trim_clients or options.archivers:
             # Without a gateway that raises the trim limit, no trim or eviction would succeed.
@@ -124,7 +121,7 @@ class GroupFaults(Faults):
             await asyncio.sleep(self._absence_s(rng))
             if self._world.seed % 2:
                 rng.choice(groups.members).stop()
-                groups.replace_ended(is_legacy=rng.random() < 0.5)
+                groups.replace_ended()
             elif groups.map_by_key:
                 await admin.repartition(rng)
 

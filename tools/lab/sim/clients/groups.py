@@ -13,8 +13,6 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable
 from itertools import pairwise
 
-from msgspec.structs import replace
-
 from corfu.client.cluster import Cluster
 from corfu.client.heartbeat_runner import HeartbeatRunner, HeartbeatTask
 from corfu.client.log_client import LogClient
@@ -31,7 +29,6 @@ from corfu.messages import (
     RangeCursor,
     SlotMapping,
 )
-from corfu.messages.overloads import first_heartbeat_number
 from corfu.runtime.driver import Driver
 from corfu.sequencer.process import ReplicaProcess
 from corfu.sequencer.state.directory import Directory
@@ -46,7 +43,7 @@ from corfu.sequencer.state.groups import (
 )
 from corfu.sequencer.state.model import decode
 from corfu.streams import StreamRecord
-from corfu.tools.lab.history.operations import Cursors, Handling, Operation, Place, Reset
+from corfu.tools.lab.history.operations import Cursors, Handling, Operation, Place
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
 from corfu.tools.lab.sim.world import Host, World
 from corfu.tools.lab.workload.members import GROUPS, GroupAdminClient, MemberWorkload, place_of
@@ -136,12 +133,11 @@ class SimulatedGroups:
         """Start all members."""
         self.members = [self._new_member(index) for index in range(self.world.options.members)]
 
-    def replace_ended(self, *, is_legacy: bool = False) -> None:
-        """Replace every member that was killed or stopped, optionally by an older version."""
+    def replace_ended(self) -> None:
+        """Replace every member that was killed or stopped."""
         for index, member in enumerate(self.members):
             if member.ended:
                 self.members[index] = self._new_member(index)
-                self.members[index].is_legacy = is_legacy
 
     async def finish(self) -> None:
         """After healing, wait until the groups have processed every record, then stop members."""
@@ -203,9 +199,6 @@ class SimulatedGroups:
             by_reset = isinstance(command, ResetRanges)
             if isinstance(command, SwitchMapping):
                 self.world.note(name, f"maps by {command.to.name}, fence {table.fence}")
-                if by_reset := command.rewind:
-                    now, to = self.recorder.now(), place_of(table.ranges[0].cursor)
-                    self.recorder.save(Reset(now, now, "leader", name, table.fence - 1, to))
             if problem := check_range_change(
                 self.tables.get(name, table), table, by_reset=by_reset
             ):
@@ -240,7 +233,6 @@ class MemberHost(HeartbeatRunner):
         world = self._world = groups.world
         super().__init__(lambda: world.loop.now, name)
         self.ended = False
-        self.is_legacy = False
         """Whether its heartbeats are those of a version that supports only stored slots."""
         self.tasks = world.loop.group(name)
         self.addresses: list[Address] = []
@@ -402,12 +394,7 @@ class _ObservedCluster(Cluster):
         sent = self._host._world.loop.now
         if isinstance(message, GroupHeartbeat):
             self._host.on_heartbeat(message)
-        on_wire = message
-        if isinstance(message, GroupHeartbeat) and self._host.is_legacy:
-            on_wire = replace(message, number=message.number - first_heartbeat_number(0))
-        answer = await super().ask_leader(on_wire, deadline, doing, budget_s, ask=ask)
+        answer = await super().ask_leader(message, deadline, doing, budget_s, ask=ask)
         if isinstance(message, GroupHeartbeat) and isinstance(answer, GroupHeartbeatReply):
-            if on_wire is not message:
-                answer = replace(answer, number=answer.number + first_heartbeat_number(0))
             self._host.on_reply(message, sent, answer)
         return answer
