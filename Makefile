@@ -22,26 +22,15 @@ DIST := dist
 # Python caches the bytecode of the modules that it imports, which are a small part of the installed ones.
 PIP_INSTALL := $(BIN)/python -m pip install --disable-pip-version-check --progress-bar off --no-compile
 SPREAD := -q -rfEs --dist loadgroup $(PYTEST_OPTIONS)
-# The tests in these folders use virtual time, so they may wait for a CPU.
-COMPUTING := tests/sim tests/crash tests/exhaustive tests/fuzz tests/planted
-# With mimalloc, which .ci/packages installs, they take about 5 % less CPU time.
-MIMALLOC := $(wildcard /usr/lib/$(shell uname -m)-linux-gnu/libmimalloc.so.2)
-ALLOCATOR := $(if $(MIMALLOC),LD_PRELOAD=$(MIMALLOC) PYTHONMALLOC=malloc MIMALLOC_LARGE_OS_PAGES=1)
-UNDER_LOAD := tests/integration/upgrades/test_upgrade_under_load.py
-# Chooses the long tests of `make test-more`.
-SAMPLE_SEED ?= $(shell git rev-parse HEAD 2>/dev/null)
-MORE_SIZE := $(or $(CORFU_TESTS),middle)
-# `make test` has run the sized tests at the small size.
-MORE_MARKERS := $(if $(filter small,$(MORE_SIZE)),more,(more or sized))
-MORE = env CORFU_TESTS=$(MORE_SIZE) $(BIN)/pytest $(SPREAD) --sample-seed=$(SAMPLE_SEED) \
-	-m '($(MORE_MARKERS) and not long) or sampled'
+# Installed by .ci/test-tools.
+TEST_TOOLS := build/test-tools/.installed
 
 .DEFAULT_GOAL := help
 # The tests start hundreds of processes, which should share cached bytecode instead of recompiling the sources.
 unexport PYTHONDONTWRITEBYTECODE
 # Cargo would compile PyO3 again for each path of Python, and pip and the checks use different ones.
 export PYO3_PYTHON ?= $(shell command -v "$(PYTHON)")
-.PHONY: help setup wheel image docs commands test test-more test-more-computing test-more-waiting test-all check check-python check-fastpath check-lane test-python rules demo recommender kafka-example kinesis-example pulsar-example clean
+.PHONY: help setup wheel image docs commands test test-more test-full test-all check check-python check-fastpath check-lane test-python rules demo recommender kafka-example kinesis-example pulsar-example clean
 
 # Creates the virtual environment $(1) unless it exists. If its creation was interrupted, it still lacks pip.
 define create-venv
@@ -155,27 +144,25 @@ check-fastpath: ## Check formatting and lint of the Rust fast path, and run its 
 # The older name of check-fastpath.
 check-lane: check-fastpath
 
-# The checks run beside the installation and the tests.
+# The checks run beside the installation and the tests without servers. Real clusters then have the CPUs to themselves.
 test: ## Run the checks, and every kind of test at a small size
 	@$(MAKE) --no-print-directory --jobs $(CHECKS) test-python
+	$(BIN)/pytest $(SPREAD) -n 2 tests/integration
 	@test -e $(INSTALLED) || ! command -v cargo >/dev/null || \
 		echo "The fast path in $(VENV) is not optimized: run 'make setup' before you measure anything."
 
 test-python: $(TESTABLE)
-	unset MAKEFLAGS MFLAGS; $(BIN)/pytest $(SPREAD) -n 2
+	unset MAKEFLAGS MFLAGS; $(BIN)/pytest $(SPREAD) -n 2 --ignore tests/integration
 
-test-more: $(INSTALLED) ## Run the randomised tests at a medium size, the tests marked more, and a sample of the long ones
-	@$(MAKE) --no-print-directory --keep-going --jobs test-more-computing test-more-waiting
+$(TEST_TOOLS): .ci/test-tools .ci/packages | $(INSTALLED)
+	sh .ci/test-tools
+	@touch $@
 
-# Servers use CPU time for as long as they run, so their tests have priority, and simulations fill the pauses.
-test-more-computing:
-	unset MAKEFLAGS MFLAGS; nice -n 10 env $(ALLOCATOR) $(MORE) -n 2 $(COMPUTING)
+test-more: $(INSTALLED) $(TEST_TOOLS) ## Run the rest of the gate: slower tests, and the parts of the full run whose files have changed
+	unset MAKEFLAGS MFLAGS; $(BIN)/python -m tests.ci gate
 
-# The upgrades under load run beside no other cluster, because they start 30 processes. With more clusters than CPUs,
-# servers miss their heartbeats.
-test-more-waiting:
-	unset MAKEFLAGS MFLAGS; $(MORE) $(UNDER_LOAD)
-	unset MAKEFLAGS MFLAGS; $(MORE) -n 2 $(addprefix --ignore ,$(COMPUTING) $(UNDER_LOAD))
+test-full: $(INSTALLED) $(TEST_TOOLS) ## Run and record the full run, or only some parts: PARTS="archive core"
+	unset MAKEFLAGS MFLAGS; $(BIN)/python -m tests.ci full $(PARTS)
 
 test-all: $(INSTALLED) ## Run all checks and tests; some need system packages, which are installed if run as root
 	@$(MAKE) --no-print-directory check

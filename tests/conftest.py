@@ -5,8 +5,8 @@ from __future__ import annotations
 import gc
 import re
 import signal
-from collections.abc import Iterator, Sequence
-from itertools import chain, zip_longest
+from collections.abc import Iterator
+from itertools import chain
 from pathlib import Path
 
 import pytest
@@ -14,14 +14,12 @@ from hypothesis import settings
 from hypothesis.internal.conjecture import providers
 
 from tests.file_times import FileTimes
-from tests.sampling import SAMPLE_CPU_S, Sampler
 from tests.size import some
 
 _COMPUTES = ("tests/sim/", "tests/crash/", "tests/exhaustive/", "tests/fuzz/", "tests/planted/")
 """Folders whose tests are CPU-bound: each takes seconds of CPU time and never waits."""
 
-_COMPUTES_TIMEOUT_S = 3600
-"""`make test-more` runs those tests at a low priority, so they may get little of a CPU."""
+_LONG_COMPUTATION_S_MAX = 3600
 
 _DEFAULT_SELECTION = "not long and not more"
 _SLOW_FILE = re.compile(r"^pytestmark = (\[[^]]*?)?pytest\.mark\.(more|long)\b", re.MULTILINE)
@@ -36,30 +34,12 @@ def pytest_addoption(parser: pytest.Parser) -> None:
     parser.addoption(
         "--file-times", action="store_true", help="Print the elapsed and CPU time of each file."
     )
-    parser.addoption(
-        "--sample-seed", help="Mark some long tests as `sampled`, chosen by this commit or text."
-    )
-    parser.addoption(
-        "--sample-seconds",
-        type=float,
-        default=SAMPLE_CPU_S,
-        help="Limit the stated CPU time of the sample; `inf` selects all candidates.",
-    )
-    parser.addoption(
-        "--file-share",
-        type=float,
-        default=1.0,
-        help="Run only this fraction of the test files, chosen by --sample-seed.",
-    )
 
 
 def pytest_configure(config: pytest.Config) -> None:
     _normalize_process()
     if config.getoption("--file-times"):
         config.pluginmanager.register(FileTimes())
-    if (seed := config.getoption("--sample-seed")) is not None:
-        limits = map(config.getoption, ("--sample-seconds", "--file-share"))
-        config.pluginmanager.register(Sampler(seed, *limits))
 
 
 def _normalize_process() -> None:
@@ -94,25 +74,20 @@ def pytest_ignore_collect(collection_path: Path, config: pytest.Config) -> bool 
 def pytest_collection_modifyitems(config: pytest.Config, items: list[pytest.Item]) -> None:
     """Order the tests for a parallel run, slowest first, so that workers finish together.
 
-    Tests that mostly wait for real processes are interleaved with CPU-bound ones, which keeps the
-    CPUs busy without overloading them. A serial run keeps the file order.
+    A serial run keeps the file order.
 
     Tests that share a file's cluster go to one worker. Otherwise each worker would start its own
     cluster, and start it again after running a test from another file.
     """
-    computes = [item for item in items if item.nodeid.startswith(_COMPUTES)]
-    for item in computes:
-        item.add_marker(pytest.mark.timeout(_COMPUTES_TIMEOUT_S))
+    for item in items:
+        if item.nodeid.startswith(_COMPUTES) and item.get_closest_marker("long"):
+            item.add_marker(pytest.mark.timeout(_LONG_COMPUTATION_S_MAX))
     if not hasattr(config, "workerinput"):
         return
     for item in items:
         if isinstance(item, pytest.Function) and _shares_with_its_file(item):
             item.add_marker(pytest.mark.xdist_group(item.path.name))
-    waits = [item for item in items if item.get_closest_marker("processes")]
-    waits.sort(key=_own_timeout_s, reverse=True)
-    first = _merged(waits, computes)
-    early = set(first)
-    items[:] = [*first, *(item for item in items if item not in early)]
+    items.sort(key=_own_timeout_s, reverse=True)
 
 
 def pytest_collection_finish(session: pytest.Session) -> None:
@@ -133,15 +108,6 @@ def _own_timeout_s(item: pytest.Item) -> float:
 def _shares_with_its_file(item: pytest.Function) -> bool:
     fixtures = chain.from_iterable(item._fixtureinfo.name2fixturedefs.values())
     return any(fixture.scope == "module" for fixture in fixtures)
-
-
-def _merged(one: Sequence[pytest.Item], other: Sequence[pytest.Item]) -> list[pytest.Item]:
-    """Interleave two lists evenly, preserving the order of each."""
-    fewer, more = sorted((one, other), key=len)
-    each = max(1, -(-len(more) // max(1, len(fewer))))
-    parts = (more[at : at + each] for at in range(0, len(more), each))
-    pairs = zip_longest(((item,) for item in fewer), parts, fillvalue=())
-    return list(chain.from_iterable(chain.from_iterable(pairs)))
 
 
 @pytest.fixture(autouse=True)

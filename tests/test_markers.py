@@ -15,7 +15,6 @@ pytestmark = [pytest.mark.more, pytest.mark.xdist_group("markers")]
 TESTS = Path(__file__).parent
 
 SIZED, MORE, LONG = "pytest.mark.sized", "pytest.mark.more", "pytest.mark.long"
-LONG_CASES = "tests.integration.selection.only"
 SCALING_HELPERS = "tests.size.", "tests.unit.machines.explore", "tests.exhaustive.checks."
 RELEASE_HELPERS = "tests.integration.releases."
 
@@ -74,13 +73,13 @@ def test_every_test_of_a_release_or_an_upgrade_runs_in_ci():
         if uses(found, RELEASE_HELPERS) or re.search("release.*::|upgrade", test)
     }
     assert selected
-    assert [test for test, found in selected.items() if found & {LONG, LONG_CASES}] == []
+    assert [test for test, found in selected.items() if LONG in found] == []
 
 
 def test_every_failure_scenario_runs_in_ci():
     selected = {test: found for test, found in all_tests().items() if "/bad_cases/" in test}
     assert selected
-    assert [test for test, found in selected.items() if found & {LONG, LONG_CASES}] == []
+    assert [test for test, found in selected.items() if LONG in found] == []
 
 
 def test_every_test_that_scales_also_runs_at_a_larger_size():
@@ -94,7 +93,6 @@ def test_models_without_production_code_run_only_in_test_all():
     for file in SPECIFICATIONS:
         source = (TESTS.parent / file).read_text()
         assert all(LONG in found for _, found in references_by_test(source)), file
-        assert "cpu_s" not in source, file
 
 
 def test_few_integration_tests_run_by_default():

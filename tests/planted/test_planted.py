@@ -41,7 +41,7 @@ def replay_marks(found: Finding) -> list[pytest.MarkDecorator]:
     if found.replay_s < FAST_S:
         return []
     if found.seeds == 1 and found.replay_s < 1:
-        return [pytest.mark.long(cpu_s=4 * found.replay_s)]
+        return [pytest.mark.more]
     return [pytest.mark.long]
 
 

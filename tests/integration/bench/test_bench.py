@@ -137,7 +137,7 @@ def test_append_reports_rates_latencies_and_the_cpu_of_each_role(
     assert ET.parse(plot).getroot().tag == "{http://www.w3.org/2000/svg}svg"
 
 
-@pytest.mark.long(cpu_s=1)
+@pytest.mark.more
 def test_serial_append_is_one_at_a_time(running: Dev, folder: Path) -> None:
     found = _measured(
         folder, "append", "--cluster", running.cluster, *SHORT, "--serial", "--set", "ordered=true"
@@ -150,7 +150,7 @@ def test_serial_append_is_one_at_a_time(running: Dev, folder: Path) -> None:
     assert latency["mean"] * row["records"] <= row["seconds"] * 1e6 * 1.05 + 2 * latency["max"]
 
 
-@pytest.mark.long(cpu_s=2)
+@pytest.mark.more
 def test_append_in_batches_counts_records(running: Dev, folder: Path) -> None:
     row = _row(
         _measured(folder, "append", "--cluster", running.cluster, *SHORT, "--batch", "7"), "append"
@@ -166,7 +166,7 @@ def test_read_scans_what_it_has_appended(folder: Path) -> None:
     assert _roles(found) == {"client": 1, "leader": 1, "units": 2}
 
 
-@pytest.mark.long(cpu_s=2)
+@pytest.mark.more
 def test_random_read_reads_whole_entries(running: Dev, folder: Path) -> None:
     found = _measured(
         folder, "read", "--cluster", running.cluster, *SHORT, "--megabytes", "2", "--random"
@@ -175,7 +175,7 @@ def test_random_read_reads_whole_entries(running: Dev, folder: Path) -> None:
     assert row["records"] >= row["latency_us"]["count"] // 2
 
 
-@pytest.mark.long(cpu_s=4)
+@pytest.mark.more
 def test_cold_read_reads_the_log_once(folder: Path) -> None:
     result = _bench(folder, "read", *SHAPE, "-o", "json", "--megabytes", "2", "--cold")
     assert result.returncode == 0, result.stderr
@@ -242,7 +242,7 @@ def test_disk_sums_up_its_processes(folder: Path) -> None:
     assert found["ratios"]["MB/s of each process"] == pytest.approx(row["mb_per_s"] / 2, rel=0.01)
 
 
-@pytest.mark.long(cpu_s=4)
+@pytest.mark.more
 @pytest.mark.parametrize("more", [(), ("--trimmed",)])
 def test_disk_of_units_counts_the_entries_that_they_have_made_durable(
     folder: Path, more: tuple[str, ...]

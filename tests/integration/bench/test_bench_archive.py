@@ -35,7 +35,6 @@ def _figures(folder, work, *sizes):
     return {row["figure"]: row["value"] for row in rows}
 
 
-@pytest.mark.long(cpu_s=3)
 def test_lookup_reads_only_the_entries_with_rare_records(tmp_path):
     figures = _figures(tmp_path, "lookup,scan", "--history-megabytes", "5", "--rare", "10")
     # Of 100 large entries, 10 have a rare record. Ten more records of 1 KB have their own.
@@ -44,7 +43,6 @@ def test_lookup_reads_only_the_entries_with_rare_records(tmp_path):
     assert 0.18 < figures["separate_percent_read"] < 0.4
 
 
-@pytest.mark.long(cpu_s=4)
 def test_retention_reports_one_cut_and_one_rewrite(tmp_path):
     figures = _figures(tmp_path, "retention", "--megabytes", "20")
     # A tenth is kept forever, and a twentieth by the size limit, which is exact to one block.

@@ -84,7 +84,6 @@ async def measure_all_workloads(peer, setup, folder):
     return durability
 
 
-@pytest.mark.long(cpu_s=4)
 async def test_corfu_many_appends_whole_entries(tmp_path: Path) -> None:
     (trial,), _ = await measure("corfu-many", Setup(), tmp_path, ["producer"])
     # Each call, timed once, appends 560 records of 100 bytes.
@@ -118,7 +117,6 @@ async def test_nats_peer_is_measured_in_the_mode_that_it_names(
     assert len(_found(tmp_path, "nats-*/jetstream/*/streams/bench")) == 3
 
 
-@pytest.mark.long(cpu_s=3)
 @pytest.mark.parametrize("sync", SyncMode)
 async def test_redis_peer_is_measured_in_the_mode_that_it_names(
     tmp_path: Path, sync: SyncMode
@@ -133,7 +131,6 @@ def _found(folder: Path, pattern: str) -> list[Path]:
     return sorted(folder.glob(pattern))
 
 
-@pytest.mark.long(cpu_s=2)
 async def test_kafka_peer_is_measured_on_a_topic_that_is_named(tmp_path: Path, kafka: str) -> None:
     setup = Setup(kafka=kafka, kafka_topic="logs")
     durability = await measure_all_workloads("kafka", setup, tmp_path)
@@ -285,7 +282,6 @@ def test_parallel_latency_runs_at_the_given_rate_and_measures_the_load(tmp_path)
     assert all(0 < trial.fixed_load.busy_percent <= 100 for trial in results.trials)
 
 
-@pytest.mark.long(cpu_s=4)
 def test_fsync_workload_starts_a_cluster_that_syncs(tmp_path):
     side = Side("corfu", "corfu", Setup(), (trials.Case("serial-fsync", 100, 0.1),))
     results = ComparisonResults()

@@ -20,7 +20,7 @@ DEADLINE_S = 280
 @pytest.mark.timeout(DEADLINE_S + 20)
 @pytest.mark.parametrize(
     "works",
-    [READS, pytest.param(WORKLOADS, marks=pytest.mark.long(cpu_s=32))],
+    [READS, WORKLOADS],
     ids=["reads", "all"],
 )
 def test_bench_index_has_a_ratio_for_each_workload_and_place(tmp_path, works):

@@ -25,7 +25,6 @@ def test_short_run_measures_a_reader(tmp_path):
     assert killed["slow"]["appends_s"] == 0 < killed["prompt"]["appends_s"]
 
 
-@pytest.mark.long(cpu_s=14)
 def test_every_reader_is_measured_and_stopped_writers_hold_offsets(tmp_path):
     pytest.importorskip("pulsar")
     found = measure(tmp_path, "--writers", "distant-kafka,killed-100kb,frozen-1mib-own")

@@ -35,7 +35,6 @@ def test_network_measures_in_round_trips_and_leaves_no_host():
     assert "corfu-bench-" not in listed.stdout
 
 
-@pytest.mark.long(cpu_s=12)
 def test_network_reports_the_append_pause_when_a_host_is_disconnected():
     options = ("--round-trip", "5", "--seconds", "0.5", "--cut", "1", "--with", "corfu")
     # Two clusters, one after the other.

@@ -9,7 +9,6 @@ from corfu.tools.lab.bench.commands.transactions import WORKLOADS
 from corfu.tools.lab.bench.emulated_hosts import unavailable_reason
 from corfu.tools.lab.bench.transaction_workloads import GOALS
 from tests.integration.running import command, complaint, corfu, environment
-from tests.integration.selection import only
 
 pytestmark = [pytest.mark.processes, pytest.mark.more]
 
@@ -19,7 +18,10 @@ SMALL = (
 )
 
 
-@pytest.mark.parametrize("work", only(["load"], WORKLOADS))
+@pytest.mark.parametrize(
+    "work",
+    [pytest.param(each, marks=[] if each == "load" else pytest.mark.long) for each in WORKLOADS],
+)
 def test_workload_reports_a_figure_for_each_goal(tmp_path, work):
     if work == "mirror" and (reason := unavailable_reason()):
         pytest.skip(reason)

@@ -32,7 +32,6 @@ from tests.integration.running import (
     local_cluster,
     until,
 )
-from tests.integration.selection import only
 
 pytestmark = pytest.mark.processes
 
@@ -111,9 +110,9 @@ async def said(process: Process, *words: str) -> None:
 
 
 # What a flip does is judged in full by tests/crash, and healing at each place of a chain by the
-# simulator's `rot`: here is one real unit each, and the others are sampled.
+# simulator's `rot`: these tests repeat that with real units.
 @pytest.mark.more
-@pytest.mark.parametrize("unit", only((1,), (1, 2, 3), cpu_s=4))
+@pytest.mark.parametrize("unit", [1, 2, 3])
 async def test_bit_flip_in_a_stopped_units_journal_is_reported_and_repaired(
     tmp_path: Path, unit: int
 ) -> None:
@@ -132,7 +131,7 @@ async def test_bit_flip_in_a_stopped_units_journal_is_reported_and_repaired(
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("unit", only((3,), (1, 2, 3), cpu_s=4))
+@pytest.mark.parametrize("unit", [1, 2, 3])
 async def test_bit_flip_under_a_running_unit_is_found_and_repaired_by_the_scrub(
     tmp_path: Path, unit: int
 ) -> None:
@@ -184,10 +183,7 @@ async def test_damaged_or_missing_index_file_is_reported_and_rebuilt(tmp_path: P
 
 
 @pytest.mark.more
-@pytest.mark.parametrize(
-    ("unit", "running"),
-    only(((1, False), (2, True)), ((1, False), (1, True), (2, False), (2, True)), cpu_s=3),
-)
+@pytest.mark.parametrize(("unit", "running"), [(1, False), (1, True), (2, False), (2, True)])
 async def test_deleted_journal_file_is_reported_and_its_entries_are_restored(
     tmp_path: Path, unit: int, running: bool
 ) -> None:
@@ -355,9 +351,7 @@ def flip_identity(data: Path) -> str:
 # tests/crash flips bits of all of them; here one real process says so and ends.
 @pytest.mark.more
 @pytest.mark.rule("damaged-never-starts")
-@pytest.mark.parametrize(
-    "harm", only((flip_vote,), (flip_snapshot, flip_vote, flip_identity), cpu_s=2)
-)
+@pytest.mark.parametrize("harm", [flip_snapshot, flip_vote, flip_identity])
 async def test_replica_with_a_damaged_file_refuses_to_start_and_the_others_continue(
     tmp_path: Path, harm: Callable[[Path], str]
 ) -> None:

@@ -207,7 +207,6 @@ def test_bench_group_measures_the_speed_of_a_member(cluster):
     assert results["speed"]["loop_records_per_s"] > 0
 
 
-@pytest.mark.long(cpu_s=13)
 def test_bench_group_moves_keys_and_finds_no_fault(cluster):
     options = "--case", "speed,grow", "--records", "1000"
     results = running.json_of(cluster, "bench", "group", *options)["results"]

@@ -65,7 +65,7 @@ async def _process(cluster: LocalCluster, place: str) -> Process:
 
 @pytest.mark.parametrize(
     ("call", "number"),
-    [(SYNC, errno.EIO), pytest.param(WRITE, errno.ENOSPC, marks=pytest.mark.long(cpu_s=5))],
+    [(SYNC, errno.EIO), (WRITE, errno.ENOSPC)],
 )
 @pytest.mark.parametrize("place", ["head", "tail", "leader", "follower"])
 async def test_cluster_survives_a_process_whose_disk_fails_and_it_rejoins(

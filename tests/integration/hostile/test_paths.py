@@ -12,7 +12,6 @@ from tests.integration.hostile.chaos import chaos
 from tests.integration.hostile.figures import Figures
 from tests.integration.hostile.proxy import Chaos
 from tests.integration.running import DEADLINE_S, local_cluster
-from tests.integration.selection import only
 
 pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(400)]
 
@@ -38,7 +37,7 @@ PATHS = {
 }
 
 
-@pytest.mark.parametrize("name", only(["all at once"], PATHS, cpu_s=14))
+@pytest.mark.parametrize("name", PATHS)
 async def test_hostile_path_between_all_processes_does_no_harm(
     tmp_path: Path, network: OwnNetwork, figures: Figures, name: str
 ) -> None:

@@ -107,7 +107,6 @@ async def inject_faults(cluster, log, service, kind):
         await service.progress(kind, 6)
 
 
-@pytest.mark.long(cpu_s=25)
 async def test_orders_are_paid_once_while_processes_and_servers_fail(tmp_path):
     async with default_cluster(tmp_path / "log") as (cluster, log):
         await (orders := Orders(log)).open()
@@ -137,7 +136,6 @@ async def freeze_leader_before_its_append(service):
     await until(lambda: service.count("resumed"), seconds=WAIT_S_MAX)
 
 
-@pytest.mark.long(cpu_s=25)
 async def test_counter_is_linearizable_and_fenced_while_processes_and_servers_fail(tmp_path):
     async with default_cluster(tmp_path / "log") as (cluster, log):
         with ExitStack() as stack:

@@ -61,7 +61,7 @@ def test_new_folder_has_an_idle_archive_that_keeps_tables_in_a_trim(tmp_path):
     assert "omit --no-archive" in complaint(corfu("dev", "--data", folder, "--no-archive"))
 
 
-@pytest.mark.long(cpu_s=10)
+@pytest.mark.more
 def test_folder_without_an_archive_stays_so_and_trims_tables_only_by_force(tmp_path):
     run_dev(tmp_path / "log", *free_shape(), "--no-archive", "--", "true")
     script = f"{TRIM} 2>&1 || corfu trim $(corfu tail) --yes --force"
@@ -70,7 +70,7 @@ def test_folder_without_an_archive_stays_so_and_trims_tables_only_by_force(tmp_p
     assert not [*tmp_path.glob("log/archiver*")]
 
 
-@pytest.mark.long(cpu_s=8)
+@pytest.mark.more
 def test_archivers_beyond_three_add_capacity_instead_of_copies(tmp_path):
     status = "corfu", "status", "-o", "json"
     output = run_dev(tmp_path / "log", *free_shape(), "--archivers", "4", "--", *status)

@@ -24,8 +24,6 @@ from tests.integration.running import eventually
 
 pytestmark = [pytest.mark.processes, pytest.mark.more]
 
-long = pytest.mark.long(cpu_s=4)
-
 TENANT = ContextVar("tenant")
 
 
@@ -322,7 +320,7 @@ def test_signal_observers_restore_the_handler_in_any_order():
         ("async", {"parallel": 4}, signal.SIGINT),
         ("thread", {"parallel": 1}, signal.SIGINT),
         ("sync", {"parallel": 2, "processes": True}, signal.SIGINT),
-        pytest.param("async", {"parallel": 2, "processes": True}, signal.SIGINT, marks=long),
+        ("async", {"parallel": 2, "processes": True}, signal.SIGINT),
     ],
 )
 def test_signal_to_the_process_group_uses_no_try_and_runs_finally(tmp_path, api, options, number):
@@ -335,7 +333,7 @@ def test_signal_to_the_process_group_uses_no_try_and_runs_finally(tmp_path, api,
 
 
 @both_apis
-@pytest.mark.parametrize("processes", [False, pytest.param(True, marks=long)])
+@pytest.mark.parametrize("processes", [False, True])
 def test_second_ctrl_c_ends_the_remaining_calls(tmp_path, api, processes):
     jobs = [b"gil" if processes else b"loop"] * 2
     with started(tmp_path, api, jobs, parallel=2, processes=processes) as worker:
@@ -346,7 +344,7 @@ def test_second_ctrl_c_ends_the_remaining_calls(tmp_path, api, processes):
     assert results(tmp_path)[1] == {}
 
 
-@pytest.mark.parametrize("api", [pytest.param("sync", marks=long), "async"])
+@pytest.mark.parametrize("api", ["sync", "async"])
 def test_processes_stop_any_handler_and_report_each_outcome(tmp_path, api):
     jobs = [b"gil", b"subprocess", b"crash", b"error", b"retry", b"async", b"good"]
     with started(tmp_path, api, jobs, processes=True, timeout=2) as worker:

@@ -70,7 +70,7 @@ def archives(scenario):
     return [each.process.archive for each in scenario.archivers if each.running]
 
 
-@pytest.mark.long(cpu_s=10)
+@pytest.mark.more
 def test_six_archivers_cut_a_backlog_several_times_as_fast_as_one(monkeypatch):
     cores, elapsed_s = defaultdict(asyncio.Lock), {}
 

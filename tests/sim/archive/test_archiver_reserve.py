@@ -62,7 +62,6 @@ def test_new_archivers_free_small_disks_that_the_log_has_filled():
     small_disks().play(body)
 
 
-@pytest.mark.long(cpu_s=5)
 def test_deletion_without_any_room_names_an_amount_with_which_it_continues(monkeypatch):
     monkeypatch.setattr(room_checks, "warn", (warnings := []).append)
 

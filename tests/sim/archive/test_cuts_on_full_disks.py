@@ -46,7 +46,6 @@ async def test_repeated_failures_of_a_cut_commit_nothing(scenario, free_bytes):
     await scenario.run_archive(log)
 
 
-@pytest.mark.long(cpu_s=2)
 @pytest.mark.parametrize("free_bytes", [(20_000, 20_000), (500_000, 20_000), (20_000, 500_000)])
 @two_archivers
 async def test_growing_cut_commits_only_to_delete_its_earlier_files(scenario, free_bytes):

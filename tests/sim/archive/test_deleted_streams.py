@@ -124,7 +124,6 @@ async def test_deleted_topics_use_up_no_limit_or_quota_without_the_archive(site,
     await delete_topics_as_tenant(site, protocol)
 
 
-@pytest.mark.long(cpu_s=10)
 @pytest.mark.parametrize("protocol", PROTOCOLS)
 @site_test()
 async def test_deleted_topics_use_up_no_limit_or_quota_with_the_archive(site, protocol):

@@ -83,7 +83,7 @@ def kill(*hosts):
 # A server starts with an old folder.
 
 
-@pytest.mark.parametrize("was_down", [False, pytest.param(True, marks=pytest.mark.long(cpu_s=3))])
+@pytest.mark.parametrize("was_down", [False, True])
 @pytest.mark.parametrize("role", ["units", "archivers", "replicas"])
 @bucket_test(replicas=3, units_per_chain=3, archivers=3)
 async def test_server_with_an_old_folder_serves_no_secret(world, role, was_down):

@@ -269,7 +269,7 @@ async def test_mirror_keeps_what_it_has_copied_until_that_is_erased_too(east, we
     assert not holders(west)
 
 
-@pytest.mark.long(cpu_s=10)
+@pytest.mark.more
 @pytest.mark.parametrize(
     ("owner", "name", "bug", "rule"),
     [

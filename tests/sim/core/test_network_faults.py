@@ -208,7 +208,6 @@ async def test_next_leader_does_not_readmit_a_unit_behind_a_broken_link(site):
     assert await site.append_for(3) == 0
 
 
-@pytest.mark.long(cpu_s=2)
 @site_test(replicas=1)
 async def test_unit_that_the_only_replica_cannot_reach_is_reported_as_running(site):
     await site.begin()
@@ -277,7 +276,6 @@ async def test_links_of_an_older_version_are_measured_from_their_other_end(site)
     ]
 
 
-@pytest.mark.long(cpu_s=3)
 @pytest.mark.rule("links-before-joining")
 @site_test()
 async def test_lossy_unit_returns_if_appends_need_it(site):

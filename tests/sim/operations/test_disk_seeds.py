@@ -138,7 +138,6 @@ def test_operator_gets_appends_back_and_keeps_the_other_stream(seed):
     SharedDisks(seed).play(run_incident)
 
 
-@pytest.mark.long(cpu_s=12)
 def test_appends_resume_on_small_disks_with_the_most_orders_and_other_files():
     SharedDisks(3208).play(run_incident)
 
@@ -171,7 +170,7 @@ def test_unit_that_is_dropped_with_a_full_disk_returns_after_a_deletion(is_fille
 
 @pytest.mark.parametrize(
     "seed",
-    [2, pytest.param(5, marks=pytest.mark.long(cpu_s=9))],
+    [2, 5],
     ids=["small disks", "large disks"],
 )
 def test_deletion_frees_space_behind_the_older_records_of_another_stream(seed):

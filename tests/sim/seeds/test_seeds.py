@@ -129,13 +129,13 @@ def test_disk_callback_after_a_pause_belongs_to_its_process() -> None:
     assert simulate(730306).problem is None
 
 
-@pytest.mark.long(cpu_s=6)
+@pytest.mark.more
 def test_full_chain_that_replaces_an_abandoned_one_opens_once_it_has_room() -> None:
     sets = "large_share=0.05", 'partial_kinds=["small_mtu","lossy_machine"]', "partial_s=3"
     assert simulate(1800111, SeedChoices("both", sets).options(1800111)).problem is None
 
 
-@pytest.mark.long(cpu_s=20)
+@pytest.mark.more
 def test_crash_while_a_unit_removes_its_list_of_incarnations_ends_only_that_unit() -> None:
     choices = SeedChoices("both", (), features=frozenset({"queue"}))
     assert simulate(951182, choices.options(951182)).problem is None

@@ -86,7 +86,7 @@ async def click_rate(scenario, members, items, count, handler_s, first_call_s=0)
 @pytest.mark.rule("members-take-turns")
 @pytest.mark.parametrize(
     ("items", "count", "handler_s"),
-    [(50, 3000, 1e-3), pytest.param(1, 4000, 5e-4, marks=pytest.mark.long(cpu_s=4))],
+    [(50, 3000, 1e-3), (1, 4000, 5e-4)],
 )
 @cluster_test
 async def test_members_with_shared_rows_keep_the_rate_of_one(scenario, items, count, handler_s):
@@ -107,7 +107,6 @@ async def test_rate_without_shared_rows_grows_with_the_members(scenario):
     assert three >= 2.4 * one
 
 
-@pytest.mark.long(cpu_s=4)
 @cluster_test
 async def test_members_that_read_slowly_keep_the_rate_of_one(scenario, monkeypatch):
     read_filtered = ChainReader.read_filtered

@@ -25,7 +25,7 @@ def test_seeds_commit_records_of_every_kind_of_writer():
     assert {f"shared stream: {kind}" for kind in KINDS} <= counted
 
 
-@pytest.mark.long(cpu_s=10)
+@pytest.mark.more
 @pytest.mark.parametrize("seed", range(100, 103))
 def test_seed_with_an_archive_breaks_no_rule(seed):
     passing_run(seed, options_of(seed, "archive"))

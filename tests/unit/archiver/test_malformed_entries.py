@@ -77,7 +77,7 @@ async def archive(entries):
     return thinned
 
 
-@pytest.mark.parametrize("count", [2000, pytest.param(100_000, marks=pytest.mark.long(cpu_s=40))])
+@pytest.mark.parametrize("count", [2000, pytest.param(100_000, marks=pytest.mark.more)])
 def test_mutated_entries_are_archived(count):
     rng, entries = random.Random(count), valid_entries()
     thinned = asyncio.run(archive(mutated(rng, rng.choice(entries)) for _ in range(count)))

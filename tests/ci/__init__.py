@@ -1,0 +1,1 @@
+"""The gate and the full run. See "Continuous integration" in CONTRIBUTING.md."""
