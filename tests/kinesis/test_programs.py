@@ -249,7 +249,7 @@ async def test_flink(trial, mode):
 def signed_endpoint(tmp_path_factory):
     """Provide the endpoint of a gateway that checks signatures, a key's name and its text."""
     folder = tmp_path_factory.mktemp("sdks") / "log"
-    with running.small_cluster(folder, "--keys", "--kinesis-port", "0") as cluster:
+    with running.small_cluster(folder, "--require-keys", "--kinesis-port", "0") as cluster:
         yield cluster.kinesis, "admin", cluster.secret("admin")
 
 

@@ -105,7 +105,7 @@ def test_log_without_replicas_is_salvaged_and_restored(tmp_path):
         "echo archived | corfu append --stream orders && corfu archive run --purge && "
         f"corfu backup {tmp_path / 'older'} && echo recent | corfu append --stream orders"
     )
-    run_dev(data, *free_shape(chains=2), "--keys", "--archive", "--", "sh", "-ec", script)
+    run_dev(data, *free_shape(chains=2), "--require-keys", "--archive", "--", "sh", "-ec", script)
     shutil.rmtree(data / "sequencer-1")
     units = sorted(data.glob("storage-?"))
     before = files_in(*units, data / "archiver-1")

@@ -117,10 +117,10 @@ async def test_commands_grow_a_cluster_of_one_and_remove_its_first_replica(tmp_p
             assert [(each["id"], each["status"]) for each in resumed["goals"]] == [
                 (each["id"], "done") for each in started["goals"]
             ]
-            refused = corfu("sequencer", "remove", "1", "2", "3", cluster=cluster.cluster)
+            refused = corfu("sequencer", "rm", "1", "2", "3", cluster=cluster.cluster)
             assert refused.returncode == 1
             assert "1 to 7 replicas" in complaint(refused)
-            removed = await run_json(cluster, "sequencer", "remove", "1", "2")
+            removed = await run_json(cluster, "sequencer", "rm", "1", "2")
             assert removed["cluster"] == added[1]
             async with asyncio.timeout(DEADLINE_S):
                 assert await cluster.process("sequencer", 1).ended() == 4

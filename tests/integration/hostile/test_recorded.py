@@ -173,7 +173,7 @@ async def test_secrets_appear_only_in_their_own_files(tmp_path, recorded):
             # Mistakes that invite an error to quote the key.
             *said("tail", key=tmp_path / "half.key", fails=True),
             *said("tail", key=key.text(), fails=True),
-            *said("debug", "bundle", "-o", str(bundle), *logs),
+            *said("debug", "bundle", "--file", str(bundle), *logs),
         ]
     with tarfile.open(bundle) as archive:
         assert not [name for name in archive.getnames() if name.endswith(".errors")]

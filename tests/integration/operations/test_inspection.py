@@ -176,7 +176,7 @@ async def test_entry_is_explained_unit_by_unit(tmp_path: Path) -> None:
         assert (told["entry"]["records"], told["entry"]["client"]) == (1, client)
         assert f"client {client}\n" in await run(cluster, "entry", str(place.offset))
         assert abs(told["entry"]["appended"] - time.time()) < DEADLINE_S
-        assert "from the tail unit 2" in await run(cluster, "explain", str(place.offset))
+        assert "from the tail unit 2" in await run(cluster, "entry", str(place.offset))
         assert "the tail is" in (await run_json(cluster, "entry", "999"))["readers_get"]
         await cluster.process("storage", 2).kill()
         told = await run_json(cluster, "entry", str(place.offset))
@@ -275,7 +275,7 @@ async def test_bundle_describes_the_cluster_and_contains_no_records(
     async with connect(shared_cluster.cluster) as opened:
         await opened.append(secret)
     target = tmp_path / "report.tar.gz"
-    told = await run(shared_cluster, "debug", "bundle", "-o", str(target), "--log", str(log))
+    told = await run(shared_cluster, "debug", "bundle", "--file", str(target), "--log", str(log))
     assert str(target) in told
     with tarfile.open(target) as archive:
         parts = {
@@ -292,15 +292,17 @@ async def test_bundle_describes_the_cluster_and_contains_no_records(
 def test_bundle_reports_an_unreachable_cluster(tmp_path: Path) -> None:
     target = tmp_path / "report.tar.gz"
     nowhere = f"127.0.0.1:{free_base_port(1)}"
-    assert corfu("debug", "bundle", "-o", str(target), cluster=nowhere).returncode == 0
+    assert corfu("debug", "bundle", "--file", str(target), cluster=nowhere).returncode == 0
     with tarfile.open(target) as archive:
         errors = archive.extractfile("report/status.json.errors")
         assert errors is not None
         assert b"exit status 3" in errors.read()
-    again = corfu("debug", "bundle", "-o", str(target), cluster=nowhere)
+    again = corfu("debug", "bundle", "--file", str(target), cluster=nowhere)
     assert (again.returncode, b"exists" in again.stderr) == (5, True)
     other = tmp_path / "other.tar.gz"
-    told = json.loads(corfu("debug", "bundle", "-o", str(other), "--json", cluster=nowhere).stdout)
+    told = json.loads(
+        corfu("debug", "bundle", "--file", str(other), "--json", cluster=nowhere).stdout
+    )
     with tarfile.open(other) as archive:
         assert [f"other/{part}" for part in told["parts"]] == archive.getnames()
     assert told["file"] == str(other)

@@ -115,7 +115,7 @@ async def test_commands_and_the_console_show_reset_and_remove_a_queue(tmp_path):
             shown = await text("queue show mailer --jobs 1")
             assert "box-1" in shown
             assert "and 1 more" in shown
-            assert "stop all workers first" in await refusal("queue rm mailer")
+            assert "stop all workers first" in await refusal("queue drop mailer")
             assert "did you mean 'mailer'" in await refusal("queue show mail")
             assert "corfu queue reset" in await refusal("group reset mailer.queue --to end")
             running = await log.stream("jobs").append(b"running")
@@ -136,7 +136,7 @@ async def test_commands_and_the_console_show_reset_and_remove_a_queue(tmp_path):
             assert "reset queue mailer, with 3" in await text("queue reset mailer --to beginning")
             job = await anext(queue)
             assert (job.data, job.deliveries) == (b"retried", 1)
-        assert "removed queue mailer" in await text("queue rm mailer")
+        assert "dropped queue mailer" in await text("queue drop mailer")
         assert await text("queue ls -o json") == "[]"
 
 
@@ -164,7 +164,7 @@ async def test_workers_need_a_writer_key_and_allow_a_retention_of_the_log(tmp_pa
 
 
 def test_benchmark_reports_each_workload(tmp_path):
-    options = "--chains 1 --replicas 1 --sync os --jobs 2000 --longest-ms 100 -o json"
+    options = "--chains 1 --copies 1 --sync os --jobs 2000 --longest-ms 100 -o json"
     result = corfu("bench", "queue", "--data", str(tmp_path), *options.split())
     rates = [row for row in json.loads(result.stdout)["results"] if row["figure"] == "jobs_per_s"]
     assert [row["work"] for row in rates if row["value"] > 0] == ["async", "blocking", "retries"]
