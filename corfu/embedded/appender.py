@@ -120,20 +120,8 @@ class LocalAppender:
             self._queue.put(call)
             if call.columns:
                 self._resolver.resolve(call)
-        if call.columns and not self._catalog.manifest.revision and call.is_large:
-            call.unresolved += 1
-            self._context.spawn(self._upgrade_for(call))
         self._writer.schedule()
         return call
-
-    async def _upgrade_for(self, call: Call) -> None:
-        """Raise the folder's version, since older programs cannot skip an incomplete append."""
-        try:
-            await self._catalog.commit(lambda _: None)
-        except OSError as error:
-            call.fail(NotAppendedError(f"the folder cannot be written: {error.strerror or error}"))
-        call.unresolved -= 1
-        self._on_progress()
 
     def _expire(self, call: Call) -> None:
         if call in self._writer.calls_in_commit:

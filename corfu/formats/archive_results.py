@@ -138,8 +138,7 @@ class ArchiveUsage(_Result, frozen=True, tag=6):
     """The size of the archive. `dead_bytes` are deleted, but still in files.
 
     `partitions` has the generation, number and size of each Kafka partition, for its records below
-    the log offset `end`. `unindexed_files` counts the data files that lack a key index. It is None,
-    like `key_index_bytes`, if the archiver is of an earlier version.
+    the log offset `end`. `unindexed_files` counts the data files that lack a key index.
     """
 
     files: int
@@ -148,8 +147,8 @@ class ArchiveUsage(_Result, frozen=True, tag=6):
     streams: tuple[StreamUsage, ...]
     end: Offset = Offset(0)
     partitions: tuple[tuple[int, int, int], ...] = ()
-    key_index_bytes: int | None = None
-    unindexed_files: int | None = None
+    key_index_bytes: int = 0
+    unindexed_files: int = 0
 
 
 class FileChunk(_Result, frozen=True, tag=7):

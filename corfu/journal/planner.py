@@ -48,7 +48,7 @@ from corfu.journal.state import (
     state_bytes,
 )
 from corfu.journal.tail import JournalTail
-from corfu.ports import Allocate, DiskOperation, Remove, Rename, Sync, SyncFolder, WriteAt
+from corfu.ports import Allocate, DiskOperation, Rename, Sync, SyncFolder, WriteAt
 
 _FULL_STATE_FILES_MAX = 256
 """A journal with more live files writes compact state records. Every release reads full ones."""
@@ -263,7 +263,7 @@ class Journal:
         """
         assert not self.committing
         assert not self.tail.count
-        operations = self._write_full_state() if clean and self._is_compact else []
+        operations: list[DiskOperation] = []
         if (self._unmarked or clean) and self._mark_fits():
             operations += self._take_batch(clean=clean)
             self._unmarked = False
@@ -643,23 +643,6 @@ class Journal:
 
     def _may_add_run(self) -> bool:
         return not self._is_compact or len(self._live.runs) < self._stated_runs + _NEW_RUNS_MAX
-
-    def _write_full_state(self) -> list[DiskOperation]:
-        """Return the operations that make the folder readable for releases without compact records.
-
-        The result is empty if such a release could not use that many files, or there is no room.
-        """
-        self._is_compact = False
-        needed = self._head_bytes + 2 * self._margin()
-        # The next start may need the last spare.
-        has_room = self._state_fits_here() or len(self._spares) > 1
-        if not has_room or needed > 7 * self._settings.file_bytes // 8:
-            self._is_compact = True
-            return []
-        self._append_state()
-        operations = [*self._rotation_operations, *self._take_batch()]
-        self._rotation_operations = []
-        return [*operations, Remove(VERSION_NAME), SyncFolder()]
 
     def _state_fits(self) -> bool:
         return bool(self._spares) or self._state_fits_here()

@@ -60,9 +60,7 @@ def move_progress(reply: ArchiveIs, manifest_min: int = 0) -> MoveProgress:
     is_known = bool(live) and not problems and live <= {each.id for each in placement.members}
     for info in reply.archivers:
         if (report := reply.members.report_of(info.id)) is None:
-            problems.append(
-                f"the archiver at {info.address} runs a version without rebalancing: upgrade it"
-            )
+            # An archiver sends its first report after the leader has asked for one.
             is_known = False
             continue
         is_known &= report.revision == placement.revision and info.manifest >= manifest_min

@@ -120,19 +120,19 @@ class ArchiveReader:
         if not only.streams or end <= self.cluster.trim_mark:
             return None
         wanted = ArchiveFilter(only.streams, only.keys)
+        doing = "find the last record in the archive"
         try:
             result = await self.archive.query(
                 lambda id_, burst: FindLastArchived(id_, burst, start, end, wanted).to_wire(),
                 deadline,
-                "find the last record in the archive",
+                doing,
                 waits_for_files=False,
             )
         except ArchiveFileError:
             # The caller's scan reports the file if it needs it.
             return None
         if not isinstance(result, FoundOffset):
-            # An archiver of an earlier version has sent a page.
-            return None
+            raise UnavailableError(f"{doing}: an archiver answered {type(result).__name__}")
         return start if result.offset is None else Offset(result.offset)
 
     async def scan_units(self, start: Offset, end: Offset | None, units: ScanUnits) -> Values:

@@ -107,8 +107,8 @@ def test_full_journal_frees_files_whose_releases_split_many_runs():
     assert journal.freed_files == 100
 
 
-@pytest.mark.parametrize(("files", "has_version_file"), [(130, False), (300, True)])
-def test_clean_shutdown_removes_the_version_file_if_a_full_state_fits(files, has_version_file):
+@pytest.mark.parametrize("files", [130, 300])
+def test_folder_with_a_version_file_starts_on_a_full_disk_after_a_clean_shutdown(files):
     folder, offset = Folder(settings=JournalSettings(16384)), 0
     journal = folder.create()
     while journal.file_count <= files:
@@ -117,8 +117,7 @@ def test_clean_shutdown_removes_the_version_file_if_a_full_state_fits(files, has
         offset += 1
     assert VERSION_NAME in folder.disk.names()
     folder.mark(journal, clean=True)
-    assert (VERSION_NAME in folder.disk.names()) == has_version_file
     # The start needs no free space.
     folder.disk.capacity_bytes = 0
     assert len(folder.recover().records) == offset
-    assert (VERSION_NAME in folder.disk.names()) == has_version_file
+    assert VERSION_NAME in folder.disk.names()

@@ -100,8 +100,9 @@ def heartbeat(number):
     return m.GroupHeartbeat(ID, "g", 1, 2, number, "", (), (), (), False)
 
 
-def test_heartbeat_number_carries_the_reply_form_and_the_inputs_version():
-    assert o.first_heartbeat_number(0) == (first := 2**43 + 2**32)
+def test_heartbeat_number_carries_bit_43_and_the_inputs_version():
+    first = 2**43 + 2**32
+    assert o.first_heartbeat_number(0) == first
     assert o.first_heartbeat_number(3) == o.first_heartbeat_number(2**19 + 3) == 3 * 2**44 + first
     numbers = 2**32 - 1, 3 * 2**44 + 2**32, first
     assert [o.knows_purge_versions(heartbeat(n)) for n in numbers] == [False, False, True]

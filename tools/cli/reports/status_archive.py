@@ -171,17 +171,14 @@ class StreamSize:
 
 @dataclass(frozen=True, slots=True)
 class ArchiveSizes:
-    """The size of one copy of the archive, and of its streams, the largest first.
-
-    An archiver of an earlier version reports no key indexes, so their fields may be None.
-    """
+    """The size of one copy of the archive, and of its streams, the largest first."""
 
     files: int
     stored_bytes: int
     dead_bytes: int
     streams: tuple[StreamSize, ...]
-    key_index_bytes: int | None
-    unindexed_files: int | None
+    key_index_bytes: int
+    unindexed_files: int
 
 
 @dataclass(frozen=True, slots=True)

@@ -135,7 +135,7 @@ async def _archive(cluster: ArchiveTarget, *, has_kafka: bool) -> None:
         await cluster.evict_all()
         await cluster.wait_until_idle()
     usage = await cluster.log.archive.usage(cluster.deadline)
-    require_count(usage.unindexed_files or 0, 0, "archive files without an index")
+    require_count(usage.unindexed_files, 0, "archive files without an index")
 
 
 def _size_figures(cluster: ArchiveTarget, role: Role, data: str, index: str) -> Figures:
