@@ -250,14 +250,12 @@ class TrimHolds(Struct, frozen=True):
         limit: The trim limit; None if there is none.
         wanted: The highest trim mark that a trim or retention has asked for beyond the limit.
         topics: The retention that topics have set.
-        is_inferred: Whether the limit is that of older gateways, which publish none.
         is_size_held: Whether the topics' retention.ms held back the size limit at the last check.
     """
 
     limit: TrimLimit | None = None
     wanted: Offset = Offset(0)
     topics: TopicRetentions = TopicRetentions()
-    is_inferred: bool = False
     is_size_held: bool = False
 
     @staticmethod
@@ -265,12 +263,12 @@ class TrimHolds(Struct, frozen=True):
         """Decode the directory's cells. The resulting limit is never below the trim mark."""
         wanted = Offset(cells[REQUEST_CELL].number if REQUEST_CELL in cells else 0)
         if LIMIT_CELL not in cells:
+            # An old directory may have only a pointer, whose checkpoint is then the limit.
             pointer = cells[POINTER_CELL].value if POINTER_CELL in cells else b""
             at = Offset(int.from_bytes(pointer[_POINTER_AT]))
-            # If the older gateways' checkpoint is already trimmed, nothing is left to protect.
             if not pointer or at < trim_mark:
                 return TrimHolds()
-            return TrimHolds(TrimLimit(at, LimitReason.CHECKPOINT), wanted, is_inferred=True)
+            return TrimHolds(TrimLimit(at, LimitReason.CHECKPOINT), wanted)
         limit = TrimLimit.from_cell(cells[LIMIT_CELL])
         if limit.reason is LimitReason.RELEASED:
             return TrimHolds()

@@ -14,9 +14,7 @@ from .groups import RangeTable, find_group, packed_ranges
 def trim_holds_of(directory: Directory, trim_mark: Offset) -> TrimHolds:
     """Return what holds back trims and retention."""
     cells = {name: cell for name in CELLS if (cell := cell_of(directory, name))}
-    holds = TrimHolds.from_cells(cells, trim_mark)
-    # Older gateways write a checkpoint only after a trim, so they would hold it back forever.
-    return TrimHolds() if holds.is_inferred and has_running_gateway(directory) else holds
+    return TrimHolds.from_cells(cells, trim_mark)
 
 
 def has_running_gateway(directory: Directory) -> bool:

@@ -1,6 +1,6 @@
 """The gateway level as native clients and tools see it: the version of the checkpoint pointer.
 
-Gateways of level 1 skip large appends, so Kafka consumers would never receive their records.
+Replay skips large appends at level 1, so Kafka consumers would never receive their records.
 """
 
 from __future__ import annotations
@@ -40,6 +40,6 @@ async def check_large_allowed(directory: DirectoryClient, deadline: float) -> No
     if level < LARGE_LEVEL:
         raise UsageError(
             f"a large append needs gateway level {LARGE_LEVEL}, but this cluster has level "
-            f"{level}: upgrade corfu-log on all gateways, and then run `corfu gateway upgrade`"
+            f"{level}: start a Kafka gateway, or run `corfu gateway upgrade`"
         )
     _ALLOWED.add(directory)

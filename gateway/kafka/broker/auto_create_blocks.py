@@ -3,8 +3,7 @@
 MirrorMaker 2 produces without waiting for its CreateTopics request, and only logs a refusal.
 Auto-creation would give such a topic the default partitions and configs.
 
-The names are stored as the configs of a broker id that no gateway can have. Gateways of every level
-replay and checkpoint those, so all compute the same state during an upgrade.
+The names are stored as the configs of a broker id that no gateway can have.
 """
 
 from __future__ import annotations

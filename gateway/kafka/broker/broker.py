@@ -27,7 +27,6 @@ from corfu.gateway.core.reachability import ReachabilityMonitor
 from corfu.gateway.core.stream_registry import StreamRegistry
 from corfu.gateway.core.tasks import LOG, POLL_INTERVAL_S, retry_until_available, run_until_first
 from corfu.gateway.kafka.state.commands import (
-    COMMAND_LEVELS,
     AppliedEntry,
     ClaimSlots,
     CreateReadOnlyTopic,
@@ -38,7 +37,7 @@ from corfu.gateway.kafka.state.commands import (
     ReleaseSlots,
 )
 from corfu.gateway.kafka.state.conflicts import Resource, named_resources
-from corfu.gateway.kafka.state.levels import UPGRADE_ADVICE, member_label
+from corfu.gateway.kafka.state.levels import LATEST_LEVEL, member_label
 from corfu.gateway.kafka.state.listeners import Listener, default_listener_name
 from corfu.gateway.kafka.state.model import NO_NODE, GatewayNode, GatewayState
 from corfu.gateway.kafka.state.partitions import PartitionKey
@@ -47,7 +46,7 @@ from corfu.types import Offset
 
 from .archive_watch import watch_archive
 from .archived_offsets import prefer_archive
-from .checkpoints import REQUEST_TIMEOUT_S, request_deadline
+from .checkpoints import REQUEST_TIMEOUT_S, CheckpointPointer, request_deadline
 from .discovery_index import DiscoveryIndex
 from .loading import LoadingReplayer
 from .partition_quota import publish_deleted_topics
@@ -241,10 +240,6 @@ class Broker:
             return False
         return self.is_loaded() or self.is_loaded(topic.stream)
 
-    def supports(self, command: type[GatewayCommand[object]]) -> bool:
-        """Return True if a command exists at the cluster's gateway level."""
-        return COMMAND_LEVELS[command] <= self.state.level
-
     async def catch_up(self) -> None:
         """Wait until the state is current, except for the topics that are not loaded."""
         await self._replayer.catch_up()
@@ -341,9 +336,7 @@ class Broker:
             self._follows_until = self.now() + _FOLLOW_S
         self._applied_us = applied.value.timestamp_us
         if applied.commands and any(
-            isinstance(
-                each, RegisterNode | RegisterListeners | ClaimSlots | ReleaseSlots | RaiseLevel
-            )
+            isinstance(each, RegisterNode | RegisterListeners | ClaimSlots | ReleaseSlots)
             for each in applied.commands
         ):
             self._slots_changed()
@@ -391,9 +384,30 @@ class Broker:
         except (UnavailableError, AppendError) as error:
             LOG.warning("stopping without a checkpoint: %s", error)
 
+    async def _raise_level(self) -> None:
+        """Raise the cluster's gateway level to `LATEST_LEVEL`, whose rules the broker assumes.
+
+        Any number of gateways may do this at once, and each step may be repeated.
+
+        Raises:
+            UnavailableError: The level may or may not have been raised.
+        """
+        checkpoints = self._replayer.checkpoints
+
+        def raised(pointer: CheckpointPointer) -> CheckpointPointer:
+            # The state of another era may lack the commands.
+            is_applied = (self.state.era, self.state.level) == (pointer.era, LATEST_LEVEL)
+            return pointer._replace(level=LATEST_LEVEL) if is_applied else pointer
+
+        while min(self.state.level, checkpoints.pointer.level) < LATEST_LEVEL:
+            await self.write(RaiseLevel(min(self.state.level + 1, LATEST_LEVEL)))
+            # The pointer changes last: it permits large appends, which must follow the commands.
+            await checkpoints.update(raised)
+
     async def _join(self) -> None:
         while True:
             await self.catch_up()
+            await self._raise_level()
             id_, seen = self._choose_node_id(), self.state.at
             if (old := self.state.nodes.get(id_)) is not None and old.member != self.member:
                 await self._wait_for_previous_holder(old)
@@ -410,11 +424,6 @@ class Broker:
                 )
 
     async def _register(self, command: RegisterNode) -> bool:
-        if not self.supports(RegisterListeners):
-            if len(self.listeners) > 1:
-                level = COMMAND_LEVELS[RegisterListeners]
-                raise UsageError(f"several listeners need gateway level {level}: {UPGRADE_ADVICE}")
-            return await self.write(command)
         # Both commands go into one entry, so no gateway sees the node without its listeners.
         listeners = RegisterListeners(command.node, self.member, self.listeners)
         return (await asyncio.gather(self.write(command), self.write(listeners)))[0]
@@ -457,7 +466,7 @@ class Broker:
                 drained = state
             elif node is None or node.member != self.member:
                 await self._join()
-            elif self.supports(RegisterListeners) and not node.listeners:
+            elif not node.listeners:
                 await self.write(RegisterListeners(self.node, self.member, self.listeners))
             elif ranges := self._unclaimed():
                 await self.write(ClaimSlots(self.node, self.member, ranges))

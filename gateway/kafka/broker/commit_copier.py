@@ -14,9 +14,8 @@ from itertools import cycle
 
 from msgspec.structs import replace
 
-from corfu.client.directory.gateway_level import LARGE_LEVEL
 from corfu.errors import ConflictError
-from corfu.formats.batches import BATCH_BYTES_MAX, fit_entry
+from corfu.formats.batches import fit_entry
 from corfu.formats.labels import BATCH_COPY, BatchLabel, batch_labels
 from corfu.formats.large import LARGE_BYTES_MAX
 from corfu.gateway.core.tasks import LOG, retry_until_available
@@ -148,11 +147,10 @@ class CommitCopier:
         entries = dict(zip(offsets, await asyncio.gather(*map(self._read, offsets)), strict=True))
         copies: list[tuple[BatchLabel, bytes]] = []
         unreadable: list[tuple[PartitionKey, int]] = []
-        size_max = BATCH_BYTES_MAX if broker.state.level < LARGE_LEVEL else LARGE_BYTES_MAX
         for key, fence, batch in selected:
             labels, records = entries[batch.at.offset]
             index = batch.at.index
-            if index < len(records) and len(records[index]) == batch.size <= size_max:
+            if index < len(records) and len(records[index]) == batch.size <= LARGE_BYTES_MAX:
                 flags = labels[index].flags | BATCH_COPY
                 label = replace(labels[index], fence=fence, flags=flags, origin=batch.offset)
                 copies.append((label, records[index]))

@@ -67,10 +67,8 @@ class HeadlessBroker(Broker):
 
         async def work() -> None:
             await self._checkpoint(wanted, aborts_all=is_released(cells.get(LIMIT_CELL)))
-            # The oldest gateways publish no limit, and would never raise one.
-            if LIMIT_CELL in cells or POINTER_CELL not in cells:
-                await self._trim_limit.refresh()
-                await self._trim_limit.advance()
+            await self._trim_limit.refresh()
+            await self._trim_limit.advance()
 
         await run_until_first(self._replayer.run(), self.writer.run(), work())
 
@@ -81,6 +79,7 @@ class HeadlessBroker(Broker):
             # On a full disk these writes fail, and only the checkpoint leads to free space.
             with suppress(TimeoutError, UnavailableError):
                 async with asyncio.timeout(REQUEST_TIMEOUT_S):
+                    await self._raise_level()
                     await self._abort_transactions(aborts_all=aborts_all)
                     await self._copy_commits()
                     await self._write_index_pages()

@@ -86,7 +86,7 @@ class GatewayStatus:
     partitions: int
     groups: int
     listeners: dict[str, str] = field(default_factory=dict)
-    """The advertised addresses by listener title. It is empty at gateway level 1."""
+    """The advertised addresses by listener title. It is empty if the node registered none."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -95,7 +95,6 @@ class BrokerSettings:
         offsets_retention_s: A group that is unused for this long is deleted; 0 for never.
         page_extents: The number of extents at which an index page is created; at least 2.
         large_batch_bytes: A larger batch becomes a large append even if it fits in one entry.
-        initial_level: The gateway level of the cluster, if this is its first gateway.
         deleted_streams_kept: How many of the most recently deleted topics keep their streams.
         wide_fetch_partitions: After a Fetch of this many partitions without a session id, the
             responses of idle ones are kept for the connection's next Fetch.
@@ -112,7 +111,6 @@ class BrokerSettings:
     offsets_retention_s: float = 0.0
     page_extents: int = 128
     large_batch_bytes: int = LARGE_BYTES_MAX
-    initial_level: int = LATEST_LEVEL
     deleted_streams_kept: int = 1000
     wide_fetch_partitions: int = 8
     skipped_offsets_min: int = 256
@@ -237,9 +235,7 @@ class RecoveringReplayer(StateReplayer):
     # Checkpoints.
 
     def needs_checkpoint(self) -> bool:
-        """Return True if the newest checkpoint was trimmed, is far behind or has a lower level."""
-        if self.state.level > self.state.level_at(self.checkpoints.pointer.at):
-            return True
+        """Return True if the newest checkpoint was trimmed or is far behind."""
         is_trimmed = self.trim_mark > self.checkpoints.pointer.at
         return is_trimmed or self._excess_work() >= self._settings.checkpoint_work
 
@@ -378,7 +374,7 @@ class RecoveringReplayer(StateReplayer):
         is_exact = draft.is_closed and draft.era == pointer.era
         draft.era = pointer.era + 1
         # The `RaiseLevel` command may be among the entries that the draft has not applied.
-        draft.raise_level(pointer.level if pointer.era else self._settings.initial_level, draft.at)
+        draft.raise_level(pointer.level if pointer.era else LATEST_LEVEL, draft.at)
         if not pointer.era:
             await continue_from_archive(self.log, draft)
         if not is_exact:

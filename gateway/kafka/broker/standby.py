@@ -42,7 +42,7 @@ class RegisteredGateway(Protocol):
 def missing_listeners(own: Sequence[Listener], others: Iterable[GatewayNode]) -> list[str]:
     """Return the titles of the listeners that all `others` have and `own` lacks.
 
-    Nodes that registered at level 1 are ignored, because their listeners are unknown.
+    Nodes that have not registered their listeners are ignored.
     """
     offered = [{each.title for each in node.listeners} for node in others if node.listeners]
     common = set.intersection(*offered) if offered else set()

@@ -42,12 +42,11 @@ class StreamRemover(Protocol):
 
 
 async def run_stream_removal(broker: StreamRemover) -> None:
-    """Start removals at level 2, then remove surplus streams while this gateway leads slot 0."""
+    """Start removals, then remove surplus streams while this gateway leads slot 0."""
     while True:
         try:
-            if broker.state.level >= 2:
-                # This does not wait for a deleted topic, since earlier streams are never removed.
-                await broker.log.directory.open_removal(request_deadline(broker.log))
+            # This does not wait for a deleted topic, since earlier streams are never removed.
+            await broker.log.directory.open_removal(request_deadline(broker.log))
             while broker.fence(0) is not None and (
                 broker.state.deleted.removing or _surplus(broker)
             ):

@@ -21,7 +21,6 @@ from corfu.gateway.core.ownership import RetentionRight
 from corfu.gateway.core.stream_registry import StreamRegistry
 from corfu.gateway.core.tasks import LOG
 from corfu.gateway.kafka.state.commands import (
-    COMMAND_LEVELS,
     ConfigureTopic,
     CreatePartitions,
     CreateReadOnlyTopic,
@@ -155,15 +154,14 @@ async def _delete_dropped_tables(broker: StateWriter, wanted: Iterable[str] | No
 
 
 async def _name_guarded_streams(broker: StateWriter) -> None:
-    """Create a read-only topic for each known guarded stream, if the level allows that."""
+    """Create a read-only topic for each known guarded stream."""
     log = broker.log
-    if broker.state.level >= COMMAND_LEVELS[CreateReadOnlyTopic]:
-        commands = [
-            CreateReadOnlyTopic(name, stream)
-            for name, stream in broker.discovery.streams_without_topics(broker.state).items()
-            if name in log.directory.guarded and name not in RESERVED_TOPICS
-        ]
-        await asyncio.gather(*map(broker.write, commands))
+    commands = [
+        CreateReadOnlyTopic(name, stream)
+        for name, stream in broker.discovery.streams_without_topics(broker.state).items()
+        if name in log.directory.guarded and name not in RESERVED_TOPICS
+    ]
+    await asyncio.gather(*map(broker.write, commands))
 
 
 def _check_changeable(topic: Topic) -> None:
@@ -243,7 +241,7 @@ async def _try_create(
         await hold_records(broker.log, broker.state, stream)
     generation = broker.state.next_generation(stream)
     create = CreateTopic(name, generation, shape.partitions, shape.hash, dict(configs))
-    command = CreateTopicIfCurrent(create, seen) if broker.state.level >= 2 else create
+    command = CreateTopicIfCurrent(create, seen)
     is_created = name not in broker.state.names and await broker.write(command)
     topic = broker.state.topics.get(generation)
     if not is_created and broker.state.deleted.may_be_removed(stream, seen):
@@ -377,10 +375,7 @@ async def _set_shape(broker: StateWriter, name: str, shape: Shape) -> None:
     except RetentionSetError as error:
         raise RefusedError(Code.POLICY_VIOLATION, str(error)) from error
     except GuardedStreamError as error:
-        why = (
-            f"{name} is a guarded stream or a table. Its topic appears by itself, and that "
-            f"needs gateway level {COMMAND_LEVELS[CreateReadOnlyTopic]}."
-        )
+        why = f"{name} is a guarded stream or a table, whose topic appears by itself."
         raise RefusedError(Code.POLICY_VIOLATION, why) from error
 
 

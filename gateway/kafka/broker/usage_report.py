@@ -18,7 +18,7 @@ async def report_usage(access: AccessControl, broker: Broker) -> None:
     while True:
         await broker.log.endpoint.sleep(REPORT_EVERY_S)
         add_usage(unreported, access.take_usage())
-        if unreported and broker.supports(RecordUsage):
+        if unreported:
             try:
                 await broker.write(RecordUsage(unreported))
             except UnavailableError as error:

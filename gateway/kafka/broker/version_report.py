@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from corfu.client.log_client import LogClient
 from corfu.gateway.core.membership import live_gateways
-from corfu.gateway.kafka.state.levels import parse_label
+from corfu.gateway.kafka.state.levels import name_in_label
 from corfu.gateway.kafka.state.versions import VERSIONS_CELL, encode_versions, stored_versions
 from corfu.messages import Cell
 
@@ -17,12 +17,12 @@ async def report_version(log: LogClient, label: str, version: str) -> None:
     Raises:
         UnavailableError: The version may or may not have been stored.
     """
-    name, _ = parse_label(label)
+    name = name_in_label(label)
     cells = await log.directory.cells(request_deadline(log))
     cell = cells.get(VERSIONS_CELL, Cell(VERSIONS_CELL, 0, b"{}"))
     while (versions := stored_versions([cell])).pop(name, None) != version:
         members = await live_gateways(log, request_deadline(log))
-        live = {name, *(parse_label(each.label)[0] for each in members)}
+        live = {name, *(name_in_label(each.label) for each in members)}
         value = encode_versions(versions | {name: version}, live)
         cell = await log.directory.raise_cell(
             Cell(VERSIONS_CELL, cell.number + 1, value), request_deadline(log)

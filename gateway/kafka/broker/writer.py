@@ -17,7 +17,6 @@ from typing import NamedTuple, TypeVar, cast
 from msgspec import Struct
 from msgspec.structs import replace
 
-from corfu.client.directory.gateway_level import LARGE_LEVEL
 from corfu.errors import (
     AppendError,
     AppendUnknownError,
@@ -44,7 +43,6 @@ from corfu.gateway.core.membership import GatewayMembership
 from corfu.gateway.core.tasks import retry_until_available
 from corfu.gateway.kafka.state.commands import (
     COMMAND_BYTES_MAX,
-    COMMAND_LEVELS,
     FENCED,
     SERIAL,
     AppliedEntry,
@@ -54,7 +52,7 @@ from corfu.gateway.kafka.state.commands import (
     encode_command,
 )
 from corfu.gateway.kafka.state.deferred import DeferredOperation
-from corfu.gateway.kafka.state.errors import Code, LevelTooLowError
+from corfu.gateway.kafka.state.errors import Code
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.gateway.kafka.state.partitions import Partition
 from corfu.gateway.kafka.state.topic_changes import is_topic_change
@@ -179,13 +177,10 @@ class LogWriter:
 
         Raises:
             FencedError: This gateway does not lead `slot` at the command's log position.
-            LevelTooLowError: The command does not exist at the cluster's gateway level.
             UnavailableError: The command was not applied. If the outcome is `unknown`, a state
                 rebuild intervened; the gateway then lost all slots, and regains them only after
                 this error is raised.
         """
-        if COMMAND_LEVELS[kind := type(command)] > self._replayer.state.level:
-            raise LevelTooLowError(f"the command {kind.__name__}", COMMAND_LEVELS[kind])
         fence = 0 if slot is None else self._fence(slot)
         if fence is None:
             raise FencedError
@@ -207,10 +202,7 @@ class LogWriter:
 
     def fits_entry(self, count: int, size: int) -> bool:
         """Return True if `count` batches of `size` bytes in total are appended as one entry."""
-        is_within = (
-            size <= self._settings.large_batch_bytes or self._replayer.state.level < LARGE_LEVEL
-        )
-        return is_within and fit_entry(count, size)
+        return size <= self._settings.large_batch_bytes and fit_entry(count, size)
 
     async def append(
         self, batches: Sequence[LabelledBatch], slot: int | None = None

@@ -1,8 +1,8 @@
 """The optional expiry of unused groups, which is Kafka's `offsets.retention.minutes`.
 
-The time since which a group has been unused is stored among its configs, so it survives restarts
-and needs no gateway level. Older gateways keep that time even if the group is used again. It is
-therefore valid only together with a digest of the group's epoch and commits.
+The time since which a group has been unused is stored among its configs, so it survives restarts.
+Replay keeps that time even if the group is used again. It is therefore valid only together with a
+digest of the group's epoch and commits.
 """
 
 from __future__ import annotations

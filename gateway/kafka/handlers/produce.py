@@ -22,7 +22,6 @@ from operator import call
 from msgspec import Struct, field
 from msgspec.structs import replace
 
-from corfu.client.directory.gateway_level import LARGE_LEVEL
 from corfu.cluster.rights import Operation, ResourceType
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.core.steps import Steps
@@ -55,7 +54,7 @@ from corfu.gateway.kafka.messages import (
 from corfu.gateway.kafka.state.commands import AppliedEntry, CreateIndexPage, next_index_command
 from corfu.gateway.kafka.state.conflicts import ResourceKind
 from corfu.gateway.kafka.state.deferred import DeferredOperation
-from corfu.gateway.kafka.state.errors import Code, LevelTooLowError, RefusedError
+from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.model import find_partition
 from corfu.gateway.kafka.state.partitions import NO_TIME, PartitionKey, sequence_after
 from corfu.gateway.kafka.state.topics import Topic
@@ -373,7 +372,7 @@ class ProduceHandler:
         now_ms = self._broker.wall_ms()
         try:
             self._guarded.check(led.topic)
-            _check_size(len(batch), limits, self._broker.state.level)
+            _check_size(len(batch), limits)
             checked = yield from _validate_batch(batch, limits, context, now_ms)
         except RefusedError as error:
             pending.refuse(response, error, self._refused.record(led, batch, error.code))
@@ -605,14 +604,11 @@ def _follows(label: BatchLabel, before: BatchLabel) -> bool:
     return label.sequence == sequence_after(before.sequence, before.count)
 
 
-def _check_size(size: int, limits: BatchLimits, level: int) -> None:
-    """Raise RefusedError if a batch is too large for its topic or for the gateway level."""
+def _check_size(size: int, limits: BatchLimits) -> None:
+    """Raise RefusedError if a batch is too large for its topic."""
     if size > limits.bytes_max:
         text = f"a batch of {size:,} bytes exceeds max.message.bytes ({limits.bytes_max:,})"
         raise RefusedError(Code.MESSAGE_TOO_LARGE, text)
-    if size > BATCH_BYTES_MAX and level < LARGE_LEVEL:
-        feature = f"a batch of {size:,} bytes, which exceeds {BATCH_BYTES_MAX:,},"
-        raise LevelTooLowError(feature, LARGE_LEVEL, Code.MESSAGE_TOO_LARGE)
 
 
 def _validate_batch(

@@ -32,11 +32,7 @@ class RefusedBatches:
         """Start recording a refusal if that is needed. The task returns False if it fails."""
         # Clients send a corrupt batch again, and its sequence number may be corrupt too.
         fields = None if code is Code.CORRUPT_MESSAGE else sequence_fields(batch)
-        if (
-            fields is None
-            or not self._broker.supports(SkipRefusedBatch)
-            or not led.partition.awaits_first_batch(*fields[:2])
-        ):
+        if fields is None or not led.partition.awaits_first_batch(*fields[:2]):
             return None
         task = asyncio.create_task(self._write(SkipRefusedBatch(*led.key, *fields)))
         self._writes.add(task)

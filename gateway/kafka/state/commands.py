@@ -411,7 +411,7 @@ class CommandChunk(GatewayCommand[None], frozen=True):
 class RaiseLevel(GatewayCommand[None], frozen=True):
     """Raises the gateway level by one. Gateways that do not support the new level exit.
 
-    Only `corfu gateway upgrade` writes it. Gateways of level 1 exit because its type is unknown.
+    A gateway writes it before it registers, and so does `corfu gateway upgrade`.
     """
 
     level: int

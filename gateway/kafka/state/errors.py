@@ -9,7 +9,7 @@ import enum
 
 from corfu.errors import PortableError, UsageError
 
-from .levels import LATEST_LEVEL, UPGRADE_ADVICE
+from .levels import LATEST_LEVEL
 
 
 class Code(enum.IntEnum):
@@ -107,10 +107,3 @@ class NewerFormatError(UsageError):
             f"{source} sets the gateway level to {level}, but this release supports at most "
             f"level {LATEST_LEVEL}: upgrade corfu-log here"
         )
-
-
-class LevelTooLowError(RefusedError):
-    """A feature needs a higher gateway level than the cluster has."""
-
-    def __init__(self, feature: str, needed: int, code: Code = Code.POLICY_VIOLATION) -> None:
-        super().__init__(code, f"{feature} needs gateway level {needed}: {UPGRADE_ADVICE}")

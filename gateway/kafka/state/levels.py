@@ -1,8 +1,9 @@
 """Gateway levels: the versions of the rules by which the gateway state is computed from the log.
 
 All gateways must derive the same state, so a release that changes these rules adds a level, and
-follows the old rules until a `RaiseLevel` command has been applied. The level is the counterpart of
-Kafka's `metadata.version`. docs/internals/formats.md lists what each level adds.
+replay follows the old rules up to a `RaiseLevel` command. A gateway raises the level before it
+registers, so only replay sees a lower one. The level is the counterpart of Kafka's
+`metadata.version`. docs/internals/formats.md lists what each level adds.
 """
 
 from __future__ import annotations
@@ -13,14 +14,12 @@ from collections.abc import Sequence
 from corfu.messages import CUT_OFF_SUFFIX, MEMBER_LABEL_MAX
 
 FIRST_LEVEL = 1
-"""The level of gateways, checkpoints and commands that name none."""
+"""The level of checkpoints and commands that name none."""
 
 LATEST_LEVEL = 3
-"""The highest level that this release supports, and the one at which a new cluster starts."""
+"""The highest level that this release supports, and the only one at which its gateways serve."""
 
-UPGRADE_ADVICE = "upgrade corfu-log on all gateways, and then run `corfu gateway upgrade`"
-
-_LABEL = re.compile(r"(.*) level=([0-9]+)(?: .*)?")
+_LABEL = re.compile(r"(.*) level=[0-9]+(?: .*)?")
 _LISTENERS = re.compile(r" listeners=(\S+)")
 
 
@@ -41,7 +40,7 @@ def listeners_in_label(label: str) -> tuple[str, ...]:
     return tuple(found[1].split(",")) if found else ()
 
 
-def parse_label(label: str) -> tuple[str, int]:
-    """Return the name and the highest supported level of the gateway with this label."""
+def name_in_label(label: str) -> str:
+    """Return the name of the gateway with this label."""
     found = _LABEL.fullmatch(label)
-    return (found[1], int(found[2])) if found else (label, FIRST_LEVEL)
+    return found[1] if found else label

@@ -12,12 +12,7 @@ import msgspec
 
 from corfu.messages import CELL_BYTES_MAX, Cell
 
-from .levels import FIRST_LEVEL, parse_label
-
 VERSIONS_CELL = "gateway-versions"
-
-_FIRST_LEVEL_VERSION = "0.1.0"
-"""The version of all releases that support only the first gateway level. They report none."""
 
 _Version = Annotated[str, msgspec.Meta(pattern=r"^[0-9A-Za-z.+!]+\Z")]
 
@@ -30,12 +25,6 @@ def stored_versions(cells: Iterable[Cell]) -> dict[str, str]:
     except (msgspec.DecodeError, UnicodeDecodeError):
         # Any writer can store a cell. The next gateway to start replaces an invalid value.
         return {}
-
-
-def gateway_version(label: str, versions: dict[str, str]) -> str | None:
-    """Return the version of the gateway with this member label, or None if it is unknown."""
-    name, level = parse_label(label)
-    return _FIRST_LEVEL_VERSION if level == FIRST_LEVEL else versions.get(name)
 
 
 def encode_versions(versions: dict[str, str], live: Container[str]) -> bytes:

@@ -6,11 +6,10 @@ import pytest
 
 from corfu.gateway.kafka.broker.checkpoints import request_deadline
 from corfu.gateway.kafka.broker.version_report import report_version
-from corfu.gateway.kafka.state.levels import member_label
+from corfu.gateway.kafka.state.levels import member_label, name_in_label
 from corfu.gateway.kafka.state.versions import (
     VERSIONS_CELL,
     encode_versions,
-    gateway_version,
     stored_versions,
 )
 from corfu.messages import CELL_BYTES_MAX, CUT_OFF_SUFFIX, Cell
@@ -27,12 +26,7 @@ def test_stored_sample_gives_each_gateway_its_version():
     versions = decoded(SAMPLE)
     assert encode_versions(versions, ()) == SAMPLE
     label = member_label("[::1]:9092", ["PLAINTEXT"]) + CUT_OFF_SUFFIX
-    assert gateway_version(label, versions) == "0.2.0"
-    assert gateway_version(member_label("other:9092"), versions) is None
-
-
-def test_gateway_of_the_first_level_ignores_the_report_of_a_newer_predecessor():
-    assert gateway_version("kafka1:9092", decoded(SAMPLE)) == "0.1.0"
+    assert versions[name_in_label(label)] == "0.2.0"
 
 
 @pytest.mark.parametrize("value", [b"", b"[]", b'{"a":1}', b'{"\xff":"1"}', b'{"a":"\\u001b[2J"}'])

@@ -7,13 +7,12 @@ import pytest
 from corfu.errors import ChangedError
 from corfu.formats.batches import make_batch
 from corfu.gateway.kafka import messages as m
-from corfu.gateway.kafka.broker.recovery import BrokerSettings
-from corfu.gateway.kafka.broker.upgrade import raise_level
 from corfu.gateway.kafka.state.errors import Code
 from tests.sim.archive.cluster import archive_test
 from tests.sim.archived_topics import consume
 from tests.sim.gateways import scenario_test
 from tests.sim.kafka_admin import SET, alter
+from tests.sim.stored_levels import stored_test
 
 
 async def topics(scenario):
@@ -37,19 +36,12 @@ async def rows(scenario, topic):
 
 
 @pytest.mark.more
-@scenario_test(2, settings=BrokerSettings(initial_level=2))
+@stored_test("tables_2")
 async def test_gateways_agree_on_records_from_before_the_level_was_raised(scenario):
-    log = await scenario.log()
-    await log.table("stock").put("mug", "1")
-    await log.stream("empty", guarded=True).create()
-    await log.stream("in").append(b"x")
-    async with log.group("g", streams=["in"], idle_timeout=1) as member:
-        await member.process(lambda tx, _: tx.delete(log.table("stock"), "mug"))
-    assert await topics(scenario) == ["in"]
-    first, second = scenario.gateways
+    await scenario.start_gateways(2)
+    log, (first, second) = await scenario.log(), scenario.gateways
     second.kill()
     await asyncio.sleep(10)
-    await raise_level(log, 0)
     await log.table("stock").put("mug", "3")
     assert await topics(scenario) == ["empty", "in", "stock"]
     found = await rows(scenario, "stock")

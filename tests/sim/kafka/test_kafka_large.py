@@ -27,13 +27,13 @@ from tests.sim.kafka_partitions import (
     result,
 )
 from tests.sim.large_appends import lose_offset
+from tests.sim.stored_levels import stored_test
 
 CLIENT = replace(OPTIONS.client, part_bytes=1024)
 SMALL = {"client": CLIENT, "settings": BrokerSettings(large_batch_bytes=2000)}
 """Options under which a batch of a few kilobytes is a large append of several parts."""
 
 REAL = {"unit_journal_bytes": 4 << 20, "datagram_bytes_max": 60_000}
-LEVEL_1 = BrokerSettings(initial_level=1)
 DEFAULT_BYTES_MAX = 1_048_588
 
 
@@ -80,16 +80,12 @@ async def test_batch_of_16_mib_is_the_largest(scenario):
 
 
 @pytest.mark.more
-@scenario_test(settings=LEVEL_1, client=CLIENT, **REAL)
-async def test_large_appends_are_refused_with_advice_until_the_upgrade(scenario):
-    await scenario.create("t")
+@stored_test("empty_topic_1", client=CLIENT, **REAL)
+async def test_large_appends_are_refused_with_advice_until_a_gateway_starts(scenario):
     log, over = await scenario.log(), batch_of_size(BATCH_BYTES_MAX + 1)
-    (answer,) = (await scenario.ask(producing(over))).responses[0].partition_responses
-    assert answer.error_code.name == "MESSAGE_TOO_LARGE"
-    assert "corfu gateway upgrade" in answer.error_message
     with pytest.raises(UsageError, match="corfu gateway upgrade"):
         await log.stream("t").append(b"", key=bytes(70_000))
-    await raise_level(log, 0)
+    await scenario.start_gateways()
     await log.stream("t").append(b"", key=bytes(70_000))
     assert await produce(scenario, over) == [1]
     assert (await consume(scenario))[0].key == bytes(70_000)
@@ -171,21 +167,17 @@ async def test_consumers_skip_native_entries_whose_contents_are_malformed(scenar
 
 
 @pytest.mark.more
-@scenario_test(settings=LEVEL_1, client=CLIENT)
+@stored_test("large_append_1", client=CLIENT)
 async def test_large_append_before_the_upgrade_is_never_counted(scenario, monkeypatch):
     monkeypatch.setattr(partitions, "PAGE_EXTENTS_MAX", 3)
-    await scenario.create("t")
-    log, label = await scenario.log(), Label(broker_of(scenario).state.topic("t").stream)
-
-    async def append():
-        await log.stream("t").append(b"first")
-        await append_large(log, label)
-        await raise_level(log, 0)
-        await append_large(log, label, data=b"y" * 3000)
-        await log.stream("t").append(b"last")
-
+    log = await scenario.log()
+    assert len(await main_entries(log)) == 1
+    await raise_level(log, 0)
+    stream = await log.directory.find_stream("t", scenario.deadline())
+    await append_large(log, Label(stream), data=b"y" * 3000)
+    await log.stream("t").append(b"last")
     # The three extents become a page that no command lists, so Fetch scans the log for them.
-    await restart(scenario, append())
+    await scenario.start_gateways()
     assert await values(scenario) == [(0, b"first"), (1, b"y" * 3000), (2, b"last")]
 
 

@@ -6,23 +6,24 @@ import random
 import pytest
 
 from corfu.client.directory.gateway_level import POINTER_CELL, check_large_allowed, gateway_level
+from corfu.cluster.trim_holds import LIMIT_CELL, RELEASED
 from corfu.errors import UsageError
+from corfu.formats import schema
 from corfu.formats.compression import Compression, EntryCodec
 from corfu.formats.entry import encode_entry
 from corfu.formats.labels import Label, encode_headers
-from corfu.gateway.core.membership import GatewayMembership
 from corfu.gateway.kafka.broker.checkpoints import CheckpointStore, request_deadline
-from corfu.gateway.kafka.broker.recovery import BrokerSettings
-from corfu.gateway.kafka.broker.upgrade import OldGatewaysError, raise_level
+from corfu.gateway.kafka.broker.upgrade import append_command, raise_level
 from corfu.gateway.kafka.state.commands import CommandChunk, DeleteTopic, RaiseLevel, encode_command
 from corfu.gateway.kafka.state.errors import NewerFormatError
-from corfu.gateway.kafka.state.levels import LATEST_LEVEL, member_label, parse_label
-from corfu.messages import MEMBER_LABEL_MAX, Cell
+from corfu.gateway.kafka.state.levels import LATEST_LEVEL, member_label, name_in_label
+from corfu.messages import COMMANDS_STREAM, MEMBER_LABEL_MAX, Cell
 from tests.sim.gateways import Scenario, scenario_test
 from tests.sim.harness import play
-from tests.sim.kafka_partitions import batch, produce
+from tests.sim.kafka_partitions import batch, broker_of, produce
+from tests.sim.stored_levels import stored_test
 
-LEVEL_1 = BrokerSettings(initial_level=1)
+STORED = [("empty_topic_1", 1), ("empty_topic_2", 2)]
 
 
 async def levels(scenario, log):
@@ -42,9 +43,9 @@ async def levels(scenario, log):
 @pytest.mark.parametrize("name", ["kafka1:9092", "h" * 255, "odd level=9"])
 def test_member_label_keeps_the_level_whatever_the_name(name):
     label = member_label(name)
-    found, level = parse_label(label)
+    found = name_in_label(label)
     assert (len(label) <= MEMBER_LABEL_MAX, name.startswith(found)) == (True, True)
-    assert level == LATEST_LEVEL
+    assert label == f"{found} level={LATEST_LEVEL}"
 
 
 def test_cluster_without_gateways_needs_no_upgrade():
@@ -59,61 +60,78 @@ def test_cluster_without_gateways_needs_no_upgrade():
 
 
 @pytest.mark.more
-@scenario_test(2, settings=LEVEL_1)
-async def test_upgrade_is_refused_while_an_old_gateway_runs(scenario):
-    log, old_log = await scenario.log(), await scenario.log()
-    old = GatewayMembership(old_log, 77, "old:9092", lambda gained, lost: None)
-    running = asyncio.create_task(old.run())
-    await asyncio.sleep(1)
-    with pytest.raises(OldGatewaysError, match="gateways at old:9092: upgrade"):
-        await raise_level(log, 0)
-    with pytest.raises(UsageError, match="corfu gateway upgrade"):
+@pytest.mark.parametrize(("name", "level"), STORED)
+def test_gateways_that_start_together_raise_the_level_before_they_register(name, level):
+    @stored_test(name)
+    async def run(scenario):
+        log = await scenario.log()
+        assert await levels(scenario, log) == [level] * 2
+        await scenario.start_gateways(3)
         await check_large_allowed(log.directory, request_deadline(log))
-    assert await levels(scenario, log) == [1] * 4
-    old.leave()
-    await running
-    assert await raise_level(log, 0) == 1
-    await check_large_allowed(log.directory, request_deadline(log))
-    await asyncio.sleep(3)
-    assert await levels(scenario, log) == [LATEST_LEVEL] * 4
-    tail = await log.tail()
-    assert (await raise_level(log, 0), await log.tail()) == (LATEST_LEVEL, tail)
+        pointer, _, *running = await levels(scenario, log)
+        assert [pointer, *running] == [LATEST_LEVEL] * 4
+        first, *others = (host.gateway.broker.state for host in scenario.gateways)
+        assert others == [first] * 2
+        assert min(node.since for node in first.live_nodes()) >= first.level_offsets[LATEST_LEVEL]
+        assert await produce((await scenario.leader("t")).connect(), batch("a")) == [0]
+        tail = await log.tail()
+        assert (await raise_level(log, 0), await log.tail()) == (LATEST_LEVEL, tail)
+
+    run()
 
 
 @pytest.mark.more
-@scenario_test(settings=LEVEL_1)
-async def test_upgrade_without_a_running_gateway_takes_effect_at_the_next_start(scenario):
-    log, (host,) = await scenario.log(), scenario.gateways
-    host.kill()
-    assert await raise_level(log, 0) == 1
-    assert await levels(scenario, log) == [LATEST_LEVEL, 1]
-    host.start()
-    await scenario.settled()
-    await asyncio.sleep(2)
-    assert await levels(scenario, log) == [LATEST_LEVEL] * 3
+@pytest.mark.parametrize(("name", "level"), STORED)
+def test_command_raises_the_level_without_a_gateway(name, level):
+    @stored_test(name)
+    async def run(scenario):
+        log = await scenario.log()
+        assert await raise_level(log, 0) == level
+        await check_large_allowed(log.directory, request_deadline(log))
+        assert await levels(scenario, log) == [LATEST_LEVEL, level]
+        tail = await log.tail()
+        await scenario.start_gateways()
+        assert broker_of(scenario).state.level_offsets[LATEST_LEVEL] == tail
+
+    run()
 
 
 @pytest.mark.more
-@scenario_test(settings=BrokerSettings(initial_level=2))
-async def test_upgrade_from_level_2_is_refused_while_a_gateway_of_level_2_runs(scenario):
-    log, old_log = await scenario.log(), await scenario.log()
-    old = GatewayMembership(old_log, 77, "old:9092 level=2", lambda gained, lost: None)
-    running = asyncio.create_task(old.run())
-    await asyncio.sleep(1)
-    with pytest.raises(OldGatewaysError, match="gateways at old:9092: upgrade"):
-        await raise_level(log, 0)
-    old.leave()
-    await running
-    assert await raise_level(log, 0) == 2
-    await asyncio.sleep(3)
-    assert await levels(scenario, log) == [LATEST_LEVEL] * 3
+@pytest.mark.parametrize("reached", [2, LATEST_LEVEL])
+def test_upgrade_that_was_interrupted_is_completed_by_a_gateway(reached):
+    @stored_test("empty_topic_1")
+    async def run(scenario):
+        log = await scenario.log()
+        for level in range(2, reached + 1):
+            await append_command(log, RaiseLevel(level), 0)
+        with pytest.raises(UsageError, match="start a Kafka gateway"):
+            await check_large_allowed(log.directory, request_deadline(log))
+        await scenario.start_gateways()
+        pointer, _, running = await levels(scenario, log)
+        assert (pointer, running) == (LATEST_LEVEL, LATEST_LEVEL)
+
+    run()
 
 
-@scenario_test(settings=LEVEL_1)
-async def test_upgrade_that_was_interrupted_is_completed_by_a_gateway(scenario):
-    await scenario.gateways[0].gateway.broker.write(RaiseLevel(2))
-    await asyncio.sleep(2)
-    assert await levels(scenario, await scenario.log()) == [2] * 3
+@pytest.mark.more
+@stored_test("empty_topic_1")
+async def test_gateway_raises_the_level_after_rebuilding_a_trimmed_state(scenario):
+    log = await scenario.log()
+    limit = (await log.directory.cells(request_deadline(log)))[LIMIT_CELL]
+    released = Cell(LIMIT_CELL, limit.number + 1, schema.pack(RELEASED))
+    await log.directory.raise_cell(released, request_deadline(log))
+    await log.trim(await log.tail())
+    await scenario.start_gateways(2)
+    pointer, _, *running = await levels(scenario, log)
+    assert ([pointer, *running], broker_of(scenario).state.era) == ([LATEST_LEVEL] * 3, 2)
+
+
+@pytest.mark.more
+@stored_test("tables_2", archivers=1)
+async def test_archiver_raises_the_level_when_it_writes_a_checkpoint(scenario):
+    log = await scenario.archive_on()
+    await scenario.run_archive(log)
+    assert await levels(scenario, log) == [LATEST_LEVEL] * 2
 
 
 @scenario_test()
@@ -127,42 +145,61 @@ async def test_pointer_of_a_newer_level_is_refused(scenario):
         await CheckpointStore(log).refresh()
 
 
-@pytest.mark.parametrize("level", [pytest.param(1, marks=pytest.mark.more), LATEST_LEVEL])
-def test_garbage_in_the_command_stream_is_skipped_alike_by_all_gateways(level, caplog):
-    @scenario_test(2, settings=BrokerSettings(initial_level=level))
-    async def play(scenario):
-        await scenario.create("t")
-        log, first = await scenario.log(), scenario.gateways[0].gateway.broker
-        label, rng = Label(first.state.streams.notes), random.Random(1)
-        headers, command = encode_headers([label]), encode_command(DeleteTopic(1))
-        unknown = command[:2] + b"\xea\x60" + command[4:]
-        records = [
-            unknown,
-            encode_command(CommandChunk(0, 1, unknown)),
-            encode_command(RaiseLevel(level + 2)),
-            encode_command(RaiseLevel(-1)),
-            b"",
-        ]
-        entries = [encode_entry([record], 0, headers) for record in records]
-        zstd = EntryCodec(Compression("zstd")).encode_labelled([unknown * 99], 0, [label])
-        # The client itself reads the length of a compressed entry's headers, in bytes 4 and 5.
-        for entry, start in ((entries[0], 0), (zstd, 6)):
-            places = range(start, len(entry))
-            entries += [entry[:at] + rng.randbytes(1) + entry[at + 1 :] for at in places]
-        offset = await log.append_entry(entries[0])
-        await asyncio.gather(*map(log.append_entry, entries[1:]))
-        scenario.gateways[1].kill()
-        scenario.gateways[1].start()
-        await scenario.settled()
-        assert await produce((await scenario.leader("t")).connect(), batch("a")) == [0]
-        brokers = [host.gateway.broker for host in scenario.gateways]
-        for broker in brokers:
-            await broker.catch_up()
-        assert brokers[0].state == brokers[1].state
-        assert (brokers[0], first.state.level, first.state.era) == (first, level, 1)
-        assert f"skipping offset {offset} " in caplog.text
+async def append_garbage(log, level):
+    """Append invalid and damaged commands, and return the offset of the first."""
+    stream = await log.directory.find_stream(COMMANDS_STREAM, request_deadline(log))
+    label, rng = Label(stream), random.Random(1)
+    headers, command = encode_headers([label]), encode_command(DeleteTopic(1))
+    unknown = command[:2] + b"\xea\x60" + command[4:]
+    records = [
+        unknown,
+        encode_command(CommandChunk(0, 1, unknown)),
+        encode_command(RaiseLevel(level + 2)),
+        encode_command(RaiseLevel(-1)),
+        b"",
+    ]
+    entries = [encode_entry([record], 0, headers) for record in records]
+    zstd = EntryCodec(Compression("zstd")).encode_labelled([unknown * 99], 0, [label])
+    # The client itself reads the length of a compressed entry's headers, in bytes 4 and 5.
+    for entry, start in ((entries[0], 0), (zstd, 6)):
+        places = range(start, len(entry))
+        entries += [entry[:at] + rng.randbytes(1) + entry[at + 1 :] for at in places]
+    offset = await log.append_entry(entries[0])
+    await asyncio.gather(*map(log.append_entry, entries[1:]))
+    return offset
 
-    play()
+
+async def restart_second_and_compare(scenario):
+    """Check that a gateway which replays the log again agrees with one that keeps running."""
+    first = broker_of(scenario)
+    scenario.gateways[1].kill()
+    scenario.gateways[1].start()
+    await scenario.settled()
+    assert await produce((await scenario.leader("t")).connect(), batch("a")) == [0]
+    brokers = [host.gateway.broker for host in scenario.gateways]
+    for broker in brokers:
+        await broker.catch_up()
+    assert brokers[0].state == brokers[1].state
+    assert (brokers[0], first.state.level, first.state.era) == (first, LATEST_LEVEL, 1)
+
+
+@scenario_test(2)
+async def test_garbage_in_the_command_stream_is_skipped_alike_by_all_gateways(scenario, caplog):
+    await scenario.create("t")
+    offset = await append_garbage(await scenario.log(), LATEST_LEVEL)
+    await restart_second_and_compare(scenario)
+    assert f"skipping offset {offset} " in caplog.text
+
+
+@pytest.mark.more
+@stored_test("empty_topic_1")
+async def test_garbage_in_the_command_stream_at_level_1_is_skipped_alike(scenario, caplog):
+    log = await scenario.log()
+    offset, tail = await append_garbage(log, 1), await log.tail()
+    await scenario.start_gateways(2)
+    await restart_second_and_compare(scenario)
+    assert broker_of(scenario).state.level_at(tail) == 1
+    assert f"skipping offset {offset} " in caplog.text
 
 
 @scenario_test()

@@ -4,10 +4,7 @@ import asyncio
 
 import pytest
 
-from corfu.errors import UsageError
 from corfu.gateway.kafka import messages as m
-from corfu.gateway.kafka.broker.recovery import BrokerSettings
-from corfu.gateway.kafka.state.commands import RaiseLevel
 from corfu.gateway.kafka.state.errors import Code
 from corfu.gateway.kafka.state.levels import member_label
 from corfu.gateway.kafka.state.listeners import Listener
@@ -17,6 +14,7 @@ from corfu.tools.cli.reports.gateway_status import with_gateways
 from corfu.tools.lab.sim.gateway.kafka_hosts import PORT, GatewayHost
 from tests.sim.gateways import scenario_test
 from tests.sim.kafka_admin import about
+from tests.sim.stored_levels import stored_test
 
 TLS_PORT = 9093
 KEYS = [f"group-{number}" for number in range(16)]
@@ -98,20 +96,12 @@ async def test_gateways_with_different_listeners_that_start_together_do_not_shar
 
 
 @pytest.mark.more
-@scenario_test(settings=BrokerSettings(initial_level=1))
-async def test_listeners_are_registered_when_the_level_rises(scenario):
-    failures, scenario.fail = [], lambda error: failures.append(error)
-    await scenario.create("t", 16)
-    start(scenario, "early", PORT, TLS_PORT)
-    await asyncio.sleep(3)
-    (error,) = failures
-    assert isinstance(error, UsageError)
-    assert "several listeners need gateway level 2" in str(error)
-    broker = scenario.gateways[0].gateway.broker
-    assert not broker.state.nodes[broker.node].listeners
-    await broker.write(RaiseLevel(2))
-    await asyncio.sleep(1)
-    assert broker.state.nodes[broker.node].listeners == broker.listeners
+@stored_test("empty_topic_1")
+async def test_gateway_with_two_listeners_starts_in_a_cluster_of_level_1(scenario):
+    host = start(scenario, "a", PORT, TLS_PORT)
+    await scenario.settled()
+    assert await advertised(host) == ({("a", PORT)}, True)
+    assert await advertised(host, 1) == ({("a", TLS_PORT)}, True)
 
 
 @pytest.mark.parametrize(

@@ -130,11 +130,9 @@ async def test_next_leader_detects_duplicates_and_deposed_one_fences_no_producer
     assert produced == fetched.error_code.name == "NOT_LEADER_OR_FOLLOWER"
 
 
-@scenario_test(
-    unit_journal_bytes=4 << 20, datagram_bytes_max=60_000, settings=BrokerSettings(initial_level=1)
-)
-async def test_largest_batches_of_level_1_pass_one_entry_each(scenario):
-    await scenario.create("t", configs={"max.message.bytes": "5000000"})
+@scenario_test(unit_journal_bytes=4 << 20, datagram_bytes_max=60_000)
+async def test_largest_batches_of_an_entry_pass_one_entry_each(scenario):
+    await scenario.create("t", configs={"max.message.bytes": str(BATCH_BYTES_MAX)})
     fits, over = (make_batch([(None, bytes(BATCH_BYTES_MAX - n), (), 0)]) for n in (72, 71))
     assert len(fits) == BATCH_BYTES_MAX
     line = scenario.gateways[0].connect()

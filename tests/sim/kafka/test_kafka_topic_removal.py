@@ -12,7 +12,7 @@ from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.kafka.broker.stream_removal import remove_streams
 from corfu.gateway.kafka.broker.topics import create_topic, delete_topic
-from corfu.gateway.kafka.state.commands import BeginStreamRemoval, RaiseLevel
+from corfu.gateway.kafka.state.commands import BeginStreamRemoval
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.messages import (
     NAMES_PER_MESSAGE_MAX,
@@ -31,11 +31,11 @@ from corfu.sequencer.state.gateways import ChangeShapes
 from corfu.sequencer.state.groups import CreateGroup, GroupProblem
 from corfu.sequencer.state.removal import DeleteStreams, StartRemoval
 from corfu.types import Position
-from tests.sim.gateways import Scenario, scenario_test
+from tests.sim.gateways import scenario_test
 from tests.sim.kafka_admin import codes, directory_of, names, produce, streams
+from tests.sim.stored_levels import StoredScenario
 
 KEEP_NONE = BrokerSettings(deleted_streams_kept=0)
-FROM_LEVEL_1 = BrokerSettings(deleted_streams_kept=0, maintenance_s=2, initial_level=1)
 REMOVED_S = 4
 
 
@@ -202,10 +202,7 @@ async def test_client_that_would_append_with_ids_that_it_has_only_read_gets_none
 @pytest.mark.rule("used-streams-stay")
 def test_cluster_that_used_up_its_names_at_level_1_creates_topics_after_the_upgrade(monkeypatch):
     async def run(scenario):
-        await create_and_delete(scenario, ["a", "b"])
-        reply = await scenario.ask(m.CreateTopicsRequest([m.CreateTopicsRequest.Topic("c", 1, -1)]))
-        assert reply.topics[0].error_code.name == "POLICY_VIOLATION"
-        await broker_of(scenario).write(RaiseLevel(2))
+        await scenario.start_gateways(1, BrokerSettings(deleted_streams_kept=0, maintenance_s=2))
         await asyncio.sleep(REMOVED_S)
         for number in range(6):
             await create_and_delete(scenario, [f"t{number}"])
@@ -214,7 +211,7 @@ def test_cluster_that_used_up_its_names_at_level_1_creates_topics_after_the_upgr
 
     monkeypatch.setitem(directory_module._LIMITS, Kind.STREAM, ("streams", 2))
     monkeypatch.setattr("corfu.refusals.STREAMS_MAX", 2)
-    Scenario(settings=FROM_LEVEL_1).play(run)
+    StoredScenario("used_up_names_1").play(run)
 
 
 @scenario_test()

@@ -197,21 +197,23 @@ async def test_running_gateway_sets_the_limit_again_after_a_release(scenario):
 
 
 @pytest.mark.more
-def test_older_gateways_hold_trims_back_only_while_none_runs(monkeypatch):
+def test_pointer_without_a_limit_holds_trims_back_until_a_gateway_starts(monkeypatch):
     monkeypatch.setattr(TrimLimitPublisher, "hold", lambda _: asyncio.sleep(0))
     monkeypatch.setattr(TrimLimitPublisher, "run", lambda *_: asyncio.Event().wait())
 
     @scenario_test()
     async def run(scenario):
         log = await scenario.log()
-        tail = await log.tail()
-        assert await log.trim(tail) == tail
         await scenario.create("t")
-        await asyncio.sleep(2)
         scenario.gateways[0].kill()
         await asyncio.sleep(5)
+        tail = await log.tail()
         with pytest.raises(TrimHeldError):
-            await log.trim(await log.tail())
+            await log.trim(tail)
+        monkeypatch.undo()
+        scenario.gateways[0].start()
+        await scenario.settled()
+        assert await log.trim(tail) == tail
 
     run()
 

@@ -12,7 +12,6 @@ from corfu.api.backend import STRICT
 from corfu.errors import ChangedError
 from corfu.formats.origins import origins_of
 from corfu.gateway.core.pulsar_rows import NamespaceRow
-from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.pulsar.handlers import producers
 from corfu.gateway.pulsar.protocol.errors import ServerError
 from corfu.gateway.pulsar.protocol.messages import decode_metadata
@@ -25,8 +24,8 @@ from corfu.tools.lab.sim.gateway.pulsar_hosts import PulsarHost
 from corfu.tools.lab.sim.seed import simulate
 from tests.pulsar_bodies import body_of
 from tests.sim.backup import Restored, Source
-from tests.sim.gateways import Scenario
 from tests.sim.pulsar_clients import TOPIC, Gateway, gateway_test, keyed_batch, refusal
+from tests.sim.stored_levels import StoredScenario
 from tests.size import sized
 
 pytestmark = pytest.mark.sized
@@ -230,7 +229,7 @@ async def test_large_batch_is_one_append_and_an_oversized_one_is_stored_unopened
 
 
 @pytest.mark.more
-def test_large_message_is_refused_while_kafka_gateways_have_level_1():
+def test_large_message_is_refused_at_gateway_level_1():
     async def body(scenario):
         await (gateway := Gateway(scenario)).restart()
         producer = await Producer.create(gateway)
@@ -238,7 +237,7 @@ def test_large_message_is_refused_while_kafka_gateways_have_level_1():
         assert "corfu gateway upgrade" in (await producer.connection.receive()).fields.message
         assert await producer.send(1) != DUPLICATE
 
-    Scenario(settings=BrokerSettings(initial_level=1)).play(body)
+    StoredScenario("empty_topic_1").play(body)
 
 
 @gateway_test()

@@ -10,7 +10,6 @@ import corfu
 from corfu.errors import ChangedError, TooLargeError, TrimmedError, UsageError
 from corfu.formats import conditions
 from corfu.gateway.kafka import messages as m
-from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.messages import GROUP_SLOTS, GroupRefused, RangeCursor, ResetGroup
 from corfu.sequencer.state import policies
 from corfu.transactional.tables import Change
@@ -328,10 +327,9 @@ async def test_bank_keeps_its_total_while_its_table_is_evicted_and_compacted(sce
 
 
 @pytest.mark.more
-@archive_test(gateways=1, archivers=0, settings=BrokerSettings(initial_level=2))
-async def test_gateway_of_level_2_neither_lists_nor_creates_a_topic_for_a_table(scenario):
+@archive_test(gateways=1, archivers=0)
+async def test_kafka_client_cannot_create_a_topic_for_a_table(scenario):
     await (await scenario.log()).table("stock").put("mug", "1")
     request = m.CreateTopicsRequest((m.CreateTopicsRequest.Topic("stock", 1, -1),), 1000)
     (topic,) = (await scenario.ask(request)).topics
-    assert "guarded stream or a table" in topic.error_message
-    assert not (await scenario.ask(m.MetadataRequest(None))).topics
+    assert topic.error_code.name == "TOPIC_ALREADY_EXISTS"

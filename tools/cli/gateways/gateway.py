@@ -222,15 +222,14 @@ Examples:
   corfu gateway upgrade
   corfu status                 shows the gateway level
 
-The gateway level is the set of features that the cluster's Kafka gateways may use, so that
-different versions can run together. Run this command after you have upgraded all gateways. It is
-refused while a gateway runs that does not support the new level. It cannot be undone: such a
-gateway cannot start afterwards.
+The gateway level is the version of the rules by which Kafka gateways replay the log. A Kafka
+gateway raises it when it starts. You need this command only if the cluster no longer runs one, and
+a large append, the archive or a tenant is refused because of the level. It cannot be undone.
 """
 )
 @common_options
 def upgrade(opts: CommonOptions) -> None:
-    """Raise the gateway level after upgrading all gateways."""
+    """Raise the gateway level without starting a Kafka gateway."""
     require_role(Role.ADMIN, "raising the gateway level")
     # Imported late because it is slow to load, and `corfu --help` loads this module.
     from corfu.gateway.kafka.broker.upgrade import raise_level

@@ -1,4 +1,4 @@
-"""The live gateways, with their level, listeners, problems and holds on trims."""
+"""The live gateways, with their listeners, problems and holds on trims."""
 
 from __future__ import annotations
 
@@ -6,12 +6,7 @@ from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
 from corfu.cluster.trim_holds import TrimHolds
-from corfu.gateway.kafka.state.levels import (
-    LATEST_LEVEL,
-    UPGRADE_ADVICE,
-    listeners_in_label,
-    parse_label,
-)
+from corfu.gateway.kafka.state.levels import listeners_in_label, name_in_label
 from corfu.health.summary import Health
 from corfu.messages import (
     CUT_OFF_SUFFIX,
@@ -46,13 +41,13 @@ def with_gateways(health: Health, gateways: Sequence[MemberStatus]) -> Health:
     """Return `health` with the gateways that are cut off from servers, or lack a listener."""
     found = [_problem(each) for each in gateways if each.label.endswith(CUT_OFF_SUFFIX)]
     found += [
-        f"gateway {parse_label(each.label)[0]} reaches no archiver, so its consumers cannot read "
+        f"gateway {name_in_label(each.label)} reaches no archiver, so its consumers cannot read "
         "evicted records: check the network between them, or stop that gateway"
         for each in gateways
         if each.label.endswith(NO_ARCHIVER_SUFFIX)
     ]
     found += [
-        f"gateway {parse_label(each.label)[0]} is on standby, because it lacks a listener that the "
+        f"gateway {name_in_label(each.label)} is on standby, because it lacks a listener that the "
         "others have: give all gateways the same listeners"
         for each in gateways
         if _is_on_standby(each)
@@ -87,10 +82,10 @@ def gateways_json(
     """Return the address, listeners and version of each gateway that the leader has heard from."""
     return [
         {
-            "address": parse_label(each.label)[0],
+            "address": name_in_label(each.label),
             "listeners": list(listeners_in_label(each.label)),
             "standby": _is_on_standby(each),
-            "version": versions.get(parse_label(each.label)[0]),
+            "version": versions.get(name_in_label(each.label)),
         }
         for each in gateways
         if each.label
@@ -100,7 +95,7 @@ def gateways_json(
 def gateway_lines(gateways: Sequence[MemberStatus]) -> list[str]:
     """Return a line with the listeners of each gateway that reports them."""
     return sorted(
-        f"gateway {parse_label(each.label)[0]} has the listeners: {', '.join(titles)}"
+        f"gateway {name_in_label(each.label)} has the listeners: {', '.join(titles)}"
         for each in gateways
         if (titles := listeners_in_label(each.label))
     )
@@ -114,7 +109,7 @@ def _problem(gateway: MemberStatus) -> str:
     has_slots = gateway.target.first < gateway.target.end
     effect = "its partitions are unavailable" if has_slots else "has given up its partitions"
     return (
-        f"gateway {parse_label(gateway.label)[0]} cannot reach the storage units, and {effect}: "
+        f"gateway {name_in_label(gateway.label)} cannot reach the storage units, and {effect}: "
         "check the network between them. It resumes by itself"
     )
 
@@ -139,14 +134,3 @@ def with_trim_holds(health: Health, counts: Counts, cells: Sequence[Cell] | None
         holds = TrimHolds.from_cells({each.name: each for each in cells}, health.best.trim_mark)
         found = holds.descriptions(retention)
     return replace(health, trim_holds=tuple(found), remarks=(*health.remarks, *found))
-
-
-def with_level(health: Health, level: int | None) -> Health:
-    """Return `health` with a remark if the gateway level can be raised."""
-    if level is None or level >= LATEST_LEVEL:
-        return health
-    remark = (
-        f"the gateways run at level {level}, so the features of level {LATEST_LEVEL}, such as "
-        f"tenants, are off: {UPGRADE_ADVICE}"
-    )
-    return replace(health, remarks=(*health.remarks, remark))

@@ -83,7 +83,6 @@ from .gateway_status import (
     read_gateways,
     with_gateway_absence,
     with_gateways,
-    with_level,
     with_trim_holds,
 )
 from .limit_status import with_limits
@@ -302,7 +301,6 @@ _CHECKS: tuple[Callable[[Health, ClusterSnapshot], Health], ...] = (
     lambda health, of: with_gateways(health, of.gateways),
     lambda health, of: with_gateway_absence(health, of.counts, is_absent=of.lacks_gateway),
     lambda health, of: with_certificates(health, of.counts, time.time()),
-    lambda health, of: with_level(health, of.gateway_level),
     lambda health, of: with_trim_holds(health, of.counts, of.cells),
     lambda health, of: with_archive(health, of.archive),
     lambda health, of: with_idle_archive(health, of.idle_archivers, of.counts),

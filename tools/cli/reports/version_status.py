@@ -9,8 +9,8 @@ from itertools import compress
 from typing import NamedTuple
 
 from corfu.cluster.version_skew import is_old_replica, is_old_unit, skew_text
-from corfu.gateway.kafka.state.levels import parse_label
-from corfu.gateway.kafka.state.versions import gateway_version, stored_versions
+from corfu.gateway.kafka.state.levels import name_in_label
+from corfu.gateway.kafka.state.versions import stored_versions
 from corfu.health.summary import Health, is_up
 from corfu.messages import ArchiverInfo, Cell, MemberStatus
 from corfu.text.escaping import escape_name
@@ -45,8 +45,8 @@ def find_versions(
         if name.startswith(VERSION_COUNTER_PREFIX)
     }
     stored = stored_versions(cells)
-    labels = sorted(each.label for each in gateways if each.label)
-    return Versions(servers, {parse_label(e)[0]: gateway_version(e, stored) for e in labels})
+    names = sorted(name_in_label(each.label) for each in gateways if each.label)
+    return Versions(servers, {name: stored.get(name) for name in names})
 
 
 class ServerVersion(NamedTuple):

@@ -165,7 +165,7 @@ class LargeWorkload:
         except AppendUnknownError:
             self._world.count("large appends unknown")
         except (NotAppendedError, UsageError):
-            # UsageError: the log was closed first, or the gateway level is too low.
+            # UsageError: the log was closed first.
             append.is_refused = True
         else:
             _observe(append, offset)
