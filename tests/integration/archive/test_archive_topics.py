@@ -48,7 +48,6 @@ def test_configs_of_the_second_release_delete_nothing_until_they_are_adopted(tmp
 
     with dev(folder, *OPTIONS) as cluster:
         assert kept(cluster) == everything
-        output_of(cluster, "gateway", "upgrade")
     with dev(folder, *OPTIONS, "--archive", "--hot", "0") as cluster:
         assert kept_after_a_purge(cluster) == everything
     with dev(folder, *OPTIONS) as cluster:

@@ -51,7 +51,11 @@ async def tables(scenario):
     assert [each.name for each in (await scenario.ask(m.MetadataRequest(None))).topics] == ["in"]
 
 
-def store(archive, write, level):
+async def with_keys(scenario):
+    await scenario.create("t")
+
+
+def store(archive, write, level, **options):
     async def run(scenario):
         await write(scenario)
         scenario.gateways[0].kill()
@@ -63,7 +67,7 @@ def store(archive, write, level):
                 archive.addfile(member, io.BytesIO(data))
 
     client = replace(OPTIONS.client, large=True, part_bytes=1024)
-    Scenario(settings=BrokerSettings(initial_level=level), client=client).play(run)
+    Scenario(settings=BrokerSettings(initial_level=level), client=client, **options).play(run)
 
 
 if __name__ == "__main__":
@@ -72,3 +76,4 @@ if __name__ == "__main__":
             store(target, each, 1)
         for each in empty_topic, tables:
             store(target, each, 2)
+        store(target, with_keys, 2, keys="on")

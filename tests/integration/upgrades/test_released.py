@@ -209,9 +209,9 @@ def test_program_runs(tmp_path):
 
 
 def test_folder_of_the_second_release_opens_whole_with_every_feature_but_no_archive(tmp_path):
-    """Its Kafka gateway has left level 1, which has no large appends until it is raised."""
+    """Its Kafka gateway has left level 1, which the new one raises."""
     folder, program = unpacked("038a95d", tmp_path) / "cluster", RELEASED / "038a95d_program.py"
-    script = '"$0" "$1" check && corfu gateway upgrade >&2 && "$0" -c "$2" "$3"'
+    script = '"$0" "$1" check && "$0" -c "$2" "$3"'
     arguments = sys.executable, program, AFTER_THE_UPGRADE, ROOT
     output = run_dev(folder, "--kafka-port", "0", "--", "sh", "-c", script, *arguments)
     assert output == "all calls work\nNone None\n"
@@ -285,7 +285,7 @@ def test_folder_of_gateway_level_2_opens_with_its_large_batches_and_records(tmp_
     output = run_dev(
         folder, "--kafka-port", "0", "--", "sh", "-c", script, sys.executable, WITH_LARGE
     )
-    assert output == "0 a 1048516\n1 b 1048516\n2 c 1100000\ngateway level: 2\n"
+    assert output == "0 a 1048516\n1 b 1048516\n2 c 1100000\ngateway level: 3\n"
 
 
 WITH_ARCHIVE = """

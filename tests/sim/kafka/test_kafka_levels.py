@@ -127,6 +127,16 @@ async def test_gateway_raises_the_level_after_rebuilding_a_trimmed_state(scenari
 
 
 @pytest.mark.more
+@stored_test("with_keys_2", keys="on")
+async def test_gateway_needs_no_admin_key_to_raise_the_level(scenario):
+    log = await scenario.log()
+    assert await levels(scenario, log) == [2] * 2
+    await scenario.start_gateways()
+    pointer, _, running = await levels(scenario, log)
+    assert (pointer, running) == (LATEST_LEVEL, LATEST_LEVEL)
+
+
+@pytest.mark.more
 @stored_test("tables_2", archivers=1)
 async def test_archiver_raises_the_level_when_it_writes_a_checkpoint(scenario):
     log = await scenario.archive_on()
