@@ -23,7 +23,6 @@ from corfu.messages import (
     ArchiveStatus,
     StoredFile,
 )
-from corfu.messages.overloads import accepts_reports
 
 from .manifest import Manifest
 from .stream_states import StreamStates
@@ -55,7 +54,6 @@ class StateFollower:
         self._log = log
         self._describe = describe
         self._report = report
-        self._sends_reports = False
         self.store = ""
         self.members = ArchiveMembership()
         self.on_change: Callable[[], None] = lambda: None
@@ -77,12 +75,9 @@ class StateFollower:
 
     async def heartbeat(self, *, confirmed: bool) -> ArchiveIs:
         """Send a heartbeat, and return the leader's reply."""
-        log, report = self._log, (self._report(),) if self._sends_reports else ()
+        log, report = self._log, (self._report(),)
         message = ArchiverHeartbeat(log.endpoint.new_request(), self._describe(), confirmed, report)
         reply = await log.archive.expect_report(message, request_deadline(log), "heartbeat")
-        self._sends_reports |= accepts_reports(reply)
-        if self._sends_reports and not report:
-            return await self.heartbeat(confirmed=confirmed)
         if (reply.members.placement, reply.members.move) != (self.placement, self.members.move):
             if confirmed and self._has_left_store(reply):
                 # Without a placement, an archiver with a folder would own every file.

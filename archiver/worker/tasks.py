@@ -105,7 +105,7 @@ class Built(Struct, frozen=True, tag=3):
     Attributes:
         edit: The edit without its new files; None if there is nothing to commit.
         remark: Why a cut has to wait, or why an entry was not compacted.
-        cut_bytes: The size of the files of a cut. An earlier version does not report it.
+        cut_bytes: The size of the files, if the task is a cut.
         ends_pass: Whether the edit completes a compaction pass, although it removes a file.
     """
 

@@ -1,8 +1,6 @@
 """The streams, keys and slots of a `ReadArchive`, as encoded in its field `streams`. No I/O.
 
-Stream ids have 32 bits, so higher numbers can carry the other parts of the filter. An archiver of
-an earlier version takes those for streams without records, and returns the whole streams. Clients
-therefore need no round trip to learn an archiver's version.
+Stream ids have 32 bits, so higher numbers can carry the other parts of the filter.
 """
 
 from __future__ import annotations

@@ -108,7 +108,7 @@ class Keepalives:
 
         Args:
             sender: The server.
-            seen_as: The digest of the source address that it saw; 0 from earlier versions.
+            seen_as: The digest of the source address that it saw, which is never 0.
             now: The current time.
             has_route: Whether the keepalive requested a reply route.
         """
@@ -117,7 +117,7 @@ class Keepalives:
             return
         target.has_replied = True
         self._seen_as = self._seen_as or seen_as
-        if not self.needs_routes and seen_as not in (0, self._seen_as):
+        if not self.needs_routes and seen_as != self._seen_as:
             self.needs_routes = True
             self._renew(now)
         elif target.sent_at is not None and has_route == self.needs_routes:

@@ -62,8 +62,8 @@ _BY_KEY_NONCE = 1 << 63
 class NamedRequest(Message, frozen=True):
     """Base class of the requests that have no number.
 
-    The method `to_wire` of each returns the message to send, which determines the required role and
-    the type of the reply.
+    The method `to_wire` returns the message to send, which determines the required role and the
+    type of the reply. A request that only release 0.6 sends lacks that method.
     """
 
 
@@ -178,13 +178,10 @@ class EnableRemoval(NamedRequest, frozen=True):
 
 
 class EnableTenants(NamedRequest, frozen=True):
-    """Marked key to leader: confirm that keys may be tenants. See `ChangeRights` for the fields."""
+    """Marked key of release 0.6 to leader: confirm that keys may be tenants."""
 
     based_on: int
     admin: str
-
-    def to_wire(self) -> ChangeRights:
-        return ChangeRights(self.request, self.based_on, (), self.admin)
 
 
 class EnableConditions(NamedRequest, frozen=True):
@@ -429,13 +426,8 @@ def has_deleted_stream(found: GuardedAre) -> bool:
 
 
 def with_reports_accepted(reply: ArchiveIs) -> ArchiveIs:
-    """Return the reply to a heartbeat that tells the archiver to send its `ArchiverReport`."""
+    """Return the reply to a heartbeat without which an archiver of 0.6 sends no report."""
     return replace(reply, accepted=_ACCEPTS_REPORTS)
-
-
-def accepts_reports(reply: ArchiveIs) -> bool:
-    """Return True for a result of `with_reports_accepted`."""
-    return reply.accepted == _ACCEPTS_REPORTS
 
 
 def full_disk_report(request: RequestId, epoch: Epoch, start: Offset) -> Refused:

@@ -39,7 +39,7 @@ class SlowClient(Struct, frozen=True):
 
     Attributes:
         address: Its address, as the leader sees it.
-        process: None if it has not reported one, as older clients do not.
+        process: None if it has not reported one.
         streams: Some streams of the offsets that it held, if its tokens named them.
         held_ms: The time for which it was seen to hold at least one offset.
         longest_ms: The longest time for which it was seen to hold one offset.

@@ -346,8 +346,7 @@ class QueueDispatcher:
         outdated = {
             position
             for each in requests
-            if each.letters and each.purge_version is not None
-            if not has_lease_under(each.purge_version)
+            if each.letters and not has_lease_under(each.purge_version)
             for position in each.report.rejected
         }
         if jobs := sorted(outdated - self._erased):

@@ -156,7 +156,7 @@ class WriteRequest(WorkerRequest, frozen=True, tag=1):
         is_last: The worker is leaving, so its row is deleted.
         dead: The worker's dead-letter stream.
         letters: The dead letters of `report.rejected`, if it has such a stream.
-        purge_version: The version under which those jobs still existed. Older workers omit it.
+        purge_version: The version under which those jobs still existed.
     """
 
     report: JobReport
@@ -164,7 +164,7 @@ class WriteRequest(WorkerRequest, frozen=True, tag=1):
     is_last: bool = False
     dead: str | None = None
     letters: tuple[NewRecord, ...] = ()
-    purge_version: int | None = None
+    purge_version: int = 0
 
 
 class WriteEffect(enum.IntEnum):
@@ -214,7 +214,7 @@ class DispatcherReply(Struct, frozen=True, array_like=True):
     """Reply to a request. After a write, `status` includes it, and `result` is set.
 
     Attributes:
-        letter_rows: After a write, `QueueView.letter_rows`. Older dispatchers omit them.
+        letter_rows: After a write, `QueueView.letter_rows`.
     """
 
     status: QueueStatus

@@ -60,7 +60,7 @@ def move_progress(reply: ArchiveIs, manifest_min: int = 0) -> MoveProgress:
     is_known = bool(live) and not problems and live <= {each.id for each in placement.members}
     for info in reply.archivers:
         if (report := reply.members.report_of(info.id)) is None:
-            # An archiver sends its first report after the leader has asked for one.
+            # The first heartbeat of an archiver of release 0.6 has no report.
             is_known = False
             continue
         is_known &= report.revision == placement.revision and info.manifest >= manifest_min

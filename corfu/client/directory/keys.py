@@ -102,9 +102,6 @@ class KeyAdmin:
             preview = await self._send(dry_run, deadline, doing)
             if not preview.steps and not await self._has_rules(deadline, doing):
                 return preview
-            if isinstance(command, CreateKey) and command.role is Role.TENANT:
-                # This enables tenants permanently, so it must follow a successful dry run.
-                await self.tenants.enable(deadline)
         return await self._send(command, deadline, doing)
 
     async def _has_rules(self, deadline: float, doing: str) -> bool:

@@ -25,7 +25,6 @@ from corfu.messages import (
     RightsAre,
     RightsStatusIs,
 )
-from corfu.messages.overloads import EnableTenants
 from corfu.refusals import RightsChangedError
 from corfu.types import RequestId
 
@@ -148,14 +147,6 @@ class TenantClient:
             raise UsageError(problem)
         return await self._compare_and_set(
             lambda request, revision: ChangeRights(request, revision, tuple(changes), admin),
-            deadline,
-            "change the rights",
-        )
-
-    async def enable(self, deadline: float) -> None:
-        """Have the cluster accept the keys of tenants. Raises like `change`."""
-        await self._compare_and_set(
-            lambda request, revision: EnableTenants(request, revision, "").to_wire(),
             deadline,
             "change the rights",
         )

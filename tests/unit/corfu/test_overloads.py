@@ -36,7 +36,6 @@ NAMED = [
     (o.SetArchivePlacement(ID, ON, PLACEMENT), m.SetArchive(ID, ON, (PLACEMENT,))),
     (o.EnableGateways(ID), m.ShapeStreams(ID, ())),
     (o.EnableRemoval(ID), m.RemoveStreams(ID, ())),
-    (o.EnableTenants(ID, 3, "root"), m.ChangeRights(ID, 3, (), "root")),
     (o.EnableConditions(ID), m.AllowMixedWriters(ID, "")),
     (o.LookUpShapes(ID, ("a", "b")), m.GetShapes(ID, ("a", "b", ""))),
     (o.LookUpShapes(ID, ()), m.GetShapes(ID, ("",))),
@@ -50,6 +49,10 @@ NAMED = [
     ),
     (o.GetPartitionEnds(ID, 99), m.ReadPartition(ID, 99, 0, 0, 0, 0, 0)),
     (o.RunTaskStep(ID, 99, b"abc"), m.WriteArchiveFile(ID, 99, TASK, 0, b"abc", "")),
+]
+
+ONLY_RECEIVED = [
+    (o.EnableTenants(ID, 3, "root"), m.ChangeRights(ID, 3, (), "root")),
 ]
 
 ORDINARY = [
@@ -86,14 +89,20 @@ def test_named_request_is_sent_as_the_released_message_and_recovered_from_it(nam
     assert o.named_request(received) == named
 
 
+@pytest.mark.parametrize(("named", "wire"), ONLY_RECEIVED)
+def test_request_that_only_the_previous_release_sends_is_recovered(named, wire):
+    assert o.named_request(wire) == named
+
+
 @pytest.mark.parametrize("message", ORDINARY, ids=lambda each: type(each).__name__)
 def test_message_without_a_special_value_is_unchanged(message):
     assert o.named_request(message) is message
 
 
 def test_examples_cover_every_translation():
-    assert {type(named) for named, _ in NAMED} == set(o.NamedRequest.__subclasses__())
-    assert {type(wire) for _, wire in NAMED} == set(o.OVERLOADED) <= set(map(type, ORDINARY))
+    examples = NAMED + ONLY_RECEIVED
+    assert {type(named) for named, _ in examples} == set(o.NamedRequest.__subclasses__())
+    assert {type(wire) for _, wire in examples} == set(o.OVERLOADED) <= set(map(type, ORDINARY))
 
 
 def heartbeat(number):
@@ -134,7 +143,6 @@ def test_more_says_that_a_named_stream_is_deleted(more):
 def test_accepted_asks_for_reports():
     plain, marked = (m.ArchiveIs(ID, 1, None, (), accepted) for accepted in (0, 1))
     assert o.with_reports_accepted(plain) == marked
-    assert (o.accepts_reports(plain), o.accepts_reports(marked)) == (False, True)
 
 
 def test_refusal_reports_a_full_disk():
