@@ -1,7 +1,7 @@
-"""Programs that use the new features of an upgraded cluster. Usage: FUNCTION ARGUMENT...
+"""Programs that use more features of an upgraded cluster. Usage: FUNCTION ARGUMENT...
 
-Each starts from the stream "orders", to which a client of 038a95d has appended `ORDERS`. They run
-on an emulated machine of test_wheel_upgrade.py, with the key in CORFU_KEY.
+Each starts from the stream "orders", to which a client of the last release has appended `ORDERS`.
+They run on an emulated machine of test_wheel_upgrade.py, with the key in CORFU_KEY.
 """
 
 import os

@@ -1,12 +1,13 @@
-"""The stored folders and sources of earlier versions, and clusters that mix two versions."""
+"""The stored folders of all releases, the code of the last one, and clusters that mix two."""
 
 import asyncio
 import contextlib
 import fcntl
+import functools
 import io
 import json
+import os
 import re
-import runpy
 import secrets
 import subprocess
 import sys
@@ -16,13 +17,12 @@ from pathlib import Path
 
 import pytest
 
-import corfu
+import corfu.sync
 from corfu.journal.execute import execute_all
 from corfu.journal.planner import replace_file
 from corfu.sequencer.paxos import storage
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.model import decode
-from corfu.tools.cli.clients.admin_client import ask_replicas
 from corfu.tools.cli.local.free_ports import free_base_port
 from corfu.tools.cli.local.local_cluster import server_program
 from corfu.tools.cli.local.processes import Process, stop_all
@@ -33,8 +33,8 @@ from tests.integration.running import (
     ROOT,
     environment,
     healthy_status,
+    output_of,
     program_output,
-    until,
 )
 
 RELEASED = Path(__file__).parent / "released"
@@ -43,13 +43,7 @@ RELEASES = ("3368f5f5", "8c6af613", "52516c63", "833f009a")
 """The commits whose folders store_release.py has written, oldest first."""
 
 LAST_RELEASE = RELEASES[-1]
-"""The only release whose servers may run beside the current ones."""
-
-STEP_S_MAX = 400
-"""The time limit for one step of a release's program."""
-
-OLD_GATEWAY = sys.executable, "-c", "from corfu.tools.kafka.command import gateway; gateway()"
-"""`corfu gateway` in the sources `038a95d_gateway`."""
+"""The only release whose code the tests run. Its sources come from git."""
 
 CHAINS = (1, 2), (3, 4)
 
@@ -57,24 +51,18 @@ SETTINGS = ("--set", "change_gap_s=1", "--set", "unit_dead_s=15", "--set", "snap
 """On a busy machine a restart is slow, and the unit must not be dropped meanwhile."""
 
 
-def features_of(release):
-    """Return the features of a release's program, in the order in which to resume them.
-
-    Deletions and the archive come last, because they evict what the others read from the units.
-    """
-    features = runpy.run_path(str(RELEASED / f"{release}_program.py"))["FEATURES"]
-    return sorted(features, key=lambda name: (name == "archive", name == "deletions"))
-
-
-def require_every_feature(log):
-    """Use features that a cluster before release 0.5 lacks, through a blocking client."""
-    stream, large = log.stream("after-the-upgrade"), bytes(range(256)) * 5000
-    first = stream.append(b"plain", key="k")
-    with pytest.raises(corfu.ChangedError):
-        stream.append(b"refused", key="k", unchanged_since=first.offset)
-    stream.append(b"conditional", key="k", unchanged_since=first.offset + 1)
-    stream.append(large)
-    assert [each.data for each in stream.scan()] == [b"plain", b"conditional", large]
+def require_every_feature(cluster, key=None):
+    """Use features that need the last release's cluster version and gateway level."""
+    with corfu.sync.connect(cluster, key=key, timeout=DEADLINE_S) as log:
+        stream, large = log.stream("after-the-upgrade"), bytes(range(256)) * 5000
+        first = stream.append(b"plain", key="k")
+        with pytest.raises(corfu.ChangedError):
+            stream.append(b"refused", key="k", unchanged_since=first.offset)
+        stream.append(b"conditional", key="k", unchanged_since=first.offset + 1)
+        stream.append(large)
+        assert [each.data for each in stream.scan()] == [b"plain", b"conditional", large]
+    options = "--timeout", DEADLINE_S, *(("--key", key) if key else ())
+    output_of(cluster, "deploy", "reserve", "storage-99", *options)
 
 
 def unpacked(commit, folder):
@@ -133,36 +121,39 @@ def checked_out(commit, folder):
     return folder
 
 
-def extracted(sources):
-    """Return the folder with stored sources, or with one of `RELEASES`.
+@functools.cache
+def _old_variables():
+    """Return the variables with which Python imports the last release, which has no fast path.
 
-    All tests share it, because compiling a release's modules takes longer than most tests.
+    All tests share its folder, because compiling a release's modules takes longer than most tests.
     """
-    folder = ROOT / "build" / "released" / sources
+    folder = ROOT / "build" / "released" / LAST_RELEASE
     folder.parent.mkdir(parents=True, exist_ok=True)
     with folder.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not folder.exists():
-            extract = checked_out if sources in RELEASES else unpacked
-            extract(sources, folder.with_suffix(".partial")).rename(folder)
-    return folder
-
-
-def old_environment(sources):
-    """Return an environment in which Python imports stored sources, or one of `RELEASES`."""
-    folder = extracted(sources)
-    found = environment(None) | {"PYTHONPATH": str(folder), "PYTHONSAFEPATH": "1"}
+            checked_out(LAST_RELEASE, folder.with_suffix(".partial")).rename(folder)
+    variables = {"PYTHONPATH": str(folder), "PYTHONSAFEPATH": "1", "CORFU_FAST_PATH": "off"}
     argv = sys.executable, "-c", "import corfu; print(corfu.__file__)"
-    assert program_output(None, *argv, env=found).startswith(str(folder))
-    return found
+    assert program_output(None, *argv, env=os.environ | variables).startswith(str(folder))
+    return variables
+
+
+def old_environment():
+    """Return the environment for a program of the last release."""
+    return environment(None) | _old_variables()
+
+
+def old_prefix():
+    """Return the words that make a command line run the last release."""
+    return "env", *(f"{name}={value}" for name, value in _old_variables().items())
 
 
 class MixedCluster:
-    """Three replicas and two chains, whose servers run an old version or the current one."""
+    """Three replicas and two chains, whose servers run the last release or the current one."""
 
-    def __init__(self, folder, sources):
+    def __init__(self, folder):
         self.folder = folder
-        self.old = old_environment(sources) | {"CORFU_LANE": "off"}
         port = free_base_port(7)
         self.replicas = {id_: Address("127.0.0.1", port + id_ - 1) for id_ in (1, 2, 3)}
         self.units = {id_: Address("127.0.0.1", port + id_ + 2) for id_ in (1, 2, 3, 4)}
@@ -175,8 +166,8 @@ class MixedCluster:
         """Additional options of each server that is started."""
 
     def format(self):
-        """Format the folders with the old version."""
-        cluster, listed = ("--cluster", secrets.token_hex(8)), []
+        """Format the folders with the last release."""
+        cluster, listed = ("--cluster-id", secrets.token_hex(8)), []
         for id_, address in self.units.items():
             folder = self.folder / f"storage-{id_}"
             output = self.run_old("storage_units", "format", folder, "--id", id_, *cluster)
@@ -192,14 +183,13 @@ class MixedCluster:
             self.run_old("sequencer", "format", folder, "--id", id_, "--bootstrap", file)
 
     def run_old(self, module, *words):
-        return program_output(None, sys.executable, "-m", f"corfu.{module}", *words, env=self.old)
+        return program_output(None, *old_prefix(), sys.executable, "-m", f"corfu.{module}", *words)
 
     async def start(self, name, *, old):
         role, id_ = name.split("-")
         address = (self.units if role == "storage" else self.replicas)[int(id_)]
-        own = ("--sequencers", self.cluster) if role == "storage" else SETTINGS
-        names = "PYTHONPATH", "PYTHONSAFEPATH", "CORFU_LANE"
-        version = ("env", *(f"{each}={self.old[each]}" for each in names)) if old else ()
+        own = ("--cluster", self.cluster) if role == "storage" else SETTINGS
+        version = old_prefix() if old else ()
         program = server_program(self.folder, role, int(id_), address, own + self.options, version)
         self.running[name] = Process(program, self.folder / f"{name}.log")
         await self.running[name].ready()
@@ -208,10 +198,7 @@ class MixedCluster:
         """Restart a server as the manual says, and wait until the cluster is healthy."""
         process = self.running[name]
         assert await process.terminate() == 0
-        # An old replica rightly raises an alarm at a command that it does not know.
-        is_old = process.program.argv[0] == "env"
-        unwanted = "Traceback" if is_old else "Traceback|ALARM"
-        assert not re.search(unwanted, process.output()), process.output()
+        assert not re.search("Traceback|ALARM", process.output()), process.output()
         await self.start(name, old=old)
         await self.healthy()
 
@@ -221,30 +208,18 @@ class MixedCluster:
         await asyncio.gather(*(self.start(name, old=False) for name in self.names))
         await self.healthy()
 
-    async def formed(self):
-        """Wait until every replica votes and knows an active epoch, so that any one may stop.
-
-        Unlike `corfu status`, this accepts servers that are more than one release older.
-        """
-        replicas = tuple(self.replicas.values())
-
-        def is_formed(found):
-            return sum(each.votes and each.layout.epoch > 0 for each in found) == len(replicas)
-
-        await until(lambda: ask_replicas(replicas, 1.0), is_formed)
-
     async def healthy(self):
         await asyncio.to_thread(healthy_status, self.cluster, 2 * DEADLINE_S)
 
 
 @contextlib.asynccontextmanager
-async def mixed_cluster(folder, sources):
-    """Run a cluster whose servers all start from stored sources."""
-    cluster = MixedCluster(folder, sources)
+async def mixed_cluster(folder):
+    """Run a cluster whose servers all start with the last release."""
+    cluster = MixedCluster(folder)
     await asyncio.to_thread(cluster.format)
     try:
         await asyncio.gather(*(cluster.start(name, old=True) for name in cluster.names))
-        await cluster.formed()
+        await cluster.healthy()
         yield cluster
     finally:
         await stop_all(list(cluster.running.values()))

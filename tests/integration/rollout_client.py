@@ -1,7 +1,6 @@
 """Programs that run beside a rolling restart, until their stdin is closed.
 
-`append` runs with every release, and `pipeline` and `fill` from release 0.3 on. Clients that run at
-the same time need different prefixes.
+They also run with the last release. Clients that run at the same time need different prefixes.
 """
 
 import asyncio

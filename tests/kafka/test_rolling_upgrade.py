@@ -11,7 +11,7 @@ import pytest
 from confluent_kafka import Consumer, Producer
 
 from tests.integration.gateways import create_topic, gateway
-from tests.integration.releases import LAST_RELEASE, old_environment
+from tests.integration.releases import old_environment
 from tests.integration.running import background, environment, eventually, small_cluster
 from tests.kafka import downloads
 from tests.size import sized
@@ -89,7 +89,7 @@ class Pipeline:
 
 @pytest.mark.parametrize("protocol", ["classic", "consumer"])
 def test_every_record_arrives_once_and_in_order(protocol, tmp_path):
-    old = old_environment(LAST_RELEASE) | {"CORFU_LANE": "off"}
+    old = old_environment()
     releases = {"old": old, "new": environment(None)}
     processes, addresses = {}, dict.fromkeys(NODES, "127.0.0.1:0")
 

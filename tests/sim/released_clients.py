@@ -1,6 +1,6 @@
-"""Seeds in which some of the stalled writers and their followers run the code of a release.
+"""Seeds in which some of the stalled writers and their followers run the last release.
 
-    python -m tests.sim.released_clients COMMIT FIRST COUNT [FEATURE ...]
+    python -m tests.sim.released_clients FIRST COUNT [FEATURE ...]
 
 The release's sources come from git, and are imported under another name. They use no fast path.
 """
@@ -31,49 +31,42 @@ from corfu.tools.lab.sim.fault.stalled_writers import StalledWriters
 from corfu.tools.lab.sim.features import draw_with_features, with_low_cost
 from corfu.tools.lab.sim.options import BASE_KINDS, STORM_KINDS
 from corfu.types import State
+from tests.integration.releases import LAST_RELEASE
 
-FILTER_MODULES = {
-    "3368f5f5": "filters",
-    "8c6af613": "formats.filters",
-    "52516c63": "formats.filters",
-    "833f009a": "formats.filters",
-}
-"""The releases, and the module in which each defines `Filter`."""
+PACKAGE = f"corfu_{LAST_RELEASE}"
 
 
-def released(commit, module):
-    return import_module(f"corfu_{commit}.{module}")
+def released(module):
+    return import_module(f"{PACKAGE}.{module}")
 
 
 @contextmanager
-def released_clients(commit):
-    """Add a release's clients to all seeds with stalled writers."""
-    package = f"corfu_{commit}"
-    git = ["git", "archive", "--format=zip", f"{commit}:corfu"]
+def released_clients():
+    """Add the last release's clients to all seeds with stalled writers."""
+    git = ["git", "archive", "--format=zip", f"{LAST_RELEASE}:corfu"]
     done = subprocess.run(git, cwd=Path(__file__).parents[2], capture_output=True, check=False)
     if done.returncode:
-        pytest.skip(f"needs commit {commit}: git fetch --unshallow")
+        pytest.skip(f"needs commit {LAST_RELEASE}: git fetch --unshallow")
     with tempfile.TemporaryDirectory() as folder, pytest.MonkeyPatch.context() as patch:
-        zipfile.ZipFile(io.BytesIO(done.stdout)).extractall(Path(folder, package))
+        zipfile.ZipFile(io.BytesIO(done.stdout)).extractall(Path(folder, PACKAGE))
         for file in Path(folder).rglob("*.py"):
-            file.write_text(re.sub(r"\bfrom corfu\b", f"from {package}", file.read_text()))
+            file.write_text(re.sub(r"\bfrom corfu\b", f"from {PACKAGE}", file.read_text()))
         patch.syspath_prepend(folder)
-        patch.setattr(MixedStalledWriters, "commit", commit)
         patch.setattr(seed_module, "StalledWriters", MixedStalledWriters)
-        patch.setattr(link_auditor, "Driver", Driver | released(commit, "runtime.driver").Driver)
+        patch.setattr(link_auditor, "Driver", Driver | released("runtime.driver").Driver)
         try:
             yield
         finally:
-            for name in [each for each in sys.modules if each.startswith(package)]:
+            for name in [each for each in sys.modules if each.startswith(PACKAGE)]:
                 del sys.modules[name]
 
 
-def new_client(commit, world):
+def new_client(world):
     key = world.client_key(Role.ADMIN)
-    driver = released(commit, "runtime.endpoint").open_endpoint(
+    driver = released("runtime.endpoint").open_endpoint(
         world.open_socket(key),
         cluster=None,
-        settings=released(commit, "config").LinkSettings(
+        settings=released("config").LinkSettings(
             datagram_bytes_max=world.options.datagram_bytes_max
         ),
         rng=world.rng,
@@ -81,15 +74,15 @@ def new_client(commit, world):
         loop=world.loop,
         on_fatal=world.fail,
         native=None,
-        key=key and released(commit, "keys").parse_key(key.text()),
+        key=key and released("keys").parse_key(key.text()),
     )
 
     async def stop():
         driver.stop()
 
-    return released(commit, "client.log_client").LogClient(
+    return released("client.log_client").LogClient(
         driver,
-        released(commit, "client.settings").ClientSettings(),
+        released("client.settings").ClientSettings(),
         rng=world.rng,
         entropy=world.entropy,
         sequencers=world.sequencers,
@@ -98,10 +91,10 @@ def new_client(commit, world):
     )
 
 
-async def connect(commit, world):
-    log = new_client(commit, world)
+async def connect(world):
+    log = new_client(world)
     while True:
-        with suppress(released(commit, "errors").UnavailableError):
+        with suppress(released("errors").UnavailableError):
             return await log.open(timeout=5)
         await asyncio.sleep(0.05)
 
@@ -109,20 +102,19 @@ async def connect(commit, world):
 class MixedStalledWriters(StalledWriters):
     """Every second writer process, and the first stream's follower, are of the release."""
 
-    commit = None
     _started = 0
 
     async def _write(self):
         self._started += 1
         if self._started % 2:
-            await self._append_with_stalls(await connect(self.commit, self._world))
+            await self._append_with_stalls(await connect(self._world))
         else:
             await super()._write()
 
     async def _append(self, log):
-        with suppress(released(self.commit, "errors").AppendError):
+        with suppress(released("errors").AppendError):
             await super()._append(log)
-            if type(log).__module__.startswith(f"corfu_{self.commit}"):
+            if type(log).__module__.startswith(PACKAGE):
                 self._world.count("released appends")
 
     async def _follow(self, follower):
@@ -132,8 +124,8 @@ class MixedStalledWriters(StalledWriters):
             await super()._follow(follower)
 
     async def _follow_as_released(self, follower):
-        log = await connect(self.commit, self._world)
-        only = released(self.commit, FILTER_MODULES[self.commit]).Filter(follower.only.streams)
+        log = await connect(self._world)
+        only = released("formats.filters").Filter(follower.only.streams)
         async with aclosing(log._backend.scan(0, None, 5.0, only)) as lists:
             async for values in lists:
                 for each in values:
@@ -160,14 +152,14 @@ def run_seed(seed, features=()):
     return seed_module.simulate(seed, options)
 
 
-def main(commit, first, count, *features):
+def main(first, count, *features):
     failures = 0
-    with released_clients(commit):
+    with released_clients():
         for seed in range(int(first), int(first) + int(count)):
             report = run_seed(seed, features)
             failures += report.problem is not None
             appends = report.faults.get("released appends", 0)
-            print(f"{seed}: {report.problem or 'ok'} ({appends} appends of {commit})", flush=True)
+            print(f"{seed}: {report.problem or 'ok'} ({appends} released appends)", flush=True)
     return int(failures > 0)
 
 

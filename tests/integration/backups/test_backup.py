@@ -17,7 +17,7 @@ from corfu.tools.cli.local.processes import Process, Program, stop_all
 from corfu.types import Address
 from tests.integration.deployments import install_in_private_mounts, needs_unshare
 from tests.integration.manual.pages import blocks
-from tests.integration.releases import RELEASED, old_environment, unpacked
+from tests.integration.releases import RELEASED, unpacked
 from tests.integration.running import (
     DEADLINE_S,
     SMALL_SHAPE,
@@ -272,11 +272,8 @@ def test_install_restores_from_s3_with_the_credentials_in_its_folder(tmp_path, b
     assert output.splitlines()[-1] == "corfu"
 
 
-def test_stored_backup_with_lists_restores_and_an_older_release_refuses_it(tmp_path):
+def test_stored_backup_with_lists_restores(tmp_path):
     backup = unpacked("47c153d2", tmp_path) / "backup"
     assert outcome("backup", "verify", backup)[0] == 0
     lines = dev_shell(tmp_path / "restored", "corfu read", "--restore", backup)
     assert lines[-30:] == [str(number) for number in range(1, 31)]
-    old = old_environment("8c6af613")
-    done = subprocess.run(command("backup", "show", backup), capture_output=True, env=old)
-    assert (done.returncode, b"format version 2" in done.stderr) == (2, True)

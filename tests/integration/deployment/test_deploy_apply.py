@@ -66,8 +66,8 @@ def check_first_replica_returns_to_the_grown_cluster(ssh, machines):
 
 def test_cluster_grows_to_six_machines_and_shrinks_to_three_others(tmp_path, monkeypatch):
     file, folder, machines = (tmp_path / each for each in ("shop.toml", "shop", "machines"))
-    describe(file, "copies = 1", HOSTS[:1], HOSTS)
-    old = old_environment("8c6af613")
+    describe(file, "archive = false\ncopies = 1", HOSTS[:1], HOSTS)
+    old = old_environment()
     subprocess.run(command("deploy", "init", file), env=old, check=True)
     monkeypatch.setenv("CORFU_KEY", str(folder / "admin.key"))
     first = f"{HOSTS[0]}:9700"
@@ -79,14 +79,14 @@ def test_cluster_grows_to_six_machines_and_shrinks_to_three_others(tmp_path, mon
         healthy_status(first)
         apply = "deploy", "apply", file, "--ssh", ssh
         with appending([sys.executable, ROLLOUT_CLIENT], env=environment(first)):
-            describe(file, "chains = 2", HOSTS[::-1], HOSTS[:5])
+            describe(file, "archive = false\nchains = 2", HOSTS[::-1], HOSTS[:5])
             interrupt_at("corfu chain copies", *apply)
             status = healthy_status(json_of(None, *apply, seconds=APPLY_S_MAX)["cluster"])
             assert (len(status["replicas"]), list(map(len, status["chains"]))) == (5, [3, 3])
             assert status["last_ids"] == {"sequencer": 5, "storage": 6}
             check_first_replica_returns_to_the_grown_cluster(ssh, machines)
             healthy_status(f"{HOSTS[1]}:9700")
-            describe(file, "", HOSTS[1:4], HOSTS)
+            describe(file, "archive = false", HOSTS[1:4], HOSTS)
             result = json_of(None, *apply, seconds=APPLY_S_MAX)
         status = healthy_status(result["cluster"])
         assert (len(status["replicas"]), list(map(len, status["chains"]))) == (3, [3])

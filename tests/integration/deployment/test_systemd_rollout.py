@@ -24,7 +24,7 @@ from tests.integration.running import DEADLINE_S, ROOT, background
 
 pytestmark = [pytest.mark.processes, pytest.mark.long, pytest.mark.timeout(7200)]
 
-OLD_COMMIT = "52516c63"
+OLD_COMMIT = "833f009a"
 STORED_MB = int(os.environ.get("CORFU_ROLLOUT_MB", "2000"))
 EXTRAS = "[kafka,console]"
 
@@ -138,7 +138,7 @@ def test_runbook_rolls_a_new_wheel_out_under_load_and_copies_little(built, tmp_p
         operator.shell('pip install --upgrade "$WHEEL"')
 
         roll(operator, servers, restart_runbook("--wheel"))
-        operator.shell("corfu verify --seconds 60; corfu gateway upgrade")
+        operator.shell("corfu verify --seconds 60; corfu sequencer upgrade")
         status = json.loads(operator.shell("corfu status -o json"))
         versions = [
             e["version"] for kind in ("replicas", "units", "gateways") for e in status[kind]

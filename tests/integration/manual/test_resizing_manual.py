@@ -14,7 +14,7 @@ from corfu.tools.cli.local.free_ports import free_base_port
 from corfu.tools.cli.local.processes import Process, Program, stop_all
 from corfu.types import Address
 from tests.integration.manual.pages import blocks
-from tests.integration.releases import old_environment
+from tests.integration.releases import old_prefix
 from tests.integration.running import (
     DEADLINE_S,
     JOURNAL_MB,
@@ -46,20 +46,19 @@ class Machines:
         self.cluster = f"127.0.0.1:{self.port}"
         self.id = secrets.token_hex(8)
         self.running = {}
-        self.old = {}
-        """The variables that select an earlier release."""
+        self.prefix = ()
+        """The words that select the last release, if it is used."""
 
     def script(self, text, number):
         """Adapt commands of the manual to this folder, to free ports and to small files."""
         text = text.replace("10.0.0.", "127.0.0.")
         text = re.sub(r":97(\d)0", lambda found: f":{self.port + int(found[1])}", text)
         text = re.sub(r"corfu-storage \w+", rf"\g<0> --journal-mb {JOURNAL_MB}", text)
-        if self.old:
-            text = text.replace("--cluster ", "--sequencers ").replace("--cluster-id", "--cluster")
-        variables = {"N": number, "ID": self.id, "CORFU_CLUSTER": self.cluster, **self.old}
+        variables = {"N": number, "ID": self.id, "CORFU_CLUSTER": self.cluster}
         variables["PATH"] = environment(None)["PATH"]
         words = (f"{name}={value}" for name, value in variables.items())
-        return "env", *words, "sh", "-ec", f"cd {shlex.quote(str(self.folder))}\n{text}"
+        script = f"cd {shlex.quote(str(self.folder))}\n{text}"
+        return *self.prefix, "env", *words, "sh", "-ec", script
 
     async def run(self, text, number=1):
         return await asyncio.to_thread(
@@ -145,20 +144,19 @@ async def resize(machines, load):
     await load.wait_for_appends()
 
 
-@pytest.mark.parametrize("release", [None, "8c6af613"])
-async def test_cluster_grows_and_shrinks_under_load(tmp_path, release):
+@pytest.mark.parametrize("is_upgraded", [False, True], ids=["new", "upgraded"])
+async def test_cluster_grows_and_shrinks_under_load(tmp_path, is_upgraded):
     machines, load = Machines(tmp_path), Load()
-    if release is not None:
-        old = old_environment(release)
-        machines.old = {name: old[name] for name in ("PYTHONPATH", "PYTHONSAFEPATH")}
+    if is_upgraded:
+        machines.prefix = old_prefix()
     try:
         await machines.run(FIRST)
         await machines.start(1)
-        if release is not None:
+        if is_upgraded:
             # The old cluster must have had an epoch, or it would count as a new one.
             await machines.run("corfu stream create a b")
             await machines.stop(1)
-            machines.old = {}
+            machines.prefix = ()
             await machines.start(1)
         async with corfu.connect(machines.cluster, timeout=DEADLINE_S) as log:
             for name in "ab" * 100:

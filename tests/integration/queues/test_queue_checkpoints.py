@@ -1,4 +1,4 @@
-"""Workers of earlier releases share a queue whose table has checkpoints."""
+"""A worker of the last release shares a queue whose table has checkpoints."""
 
 import sys
 
@@ -19,10 +19,9 @@ with corfu.sync.connect(sys.argv[1]) as log, log.queue(sys.argv[2], streams=[sys
 """
 
 
-@pytest.mark.parametrize("sources", ["3368f5f5_library", "8c6af613"])
-async def test_older_worker_continues_after_a_checkpoint(shared_cluster, tmp_path, sources):
+async def test_older_worker_continues_after_a_checkpoint(shared_cluster):
     cluster = shared_cluster.cluster
-    name, old = f"checkpointed-{sources}", old_environment(sources)
+    name, old = "checkpointed", old_environment()
     async with corfu.connect(cluster) as log:
         stream = log.stream(name)
         await stream.append_many([stream.record(b"later", delay=10_000)] * 3000)

@@ -159,8 +159,8 @@ async def test_job_that_holds_the_gil_moves_only_once_its_worker_is_stopped(tmp_
         await until(lambda: not any(map(is_running, children)))
 
 
-async def test_workers_are_upgraded_and_rolled_back_beside_those_of_a_release(tmp_path):
-    old = {"PYTHONPATH": old_environment("3368f5f5_library")["PYTHONPATH"]}
+async def test_workers_are_upgraded_and_rolled_back_beside_those_of_the_last_release(tmp_path):
+    old = {"PYTHONPATH": old_environment()["PYTHONPATH"]}
 
     async def run_jobs(*workers):
         def is_balanced(view):

@@ -1,7 +1,7 @@
 """Writes the folders that disaster recovery leaves with commit 8c6af613. Usage: PROGRAM FOLDER
 
 It runs in the working directory of 8c6af613_program.py after `write`. Unlike that program, it runs
-only with its own commit. ../test_released_disasters.py opens the folders.
+only with its own commit. ../upgrades/test_stored_disasters.py opens the folders.
 """
 
 import asyncio

@@ -1,4 +1,4 @@
-"""The `--key` of both servers, and a cluster of the first release that gets keys."""
+"""The `--key` of both servers, and a cluster of the last release that gets keys."""
 
 import asyncio
 import json
@@ -67,7 +67,7 @@ def test_format_takes_the_cluster_from_the_key_and_refuses_a_wrong_key_or_none(r
 
 @pytest.mark.timeout(600)
 @pytest.mark.rule("old-versions-stay-out", "all-have-the-key")
-async def test_cluster_of_the_first_release_gets_keys_and_then_another_cluster_key(
+async def test_cluster_of_the_last_release_gets_keys_and_then_another_cluster_key(
     run, tmp_path, monkeypatch
 ):
     async def order(key, call, *arguments):
@@ -78,7 +78,7 @@ async def test_cluster_of_the_first_release_gets_keys_and_then_another_cluster_k
     async def join(words):
         return await asyncio.to_thread(run, sequencer, f"format {words} --join {cluster.cluster}")
 
-    async with mixed_cluster(tmp_path, "a2c3329_servers") as cluster:
+    async with mixed_cluster(tmp_path) as cluster:
         id_ = bytes.fromhex(json.loads((tmp_path / "bootstrap.json").read_text())["cluster"])
         first, second = (ClusterKey.new(id_, os.urandom) for _ in range(2))
         write_key_file("cluster.key", first)
@@ -115,6 +115,5 @@ async def test_cluster_of_the_first_release_gets_keys_and_then_another_cluster_k
         cluster.options = ()
         for name in (names[0], names[-1]):
             await cluster.running[name].terminate()
-            for old, why in ((True, "format version"), (False, "with --key cluster")):
-                with pytest.raises(CommandError, match=why):
-                    await cluster.start(name, old=old)
+            with pytest.raises(CommandError, match="with --key cluster"):
+                await cluster.start(name, old=False)

@@ -12,7 +12,6 @@ from tests.integration.browser import CHROMIUM, browser
 from tests.integration.consoles import console, get
 from tests.integration.gateways import ANY_PORT, gateway, kafka_login, produce_reporting
 from tests.integration.manual.pages import blocks
-from tests.integration.releases import OLD_GATEWAY, old_environment
 from tests.integration.running import (
     DEADLINE_S,
     complaint,
@@ -35,14 +34,9 @@ def site(tmp_path):
         yield made
 
 
-@pytest.fixture
-def old(tmp_path):
-    return {"program": OLD_GATEWAY, "env": old_environment("038a95d_gateway")}
-
-
-def start_gateway(site, **version):
+def start_gateway(site):
     options = *ANY_PORT, "--cluster", site.cluster, "--key", site.key_file("gateway")
-    return gateway(None, "kafka", *options, stderr=subprocess.PIPE, **version)
+    return gateway(None, "kafka", *options, stderr=subprocess.PIPE)
 
 
 def produce(site, address, user, topic, mechanism="SCRAM-SHA-256"):
@@ -132,31 +126,8 @@ def test_rules_quotas_and_marks_are_changed_shown_and_refused_with_reasons(site)
 
 
 @pytest.mark.rule("no-way-around")
-def test_gateway_of_038a95d_runs_until_the_level_rises_and_admits_no_tenant(site, old):
-    create = f"key create tenant ads --own ads.* --file {site.key_file('ads')}"
-    with start_gateway(site, **old) as (process, address):
-        site.as_admin("key gateway add gateway")
-        assert produce(site, address, "gateway", "t") is None
-        assert "corfu gateway upgrade" in site.with_key("admin", create).stderr.decode()
-        assert site.with_key("admin", "gateway upgrade").returncode == 1
-        assert produce(site, address, "gateway", "t", "PLAIN") is None
-        process.terminate()
-        assert process.wait(DEADLINE_S) == 0
-    with start_gateway(site) as (_, address):
-        eventually(lambda: site.with_key("admin", "gateway upgrade").returncode == 0)
-        site.as_admin(create)
-        assert produce(site, address, "ads", "ads.t") is None
-        with start_gateway(site, **old) as (process, old_address):
-            assert (process.wait(DEADLINE_S) != 0, old_address) == (True, "")
-            assert "upgrade corfu-log here" in process.stderr.read()
-
-
-@pytest.mark.rule("no-way-around")
-def test_gateway_of_038a95d_cannot_be_the_first_of_a_cluster_with_tenants(site, old):
+def test_tenant_logs_in_only_at_a_gateway_whose_key_is_marked(site):
     site.create_key("tenant", "ads")
-    with start_gateway(site, **old) as (process, address):
-        assert (process.wait(DEADLINE_S) != 0, address) == (True, "")
-        assert "tenants need gateway level 3" in process.stderr.read()
     with start_gateway(site) as (_, address):
         assert produce(site, address, "ads", "t") == KafkaError._AUTHENTICATION
         site.as_admin("key gateway add gateway")

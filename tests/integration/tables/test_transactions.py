@@ -8,7 +8,6 @@ import sys
 import pytest
 
 import corfu
-from tests.integration.releases import old_environment
 from tests.integration.running import DEADLINE_S, complaint, small_cluster
 from tests.integration.running import corfu as run_corfu
 
@@ -226,52 +225,6 @@ def test_mirror_at_a_gap_names_the_remedy_and_copies_nothing_beyond_it(client, a
     assert client.scan(copy) == [b"copied"]
     copy_until(client.wait(target.tail()), "--skip-lost")
     assert client.scan(copy) == [b"copied", b"after the gap"]
-
-
-OLD_PROGRAM = """
-import asyncio, json, sys, corfu
-
-assert not hasattr(corfu.Log, "table")
-
-async def main():
-    async with corfu.connect(sys.argv[1], timeout=5) as log:
-        async def submit(stream):
-            await stream.submit(b"old")
-
-        outcomes = {}
-        for name in sys.argv[2:]:
-            stream = log.stream(name)
-            calls = (
-                stream.create(),
-                stream.append(b"old", key=b"key"),
-                stream.append_many([b"old"]),
-                submit(stream),
-                log.append_many([log.stream("old.plain").record(b"both"), stream.record(b"old")]),
-            )
-            results = await asyncio.gather(*calls, return_exceptions=True)
-            outcomes[name] = [str(e) if isinstance(e, corfu.CorfuError) else None for e in results]
-        print(json.dumps(outcomes))
-
-asyncio.run(main())
-"""
-
-
-def test_programs_of_038a95d_cannot_append_to_guarded_streams(cluster, tmp_path):
-    old = old_environment("038a95d_gateway")
-    with corfu.sync.connect(cluster.cluster) as log:
-        start = log.tail()
-        log.stream("old.guarded", guarded=True).append(b"new")
-        log.table("old.table").put("key", "new")
-        names = "old.guarded", "old.table", "old.plain"
-        argv = [sys.executable, "-c", OLD_PROGRAM, cluster.cluster, *names]
-        outcomes = json.loads(subprocess.check_output(argv, env=old, timeout=DEADLINE_S))
-        assert outcomes.pop("old.plain") == [None] * 5
-        for errors in outcomes.values():
-            assert all("guarded" in (error or "") for error in errors), errors
-
-        assert [each.data for each in log.stream("old.guarded").scan(start)] == [b"new"]
-        assert log.table("old.table").items() == [(b"key", b"new")]
-        assert [each.data for each in log.stream("old.plain").scan(start)].count(b"both") == 1
 
 
 def test_commands_take_a_prefix_and_drop_tables_and_removed_queues(cluster):

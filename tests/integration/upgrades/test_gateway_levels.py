@@ -13,7 +13,7 @@ from corfu.formats.value import data_value
 from corfu.gateway.kafka.state.commands import apply_entry
 from corfu.gateway.kafka.state.model import GatewayState
 from tests.integration.gateways import ANY_PORT, create_topic, gateway
-from tests.integration.releases import LAST_RELEASE, old_environment, on_free_ports, unpacked
+from tests.integration.releases import old_environment, on_free_ports, unpacked
 from tests.integration.running import DEADLINE_S, dev, json_of, output_of
 from tests.unit.gateway.kafka.command_harness import CODEC
 from tests.unit.gateway.kafka.random_logs import first_state, random_entry
@@ -39,7 +39,7 @@ sys.stdout.buffer.write(msgpack.encode(states))
 
 
 def test_last_release_writes_the_same_checkpoints_for_random_logs(tmp_path):
-    last = old_environment(LAST_RELEASE) | {"CORFU_FAST_PATH": "off"}
+    last = old_environment()
     rng, steps, expected = random.Random(1), [], []
     for run in range(20):
         state = first_state()
@@ -79,7 +79,7 @@ def test_gateway_raises_the_level_beside_one_of_the_last_release(stored, level, 
     with dev(folder) as running, contextlib.ExitStack() as stack:
         options = "kafka", *ANY_PORT, "--cluster", running.cluster
         program = sys.executable, "-m", "corfu.tools", "gateway"
-        last = old_environment(LAST_RELEASE) | {"CORFU_FAST_PATH": "off"}
+        last = old_environment()
         _, old_address = stack.enter_context(gateway(None, *options, program=program, env=last))
         create_topic(old_address, "new", configs={"max.message.bytes": "2000000"})
         send(old_address, b"old")

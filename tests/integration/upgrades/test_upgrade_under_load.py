@@ -18,13 +18,10 @@ from tests.integration.deployments import ROLLOUT_CLIENT, appending
 from tests.integration.ports import cluster_base_port
 from tests.integration.releases import (
     LAST_RELEASE,
-    RELEASED,
-    RELEASES,
     SETTINGS,
-    STEP_S_MAX,
-    features_of,
     mixed_cluster,
     old_environment,
+    old_prefix,
 )
 from tests.integration.running import (
     DEADLINE_S,
@@ -35,35 +32,23 @@ from tests.integration.running import (
     eventually,
     healthy_status,
     output_of,
-    program_output,
     remove_journals,
     require_no_traceback,
     shape_options,
     succeeded,
 )
 from tests.integration.store_release import SERVERS_MAX, SOURCE
+from tests.integration.upgrades.programs import STEP_S_MAX, features_of, run_step
 from tests.size import sized
 
 pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(1800)]
 
-SHAPE = "--keys --sequencers 3 --chains 1 --replicas 3 --journal-mb 4"
+SHAPE = "--require-keys --sequencers 3 --chains 1 --copies 3 --journal-mb 4"
 PROTOCOLS = "kafka", "kinesis", "pulsar"
 ORDER = "sequencer", "storage", "archiver", "gateway", "kinesis", "pulsar"
 
 PAUSE_S, VERIFY_RATE = sized((0.5, 4), (0.5, 4), (0.05, 30))
 """The full load saturates two CPUs, because the old servers run without the fast path."""
-
-CLIENTS = {"a2c3329_servers": "append", "038a95d_gateway": "append"}
-CLIENTS |= dict.fromkeys(RELEASES, "pipeline")
-"""The sources of every release, and the program of rollout_client.py that each runs."""
-
-
-def old_argv(program):
-    """Return a server's command without the setting that release 0.5 lacks."""
-    if program.role != "sequencer":
-        return program.argv
-    at = program.argv.index("accept_few_archivers=true")
-    return program.argv[: at - 1] + program.argv[at + 1 :]
 
 
 @contextlib.asynccontextmanager
@@ -74,8 +59,7 @@ async def old_cluster(folder, old):
     with contextlib.closing(open_cluster(folder, lambda known: known, SETTINGS[1::2])) as cluster:
         add_servers(cluster, PROTOCOLS, archive=True)
         new = sorted(cluster.programs(), key=lambda each: ORDER.index(each.role))
-        prefix = "env", f"PYTHONPATH={old['PYTHONPATH']}", "PYTHONSAFEPATH=1"
-        programs = [replace(each, argv=(*prefix, *old_argv(each))) for each in cluster.programs()]
+        programs = [replace(each, argv=(*old_prefix(), *each.argv)) for each in cluster.programs()]
         cluster.programs = lambda: programs
         try:
             await cluster.start()
@@ -92,7 +76,7 @@ def native_load(cluster, other, folder, old):
     lines = (
         f"verify --seconds 3600 --processes 1 --rate {VERIFY_RATE} --transactions 1",
         f"backup {folder / 'backup'} --follow",
-        f"mirror run west --from {cluster.cluster} --from-key {cluster.key} --streams outputs "
+        f"mirror start west --from {cluster.cluster} --from-key {cluster.key} --streams outputs "
         f"--cluster {other.cluster} --key {other.key_file('admin')}",
     )
     with contextlib.ExitStack() as stack:
@@ -123,7 +107,7 @@ async def upgrade(cluster, program):
 
 
 def finish_upgrade(cluster):
-    for line in ("sequencer upgrade", "gateway upgrade", "archive rebalance --yes"):
+    for line in ("sequencer upgrade", "archive rebalance --yes"):
         output_of(cluster, *line.split(), "--timeout", DEADLINE_S)
 
 
@@ -157,9 +141,8 @@ async def upgrade_under_load(cluster, programs, native_clients):
 
 
 async def test_every_feature_keeps_working_during_an_upgrade(tmp_path, monkeypatch):
-    old = old_environment(LAST_RELEASE)
-    argv = sys.executable, RELEASED / f"{LAST_RELEASE}_program.py"
-    step = partial(program_output, None, *argv, cwd=tmp_path, env=old, seconds=STEP_S_MAX)
+    old = old_environment()
+    step = partial(run_step, LAST_RELEASE, tmp_path, env=old)
     options = shape_options(cluster_base_port(SERVERS_MAX), *SOURCE.split())
     async with contextlib.AsyncExitStack() as stack:
         other = stack.enter_context(dev(tmp_path / "source", *options, env=old))
@@ -175,20 +158,18 @@ async def test_every_feature_keeps_working_during_an_upgrade(tmp_path, monkeypat
     require_no_traceback(cluster.folder)
 
 
-async def test_clients_of_every_release_run_through_an_upgrade_and_its_rollback(tmp_path):
-    """This cluster has no keys, because release 0.1 has none."""
+async def test_clients_of_both_releases_run_through_an_upgrade_and_the_return(tmp_path):
+    """This cluster has no keys. Its new replicas have led, but nobody has enabled their version."""
     argv = sys.executable, ROLLOUT_CLIENT
-    async with mixed_cluster(tmp_path, LAST_RELEASE) as cluster:
-        with contextlib.ExitStack() as stack:
-            for sources, program in CLIENTS.items():
-                env = old_environment(sources)
-                env |= {"CORFU_CLUSTER": cluster.cluster, "CORFU_LANE": "off"}
-                stack.enter_context(appending(argv, program, f"{sources}.", PAUSE_S, env=env))
-            current = environment(cluster)
-            stack.enter_context(appending(argv, "pipeline", "current.", PAUSE_S, env=current))
-            for name in sorted(cluster.names):
-                await cluster.replace(name, old=False)
-            for name in cluster.names[:: sized(6, 6, 1)]:
-                await cluster.replace(name, old=True)
+    async with mixed_cluster(tmp_path) as cluster:
+        old, current = old_environment() | {"CORFU_CLUSTER": cluster.cluster}, environment(cluster)
+        with (
+            appending(argv, "append", "old.", PAUSE_S, env=old),
+            appending(argv, "pipeline", "old.", PAUSE_S, env=old),
+            appending(argv, "pipeline", "current.", PAUSE_S, env=current),
+        ):
+            for is_old in (False, True):
+                for name in sorted(cluster.names):
+                    await cluster.replace(name, old=is_old)
     remove_journals(tmp_path)
     require_no_traceback(tmp_path)

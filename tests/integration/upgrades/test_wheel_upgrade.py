@@ -1,7 +1,8 @@
 """The documented upgrade, from the last release on three machines, and then each feature.
 
-Clients of 038a95d run throughout on a fourth machine, which is never upgraded. The test builds
-three wheels, so it needs the git history, cargo and a package index.
+Clients of that release run throughout on a fourth machine, which is never upgraded. All service
+files are that release's too. The test builds two wheels, so it needs the git history, cargo and a
+package index.
 """
 
 import contextlib
@@ -22,14 +23,12 @@ from tests.size import sized
 
 pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(3000)]
 
-CLIENTS_COMMIT = "038a95d"
 EXTRAS = "[kafka,kinesis,pulsar]"
 STEP_S_MAX = 300
 VERIFY_S = sized(5, 5, 60)
 
 UPGRADES = (ROOT / "docs" / "operate/upgrades.md").read_text()
-OLDER_RELEASES = (ROOT / "docs" / "operate/older-releases.md").read_text()
-OLD_CLIENTS = ROOT / "tests" / "integration" / "released" / "038a95d_clients.py"
+OLD_CLIENTS = ROOT / "tests" / "integration" / "released" / f"{LAST_RELEASE}_clients.py"
 ORDERS = "mug\ntent\nlamp\n"
 
 READERS_OF = {
@@ -74,26 +73,19 @@ class Site:
         return self.shell(self.servers[0], script)
 
     def old(self, script):
-        """Run a script with the version 038a95d."""
+        """Run a script with the last release."""
         return self.shell(self.clients, script)
-
-    def old_error(self, script):
-        """Return the only line that a failing command of 038a95d prints on stderr."""
-        done = self.attempt(self.clients, script)
-        assert done.returncode, done.stdout
-        (line,) = done.stderr.decode().splitlines()
-        return line
 
     def new_client(self, arguments, key="shop"):
         """Run a program of new_clients.py, which needs the test dependencies."""
         program = f"{sys.executable} -m tests.integration.new_clients {arguments}"
         self.shell(self.clients, f"cd {ROOT}; {program}", key)
 
-    def add_service(self, machine, kind, options, sources=ROOT):
+    def add_service(self, machine, kind, options):
         """Add a gateway or an archiver as docs/operate/deploy.md says, and wait until it serves."""
         self.shell(
             machine,
-            f"""cp {sources}/deploy/systemd/corfu-{kind}@.service /etc/systemd/system
+            f"""cp {LAST_RELEASE}/deploy/systemd/corfu-{kind}@.service /etc/systemd/system
             install -m 600 gateway.key /etc/corfu/gateway.key
             echo "CORFU_CLUSTER=$CORFU_CLUSTER" > /etc/corfu/{kind}-1.env
             echo "CORFU_OPTIONS={options}" >> /etc/corfu/{kind}-1.env
@@ -207,18 +199,18 @@ def download(requirement, folder, **options):
 
 
 def build_wheels(folder):
-    """Return the wheels of the old clients, of the last release and of this checkout."""
+    """Return the wheels of the last release and of this checkout."""
     if not all(map(shutil.which, ("git", "cargo", "make"))):
         pytest.skip("needs git, cargo and make")
-    clients, old = (build_old_wheel(each, folder) for each in (CLIENTS_COMMIT, LAST_RELEASE))
+    old = build_old_wheel(LAST_RELEASE, folder)
     make = ["make", "wheel", f"DIST={folder}/dist", f"PYTHON={sys.executable}"]
     subprocess.run(make, cwd=ROOT, check=True)
     (new,) = (folder / "dist").glob("corfu_log-*-cp311-abi3-manylinux*.whl")
     download(f"{new}{EXTRAS}", folder)
-    return clients, old, new
+    return old, new
 
 
-def install_old_cluster(site, clients_wheel, wheel):
+def install_old_cluster(site, wheel):
     """Deploy the last release with keys and two gateways, and append records for later steps."""
     for machine in (site.clients, *site.servers):
         upper, work = machine.disk / "opt", machine.disk / "opt-work"
@@ -227,13 +219,11 @@ def install_old_cluster(site, clients_wheel, wheel):
     hosts = [f'"{each.address}" = {{replica = true, units = 1}}' for each in site.servers]
     settings = ["chains = 1", "copies = 3", "journal_mb = 4", "keys = true", "archive = false"]
     (site.folder / "clicks.toml").write_text("\n".join([*settings, "[machines]", *hosts]))
-    create_environment = f"{sys.executable} -m venv /opt/corfu"
-    site.old(f"{create_environment}; pip install '{clients_wheel}[kafka]'")
     site.admin(
-        f"""{create_environment}; pip install '{wheel}[kafka]'
+        f"""{sys.executable} -m venv /opt/corfu; pip install '{wheel}[kafka]'
         cp -a /opt/corfu old-environment; corfu deploy init clicks.toml; cp clicks/admin.key ."""
     )
-    for machine in site.servers[1:]:
+    for machine in (site.clients, *site.servers[1:]):
         site.shell(machine, "cp -a old-environment /opt/corfu")
     for machine in site.servers:
         site.shell(machine, f"sh clicks/{machine.address}/install.sh")
@@ -242,7 +232,7 @@ def install_old_cluster(site, clients_wheel, wheel):
         site.old(f"corfu key create {role} {name} --file {name}.key")
     for machine in site.servers[:2]:
         options = f"--listen {machine.address}:9092"
-        site.add_service(machine, "gateway", options, site.folder / LAST_RELEASE)
+        site.add_service(machine, "gateway", options)
     site.old(
         """corfu stream create idle lines
         printf 'ada:%s\\n' mug tent lamp | corfu append --stream orders --key-sep :
@@ -276,7 +266,7 @@ def upgrade(site, load, old_wheel, wheel):
             site.shell(machine, restart.replace("corfu-storage@storage-1", service))
             site.wait_for_version(version, role, count)
             load.require_progress()
-    site.admin(f"corfu verify --seconds {VERIFY_S}; corfu gateway upgrade")
+    site.admin(f"corfu verify --seconds {VERIFY_S}; corfu sequencer upgrade")
     site.healthy(lambda status: all(e["compiled"] for e in (*status["replicas"], *status["units"])))
     gateways = site.gateways.replace(",", ", ")
     line = f"version {version}: replicas 1, 2, 3; units 1, 2, 3; gateways {gateways}\n".encode()
@@ -292,12 +282,6 @@ def old_read_of(site, stream, action):
     return site.old(f"corfu read --stream {stream} --from {start}")
 
 
-def require_documented(error):
-    """Check that the guide has the text of an old client's error, so that a search finds it."""
-    section = OLDER_RELEASES.partition("\n## Old clients\n")[2].partition("\n## ")[0]
-    assert any(text in error for text in re.findall(r"`([^`]*)` \|$", section, re.M)), error
-
-
 def add_archive(site, load):
     for machine in site.servers:
         site.add_service(machine, "archiver", f"--listen {machine.address}:9900")
@@ -308,17 +292,14 @@ def add_archive(site, load):
     )
     read = "corfu archive run >&2; corfu read --stream prices --stream expiring"
     eventually(lambda: site.admin(read), "3\n".__eq__, STEP_S_MAX)
-    assert site.admin("corfu read --stream orders") == ORDERS
-    require_documented(site.old_error("corfu read --stream orders"))
-    # Old clients must be able to read the records of later steps, however long those take.
-    site.admin("corfu archive on --hot 1h --yes")
+    assert site.old("corfu read --stream orders") == ORDERS
 
 
 def add_backup(site, load):
     written = load.output("kafka-producer").decode()
     restored = site.admin(
         """corfu backup backup >&2; corfu backup verify backup >&2
-        corfu dev --data drill --base-port 9800 --sequencers 1 --chains 1 --replicas 1 \\
+        corfu dev --data drill --base-port 9800 --sequencers 1 --chains 1 --copies 1 \\
             --restore backup -- corfu read --stream orders --stream kafka"""
     )
     assert restored.startswith(ORDERS + written)
@@ -326,21 +307,19 @@ def add_backup(site, load):
 
 def add_tables(site, load):
     assert old_read_of(site, "sold", lambda: site.new_client("process")) == ORDERS
-    require_documented(site.old_error("echo 0 | corfu append --stream totals"))
+    assert site.old("corfu table get totals sold").strip() == "3"
 
 
 def add_large_record(site, load):
-    start = int(site.old("corfu tail"))
-    site.admin("printf '%3000000s\\n' | corfu append --stream scans --large")
-    assert site.admin("corfu read --stream scans") == " " * 3_000_000 + "\n"
-    require_documented(site.old_error(f"corfu read --stream scans --from {start}"))
+    site.admin("printf '%3000000s\\n' | corfu append --stream scans")
+    assert site.old("corfu read --stream scans") == " " * 3_000_000 + "\n"
 
 
 def add_mirror(site, load):
     """The cluster is both the source and the target."""
     start = int(site.old("corfu tail"))
     options = "--from $CORFU_CLUSTER --from-key viewer.key --streams native,kafka --groups billing"
-    argv, env = site.invocation(site.servers[1], f"corfu mirror run east {options}", "shop")
+    argv, env = site.invocation(site.servers[1], f"corfu mirror start east {options}", "shop")
     with background(argv, site.folder / "mirror.log", env=env) as mirror:
         written = {name: load.output(name).decode() for name in ("producer", "kafka-producer")}
         eventually(
@@ -391,15 +370,15 @@ FEATURES = (
 def check_old_commands(site):
     site.old("\n".join(f"corfu {each}" for each in OLD_COMMANDS))
     eventually(lambda: site.attempt(site.clients, "corfu status"), lambda done: not done.returncode)
-    require_documented(" ".join(site.old("corfu top -n 1").split()))
+    site.old("corfu top -n 1")
 
 
 def test_upgrade_and_new_features_keep_the_old_clients_working(tmp_path):
     pytest.importorskip("pulsar")
     with machines(4, tmp_path) as made, contextlib.ExitStack() as stack:
-        clients_wheel, old_wheel, new_wheel = build_wheels(tmp_path)
+        old_wheel, new_wheel = build_wheels(tmp_path)
         site = Site(tmp_path, *made)
-        install_old_cluster(site, clients_wheel, old_wheel)
+        install_old_cluster(site, old_wheel)
         load = Load(site, stack)
         upgrade(site, load, old_wheel, new_wheel)
         for add in FEATURES:

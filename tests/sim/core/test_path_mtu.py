@@ -12,7 +12,7 @@ from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.lab.sim.machine.network import PathFault
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
 from tests.sim.cluster import ClusterScenario
-from tests.sim.released_clients import FILTER_MODULES, connect, released_clients
+from tests.sim.released_clients import connect, released_clients
 
 pytestmark = [pytest.mark.more, pytest.mark.rule("large-datagrams-are-probed")]
 
@@ -78,16 +78,15 @@ def test_reduced_size_is_reported_until_the_path_is_repaired():
     run(steps, datagram_bytes_max=8900, replicas=1)
 
 
-@pytest.mark.parametrize("commit", FILTER_MODULES)
-def test_released_client_gets_smaller_datagrams(commit):
+def test_released_client_gets_smaller_datagrams():
     async def steps(world):
         position = await (await world.log()).append(RECORDS[0])
-        reader = await connect(commit, world)
+        reader = await connect(world)
         limit_paths(world, world.units, 1072)
         async with asyncio.timeout(4):
             assert await first_records(reader.follow(position.offset), 1) == RECORDS[:1]
 
-    with released_clients(commit):
+    with released_clients():
         run(steps, keys="on", replicas=1, native_share=1)
 
 

@@ -16,7 +16,7 @@ from corfu.tools.lab.sim.clients.indexes import index_constants
 from corfu.tools.lab.sim.fault.bit_rot import BitRot
 from corfu.types import Range
 from tests.sim.indexed_reads import Comparison, new_scenario
-from tests.sim.released_clients import FILTER_MODULES, connect, released, released_clients
+from tests.sim.released_clients import connect, released, released_clients
 from tests.sim.unit_outages import OLD_BYTES, OLD_RECORD, scenario
 
 pytestmark = pytest.mark.more
@@ -218,17 +218,16 @@ async def test_change_of_the_copies_does_not_wait_for_a_move(world, monkeypatch)
 
 
 @pytest.mark.rule("restriped-before-leaving")
-@pytest.mark.parametrize("release", FILTER_MODULES)
 @scenario(chains=3, units_per_chain=1, spares=0)
-async def test_released_clients_and_tools_accept_a_move(world, release):
-    with released_clients(release):
-        old = await connect(release, world)
+async def test_released_clients_and_tools_accept_a_move(world):
+    with released_clients():
+        old = await connect(world)
         await retire(world, 3, move=True)
         switch_off(world, 3)
         expected = [(position.offset, data) for position, data in world.records.items()]
         assert [(each.position.offset, each.data) async for each in old.scan()] == expected
         history = [*newest_state(world).history, world.layout]
-        (departure,) = released(release, "departures").departures(history, {3})
+        (departure,) = released("health.departures").departures(history, {3})
         assert not departure.abandoned
         await old.close()
 

@@ -1,4 +1,4 @@
-"""Seeds with stalled writers and followers of earlier releases, and with cancelled transactions."""
+"""Seeds with stalled writers and followers of the last release, and with cancelled transactions."""
 
 from collections import Counter
 
@@ -7,17 +7,15 @@ import pytest
 from corfu.client.appends.packing import OutgoingEntry
 from corfu.storage_units.handlers.token_queries import TokenQuerier
 from corfu.transactional.transaction_reads import TransactionReads
-from tests.integration.releases import RELEASES
 from tests.planted.planting import edit, plant
-from tests.sim.released_clients import released_clients, run_seed
+from tests.sim.released_clients import released, released_clients, run_seed
 
 pytestmark = pytest.mark.more
 
 
-@pytest.mark.parametrize("release", RELEASES)
-def test_seeds_with_released_clients_break_no_rule(release):
+def test_seeds_with_released_clients_break_no_rule():
     counts = Counter()
-    with released_clients(release):
+    with released_clients():
         for seed, features in enumerate([()] * 3 + [["transactions"]] * 10):
             if seed >= 5 and counts["transactions cancelled"]:
                 break
@@ -52,9 +50,10 @@ def test_cancelled_commit_that_loses_its_condition_is_found(monkeypatch):
 
 
 def is_rule_broken(rule, seeds, features=()):
-    """Run seeds with the last release whose clients do not name the streams of their tokens.
+    """Run seeds with released clients whose tokens name no streams, as when there are too many.
 
     A seed reports only its first violation, which may be another effect of the planted bug.
     """
-    with released_clients("3368f5f5"):
+    with released_clients():
+        released("client.appends.tokens").union_of = lambda _: None
         return any(f"{rule}: " in (run_seed(seed, features).problem or "") for seed in seeds)

@@ -1,7 +1,7 @@
-"""Clients from the time of commit 038a95d, for the upgrade test. Usage: FUNCTION ARGUMENT...
+"""Clients of commit 833f009a, for the upgrade test. Usage: FUNCTION ARGUMENT...
 
 Each prints the numbers that it has written or read, and none handles an error. Writers end when the
-file `stop` exists. The Kafka clients need confluent-kafka, and the others the library of 038a95d.
+file `stop` exists. The Kafka clients need confluent-kafka, and the others the library of 833f009a.
 """
 
 import itertools

@@ -1,13 +1,12 @@
-"""Data folders and programs of earlier releases still work.
+"""Data folders that earlier commits have written open whole.
 
-`released/` holds cluster folders, embedded log folders and a program, each named by its commit.
-Each new format version adds its own.
+`released/` holds cluster folders and embedded log folders, each named by its commit. Each new
+format version adds its own.
 """
 
 from __future__ import annotations
 
 import json
-import shutil
 import subprocess
 import sys
 
@@ -28,17 +27,13 @@ from tests.integration.gateways import (
     read_shards,
     without_the_users_aws_settings,  # noqa: F401
 )
-from tests.integration.releases import RELEASED, old_environment, on_free_ports, unpacked
+from tests.integration.releases import RELEASED, on_free_ports, unpacked
 from tests.integration.running import (
     DEADLINE_S,
     ROOT,
     dev,
-    free_shape,
-    json_of,
-    program_output,
     remove_journals,
     run_dev,
-    small_cluster,
 )
 from tests.integration.running import corfu as run_corfu
 
@@ -49,13 +44,12 @@ LINES = "".join(f"line {n}\n" for n in range(1, 501)) + "last\n"
 
 
 AFTER_THE_UPGRADE = """
-import json, subprocess, sys, corfu.sync
+import json, os, subprocess, sys
 
 sys.path.append(sys.argv[1])
 from tests.integration.releases import require_every_feature
 
-with corfu.sync.connect(timeout=40) as log:
-    require_every_feature(log)
+require_every_feature(os.environ["CORFU_CLUSTER"])
 status = json.loads(subprocess.check_output(["corfu", "status", "-o", "json"]))
 print(status["archive"], status["idle_archive"])
 """
@@ -202,12 +196,6 @@ async def test_streams_of_an_embedded_log_keep_their_names_and_keys(tmp_path):
     assert found == [(b"%d" % n, b"record %d" % n) for n in range(5, 200, 2)]
 
 
-def test_program_runs(tmp_path):
-    program = shutil.copy(RELEASED / "a2c3329_program.py", tmp_path)
-    output = run_dev(tmp_path / "cluster", *free_shape(chains=2), "--", sys.executable, program)
-    assert output == "all calls work\n"
-
-
 def test_folder_of_the_second_release_opens_whole_with_every_feature_but_no_archive(tmp_path):
     """Its Kafka gateway has left level 1, which the new one raises."""
     folder, program = unpacked("038a95d", tmp_path) / "cluster", RELEASED / "038a95d_program.py"
@@ -215,33 +203,6 @@ def test_folder_of_the_second_release_opens_whole_with_every_feature_but_no_arch
     arguments = sys.executable, program, AFTER_THE_UPGRADE, ROOT
     output = run_dev(folder, "--kafka-port", "0", "--", "sh", "-c", script, *arguments)
     assert output == "all calls work\nNone None\n"
-
-
-def test_program_of_the_second_release_runs(tmp_path):
-    program = (sys.executable, str(RELEASED / "038a95d_program.py"), "write", "check")
-    output = run_dev(tmp_path / "cluster", *free_shape(), "--kafka-port", "0", "--", *program)
-    assert output == "all calls work\n"
-
-
-READ = """
-import sys
-import corfu.sync
-assert not hasattr(corfu.sync.SyncLog, "stream")
-with corfu.sync.connect(sys.argv[1]) as log:
-    print([record.data for record in log.scan()])
-"""
-
-
-def test_records_of_streams_are_read_plain_and_compressed(tmp_path):
-    old = old_environment("a2c3329_servers")
-    with small_cluster(tmp_path / "data") as running:
-        for offset, codec in enumerate((None, "zstd", "lz4")):
-            with corfu.sync.connect(running.cluster, compression=codec) as log:
-                first = log.stream("a").record(b"a" * 400, key=bytes(400), headers={"h": b"1"})
-                log.append_many([first, log.stream("b").record(None, time=5), b"bare"])
-            assert json_of(running, "entry", offset)["entry"]["compression"] == (codec or "none")
-        output = program_output(None, sys.executable, "-c", READ, running.cluster, env=old)
-    assert output == f"{[b'a' * 400, b'', b'bare'] * 3}\n"
 
 
 WITH_REMOVAL = """
@@ -328,7 +289,7 @@ with corfu.sync.local(sys.argv[1]) if sys.argv[1:] else corfu.sync.connect() as 
         member.process(lambda tx, record: (print(record.data), member.stop()))
     print(log.table("stock").items())
     try:
-        log.stream("orders", guarded=True).append(b"again", key="o-7", unchanged_since=0)
+        log.stream("orders").append(b"again", key="o-7", unchanged_since=0)
     except corfu.ChangedError:
         print("changed")
 """
@@ -404,20 +365,18 @@ import asyncio, corfu
 
 async def main():
     async with corfu.connect() as log:
-        assert not hasattr(log, "table")
         print([(each.data, each.key, each.headers) async for each in log.stream("orders").scan()])
 
 asyncio.run(main())
 """
 
 
-def test_folder_of_a_pulsar_gateway_opens_and_038a95d_reads_its_records(tmp_path):
+def test_folder_of_a_pulsar_gateway_opens_with_its_subscription_and_records(tmp_path):
     """A producer has sent the batches abc, d and e, and a consumer has acknowledged a and d."""
     pytest.importorskip("pulsar")
     folder = unpacked("402b6d3", tmp_path) / "cluster"
-    old = unpacked("038a95d_gateway", tmp_path / "old")
-    script = '"$0" -c "$1" && PYTHONPATH="$3" PYTHONSAFEPATH=1 "$0" -c "$2"'
-    programs = sys.executable, WITH_PULSAR, READ_ORDERS, str(old)
+    script = '"$0" -c "$1" && "$0" -c "$2"'
+    programs = sys.executable, WITH_PULSAR, READ_ORDERS
     output = run_dev(folder, "--pulsar-port", "0", "--", "sh", "-c", script, *programs)
     records = [(each, b"k", (("p", each),)) for each in (b"a", b"b", b"c")]
     records += [(b"d", None, ()), (b"e", None, ())]
