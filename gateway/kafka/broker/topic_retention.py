@@ -2,7 +2,7 @@
 
 Without an archive, retention applies to the whole log, so a config that keeps more is refused.
 The sequencer in turn refuses a retention that keeps less than a topic does. If both are set at the
-same time, or an older gateway accepted the config, the sequencer keeps what the topic asks for.
+same time, the sequencer keeps what the topic asks for.
 """
 
 from __future__ import annotations

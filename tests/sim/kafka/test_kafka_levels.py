@@ -17,10 +17,12 @@ from corfu.gateway.kafka.broker.upgrade import append_command, raise_level
 from corfu.gateway.kafka.state.commands import CommandChunk, DeleteTopic, RaiseLevel, encode_command
 from corfu.gateway.kafka.state.errors import NewerFormatError
 from corfu.gateway.kafka.state.levels import LATEST_LEVEL, member_label, name_in_label
+from corfu.keys import Role
 from corfu.messages import COMMANDS_STREAM, MEMBER_LABEL_MAX, Cell
+from tests.sim.full_disk import fill_disk
 from tests.sim.gateways import Scenario, scenario_test
 from tests.sim.harness import play
-from tests.sim.kafka_partitions import batch, broker_of, produce
+from tests.sim.kafka_partitions import batch, broker_of, consume, produce
 from tests.sim.stored_levels import stored_test
 
 STORED = [("empty_topic_1", 1), ("empty_topic_2", 2)]
@@ -128,12 +130,25 @@ async def test_gateway_raises_the_level_after_rebuilding_a_trimmed_state(scenari
 
 @pytest.mark.more
 @stored_test("with_keys_2", keys="on")
-async def test_gateway_needs_no_admin_key_to_raise_the_level(scenario):
-    log = await scenario.log()
+async def test_gateway_needs_no_admin_key_to_raise_the_level(scenario, monkeypatch):
+    log, writer_key = await scenario.log(), scenario.client_key(Role.WRITER)
     assert await levels(scenario, log) == [2] * 2
+    monkeypatch.setattr(scenario, "client_key", lambda role: writer_key)
     await scenario.start_gateways()
     pointer, _, running = await levels(scenario, log)
     assert (pointer, running) == (LATEST_LEVEL, LATEST_LEVEL)
+
+
+@pytest.mark.more
+@stored_test("large_append_1", unit_journal_bytes=256 << 10)
+async def test_gateway_raises_the_level_and_serves_consumers_on_a_full_disk(scenario):
+    log = await scenario.log()
+    await fill_disk(scenario, log)
+    await scenario.start_gateways()
+    pointer, _, running = await levels(scenario, log)
+    assert (pointer, running) == (LATEST_LEVEL, LATEST_LEVEL)
+    assert [each.value for each in await consume(scenario)] == [b"first"]
+    assert await produce(scenario, batch("a")) == ["KAFKA_STORAGE_ERROR"]
 
 
 @pytest.mark.more
