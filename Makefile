@@ -30,7 +30,7 @@ TEST_TOOLS := build/test-tools/.installed
 unexport PYTHONDONTWRITEBYTECODE
 # Cargo would compile PyO3 again for each path of Python, and pip and the checks use different ones.
 export PYO3_PYTHON ?= $(shell command -v "$(PYTHON)")
-.PHONY: help setup wheel image docs commands test test-more test-full test-all check check-python check-fastpath check-lane test-python rules demo recommender kafka-example kinesis-example pulsar-example clean
+.PHONY: help setup wheel image docs commands test test-more test-full test-all check check-python check-fastpath test-python rules demo recommender kafka-example kinesis-example pulsar-example clean
 
 # Creates the virtual environment $(1) unless it exists. If its creation was interrupted, it still lacks pip.
 define create-venv
@@ -140,9 +140,6 @@ check-fastpath: ## Check formatting and lint of the Rust fast path, and run its 
 	@# Unset MAKEFLAGS, or cargo would try to use this make's jobserver.
 	unset MAKEFLAGS MFLAGS; cd corfu/fastpath && cargo fmt --check && cargo clippy -q --all-targets -- -D warnings && \
 		cargo test -q --no-default-features
-
-# The older name of check-fastpath.
-check-lane: check-fastpath
 
 # The checks run beside the installation and the tests without servers. Real clusters then have the CPUs to themselves.
 test: ## Run the checks, and every kind of test at a small size

@@ -256,7 +256,7 @@ async def test_unit_that_lost_its_journal_refuses_to_start_until_reformatted(
 
 def reformat(data: Path, unit: str, cluster: str) -> None:
     argv = [sys.executable, "-m", "corfu.storage_units", "format", str(data)]
-    options = ["--id", unit, "--cluster", cluster, "--force"]
+    options = ["--id", unit, "--cluster-id", cluster, "--force"]
     subprocess.run([*argv, *options], timeout=DEADLINE_S, check=True)
 
 
