@@ -93,7 +93,7 @@ async def test_stored_empty_range_begins_after_the_last_deleted_record(stored):
 def test_stored_backup_has_its_gap_and_restores_rights(stored):
     (gap,) = json_of(None, "backup", "show", stored / "backup")["gaps"]
     assert (gap["stream"], gap["deleted"]) == ("scratch", True)
-    options = *free_shape(), "--keys", "--restore", str(stored / "backup")
+    options = *free_shape(), "--require-keys", "--restore", str(stored / "backup")
     with opened(stored / "restored", *options) as (running, log):
         assert pending(log, "seller", "carts") == [b"b-0"]
         running.create_key("tenant", "ads")
