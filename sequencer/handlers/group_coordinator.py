@@ -659,9 +659,10 @@ def _other_streams(heartbeat: GroupHeartbeat) -> tuple[GroupRefusal, str]:
 
 def _is_too_old(heartbeat: GroupHeartbeat) -> bool:
     """Return True if a member might misread its slots or lease (rule `members-know-purges`)."""
-    # A gateway of release 0.6 on standby numbers its heartbeats from 1, but takes no slots.
+    # Two members of release 0.6 number their heartbeats from 1, but read no records.
     is_standby = heartbeat.leaving and heartbeat.name in GATEWAY_GROUPS
-    return not (knows_purge_versions(heartbeat) or is_standby)
+    is_benchmark = heartbeat.label == "corfu bench"
+    return not (knows_purge_versions(heartbeat) or is_standby or is_benchmark)
 
 
 def _is_valid(heartbeat: GroupHeartbeat) -> bool:
