@@ -94,9 +94,6 @@ class LinkSettings(Struct, frozen=True, kw_only=True):
     is dropped, and the peer requests it again.
     """
 
-    long_bursts: bool = False
-    """Has no effect. The settings that release 0.6 has pickled cannot be loaded without it."""
-
     asks_max: int = 65536
     """The maximum number of requests awaiting a reply. Further requests are refused."""
 

@@ -20,9 +20,10 @@ def test_pickled_values_load_unchanged(reader, tmp_path):
     describe = runpy.run_path(str(RELEASED / f"{LAST_RELEASE}_pickles.py"))["describe"]
     file = unpacked(f"{LAST_RELEASE}_pickles", tmp_path) / f"{reader}.pickle"
     stored = pickle.loads(file.read_bytes())
-    # This break has an upgrade step in the changelog.
-    with pytest.raises(TypeError, match="large"):
-        pickle.loads(stored.pop("ClientSettings")[0])
+    # These breaks have an upgrade step in the changelog.
+    for name in ("ClientSettings", "LinkSettings"):
+        with pytest.raises(TypeError, match=r"large|long_bursts"):
+            pickle.loads(stored.pop(name)[0])
     for name, (pickled, expected) in stored.items():
         assert without_new_fields(describe(pickle.loads(pickled)), expected) == expected, name
     # The program skips what its release cannot pickle, such as the batches of the fast path.
