@@ -70,6 +70,9 @@ def write_outage():
         append()
         for unit in (4, 5, 6):
             kill("storage", unit)
+        # An append to the dead chain would wait for its return.
+        while "reads of their offsets wait" not in (FOLDER / "sequencer-1.log").read_text():
+            time.sleep(1)
         append()
         time.sleep(CLOSE_S)
         kill("sequencer", 1)

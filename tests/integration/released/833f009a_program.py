@@ -3,8 +3,8 @@
 The steps, rounds and clusters are described in 3368f5f5_program.py. `833f009a.tar.xz` is the working
 directory that `write` left, with the servers and client of that commit. Its keys protect nothing else.
 
-833f009a_disasters.py writes the formats that need failed servers. The move of an archive to S3 has
-its own sample (dfe85123).
+833f009a_disasters.py writes the formats that need failed servers. Accepted copies (bffb1561) and the
+move of an archive to S3 (dfe85123) have their own samples.
 """
 
 import os

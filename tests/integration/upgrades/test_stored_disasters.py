@@ -1,6 +1,6 @@
-"""The folders that mirrors, a damaged archive and recoveries left in release 8c6af613 continue.
+"""The folders that mirrors, a damaged archive, recoveries and failed servers have left continue.
 
-`released/8c6af613_disasters.py` has written them.
+`8c6af613_disasters.py` and `833f009a_disasters.py` in `released/` have written them.
 """
 
 import contextlib
@@ -11,7 +11,7 @@ import corfu.sync
 from corfu.runtime.disk import FileDisk
 from corfu.sequencer.handlers.maintenance import MaintenanceWindows
 from corfu.tools.cli.deployment.deploy_restore import restore_in, restore_with
-from tests.integration.releases import on_free_ports, unpacked
+from tests.integration.releases import on_free_ports, read_replica, unpacked
 from tests.integration.running import DEADLINE_S, dev, eventually, json_of
 from tests.integration.running import corfu as run_corfu
 
@@ -110,3 +110,12 @@ def test_recovered_cluster_keeps_vacancies_lost_offsets_and_maintenance(stored):
             lambda: run_corfu("status", cluster=running).stdout,
             lambda report: b"was removed by a recovery" in report,
         )
+
+
+def test_cluster_that_lost_a_chain_a_unit_and_an_archiver_opens_whole(tmp_path):
+    folder = unpacked("833f009a_disasters", tmp_path) / "disasters" / "outage"
+    commands = {type(each).__name__ for each in read_replica(folder / "sequencer-1")[2]}
+    assert commands >= {"ActivateWithBounds", "CloseLiveChains", "ForgetServers"}
+    with opened(folder) as (_, log):
+        log.stream("numbers").append("16")
+        assert data_of(log, "numbers") == [b"%d" % number for number in range(17)]

@@ -11,12 +11,9 @@ import pytest
 
 import corfu.sync
 from corfu import Position
-from corfu.sequencer.settings import SequencerSettings
-from corfu.sequencer.state.directory import required_version
-from corfu.tools.recovery.survivor import read_survivor
+from corfu.sequencer.paxos.storage import IDENTITY_NAME
 from tests.integration.releases import (
     RELEASES,
-    disk_of,
     on_free_ports,
     require_every_feature,
     unpacked,
@@ -32,9 +29,8 @@ WITHOUT_DEFAULT_ARCHIVE = "3368f5f5", "8c6af613"
 
 
 def version_of(cluster):
-    """Return the cluster version in the folder of a stopped cluster."""
-    replica = read_survivor(disk_of(cluster / "sequencer-1"), SequencerSettings())
-    return required_version(replica.directory)
+    """Return the cluster version in a folder, which its replica's identity exceeds by one."""
+    return (cluster / "sequencer-1" / IDENTITY_NAME).read_bytes()[8] - 1
 
 
 def require_features_and_indexes(*running):
