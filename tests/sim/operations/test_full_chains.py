@@ -167,8 +167,7 @@ async def test_maintenance_in_a_read_only_chain_takes_no_substitute(world):
     assert (world.copied, len(world.layout.segments)) == (0, 2)
 
 
-# With some seeds, the first chain reopens for a moment while unit 3 is still being filled.
-@disks(2, 9, 2, 9, 9, copies=1, seed=11)
+@disks(2, 9, 2, 9, 9, copies=1)
 async def test_only_copies_are_drained_and_a_larger_disk_reopens_the_chain(world):
     await world.fill_first_chain()
     await world.reach(GoalKind.DRAIN_UNIT, 1)

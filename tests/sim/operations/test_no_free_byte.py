@@ -45,7 +45,7 @@ async def check_read_to_the_tail(world, acknowledged):
 
 
 @pytest.mark.rule("reserve-to-settle")
-@pytest.mark.parametrize("seed", range(3, 3 + sized(2, 3, 30)))
+@pytest.mark.parametrize("seed", range(sized(2, 3, 30)))
 def test_entries_in_flight_are_completed_on_a_full_disk(seed):
     async def body(world):
         machines = (world.shared[2:], world.shared[1:], world.shared)[seed % 3]
@@ -55,7 +55,7 @@ def test_entries_in_flight_are_completed_on_a_full_disk(seed):
 
 
 @pytest.mark.rule("start-needs-no-space")
-@pytest.mark.parametrize("seed", range(3, 3 + sized(2, 2, 20)))
+@pytest.mark.parametrize("seed", range(sized(2, 2, 20)))
 def test_unit_that_is_dropped_repeatedly_starts_each_time(seed):
     async def body(world):
         acknowledged = await fill_during_appends(world, world.shared, 2)

@@ -19,6 +19,8 @@ from tests.sim.queues.workers import with_jobs, worker
 pytestmark = pytest.mark.more
 
 cluster_test = archive_test(archivers=0)
+without_disk_stalls = archive_test(archivers=0, latency=DiskLatency(stall_probability=0))
+"""For the tests of rates and delays, whose bounds one stall of a simulated disk would exceed."""
 each_size = pytest.mark.parametrize("count", [1, 32, pytest.param(256, marks=pytest.mark.long)])
 
 
@@ -85,8 +87,7 @@ async def run_backlog(scenario, costs, count, each, *, size=100, delay_s=0.0, **
 
 
 @each_size
-# The share of a single worker is close to its bound, and varies with the seed.
-@archive_test(archivers=0, seed=3)
+@without_disk_stalls
 async def test_backlog_of_one_key_is_shared_at_a_constant_cost(scenario, costs, count):
     share, per_job = await run_backlog(scenario, costs, count, 70)
     assert share > 0.9
@@ -96,8 +97,7 @@ async def test_backlog_of_one_key_is_shared_at_a_constant_cost(scenario, costs, 
 
 
 @pytest.mark.parametrize("count", [32, pytest.param(256, marks=pytest.mark.long)])
-# The rate is measured for half a second, which one stall of a simulated disk could take up.
-@archive_test(archivers=0, latency=DiskLatency(stall_probability=0))
+@without_disk_stalls
 async def test_round_trip_slows_each_worker_but_not_the_queue(scenario, costs, count):
     share, _ = await run_backlog(scenario, costs, count, 10, delay_s=0.005, prefetch=False)
     assert share > 0.3
@@ -109,14 +109,14 @@ async def test_prefetch_hides_the_round_trip(scenario, costs):
     assert share > 0.93
 
 
-@archive_test(archivers=0, latency=DiskLatency(stall_probability=0))
+@without_disk_stalls
 async def test_prefetched_jobs_share_their_requests(scenario, costs):
     _, per_job = await run_backlog(scenario, costs, 2, 600)
     assert per_job["requests"] < 0.6
 
 
 @pytest.mark.parametrize("job_s", [0.01, 0.07, 0.13, 0.37])
-@archive_test(archivers=0, latency=DiskLatency(stall_probability=0))
+@without_disk_stalls
 async def test_busy_worker_reports_each_ack_within_a_tenth_of_a_second(
     scenario, monkeypatch, job_s
 ):
@@ -146,8 +146,7 @@ async def test_large_job_goes_only_to_the_dispatcher_and_its_worker(scenario, co
 
 @pytest.mark.rule("queue-wake-before-claim")
 @each_size
-# In about one seed of eight, one job is later than the bound.
-@archive_test(archivers=0, seed=2)
+@without_disk_stalls
 async def test_new_delayed_or_retried_job_wakes_one_idle_worker(scenario, costs, count):
     now, due, lateness = scenario.loop.time, {}, []
 

@@ -299,6 +299,6 @@ async def test_idle_worker_appends_nothing(scenario):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("seed", range(1, 1 + sized(2, 3, 100)))
+@pytest.mark.parametrize("seed", range(sized(2, 3, 100)))
 def test_seed_with_a_queue_breaks_no_rule(seed):
     assert simulate(seed, draw_with_features(seed, {"queue"})).problem is None

@@ -212,7 +212,7 @@ def test_simulate_log_that_stops_with_a_minority_is_detected(
 
 @pytest.mark.rule("torn-everywhere-empty")
 @pytest.mark.more
-@pytest.mark.parametrize("seed", sized([0], [0], [0, 5, 11]))
+@pytest.mark.parametrize("seed", range(sized(1, 1, 12)))
 def test_simulate_power_cuts_of_all_servers_never_declare_an_offset_lost(seed: int) -> None:
     """An entry that is torn at every unit was never synced, so its offset is not lost."""
     options = Options(
