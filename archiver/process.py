@@ -166,7 +166,9 @@ class ArchiverProcess:
             wall_us=self._wall_us,
         )
         self._follower = StateFollower(self.log, self._describe, self._report)
-        self._queries = QueryServer(driver, self._answer, self._spawn_work, settings.cache_bytes)
+        self._queries = QueryServer(
+            driver, driver, self._answer, self._spawn_work, settings.cache_bytes
+        )
         self._spawn(self._send_heartbeats())
         checkpointer = Checkpointer(self.log, id_, self._problems, self._rng)
         self._spawn(checkpointer.run(self.ready, settings.heartbeat_s))

@@ -21,7 +21,7 @@ from corfu.messages import (
     VerifyArchive,
 )
 from corfu.messages.overloads import RunTaskStep, named_request
-from corfu.ports import Network
+from corfu.ports import Clock, Network
 from corfu.types import Address, Offset, RequestId
 
 _QUERIES_MAX = 2048
@@ -29,6 +29,14 @@ _QUERIES_MAX = 2048
 
 _READS_MAX = 16
 """Limit on the reads that run at a time. Copies, verifications and tasks do not wait for them."""
+
+_ABANDONED_S = 5.0
+"""A waiting read is dropped if its sender has not retransmitted it for this long.
+
+That is two of the link's longest retransmission intervals. A client whose read times out sends a
+new one, so an overloaded archiver would otherwise spend its time on results that nobody awaits. If
+the sender does still wait, its next retransmission starts the read again.
+"""
 
 _RESULTS_MAX = 4096
 
@@ -41,16 +49,19 @@ class QueryServer:
     def __init__(
         self,
         network: Network,
+        clock: Clock,
         answer: Callable[[ArchiveQuery, int], Awaitable[ArchiveResult]],
         spawn: Callable[[Coroutine[object, object, None]], object],
         results_bytes_max: int,
     ) -> None:
         """`answer` gets a query, and the size to which it should limit a page."""
         self._network = network
+        self._clock = clock
         self._answer = answer
         self._spawn = spawn
         self._bytes_max = results_bytes_max
-        self._running: set[RequestId] = set()
+        self._running: dict[RequestId, float] = {}
+        """When each waiting or running query last arrived."""
         self._reads = asyncio.Semaphore(_READS_MAX)
         self._results: OrderedDict[RequestId, bytearray] = OrderedDict()
         self._bytes = 0
@@ -59,8 +70,10 @@ class QueryServer:
         """Start a query, or send its result again."""
         if query.request in self._results:
             self._send(sender, query.request, query.request, 0, query.burst_bytes)
-        elif query.request not in self._running and len(self._running) < _QUERIES_MAX:
-            self._running.add(query.request)
+        elif query.request in self._running:
+            self._running[query.request] = self._clock.now()
+        elif len(self._running) < _QUERIES_MAX:
+            self._running[query.request] = self._clock.now()
             named = named_request(query)
             assert isinstance(named, ArchiveQuery)
             self._spawn(self._run(named, sender))
@@ -77,9 +90,11 @@ class QueryServer:
                 result = await self._result_of(query)
             else:
                 async with self._reads:
+                    if self._clock.now() - self._running[query.request] > _ABANDONED_S:
+                        return
                     result = await self._result_of(query)
         finally:
-            self._running.discard(query.request)
+            del self._running[query.request]
         self._results[query.request] = encoded = encode_result(result)
         self._bytes += len(encoded)
         while len(self._results) > 1 and (
