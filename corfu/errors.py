@@ -236,8 +236,8 @@ class OldReplicaError(UnavailableError):
     def __init__(self, replicas: tuple[str, ...], lacking: str = "this client") -> None:
         runs = "runs" if len(replicas) == 1 else "run"
         super().__init__(
-            f"{' and '.join(replicas)} {runs} a release before 0.5, which does not support "
-            f"{lacking}: upgrade the servers to 0.5 first, or stop all of them and start 0.6"
+            f"{' and '.join(replicas)} {runs} a release before 0.6, which does not support "
+            f"{lacking}: upgrade the servers to 0.6 first, or stop all of them and start 0.7"
         )
         self.replicas = replicas
 

@@ -10,22 +10,23 @@ UNKNOWN_VERSION = "unknown"
 VERSION_COUNTER_PREFIX = "version_"
 """A server reports its version as a counter whose name is this prefix and the version."""
 
-_PREVIOUS_RELEASE_BUILD = 20261231142953
-"""The development number of release 0.5, whose package is `0.1.1.dev` with this number."""
+OLDEST_RELEASE = 0, 6
+"""The previous release, which is the oldest one that may run beside this one."""
+
+
+def release_of(version: str | None) -> tuple[int, int] | None:
+    """Return the major and minor number of a package version; None if it has none.
+
+    The packages of the releases 0.1 to 0.5 all have the numbers 0.1.
+    """
+    found = re.match(r"([0-9]{1,9})\.([0-9]{1,9})", version or "")
+    return None if found is None else (int(found[1]), int(found[2]))
 
 
 def is_too_old(version: str | None) -> bool:
-    """Return True if a package version is known to precede release 0.5.
-
-    A build without git metadata has the development number 0, which identifies no release.
-    """
-    build = re.match(r"0\.1\.1\.dev([0-9]+)", version or "")
-    return version == "0.1.0" or (build is not None and 0 < int(build[1]) < _PREVIOUS_RELEASE_BUILD)
-
-
-def precedes_0_6(version: str) -> bool:
-    """Return True for the package versions of the releases 0.1 to 0.5."""
-    return version.startswith("0.1.")
+    """Return True if a package version is known to precede `OLDEST_RELEASE`."""
+    release = release_of(version)
+    return release is not None and release < OLDEST_RELEASE
 
 
 @cache

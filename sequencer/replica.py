@@ -21,7 +21,6 @@ from corfu.cluster.layout import Unit
 from corfu.cluster.limits import usage_counters
 from corfu.cluster.maintenance import COPIED_COUNTER
 from corfu.cluster.placement import PINNED_COUNTER, REPAIR_COUNTER, SPACE_COUNTER
-from corfu.cluster.version_skew import UPGRADED_COUNTER
 from corfu.core.effects import Effect
 from corfu.core.scheduler import REPLICA_INSPECTIONS, Scheduler, WorkKind, WorkLimits
 from corfu.core.timers import Timers
@@ -439,7 +438,6 @@ class ReplicaCore:
             **self._gateway_reports.logins.counts(now),
             **self._server_ids.counts(),
             "can_upgrade": int(not self.directory.is_enabled(ClusterFeature.RELEASE_0_7)),
-            UPGRADED_COUNTER: int(not self.feature_handler.missing),
             "has_archive": int(self.directory.has_archive),
             "archive_idle": int(self.directory.has_idle_archive),
             MOVING_COUNTER: int(is_moving(self.directory)),
@@ -721,7 +719,7 @@ class ReplicaCore:
     def new_stream_start(self) -> Offset:
         """See `HandlerContext`."""
         handler, closed_until = self._token_handler, self.state.closed_until
-        if handler is None or not self.directory.is_enabled(ClusterFeature.RELEASE_0_6):
+        if handler is None:
             return Offset(0)
         start = handler.named_until(closed_until)
         return start if start > closed_until else Offset(0)

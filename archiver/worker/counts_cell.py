@@ -5,25 +5,16 @@ from __future__ import annotations
 from corfu.archiver.files.follower import request_deadline
 from corfu.client.log_client import LogClient
 from corfu.cluster.archive_counts import COUNTS_CELL, ArchiveCounts
-from corfu.errors import AccessError, UnavailableError, UsageError
+from corfu.errors import UnavailableError
 from corfu.messages import ArchiveStatus, RaiseArchiveCell
 from corfu.types import Offset
 
 
-async def enable_counts(log: LogClient) -> ArchiveCounts | None:
-    """Return the counts' cell, creating it if needed.
-
-    Returns None if the leader runs release 0.5, and `corfu sequencer upgrade` was never run.
-    """
+async def enable_counts(log: LogClient) -> ArchiveCounts:
+    """Return the counts' cell, creating it if needed."""
     directory, deadline = log.directory, request_deadline(log)
     if (cell := (await directory.cells(deadline)).get(COUNTS_CELL)) is None:
-        try:
-            new = ArchiveCounts().to_cell(None)
-            cell = await directory.raise_cell(new, deadline, RaiseArchiveCell)
-        except AccessError:
-            raise
-        except UsageError:
-            return None
+        cell = await directory.raise_cell(ArchiveCounts().to_cell(None), deadline, RaiseArchiveCell)
     return ArchiveCounts.from_cell(cell)
 
 

@@ -185,9 +185,9 @@ class CutPipeline:
             self._ends = None
         elif not self._cuts or self._ends is None:
             ends = await ends_for_cut(self._log, self._catalog, view.manifest)
-            if ends is not None and self._cuts:
+            if self._cuts:
                 raise OutdatedError("the archive has begun to assign Kafka offsets")
-            self._ends = None if ends is None else dict(ends)
+            self._ends = dict(ends)
             self._counted_until = view.status.archived
 
     def _start(self, view: ArchiveView, start: Offset, end: Offset) -> None:
@@ -240,7 +240,7 @@ class CutPipeline:
             edit = merged
             tasks.append(cut.task)
         if edit.partition_ends is not None and not view.manifest.partition_ends:
-            ends = await ends_for_cut(self._log, self._catalog, view.manifest) or {}
+            ends = await ends_for_cut(self._log, self._catalog, view.manifest)
             edit = replace(edit, partition_ends={**ends, **edit.partition_ends})
         try:
             await self._scheduler.commit(edit, tasks)

@@ -125,12 +125,13 @@ class CheckpointReader:
     async def may_be_skipped(self) -> bool:
         """Return True if a cut may go on without a checkpoint, after `corfu gateway release`.
 
-        In an upgraded cluster, the archivers first get time to write one, which ends the release.
+        The archivers first get time to write one, which ends the release.
         """
         if not self._is_released:
             return False
-        is_late = self._log.endpoint.now() - self._requested_at >= _RELEASED_WAIT_S
-        return is_late or await enable_counts(self._log) is None
+        # After a release, the archivers write checkpoints only once this cell exists.
+        await enable_counts(self._log)
+        return self._log.endpoint.now() - self._requested_at >= _RELEASED_WAIT_S
 
     async def request_checkpoint(self, offset: Offset) -> None:
         """Ask the gateways for a checkpoint that includes all entries below `offset`."""

@@ -135,9 +135,6 @@ class Maintenance:
     async def _ages(self) -> AgesAre:
         return self._samples.refine(await self._log.archive.ages(request_deadline(self._log)))
 
-    async def _is_upgraded(self) -> bool:
-        return await self._log.archive.is_upgraded(request_deadline(self._log))
-
     async def _inventory(self) -> Inventory:
         view = await self._follower.current()
         return await Inventory.of(self._indexer, self._codec, view, self._failures)
@@ -174,9 +171,6 @@ class Maintenance:
         view = inventory.view
         topics = await self._topics_with_deleted_records(inventory)
         deleted = await self._deleted.cutoffs(inventory, topics)
-        if deleted.partitions and not await self._is_upgraded():
-            # At a new cutoff, earlier Pulsar and Kinesis gateways skip other partitions' records.
-            deleted.partitions.clear()
         consumers = await read_consumer_cursors(
             self._log, view, ages, self._readers, is_needed=bool(deleted.partitions)
         )
@@ -310,10 +304,6 @@ class Maintenance:
             limits = limits or await due(covered, is_forced=False)
             if not limits:
                 return
-            is_large = len(limits) > STATES_PER_MESSAGE_MAX
-            if is_large and not await self._is_upgraded():
-                # Each commit must then list the streams of its pass.
-                limits = dict(list(limits.items())[:STATES_PER_MESSAGE_MAX])
             await self._eraser.limit_compaction(inventory.view, limits)
             ends = limits | ends
             try:

@@ -179,12 +179,9 @@ def forget_deleted(starts: dict[PartitionKey, int], ends: dict[PartitionKey, int
             del starts[key], ends[key]
 
 
-async def ends_for_cut(
-    log: LogClient, catalog: Catalog, manifest: Manifest
-) -> PartitionEnds | None:
-    """Return the ends from which the next cut counts; None if the cluster does not count yet."""
+async def ends_for_cut(log: LogClient, catalog: Catalog, manifest: Manifest) -> PartitionEnds:
+    """Return the ends from which the next cut counts."""
     if manifest.partition_ends:
         return manifest.partition_ends
-    if (counts := await enable_counts(log)) is None:
-        return None
+    counts = await enable_counts(log)
     return await partition_ends(catalog, manifest) if counts.counted_until else NO_RECORDS

@@ -275,11 +275,7 @@ class Backend(abc.ABC):
         return
 
     async def require_plain_conditions(self, _deadline: float, /) -> None:
-        """Confirm that conditions may read plain streams. Only the first success costs a request.
-
-        Raises:
-            UsageError: The leader runs release 0.5, and `corfu sequencer upgrade` was never run.
-        """
+        """Confirm that conditions may read plain streams. Only the first success is a request."""
         return
 
     def is_expired(self, _name: str, /) -> bool:

@@ -6,29 +6,16 @@ Asynchronous, using only the ports. A server that does not answer never counts a
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
-from itertools import cycle, islice
+from collections.abc import Callable, Iterable, Sequence
 
 from corfu.cluster.features import OLDEST_VERSION
-from corfu.messages import (
-    FEATURE_PARTIAL,
-    DirectoryIs,
-    FeaturesAre,
-    GetDirectory,
-    GetFeatures,
-    GetLayout,
-    GetTotals,
-    Inspect,
-    Message,
-)
+from corfu.messages import CountsAre, DirectoryIs, GetCounts, GetDirectory, GetLayout, Message
 from corfu.ports import Network, ask_or_none
-from corfu.types import OFFSET_MAX, Address, Epoch, Offset, RequestId, StreamId
+from corfu.types import Address, Epoch, RequestId
+from corfu.version import VERSION_COUNTER_PREFIX, is_too_old
 
 VERSION_REPLY_S = 0.25
 """How long each step waits for a reply. A silent server costs two steps."""
-
-UPGRADED_COUNTER = "is_upgraded"
-"""1 in a replica from release 0.6 on, once its cluster leaves out servers that are too old."""
 
 _ROUNDS = 6
 """A running server that ignores this many version requests does not know that message."""
@@ -53,49 +40,51 @@ async def replica_version(network: Network, address: Address) -> int | None:
     return await _version(
         network,
         address,
-        (GetDirectory,),
+        GetDirectory,
         lambda request: GetLayout(request, Epoch(0)),
         lambda reply: reply.version if isinstance(reply, DirectoryIs) else OLDEST_VERSION,
     )
 
 
 async def is_old_replica(network: Network, address: Address) -> bool | None:
-    """Return whether a replica runs release 0.4 or earlier; None if it does not answer."""
+    """Return whether a replica is too old; None if it does not answer."""
     version = await replica_version(network, address)
     return None if version is None else version < OLDEST_VERSION
 
 
-async def is_old_unit(network: Network, address: Address) -> bool | None:
-    """Return whether a unit runs release 0.4 or earlier; None if it does not answer."""
+async def runs_old_release(network: Network, address: Address, liveness_request: _Request) -> bool:
+    """Return True if a server's counters have no package version, or one that is too old.
+
+    `liveness_request` is one that this kind of server answers in every release.
+    """
 
     def version_in(reply: Message) -> int:
-        is_old = isinstance(reply, FeaturesAre) and not reply.features & FEATURE_PARTIAL
-        return 0 if is_old else OLDEST_VERSION
+        if not isinstance(reply, CountsAre):
+            return OLDEST_VERSION
+        version = package_version(each.name for each in reply.counts)
+        return 0 if version is None or is_too_old(version) else OLDEST_VERSION
 
-    unused = Offset(OFFSET_MAX - 1), OFFSET_MAX
-    version = await _version(
-        network,
-        address,
-        # A unit of 0.5 with `offers=false` ignores the first, and every earlier unit the second.
-        (GetFeatures, lambda request: GetTotals(request, *unused, StreamId(0))),
-        lambda request: Inspect(request, *unused),
-        version_in,
-    )
-    return None if version is None else version < OLDEST_VERSION
+    return await _version(network, address, GetCounts, liveness_request, version_in) == 0
+
+
+def package_version(counters: Iterable[str]) -> str | None:
+    """Return the version in the names of a server's counters; None if there is none."""
+    names = (name for name in counters if name.startswith(VERSION_COUNTER_PREFIX))
+    return next((name.removeprefix(VERSION_COUNTER_PREFIX) for name in names), None)
 
 
 async def _version(
     network: Network,
     address: Address,
-    version_requests: Sequence[_Request],
+    version_request: _Request,
     liveness_request: _Request,
     version_in: Callable[[Message], int],
 ) -> int | None:
-    """The first releases ignore `version_requests`, but every release answers the other one."""
+    """Return 0 for a server that answers only `liveness_request`, as those of release 0.1 do."""
     asks: list[asyncio.Task[Message | None]] = []
     try:
-        for request in islice(cycle(version_requests), _ROUNDS):
-            asks.append(asyncio.create_task(_ask(network, address, request, _CHECK_S)))
+        for _ in range(_ROUNDS):
+            asks.append(asyncio.create_task(_ask(network, address, version_request, _CHECK_S)))
             done, _ = await asyncio.wait(
                 asks, timeout=VERSION_REPLY_S, return_when=asyncio.FIRST_COMPLETED
             )

@@ -40,10 +40,7 @@ EVERY_START = 2**63
 """In `ReadArchive.accepted`: the reader accepts the present start of every stream."""
 
 REQUIRED_COPIES_COUNTER = "archive_copies_required"
-"""A replica's counter: the archivers that the folders need before `--hot` evicts anything.
-
-It is 0 until `ClusterFeature.RELEASE_0_6` is enabled.
-"""
+"""A replica's counter: the archivers that the folders need before `--hot` evicts anything."""
 
 MOVING_COUNTER = "archive_moving"
 """A replica's counter: 1 while the archive's files are being copied to an object store."""

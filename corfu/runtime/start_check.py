@@ -13,30 +13,21 @@ from collections.abc import Coroutine, Iterable
 from typing import Any
 
 from corfu.cluster.layout import Layout, Unit
-from corfu.cluster.version_skew import (
-    UPGRADED_COUNTER,
-    VERSION_REPLY_S,
-    is_old_replica,
-    is_old_unit,
-    skew_text,
-)
+from corfu.cluster.version_skew import VERSION_REPLY_S, runs_old_release, skew_text
 from corfu.config import LinkSettings
 from corfu.keys import ClusterKey
 from corfu.link import KeyPolicy
-from corfu.messages import CountsAre, GetCounts, GetLayout, LayoutIs
+from corfu.messages import GetLayout, Inspect, LayoutIs
 from corfu.ports import Disk, ask_or_none
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint
 from corfu.runtime.key_manager import OPEN, check_cluster, read_rules
 from corfu.runtime.server_command import STATUS_REFUSED, ExitError
 from corfu.runtime.udp import bind_udp
-from corfu.types import Address, ClusterId, Epoch
+from corfu.types import OFFSET_MAX, Address, ClusterId, Epoch, Offset
 
 _PORT_CHECK_AFTER_S = 0.02
 """A server that has not replied by now may be down, so its port is checked."""
-
-_COUNTS_REPLY_S = 3.0
-"""Generous, because a late reply of a running replica would refuse the start."""
 
 
 async def refuse_old_servers(
@@ -48,8 +39,6 @@ async def refuse_old_servers(
     units: Iterable[Unit] = (),
 ) -> None:
     """Check these servers, and those of the replicas' layouts. Servers that are down pass.
-
-    All pass if a replica reports an upgraded cluster, so a forgotten server prevents no restart.
 
     Raises:
         ExitError: A server runs a release that is too old.
@@ -94,14 +83,11 @@ class _Survey:
         self._tasks = asyncio.TaskGroup()
         self._names: dict[Address, str] = {}
         self._old: list[Address] = []
-        self._current_replicas: list[Address] = []
 
     async def run(self, replicas: Iterable[Address], units: Iterable[Unit]) -> list[str]:
         """Return the descriptions of the servers that are too old."""
         async with self._tasks:
             self._add(replicas, units)
-        if self._old and any(await asyncio.gather(*map(self._is_upgraded, self._current_replicas))):
-            return []
         return sorted(f"{self._names.get(at, 'the replica')} at {at}" for at in self._old)
 
     def _add(self, replicas: Iterable[Address], units: Iterable[Unit]) -> None:
@@ -126,24 +112,20 @@ class _Survey:
 
     async def _check_unit(self, unit: Unit) -> None:
         self._names[unit.address] = f"unit {unit.id}"
-        if await is_old_unit(self._driver, unit.address):
+        unused = Offset(OFFSET_MAX - 1), OFFSET_MAX
+        if await runs_old_release(self._driver, unit.address, lambda id_: Inspect(id_, *unused)):
             self._old.append(unit.address)
 
     async def _check_replica(self, address: Address) -> None:
         is_old, layout = await asyncio.gather(
-            is_old_replica(self._driver, address), self._layout_at(address)
+            runs_old_release(self._driver, address, lambda id_: GetLayout(id_, Epoch(0))),
+            self._layout_at(address),
         )
-        if is_old is not None:
-            (self._old if is_old else self._current_replicas).append(address)
+        if is_old:
+            self._old.append(address)
         if layout is not None:
             self._names |= {each.address: f"replica {each.id}" for each in layout.replicas}
             self._add((each.address for each in layout.replicas), layout.units)
-
-    async def _is_upgraded(self, replica: Address) -> bool:
-        request = GetCounts(self._driver.new_request())
-        reply = await ask_or_none(self._driver, replica, request, _COUNTS_REPLY_S)
-        counts = reply.counts if isinstance(reply, CountsAre) else ()
-        return any(each.name == UPGRADED_COUNTER and each.value for each in counts)
 
     async def _layout_at(self, replica: Address) -> Layout | None:
         request = GetLayout(self._driver.new_request(), Epoch(0))

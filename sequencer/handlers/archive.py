@@ -11,8 +11,8 @@ from typing import Protocol, assert_never
 
 from msgspec.structs import replace
 
-from corfu.cluster.features import ClusterFeature
 from corfu.cluster.layout import Unit
+from corfu.cluster.version_skew import skew_text
 from corfu.messages import (
     ARCHIVE_IS_OFF,
     ARCHIVE_TEXT_MAX,
@@ -107,7 +107,7 @@ from corfu.sequencer.state.retention import OffsetAges, retention_of, samples_of
 from corfu.sequencer.state.trim_holds import trim_holds_of
 from corfu.sequencer.state.wiped_servers import ForgetServers
 from corfu.types import Address, Incarnation, Offset, RequestId, StreamId
-from corfu.version import precedes_0_6
+from corfu.version import is_too_old
 
 from .context import Handler, HandlerContext
 from .directory import DirectoryHandler
@@ -302,10 +302,9 @@ class ArchiveHandler:
             self._core.not_leader(message.request, sender)
         elif sum(map(len, texts)) > 2 * ARCHIVE_TEXT_MAX:
             self._directory.refuse(message, sender, "the heartbeat is too long")
-        elif precedes_0_6(info.version) and move_of(self._core.directory) is not None:
-            # It would not notice the change of the store.
-            text = "the archive is moving or has moved to S3: upgrade this archiver"
-            self._directory.refuse(message, sender, text)
+        elif is_too_old(info.version):
+            # Rule `one-release-apart`. It could verify no file, and would not notice a move.
+            self._directory.refuse(message, sender, skew_text([f"the archiver at {info.address}"]))
         elif not self._make_room(info, now):
             self._directory.refuse(
                 message, sender, f"a cluster has at most {ARCHIVERS_MAX} archivers"
@@ -443,8 +442,6 @@ class ArchiveHandler:
 
     def _on_commit(self, message: CommitManifest, sender: Address, now: float) -> None:
         commit = message.commit
-        if commit.checked_revision and not self._is_upgraded(message, sender):
-            return
         if self._core.leads and commit.archived > self._core.state.closed_until:
             self._directory.refuse(
                 message, sender, "the manifest covers offsets that are not closed"
@@ -492,30 +489,24 @@ class ArchiveHandler:
         self._change(AbandonFile(message.name), message, sender, now)
 
     def _on_choose_copies(self, message: ChooseArchiveCopies, sender: Address, now: float) -> None:
-        if self._is_upgraded(message, sender):
+        if self._directory.admits(message, sender):
             # Accepting the copies of the chains must not also accept them once the chains grow.
             is_fewer = message.copies < self._core.state.wanted_replicas
             self._change(AcceptCopies(message.copies if is_fewer else 0), message, sender, now)
 
     def _on_declare_wiped(self, message: DeclareWiped, sender: Address, now: float) -> None:
         core, live = self._core, {each.id for each in self.archivers(now)}
-        if self._fits(message, sender, message.units) and self._is_upgraded(message, sender):
+        if self._fits(message, sender, message.units) and self._directory.admits(message, sender):
             is_dead = partial(core.is_dead, now=now)
             command = forget_command(message, core.state, core.directory, is_dead, live)
             self._change(command, message, sender, now)
 
     def _on_move(self, message: MoveArchive, sender: Address, now: float) -> None:
-        if not self._is_upgraded(message, sender):
-            return
-        if old := [str(each.address) for each in self.archivers(now) if precedes_0_6(each.version)]:
-            text = f"first upgrade these archivers: {', '.join(old)}"
-            self._directory.refuse(message, sender, text)
-        else:
-            self._change(StartArchiveMove(message.revision, message.store), message, sender, now)
+        self._change(StartArchiveMove(message.revision, message.store), message, sender, now)
 
     def _on_commit_move(self, message: CommitArchiveMove, sender: Address, now: float) -> None:
         live = tuple(ArchiveMember(e.id, 0, e.address, "", "") for e in self.archivers(now))
-        if not self._is_upgraded(message, sender):
+        if not self._directory.admits(message, sender):
             return
         config = config_of(directory := self._core.directory)
         # Without a placement, nothing records the folder of an archiver that is down.
@@ -527,15 +518,6 @@ class ArchiveHandler:
         else:
             command = FinishArchiveMove(message.commit, message.store, live)
             self._change(command, message, sender, now)
-
-    def _is_upgraded(self, message: Message, sender: Address) -> bool:
-        """Return True at a leader that has the features of release 0.6. Otherwise reply."""
-        if not self._directory.admits(message, sender):
-            return False
-        is_enabled = self._core.directory.is_enabled(ClusterFeature.RELEASE_0_6)
-        if not is_enabled:
-            self._directory.refuse(message, sender, "first run `corfu sequencer upgrade`")
-        return is_enabled
 
     def _fits(self, message: Message, sender: Address, streams: Sequence[object]) -> bool:
         if len(streams) > STATES_PER_MESSAGE_MAX:

@@ -115,17 +115,6 @@ class DirectoryHandler:
             self._core.not_leader(message.request, sender)
         return self._core.leads
 
-    def _require(
-        self, feature: ClusterFeature, message: Message, sender: Address, now: float
-    ) -> bool:
-        """Return True if a feature is enabled; otherwise start enabling it, and ask to retry."""
-        core = self._core
-        if core.directory.is_enabled(feature):
-            return True
-        self.features.enable(feature, now)
-        core.reject(message.request, sender, Rejection.BUSY, f"it is enabling {feature.title}")
-        return False
-
     def activate_archive(self, message: Message, sender: Address) -> None:
         """Have the idle archive activated for a request, whose sender is then told to retry."""
         if self.admits(message, sender):
@@ -327,7 +316,7 @@ class DirectoryHandler:
             self.refuse(message, sender, problem)
         elif not self._core.directory.has_gateways:
             self.refuse(message, sender, "no gateway has run in this cluster")
-        elif not self._require(ClusterFeature.REMOVAL, message, sender, now):
+        elif not self.features.require(ClusterFeature.REMOVAL, message, sender, now):
             return
         elif message.request not in self._changing:
             self._changing.add(message.request)
@@ -401,7 +390,7 @@ class DirectoryHandler:
             self.refuse(message, sender, ARCHIVE_IS_OFF)
         elif not (
             isinstance(message, RaiseArchiveCell)
-            or self._require(ClusterFeature.GATEWAYS, message, sender, now)
+            or self.features.require(ClusterFeature.GATEWAYS, message, sender, now)
         ):
             return
         elif message.request not in self._changing:

@@ -82,6 +82,17 @@ class FeatureHandler:
 
         return check_and_handle
 
+    def require(
+        self, feature: ClusterFeature, message: Message, sender: Address, now: float
+    ) -> bool:
+        """Return True if a feature is enabled; otherwise start enabling it, and ask to retry."""
+        core = self._core
+        if core.directory.is_enabled(feature):
+            return True
+        self.enable(feature, now)
+        core.reject(message.request, sender, Rejection.BUSY, f"it is enabling {feature.title}")
+        return False
+
     def enable(self, feature: ClusterFeature, now: float) -> None:
         """Propose a feature that waits for its first use. Repeat the call until it is enabled."""
         core = self._core

@@ -100,10 +100,6 @@ _FULL_S = 0.01
 _BARRIER_HEARTBEAT_SHARE = 0.25
 """Heartbeats are this much closer while a barrier is set, since the group waits for its cursors."""
 
-_POLL_EVERY_S, _POLL_WAIT_S = 1.0, 0.5
-"""How often the replicas are polled for `SwitchMapping`, and how long the first poll may hold up a
-group that has not started yet."""
-
 
 class GroupHandlerContext(HandlerContext, Protocol):
     """The replica as the consumer group handlers see it."""
@@ -200,10 +196,7 @@ class GroupCoordinator:
         """The members that lose or gain slots through the command in flight."""
         self._switching: dict[GroupId, None] = {}
         """Groups that are paused and have no owners, so that their mapping can change."""
-        self._polling: dict[GroupId, None] = {}
-        """Groups that are paused until the feature for their mapping is enabled."""
         self._version = core.directory.version
-        self._first_polled_at, self._polled_at = math.inf, -math.inf
         self._purges = 0
 
     def group(self, id_: GroupId) -> GroupSessions | None:
@@ -254,10 +247,6 @@ class GroupCoordinator:
             # Groups should map by key before the first gateway stores a batch.
             self._version = self._core.directory.version
             self._unsettled |= {id_: None for id_, group in self._groups.items() if group.members}
-            self._arm()
-        if self._polling and self.now >= self._first_polled_at + _POLL_WAIT_S:
-            self._unsettled |= self._polling
-            self._polling.clear()
             self._arm()
 
     def _drop_silent(self) -> None:
@@ -438,8 +427,9 @@ class GroupCoordinator:
     def _is_switching(self, group: GroupSessions) -> bool:
         """Return True if a group's slots will be assigned as soon as its mapping has changed."""
         command = self._command
-        is_proposed = isinstance(command, SwitchMapping) and command.group == group.id
-        return is_proposed or (group.is_paused and group.id in self._polling)
+        if isinstance(command, SwitchMapping) and command.group == group.id:
+            return True
+        return group.is_paused and not group.has_owners and group.is_switch_due(has_gateways=True)
 
     def _reply(self, group: GroupSessions, heartbeat: GroupHeartbeat) -> GroupHeartbeatReply:
         dead_ms = self._dead_s(group) * 1000
@@ -569,17 +559,10 @@ class GroupCoordinator:
     def _plan_mapping(self, group: GroupSessions) -> None:
         """Pause a group while its slot mapping is due to change, and resume it afterwards."""
         directory = self._core.directory
-        self._polling.pop(group.id, None)
         pauses = group.is_switch_due(has_gateways=directory.has_gateways)
         if pauses and not directory.has_removal:
-            self._first_polled_at = min(self._first_polled_at, self.now)
-            if self.now >= self._polled_at + _POLL_EVERY_S:
-                self._polled_at = self.now
-                self._directory_handler.features.enable(ClusterFeature.REMOVAL, self.now)
-            # If that takes long, the group continues with the stored slots.
-            pauses = not group.has_owners and self.now < self._first_polled_at + _POLL_WAIT_S
-            if pauses:
-                self._polling[group.id] = None
+            # Each heartbeat of a paused group repeats this, and the new version ends the wait.
+            self._directory_handler.features.enable(ClusterFeature.REMOVAL, self.now)
         elif pauses and not group.has_owners:
             self._switching[group.id] = None
         if pauses and not group.is_paused:

@@ -17,7 +17,6 @@ from corfu.messages import (
 from corfu.sequencer.state.history_bounds import RecordHistoryGap, bounds_of
 from corfu.sequencer.state.kept_streams import is_inheriting_topic, keep_command
 from corfu.sequencer.state.model import ApplyResult
-from corfu.sequencer.state.policies import stores_kept_streams
 from corfu.sequencer.state.retention import retention_of
 from corfu.types import Address
 
@@ -74,7 +73,7 @@ class HistoryBoundsHandler:
         elif has_retention and command is not None and not has_archiver:
             # The retention would have to stop, and the units would fill up.
             self._directory.refuse(message, sender, _NEEDS_ARCHIVE)
-        elif command is not None and stores_kept_streams(directory):
+        elif command is not None:
             self._directory.propose(command, done, now)
         else:
             self._directory.send(sender, HistoryKept(message.request))

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from corfu.cluster.features import ClusterFeature
 from corfu.messages import LAST_ID_COUNTERS, RESERVED_IDS_MAX, Message, ReserveServerIds
 from corfu.sequencer.state.membership import joining_replicas
 from corfu.sequencer.state.model import ApplyResult, ReplicaState
@@ -22,9 +21,7 @@ class ServerIdHandler:
         self.handlers: dict[type[Message], Handler] = {ReserveServerIds: self._on_reserve}
 
     def counts(self) -> dict[str, int]:
-        """Return the `LAST_ID_COUNTERS`, if ids can be reserved."""
-        if not self._core.directory.is_enabled(ClusterFeature.RELEASE_0_6):
-            return {}
+        """Return the `LAST_ID_COUNTERS`."""
         replica, unit = _last_used_ids(self._core.state)
         reserved = reserved_ids(self._core.directory)
         return {
@@ -46,9 +43,7 @@ class ServerIdHandler:
 
         if not handler.admits(message, sender):
             return
-        if not self._core.directory.is_enabled(ClusterFeature.RELEASE_0_6):
-            handler.refuse(message, sender, "first run corfu sequencer upgrade")
-        elif not 1 <= len(message.replicas) + len(message.units) <= RESERVED_IDS_MAX:
+        if not 1 <= len(message.replicas) + len(message.units) <= RESERVED_IDS_MAX:
             handler.refuse(message, sender, f"a reservation has 1 to {RESERVED_IDS_MAX:,} ids")
         elif not command.is_above(*_last_used_ids(self._core.state)):
             handler.refuse(message, sender, IDS_TAKEN)

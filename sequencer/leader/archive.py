@@ -228,7 +228,7 @@ class ArchiveManager:
     def _reported_until(self) -> Offset:
         """Return how far the archivers' reports allow an eviction."""
         # Reports omit the copies that others hold for a full owner. A verification reads those too.
-        if self._verifier.is_supported() and placement_of(self._context.core.directory):
+        if placement_of(self._context.core.directory):
             return OFFSET_MAX
         return self.members.intact_until()
 

@@ -14,7 +14,6 @@ from functools import lru_cache, partial
 
 from msgspec import Struct
 
-from corfu.cluster.features import ClusterFeature
 from corfu.cluster.layout import Layout, Replica, Unit
 from corfu.cluster.rights import Quotas
 from corfu.errors import UsageError
@@ -101,7 +100,6 @@ from corfu.sequencer.state.credentials import (
     valid_roles,
 )
 from corfu.sequencer.state.directory import Directory
-from corfu.sequencer.state.model import enabling_command
 from corfu.sequencer.state.tenants import (
     has_marks,
     is_marked,
@@ -113,6 +111,7 @@ from corfu.sequencer.units.tracker import known_units
 from corfu.types import Address, Incarnation, Offset, RequestId
 
 from .context import TermContext
+from .features import enable_keys
 
 ORDERS = (
     *(Trim, SetGoal, SetMaintenance, Transfer, SetRetention, ResetGroup, RemoveGroup),
@@ -641,8 +640,7 @@ class KeyDistributor:
     async def _decide(self, plan: KeyPlan, order: int = 0) -> str:
         """Have Paxos choose a plan; return why it was rejected, or "" if it was accepted."""
         context, before, current = self._context, self._rules.current, plan.rules.current
-        if not context.core.directory.is_enabled(ClusterFeature.KEYS):
-            await context.decide(enabling_command(ClusterFeature.KEYS))
+        await enable_keys(context)
         outcome = await context.decide(plan.command(order))
         if outcome.accepted and current is not None and current != before:
             context.log(f"the servers use the cluster key {current.hex()}")

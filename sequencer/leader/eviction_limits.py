@@ -83,7 +83,6 @@ def _complete_until(
     membership: ArchiveMembership, manifest_number: int, archiver: ArchiverInfo
 ) -> Offset:
     """Return the offset up to which an archiver has every file, if there is no placement."""
-    # An archiver of release 0.5 reports an offset only if the files are placed.
     if not archiver.missing_files and archiver.manifest == manifest_number:
         return OFFSET_MAX
     report = membership.report_of(archiver.id)

@@ -11,14 +11,12 @@ from collections.abc import Callable, Sequence
 from functools import partial
 
 from corfu.archiver_connection import ArchiverConnection
-from corfu.cluster.features import ClusterFeature
 from corfu.formats.archive_results import ArchiveProblem, VerifiedRange
 from corfu.messages import VerifyArchive
 from corfu.ports import UnansweredError
 from corfu.sequencer.state.archive import config_of, progress_of
 from corfu.sequencer.state.archive_placement import placement_of
 from corfu.types import Address, Offset, Range
-from corfu.version import precedes_0_6
 
 from .archive_members import ArchiveMembers
 from .context import TermContext
@@ -56,7 +54,7 @@ class EvictionVerifier:
         """Return how far towards `wanted` the units may evict now."""
         context, began = self._context, self._context.now()
         start = max(context.state.trim_mark, context.core.log_start)
-        if wanted <= start or not self.is_supported():
+        if wanted <= start:
             return wanted
         inputs = progress_of(context.core.directory).number, self._urgent_mark()
         is_paused = began < self._retry_at and inputs == self._failed_inputs
@@ -75,13 +73,6 @@ class EvictionVerifier:
             return start
         self._budget_s, self._pause_s = max(budget_s, _BUDGET_S_MIN), _PAUSE_S_MIN
         return min(mark, wanted)
-
-    def is_supported(self) -> bool:
-        """Return True if `verified_mark` has the files read, which older archivers cannot do."""
-        core = self._context.core
-        archivers = core.archive_handler.archivers(self._context.now())
-        has_old = any(precedes_0_6(each.version) for each in archivers)
-        return core.directory.is_enabled(ClusterFeature.RELEASE_0_6) and not has_old
 
     def _store(self) -> str:
         config = config_of(self._context.core.directory)

@@ -18,7 +18,7 @@ from corfu.cluster.layout import Layout, Unit
 from corfu.cluster.maintenance import detached_units
 from corfu.sequencer.units.planner import UnitSurvey, plan
 from corfu.sequencer.units.tracker import UnitKey
-from corfu.types import Incarnation, SyncMode, UnitId
+from corfu.types import SyncMode, UnitId
 
 from .context import TermContext
 from .network_monitor import NetworkMonitor
@@ -138,8 +138,6 @@ class FailureDetector:
         self._context = context
         self._may_join = may_join
         self._lost: set[UnitKey] = set()
-        self._old_sessions: set[Incarnation] = set()
-        """The unit processes that run a release which is too old."""
         self._accused: dict[UnitId, UnitId] = {}
         self._reported: dict[UnitId, UnitId] = {}
         """The results of `broken_links` since the last activation."""
@@ -153,15 +151,9 @@ class FailureDetector:
         found = self._context.state.active.unit(unit)
         self._lost.add((found.id, found.incarnation))
 
-    def mark_too_old(self, session: Incarnation) -> None:
-        """Mark a unit as dead for as long as this process of it runs (`one-release-apart`)."""
-        self._old_sessions.add(session)
-
     def is_unusable(self, unit: Unit) -> bool:
-        """Return True if a unit has lost its data or is too old, although it may answer."""
-        reply = self._context.core.tracker.last_reply(unit)
-        is_old = reply is not None and reply.probed.session in self._old_sessions
-        return is_old or (unit.id, unit.incarnation) in self._lost
+        """Return True if a unit has lost its data, although it may answer."""
+        return (unit.id, unit.incarnation) in self._lost
 
     def record_activation(self, survey: UnitSurvey) -> None:
         """Record which link reports caused units to be dropped from the new active layout."""
@@ -342,8 +334,7 @@ class FailureDetector:
             weaker = (
                 state.active.sync is SyncMode.ALWAYS and reply.probed.sync is not SyncMode.ALWAYS
             )
-            is_old = reply.probed.session in self._old_sessions
-            if not (weaker or is_old or reply.probed.frozen) and self._may_join(unit):
+            if not (weaker or reply.probed.frozen) and self._may_join(unit):
                 usable.append(unit)
         # Prefer a spare that already holds more old entries, since it has less to copy.
         return tuple(sorted(usable, key=lambda unit: (-self._tail(unit), unit.id)))

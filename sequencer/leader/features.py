@@ -53,6 +53,12 @@ def _initial_command(context: TermContext, feature: ClusterFeature) -> OpenDirec
     return enabling_command(feature)
 
 
+async def enable_keys(context: TermContext) -> None:
+    """Enable the commands for keys, which also records that keys are in use."""
+    if not context.core.directory.is_enabled(ClusterFeature.KEYS):
+        await context.decide(enabling_command(ClusterFeature.KEYS))
+
+
 async def enable_newest_features(context: TermContext) -> None:
     """Enable the features of this release if every replica supports them, or record why not."""
     versions = await _versions(context)

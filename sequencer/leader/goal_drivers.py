@@ -9,7 +9,6 @@ from msgspec.structs import replace
 
 from corfu.cluster.goals import Goal
 from corfu.cluster.layout import Leader
-from corfu.sequencer.state.commands import drain_refusal
 from corfu.sequencer.state.model import EndGoal
 from corfu.sequencer.state.older_ranges import older_ranges
 from corfu.sequencer.units.named_spares import placement_warning
@@ -48,8 +47,6 @@ class LayoutGoalDriver:
     async def preview_goal(self, goal: Goal) -> GoalPreview:
         """Return the outcome of running the planner ahead with the goal."""
         state = self._context.state
-        if refusal := drain_refusal(state, self._context.core.directory, goal):
-            return GoalPreview(refusal, ())
         survey = self._survey()
         preview = preview_goal(state, survey, goal, self._leader())
         warning = None if preview.refusal else placement_warning(state, survey, goal)

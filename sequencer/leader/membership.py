@@ -203,7 +203,7 @@ class MembershipDriver:
         return refusal
 
     async def _version_refusal(self, new: Replica) -> str | None:
-        """Rule `replicas-know-all-commands`. A replica of the first release does not reply."""
+        """Rule `replicas-know-all-commands`."""
         context = self._context
         ask = GetDirectory(context.driver.new_request())
         answer = await context.ask(new.address, ask, context.settings.seal_s)

@@ -12,10 +12,8 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from corfu.cluster.features import ClusterFeature
 from corfu.cluster.layout import Layout, Leader, Unit
 from corfu.cluster.placement import Chain, Move
-from corfu.cluster.version_skew import is_old_unit, skew_text
 from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.messages import Install, Installed, Probed, Reason, Refused, Seal, Sealed
 from corfu.sequencer.state.copies import copies_of
@@ -224,17 +222,8 @@ class Reconfigurator:
             )
 
     async def may_seal(self, unit: Unit) -> bool:
-        """Return True if a unit answers a probe, and is not too old (rule `one-release-apart`)."""
-        context = self._context
-        answer, is_old = await asyncio.gather(
-            probe(context, unit, context.settings.seal_s),
-            is_old_unit(context.driver, unit.address),
-        )
-        if is_old and isinstance(answer, Probed):
-            self._detector.mark_too_old(answer.session)
-            why = skew_text([f"unit {unit.id} at {unit.address}"])
-            self._log_once(f"ALARM: a server is left out: {why}")
-            return False
+        """Return True if a unit answers a probe."""
+        answer = await probe(self._context, unit, self._context.settings.seal_s)
         if isinstance(answer, Refused) and answer.reason is Reason.WRONG_INCARNATION:
             self._log_once(
                 f"unit {unit.id} has the wrong folder at {unit.address}: start the one "
@@ -375,8 +364,7 @@ class Reconfigurator:
         )
         kind = ActivateLayout if is_whole else ActivateLiveChains
         command = kind(layout.epoch, units, until)
-        is_upgraded = context.core.directory.is_enabled(ClusterFeature.RELEASE_0_6)
-        if is_upgraded and (bounds := tuple(raised_bounds(context.state, layout, sealed))):
+        if bounds := tuple(raised_bounds(context.state, layout, sealed)):
             command = ActivateWithBounds(layout.epoch, units, until, bounds)
         outcome = await context.decide(command)
         if not outcome.accepted:

@@ -11,7 +11,6 @@ from collections.abc import Mapping
 
 from msgspec import Struct
 
-from corfu.cluster.features import ClusterFeature
 from corfu.cluster.layout import Layout, Segment, Unit, overlap
 from corfu.cluster.maintenance import detached_units
 from corfu.config import BLOCK_OFFSETS
@@ -311,14 +310,10 @@ class DoubtResolver:
         }
 
     def _failed_holders(self, offset: Offset) -> set[UnitId]:
-        """Return the units whose failure has left an offset's chain short, and which may have it.
-
-        Before release 0.6 is enabled, an operator could not drain them to end the wait.
-        """
+        """Return the units whose failure has left an offset's chain short, and may have it."""
         context, chain = self._context, self._layout.segment_of(offset).chain_of(offset)
         is_short = len(chain) < context.state.wanted_replicas
-        can_drain = context.core.directory.is_enabled(ClusterFeature.RELEASE_0_6)
-        return self._retained.former_holders(offset) if is_short and can_drain else set()
+        return self._retained.former_holders(offset) if is_short else set()
 
     def _report(self, unit: Unit, offset: Offset, held: InspectedOffset | None) -> OffsetReport:
         answer = self._sealed.get(unit.id)

@@ -10,7 +10,6 @@ import asyncio
 from collections import deque
 from collections.abc import Callable
 
-from corfu.cluster.features import ClusterFeature
 from corfu.cluster.generations import generation_of
 from corfu.cluster.layout import Layout, Unit
 from corfu.cluster.maintenance import attached_units
@@ -52,9 +51,6 @@ from .trim_limit import current_holds, limit_rejection, wait_for_limit
 _STEP_OFFSETS = 1 << 18
 """Maximum offsets closed per command, so that closed_until advances during long ranges too."""
 
-_REFILL_OFFSETS = 1 << 16
-"""If live chains cannot be closed, each epoch fills the holes of this many offsets below its T."""
-
 _HOLE_AGE_S_MAX = 8.0
 """Limit on the extra time that slow writers get, so that no report can stop the closing."""
 
@@ -67,8 +63,6 @@ class OffsetCloser:
         self._context = context
         self._layout = layout
         self._unsealed = unsealed
-        # Earlier epochs have filled the older holes, and a reader fills any that they have left.
-        self._filled_until = Offset(max(0, layout.first_offset - _REFILL_OFFSETS))
         self._tails: deque[tuple[float, Offset]] = deque()
         """Samples of the tail, each with the time from which the offsets below it are closed."""
         self._old_tail = layout.first_offset
@@ -76,15 +70,7 @@ class OffsetCloser:
         self._wake = asyncio.Event()
 
     @property
-    def _only_fills(self) -> bool:
-        """Whether holes are filled for readers, but nothing can be recorded as closed."""
-        is_upgraded = self._context.core.directory.is_enabled(ClusterFeature.RELEASE_0_6)
-        return bool(self._unsealed) and not is_upgraded
-
-    @property
     def _reached(self) -> Offset:
-        if self._only_fills:
-            return max(self._context.state.closed_until, self._filled_until)
         if self._unsealed:
             return min((each.start for each in self._live_ranges()), default=OFFSET_MAX)
         return self._context.state.closed_until
@@ -139,16 +125,13 @@ class OffsetCloser:
 
     async def _close(self, target: Offset) -> None:
         context = self._context
-        closed, only_fills = self._reached, self._only_fills
+        closed = self._reached
         until = min(target, Offset(closed + _STEP_OFFSETS))
         parts = (
             each._replace(start=max(each.start, closed), end=min(each.end, until))
             for each in self._live_ranges()
         )
         await asyncio.gather(*(self._fill(part) for part in parts if part.start < part.end))
-        if only_fills:
-            self._filled_until = until
-            return
         # Rule `unsealed-stays-open`.
         command = CloseLiveChains if self._unsealed else CloseUntil
         outcome = await context.decide(command(self._layout.epoch, until))

@@ -9,7 +9,6 @@ from functools import lru_cache
 
 from msgspec.structs import replace
 
-from corfu.cluster.features import ClusterFeature
 from corfu.formats import schema
 from corfu.messages import ARCHIVE_IS_OFF, ARCHIVERS_MAX, ArchivePlacement
 
@@ -57,9 +56,7 @@ def copies_min(directory: Directory, min_replicas: int) -> int:
 
 
 def required_copies(directory: Directory, chain_copies: int) -> int:
-    """Return the archivers that rule `one-number-of-copies` asks for; 0 if it does not apply."""
-    if not directory.is_enabled(ClusterFeature.RELEASE_0_6):
-        return 0
+    """Return the archivers that rule `one-number-of-copies` asks for."""
     return min(chain_copies, directory.number(Kind.ARCHIVE, _ACCEPTED_COPIES) or chain_copies)
 
 

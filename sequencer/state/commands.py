@@ -41,7 +41,7 @@ def apply_command(
             return _lose_offsets(state, directory, loss)
         case ActivateLayout():
             return _activate(state, directory, command)
-        case AddGoal(goal) if reason := drain_refusal(state, directory, goal):
+        case AddGoal(goal) if reason := _drain_refusal(state, directory, goal):
             return rejected(state, reason)
         case RaiseTrimMark(mark):
             command = RaiseTrimMark(capped_trim_mark(directory, mark))
@@ -81,8 +81,8 @@ def _execute(
     return (state, ACCEPTED) if refusal is None else rejected(state, refusal)
 
 
-def drain_refusal(state: ReplicaState, directory: Directory, goal: Goal) -> str | None:
-    """Refuse the drain of a departed unit while older replicas, which reject it, may run."""
+def _drain_refusal(state: ReplicaState, directory: Directory, goal: Goal) -> str | None:
+    """Refuse the drain of a departed unit in a log before version 11, as its replicas did."""
     if directory.is_enabled(ClusterFeature.RELEASE_0_6) or not drains_departed_unit(state, goal):
         return None
     return f"unit {goal.units[0]} left the layout: to drain it, first run corfu sequencer upgrade"

@@ -12,7 +12,6 @@ from msgspec import Struct
 from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
-from corfu.cluster.features import ClusterFeature
 from corfu.errors import UsageError
 from corfu.formats import schema
 from corfu.keys import (
@@ -352,10 +351,6 @@ class KeyPlan:
             )
         if order.role is Role.TENANT and admits_old_gateways(self._directory):
             raise UsageError(GATEWAYS_WITHOUT_TENANTS)
-        if order.role is Role.TENANT and not (
-            order.dry_run or self._directory.is_enabled(ClusterFeature.TENANTS)
-        ):
-            raise UsageError("the directory is not open to tenants yet: try again")
         self._need_everywhere(current)
         if current is None or current not in self._usable:
             raise UsageError("the leader lacks the cluster key in use: restart it with that key")

@@ -314,7 +314,7 @@ def keeping_change(stream: StreamId, based_on: int) -> StreamChange:
     return StreamChange(stream, based_on, PolicyOwner.ADMIN, KEEP_FOREVER)
 
 
-def stores_kept_streams(directory: Directory) -> bool:
+def _stores_kept_streams(directory: Directory) -> bool:
     """Return True if a `keeping_change` can be stored. It needs no archive after the upgrade."""
     return directory.has_policies or directory.is_enabled(ClusterFeature.RELEASE_0_6)
 
@@ -334,7 +334,7 @@ class ChangeStream(DirectoryCommand, frozen=True):
         """Change the stream, and have the units drop the records that this deletes."""
         change, old = self.change, state_of(directory, self.change.stream)
         only_keeps = change == keeping_change(change.stream, change.based_on)
-        if not (stores_kept_streams(directory) if only_keeps else directory.has_policies):
+        if not (_stores_kept_streams(directory) if only_keeps else directory.has_policies):
             return ARCHIVE_IS_OFF
         if not directory.has_streams([change.stream]):
             return "the stream does not exist"

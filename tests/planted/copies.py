@@ -50,7 +50,16 @@ BUGS = (
     Bug(
         name="dead-chain-stops-closing",
         broken="No offset is closed while any chain is down (live-chains-close).",
-        edits=(edit(OffsetCloser, "_only_fills", ("not is_upgraded", "planted()")),),
+        edits=(
+            edit(
+                OffsetCloser,
+                "run",
+                (
+                    "target > self._reached",
+                    "target > self._reached and not (self._unsealed and planted())",
+                ),
+            ),
+        ),
         options=_DEAD_CHAIN,
     ),
     Bug(
@@ -68,7 +77,13 @@ BUGS = (
     Bug(
         name="eviction-without-file",
         broken="A deletion evicts records whose file no archiver has read (evict-only-intact).",
-        edits=(edit(EvictionVerifier, "is_supported", ("not has_old", "planted(False)")),),
+        edits=(
+            edit(
+                EvictionVerifier,
+                "verified_mark",
+                ("wanted <= start", "wanted <= start or planted()"),
+            ),
+        ),
         options=_LOST_FILE,
     ),
     Bug(

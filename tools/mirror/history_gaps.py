@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Iterable, Mapping
+from collections.abc import Iterable, Mapping
 
 from corfu.client.backlog_queries import deletes_above_start
 from corfu.client.log_client import LogClient
@@ -53,7 +53,7 @@ async def _is_below_cutoff(source: LogClient, name: str, offset: Offset) -> bool
     return False
 
 
-async def report_gaps(target: LogClient, names: Iterable[str], warn: Callable[[str], None]) -> None:
+async def report_gaps(target: LogClient, names: Iterable[str]) -> None:
     """Store that these streams of the target lack records that belong below its tail."""
     backend, deadline, tail = (
         target.internals.backend,
@@ -62,11 +62,7 @@ async def report_gaps(target: LogClient, names: Iterable[str], warn: Callable[[s
     )
     for name in [each for each in names if not _is_table(target, each)]:
         (stream,) = await backend.stream_ids((name,), deadline(None), create=False)
-        if not await target.history_bounds.report_gap(stream, tail, deadline(None)):
-            warn(
-                f"the copy {name} may lack records, and tx.scan will not report that, because "
-                "corfu sequencer upgrade has not been run in this cluster"
-            )
+        await target.history_bounds.report_gap(stream, tail, deadline(None))
 
 
 def _is_table(log: LogClient, name: str) -> bool:

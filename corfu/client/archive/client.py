@@ -284,12 +284,8 @@ class ArchiveClient:
         return await self.report(deadline)
 
     async def required_copies(self, deadline: float) -> int:
-        """Return the leader's `REQUIRED_COPIES_COUNTER`; 0 in a cluster that lacks it."""
+        """Return the leader's `REQUIRED_COPIES_COUNTER`."""
         return await self.leader_counter(REQUIRED_COPIES_COUNTER, deadline)
-
-    async def is_upgraded(self, deadline: float) -> bool:
-        """Return True if `ClusterFeature.RELEASE_0_6` is enabled; see `REQUIRED_COPIES_COUNTER`."""
-        return await self.required_copies(deadline) > 0
 
     async def leader_counter(self, name: str, deadline: float) -> int:
         """Return a counter of the leader; 0 if it reports none of this name."""
@@ -300,18 +296,17 @@ class ArchiveClient:
         return sum(each.value for each in reply.counts if each.name == name)
 
     async def choose_copies(self, copies: int, deadline: float) -> None:
-        """Accept this number of copies. A cluster that requires none has nothing to store."""
-        if await self.required_copies(deadline) not in (0, copies):
+        """Accept this number of copies."""
+        if await self.required_copies(deadline) != copies:
             message = ChooseArchiveCopies(self._endpoint.new_request(), copies)
             await self.expect_report(message, deadline, "choose the archive's copies")
 
     async def declare_wiped(
         self, units: Sequence[UnitId], archivers: Sequence[Address], deadline: float
     ) -> None:
-        """Have the cluster remember wiped servers, if it has the features of release 0.6."""
-        if await self.required_copies(deadline):
-            message = DeclareWiped(self._endpoint.new_request(), tuple(units), tuple(archivers))
-            await self.expect_report(message, deadline, "declare servers wiped")
+        """Have the cluster remember wiped servers."""
+        message = DeclareWiped(self._endpoint.new_request(), tuple(units), tuple(archivers))
+        await self.expect_report(message, deadline, "declare servers wiped")
 
     async def request_run(
         self, deadline: float, *, purges: bool = False, stream: StreamId | None = None

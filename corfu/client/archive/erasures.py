@@ -99,8 +99,8 @@ class ErasureClient:
     async def purge(self, wiped: Collection[str] = ()) -> None:
         """Return once no folder has what finished erasures removed (`purge-asks-every-folder`).
 
-        `wiped` has the ids of units and the addresses of archivers that need not answer. A
-        cluster with the features of release 0.6 remembers them for later purges.
+        `wiped` has the ids of units and the addresses of archivers that need not answer. The
+        cluster remembers them for later purges.
 
         Afterwards no group or queue delivers those records either.
         """

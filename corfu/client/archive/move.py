@@ -31,26 +31,13 @@ _PASSES_WITHOUT_PROGRESS_MAX = 2
 
 
 async def report_move(log: LogClient, deadline: float) -> ArchiveIs:
-    """Like `ArchiveClient.report_members`, with the move if the cluster can have one."""
-    if not await log.archive.required_copies(deadline):
-        return await log.archive.report_members(deadline)
-    return await _report(log, deadline)
-
-
-async def _report(log: LogClient, deadline: float) -> ArchiveIs:
+    """Like `ArchiveClient.report_members`, with the move."""
     message = GetArchiveMove(log.endpoint.new_request(), confirmed=True)
     return await log.archive.expect_report(message, deadline, "get the archive's state")
 
 
-async def require_upgrade(log: LogClient, deadline: float) -> None:
-    """Raise UsageError unless the cluster has the features of release 0.6."""
-    if not await log.archive.required_copies(deadline):
-        raise UsageError("the archive can move only after `corfu sequencer upgrade`")
-
-
 async def set_move(log: LogClient, store: str, deadline: float) -> None:
     """Start the move to `store`, in place of any other. With "", cancel the move."""
-    await require_upgrade(log, deadline)
     revision = (await log.archive.status(deadline)).config.revision + 1
     message = MoveArchive(log.endpoint.new_request(), revision, store)
     await log.archive.expect_report(message, deadline, "move the archive")
@@ -67,7 +54,7 @@ async def wait_until_moved(
     now, watcher = log.endpoint.now, _CopyWatcher(log)
     progress, moved_at = "", now()
     while True:
-        reply = await _report(log, now() + timeout_s)
+        reply = await report_move(log, now() + timeout_s)
         if [each.store for each in reply.members.move] != [store]:
             raise UsageError(f"somebody has cancelled the move to {store}: see corfu archive show")
         if reply.members.moves_to:

@@ -173,7 +173,7 @@ async def former_members(
     if placement is None or reply.status is None:
         return []
     others = set(addresses).difference(each.address for each in placement.members)
-    if not others or not await log.archive.required_copies(deadline):
+    if not others:
         return []
     departed = others.intersection((await log.archive.erasures(deadline)).departed_archivers)
     if departed and may_lack_every_copy(placement, reply.archivers, reply.status.number):

@@ -32,16 +32,12 @@ class HistoryBoundsClient:
         return (await self._directory.expect(HistoryBoundsAre, message, deadline, doing)).bounds
 
     async def keep(self, name: str, deadline: float) -> None:
-        """See `Backend.keep_history`. The cluster must have the features of release 0.6."""
+        """See `Backend.keep_history`."""
         message = KeepHistory(self._cluster.endpoint.new_request(), name)
         await self._directory.expect(HistoryKept, message, deadline, "keep a history")
 
-    async def report_gap(self, stream: StreamId, until: Offset, deadline: float) -> bool:
-        """Store that records are missing below `until`.
-
-        Returns False if the leader runs release 0.5, and `corfu sequencer upgrade` was never run.
-        """
+    async def report_gap(self, stream: StreamId, until: Offset, deadline: float) -> None:
+        """Store that records are missing below `until`."""
         message = ReportHistoryGap(self._cluster.endpoint.new_request(), stream, until)
         doing = "mark a history as incomplete"
-        reply = await self._directory.expect(HistoryBoundsAre, message, deadline, doing)
-        return reply.bounds.incomplete_until >= until
+        await self._directory.expect(HistoryBoundsAre, message, deadline, doing)

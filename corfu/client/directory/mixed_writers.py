@@ -1,8 +1,6 @@
 """A client's permission to use conditions on plain streams, and plain appends on guarded ones.
 
-A leader before release 0.5 would check a condition without regard to plain tokens, and a cluster of
-0.5 can return to such a leader until `corfu sequencer upgrade`. The permission is therefore given
-only after that command, and never expires (rule `mixed-needs-upgrade`).
+The permission never expires (rule `mixed-needs-upgrade`).
 """
 
 from __future__ import annotations

@@ -120,15 +120,11 @@ class Reader:
 
         Raises:
             UnavailableError: `deadline` has passed.
-            OldReplicaError: A unit is too old for this client.
         """
         if deadline is not None and self._endpoint.now() >= deadline:
             raise UnavailableError(f"read: no answer in time: {retry}{self._cluster.path_hint()}")
         self._cluster.retried()
         if not await self._cluster.refresh():
-            if backoff.ceiling_s > self._cluster.settings.backoff_s_min:
-                # Only a repeated failure suggests that a unit does not know the request.
-                self._cluster.check_unit_versions()
             await self._endpoint.sleep(backoff.next_s())
 
     async def windows(

@@ -136,8 +136,6 @@ class ArchivedPartitions:
 
     async def try_read_starts(self, keys: Sequence[PartitionKey]) -> list[int | None]:
         """Like `read_starts` with at most one query, so that no failing partition delays others."""
-        if not await self._queries.can_combine():
-            return [None] * len(keys)
         reads = [PartitionRead(*key, 0, 0, 0) for key in keys]
         pages = await self._queries.ask(PartitionPage, reads)
         return [
@@ -195,10 +193,6 @@ class ArchivedPartitions:
     async def _read_loop(self) -> None:
         while True:
             batch = await self._queue.get()
-            if len(batch.requests) > 1 and not await self._queries.can_combine():
-                for request in batch.requests:
-                    self._queue.put_nowait(batch._replace(requests=[request]))
-                continue
             if batch.topics in self._slow_topics:
                 self._slow_queue.put_nowait(batch)
                 continue

@@ -193,21 +193,14 @@ async def test_commits_of_a_former_worker_and_a_cancelled_move_are_refused(scena
 
 @pytest.mark.more
 @bucket_test()
-async def test_archiver_of_the_previous_release_takes_no_part_in_a_move(scenario):
+async def test_archiver_that_is_too_old_is_refused_and_takes_no_part_in_a_move(scenario):
     log = await in_folders(scenario, 1)
     old = replace(log.archive.archivers[0], id=bytes(16), version="0.1.1.dev20261231142953")
-
-    async def heartbeat():
-        message = ArchiverHeartbeat(log.endpoint.new_request(), old, False)
+    message = ArchiverHeartbeat(log.endpoint.new_request(), old, False)
+    with pytest.raises(UsageError, match=r"the archiver at .* runs a release before 0\.6"):
         await log.archive.expect_report(message, scenario.deadline(), "heartbeat")
-
-    await heartbeat()
-    with pytest.raises(UsageError, match="first upgrade these archivers"):
-        await set_move(log, URL, scenario.deadline())
-    await asyncio.sleep(6)
     await set_move(log, URL, scenario.deadline())
-    with pytest.raises(UsageError, match="upgrade this archiver"):
-        await heartbeat()
+    assert old.id not in {each.id for each in log.archive.archivers}
 
 
 @pytest.mark.more

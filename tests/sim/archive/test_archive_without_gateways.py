@@ -9,19 +9,17 @@ from corfu.archiver.worker import native_offsets
 from corfu.archiver.worker.checkpointer import Checkpointer
 from corfu.client.directory.trim_holds import release_trim_limit
 from corfu.cluster.archive_counts import COUNTS_CELL, missing_offsets_warning
-from corfu.cluster.features import ClusterFeature
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker import checkpoints
 from corfu.gateway.kafka.broker.commit_copier import CommitCopier
 from corfu.gateway.kafka.broker.headless import HeadlessBroker
 from corfu.gateway.pulsar.protocol.wire import Command
-from corfu.sequencer.handlers.directory import DirectoryHandler
 from corfu.tools.lab.sim.gateway.kafka_hosts import GatewayHost
+from tests.integration.releases import disk_of, unpacked
 from tests.sim.archive.cluster import ArchiveScenario, archive_test, fill, read
 from tests.sim.archive_store import bucket_test
 from tests.sim.archived_topics import consume, produce
 from tests.sim.backup import Restored, Source, ignore
-from tests.sim.cluster import leave_out_features
 from tests.sim.kafka_transactions import commit_without_copies, consumed, native, started
 from tests.sim.kinesis.site import kinesis_test
 from tests.sim.pulsar_site import Site
@@ -176,38 +174,25 @@ async def test_manifest_forgets_the_partitions_of_deleted_streams(scenario, monk
     await check_complete(scenario, log)
 
 
-@pytest.fixture
-def before_upgrade(monkeypatch):
-    """Leaders behave as those of release 0.5 do until `corfu sequencer upgrade`."""
-
-    def refuse(handler, message, sender, _now):
-        handler.refuse(message, sender, "counting Kafka offsets needs `corfu sequencer upgrade`")
-
-    leave_out_features(monkeypatch, ClusterFeature.RELEASE_0_5)
-    monkeypatch.setattr(DirectoryHandler, "_on_raise_cell", refuse)
-    return monkeypatch
-
-
 @pytest.mark.more
-@archive_test()
-async def test_records_archived_before_the_upgrade_are_reported_as_missing(
-    scenario, before_upgrade, caplog
-):
-    log = await scenario.archive_on()
-    await log.stream("a").append(b"old")
-    await scenario.run_archive(log)
-    end = await log.tail()
-    before_upgrade.undo()
-    for host in scenario.replicas:
-        host.kill()
-        host.start()
-    await log.stream("a").append(b"new")
-    await scenario.run_archive(log)
-    await start_gateway(scenario)
-    assert [each for each in await partitions(scenario) if each] == [{0: (None, b"new")}]
-    assert f"may miss records below log offset {end:,}" in caplog.text
-    await log.trim(end)
-    assert await warning_of(scenario, log) is None
+def test_records_archived_before_the_upgrade_are_reported_as_missing(tmp_path, caplog):
+    """In the stored cluster, of version 9, one record of "a" was archived without Kafka offsets."""
+
+    async def read_and_continue(scenario):
+        log, end = await scenario.log(), 65
+        await log.stream("a").append(b"new")
+        await scenario.run_archive(log)
+        assert [each.data for each in await read(log, "a")] == [b"old", b"new"]
+        await start_gateway(scenario)
+        assert [each for each in await partitions(scenario) if each] == [{0: (None, b"new")}]
+        assert f"may miss records below log offset {end:,}" in caplog.text
+        await log.trim(end)
+        assert await warning_of(scenario, log) is None
+
+    folder, scenario = unpacked("833f009a_uncounted", tmp_path), ArchiveScenario()
+    for host in (*scenario.replicas, *scenario.units, *scenario.archivers):
+        host.disk.restore(disk_of(folder / host.name).copy())
+    scenario.play(read_and_continue)
 
 
 @pytest.mark.more

@@ -7,11 +7,9 @@ from corfu.archiver.worker.compaction import Compaction
 from corfu.archiver.worker.publisher import Publisher
 from corfu.archiver.worker.rewriter import Rewriter
 from corfu.client.archive import client
-from corfu.errors import UsageError
 from corfu.formats import schema
 from corfu.messages import CommitManifest, ManifestCommit, StoredFile
 from corfu.sequencer.handlers import archive as handler
-from corfu.sequencer.settings import SequencerSettings
 from tests.sim.archive.cluster import archive_test
 
 pytestmark = [pytest.mark.more, pytest.mark.rule("commit-compares")]
@@ -111,19 +109,6 @@ async def test_new_compacted_stream_does_not_abort_a_commit(scenario, monkeypatc
     await scenario.run_archive(log)
     assert not pending
     assert len(rewritten) == 1
-
-
-@archive_test(sequencer=SequencerSettings(enable_all_features=False))
-async def test_commits_list_their_streams_until_the_cluster_is_upgraded(scenario, rewritten):
-    log, streams = await streams_in_one_file(scenario, 5)
-    await scenario.run_archive(log)
-    assert await values(streams) == [COMPACTED] * 5
-    assert len(rewritten) == 3
-
-    commit = ManifestCommit(1, StoredFile("m", 1, 1), 0, checked_revision=(1,))
-    message = CommitManifest(log.endpoint.new_request(), commit)
-    with pytest.raises(UsageError, match="corfu sequencer upgrade"):
-        await log.archive.expect_report(message, scenario.deadline(), "commit")
 
 
 def test_commit_with_a_checked_revision_matches_its_golden_vector():

@@ -12,7 +12,6 @@ from corfu.errors import TrimmedError
 from corfu.gateway.core.chunks import scan_kept
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker import recovery
-from corfu.sequencer.settings import SequencerSettings
 from corfu.tools.cli.data import reading
 from corfu.tools.cli.streams import stream as stream_command
 from corfu.tools.lab.sim.gateway.kafka_transactions import TOPIC
@@ -117,12 +116,6 @@ async def delete_beside_an_older_record(scenario):
     await delete_records(scenario, -1)
     await scenario.run_archive(log)
     return log
-
-
-@archive_test(gateways=1, sequencer=SequencerSettings(enable_all_features=False))
-async def test_partitions_get_no_cutoffs_until_the_cluster_is_upgraded(scenario):
-    log = await delete_beside_an_older_record(scenario)
-    assert await values(log, start=0) == [b"waiting", b"deleted"]
 
 
 @archive_test(gateways=1)

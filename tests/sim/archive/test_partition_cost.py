@@ -15,7 +15,6 @@ from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker import partition_queries, read_cache
 from corfu.gateway.kafka.handlers.offsets import EARLIEST, MAX_TIMESTAMP
 from corfu.gateway.kafka.state.errors import Code
-from corfu.sequencer.settings import SequencerSettings
 from tests.sim.archive.cluster import archive_test
 from tests.sim.archive_store import bucket_test
 from tests.sim.kafka_partitions import batch, batches_in, broker_of, fetch_all, restart
@@ -25,7 +24,6 @@ from tests.sim.pulsar_site import Site
 pytestmark = pytest.mark.more
 
 PARTITIONS, ROUNDS = range(40), 3
-NOT_UPGRADED = SequencerSettings(enable_all_features=False)
 BACKLOG = {n: [b"%a" % [n, round_] for round_ in range(ROUNDS)] for n in PARTITIONS}
 
 
@@ -233,42 +231,14 @@ async def test_small_results_skip_no_batch_of_interleaved_blocks(scenario, monke
 
 
 @archive_test(gateways=1, archivers=3, keys="on")
-async def test_queries_fail_over_and_are_separate_while_an_archiver_is_old(
-    scenario, counts, monkeypatch
-):
+async def test_combined_query_fails_over(scenario, counts):
     await scenario.run_archive(await write_backlog(scenario))
     host, archive = scenario.archivers[0], broker_of(scenario).log.archive
-
-    async def queries_of_backlog():
-        counts.clear()
-        assert await read_backlog(scenario) == BACKLOG
-        return counts["ReadPartitions"], counts["ReadPartition"]
-
     archive._preferred = host.address
     host.kill()
-    assert await queries_of_backlog() == (1, 0)
-    monkeypatch.setattr(process, "installed_version", lambda: "0.1.0")
-    host.start()
-    await asyncio.sleep(3)
-    await archive.report(scenario.deadline())
-    assert await queries_of_backlog() == (0, len(PARTITIONS))
-    host.kill()
-    await asyncio.sleep(15)
-    assert await queries_of_backlog() == (1, 0)
-
-
-@archive_test(gateways=1, sequencer=NOT_UPGRADED)
-async def test_queries_are_separate_until_the_cluster_is_upgraded(scenario, counts):
-    await scenario.run_archive(await write_backlog(scenario))
+    counts.clear()
     assert await read_backlog(scenario) == BACKLOG
-    assert await offsets_at(scenario, 1) == {1}
-    assert counts["SeekPartition"] == len(PARTITIONS)
-    assert counts["ReadPartitions"] == counts["SeekPartitions"] == 0
-    for host in scenario.archivers:
-        host.kill()
-    log = broker_of(scenario).log
-    async with asyncio.timeout(2 * (partition_queries.request_deadline(log) - log.endpoint.now())):
-        assert await offsets_at(scenario, EARLIEST) == {-1}
+    assert (counts["ReadPartitions"], counts["ReadPartition"]) == (1, 0)
 
 
 @archive_test(gateways=1)
@@ -308,16 +278,6 @@ async def test_search_in_a_slow_store_continues_in_further_queries(scenario, mon
     monkeypatch.setattr(partition_reads, "_AHEAD_BYTES", 0)
     scenario.bucket.latency_s = 0.4
     assert await offsets_at(scenario, 0) == {0}
-
-
-@bucket_test(gateways=1, sequencer=NOT_UPGRADED)
-async def test_missing_file_delays_no_separate_query(scenario):
-    missing, _ = await write_two_files(scenario)
-    scenario.bucket.faults[missing] = "missing"
-    await scenario.restart_archivers()
-    async with asyncio.timeout(2):
-        parts = await fetch_all(scenario, dict.fromkeys(PARTITIONS, 0), max_wait_ms=500)
-    assert any(each.records for each in parts)
 
 
 @bucket_test(gateways=1)

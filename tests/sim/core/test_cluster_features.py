@@ -8,19 +8,17 @@ import pytest
 
 from corfu.cluster.features import NEWEST_VERSION, OLDEST_VERSION, ClusterFeature
 from corfu.cluster.goals import Goal, GoalKind
-from corfu.cluster.version_skew import VERSION_REPLY_S, is_old_replica, is_old_unit, skew_text
-from corfu.core.effects import Send
+from corfu.cluster.version_skew import VERSION_REPLY_S, is_old_replica, runs_old_release, skew_text
 from corfu.errors import UnavailableError
 from corfu.messages import (
-    FEATURE_FAN_OUT,
     Accept,
     AllowMixedWriters,
     Chosen,
     DirectoryIs,
     EnableFeatures,
-    FeaturesAre,
     FindStreams,
     GetDirectory,
+    Inspect,
     KeyHash,
     Rejection,
     Shape,
@@ -28,7 +26,6 @@ from corfu.messages import (
 from corfu.sequencer.handlers.features import INITIAL_FEATURES
 from corfu.sequencer.paxos.storage import FORMAT_VERSION_MAX, IDENTITY_NAME
 from corfu.sequencer.settings import SequencerSettings
-from corfu.storage_units.unit import StorageUnit
 from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.lab.sim.first_offset import start_log_at
@@ -222,29 +219,35 @@ async def test_replica_is_admitted_only_with_every_enabled_feature(world):
     assert (await set_goal(cluster, goal, 8.0)).accepted
 
 
-@pytest.mark.more
+def inspection(request):
+    return Inspect(request, 0, 1)
+
+
 @pytest.mark.rule("one-release-apart")
-@cluster_test(units_per_chain=3)
-async def test_old_unit_is_left_out_of_its_chain_until_it_is_upgraded(world, monkeypatch):
-    def reply_as_release_0_4(_unit, message, sender, _now):
-        return [Send(sender, FeaturesAre(message.request, FEATURE_FAN_OUT), ordered=False)]
+@pytest.mark.parametrize(
+    ("version", "is_old"),
+    [("0.1.1.dev20261231142953", True), ("0.6.0", False), ("0.10.0", False), ("unknown", False)],
+)
+@cluster_test()
+async def test_start_check_compares_the_version_of_a_running_server(world, version, is_old):
+    network, (unit,) = (await world.log()).endpoint, world.units
+    unit.process._driver._version = version
+    assert await runs_old_release(network, unit.address, inspection) is is_old
+    unit.kill()
+    assert not await runs_old_release(network, unit.address, inspection)
 
-    def chain():
-        return {*world.leader.process.core.state.active.open_segment.chains[0]}
 
-    log, old = await world.log(), world.units[2]
-    await log.append(b"first")
-    # Only a unit that starts from now on gets this handler.
-    monkeypatch.setattr(StorageUnit, "_get_features", reply_as_release_0_4)
-    await restart(old)
-    for _ in range(30):
-        await asyncio.sleep(1)
-        await log.append(b"x", timeout=2)
-        assert chain() == {1, 2}
-    assert logged(world.replicas, skew_text([f"unit 3 at {old.address}"]))
+@pytest.mark.rule("one-release-apart")
+@cluster_test()
+async def test_start_check_takes_a_server_without_a_version_for_old(world, monkeypatch):
+    network, (unit,) = (await world.log()).endpoint, world.units
+    driver = unit.process._driver
+    monkeypatch.setattr(driver, "_counts", lambda: ())
+    assert await runs_old_release(network, unit.address, inspection)
     monkeypatch.undo()
-    await restart(old)
-    await until(lambda: chain() == {1, 2, 3}, 30)
+    assert not await runs_old_release(network, unit.address, inspection)
+    monkeypatch.setattr(driver, "_handle_intercepted", lambda *_: None)
+    assert await runs_old_release(network, unit.address, inspection)
 
 
 @pytest.mark.more
@@ -257,8 +260,9 @@ async def test_current_server_behind_a_slow_and_lossy_link_is_not_taken_for_old(
     world.network.settings = NetworkSettings(
         loss=loss, delay_s_min=0.9 * delay_s, delay_s_max=1.1 * delay_s
     )
-    checks = (is_old_replica, world.replicas[0]), (is_old_unit, world.units[0])
-    found = [await check(network, host.address) for check, host in checks for _ in range(40)]
+    found = [await is_old_replica(network, world.replicas[0].address) for _ in range(40)]
+    for _ in range(40):
+        assert not await runs_old_release(network, world.units[0].address, inspection)
     assert True not in found
     assert found.count(False) > len(found) / 2
 

@@ -1,4 +1,4 @@
-"""A client refuses servers that are more than one release older, and names the remedy."""
+"""A client refuses replicas that are more than one release older, and names the remedy."""
 
 import pickle
 from contextlib import suppress
@@ -6,18 +6,14 @@ from contextlib import suppress
 import pytest
 
 from corfu.cluster.features import OLDEST_VERSION
-from corfu.cluster.version_skew import is_old_unit
 from corfu.errors import OldReplicaError, UnavailableError
-from corfu.link import core
-from corfu.messages import KIND_OF, FindGuarded, GetDirectory, GetFeatures, GetTotals, ReadKeyed
-from corfu.storage_units import unit
+from corfu.messages import FindGuarded, GetDirectory
 from corfu.tools.cli.clients.admin_client import AdminClient
-from corfu.tools.lab.sim.options import RELIABLE_NETWORK
-from tests.sim.cluster import ClusterScenario, cluster_test, keyed_test, report_version
+from tests.sim.cluster import cluster_test, report_version
 
 pytestmark = pytest.mark.rule("client-refuses-old-servers")
 
-REMEDY = "before 0.5.*upgrade the servers to 0.5 first, or stop all of them and start 0.6"
+REMEDY = "before 0.6.*upgrade the servers to 0.6 first, or stop all of them and start 0.7"
 
 
 def ignore(host, *kinds):
@@ -25,14 +21,14 @@ def ignore(host, *kinds):
         host.process.core._handlers[kind] = lambda *_: []
 
 
-def make_old(replica, release="0.4"):
+def make_old(replica, release="0.5"):
     if release == "0.1":
         ignore(replica, GetDirectory)
     else:
         report_version(replica, OLDEST_VERSION - 1)
 
 
-@pytest.mark.parametrize("release", ["0.1", "0.4"])
+@pytest.mark.parametrize("release", ["0.1", "0.5"])
 @cluster_test()
 async def test_open_names_an_old_leader(world, release):
     await world.log()
@@ -47,19 +43,6 @@ async def test_open_names_an_old_leader(world, release):
     assert name.endswith(f" at {world.leader.address}")
     copy = pickle.loads(pickle.dumps(caught.value))
     assert (str(copy), copy.replicas) == (str(caught.value), (name,))
-
-
-@pytest.mark.parametrize("keys", ["off", "on"])
-def test_open_waits_for_no_timeout_with_replicas_of_the_last_release(monkeypatch, keys):
-    async def steps(world):
-        await world.log()
-        for _ in range(5):
-            began = world.loop.now
-            await world.log()
-            assert world.loop.now - began < 0.003
-
-    monkeypatch.setattr(core, "_DISCOVERY_KINDS", core._DISCOVERY_KINDS - {KIND_OF[GetDirectory]})
-    ClusterScenario(keys=keys, network=RELIABLE_NETWORK).play(steps)
 
 
 @cluster_test()
@@ -123,27 +106,3 @@ async def test_timeout_after_a_downgrade_names_the_leader_until_it_is_upgraded(w
     ignore(leader, FindGuarded)
     with pytest.raises(UnavailableError, match="no leader answered in time"):
         await log.guarded.find(["t"], world.within(3))
-
-
-@pytest.mark.more
-@pytest.mark.parametrize("release", ["0.2", "0.4"])
-@keyed_test(native_share=0.0)
-async def test_follower_of_an_old_unit_ends_with_an_error(world, monkeypatch, release):
-    log = await world.log()
-    await log.stream("s").append(b"x", key="k")
-    monkeypatch.setattr(unit, "FEATURE_PARTIAL", 0)
-    for host in world.units:
-        ignore(host, ReadKeyed, GetTotals, *([GetFeatures] if release == "0.2" else []))
-    with pytest.raises(OldReplicaError, match=rf"^unit \d+ at .*{REMEDY}"):
-        await anext(log.stream("s").follow(0, key="k"))
-
-
-@cluster_test(older_share=1.0)
-async def test_unit_without_offers_is_not_taken_for_an_old_one(world):
-    log, (host,) = await world.log(), world.units
-    assert await is_old_unit(log.endpoint, host.address) is False
-    # This is how release 0.5 behaves with that setting.
-    ignore(host, GetFeatures)
-    assert await is_old_unit(log.endpoint, host.address) is False
-    host.kill()
-    assert await is_old_unit(log.endpoint, host.address) is None

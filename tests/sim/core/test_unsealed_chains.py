@@ -8,7 +8,6 @@ from corfu.cluster.goals import Goal, GoalKind, GoalStatus
 from corfu.errors import AppendError, UnavailableError
 from corfu.health.summary import down_chains
 from corfu.messages import Fill, Refused
-from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.unsealed import unsealed_units
 from corfu.storage_units.handlers import control
 from corfu.storage_units.storage import store
@@ -378,16 +377,6 @@ async def test_last_copy_of_the_closed_offsets_serves_them_and_blocks_no_epoch(w
     await log.append(b"y", timeout=20)
     await asyncio.sleep(3)
     assert (await anext(aiter(log.scan(first, timeout=2)))).data == b"x"
-
-
-@pytest.mark.more
-@cluster_test(**TWO_CHAINS, sequencer=SequencerSettings(enable_all_features=False))
-async def test_live_chain_is_closed_only_after_the_upgrade(world):
-    log, first = await with_entries_of_the_outage(world)
-    assert not state(world).closed_for
-    await log.directory.enable_features(world.within())
-    await until(lambda: state(world).closed_until_of(1) > first.offset + 4, 10)
-    await assert_recovers(world, log, [b"x"] * 5)
 
 
 @pytest.mark.more

@@ -6,8 +6,8 @@ import pytest
 
 from corfu.client.archive.placement import former_members
 from corfu.cluster.goals import GoalKind
-from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.commands import apply_command
+from corfu.sequencer.state.directory import Directory
 from corfu.sequencer.state.model import AddGoal
 from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.cli.clients.goal_client import new_goal, set_goal
@@ -24,7 +24,7 @@ async def status_json(world):
     return status.as_json(await status.report_of(client, cluster, 2))
 
 
-@cluster_test(replicas=1, units_per_chain=3, sequencer=SequencerSettings(enable_all_features=False))
+@cluster_test(replicas=1, units_per_chain=3)
 async def test_unit_is_drained_after_it_has_left_the_layout(world):
     log = await world.log()
     await log.append(b"x")
@@ -33,9 +33,8 @@ async def test_unit_is_drained_after_it_has_left_the_layout(world):
     await until(lambda: core.state.left, 10)
     assert (await status_json(world))["departed_units"] == [3]
     goal = new_goal(GoalKind.DRAIN_UNIT, 3)
-    assert "sequencer upgrade" in (await set_goal(cluster, goal, 5, dry_run=True)).reason
-    assert not apply_command(core.state, core.directory, 0, AddGoal(goal))[1].accepted
-    await log.directory.enable_features(world.within())
+    # The replicas of a log without the features of release 0.6 have rejected this command.
+    assert not apply_command(core.state, Directory(), 0, AddGoal(goal))[1].accepted
     assert (await set_goal(cluster, goal, 5)).accepted
     await asyncio.sleep(2)
     found = await status_json(world)

@@ -6,7 +6,6 @@ import pytest
 
 from corfu.errors import UsageError
 from corfu.messages import LAST_ID_COUNTERS, DirectoryIs, ReserveServerIds
-from corfu.sequencer.settings import SequencerSettings
 from tests.sim.cluster import cluster_test
 
 
@@ -35,13 +34,3 @@ async def test_one_of_two_operators_gets_an_id_and_may_repeat_its_request(world)
     assert last_ids(world) == [3, 3]
     await reserve(world, loser, (4,))
     assert last_ids(world) == [4, 3]
-
-
-@cluster_test(sequencer=SequencerSettings(enable_all_features=False))
-async def test_upgraded_cluster_reserves_nothing_until_its_features_are_enabled(world):
-    log = await world.log()
-    with pytest.raises(UsageError, match="corfu sequencer upgrade"):
-        await reserve(world, log, units=(2,))
-    assert last_ids(world) == [None, None]
-    await log.directory.enable_features(world.within())
-    await reserve(world, log, units=(2,))

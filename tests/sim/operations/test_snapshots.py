@@ -6,7 +6,7 @@ from collections import Counter
 import pytest
 from rich.console import Console
 
-from corfu.messages import GetCounts, GetDirectory, GetFeatures, GetServer, GetTotals, Inspect
+from corfu.messages import GetDirectory, GetFeatures, GetServer, Inspect
 from corfu.ports import UnansweredError
 from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.cli.cluster import status, top
@@ -15,7 +15,7 @@ from corfu.tools.cli.reports.snapshot_json import snapshot_json
 from corfu.tools.console.metrics import exposition
 from corfu.tools.lab.sim.machine.network import PathFault
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
-from tests.sim.cluster import cluster_test, report_version
+from tests.sim.cluster import cluster_test
 from tests.sim.gateways import scenario_test
 
 pytestmark = pytest.mark.more
@@ -142,21 +142,24 @@ async def test_stopped_unit_is_reported_as_stopped_and_not_as_old(world):
 @cluster_test(**CHAIN)
 async def test_replica_is_a_problem_if_it_is_more_than_one_release_behind(world):
     await asyncio.sleep(4)
-    report_version(world.follower, 11)
+    world.follower.process._driver._version = "0.6.0"
     assert await Poller(world).problems() == []
-    report_version(world.follower, 10)
+    world.follower.process._driver._version = "0.1.1.dev20261231142953"
     (problem,) = await Poller(world).problems()
     assert problem.startswith(f"replica {world.follower.name[-1]} (version ")
     assert "runs a release before 0.6" in problem
 
 
 @cluster_test(**CHAIN)
-async def test_servers_that_ignore_all_newer_requests_are_of_the_first_release(world):
+async def test_servers_whose_counters_have_no_version_are_too_old(world):
+    def remove_version(driver):
+        counts = driver._counts
+        driver._counts = lambda: tuple(e for e in counts() if not e.name.startswith("version_"))
+
     await asyncio.sleep(4)
-    newer = GetCounts, GetDirectory, GetFeatures, GetServer, GetTotals
-    poller = Poller(
-        world, ignored=dict.fromkeys((world.follower.address, world.units[0].address), newer)
-    )
+    for host in (world.follower, world.units[0]):
+        remove_version(host.process._driver)
+    poller = Poller(world)
     assert [
         each.partition(" runs a release before 0.6")[0] for each in await poller.problems()
     ] == [

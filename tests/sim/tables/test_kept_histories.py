@@ -165,10 +165,3 @@ async def test_writer_key_keeps_a_stream_and_a_reader_key_does_not(site, role):
     key = parse_key((await keys.create(role, "app", scenario.deadline())).key)
     assert await history(await scenario.gateway_log(key).open()) == [b"placed"]
     assert (await state_of(scenario, log, "orders")).is_kept_forever == (role is Role.WRITER)
-
-
-@archive_test(sequencer=SequencerSettings(enable_all_features=False))
-async def test_cluster_that_is_not_upgraded_gets_no_request(scenario):
-    log = await scenario.archive_on()
-    assert await log.transact(pay, "old")
-    assert not (await state_of(scenario, log, "invoices")).is_kept_forever

@@ -109,9 +109,6 @@ class Leader:
     async def erasures(self, _):
         return SimpleNamespace(pending=())
 
-    async def is_upgraded(self, _):
-        return True
-
     async def expect_report(self, message, *_):
         if isinstance(message, m.UpdateStreams):
             starts = message.updates.starts

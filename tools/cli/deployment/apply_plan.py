@@ -365,7 +365,7 @@ def _retire_departed_archivers(leaving: Sequence[Server], status: ClusterStatus)
     """Retire the leaving archivers that have left the placement, or they could rejoin it."""
     addresses = status.departed_archivers
     departed = [each for each in leaving if each.role == "archiver" and each.address in addresses]
-    if not departed or not status.can_retire_departed:
+    if not departed:
         return None
     retired = [each.address for each in departed]
     return _command(
@@ -450,7 +450,7 @@ class _ChainPlanner:
         """Drain a leaving spare or departed unit, so that the leader never chooses it again."""
         status = self._status
         registered = {each.id for each in status.units}
-        known = registered.union(status.departed_units if status.can_retire_departed else ())
+        known = registered | status.departed_units
         for id_ in sorted((self._leaving & known) - status.used - status.drained):
             predicted = replace(status, drained=status.drained | {id_})
             text = f"stop using the {'spare' if id_ in registered else 'failed unit'} {id_}"

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 
 from corfu.errors import UsageError
 from corfu.health.summary import percent
+from corfu.messages import LAST_ID_COUNTERS
 from corfu.sequencer.state.model import decode_bootstrap
 from corfu.text.display import duration_text
 from corfu.tools.cli.common.failure import CommandError, Status
@@ -147,7 +148,7 @@ class Applier:
             each.name
             for each in self.inventory.servers
             if each.phase is Phase.NEW and each.name not in self._stored_names
-            if each.role in self.status.last_ids
+            if each.role in LAST_ID_COUNTERS
         ]
         if names and (done := self._deployment.platform.corfu("deploy", "reserve", *names)).status:
             text = f"cannot add {', '.join(names)}: {done.error}. Nothing was changed"
@@ -210,12 +211,6 @@ class Applier:
             raise UsageError(
                 f"the folder belongs to cluster {own}, but cluster {status.cluster_id} runs at its "
                 "addresses: give that cluster's folder with --folder"
-            )
-        is_old_leader = status.has_archive is not None and status.can_upgrade is None
-        if is_old_leader or status.wanted.min_replicas is None:
-            raise UsageError(
-                "the servers do not support corfu deploy apply: upgrade them with "
-                "corfu deploy restart"
             )
         servers = with_joined(self.inventory.servers, status)
         self.inventory = replace(self.inventory, servers=servers)

@@ -32,11 +32,11 @@ class RetiredChain(Struct, frozen=True):
 
 
 class Wanted(Struct, frozen=True):
-    """The configured numbers of chains and copies. Older releases omit `min_replicas`."""
+    """The configured numbers of chains and copies."""
 
     chains: int
     replicas: int
-    min_replicas: int | None = None
+    min_replicas: int
 
 
 class Rebuild(Struct, frozen=True):
@@ -105,13 +105,11 @@ class ClusterStatus(Struct, frozen=True):
 
     Attributes:
         chains: The chains that are not retired, including those that are full.
-        can_upgrade: None if the leader is too old to change the size of a cluster.
         released: The units that have just left a chain, and are about to register as spares.
         left: The units that have failed, and are no longer in the layout.
         departed_units: The ids of all such units, also if the layout history no longer has them.
         departed_archivers: The archivers that have failed and left the placement, unless retired.
-        last_ids: The highest id that replicas and units have used or reserved, by role. It is empty
-            until `corfu sequencer upgrade` has enabled reservations.
+        last_ids: The highest id that replicas and units have used or reserved, by role.
     """
 
     cluster_id: str
@@ -134,18 +132,12 @@ class ClusterStatus(Struct, frozen=True):
     archive: Archive | None = None
     idle_archive: IdleArchive | None = None
     has_archive: bool | None = None
-    can_upgrade: bool | None = None
     last_ids: dict[str, int] = {}
 
     @property
     def is_complete(self) -> bool:
         """Whether a leader has responded. A lost reply must not suggest that the archive is off."""
         return self.leader is not None and (self.archive is not None or self.has_archive is False)
-
-    @property
-    def can_retire_departed(self) -> bool:
-        """Whether departed servers can be drained or retired. See `last_ids`."""
-        return bool(self.last_ids)
 
     @property
     def members(self) -> dict[str, Member]:

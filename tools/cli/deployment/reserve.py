@@ -23,8 +23,7 @@ Examples:
   corfu deploy reserve storage-7 sequencer-4
 
 corfu deploy apply runs this before it formats a server. Each id must be higher than all that its
-role has used or reserved, or else none is reserved. An upgraded cluster first needs corfu sequencer
-upgrade.
+role has used or reserved, or else none is reserved.
 """
 )
 @click.argument("servers", nargs=-1, required=True, metavar="ROLE-ID...")

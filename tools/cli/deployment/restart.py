@@ -141,7 +141,7 @@ def restart(
         platform = kind(plan.hosts_with("is_used"), placement.cluster, ssh, wait_s, sudo=sudo)
     rolling = rolling_restart(platform, wait_s, ignore)
     with exit_on_sigterm():
-        services = rolling.plan(skip)
+        services = rolling.plan(skip, wheel or image)
         if not dry_run:
             rolling.run(services, wheel or image)
     if output == "json":

@@ -13,7 +13,7 @@ from corfu.health.summary import SILENT_MS
 from corfu.refusals import reports_loss
 from corfu.text.display import duration_text
 from corfu.tools.cli.common.failure import CommandError, Status
-from corfu.version import is_too_old
+from corfu.version import OLDEST_RELEASE, is_too_old, release_of
 
 SERVERS = ("sequencer", "storage", "archiver")
 _CLIENTS = ("mirror", "backup", "console")
@@ -118,6 +118,7 @@ class _Status(_Replicas, frozen=True):
     drained: list[int]
     gateways: Sequence[_Process] = ()
     archive: _Archive | None = None
+    can_upgrade: bool | None = None
 
     @property
     def servers(self) -> dict[str, _Member]:
@@ -136,6 +137,25 @@ class _Status(_Replicas, frozen=True):
         # The status of releases 0.1 and 0.2 has no versions.
         return [name for name, v in versions.items() if v is msgspec.UNSET or is_too_old(v)]
 
+    @property
+    def upgrade_obstacle(self) -> str | None:
+        """Why the features of the previous release may be missing; None if they are enabled."""
+        version = next((each.version for each in self.replicas if each.id == self.leader), None)
+        release = release_of(version or None)
+        # A leader of a later release enables them itself, and `can_upgrade` means its own features.
+        if self.can_upgrade is False or (release is not None and release > OLDEST_RELEASE):
+            return None
+        if self.can_upgrade is None:
+            return (
+                "no leader reports whether the features of release 0.6 are enabled: wait until "
+                "corfu status shows a leader, and run this command again"
+            )
+        return (
+            "the cluster has not finished its upgrade to release 0.6: first run "
+            "`corfu sequencer upgrade` with that release's corfu, or upgrade with all servers "
+            "stopped (see docs/operate/upgrades.md)"
+        )
+
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class RollingRestart:
@@ -153,23 +173,25 @@ class RollingRestart:
     sleep: Callable[[float], None]
     report: Callable[[str], None]
 
-    def plan(self, skipped: Sequence[str]) -> list[Service]:
+    def plan(self, skipped: Sequence[str], release: str | None) -> list[Service]:
         """Return the services in the order of their restarts.
 
         Raises:
-            CommandError: A server is too old, a replica or unit has no service, or the cluster
-                does not respond.
+            CommandError: A server is too old, the cluster is not ready for a new `release`, a
+                replica or unit has no service, or the cluster does not respond.
         """
         services = self.platform.services()
         status = self.query(_Status, "status")
         if old := status.old_servers:
             raise CommandError(
-                f"these servers are older than release 0.5: {', '.join(old)}. Servers may be at "
-                "most one release apart, so first upgrade to 0.5 with that release's corfu, or "
-                "upgrade with all servers stopped (see docs/operate/older-releases.md). Nothing "
-                "was restarted",
+                f"these servers are older than release 0.6: {', '.join(old)}. Servers may be at "
+                "most one release apart, so first upgrade to 0.6 with that release's corfu, or "
+                "upgrade with all servers stopped (see docs/operate/upgrades.md). Nothing was "
+                "restarted",
                 Status.NO,
             )
+        if release is not None and (obstacle := status.upgrade_obstacle):
+            raise CommandError(f"{obstacle}. Nothing was restarted", Status.NO)
         names, servers = {each.name for each in services}, status.servers
         if unknown := sorted({*skipped} - names - {*servers}):
             text = f"cannot skip {unknown[0]}: the services are {', '.join(sorted(names))}"

@@ -89,7 +89,6 @@ from .limit_status import with_limits
 from .version_status import (
     ServerVersion,
     Versions,
-    find_unsupported,
     find_versions,
     server_versions,
     with_unsupported_servers,
@@ -160,13 +159,11 @@ class Probes:
         at: Time at which they ended, on the driver's clock.
         path_problems: Descriptions of the servers that the caller does not reach, but others do.
         answer_s: The median response time of each unit that responded.
-        unsupported: The servers whose replies show that they are too old.
     """
 
     at: float = 0.0
     path_problems: tuple[str, ...] = ()
     answer_s: Mapping[Address, float] = field(default_factory=dict)
-    unsupported: frozenset[Address] = frozenset()
 
 
 @dataclass(frozen=True, slots=True)
@@ -287,7 +284,7 @@ class ClusterSnapshot:
 
 _CHECKS: tuple[Callable[[Health, ClusterSnapshot], Health], ...] = (
     lambda health, of: replace(health, problems=(*health.problems, *of.probes.path_problems)),
-    lambda health, of: with_unsupported_servers(health, of.running, of.probes.unsupported),
+    lambda health, of: with_unsupported_servers(health, of.running, of.counts),
     lambda health, of: with_degraded_units(health, of.counts),
     lambda health, of: with_disk_usage(health, of.counts, of.folder_archivers),
     lambda health, of: with_overload(health, of.counts, of.commit_s),
@@ -470,12 +467,11 @@ async def _probes(
         and _running(before.health) == _running(health)
     ):
         return before.probes
-    problems, answer_s, unsupported = await asyncio.gather(
+    problems, answer_s = await asyncio.gather(
         path_problems(client, health, budget_s),
         client.response_times([each.address for each in health.best.units if is_up(each)]),
-        find_unsupported(client, health),
     )
-    return Probes(client.driver.now(), problems, answer_s, unsupported)
+    return Probes(client.driver.now(), problems, answer_s)
 
 
 async def _ask_servers(client: AdminClient, health: Health, probes: Probes) -> ClusterSnapshot:

@@ -2,25 +2,22 @@
 
 from __future__ import annotations
 
-import asyncio
-from collections.abc import Collection, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
-from itertools import compress
 from typing import NamedTuple
 
-from corfu.cluster.version_skew import is_old_replica, is_old_unit, skew_text
+from corfu.cluster.version_skew import package_version, skew_text
 from corfu.gateway.kafka.state.levels import name_in_label
 from corfu.gateway.kafka.state.versions import stored_versions
 from corfu.health.summary import Health, is_up
 from corfu.messages import ArchiverInfo, Cell, MemberStatus
 from corfu.text.escaping import escape_name
-from corfu.tools.cli.clients.admin_client import AdminClient, Counts, leader_with
+from corfu.tools.cli.clients.admin_client import Counts, leader_with
 from corfu.types import Address
-from corfu.version import UNKNOWN_VERSION, VERSION_COUNTER_PREFIX, is_too_old
+from corfu.version import UNKNOWN_VERSION, is_too_old
 
 _UPGRADE_NOTE = (
-    "features such as repairs while a chain is down are off: once all replicas run this version, "
-    "run `corfu sequencer upgrade`"
+    "the features of this release are off: once all replicas run it, run `corfu sequencer upgrade`"
 )
 
 
@@ -38,12 +35,8 @@ def find_versions(
     cells: Sequence[Cell],
 ) -> Versions:
     """Return the versions in the servers' counters and in the directory's cells."""
-    servers = {
-        address: name.removeprefix(VERSION_COUNTER_PREFIX)
-        for address, counters in counts.items()
-        for name in counters
-        if name.startswith(VERSION_COUNTER_PREFIX)
-    }
+    found = {address: package_version(counters) for address, counters in counts.items()}
+    servers = {address: version for address, version in found.items() if version is not None}
     stored = stored_versions(cells)
     names = sorted(name_in_label(each.label) for each in gateways if each.label)
     return Versions(servers, {name: stored.get(name) for name in names})
@@ -91,28 +84,14 @@ def _listed(role: str, names: list[str]) -> str:
     return f"{role}{'s' if len(names) > 1 else ''} {', '.join(names)}"
 
 
-async def find_unsupported(client: AdminClient, health: Health) -> frozenset[Address]:
-    """Return the replicas and units whose replies show that they are too old.
-
-    This finds those whose package version is missing, as in release 0.1, or identifies no release.
-    """
-    replicas = [each.address for each in health.replicas if each.answer is not None]
-    units = [each.address for each in health.best.units if is_up(each)]
-    found = await asyncio.gather(
-        *(is_old_replica(client.driver, each) for each in replicas),
-        *(is_old_unit(client.driver, each) for each in units),
-    )
-    return frozenset(compress((*replicas, *units), found))
-
-
 def with_unsupported_servers(
-    health: Health, servers: Iterable[ServerVersion], known: Collection[Address]
+    health: Health, servers: Iterable[ServerVersion], counts: Counts
 ) -> Health:
-    """Add a problem for each server that is too old by its version, or is `known` to be."""
+    """Add a problem for each server whose version is too old, or is missing in its counters."""
     found = [
         skew_text([f"{each.role} {each.name} (version {each.version or UNKNOWN_VERSION})"])
         for each in servers
-        if each.address in known or is_too_old(each.version)
+        if is_too_old(each.version) or (each.version is None and each.address in counts)
     ]
     return replace(health, problems=(*health.problems, *found))
 

@@ -59,7 +59,6 @@ class ErasureAuditor:
         stopped = [name for name, host in hosts.items() if not host.running]
         deadline = now() + world.options.settle_s
         client = ErasureClient(log.archive, Waiter(now, deadline))
-        is_remembered = self.destroyed_archivers and await log.archive.required_copies(deadline)
         await client.purge_erased(None, [*stopped, *self.destroyed_archivers])
         for host in (host for name, host in hosts.items() if values and name not in stopped):
             for file in host.disk.names():
@@ -67,8 +66,8 @@ class ErasureAuditor:
                 if left := [value for value in values if value in content]:
                     raise RuleBroken(f"purged: {file} of {host.name} still has {left[0]!r:.40}")
             world.count("folders searched for erased values")
-        if is_remembered:
-            # Rule `gone-stays-gone`: after the upgrade, an operator names each server only once.
+        if self.destroyed_archivers:
+            # Rule `gone-stays-gone`: an operator names each server only once.
             client = ErasureClient(log.archive, Waiter(now, now() + world.options.settle_s))
             await client.purge_erased(None, stopped)
             world.count("purges without the destroyed archivers")

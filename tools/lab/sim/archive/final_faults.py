@@ -19,7 +19,7 @@ from corfu.sequencer.handlers.archive import ARCHIVER_DEAD_S
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
 from corfu.tools.lab.sim.fault.base import Faults
 from corfu.tools.lab.sim.fault.client_processes import open_log, repeat_on_error
-from corfu.tools.lab.sim.fault.final_faults import TIMEOUT_S, check_readable, is_upgraded
+from corfu.tools.lab.sim.fault.final_faults import TIMEOUT_S, check_readable
 from corfu.tools.lab.sim.machine.disk import FolderCopy
 from corfu.tools.lab.sim.world import Host, World
 from corfu.types import Position
@@ -41,10 +41,7 @@ class FinalArchiveFaults(Faults):
         self._auditor = auditor
 
     async def unevicted_file_lost(self, rng: random.Random) -> None:
-        """Remove or damage the files above the trim mark, and delete another stream.
-
-        Before an upgrade, only the loss of a stopped archiver's files is noticed in time.
-        """
+        """Remove or damage the files above the trim mark, and delete another stream."""
         world, files = self._world, self._files
         async with await open_log(world) as log:
             deadline = log.endpoint.now() + TIMEOUT_S
@@ -54,14 +51,14 @@ class FinalArchiveFaults(Faults):
             position = await log.stream("final-kept").append(data := rng.randbytes(8))
             await log.stream("final-deleted").append(b"deleted")
             await _run_archive(log, purges=False)
-            choices, verifies = random.Random(data), await is_upgraded(world)  # noqa: S311
-            if not verifies or choices.random() < 0.25:
+            choices = random.Random(data)  # noqa: S311
+            if choices.random() < 0.25:
                 self._stop_archivers()
             await asyncio.sleep(ARCHIVER_DEAD_S + rng.uniform(1, 8))
             mark = self._auditor.trim_mark.last
             lost = [f for f, _ in self._auditor.data_files_from(mark) if f.start >= mark]
             for file in lost:
-                flips = verifies and choices.random() < 0.5
+                flips = choices.random() < 0.5
                 self._destroy(file.stored, choices.randrange(file.stored.size) if flips else None)
             files.destroyed += lost
             with suppress(UnavailableError):
@@ -81,7 +78,7 @@ class FinalArchiveFaults(Faults):
         world, placement = self._world, self._files.placement.state
         grace_s = world.options.sequencer.archiver_grace_s
         has_surplus = placement is not None and len(placement.active) > placement.copies
-        if not has_surplus or grace_s > TIMEOUT_S or not await is_upgraded(world):
+        if not has_surplus or grace_s > TIMEOUT_S:
             return
         world.count("retired_archiver_returns")
         host = rng.choice(self._owners())

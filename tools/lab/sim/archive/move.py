@@ -9,7 +9,6 @@ from dataclasses import replace
 
 from corfu.client.archive.move import set_move, wait_until_moved
 from corfu.errors import UnavailableError, UsageError
-from corfu.messages import EnableFeatures
 from corfu.tools.lab.sim.fault.client_processes import open_log
 from corfu.tools.lab.sim.machine.object_store import STORE_URL
 from corfu.tools.lab.sim.machine.randomness import generator
@@ -40,9 +39,6 @@ async def move_archive(world: World, files: ArchiveFiles, earlier: Awaitable[Non
         # A disaster ends a client, so each attempt has its own.
         with suppress(UnavailableError, UsageError, TimeoutError):
             async with asyncio.timeout(4 * _TIMEOUT_S), await open_log(world) as log:
-                for leader in world.leaders():
-                    # A move needs `corfu sequencer upgrade`.
-                    log.endpoint.send(leader.address, EnableFeatures(log.endpoint.new_request()))
                 await set_move(log, STORE_URL, log.endpoint.now() + _TIMEOUT_S)
                 if cancels:
                     cancels = False

@@ -5,7 +5,6 @@ from __future__ import annotations
 from collections import defaultdict
 from dataclasses import dataclass, field
 
-from corfu.cluster.features import ClusterFeature
 from corfu.sequencer.process import ReplicaProcess
 from corfu.sequencer.state.archive import config_of
 from corfu.sequencer.state.directory import Directory
@@ -62,9 +61,7 @@ class RedundancyAuditor:
         """Take the promises from the directory after a command, and check any new eviction."""
         config, auditor = config_of(directory), self._auditor
         assert config is not None
-        is_upgraded = directory.is_enabled(ClusterFeature.RELEASE_0_6)
-        accepts_fewer = self._world.options.accept_few_archivers or not is_upgraded
-        self._required_copies = 1 if accepts_fewer else chain_copies
+        self._required_copies = 1 if self._world.options.accept_few_archivers else chain_copies
         self._configured_copies = config.copies
         has_lag = any(each.policy.lag_s_max for each in auditor.states.values())
         self._has_deadline = has_lag or bool(retention_of(directory).time_s)

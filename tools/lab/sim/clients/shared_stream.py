@@ -86,7 +86,6 @@ class SharedStreamWorkload:
         """Create the streams, and check that no writer starves."""
         options = self._world.options
         async with await connect(self._world) as log:
-            await log.directory.enable_features(log.endpoint.now() + options.settle_s)
             shared = log.stream(STREAM, guarded=options.shared_stream_guarded)
             streams = map(log.stream, (_JOBS, _AUDIT, *_OTHER_STREAMS))
             for create in (shared.create, log.table(_TABLE).create, *(e.create for e in streams)):

@@ -71,12 +71,6 @@ async def check_readable(world: World, position: Position, data: bytes) -> None:
         raise RuleBroken(f"surviving-copy: {data!r} has become {record}")
 
 
-async def is_upgraded(world: World) -> bool:
-    """Return True if the cluster has enabled the features of this release."""
-    async with await open_log(world) as log:
-        return await log.archive.is_upgraded(log.endpoint.now() + TIMEOUT_S)
-
-
 class FinalFaults(Faults):
     """The final faults of replicas and units. Create this before the servers start."""
 
@@ -119,7 +113,7 @@ class FinalFaults(Faults):
         """Stop a unit while another chain is down. It returns after the rest of its chain fails."""
         world = self._world
         chains = newest_state(world).active.open_segment.chains
-        if len(chains) < 2 or len(chains[0]) < 2 or not await is_upgraded(world):
+        if len(chains) < 2 or len(chains[0]) < 2:
             return
         world.count("restart_beside_dead_chain")
         self._kill(dead := rng.choice(chains))

@@ -38,7 +38,7 @@ class FakeCluster:
         self.drained, self.departed_units, self.departed_archivers = set(), set(), set()
         self.commands = []
         self.last_ids = {"sequencer": 0, "storage": 0}
-        self.can_upgrade = self.is_idle = True
+        self.is_idle = True
         self.archive = self.goal = None
         self.queries_left = 0
         self.retiring = set()
@@ -175,7 +175,7 @@ class FakeCluster:
             "goals": [{"kind": self.goal[1]}] if self.queries_left == 1 else [],
             "keys": {"required": self.has_keys},
             "last_ids": self.last_ids,
-            "can_upgrade": self.can_upgrade,
+            "can_upgrade": False,
             "idle_archive": {"archivers": [each["address"] for each in archivers]}
             if self.is_idle and self.archive is None
             else None,

@@ -113,12 +113,6 @@ def test_change_that_cannot_be_applied_is_refused_by_name(start, how, setting):
     assert f": {name} " in refusal(start(three(), how), three(setting, d="units = 1"))
 
 
-def test_cluster_of_an_older_release_is_refused_until_it_is_upgraded(start):
-    site = start(three())
-    site.cluster.can_upgrade = None
-    assert "do not support corfu deploy apply" in refusal(site, three(d="units = 1"))
-
-
 def test_folder_of_another_cluster_is_refused(start):
     site = start(three())
     site.cluster.id = "00" * 8
@@ -319,7 +313,6 @@ def test_reverted_file_returns_a_drained_and_stopped_unit_to_use(start):
 
 def test_unit_that_an_operator_has_added_and_drained_is_respected(start):
     site = start(three())
-    site.cluster.last_ids = {}
     site.cluster.start("storage-8", ["--listen", "d:9999"])
     assert "storage-9" in site.apply(three(d="units = 2"))["steps"][0]["text"]
     site.cluster.drained.add(8)
@@ -366,22 +359,19 @@ def test_id_that_another_operator_reserves_first_is_not_used(start, monkeypatch,
 
 
 @both_platforms
-@pytest.mark.parametrize("is_upgraded", [False, True])
-def test_servers_that_the_cluster_has_dropped_are_drained_and_retired(start, how, is_upgraded):
+def test_servers_that_the_cluster_has_dropped_are_drained_and_retired(start, how):
     site = start(three(d="units = 1, archiver = true", e="archiver = true"), how)
     cluster = site.cluster
     archiver = cluster.running[max(e for e in cluster.running if e.startswith("archiver"))]
     del cluster.units[4]
     cluster.departed_units, cluster.departed_archivers = {4}, {archiver}
-    if not is_upgraded:
-        cluster.last_ids = {}
     steps = json.dumps(site.apply(three(d="archiver = true"), "--dry-run")["steps"])
-    assert ("failed unit 4" in steps, "failed archiver" in steps) == (is_upgraded, is_upgraded)
-    if is_upgraded:
-        cluster.copying.clear()
-        cluster.is_idle = False
-        site.apply(three(d="archiver = true"))
-        assert cluster.commands == ["unit drain 4", f"archive retire {archiver} --yes"]
+    assert "failed unit 4" in steps
+    assert "failed archiver" in steps
+    cluster.copying.clear()
+    cluster.is_idle = False
+    site.apply(three(d="archiver = true"))
+    assert cluster.commands == ["unit drain 4", f"archive retire {archiver} --yes"]
 
 
 @pytest.mark.parametrize("address", ["10.0.0.7:9710", "[fd00::7]:9710"])

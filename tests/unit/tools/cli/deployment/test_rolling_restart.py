@@ -12,7 +12,7 @@ from corfu.tools.cli.deployment.rolling_restart import Output, RollingRestart, S
 
 REPLICAS = "sequencer-2", "sequencer-3", "sequencer-1"
 FOREVER = float("inf")
-RELEASE_4, RELEASE_5 = "0.1.1.dev20261229230208+g8c6af61", "0.1.1.dev20261231142953+g52516c6"
+RELEASE_5, RELEASE_6 = "0.1.1.dev20261231142953+g52516c6", "0.6.0.dev20270105205736+g833f009"
 
 
 class FakePlatform:
@@ -23,7 +23,7 @@ class FakePlatform:
         self.now, self.leader, self.release = 0, 1, None
         self.events, self.lines, self.problems, self.outages = [], [], [], {}
         self.on_maintenance = lambda: Output(0, "", "")
-        self.replica_2, self.more_status = {}, {}
+        self.replica_2, self.more_status = {}, {"can_upgrade": False}
         self.version = {"version": "0.6.0"}
 
     def sleep(self, seconds):
@@ -64,7 +64,7 @@ class FakePlatform:
         rolling = RollingRestart(
             platform=self, wait_s=60, ignored=ignored, report=self.lines.append, **clock
         )
-        rolling.run(rolling.plan(skipped), release)
+        rolling.run(rolling.plan(skipped, release), release)
 
 
 @pytest.fixture
@@ -107,26 +107,49 @@ def test_replica_that_responds_but_is_catching_up_prevents_a_restart(platform, s
     assert platform.events == []
 
 
-@pytest.mark.parametrize("version", [{}, {"version": "0.1.0"}, {"version": RELEASE_4}])
+@pytest.mark.parametrize("version", [{}, {"version": "0.1.0"}, {"version": RELEASE_5}])
 def test_cluster_that_is_two_releases_behind_is_refused_before_any_change(platform, version):
     platform.version = version
-    with pytest.raises(CommandError, match=r"0\.5: sequencer-1, .* storage-2\. .* servers stopped"):
+    with pytest.raises(CommandError, match=r"0\.6: sequencer-1, .* storage-2\. .* servers stopped"):
         platform.roll("new")
     assert (platform.events, platform.release) == ([], None)
 
 
 def test_old_gateway_and_archiver_are_named_in_the_refusal(platform):
-    processes = [{"address": "a:1", "version": RELEASE_4}, {"address": "b:1", "version": RELEASE_5}]
+    processes = [{"address": "a:1", "version": RELEASE_5}, {"address": "b:1", "version": RELEASE_6}]
     platform.more_status = {"gateways": processes, "archive": {"archivers": processes}}
-    with pytest.raises(CommandError, match=r"0\.5: gateway a:1, archiver a:1\. "):
+    with pytest.raises(CommandError, match=r"0\.6: gateway a:1, archiver a:1\. "):
         platform.roll("new")
 
 
-@pytest.mark.parametrize("version", [RELEASE_5, "0.1.1.dev0+s5e0c1a9", None])
+@pytest.mark.parametrize("version", [RELEASE_6, "0.6.0.dev0+s5e0c1a9", None])
 def test_previous_release_and_unknown_versions_are_upgraded(platform, version):
     platform.version = {"version": version}
     platform.roll("new")
     assert set(platform.events) > set(platform.names)
+
+
+@pytest.mark.parametrize(
+    ("status", "remedy"),
+    [
+        ({"can_upgrade": True}, "first run `corfu sequencer upgrade` with that release's corfu"),
+        ({"can_upgrade": None, "leader": None}, "wait until corfu status shows a leader"),
+    ],
+)
+def test_new_release_is_refused_until_the_previous_upgrade_is_finished(platform, status, remedy):
+    platform.more_status = status
+    with pytest.raises(CommandError, match=f"{remedy}.*Nothing was restarted"):
+        platform.roll("new")
+    assert (platform.events, platform.release) == ([], None)
+    platform.roll()
+    assert set(platform.events) > set(platform.names)
+
+
+def test_upgrade_can_be_resumed_or_reverted_under_a_leader_of_this_release(platform):
+    platform.leader, platform.replica_2 = 2, {"version": "0.7.0.dev20270108113600+gff28cad"}
+    platform.more_status = {"can_upgrade": True}
+    platform.roll("previous")
+    assert platform.release == "previous"
 
 
 def test_server_without_a_service_is_an_error_unless_it_is_skipped(platform):

@@ -5,23 +5,23 @@ from dataclasses import replace
 import pytest
 from msgspec import structs
 
-from corfu.messages import KinesisGatewayStatus, MemberStatus, PulsarGatewayStatus
+from corfu.gateway.kafka.state.versions import VERSIONS_CELL, encode_versions
+from corfu.messages import Cell, KinesisGatewayStatus, MemberStatus, PulsarGatewayStatus
 from corfu.tools.cli.reports.polling import ServerSample
 from corfu.tools.cli.reports.version_status import with_unsupported_servers
 from corfu.version import is_too_old
 from tests.unit.tools.cli.reports.archive_reports import archive_snapshot
 
-RELEASE_0_4 = "0.1.1.dev20261229230208+g8c6af61"
+RELEASE_0_5 = "0.1.1.dev20261231142953+g52516c6"
 
 
-@pytest.mark.parametrize("version", ["0.1.0", "0.1.1.dev20261227213157+g3368f5f", RELEASE_0_4])
-def test_release_before_0_5_is_unsupported(version):
+@pytest.mark.parametrize("version", ["0.1.0", "0.1.1.dev0+s5e0c1a9", RELEASE_0_5])
+def test_release_before_0_6_is_unsupported(version):
     assert is_too_old(version)
 
 
 @pytest.mark.parametrize(
-    "version",
-    ["0.1.1.dev20261231142953+g52516c6", "0.6.0", "0.1.1.dev0+s5e0c1a9", "unknown", "", None],
+    "version", ["0.6.0.dev20270105205736+g833f009", "0.6.0", "0.10.0", "1.0", "unknown", "", None]
 )
 def test_later_or_unidentified_version_is_supported(version):
     assert not is_too_old(version)
@@ -31,16 +31,17 @@ def test_old_server_of_each_role_is_a_problem_with_a_remedy():
     snapshot = archive_snapshot()
     health, archive = snapshot.health, snapshot.archive
     old = health.replicas[0].address, health.best.units[1].address
-    archiver = structs.replace(archive.archivers[0], version=RELEASE_0_4)
+    archiver = structs.replace(archive.archivers[0], version=RELEASE_0_5)
     snapshot = replace(
         snapshot,
-        servers=tuple(ServerSample("", each, {f"version_{RELEASE_0_4}": 1}) for each in old),
+        servers=tuple(ServerSample("", each, {f"version_{RELEASE_0_5}": 1}) for each in old),
         archive=replace(archive, archivers=(archiver,)),
         gateways=(MemberStatus(1, "kafka:9092", None, 0, ()),),
-        kinesis=(KinesisGatewayStatus("http://kinesis", RELEASE_0_4, 0, None),),
-        pulsar=(PulsarGatewayStatus("pulsar://pulsar", RELEASE_0_4, 0, 0, 0, 0, None),),
+        cells=(Cell(VERSIONS_CELL, 1, encode_versions({"kafka:9092": RELEASE_0_5}, ())),),
+        kinesis=(KinesisGatewayStatus("http://kinesis", RELEASE_0_5, 0, None),),
+        pulsar=(PulsarGatewayStatus("pulsar://pulsar", RELEASE_0_5, 0, 0, 0, 0, None),),
     )
-    problems = with_unsupported_servers(health, snapshot.running, ()).problems
+    problems = with_unsupported_servers(health, snapshot.running, snapshot.counts).problems
     assert [each.partition(" (version 0.1.")[0] for each in problems] == [
         "replica 1",
         "unit 2",
@@ -49,4 +50,4 @@ def test_old_server_of_each_role_is_a_problem_with_a_remedy():
         "Kinesis gateway http://kinesis",
         "Pulsar gateway pulsar://pulsar",
     ]
-    assert all("upgrade the cluster to 0.5 first" in each for each in problems)
+    assert all("upgrade the cluster to 0.6 first" in each for each in problems)
