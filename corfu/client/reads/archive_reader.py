@@ -276,7 +276,7 @@ class _Scan:
                 if page is None:
                     continue
                 if page.reached < self._stop:
-                    ahead = asyncio.ensure_future(self._fetch(page.reached, self._stop))
+                    ahead = _start_ahead(self._fetch(page.reached, self._stop))
                 last = -1
                 for values in self._reader.decode(page, self._decode):
                     last = values[-1].offset
@@ -288,11 +288,11 @@ class _Scan:
                 if last < page.reached - 1:
                     yield [Value(Offset(page.reached - 1), State.JUNK)]
                 if ahead is not None and self._at < cluster.trim_mark:
-                    _discard(ahead)
+                    ahead.cancel()
                     ahead = None
         finally:
             if ahead is not None:
-                _discard(ahead)
+                ahead.cancel()
 
     @property
     def _stop(self) -> Offset:
@@ -350,7 +350,7 @@ async def _with_prefetch(scan: _Scan, units: ScanUnits, hot: Range) -> Values:
     Those values are dropped if an eviction or a compaction changes the units' range meanwhile.
     """
     early = units(*hot)
-    first = asyncio.ensure_future(anext(early, None))
+    first = _start_ahead(anext(early, None))
     unused = {hot}
 
     async def prefetched(start: Offset, end: Offset | None) -> Values:
@@ -367,13 +367,13 @@ async def _with_prefetch(scan: _Scan, units: ScanUnits, hot: Range) -> Values:
             async for values in lists:
                 yield values
     finally:
-        first.add_done_callback(retrieve_error)
         if first.cancel():
             await asyncio.wait((first,))
         await early.aclose()
 
 
-def _discard(task: asyncio.Future[ArchiveResult]) -> None:
-    if not task.cancel():
-        # The result is not needed, and neither is its error.
-        retrieve_error(task)
+def _start_ahead(read: Awaitable[T]) -> asyncio.Future[T]:
+    """Start a read whose result, or error, the scan may need much later or never."""
+    task = asyncio.ensure_future(read)
+    task.add_done_callback(retrieve_error)
+    return task
