@@ -642,10 +642,9 @@ def _other_streams(heartbeat: GroupHeartbeat) -> tuple[GroupRefusal, str]:
 
 def _is_too_old(heartbeat: GroupHeartbeat) -> bool:
     """Return True if a member might misread its slots or lease (rule `members-know-purges`)."""
-    # Two members of release 0.6 number their heartbeats from 1, but read no records.
+    # A gateway of release 0.6 on standby numbers its heartbeats from 1, but takes no slots.
     is_standby = heartbeat.leaving and heartbeat.name in GATEWAY_GROUPS
-    is_benchmark = heartbeat.label == "corfu bench"
-    return not (knows_purge_versions(heartbeat) or is_standby or is_benchmark)
+    return not (knows_purge_versions(heartbeat) or is_standby)
 
 
 def _is_valid(heartbeat: GroupHeartbeat) -> bool:

@@ -224,11 +224,6 @@ def test_heartbeat_without_bit_43_is_refused_and_takes_no_slots(bench, number, l
     assert bench.send_heartbeat(1).ranges == (run(0, 1024, 1, 0),)
 
 
-def test_cursor_benchmark_of_the_previous_release_gets_slots_without_bit_43(bench):
-    reply = bench.ask(GroupHeartbeat, "g", bench.group, 1, 1, "corfu bench", (), (), (), False)
-    assert reply.ranges == (run(0, 1024, 1, 0),)
-
-
 def test_retransmitted_heartbeat_is_answered_again(bench):
     bench.send_heartbeat(1)
     bench.deliver(bench.leader(), bench.last[1])
