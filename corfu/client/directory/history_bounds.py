@@ -7,6 +7,7 @@ from __future__ import annotations
 
 from corfu.client.cluster import Cluster
 from corfu.client.directory.client import DirectoryClient
+from corfu.errors import UsageError
 from corfu.messages import (
     GetHistoryBounds,
     HistoryBounds,
@@ -37,7 +38,9 @@ class HistoryBoundsClient:
         await self._directory.expect(HistoryKept, message, deadline, "keep a history")
 
     async def report_gap(self, stream: StreamId, until: Offset, deadline: float) -> None:
-        """Store that records are missing below `until`."""
+        """Store that records are missing below `until`, or raise UsageError."""
         message = ReportHistoryGap(self._cluster.endpoint.new_request(), stream, until)
         doing = "mark a history as incomplete"
-        await self._directory.expect(HistoryBoundsAre, message, deadline, doing)
+        reply = await self._directory.expect(HistoryBoundsAre, message, deadline, doing)
+        if reply.bounds.incomplete_until < until:
+            raise UsageError(f"cannot {doing}: first run `corfu sequencer upgrade` in its cluster")
