@@ -32,7 +32,7 @@ LINK = re.compile(r"\[([^\[\]]+)\]\(([^)#\s]+)[^)\s]*\)")
 
 def copy_pages() -> list[str]:
     """Copy the Markdown pages and their images, and return the paths of the pages."""
-    pages = [ROOT / "README.md", ROOT / "CONTRIBUTING.md", *sorted(ROOT.glob("docs/**/*.md"))]
+    pages = [*sorted(ROOT.glob("*.md")), *sorted(ROOT.glob("docs/**/*.md"))]
     images = [path for path in ROOT.glob("docs/**/*") if path.suffix in IMAGE_SUFFIXES]
     published = {*pages, *images}
     for source in published:

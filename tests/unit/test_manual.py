@@ -15,7 +15,6 @@ INTRODUCTION_SENTENCES_MAX = 3
 
 PAGES_ABOUT_RELEASES = {
     "operate/upgrades.md",
-    "operate/older-releases.md",
     "internals/formats.md",
     "internals/protocol.md",
     "internals/messages.md",
@@ -30,7 +29,7 @@ RELEASE = re.compile(
     r"""\b(
         releases?\s\d+\b
         | (?<!\.)0\.1\.\d+(?!\.\d)  # a version, but not a part of an IP address
-        | a2c3329 | 038a95d | 3368f5f | 8c6af61 | 52516c6
+        | a2c3329 | 038a95d | 3368f5f | 8c6af61 | 52516c6 | 833f009
     )""",
     re.VERBOSE | re.IGNORECASE,
 )

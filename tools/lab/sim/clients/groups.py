@@ -233,7 +233,6 @@ class MemberHost(HeartbeatRunner):
         world = self._world = groups.world
         super().__init__(lambda: world.loop.now, name)
         self.ended = False
-        """Whether its heartbeats are those of a version that supports only stored slots."""
         self.tasks = world.loop.group(name)
         self.addresses: list[Address] = []
         """Addresses of its log client and then of its heartbeat socket, as in production."""
