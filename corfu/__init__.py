@@ -55,7 +55,6 @@ if TYPE_CHECKING:
     )
     from corfu.formats.compression import Compression
     from corfu.formats.labels import NewRecord
-    from corfu.guarded import GuardedStream
     from corfu.keys import AccessKey
     from corfu.log import EARLIEST, LATEST, Edge, Log, LogStats, Place
     from corfu.member import Member
@@ -84,7 +83,6 @@ __all__ = [
     "CorfuError",
     "CorruptionError",
     "Edge",
-    "GuardedStream",
     "Job",
     "JunkError",
     "LimitError",
@@ -164,7 +162,6 @@ _HOMES = {
     "StuckWorkerError": "corfu.errors",
     "TableDroppedError": "corfu.errors",
     "TooLargeError": "corfu.errors",
-    "GuardedStream": "corfu.guarded",
     "Change": "corfu.transactional.tables",
     "Table": "corfu.transactional.tables",
     "Transaction": "corfu.transactional.transactions",

@@ -15,7 +15,7 @@ from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Seque
 from contextlib import suppress
 from datetime import datetime
 from types import TracebackType
-from typing import TYPE_CHECKING, Literal, Self, TypeVar, TypeVarTuple, overload
+from typing import TYPE_CHECKING, Self, TypeVar, TypeVarTuple, overload
 
 from corfu.api.context import OTHER_LOOP
 from corfu.api.internals import LogInternals
@@ -27,7 +27,6 @@ from corfu.formats.entry_ids import ClientId
 from corfu.formats.labels import NewRecord
 from corfu.formats.large import is_part
 from corfu.formats.value import Value
-from corfu.guarded import GuardedStream
 from corfu.places import (
     EARLIEST,
     LATEST,
@@ -100,30 +99,18 @@ class Log(abc.ABC):
         """The time at which the log was opened. Set by the code that opens it."""
         self._streams: dict[str, Stream] = {}
 
-    @overload
-    def stream(self, name: str, *, guarded: Literal[True]) -> GuardedStream: ...
-
-    @overload
-    def stream(self, name: str, *, guarded: bool = ...) -> Stream: ...
-
-    def stream(self, name: str, *, guarded: bool = False) -> Stream:
+    def stream(self, name: str) -> Stream:
         """Return a handle for appending to and reading a stream: a named subset of the log.
 
         This sends no request. A name has 1 to 249 letters, digits, dots, underscores and hyphens.
-        `guarded` is needed only if the cluster or a client supports no conditions on plain streams.
         """
         self.internals.check()
-        if guarded:
-            return self._new_guarded_stream(checked_name(name))
         if not isinstance(name, str) or name not in self._streams:
             self._streams[name] = self._new_stream(checked_name(name))
         return self._streams[name]
 
     def _new_stream(self, name: str) -> Stream:
         return Stream(self.internals, name)
-
-    def _new_guarded_stream(self, name: str) -> GuardedStream:
-        return GuardedStream(self.internals, name)
 
     def table(self, name: str, *, on_lost: OnLost = "raise") -> tables.Table:
         """Return a handle for a table: a key-value map that all clients of the log share.

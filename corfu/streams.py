@@ -65,8 +65,6 @@ class Stream:
     records of different streams may be reordered, unless the log was opened with `ordered=True`.
     """
 
-    _is_guarded = False
-
     def __init__(self, log: LogInternals, name: str) -> None:
         """Create a handle for a validated name. This sends no request."""
         self._log = log
@@ -274,7 +272,7 @@ class Stream:
             UsageError: `unchanged_since` is above the tail.
         """
         records = (self.record(data, key=key, headers=headers, time=time, delay=delay),)
-        if unchanged_since is not None or self._is_guarded:
+        if unchanged_since is not None:
             return (await self._append_all(records, unchanged_since, timeout))[0]
         return (await self._log.backend.append(records, self._log.deadline(timeout)))[0]
 
@@ -292,11 +290,9 @@ class Stream:
         self, records: tuple[NewRecord, ...], since: int | None, timeout: float | None
     ) -> list[Position]:
         log, deadline = self._log, self._log.deadline(timeout)
-        if since is None and not self._is_guarded:
+        if since is None:
             return await log.append_all(records, deadline)
-        return await stream_conditions.append_if_unchanged(
-            log, records, since, deadline, guarded=self._is_guarded
-        )
+        return await stream_conditions.append_if_unchanged(log, records, since, deadline)
 
     def _own_records(self, records: Sequence[bytes | str | NewRecord]) -> tuple[NewRecord, ...]:
         if isinstance(records, list | tuple) and {*map(type, records)} == {bytes}:

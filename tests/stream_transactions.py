@@ -9,6 +9,7 @@ import pytest
 
 import corfu
 from corfu.errors import ChangedError, TrimmedError, UsageError
+from corfu.tools.lab.sim.clients.guarded_streams import guarded_stream
 
 
 async def history(log, stream="orders", key="a", **options):
@@ -20,27 +21,28 @@ async def append_count(tx, key="a"):
     tx.append("orders", b"%d" % len(await tx.scan("orders", key=key)), key=key)
 
 
-async def every_handle_writes_both_stored_kinds(log, other):
+async def one_handle_writes_both_stored_kinds(log, other):
     await other.stream("plain").create()
-    await other.stream("guarded", guarded=True).create()
+    await guarded_stream(other, "guarded")
     for name in ("plain", "guarded"):
-        for stream in (log.stream(name), log.stream(name, guarded=True)):
-            await stream.create()
-            seen = await log.tail()
-            await other.stream(name).submit(b"1", key="a")
-            with pytest.raises(ChangedError, match="the key b'a'"):
-                await stream.append(b"refused", key="a", unchanged_since=seen)
-            with pytest.raises(ChangedError):
-                await stream.append_many([b"refused"], unchanged_since=seen)
-            await stream.append(b"2", key="b", unchanged_since=seen)
-            await stream.submit(b"3")
-            await stream.append(b"4")
-        assert await history(other, name, None) == [b"1", b"2", b"3", b"4"] * 2
+        stream = log.stream(name)
+        await stream.create()
+        seen = await log.tail()
+        await other.stream(name).submit(b"1", key="a")
+        with pytest.raises(ChangedError, match="the key b'a'"):
+            await stream.append(b"refused", key="a", unchanged_since=seen)
+        with pytest.raises(ChangedError):
+            await stream.append_many([b"refused"], unchanged_since=seen)
+        await stream.append(b"2", key="b", unchanged_since=seen)
+        await stream.submit(b"3")
+        await stream.append(b"4")
+        await log.transact(lambda tx, own: tx.append(own, b"5"), stream)
+        assert await history(other, name, None) == [b"1", b"2", b"3", b"4", b"5"]
+        assert (name in log.internals.backend.guarded) == (name == "guarded")
 
 
 async def condition_covers_records_of_several_streams(log, other):
-    orders, jobs = log.stream("orders", guarded=True), log.stream("jobs")
-    await orders.create()
+    orders, jobs = await guarded_stream(log, "orders"), log.stream("jobs")
     records = [orders.record(b"paid", key="a"), jobs.record(b"ship", key="a")]
     for name in ("orders", "jobs"):
         changed = await other.stream(name).append(b"new", key="a")
@@ -208,7 +210,7 @@ async def history_begins_with_the_creation(log, other):
 
 async def deletion_begins_a_new_history(log, other):
     await other.append(b"offset 0")
-    for stream in (other.stream("plain"), other.stream("guarded", guarded=True)):
+    for stream in (other.stream("plain"), await guarded_stream(other, "guarded")):
         await stream.create()
         own = log.stream(stream.name)
         for _ in range(2):
@@ -292,7 +294,7 @@ async def count_conflicts(logs, tasks, commands):
 
 
 CHECKS = (
-    every_handle_writes_both_stored_kinds,
+    one_handle_writes_both_stored_kinds,
     condition_covers_records_of_several_streams,
     events_rows_and_jobs_share_one_entry,
     only_a_record_that_the_scan_would_return_is_a_conflict,

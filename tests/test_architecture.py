@@ -118,7 +118,7 @@ PARTLY_LAYERED = {"corfu", "corfu.archiver", "corfu.gateway.pulsar", "corfu.stor
 
 PRIVATE_ACCESS = {
     # Tracing wraps the methods with which a log creates its streams.
-    "corfu.api": "_new_guarded_stream _new_stream",
+    "corfu.api": "_new_stream",
     # This type exists only in the stub file of the compiled module.
     "corfu.client.appends": "_Call",
     # The blocking handles run the steps of `Member` and `WorkQueue` in the program's threads.

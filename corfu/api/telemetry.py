@@ -64,7 +64,6 @@ def trace_calls(log: Log, name: str, provider: TracerProvider | None) -> None:
 
     vars(log).update(
         _new_stream=partial(traced_stream, log._new_stream),
-        _new_guarded_stream=partial(traced_stream, log._new_guarded_stream),
         transact=spans.around(log.transact, lambda _: {}),
         append=spans.around(log.append, _appended),
         append_many=spans.around(log.append_many, _all_appended),

@@ -31,7 +31,7 @@ from corfu.keys import AccessKey
 from corfu.runtime.key_files import KeyFile
 from corfu.sync.arrow import ArrowScan
 from corfu.sync.futures import SubmittedFuture as SubmittedFuture
-from corfu.sync.log import SyncGuardedStream, SyncLog, SyncStream
+from corfu.sync.log import SyncLog, SyncStream
 
 if TYPE_CHECKING:
     from corfu.sync.member import SyncMember
@@ -93,7 +93,6 @@ def local(
 
 __all__ = [
     "ArrowScan",
-    "SyncGuardedStream",
     "SyncLog",
     "SyncMember",
     "SyncStream",

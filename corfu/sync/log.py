@@ -8,7 +8,7 @@ import threading
 from collections.abc import AsyncGenerator, Awaitable, Callable, Generator, Iterable, Sequence
 from datetime import datetime
 from types import TracebackType
-from typing import TYPE_CHECKING, Any, Literal, Self, TypeVar, TypeVarTuple, overload
+from typing import TYPE_CHECKING, Any, Self, TypeVar, TypeVarTuple, overload
 
 from corfu.api.policy_arguments import Duration
 from corfu.errors import UsageError
@@ -85,17 +85,9 @@ class SyncLog:
         if (module := native()) is not None and not self._traced:
             vars(handle)["submit"] = self._submitter.fast_path(module, stream, handle.submit)
 
-    @overload
-    def stream(self, name: str, *, guarded: Literal[True]) -> SyncGuardedStream: ...
-
-    @overload
-    def stream(self, name: str, *, guarded: bool = ...) -> SyncStream: ...
-
-    def stream(self, name: str, *, guarded: bool = False) -> SyncStream:
+    def stream(self, name: str) -> SyncStream:
         """See `Log.stream`."""
         self._thread.check()
-        if guarded:
-            return SyncGuardedStream(self, self._log.stream(name, guarded=True))
         stream = self._log.stream(name)
         if name not in self._streams:
             self._streams[name] = SyncStream(self, stream)
@@ -818,13 +810,6 @@ class SyncStream:
         return self._log._thread.call(
             self._stream.to_arrow(start, end, key=key, on_lost=on_lost, timeout=timeout)
         )
-
-
-class SyncGuardedStream(SyncStream):
-    """A guarded stream with blocking methods. See `corfu.GuardedStream`."""
-
-    def __repr__(self) -> str:
-        return f"<SyncGuardedStream {self.name!r}>"
 
 
 async def _awaited(open_log: Callable[[], Awaitable[Log]]) -> Log:

@@ -34,21 +34,20 @@ _ALL_TOMBSTONES = ScanRules(tombstones=TombstoneCheck.ALL)
 
 
 async def open_stream(
-    backend: Backend, name: str, deadline: float, *, guarded: bool = False, is_read: bool = False
+    backend: Backend, name: str, deadline: float, *, is_read: bool = False
 ) -> OpenedStream:
-    """Return a stream of either stored kind. A known one needs no request.
+    """Return a stream of either stored kind, or create a plain one. A known one needs no request.
 
     Args:
         backend: The log's backend.
         name: The stream's name. UsageError is raised for that of a table.
         deadline: The time at which to give up.
-        guarded: Whether a missing stream is created as a guarded one, and not as a plain one.
         is_read: Whether a condition will read the stream.
     """
     known = backend.guarded.get(name)
     if not (known.kind is GuardedKind.STREAM if known else backend.is_appendable(name)):
         await backend.look_up(name, deadline)
-    if name in backend.guarded or (guarded and name not in backend.known_ids):
+    if name in backend.guarded:
         found = await open_guarded(backend, name, GuardedKind.STREAM, deadline)
         stream = OpenedStream(name, found.id, found.start, is_plain=False)
     else:
@@ -87,24 +86,16 @@ def checked_condition(
 
 
 async def append_if_unchanged(
-    log: LogInternals,
-    records: tuple[NewRecord, ...],
-    since: int | None,
-    deadline: float,
-    *,
-    guarded: bool = False,
+    log: LogInternals, records: tuple[NewRecord, ...], since: int, deadline: float
 ) -> list[Position]:
-    """Append records atomically. See `Stream.append` for `since`, and `open_stream`."""
-    backend, snapshot = log.backend, Offset(0) if since is None else checked_offset(since)
+    """Append records atomically. See `Stream.append` for `since`."""
+    backend, snapshot = log.backend, checked_offset(since)
     if not records:
         return []
     check_one_append(records)
     keys = written_keys(records, {each.stream for each in records})
     try:
-        streams = [
-            await open_stream(backend, name, deadline, guarded=guarded, is_read=since is not None)
-            for name in keys
-        ]
+        streams = [await open_stream(backend, name, deadline, is_read=True) for name in keys]
         if snapshot > backend.known.tail and snapshot > (await backend.edges(deadline)).tail:
             raise UsageError(f"unchanged_since={snapshot} is above the tail of this log")
         for each in streams if since == 0 else ():
@@ -116,7 +107,7 @@ async def append_if_unchanged(
     read = {each: None if each.name in keyless else keys[each.name] for each in streams}
     condition = checked_condition(
         snapshot,
-        {} if since is None else {each.id: own for each, own in read.items()},
+        {each.id: own for each, own in read.items()},
         {each.id: keys[each.name] for each in streams},
         partial(check_streams, log, read, is_whole=since == 0),
         streams,
@@ -130,7 +121,7 @@ async def append_if_unchanged(
         return list(await append_with_locks(log.locks, append, condition, deadline))
     except NameReleasedError:
         # The refusal has removed the stream's id from the cache.
-        return await append_if_unchanged(log, records, since, deadline, guarded=guarded)
+        return await append_if_unchanged(log, records, since, deadline)
 
 
 async def check_streams(

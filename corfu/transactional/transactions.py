@@ -22,7 +22,6 @@ from corfu.errors import (
 )
 from corfu.formats.conditions import Condition, written_keys
 from corfu.formats.labels import NewRecord, slot_of
-from corfu.guarded import GuardedStream
 from corfu.places import LATEST, Edge, OnLost, Place, check_on_lost, checked_offset, checked_place
 from corfu.refusals import NameReleasedError
 from corfu.streams import GivenHeaders, Stream, StreamRecord, checked_bytes
@@ -91,7 +90,6 @@ class Transaction:
         self._slots: list[int | None] = []
         """The hash slots of `_appends`, if they come from `ManualTransaction.append_copy`."""
         self._named_streams: dict[str, Stream] = {}
-        self._guarded: set[str] = set()
         self._written_streams: list[OpenedStream] = []
         self._unchecked: list[tuple[NewRecord, Offset]] = []
         """The appends with `unchanged_since` that `_check_appends` has not seen yet."""
@@ -214,13 +212,10 @@ class Transaction:
             return self._stream_named(stream)
         if stream._log is not self._log:
             raise UsageError(f"the stream {stream.name!r} belongs to another log object")
-        if isinstance(stream, GuardedStream):
-            self._guarded.add(stream.name)
         return stream
 
     def _open_stream(self, name: str, *, is_read: bool = False) -> Awaitable[OpenedStream]:
-        backend, guarded = self._log.backend, name in self._guarded
-        return open_stream(backend, name, self._deadline(), guarded=guarded, is_read=is_read)
+        return open_stream(self._log.backend, name, self._deadline(), is_read=is_read)
 
     async def _open_history(self, name: str) -> OpenedStream:
         # The leader refuses only writes of an id that has lost its name.

@@ -20,6 +20,7 @@ from corfu.formats.compression import Compression
 from corfu.gateway.kafka import messages as m
 from corfu.sequencer.settings import SequencerSettings
 from corfu.tools.lab.sim.checks.recovery import wait_for_redundancy
+from corfu.tools.lab.sim.clients.guarded_streams import guarded_stream
 from corfu.tools.lab.sim.clients.indexes import damage_index_files, with_index_settings
 from tests.sim.archive.cluster import SETTINGS, ArchiveScenario
 from tests.sim.gateways import OPTIONS
@@ -101,7 +102,7 @@ class Comparison:
             await scenario.create("topic", PARTITIONS)
         for name in PLAIN_STREAMS:
             await self.writer.stream(name).create()
-        await self.writer.stream(GUARDED, guarded=True).create()
+        await guarded_stream(self.writer, GUARDED)
         if scenario.archivers:
             await scenario.archive_on(hot_s=3600)
             steps += [self.evict, self.compact, self.trim_stream, self.damage_indexes]
@@ -200,7 +201,7 @@ class Comparison:
 
     async def append_event(self, log=None, key=None, since=None):
         key = self.any_key() if key is None else key
-        stream = (log or self.writer).stream(GUARDED, guarded=True)
+        stream = (log or self.writer).stream(GUARDED)
         data = None if self.rng.random() < 0.2 else self.new_data()
         position = await stream.append(
             data, key=key, headers={"stream": GUARDED}, unchanged_since=since

@@ -1,5 +1,7 @@
 """The native uses of a name, for tests that delete one and begin another."""
 
+from corfu.tools.lab.sim.clients.guarded_streams import guarded_stream
+
 NATIVE_USES = "stream", "guarded", "table"
 
 
@@ -7,7 +9,8 @@ async def write(log, use, name, data):
     if use == "table":
         await log.table(name).put(data, data)
     elif use == "guarded":
-        await log.stream(name, guarded=True).append(data, unchanged_since=await log.tail())
+        stream = await guarded_stream(log, name)
+        await stream.append(data, unchanged_since=await log.tail())
     else:
         await log.stream(name).append(data)
 

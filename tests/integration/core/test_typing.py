@@ -41,7 +41,7 @@ async def main(log: Log, member: Member, tx: Transaction) -> None:
     await log.append("text")
     await log.append_many(["text", b"bytes", log.stream("s").record("text")])
     await log.stream("s").append("text")
-    await log.stream("s", guarded=True).append("text", unchanged_since=0)
+    await log.stream("s").append("text", unchanged_since=0)
     log.submit("text")
     log.stream("s").submit("text")
     await log.append(5)  # wrong

@@ -180,10 +180,10 @@ def test_tables_and_processing_work_with_keys_and_compression(client, api, keyed
     assert client.wait(reader.table(name).items()) == [(b"key", value), (b"length", b"260000")]
     assert _uncompressed_copies(keyed, value) == 0
 
-    guarded = writer.stream(f"{api}.guarded", guarded=True)
-    seen = client.wait(guarded.append(value, key="key")).offset
+    orders = writer.stream(f"{api}.orders")
+    seen = client.wait(orders.append(value, key="key")).offset
     with pytest.raises(corfu.ChangedError):
-        client.wait(guarded.append(value, key="key", unchanged_since=seen))
+        client.wait(orders.append(value, key="key", unchanged_since=seen))
     with pytest.raises(corfu.AccessError, match="writer"):
         client.wait(reader.table(name).put("key", "other"))
     with pytest.raises(corfu.AccessError, match="writer"):

@@ -6,6 +6,7 @@ import pytest
 
 from corfu.archiver.rebuild import ManifestRebuild
 from corfu.errors import ChangedError
+from corfu.tools.lab.sim.clients.guarded_streams import guarded_stream
 from tests.sim.archive_store import bucket_test
 from tests.sim.backup import ignore
 
@@ -14,7 +15,7 @@ pytestmark = [pytest.mark.more, pytest.mark.rule("deleted-change-conflicts")]
 
 async def orders_of(scenario, **policy):
     log = await scenario.bucket_on()
-    await (orders := log.stream("orders", guarded=True)).create()
+    orders = await guarded_stream(log, "orders")
     if policy:
         await orders.retain(**policy)
     return log, orders

@@ -14,6 +14,7 @@ from corfu.keys import Role
 from corfu.messages import DeletedStream, RemoveDeletedStreams
 from corfu.sequencer.state import directory as directory_module
 from corfu.sequencer.state.directory import Directory, Kind
+from corfu.tools.lab.sim.clients.guarded_streams import guarded_stream
 from tests.sim.archive.stream_removal import ID_VALID_S, KEPT, REMOVED_S, remove_streams_early
 from tests.sim.interfaces import PROTOCOLS, site_test
 from tests.sim.kafka_admin import directory_of
@@ -184,7 +185,7 @@ async def test_stream_stays_if_it_is_written_after_its_deletion_or_is_not_the_ga
 async def test_deleted_guarded_streams_leave_the_limit(site):
     leave_room(site, 1)
     for number in range(3):
-        stream = site.log.stream(f"g-{number}", guarded=True)
+        stream = await guarded_stream(site.log, f"g-{number}")
         await stream.append(b"x")
         await stream.delete(timeout=120)
 

@@ -77,7 +77,10 @@ async def test_token_without_streams_writes_no_row_and_loses_nothing(scenario, u
     with pytest.raises(UsageError, match="stream"):
         await admin.table("used").create()
     await admin.table("s").put("key", b"row")
-    await writer.stream("s", guarded=use == "guarded").append(b"late", key="key")
+    if use == "guarded":
+        await writer.transact(lambda tx: tx.append("s", b"late", key="key"))
+    else:
+        await writer.stream("s").append(b"late", key="key")
     await scenario.run_archive(admin)
     assert await read(admin, "s") == [b"row"]
     assert f"s.deleted-{old_id}" in await (await scenario.log()).streams()
@@ -94,7 +97,7 @@ APPENDS = {
     "plain": lambda log: log.stream("s").append(b"late"),
     "submit": lambda log: log.stream("s").submit(b"late"),
     "large": lambda log: log.stream("s").append(bytes(1_100_000)),
-    "guarded": lambda log: log.stream("s", guarded=True).append(b"late"),
+    "guarded": lambda log: log.stream("s").append(b"late", key="new", unchanged_since=0),
     "transaction": lambda log: log.transact(lambda tx: tx.append("s", b"late")),
 }
 

@@ -74,7 +74,7 @@ async def test_joining_acknowledging_and_leaving_are_not_delayed(world, fault, k
 @archive_test(archivers=0)
 async def test_table_or_condition_is_not_delayed_by_another_table(world, fault, method):
     log, writer, values = await world.log(), await world.log(), map(str, itertools.count())
-    table, guarded = log.table("mine"), log.stream("guarded", guarded=True)
+    table, orders = log.table("mine"), log.stream("orders")
     changes = table.watch()
 
     async def copy(tx):
@@ -85,9 +85,9 @@ async def test_table_or_condition_is_not_delayed_by_another_table(world, fault, 
         value = next(values).encode()
         await writer.table("mine").put("k", value)
         if method == "unchanged_since":
-            await guarded.append(b"x", key=value, unchanged_since=0)
+            await orders.append(b"x", key=value, unchanged_since=0)
             with pytest.raises(ChangedError):
-                await guarded.append(b"x", key=value, unchanged_since=0)
+                await orders.append(b"x", key=value, unchanged_since=0)
         elif method == "watch":
             assert (await anext(changes)).value == value
         elif method == "transact":

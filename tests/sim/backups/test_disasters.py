@@ -19,6 +19,7 @@ from corfu.storage_units.storage.identity import UnitRemovedError, read_identity
 from corfu.storage_units.storage.offline import OfflineStore
 from corfu.tools.backup.catalog import read_catalog, verify
 from corfu.tools.lab.sim.checks.recovery import wait_for_redundancy
+from corfu.tools.lab.sim.clients.guarded_streams import guarded_stream
 from corfu.tools.lab.sim.features import draw_with_features
 from corfu.tools.lab.sim.machine.disk import Crashed
 from corfu.tools.lab.sim.operators.disasters import RecoveryOperator
@@ -120,8 +121,7 @@ async def test_survivor_that_missed_a_trim_and_a_replacement_keeps_every_entry(w
 @archive_test(**SHAPE)
 async def test_survivor_that_missed_a_plain_writer_checks_conditions_against_it(world):
     log = await world.log()
-    stream = log.stream("s", guarded=True)
-    await stream.create()
+    stream = await guarded_stream(log, "s")
     await asyncio.sleep(5)
     world.replicas[0].kill()
     await log.stream("s").submit(b"before")

@@ -8,6 +8,7 @@ import pytest
 import corfu
 from corfu.errors import UsageError
 from corfu.formats.large import LARGE_BYTES_MAX
+from corfu.tools.lab.sim.clients.guarded_streams import guarded_stream
 from corfu.tools.mirror.promotion import Promotion
 from corfu.tools.mirror.state import (
     STATE_KEY,
@@ -35,7 +36,7 @@ from tests.sim.queues.workers import ack_all, ack_one_half, with_jobs, worker
 @two_clusters
 async def test_two_processes_copy_each_record_once_and_in_order(east, west):
     log, spec = await east.log(), MirrorSpec(("a", "b", "t"), (), "east.")
-    a, b = log.stream("a"), log.stream("b", guarded=True)
+    a, b = log.stream("a"), await guarded_stream(log, "b")
 
     async def write(rounds):
         for n in range(rounds):

@@ -10,6 +10,7 @@ from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker.state_reader import KafkaState
 from corfu.gateway.kafka.state.commands import DeleteRecords
 from corfu.messages import KEEP_FOREVER, PolicyOwner, StreamPolicy
+from corfu.tools.lab.sim.clients.guarded_streams import guarded_stream
 from corfu.tools.mirror.state import MirrorSpec, MirrorStoppedError
 from tests.sim.archived_topics import consume, produce
 from tests.sim.mirrors import catch_up, data_of, differences, mirror_test, promote, running
@@ -118,7 +119,7 @@ async def test_standby_without_an_archiver_reports_the_policy(east, west):
 @with_archives
 async def test_guarded_stream_that_a_writer_cannot_protect_is_refused(east, west):
     log, copy = await archives(east, west)
-    ledger, spec = log.stream("ledger", guarded=True), MirrorSpec(("ledger",), (), "")
+    ledger, spec = await guarded_stream(log, "ledger"), MirrorSpec(("ledger",), (), "")
     await ledger.append(b"1")
     await ledger.retain(forever=True)
     await copy.directory.set_retention(2, 0, west.deadline())

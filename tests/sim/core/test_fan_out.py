@@ -28,8 +28,9 @@ ROUND_TRIP_S = 0.01
 @pytest.mark.parametrize("native_share", [0.0, 1.0])
 def test_distant_append_takes_one_and_a_half_round_trips_or_two_after_a_pause(native_share):
     async def steps(world, writer, _reader):
-        orders = writer.stream("orders", guarded=True)
-        await orders.create()
+        orders = writer.stream("orders")
+        # A client's first condition needs one more request.
+        await orders.append(b"first", key="a", unchanged_since=0)
         delay_s = ROUND_TRIP_S / 2
         world.network.settings = NetworkSettings(delay_s_min=delay_s, delay_s_max=delay_s)
 
@@ -51,7 +52,7 @@ def test_distant_append_takes_one_and_a_half_round_trips_or_two_after_a_pause(na
         assert await round_trips(unchanged_since=seen) == 2
         await asyncio.sleep(2)
         assert await round_trips() == 2
-        assert len([record async for record in writer.scan(streams=["orders"])]) == 14
+        assert len([record async for record in writer.scan(streams=["orders"])]) == 15
 
     latency = DiskLatency(stall_probability=0, sync_s_min=1e-5, sync_s_max=2e-5)
     run(

@@ -8,6 +8,7 @@ import asyncio
 import pytest
 
 import corfu
+from corfu.tools.lab.sim.clients.guarded_streams import guarded_stream
 from tests.sim.archive.cluster import fill, read, whole
 from tests.sim.embedded.logs import Folder, all_bytes
 from tests.sim.parity import on_both
@@ -322,7 +323,8 @@ async def test_no_client_reads_a_deleted_stream_after_a_table_has_taken_its_name
     reader = await other_client(place, log)
     for guarded in (False, True):
         for use in (scan, scan_range, last, history, erase):
-            stream = reader.stream(f"{use.__name__}-{guarded}", guarded=guarded)
+            name = f"{use.__name__}-{guarded}"
+            stream = await guarded_stream(reader, name) if guarded else reader.stream(name)
             await stream.append("old", key="key")
             await log.stream(stream.name).delete()
             assert await stream.last() is None

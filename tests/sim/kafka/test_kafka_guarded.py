@@ -8,6 +8,7 @@ from corfu.errors import ChangedError
 from corfu.formats.batches import make_batch
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.state.errors import Code
+from corfu.tools.lab.sim.clients.guarded_streams import guarded_stream
 from tests.sim.archive.cluster import archive_test
 from tests.sim.archived_topics import consume
 from tests.sim.gateways import scenario_test
@@ -91,8 +92,7 @@ async def test_consumer_reads_a_compacted_table_at_unchanged_offsets(scenario):
 @scenario_test()
 async def test_producer_writes_a_guarded_stream_and_conditions_see_it(scenario):
     log = await scenario.log()
-    stream = log.stream("t", guarded=True)
-    await stream.create()
+    stream = await guarded_stream(log, "t")
     assert await topics(scenario) == ["t"]
     tail = await log.tail()
     assert [(await produce(scenario)).base_offset for _ in range(2)] == [0, 1]

@@ -18,6 +18,7 @@ from corfu.gateway.kafka.required_rights import REQUIRED_RIGHTS
 from corfu.gateway.kafka.state.errors import Code
 from corfu.keys import Role
 from corfu.sequencer.state.mixed_writers import with_plain_writers
+from corfu.tools.lab.sim.clients.guarded_streams import guarded_stream
 from tests.kafka import tenant_requests as r
 from tests.kafka.tenant_requests import CLUSTER, DENIALS, TOPIC, codes
 from tests.sim.cluster import keyed_test
@@ -335,7 +336,7 @@ async def test_tenant_writes_only_the_guarded_streams_that_its_rules_allow(world
     world.clients_key = world.first
     log = await world.log()
     for name in ("shop.s", "bank.s", "readable"):
-        await log.stream(name, guarded=True).create()
+        await guarded_stream(log, name)
     for name in ("shop.t", "bank.t"):
         await log.table(name).create()
     await site.admin.ask(m.MetadataRequest(None))

@@ -9,6 +9,7 @@ import pytest
 from corfu.errors import TrimmedError
 from corfu.formats.value import Value
 from corfu.gateway.core.chunks import CACHE_S
+from corfu.tools.lab.sim.clients.guarded_streams import guarded_stream
 from corfu.types import State
 from tests.sim.kinesis.site import CBOR, HALF, JSON, Client, arn, data_of, kinesis_test, shard
 from tests.unit.gateway.kinesis.aggregation import aggregate
@@ -152,7 +153,8 @@ async def test_native_and_kinesis_clients_share_records(scenario):
     ]
     assert records[0]["ApproximateArrivalTimestamp"] != 5.0
 
-    await log.stream("guarded", guarded=True).append(b"native", key=LOW)
+    guarded = await guarded_stream(log, "guarded")
+    await guarded.append(b"native", key=LOW)
     await client.put_many([(LOW, b"put")], name="guarded")
     assert await client.data(name="guarded") == [b"native", b"put"]
     await log.table("table").put("k", "read only")

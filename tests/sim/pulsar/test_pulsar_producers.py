@@ -18,6 +18,7 @@ from corfu.gateway.pulsar.protocol.messages import decode_metadata
 from corfu.gateway.pulsar.protocol.names import parse_topic
 from corfu.gateway.pulsar.protocol.wire import AccessMode, Command
 from corfu.gateway.pulsar.service import PulsarTopicSettings
+from corfu.tools.lab.sim.clients.guarded_streams import guarded_stream
 from corfu.tools.lab.sim.features import draw_with_features
 from corfu.tools.lab.sim.gateway.pulsar_clients import Sent, batch_body
 from corfu.tools.lab.sim.gateway.pulsar_hosts import PulsarHost
@@ -399,8 +400,7 @@ def test_simulated_pulsar_run_breaks_no_rule(seed):
 @pytest.mark.more
 @gateway_test()
 async def test_producer_writes_a_guarded_stream_and_conditions_see_it(gateway):
-    stream = (await gateway.scenario.log()).stream(TOPIC, guarded=True)
-    await stream.create()
+    stream = await guarded_stream(await gateway.scenario.log(), TOPIC)
     ((offset, _),) = await gateway.send([(b"k", b"sent")])
     with pytest.raises(ChangedError):
         await stream.append(b"late", key="k", unchanged_since=offset)

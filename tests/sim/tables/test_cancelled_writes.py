@@ -21,7 +21,7 @@ WRITES = {
     "append": lambda log, data: log.stream("s").append(data),
     "append_many": lambda log, data: log.stream("s").append_many([data]),
     "large": lambda log, data: log.stream("s").append(data, headers={"h": bytes(70_000)}),
-    "guarded": lambda log, data: log.stream("s", guarded=True).append(data),
+    "transact_append": lambda log, data: log.transact(lambda tx: tx.append("s", data)),
     "put": lambda log, data: log.table("s").put("k", data),
     "blind": lambda log, data: log.transact(lambda tx: tx.put(log.table("s"), "k", data)),
     "transact": lambda log, data: log.transact(update, log.table("s"), data),

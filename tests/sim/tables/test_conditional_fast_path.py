@@ -18,12 +18,12 @@ LOST = NetworkSettings(loss=1.0)
 
 
 async def open_orders(world, log):
-    """Return a guarded stream, after an append that has made the leader and the units known."""
+    """Return a stream, after an append that has made the leader and the units known."""
     await asyncio.sleep(1)
     world.network.settings = NEAR
-    orders = log.stream("orders", guarded=True)
+    orders = log.stream("orders")
     await orders.create()
-    await orders.append(b"first", key="other")
+    await orders.append(b"first", key="other", unchanged_since=await log.tail())
     return orders
 
 
@@ -57,7 +57,7 @@ def test_lost_request_is_repeated_with_its_condition(has_conflict):
     async def steps(world, writer, other):
         orders, seen = await open_orders(world, writer), await writer.tail()
         if has_conflict:
-            await other.stream("orders", guarded=True).append(b"earlier", key="a")
+            await other.stream("orders").append(b"earlier", key="a")
         world.network.settings = LOST
         appending = asyncio.create_task(orders.append(b"own", key="a", unchanged_since=seen))
         await asyncio.sleep(0.001)

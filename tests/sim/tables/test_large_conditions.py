@@ -9,6 +9,7 @@ import pytest
 from corfu.errors import ChangedError
 from corfu.formats import conditions
 from corfu.sequencer.settings import SequencerSettings
+from corfu.tools.lab.sim.clients.guarded_streams import guarded_stream
 from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from corfu.transactional import processing, row_cache, transactions
 from corfu.transactional.manual_transaction import ManualTransaction
@@ -154,9 +155,10 @@ async def test_member_locks_first_once_its_refused_commit_has_needed_a_lock(scen
 @pytest.mark.parametrize("is_same_client", [False, True])
 @cluster_test
 async def test_guarded_append_conflicts_only_with_its_own_keys(scenario, is_same_client):
-    own, other = (log.stream("g", guarded=True) for log in await two_logs(scenario, is_same_client))
+    log, other = await two_logs(scenario, is_same_client)
+    own = await guarded_stream(log, "g")
     records = [own.record("1", key=key) for key in KEYS]
-    async with writing(lambda: other.append("1", key="other")):
+    async with writing(lambda: other.transact(lambda tx: tx.append("g", "1", key="other"))):
         await own.append_many(records, unchanged_since=0, timeout=0.1)
         with pytest.raises(ChangedError):
             await own.append_many(records, unchanged_since=0, timeout=0.1)

@@ -6,6 +6,7 @@ import pytest
 
 from corfu.errors import ChangedError, NotAppendedError
 from corfu.formats.conditions import Condition
+from corfu.tools.lab.sim.clients.guarded_streams import guarded_stream
 from corfu.tools.lab.sim.fault.client_processes import connect_without_token_streams
 from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from tests.sim.archive.cluster import archive_test
@@ -15,8 +16,7 @@ pytestmark = pytest.mark.more
 
 
 async def create_guarded(log, name="s"):
-    stream = log.stream(name, guarded=True)
-    await stream.create()
+    stream = await guarded_stream(log, name)
     assert name in log.directory.guarded
     return stream
 

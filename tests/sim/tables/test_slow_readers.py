@@ -94,7 +94,7 @@ async def test_retry_keeps_its_lock_while_it_catches_up(scenario, monkeypatch, s
         if source == "table":
             await other.table("t").put("0", "1")
         else:
-            await other.stream("g", guarded=True).append("1")
+            await other.transact(lambda tx: tx.append("g", "1"))
 
     async def count(tx):
         attempts.append(tx)

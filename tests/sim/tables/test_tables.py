@@ -8,6 +8,7 @@ import corfu
 from corfu.errors import TableDroppedError, UnavailableError, UsageError
 from corfu.gateway.kafka import messages as m
 from corfu.sequencer.state import directory, dropped_tables
+from corfu.tools.lab.sim.clients.guarded_streams import guarded_stream
 from corfu.tools.mirror.state import MirrorSpec
 from corfu.transactional.table_reader import DROP_MARKER_KEY
 from tests.sim.archive.cluster import archive_test
@@ -161,7 +162,7 @@ async def test_drop_frees_the_name_and_the_place_in_the_limit(scenario, monkeypa
 @cluster_test
 async def test_drop_is_refused_for_streams_and_tables_of_groups(scenario):
     (log,) = await clients_that_know(scenario, 1)
-    await log.stream("events", guarded=True).create()
+    await guarded_stream(log, "events")
     with pytest.raises(UsageError, match="not a table"):
         await log.table("events").drop()
     async with log.group("g", streams=["t"]):

@@ -12,6 +12,7 @@ from corfu.formats import conditions
 from corfu.gateway.kafka import messages as m
 from corfu.messages import GROUP_SLOTS, GroupRefused, RangeCursor, ResetGroup
 from corfu.sequencer.state import policies
+from corfu.tools.lab.sim.clients.guarded_streams import guarded_stream
 from corfu.transactional.tables import Change
 from corfu.types import Position
 from tests.sim.archive.cluster import archive_test
@@ -41,10 +42,9 @@ async def increment(tx, table, key="n"):
 @cluster_test
 async def test_append_is_refused_only_if_its_key_or_its_whole_stream_has_changed(scenario):
     log, other = await scenario.log(), await scenario.log()
-    orders = log.stream("orders", guarded=True)
-    await orders.create()
+    orders = await guarded_stream(log, "orders")
     seen = await log.tail()
-    first = await other.stream("orders", guarded=True).append(b"new", key="a")
+    first = await other.stream("orders").append(b"new", key="a")
     await other.stream("plain").append(b"other stream", key="b")
 
     with pytest.raises(ChangedError, match=f"the key b'a' of stream orders has changed at {first}"):
@@ -64,8 +64,7 @@ async def test_append_is_refused_only_if_its_key_or_its_whole_stream_has_changed
 async def test_failover_and_collisions_cause_no_conflict_and_hide_none(scenario, monkeypatch):
     monkeypatch.setattr(conditions, "HASH_MASK", 1)
     log = await scenario.log()
-    orders = log.stream("orders", guarded=True)
-    await orders.create()
+    orders = await guarded_stream(log, "orders")
     seen = await log.tail()
     await orders.append(b"1", key="a")
     await orders.append(b"2", key="b", unchanged_since=seen)
@@ -80,7 +79,7 @@ async def test_failover_and_collisions_cause_no_conflict_and_hide_none(scenario,
 @cluster_test
 async def test_plain_writers_cannot_append_to_a_table(scenario):
     log, other = await scenario.log(), await scenario.log()
-    await log.stream("orders", guarded=True).append(b"1")
+    await (await guarded_stream(log, "orders")).append(b"1")
     await log.stream("plain").append(b"1")
     await log.table("stock").put("mug", "1")
     for client in (log, other):
@@ -91,7 +90,7 @@ async def test_plain_writers_cannot_append_to_a_table(scenario):
     with pytest.raises(UsageError, match="not a table"):
         await other.table("plain").get("key")
     with pytest.raises(UsageError, match="is a table"):
-        await other.stream("stock", guarded=True).append(b"2")
+        await other.stream("stock").append(b"2", unchanged_since=0)
     with pytest.raises(UsageError, match="is a table"):
         await other.transact(lambda tx: tx.append("stock", b"2"))
 

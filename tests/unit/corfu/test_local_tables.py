@@ -12,6 +12,7 @@ import pytest
 import corfu
 from corfu.embedded import names
 from corfu.errors import ChangedError, TrimmedError, UsageError
+from corfu.tools.lab.sim.clients.guarded_streams import guarded_stream
 
 SMALL = {"file_bytes": 4 << 20}
 
@@ -19,7 +20,7 @@ SMALL = {"file_bytes": 4 << 20}
 async def test_conditions_and_tables_survive_reopening(tmp_path):
     async with corfu.local(tmp_path, **SMALL) as log:
         await log.stream("plain").append(b"0")
-        orders, seen = log.stream("orders", guarded=True), await log.tail()
+        orders, seen = await guarded_stream(log, "orders"), await log.tail()
         appends = (orders.append(b"%d" % n, key="a", unchanged_since=seen) for n in range(5))
         results = await asyncio.gather(*appends, return_exceptions=True)
         assert [type(each) for each in results] == [corfu.Position] + [ChangedError] * 4
@@ -40,7 +41,7 @@ async def test_conditions_and_tables_survive_reopening(tmp_path):
 
 def test_blocking_transactions_of_several_threads_all_count(tmp_path):
     with corfu.sync.local(tmp_path, **SMALL) as log, ThreadPoolExecutor(4) as pool:
-        table, events = log.table("t"), log.stream("events", guarded=True)
+        table, events = log.table("t"), log.stream("events")
 
         def increment(tx):
             value = int(tx.get(table, "n", b"0")) + 1

@@ -10,16 +10,16 @@ from corfu.formats.large import LARGE_BYTES_MAX
 
 def test_blocking_appends_store_text_in_call_order(tmp_path):
     with corfu.sync.local(tmp_path) as log:
-        stream, guarded = log.stream("s"), log.stream("g", guarded=True)
+        stream = log.stream("s")
         for handle in (log, stream):
             for data in (b"a", "é", b"b"):
                 handle.submit(data)
-        for handle in (log, stream, guarded):
+        for handle in (log, stream):
             handle.append("a")
             handle.append_many(["é", b"b"])
         log.append_many([stream.record("")])
         log.transact(lambda tx: tx.append(stream, "é"))
-        assert [each.data.decode() for each in log.scan()] == [*"aéb" * 5, "", "é"]
+        assert [each.data.decode() for each in log.scan()] == [*"aéb" * 4, "", "é"]
 
 
 def test_invalid_text_is_refused(tmp_path):

@@ -66,33 +66,23 @@ stream.add_command(erase)
 
 @stream.command(epilog="\b\nExamples:\n  corfu stream create clicks orders")
 @click.argument("names", nargs=-1, required=True)
-@click.option(
-    "--guarded",
-    is_flag=True,
-    help="Create guarded streams, for a cluster or a client that supports no conditional "
-    "appends on plain streams.",
-)
 @common_options
-def create(names: tuple[str, ...], guarded: bool, opts: CommonOptions) -> None:
+def create(names: tuple[str, ...], opts: CommonOptions) -> None:
     """Create streams, so that they can be read before their first append.
 
     An existing stream is left unchanged. A name has up to 249 letters, digits, '.', '_' or '-'.
     Streams cannot be renamed.
     """
     checked = [checked_name(name) for name in dict.fromkeys(names)]
-    made = opts.run(lambda log: _create(log, checked, guarded=guarded))
+    made = opts.run(lambda log: _create(log, checked))
     lines = (f"stream {each['name']} {'created' if each['created'] else 'exists'}" for each in made)
     opts.report(made, "\n".join(lines))
 
 
-async def _create(
-    log: LogClient, names: Sequence[str], *, guarded: bool
-) -> list[dict[str, object]]:
+async def _create(log: LogClient, names: Sequence[str]) -> list[dict[str, object]]:
     before = set(await log.streams())
-    for name in names if guarded else ():
-        await log.stream(name, guarded=True).create()
     deadline = request_deadline(log)
-    ids = await log.directory.stream_ids(names, deadline, create=not guarded)
+    ids = await log.directory.stream_ids(names, deadline, create=True)
     return [
         {"name": name, "id": id_, "created": name not in before}
         for name, id_ in zip(names, ids, strict=True)

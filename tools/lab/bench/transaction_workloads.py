@@ -77,7 +77,7 @@ async def measure_plain(running: Target, sizes: Sizes) -> Figures:
     """Measure serial plain appends: alone, beside commits, and beside as many plain appends."""
     serial = JobSpec(kind=JobKind.APPEND, cluster=running.cluster, size=RECORD_BYTES)
     appends = replace(serial, row="load", rate=BACKGROUND_PER_S, inflight=16, stream="bench.plain")
-    commits = replace(appends, kind=JobKind.CONDITIONAL, stream="bench.guarded")
+    commits = replace(appends, kind=JobKind.CONDITIONAL, stream="bench.conditional")
 
     async def p50_ms(*others: JobSpec) -> float:
         rows = await run_jobs(running, [serial, *others], sizes.seconds / sizes.rounds)
@@ -100,12 +100,12 @@ async def measure_latency(running: Target, sizes: Sizes) -> Figures:
     data, key = os.urandom(RECORD_BYTES), b"key"
     async with _connect(running) as log:
         plain, table = log.stream("bench.plain"), log.table("bench.table")
-        guarded = log.stream("bench.guarded", guarded=True)
+        conditional = log.stream("bench.conditional")
         seen = int(await log.tail())
 
         async def append_if() -> None:
             nonlocal seen
-            seen = (await guarded.append(data, key=key, unchanged_since=seen)).offset + 1
+            seen = (await conditional.append(data, key=key, unchanged_since=seen)).offset + 1
 
         async def rewrite(tx: Transaction) -> None:
             tx.put(table, key, await tx.get(table, key, data))

@@ -387,7 +387,7 @@ class Options:
     """Time between the rounds in which those writers make their calls."""
 
     shared_stream_guarded: bool = False
-    """Whether that stream is created with `guarded=True`."""
+    """Whether that stream is a guarded one, as release 0.6 can create."""
 
     unnamed_tokens: bool = False
     """Whether it also has a writer whose tokens name no streams, as in earlier releases."""

@@ -19,7 +19,7 @@ from .base import Counters, JobKind, JobSpec
 class CommitJob:
     """Runs `sessions` connections with `inflight` tasks each.
 
-    A task of `JobKind.CONDITIONAL` appends to a guarded stream if its key is unchanged since its
+    A task of `JobKind.CONDITIONAL` appends to a stream if its key is unchanged since its
     last record. A task of `JobKind.TRANSACT` increments its row of a table. The counter `conflicts`
     has every ChangedError and every repeated call of a transaction's function. Each task has its
     own key, except with `one_row`, where it has a counter of its commits instead.
@@ -42,7 +42,7 @@ class CommitJob:
             if spec.kind is JobKind.TRANSACT:
                 await log.table(spec.stream).create()
             else:
-                await log.stream(spec.stream, guarded=True).create()
+                await log.stream(spec.stream).create()
 
     def meter(self) -> Meter:
         """Return a meter that counts each commit as a record."""
@@ -57,7 +57,7 @@ class CommitJob:
 
     async def _commit_all(self, log: corfu.Log, meter: Meter, stop: asyncio.Event) -> None:
         spec, key, data = self._spec, secrets.token_bytes(8), os.urandom(self._spec.size)
-        stream, table = log.stream(spec.stream, guarded=True), log.table(spec.stream)
+        stream, table = log.stream(spec.stream), log.table(spec.stream)
         seen, calls = int(await log.tail()), 0
         name = key.hex()
         if spec.one_row:

@@ -62,7 +62,7 @@ class _Writer:
         if self._kind.target == "table":
             await log.table(name).put(key, data)
         elif self._kind.target == "conditional":
-            await log.stream(name, guarded=True).append(data, key=key, unchanged_since=self._tail)
+            await log.stream(name).append(data, key=key, unchanged_since=self._tail)
         elif self._kind.fault == "large" and not self._is_slow:
             await self._write_separate_records(data)
         else:

@@ -14,6 +14,7 @@ from corfu.client.log_client import LogClient
 from corfu.errors import AppendError, UnavailableError
 from corfu.streams import Stream
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
+from corfu.tools.lab.sim.clients.guarded_streams import guarded_stream
 from corfu.tools.lab.sim.fault.client_processes import ClientProcesses, connect, until_available
 from corfu.tools.lab.sim.machine.randomness import generator
 from corfu.tools.lab.sim.world import World
@@ -76,7 +77,7 @@ class _Key:
     def handle(self) -> Table | Stream:
         if self.stream == _TABLE:
             return _table(self.log)
-        return self.log.stream(self.stream, guarded=self.stream == _GUARDED)
+        return self.log.stream(self.stream)
 
     def writes(self, value: bytes) -> list[Callable[..., Awaitable[object]]]:
         """Return each kind of call that writes a value. All of them accept `timeout`."""
@@ -135,8 +136,9 @@ class CancellationWorkload:
     async def prepare(self) -> None:
         """Create the table and the streams."""
         async with await connect(self._world) as log:
-            for stream in (_TABLE, _GUARDED, _PLAIN):
-                await until_available(_Key(log, stream, "").handle.create)
+            await until_available(_table(log).create)
+            await until_available(partial(guarded_stream, log, _GUARDED))
+            await until_available(log.stream(_PLAIN).create)
 
     def begin(self) -> None:
         """Start the clients."""

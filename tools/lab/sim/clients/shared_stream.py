@@ -19,6 +19,7 @@ from corfu.formats.labels import HEADERS_BYTES_MAX, encode_new_headers
 from corfu.stream_records import StreamRecord
 from corfu.tools.lab.sim.checks.availability import without_stalls
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
+from corfu.tools.lab.sim.clients.guarded_streams import guarded_stream
 from corfu.tools.lab.sim.fault.client_processes import (
     ClientProcesses,
     connect,
@@ -86,7 +87,9 @@ class SharedStreamWorkload:
         """Create the streams, and check that no writer starves."""
         options = self._world.options
         async with await connect(self._world) as log:
-            shared = log.stream(STREAM, guarded=options.shared_stream_guarded)
+            if options.shared_stream_guarded:
+                await until_available(partial(guarded_stream, log, STREAM))
+            shared = log.stream(STREAM)
             streams = map(log.stream, (_JOBS, _AUDIT, *_OTHER_STREAMS))
             for create in (shared.create, log.table(_TABLE).create, *(e.create for e in streams)):
                 await until_available(create)

@@ -25,6 +25,7 @@ from corfu.streams import Stream
 from corfu.tools.lab.history.checker import check_transaction_history
 from corfu.tools.lab.history.operations import Operation
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
+from corfu.tools.lab.sim.clients.guarded_streams import guarded_stream
 from corfu.tools.lab.sim.fault.client_processes import ClientProcesses, connect, until_available
 from corfu.tools.lab.sim.machine.randomness import generator
 from corfu.tools.lab.sim.options import Options
@@ -164,10 +165,10 @@ class TransactionWorkload:
             handles: list[Table | Stream] = [
                 *map(log.table, TABLES),
                 *map(log.stream, (AUDIT, INPUTS, OUTPUTS)),
-                log.stream(GUARDED, guarded=True),
             ]
             for handle in handles:
                 await until_available(handle.create)
+            await until_available(partial(guarded_stream, log, GUARDED))
 
     def begin(self) -> None:
         """Start the clients."""
@@ -393,7 +394,7 @@ class _VersionWriter:
             data = name + b" after " + _UNCONDITIONAL
             await log.stream(GUARDED).append(data, key=key, timeout=TIMEOUT_S)
             return
-        stream, tail = log.stream(GUARDED, guarded=True), await log.tail(timeout=TIMEOUT_S)
+        stream, tail = log.stream(GUARDED), await log.tail(timeout=TIMEOUT_S)
         async for record in stream.scan(self._read_until, tail, on_lost="skip"):
             self._last[record.key] = self._last[None] = (record.data or b"").split()[0]
         self._read_until, own = tail, None if rng.random() < 0.3 else key.encode()
@@ -403,7 +404,7 @@ class _VersionWriter:
 
     async def append_after_last(self, name: bytes, key: str, delay_s: float) -> None:
         """Like `append`, but read only the key's last record, however old it is."""
-        stream = self._log.stream(GUARDED, guarded=True)
+        stream = self._log.stream(GUARDED)
         last = await stream.last(key=key, on_lost="skip", timeout=TIMEOUT_S)
         previous, since = b"", 0
         if last is not None:
