@@ -140,7 +140,6 @@ LIMITS: dict[str, tuple[int, ...]] = {
     "sequencer.leader.return_grace.UNDELAYED_BYTES": (2000, 20_000),
     "sequencer.leader.repair.ITEMS_MAX": (2, 16),
     "sequencer.leader.repair.ITEM_BYTES_MAX": (1, 5000),
-    "sequencer.leader.trim.REFILL_OFFSETS": (0, 16),
     "sequencer.replica.UNGRANTED_MAX": (1, 2),
     "sequencer.paxos.replication.UNANSWERED_MAX": (8,),
     "sequencer.state.model.HISTORY_MAX": (2, 4),
