@@ -268,6 +268,55 @@ def test_class_names_are_unique_in_the_library_and_servers():
     assert {name: paths for name, paths in homes.items() if len(paths) > 1} == {}
 
 
+READERS_OF_GATEWAY_LEVELS = {
+    # Replay.
+    "gateway/kafka/state/commands.py": {"_apply_commands", "_check_level", "register_command"},
+    "gateway/kafka/state/model.py": {"add_topic", "level_at", "parse_entry", "raise_level"},
+    # Stored checkpoints and pointers.
+    "corfu/client/directory/gateway_level.py": {"check_large_allowed"},
+    "gateway/kafka/broker/checkpoints.py": {"to_cell"},
+    "gateway/kafka/broker/recovery.py": {"_propose_next_era", "_store_checkpoint", "_write"},
+    "tools/recovery/directory.py": {"_add_gateways", "run"},
+    # The code that raises the level.
+    "gateway/kafka/broker/broker.py": {"_raise_level"},
+    "gateway/kafka/broker/upgrade.py": {"raise_level"},
+}
+"""The functions that may read a gateway level. All others assume the highest one."""
+
+
+def _reads_gateway_level(node):
+    match node:
+        case (
+            ast.Name("COMMAND_LEVELS" | "LARGE_LEVEL")
+            | ast.Attribute(attr="level_at" | "level_offsets")
+        ):
+            return True
+        case ast.Attribute(value=ast.Name("command"), attr="level"):
+            return False  # The level of an index page, or the one that `RaiseLevel` sets.
+        case ast.Attribute(attr="level"):
+            return True
+    return False
+
+
+def _functions(module):
+    """Yield the top-level functions and the methods of a module."""
+    for node in module.tree.body:
+        for each in node.body if isinstance(node, ast.ClassDef) else [node]:
+            if isinstance(each, ast.FunctionDef | ast.AsyncFunctionDef):
+                yield each
+
+
+def test_gateway_level_is_read_only_by_replay_and_the_code_that_raises_it():
+    found = defaultdict(set)
+    for module in MODULES:
+        names = module.name, *module.imported
+        if any(".gateway.kafka" in name or ".gateway_level" in name for name in names):
+            for function in _functions(module):
+                if function.name != "apply" and any(map(_reads_gateway_level, ast.walk(function))):
+                    found[module.path].add(function.name)
+    assert found == READERS_OF_GATEWAY_LEVELS
+
+
 def _code_lines(module, function):
     """Count the lines of a function's body, without docstrings, comments and blank lines."""
     numbers = set(range(function.body[0].lineno, function.end_lineno + 1))
