@@ -274,10 +274,6 @@ class Backend(abc.ABC):
         """
         return
 
-    async def require_plain_conditions(self, _deadline: float, /) -> None:
-        """Confirm that conditions may read plain streams. Only the first success is a request."""
-        return
-
     def is_expired(self, _name: str, /) -> bool:
         """Return True if a stream in `guarded` must be looked up again before it is used."""
         return False

@@ -185,10 +185,7 @@ class EnableTenants(NamedRequest, frozen=True):
 
 
 class EnableConditions(NamedRequest, frozen=True):
-    """Client to leader: confirm that this and all later leaders check plain streams' conditions."""
-
-    def to_wire(self) -> AllowMixedWriters:
-        return AllowMixedWriters(self.request, _NO_NAME)
+    """Client of release 0.6 to leader: confirm that it checks conditions on plain streams."""
 
 
 class LookUpShapes(NamedRequest, frozen=True):

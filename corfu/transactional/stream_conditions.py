@@ -51,8 +51,6 @@ async def open_stream(
         found = await open_guarded(backend, name, GuardedKind.STREAM, deadline)
         stream = OpenedStream(name, found.id, found.start, is_plain=False)
     else:
-        if is_read and not backend.is_read_only:
-            await backend.require_plain_conditions(deadline)
         if not backend.is_appendable(name):
             await backend.stream_ids((name,), deadline, create=not backend.is_read_only)
         # Another client may just have created it as a guarded stream.

@@ -1,7 +1,4 @@
-"""A client's permission to use conditions on plain streams, and plain appends on guarded ones.
-
-The permission never expires (rule `mixed-needs-upgrade`).
-"""
+"""A client's permission to make plain appends to a guarded stream (`plain-writers-recorded`)."""
 
 from __future__ import annotations
 
@@ -9,7 +6,6 @@ from corfu.client.cluster import Cluster
 from corfu.client.directory.client import DirectoryClient
 from corfu.client.directory.guarded import GuardedDirectory
 from corfu.messages import AllowMixedWriters, GuardedAre, GuardedKind, is_droppable, is_removable
-from corfu.messages.overloads import EnableConditions
 from corfu.refusals import GuardedStreamError, table_append_error
 
 
@@ -22,14 +18,6 @@ class MixedWriterClient:
         self._cluster = cluster
         self._directory = directory
         self._guarded = guarded
-        self.allows_conditions = False
-        directory.allow_plain_appends = self.allow_plain_appends
-
-    async def allow_conditions(self, deadline: float) -> None:
-        """See `Backend.require_plain_conditions`."""
-        message = EnableConditions(self._cluster.endpoint.new_request()).to_wire()
-        await self._directory.expect(GuardedAre, message, deadline, "use a condition")
-        self.allows_conditions = True
 
     async def allow_plain_appends(self, name: str, deadline: float) -> None:
         """Put a guarded stream's id into `DirectoryClient.permanent`, and restore it if deleted.

@@ -160,7 +160,7 @@ async def test_features_of_this_release_are_enabled_only_once_every_replica_has_
 
 
 @pytest.mark.more
-@pytest.mark.rule("features-come-first", "mixed-needs-upgrade")
+@pytest.mark.rule("features-come-first")
 @pytest.mark.parametrize("is_first_release", [False, True])
 @pytest.mark.parametrize("remedy", ["stop", "upgrade"])
 @cluster_test()

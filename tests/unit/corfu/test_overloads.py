@@ -36,7 +36,6 @@ NAMED = [
     (o.SetArchivePlacement(ID, ON, PLACEMENT), m.SetArchive(ID, ON, (PLACEMENT,))),
     (o.EnableGateways(ID), m.ShapeStreams(ID, ())),
     (o.EnableRemoval(ID), m.RemoveStreams(ID, ())),
-    (o.EnableConditions(ID), m.AllowMixedWriters(ID, "")),
     (o.LookUpShapes(ID, ("a", "b")), m.GetShapes(ID, ("a", "b", ""))),
     (o.LookUpShapes(ID, ()), m.GetShapes(ID, ("",))),
     (o.GetGroupInputs(ID, "g"), m.OpenGroup(ID, "g", (), None)),
@@ -52,6 +51,7 @@ NAMED = [
 ]
 
 ONLY_RECEIVED = [
+    (o.EnableConditions(ID), m.AllowMixedWriters(ID, "")),
     (o.EnableTenants(ID, 3, "root"), m.ChangeRights(ID, 3, (), "root")),
 ]
 
