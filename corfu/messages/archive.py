@@ -477,7 +477,7 @@ class ReleaseName(SequencerMessage, frozen=True):
 class ArchiverHeartbeat(SequencerMessage, frozen=True):
     """Heartbeat of an archiver. The reply is an `ArchiveIs`, which may have to be `confirmed`.
 
-    `report` has one item once a leader `accepts_reports`.
+    `report` has one item, except in the first heartbeat of an archiver of release 0.6.
     """
 
     omits_empty_last_field: ClassVar[bool] = True
