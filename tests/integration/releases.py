@@ -23,6 +23,7 @@ from corfu.journal.planner import replace_file
 from corfu.sequencer.paxos import storage
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.model import decode
+from corfu.tools.cli.clients.admin_client import ask_replicas
 from corfu.tools.cli.local.free_ports import free_base_port
 from corfu.tools.cli.local.local_cluster import server_program
 from corfu.tools.cli.local.processes import Process, stop_all
@@ -35,6 +36,7 @@ from tests.integration.running import (
     healthy_status,
     output_of,
     program_output,
+    until,
 )
 
 RELEASED = Path(__file__).parent / "released"
@@ -44,6 +46,9 @@ RELEASES = ("3368f5f5", "8c6af613", "52516c63", "833f009a")
 
 LAST_RELEASE = RELEASES[-1]
 """The only release whose code the tests run. Its sources come from git."""
+
+LAST_VERSION = "0.6.0"
+"""Its package version, which servers compare."""
 
 CHAINS = (1, 2), (3, 4)
 
@@ -122,20 +127,25 @@ def checked_out(commit, folder):
 
 
 @functools.cache
-def _old_variables():
+def _old_variables(version=LAST_VERSION):
     """Return the variables with which Python imports the last release, which has no fast path.
 
     All tests share its folder, because compiling a release's modules takes longer than most tests.
     """
     folder = ROOT / "build" / "released" / LAST_RELEASE
-    folder.parent.mkdir(parents=True, exist_ok=True)
+    metadata = folder.with_name(version) / f"corfu_log-{version}.dist-info" / "METADATA"
+    metadata.parent.mkdir(parents=True, exist_ok=True)
     with folder.with_suffix(".lock").open("w") as lock:
         fcntl.flock(lock, fcntl.LOCK_EX)
         if not folder.exists():
             checked_out(LAST_RELEASE, folder.with_suffix(".partial")).rename(folder)
-    variables = {"PYTHONPATH": str(folder), "PYTHONSAFEPATH": "1", "CORFU_FAST_PATH": "off"}
-    argv = sys.executable, "-c", "import corfu; print(corfu.__file__)"
-    assert program_output(None, *argv, env=os.environ | variables).startswith(str(folder))
+        if not metadata.exists():
+            metadata.write_text(f"Metadata-Version: 2.1\nName: corfu-log\nVersion: {version}\n")
+    path = f"{folder}{os.pathsep}{metadata.parents[1]}"
+    variables = {"PYTHONPATH": path, "PYTHONSAFEPATH": "1", "CORFU_FAST_PATH": "off"}
+    argv = sys.executable, "-c", "import corfu; print(corfu.__version__, corfu.__file__)"
+    output = program_output(None, *argv, env=os.environ | variables)
+    assert output.startswith(f"{version} {folder}")
     return variables
 
 
@@ -144,16 +154,17 @@ def old_environment():
     return environment(None) | _old_variables()
 
 
-def old_prefix():
-    """Return the words that make a command line run the last release."""
-    return "env", *(f"{name}={value}" for name, value in _old_variables().items())
+def old_prefix(version=LAST_VERSION):
+    """Return the words that make a command line run the last release, as this package version."""
+    return "env", *(f"{name}={value}" for name, value in _old_variables(version).items())
 
 
 class MixedCluster:
     """Three replicas and two chains, whose servers run the last release or the current one."""
 
-    def __init__(self, folder):
+    def __init__(self, folder, old_version):
         self.folder = folder
+        self.old = old_prefix(old_version)
         port = free_base_port(7)
         self.replicas = {id_: Address("127.0.0.1", port + id_ - 1) for id_ in (1, 2, 3)}
         self.units = {id_: Address("127.0.0.1", port + id_ + 2) for id_ in (1, 2, 3, 4)}
@@ -183,13 +194,13 @@ class MixedCluster:
             self.run_old("sequencer", "format", folder, "--id", id_, "--bootstrap", file)
 
     def run_old(self, module, *words):
-        return program_output(None, *old_prefix(), sys.executable, "-m", f"corfu.{module}", *words)
+        return program_output(None, *self.old, sys.executable, "-m", f"corfu.{module}", *words)
 
     async def start(self, name, *, old):
         role, id_ = name.split("-")
         address = (self.units if role == "storage" else self.replicas)[int(id_)]
         own = ("--cluster", self.cluster) if role == "storage" else SETTINGS
-        version = old_prefix() if old else ()
+        version = self.old if old else ()
         program = server_program(self.folder, role, int(id_), address, own + self.options, version)
         self.running[name] = Process(program, self.folder / f"{name}.log")
         await self.running[name].ready()
@@ -208,18 +219,30 @@ class MixedCluster:
         await asyncio.gather(*(self.start(name, old=False) for name in self.names))
         await self.healthy()
 
+    async def formed(self):
+        """Wait until every replica votes and knows an active epoch, so that any one may stop.
+
+        Unlike `corfu status`, this accepts servers that report a version that is too old.
+        """
+        replicas = tuple(self.replicas.values())
+
+        def is_formed(found):
+            return sum(each.votes and each.layout.epoch > 0 for each in found) == len(replicas)
+
+        await until(lambda: ask_replicas(replicas, 1.0), is_formed)
+
     async def healthy(self):
         await asyncio.to_thread(healthy_status, self.cluster, 2 * DEADLINE_S)
 
 
 @contextlib.asynccontextmanager
-async def mixed_cluster(folder):
+async def mixed_cluster(folder, old_version=LAST_VERSION):
     """Run a cluster whose servers all start with the last release."""
-    cluster = MixedCluster(folder)
+    cluster = MixedCluster(folder, old_version)
     await asyncio.to_thread(cluster.format)
     try:
         await asyncio.gather(*(cluster.start(name, old=True) for name in cluster.names))
-        await cluster.healthy()
+        await cluster.formed()
         yield cluster
     finally:
         await stop_all(list(cluster.running.values()))

@@ -44,7 +44,7 @@ async def pipeline(prefix="", pause_s=0.05):
     sent, done = [], set()
     async with corfu.connect(CLUSTER, timeout=60, compression="zstd") as log:
         inputs, outputs = log.stream(f"{prefix}inputs"), log.stream(f"{prefix}outputs")
-        counts = log.table(f"{prefix}counts")
+        counts = log.table(f"{prefix}processed")
         await asyncio.gather(inputs.create(), outputs.create(), counts.create())
 
         async def count(tx, record):

@@ -70,7 +70,7 @@ def check_server_ids(log, rounds):
     for role in ("storage", "sequencer"):
         argv = base.command(f"deploy reserve {role}-{10 + rounds[-1]}")
         refused = subprocess.run(argv, capture_output=True, text=True, timeout=2 * base.WAIT_S)
-        expect((refused.returncode, str(10 + rounds[-1]) in refused.stderr), (1, True))
+        expect((refused.returncode, "has taken" in refused.stderr), (2, True))
 
 
 def open_embedded():
