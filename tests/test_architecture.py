@@ -19,6 +19,8 @@ from pathlib import Path
 
 import pytest
 
+from corfu.cluster.features import OLDEST_VERSION, ClusterFeature
+
 pytestmark = pytest.mark.xdist_group("sources")
 """All sources are parsed by one process, once."""
 
@@ -315,6 +317,46 @@ def test_gateway_level_is_read_only_by_replay_and_the_code_that_raises_it():
                 if function.name != "apply" and any(map(_reads_gateway_level, ast.walk(function))):
                     found[module.path].add(function.name)
     assert found == READERS_OF_GATEWAY_LEVELS
+
+
+READERS_OF_OLD_VERSIONS = (
+    # The replay of stored logs.
+    "sequencer/state/",
+    # The code that enables features.
+    "sequencer/handlers/features.py",
+    "sequencer/leader/features.py",
+    # The tools that read backups and stopped folders.
+    "tools/backup/",
+    "tools/recovery/",
+)
+"""The code that may test a feature up to `OLDEST_VERSION`. All other code assumes those."""
+
+
+def _tests_old_version(node):
+    match node:
+        case ast.Call(ast.Attribute(attr="is_enabled"), [argument]):
+            newer = (each for each in ClusterFeature if each.version > OLDEST_VERSION)
+            return ast.unparse(argument) not in map(str, newer)
+    return False
+
+
+def test_old_cluster_versions_are_tested_only_by_replay_enabling_and_recovery():
+    assert [
+        f"{module.path}:{node.lineno}"
+        for module in MODULES
+        if not module.path.startswith(READERS_OF_OLD_VERSIONS)
+        for node in module.nodes
+        if _tests_old_version(node)
+    ] == []
+
+
+@pytest.mark.parametrize(
+    ("argument", "is_old"),
+    [("feature", True), (ClusterFeature.RELEASE_0_6, True), (list(ClusterFeature)[-1], False)],
+)
+def test_only_a_named_newer_feature_passes_the_check_for_old_versions(argument, is_old):
+    call = ast.parse(f"directory.is_enabled({argument})", mode="eval").body
+    assert _tests_old_version(call) is is_old
 
 
 def _code_lines(module, function):
