@@ -17,7 +17,7 @@ from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.sequencer.state import directory
 from tests.sim.gateways import OPTIONS, Scenario
-from tests.sim.kafka.test_kafka_topic_removal import create_and_delete
+from tests.sim.kafka_admin import codes
 from tests.sim.kafka_partitions import broker_of
 
 
@@ -36,7 +36,10 @@ async def used_up_names(scenario):
     with pytest.MonkeyPatch.context() as patch:
         patch.setitem(directory._LIMITS, directory.Kind.STREAM, ("streams", 2))
         patch.setattr("corfu.refusals.STREAMS_MAX", 2)
-        await create_and_delete(scenario, ["a", "b"])
+        create = m.CreateTopicsRequest([m.CreateTopicsRequest.Topic(name, 1, -1) for name in "ab"])
+        assert not any(codes((await scenario.ask(create)).topics))
+        delete = m.DeleteTopicsRequest([m.DeleteTopicsRequest.Topic(name) for name in "ab"])
+        assert not any(codes((await scenario.ask(delete)).responses))
         reply = await scenario.ask(m.CreateTopicsRequest([m.CreateTopicsRequest.Topic("c", 1, -1)]))
         assert reply.topics[0].error_code.name == "POLICY_VIOLATION"
 
