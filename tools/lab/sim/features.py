@@ -26,7 +26,6 @@ from .options import (
     GATEWAY_KINDS,
     LOSS_KINDS,
     MIRRORS,
-    OUTAGE_KINDS,
     PULSAR_KINDS,
     RESTORE_KINDS,
     SMALL_ARCHIVER,
@@ -165,8 +164,6 @@ def _with_shared_load(options: Options, workloads: int) -> Options:
         pulsar_send_gap_s=workloads * options.pulsar_send_gap_s,
         transact_gap_s=workloads * options.transact_gap_s,
         job_gap_s=workloads * options.job_gap_s,
-        # The final checks of the workloads run one after the other.
-        settle_s=workloads * options.settle_s,
     )
 
 
@@ -317,9 +314,9 @@ def _with_pulsar(options: Options, seed: int) -> Options:
 
 def _with_small_cluster(options: Options) -> Options:
     """Return the options with one replica and one chain, unless the run's faults need more."""
-    if options.goals or options.machines or options.kinds in (RESTORE_KINDS, OUTAGE_KINDS):
+    if options.goals or options.machines or options.kinds == RESTORE_KINDS:
         return options
-    if options.disasters:
+    if options.disasters or options.has_chain_outages:
         return options
     width = min(2, options.units_per_chain)
     return replace(options, replicas=1, chains=1, units_per_chain=width, spares=0, keys="off")

@@ -239,7 +239,7 @@ class Options:
     """Duration of the workload with faults, before all faults are healed."""
 
     settle_s: float = 120.0
-    """Time limit after healing to finish all operations, restore redundancy and read the log."""
+    """Time for which a step after healing may make no progress. See `checks/watchdog.py`."""
 
     change_gap_s: float = 10.0
     boot_grace_s: float = 30.0
@@ -536,6 +536,11 @@ class Options:
         if not set(self.archive_steps) <= set(ARCHIVE_STEPS):
             expected = ", ".join(ARCHIVE_STEPS)
             raise ValueError(f"invalid archive_steps {self.archive_steps}: expected {expected}")
+
+    @property
+    def has_chain_outages(self) -> bool:
+        """Whether the random faults take whole chains down."""
+        return "chain_away" in self.kinds
 
     @property
     def has_tables(self) -> bool:

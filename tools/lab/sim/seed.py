@@ -25,7 +25,7 @@ from corfu.tools.lab.sim.checks.progress import check_progress
 from corfu.tools.lab.sim.checks.recovery import (
     check_placement_stays,
     compare_replicas,
-    missing_redundancy,
+    expect_recovery,
     newest_state,
     wait_for_redundancy,
     wait_for_repair,
@@ -225,35 +225,19 @@ async def _run(
     lost = await _work_under_faults(world, nemesis, archive, replica_changes, history)
     if archive is not None:
         archive.stop_writing()
-    try:
-        async with asyncio.timeout(options.settle_s):
-            stalled.stop_writing()
-            await _end_work(options, workloads, operator, replica_changes, retirements, copies)
-            await full_chains.free_last_chain()
-            await _finish_repairs(world, archive)
-            await large.finish()
-            await stalled.finish()
-            if options.has_tables:
-                await _finish_table_users(transactional, gateways, pulsar)
-            if keys is not None:
-                await keys.finish()
-            await _finish_services(gateways, archive)
-            await groups.finish()
-            await full_chains.finish()
-            await wait_for_redundancy(world)
-            await wait_for_repair(nemesis.bit_rot)
-            if keys is not None:
-                await keys.lock_out()
-            if options.minority_stops:
-                await _check_progress_without_minority(world, recorder, history)
-            await check_placement_stays(world)
-            final = await _final_log(world)
-    except TimeoutError:
-        # Prefer reporting a process failure, which is the likely cause of the timeout.
-        world.check()
-        missing = missing_redundancy(world) or "redundancy is full"
-        pending = ", ".join([*world.loop.pending(), missing, *nemesis.bit_rot.unrepaired()])
-        raise RuleBroken(f"liveness: not recovered in {options.settle_s} s: {pending}") from None
+    stalled.stop_writing()
+    async with expect_recovery(world, "the clients and the operators have not finished"):
+        await _end_work(options, workloads, operator, replica_changes, retirements, copies)
+    await _run_steps(world, full_chains.free_last_chain)
+    await _finish_repairs(world, archive)
+    await _run_steps(world, large.finish, stalled.finish)
+    if options.has_tables:
+        await _finish_table_users(world, transactional, gateways, pulsar)
+    if keys is not None:
+        await _run_steps(world, keys.finish)
+    await _finish_services(world, gateways, archive)
+    await _run_steps(world, groups.finish, full_chains.finish)
+    final = await _check_recovery(world, nemesis, keys, recorder, history)
     auditor.finish()
     compare_replicas(world)
     history[:0] = earlier
@@ -266,6 +250,35 @@ async def _run(
     return await _finish_backups(world, backups, archive, history)
 
 
+async def _run_steps(world: World, *steps: Callable[[], Awaitable[None]]) -> None:
+    """Run methods one after the other. Each must finish, or keep making progress."""
+    for step in steps:
+        async with expect_recovery(world, f"{step.__qualname__} has not finished"):
+            await step()
+
+
+async def _check_recovery(
+    world: World,
+    nemesis: Nemesis,
+    keys: KeyOperator | None,
+    recorder: Recorder,
+    history: list[Operation],
+) -> FinalLog:
+    """After all clients have stopped, wait until the cluster is intact, and return its log."""
+    async with expect_recovery(world, "the cluster has not recovered"):
+        await wait_for_redundancy(world)
+    await wait_for_repair(world, nemesis.bit_rot)
+    if keys is not None:
+        await _run_steps(world, keys.lock_out)
+    if world.options.minority_stops:
+        async with expect_recovery(world, "the stopped minority has not returned"):
+            await _check_progress_without_minority(world, recorder, history)
+    async with expect_recovery(world, "the placement has not converged"):
+        await check_placement_stays(world)
+    async with expect_recovery(world, "the log cannot be read"):
+        return await _final_log(world)
+
+
 async def _finish_backups(
     world: World,
     backups: SimulatedBackups,
@@ -276,7 +289,7 @@ async def _finish_backups(
     if not world.options.backup_gap_s:
         return None
     checker = BackupChecker(world, backups, None if archive is None else archive.model)
-    async with world.within(world.options.settle_s, "liveness: the last backup has not finished"):
+    async with expect_recovery(world, "the last backup has not finished"):
         await checker.finish(history)
     return checker
 
@@ -372,6 +385,7 @@ async def _begin_transactions(
 
 
 async def _finish_table_users(
+    world: World,
     workloads: list[_TableWorkload],
     gateways: SimulatedGateways | None,
     pulsar: PulsarWorkload | None,
@@ -382,28 +396,27 @@ async def _finish_table_users(
     if pulsar is not None:
         pulsar.stop_producers()
     # The mirrors come first, so that the members still run while the mirrors must become idle.
-    for workload in reversed(workloads):
-        await workload.end_work()
+    await _run_steps(world, *(workload.end_work for workload in reversed(workloads)))
     if pulsar is not None:
-        await pulsar.finish()
+        await _run_steps(world, pulsar.finish)
     if gateways is not None:
-        await gateways.end_work()
-    for workload in reversed(workloads):
-        await workload.finish()
+        await _run_steps(world, gateways.end_work)
+    await _run_steps(world, *(workload.finish for workload in reversed(workloads)))
 
 
 async def _finish_services(
-    gateways: SimulatedGateways | None, archive: SimulatedArchive | None
+    world: World, gateways: SimulatedGateways | None, archive: SimulatedArchive | None
 ) -> None:
     """Stop the clients of the gateways and of the archive."""
     if archive is not None:
-        await archive.end_work()
+        await _run_steps(world, archive.end_work)
     if gateways is not None:
-        await gateways.end_work()
+        await _run_steps(world, gateways.end_work)
     if archive is not None:
-        await archive.finish(gateways)
+        async with expect_recovery(world, "the archive's final checks have not finished"):
+            await archive.finish(gateways)
     if gateways is not None:
-        await gateways.finish()
+        await _run_steps(world, gateways.finish)
     if archive is not None:
         await archive.check_cleanup()
 
@@ -505,7 +518,7 @@ async def _work_under_faults(
         return ()
     await _finish_repairs(world, archive)
     # The recovery replaces the replicas, so the two operators would undo each other's work.
-    async with world.within(world.options.settle_s, "liveness: the replicas have not changed"):
+    async with expect_recovery(world, "the replicas have not changed"):
         await replica_changes.finish()
     disasters = Disasters(world, lambda: None if archive is None else archive.object_store)
     await disasters.run()
@@ -517,7 +530,7 @@ async def _work_under_faults(
 
 async def _finish_repairs(world: World, archive: SimulatedArchive | None) -> None:
     if archive is not None:
-        async with world.within(world.options.settle_s, "liveness: a file is still missing"):
+        async with expect_recovery(world, "a file is still missing"):
             await archive.finish_repairs()
 
 

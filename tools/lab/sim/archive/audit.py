@@ -34,6 +34,7 @@ from corfu.sequencer.state.marks import ARCHIVED, log_start_of, mark_of
 from corfu.sequencer.state.policies import state_of, states_after
 from corfu.sequencer.state.retention import retention_of
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
+from corfu.tools.lab.sim.checks.watchdog import Remaining
 from corfu.tools.lab.sim.world import World
 from corfu.types import Offset, Position, Slot, StreamId
 
@@ -151,6 +152,17 @@ class ArchiveAuditor:
         """Return True if a record was below its stream's start or its partition's cutoff."""
         cutoff = self._cutoffs[record.partition].at(time)
         return record.position.offset < max(cutoff, self.start_of(record.stream, time))
+
+    def purge_measures(self) -> Remaining:
+        """Return measures that fall whenever a record closed by now is archived or removed."""
+        until = self._closed_until.last
+
+        def measures() -> tuple[int, int]:
+            archived = sum(each.position.offset < until for each in self.ever_stored)
+            kept = sum(position.offset < until for position in self.records)
+            return -archived, kept - archived
+
+        return measures
 
     def start_of(self, stream: StreamId, time: float = math.inf) -> int:
         """Return the offset below which a stream's records were deleted at a time."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import asyncio
 import math
 from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass
@@ -22,6 +21,7 @@ from corfu.tools.backup.restore import Restorer
 from corfu.tools.backup.selection import Selection, Selector
 from corfu.tools.lab.history.operations import Append, Operation
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
+from corfu.tools.lab.sim.checks.watchdog import expect_progress
 from corfu.tools.lab.sim.fault.client_processes import open_log
 from corfu.tools.lab.sim.machine.object_store import SimObjectStore
 from corfu.tools.lab.sim.machine.randomness import generator
@@ -182,7 +182,9 @@ class BackupChecker:
             target.archiver_hosts.append(archiver_host(target, 1, world.options.archiver, {}))
         await restore_into(target, target.archiver_hosts, restorer)
         target.start()
-        async with asyncio.timeout(world.options.settle_s), await open_log(target) as log:
+        violation = "liveness: the restored cluster does not serve"
+        restored = expect_progress(target, violation, limit_s=world.options.settle_s)
+        async with restored, await open_log(target) as log:
             self._check_prefix(found, await _read_all(log))
             if (await log.append(b"new")).offset < plan.end or offset not in (None, plan.end):
                 raise RuleBroken(f"restore-prefix: the log does not continue at {plan.end}")

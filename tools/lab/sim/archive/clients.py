@@ -20,6 +20,7 @@ from corfu.formats.labels import Label, NewRecord, encode_headers, slot_of
 from corfu.places import EARLIEST, OnLost
 from corfu.stream_records import StreamRecord
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
+from corfu.tools.lab.sim.checks.watchdog import report_done
 from corfu.tools.lab.sim.fault.client_processes import open_log
 from corfu.tools.lab.sim.machine.randomness import generator
 from corfu.tools.lab.sim.world import World
@@ -195,6 +196,7 @@ class Reader:
             async with aclosing(records):
                 async for record in records:
                     scan.first_at = scan.first_at or loop.now
+                    report_done("offsets read", record.position.offset)
                     if (written := model.observe(record, began)) is not None:
                         scan.delivered.append((loop.now, written))
                     if self._rng.random() < pause_share:

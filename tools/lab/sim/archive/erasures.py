@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import math
 from collections.abc import Iterable
 
 from corfu.client.archive.erasures import ErasureClient, Waiter
@@ -17,6 +18,27 @@ from .files import StoredRecord
 
 _SEARCHED_BYTES_MIN = 10
 """A shorter value could occur in a file by chance."""
+
+
+class UnlimitedWaiter(Waiter):
+    """Lets a purge wait without a deadline, in a step that expects progress."""
+
+    def __init__(self, world: World) -> None:
+        super().__init__(world.loop.time, math.inf)
+        self._request_s = world.options.settle_s
+        self._cause = "it has not finished"
+
+    def request_deadline(self) -> float:
+        """See `Waiter`."""
+        return self._now() + self._request_s
+
+    def on_wait(self, activity: str, problem: str) -> None:
+        """Remember what the purge waits for."""
+        self._cause = problem or f"it is still {activity}"
+
+    def describe(self) -> str:
+        """Return the violation of a purge that has stopped."""
+        return f"liveness: the purge waits: {self._cause}"
 
 
 class ErasureAuditor:
@@ -49,16 +71,17 @@ class ErasureAuditor:
             ):
                 raise RuleBroken(f"erased: a finished erasure has left {each}")
 
-    async def check_purge(self, log: LogClient, records: Iterable[StoredRecord]) -> None:
+    async def check_purge(
+        self, log: LogClient, records: Iterable[StoredRecord], waiter: Waiter
+    ) -> None:
         """Purge, and search the folders of the running servers for the erased records."""
-        world, now = self._world, log.endpoint.now
+        world = self._world
         erased = (e.data for e in records if self.covers(e.stream, e.key, e.position.offset))
         values = [data for data in erased if data and len(data) >= _SEARCHED_BYTES_MIN]
         hosts = {str(number): host for number, host in enumerate(world.units, 1)}
         hosts |= {str(host.address): host for host in world.archiver_hosts}
         stopped = [name for name, host in hosts.items() if not host.running]
-        deadline = now() + world.options.settle_s
-        client = ErasureClient(log.archive, Waiter(now, deadline))
+        client = ErasureClient(log.archive, waiter)
         await client.purge_erased(None, [*stopped, *self.destroyed_archivers])
         for host in (host for name, host in hosts.items() if values and name not in stopped):
             for file in host.disk.names():
@@ -68,6 +91,5 @@ class ErasureAuditor:
             world.count("folders searched for erased values")
         if self.destroyed_archivers:
             # Rule `gone-stays-gone`: an operator names each server only once.
-            client = ErasureClient(log.archive, Waiter(now, now() + world.options.settle_s))
             await client.purge_erased(None, stopped)
             world.count("purges without the destroyed archivers")

@@ -19,6 +19,7 @@ from corfu.archiver.worker.scheduler import SLOTS
 from corfu.client.log_client import LogClient
 from corfu.tools.lab.history.operations import FinalLog
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
+from corfu.tools.lab.sim.checks.watchdog import expect_progress, report_remaining
 from corfu.tools.lab.sim.fault.client_processes import open_log, start_task
 from corfu.tools.lab.sim.machine.object_store import STORE_URL, SimObjectStore
 from corfu.tools.lab.sim.world import World
@@ -28,6 +29,7 @@ from .archiver_changes import ArchiverOperator, MoveChecker
 from .archivers import archiver_host
 from .audit import FILE_REMOVING_FAULTS, ArchiveAuditor
 from .clients import STREAMS, GroupReader, Reader, Writer, resume_position
+from .erasures import UnlimitedWaiter
 from .faults import ArchiveFaults
 from .files import ArchiveFiles
 from .final_faults import FinalArchiveFaults
@@ -188,11 +190,12 @@ class SimulatedArchive:
     async def _purge(self) -> None:
         """Have everything archived, evicted and purged, and check that it is."""
         world = self._world
-        async with await open_log(world) as log:
-            await self.auditor.erasures.check_purge(log, self.auditor.ever_stored)
-            deadline = log.endpoint.now() + world.options.settle_s
-            run = await log.archive.request_run(deadline, purges=True)
-            while (await log.archive.status(deadline)).finished_run < run.number:
+        waiter = UnlimitedWaiter(world)
+        purging = expect_progress(world, waiter.describe, self.auditor.purge_measures())
+        async with purging, await open_log(world) as log:
+            await self.auditor.erasures.check_purge(log, self.auditor.ever_stored, waiter)
+            run = await log.archive.request_run(waiter.request_deadline(), purges=True)
+            while (await log.archive.status(waiter.request_deadline())).finished_run < run.number:
                 world.check()
                 await asyncio.sleep(_POLL_S)
         self._check_purged(run.until)
@@ -242,12 +245,12 @@ class SimulatedArchive:
         """Wait until each archiver has the files that it owns, and no others."""
         world = self._world
         self._check_warnings()
-        until = world.loop.now + _CLEANUP_S
-        while (problem := self._cleanup_problem()) is not None:
-            if world.loop.now > until:
-                raise RuleBroken(problem)
-            await asyncio.sleep(_POLL_S)
-            world.check()
+        problem = ""
+        async with expect_progress(world, lambda: problem, limit_s=_CLEANUP_S):
+            while problem := self._cleanup_problem():
+                report_remaining("files", sum(map(len, self._files.names_by_place().values())))
+                await asyncio.sleep(_POLL_S)
+                world.check()
 
     def _check_warnings(self) -> None:
         """Check that no scrub has reported a missing object, unless a fault has removed one."""
@@ -259,15 +262,16 @@ class SimulatedArchive:
 
     async def _read_all(self, log: LogClient, streams: tuple[str, ...] | None) -> set[Written]:
         reader, start, found = Reader(self._world, self.model, "last"), None, set[Written]()
-        while True:
-            scan = await reader.scan(log, streams, start)
-            found.update(written for _, written in scan.delivered)
-            if scan.ended is not None and scan.error is None:
-                return found
-            start = resume_position(scan)
+        async with expect_progress(self._world, "liveness: the archive cannot be read"):
+            while True:
+                scan = await reader.scan(log, streams, start)
+                found.update(written for _, written in scan.delivered)
+                if scan.ended is not None and scan.error is None:
+                    return found
+                start = resume_position(scan)
 
-    def _cleanup_problem(self) -> str | None:
-        """Describe a file that is missing or left over in some place, or return None."""
+    def _cleanup_problem(self) -> str:
+        """Describe a file that is missing or left over in some place, or return ""."""
         files, listed = self._files, {file.name for file in self.auditor.files}
         if files.store is not None and files.store.writes_pending:
             return "garbage: the store has not yet applied all writes"
@@ -283,4 +287,4 @@ class SimulatedArchive:
             owners = [e.name for e in self._world.archiver_hosts if files.owns(e, file.name)]
             if (holders := [each.name for each in files.holders(file)]) != owners:
                 return f"stored: {file.name} is intact on {holders}, and belongs on {owners}"
-        return None
+        return ""

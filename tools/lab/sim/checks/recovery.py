@@ -4,6 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
+from functools import partial
 
 from corfu.cluster.goals import GoalStatus
 from corfu.cluster.maintenance import detached_units
@@ -17,6 +19,7 @@ from corfu.tools.lab.sim.world import World
 from corfu.types import Incarnation, UnitId
 
 from .invariants import RuleBroken
+from .watchdog import expect_progress, report_remaining
 
 PLACEMENT_WATCH_S = 4.0
 """Virtual seconds for which a converged placement must stay unchanged."""
@@ -29,6 +32,32 @@ def newest_state(world: World) -> ReplicaState:
         world.check()
         raise RuleBroken("liveness: no replica is running")
     return max(states, key=lambda state: state.active.epoch)
+
+
+def expect_recovery(
+    world: World, problem: str, limit_s: float | None = None
+) -> AbstractAsyncContextManager[None]:
+    """Return a step in which each reached goal and each restored copy also counts as progress."""
+
+    def describe() -> str:
+        missing = missing_redundancy(world) or "redundancy is full"
+        return f"liveness: {problem}: {missing}; tasks: {', '.join(world.loop.pending())}"
+
+    return expect_progress(world, describe, partial(_remaining_recovery, world), limit_s)
+
+
+def _remaining_recovery(world: World) -> tuple[int, ...]:
+    """Return the numbers of active goals, of copies that chains lack, and of segments."""
+    if not world.states():
+        return ()
+    state = newest_state(world)
+    segments = state.active.segments
+    chains = [chain for segment in segments for chain in segment.chains if chain]
+    return (
+        sum(record.status is GoalStatus.ACTIVE for record in state.goals),
+        sum(max(0, state.wanted_replicas - len(chain)) for chain in chains),
+        len(segments),
+    )
 
 
 async def wait_for_redundancy(world: World, on_wait: Callable[[], None] = lambda: None) -> None:
@@ -52,12 +81,18 @@ async def check_placement_stays(world: World) -> None:
         raise RuleBroken(f"placement: the chains {before} became {after} without a fault")
 
 
-async def wait_for_repair(bit_rot: BitRot) -> None:
+async def wait_for_repair(world: World, bit_rot: BitRot) -> None:
     """Scrub repeatedly until no unit has damaged records."""
-    await bit_rot.scrub()
-    while bit_rot.unrepaired():
-        await asyncio.sleep(0.5)
+
+    def describe() -> str:
+        return f"liveness: damage is not repaired: {', '.join(bit_rot.unrepaired())}"
+
+    async with expect_progress(world, describe):
         await bit_rot.scrub()
+        while damaged := bit_rot.unrepaired():
+            report_remaining("damaged records", len(damaged))
+            await asyncio.sleep(0.5)
+            await bit_rot.scrub()
 
 
 def missing_redundancy(world: World) -> str | None:

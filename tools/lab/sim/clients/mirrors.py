@@ -19,6 +19,7 @@ from corfu.messages import QUEUE_GROUP_SUFFIX
 from corfu.stream_records import StreamRecord
 from corfu.tools.lab.history.operations import Commit, Put
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
+from corfu.tools.lab.sim.checks.watchdog import report_done
 from corfu.tools.lab.sim.fault.client_processes import (
     ClientProcesses,
     connect,
@@ -291,8 +292,10 @@ class MirrorWorkload:
             while originals and not self._has_lost_table:
                 with suppress(UnavailableError, LostError):
                     row = await state_table(target, route.name).get(STATE_KEY, b"")
-                    if decode_state(row).cursor > originals[-1].position:
+                    cursor = decode_state(row).cursor
+                    if cursor > originals[-1].position:
                         break
+                    report_done(f"offsets copied by {route.name}", cursor.offset)
                 world.check()
                 await asyncio.sleep(_POLL_S)
             copies = await records_of(target, *(route.spec.prefix + name for name in streams))

@@ -20,6 +20,7 @@ from corfu.queues.table import QueueTable, until_available
 from corfu.queues.view import QueueView
 from corfu.queues.work_queue import WorkQueue
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
+from corfu.tools.lab.sim.checks.watchdog import report_remaining, wait_until_finished
 from corfu.tools.lab.sim.fault.client_processes import ClientProcesses, connect, start_task
 from corfu.tools.lab.sim.machine.randomness import generator
 from corfu.tools.lab.sim.world import World
@@ -28,7 +29,7 @@ from corfu.types import Position
 from .cancellation import Canceller
 from .groups import LEASE_SHARE
 from .queue_checkpoints import check_checkpoints
-from .transactions import TIMEOUT_S, records_of, wait_until_finished
+from .transactions import TIMEOUT_S, records_of
 
 RULES = {
     "job-lost": "each job is acknowledged or becomes a dead letter, and then has no row",
@@ -164,8 +165,8 @@ class QueueWorkload:
         """After `end_work`, stop the workers."""
         self._workers.kill()
 
-    async def _unfinished(self, log: LogClient) -> str:
-        """Check the dead letters. Describe a job that is not finished yet, or return ""."""
+    async def _unfinished(self, log: LogClient) -> list[str]:
+        """Check the dead letters, and describe the jobs that are not finished yet."""
         records = await records_of(log, JOBS, DEAD)
         letters = Counter(
             Position.parse(dict(each.headers)["corfu.position"] or b"")
@@ -176,13 +177,19 @@ class QueueWorkload:
             fence, _, is_ack = self._stored.get(position, (0, 0.0, False))
             if count + (is_ack and fence >= self._reset_fence) > 1:
                 raise RuleBroken(f"dead-letter: job {position} has {count}; acknowledged: {is_ack}")
+        problems = []
         for each in records:
             is_acked = self._acked.get(each.position, -1) >= self._reset_fence
             if each.stream == JOBS and not (is_acked or each.position in letters):
-                return f"{each.data!r} at {each.position} is neither acknowledged nor dead"
+                problems.append(
+                    f"{each.data!r} at {each.position} is neither acknowledged nor dead"
+                )
+        if problems:
+            return problems
         view = await _read_view(log)
         left = [*view.parked, *view.finished, *view.obsolete, *view.spans[:-1]]
-        return f"{left[0]!r} still has a row" if left else ""
+        report_remaining("rows", len(left))
+        return [f"{each!r} still has a row" for each in left]
 
     def _new_jobs(self, kinds: list[bytes]) -> list[bytes]:
         return [b"%b %d" % (kind, next(self._numbers)) for kind in kinds]

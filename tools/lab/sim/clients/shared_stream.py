@@ -19,6 +19,7 @@ from corfu.formats.labels import HEADERS_BYTES_MAX, encode_new_headers
 from corfu.stream_records import StreamRecord
 from corfu.tools.lab.sim.checks.availability import without_stalls
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
+from corfu.tools.lab.sim.checks.watchdog import report_remaining
 from corfu.tools.lab.sim.clients.guarded_streams import guarded_stream
 from corfu.tools.lab.sim.fault.client_processes import (
     ClientProcesses,
@@ -119,7 +120,8 @@ class SharedStreamWorkload:
         """After healing, let the writers make some more calls, and one of each kind succeed."""
         self._clients.heal()
         wanted, self._gap_s = len(self._history.acknowledged) + _WRITES_AFTER_HEALING, 4 * _PAUSE_S
-        while len(self._history.acknowledged) < wanted:
+        while (left := wanted - len(self._history.acknowledged)) > 0:
+            report_remaining("writes", left)
             await asyncio.sleep(self._gap_s)
             self._world.check()
         self._is_ending = True

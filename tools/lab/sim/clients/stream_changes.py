@@ -18,6 +18,7 @@ from corfu.queues.table import until_available
 from corfu.runtime.loggers import LOG
 from corfu.stream_records import StreamRecord
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
+from corfu.tools.lab.sim.checks.watchdog import wait_until_finished
 from corfu.tools.lab.sim.fault.client_processes import ClientProcesses, connect
 from corfu.tools.lab.sim.machine.randomness import generator
 from corfu.tools.lab.sim.world import World
@@ -25,7 +26,7 @@ from corfu.transactional.transactions import Transaction
 from corfu.types import Position
 
 from .groups import LEASE_SHARE
-from .transactions import TIMEOUT_S, records_of, wait_until_finished
+from .transactions import TIMEOUT_S, records_of
 
 RULES = {
     "own-streams": "a worker or member gets only records of the streams that it has named",
@@ -82,15 +83,16 @@ class StreamChangeWorkload:
         self._consumers.kill()
         LOG.removeHandler(_SILENT)
 
-    async def _unfinished(self, log: LogClient) -> str:
+    async def _unfinished(self, log: LogClient) -> list[str]:
         records = await records_of(log, *_STREAMS, _OUTPUT)
         outputs = Counter(each.data for each in records if each.stream == _OUTPUT)
+        problems = []
         for each in (each for each in records if each.stream != _OUTPUT):
-            if outputs[each.data] != 1:
-                return f"{each.position} of {each.stream} was processed {outputs[each.data]} times"
+            if (count := outputs[each.data]) != 1:
+                problems.append(f"{each.position} of {each.stream} was processed {count} times")
             if each.position not in self._acked:
-                return f"job {each.position} of {each.stream} was never acknowledged"
-        return ""
+                problems.append(f"job {each.position} of {each.stream} was never acknowledged")
+        return problems
 
     async def _produce(self) -> None:
         rng, log, held = self._rng, await connect(self._world), set[Position]()

@@ -10,7 +10,7 @@ import itertools
 import math
 import random
 from collections import Counter
-from collections.abc import Awaitable, Callable, Iterator, Sequence
+from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 
@@ -25,6 +25,13 @@ from corfu.streams import Stream
 from corfu.tools.lab.history.checker import check_transaction_history
 from corfu.tools.lab.history.operations import Operation
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
+from corfu.tools.lab.sim.checks.watchdog import (
+    inner_step,
+    report_done,
+    report_remaining,
+    wait_until_finished,
+    wait_until_none,
+)
 from corfu.tools.lab.sim.clients.guarded_streams import guarded_stream
 from corfu.tools.lab.sim.fault.client_processes import ClientProcesses, connect, until_available
 from corfu.tools.lab.sim.machine.randomness import generator
@@ -77,21 +84,14 @@ async def records_of(log: LogClient, *streams: str) -> list[StreamRecord]:
     """Return all records of some streams, in log order."""
 
     async def scan() -> list[StreamRecord]:
-        return [record async for record in log.scan(streams=streams, on_lost="skip")]
+        records = []
+        async for record in log.scan(streams=streams, on_lost="skip"):
+            records.append(record)
+            report_done("records read", len(records))
+        return records
 
-    return await until_available(scan)
-
-
-async def wait_until_finished(
-    world: World, rule: str, unfinished: Callable[[], Awaitable[str]]
-) -> None:
-    """Poll until `unfinished` describes no more work. `rule` is broken if that takes too long."""
-    until, pause_s = world.loop.now + world.options.settle_s / 2, _POLL_S
-    while problem := await unfinished():
-        world.check()
-        if world.loop.now > until:
-            raise RuleBroken(f"{rule}: {problem}")
-        await asyncio.sleep(pause_s := 1.5 * pause_s)
+    async with inner_step(f"liveness: the streams {', '.join(streams)} cannot be read"):
+        return await until_available(scan)
 
 
 async def wait_for_outputs(
@@ -99,14 +99,14 @@ async def wait_for_outputs(
 ) -> None:
     """Wait until each input has an output with the same data, and check that it has only one."""
 
-    async def unfinished() -> str:
+    async def unfinished() -> list[str]:
         records = await records_of(log, inputs, *outputs)
         counts = Counter(each.data for each in records if each.stream != inputs)
         for data, count in counts.items():
             if count > 1 and not may_repeat:
                 raise RuleBroken(f"once: {data!r} of {inputs} has {count} outputs")
         missing = [each.data for each in records if each.data not in counts]
-        return f"{missing[0]!r} of {inputs} has no output" if missing else ""
+        return [f"{data!r} of {inputs} has no output" for data in missing]
 
     await wait_until_finished(world, "once", unfinished)
 
@@ -186,7 +186,8 @@ class TransactionWorkload:
         """After healing, let the clients make some more calls, and process all inputs."""
         self._clients.heal()
         wanted = len(self._history.operations) + _CALLS_AFTER_HEALING
-        while len(self._history.operations) < wanted:
+        while (left := wanted - len(self._history.operations)) > 0:
+            report_remaining("calls", left)
             await asyncio.sleep(_POLL_S / 4)
             self._world.check()
         self._is_ending = True
@@ -204,12 +205,16 @@ class TransactionWorkload:
             rows = await self._history.check(log, TABLES)
             await wait_for_outputs(world, log, INPUTS, OUTPUTS)
             self._check_conditions(await records_of(log, GUARDED))
-        until = world.loop.now + _WATCH_S_MAX
-        while self._watched != rows[0]:
-            if world.loop.now > until:
-                raise RuleBroken(f"watch: the changes add up to {self._watched}, not {rows[0]}")
-            await asyncio.sleep(_POLL_S)
+        differences = partial(self._watched_differences, rows[0])
+        await wait_until_none(world, "watch", differences, _POLL_S, _WATCH_S_MAX)
         self._watcher.kill()
+
+    def _watched_differences(self, rows: dict[str, str]) -> list[str]:
+        return [
+            f"the changes of {key} add up to {self._watched.get(key)}, not {rows.get(key)}"
+            for key in sorted(self._watched.keys() | rows.keys())
+            if self._watched.get(key) != rows.get(key)
+        ]
 
     async def _run_client(self) -> None:
         rng, options = self._rng, self._world.options

@@ -16,7 +16,7 @@ from corfu.errors import LostError, UnavailableError
 from corfu.sequencer.process import ReplicaProcess
 from corfu.tools.lab.sim.archive.admin import end_log_retention
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
-from corfu.tools.lab.sim.checks.recovery import newest_state, wait_for_redundancy
+from corfu.tools.lab.sim.checks.recovery import expect_recovery, newest_state, wait_for_redundancy
 from corfu.tools.lab.sim.machine.randomness import generator
 from corfu.tools.lab.sim.options import FINAL_KINDS, Options
 from corfu.tools.lab.sim.world import World
@@ -51,7 +51,7 @@ async def run_final_faults(world: World, faults: dict[str, FaultFunction]) -> No
     limit_s = world.options.settle_s + 2 * TIMEOUT_S
     for kind in filter(faults.__contains__, world.options.final_kinds):
         world.note("nemesis", "final fault", kind)
-        async with world.within(limit_s, f"liveness: not recovered from {kind}"):
+        async with expect_recovery(world, f"not recovered from {kind}", limit_s):
             async with await open_log(world) as log:
                 await end_log_retention(log, log.endpoint.now() + TIMEOUT_S)
             await faults[kind](generator(kind, world.seed))

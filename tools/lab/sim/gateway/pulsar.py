@@ -17,6 +17,7 @@ from corfu.gateway.pulsar.service import PulsarService, PulsarTopicSettings
 from corfu.gateway.pulsar.topics.catalog import TopicExistsError
 from corfu.stream_records import StreamRecord
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
+from corfu.tools.lab.sim.checks.watchdog import wait_until_none
 from corfu.tools.lab.sim.clients.transactions import records_of
 from corfu.tools.lab.sim.fault.base import FaultFunction
 from corfu.tools.lab.sim.fault.client_processes import connect, start_task
@@ -136,12 +137,7 @@ class PulsarWorkload(GatewayFleet[PulsarHost]):
             self._check_stored(await records_of(log, self._topic))
             if _CONTESTED in await log.streams():
                 _check_epochs(await records_of(log, _CONTESTED))
-        until = world.loop.now + world.options.settle_s / 2
-        while (missing := self._first_unacknowledged()) is not None:
-            world.check()
-            if world.loop.now > until:
-                raise RuleBroken(f"delivered: {missing}")
-            await asyncio.sleep(_POLL_S)
+        await wait_until_none(world, "delivered", self._unacknowledged, _POLL_S)
         await self._end(self._consumers)
         await self._stop_all()
 
@@ -170,13 +166,15 @@ class PulsarWorkload(GatewayFleet[PulsarHost]):
                 if positions[before] > positions[after]:
                     raise RuleBroken(f"order: {after} is stored before {before}")
 
-    def _first_unacknowledged(self) -> str | None:
-        for model in self._models:
-            for producer in (each for each in self._producers if each.topic == model.topic):
-                for message in producer.confirmed:
-                    if message.name not in model.acknowledged:
-                        return f"the subscription {model.name} no longer delivers {message}"
-        return None
+    def _unacknowledged(self) -> list[str]:
+        return [
+            f"the subscription {model.name} no longer delivers {message}"
+            for model in self._models
+            for producer in self._producers
+            if producer.topic == model.topic
+            for message in producer.confirmed
+            if message.name not in model.acknowledged
+        ]
 
     # Faults.
 

@@ -22,7 +22,7 @@ from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.lab.history.options import LostChain
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
 from corfu.tools.lab.sim.checks.link_auditor import RECOVERY_ADDRESS
-from corfu.tools.lab.sim.checks.recovery import newest_state
+from corfu.tools.lab.sim.checks.recovery import expect_recovery, newest_state
 from corfu.tools.lab.sim.checks.status import cluster_health
 from corfu.tools.lab.sim.fault.base import restart_if_running
 from corfu.tools.lab.sim.fault.machine_faults import is_redundant, is_serving
@@ -153,8 +153,7 @@ class Disasters:
         """Return once the cluster has recovered. No other fault may be in progress."""
         world = self._world
         operator = RecoveryOperator(world)
-        violation = "liveness: the cluster has not recovered from the disaster"
-        async with world.within(world.options.settle_s, violation):
+        async with expect_recovery(world, "the cluster has not recovered from the disaster"):
             while not self._is_stable():  # noqa: ASYNC110
                 await asyncio.sleep(_POLL_S)
             may_lose = not (self._has_services or world.options.large_writers)
