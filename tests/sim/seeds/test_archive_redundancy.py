@@ -7,6 +7,7 @@ import pytest
 from corfu.sequencer.leader.archive_members import ArchiveMembers
 from corfu.sequencer.leader.eviction_verifier import EvictionVerifier
 from corfu.tools.cli.reports import status_archive
+from corfu.tools.lab.sim import draw
 from corfu.tools.lab.sim.archive import redundancy
 from corfu.tools.lab.sim.archive.redundancy import RedundancyAuditor
 from corfu.tools.lab.sim.seed import simulate
@@ -44,6 +45,8 @@ def test_audit_finds_a_status_that_overlooks_too_few_archivers(monkeypatch):
 
 @pytest.mark.long
 @pytest.mark.rule("stored-before-named")
-def test_commit_is_repeated_if_min_copies_rises_during_a_change_of_leader():
+def test_commit_is_repeated_if_min_copies_rises_during_a_change_of_leader(monkeypatch):
+    # This seed failed without its chain outages.
+    monkeypatch.setattr(draw, "OUTAGE_SHARE", 0)
     seed = 16200026
     passing_run(seed, SeedChoices("both", (), mixed=True).options(seed))

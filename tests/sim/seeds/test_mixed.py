@@ -8,7 +8,7 @@ from dataclasses import replace
 import pytest
 from click.testing import CliRunner
 
-from corfu.tools.lab.sim import simulate_command
+from corfu.tools.lab.sim import draw, simulate_command
 from corfu.tools.lab.sim.features import FEATURES, draw_features
 from corfu.tools.lab.sim.options import TRIM_KINDS
 from corfu.tools.lab.sim.seed import SeedReport
@@ -91,9 +91,24 @@ def test_mixed_seed_breaks_no_rule(seed):
 
 
 @pytest.mark.long
+@pytest.mark.parametrize(
+    "seed",
+    [
+        pytest.param(8178343, id="an archiver is overloaded with reads"),
+        pytest.param(8178347, id="a posting file spans a restriped segment"),
+    ],
+)
+def test_mixed_seed_that_once_failed_as_drawn_breaks_no_rule(seed):
+    passing_run(seed, MIXED.options(seed))
+
+
+@pytest.mark.long
 @pytest.mark.parametrize("seed", FAILED_ONCE)
 def test_mixed_seed_that_once_failed_breaks_no_rule(seed, monkeypatch):
     # These seeds failed in the clusters that their features drew.
     for step in ("with_mixed_cluster", "with_some_resizing"):
         monkeypatch.setattr(simulate_command, step, lambda options, _: options)
+    if seed == 5001987:
+        # It failed without its chain outages.
+        monkeypatch.setattr(draw, "OUTAGE_SHARE", 0)
     passing_run(seed, replace(MIXED, sets=UNSTRESSED).options(seed))

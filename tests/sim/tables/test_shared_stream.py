@@ -20,9 +20,12 @@ def test_mixed_seeds_draw_the_workload_with_gateways_and_an_archive():
 @pytest.mark.more
 def test_seeds_commit_records_of_every_kind_of_writer():
     sets = ("starvation_check=true",)
-    reports = [passing_run(seed, options_of(seed, sets=sets)) for seed in (2, 4, 5)]
-    counted = {name for report in reports for name in report.faults}
-    assert {f"shared stream: {kind}" for kind in KINDS} <= counted
+    missing = {f"shared stream: {kind}" for kind in KINDS}
+    for seed in range(20):
+        missing -= passing_run(seed, options_of(seed, sets=sets)).faults.keys()
+        if not missing:
+            break
+    assert not missing
 
 
 @pytest.mark.more

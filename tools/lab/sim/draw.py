@@ -145,7 +145,7 @@ def draw(seed: int) -> Options:
 
 def with_maintenance(options: Options, seed: int) -> Options:
     """Return the options with planned work as at least half of the faults, if they allow it."""
-    if options.kinds in (RESTORE_KINDS, OUTAGE_KINDS, STORM_KINDS):
+    if options.kinds in (RESTORE_KINDS, STORM_KINDS):
         return options
     rng = generator("maintenance", seed)
     # Bit rot suspends all other faults, so most of these runs do without it.
@@ -196,8 +196,8 @@ def with_machines(options: Options, seed: int) -> Options:
 def with_some_address_faults(options: Options, seed: int) -> Options:
     """Add reused addresses, host names and NAT to some of the seeds without other features."""
     rng = generator("addresses", seed)
-    is_special = options.kinds in (RESTORE_KINDS, OUTAGE_KINDS, STORM_KINDS) or options.goals
-    if rng.random() >= ADDRESS_SHARE or is_special:
+    is_special = options.kinds in (RESTORE_KINDS, STORM_KINDS) or options.has_chain_outages
+    if rng.random() >= ADDRESS_SHARE or is_special or options.goals:
         return options
     return replace(
         options,
@@ -369,7 +369,7 @@ def _with_load(seed: int, options: Options) -> Options:
     drawn = rng.random()
     if drawn >= LOAD_SHARE:
         return options
-    special = options.goals or options.kinds in (RESTORE_KINDS, OUTAGE_KINDS)
+    special = options.goals or options.kinds == RESTORE_KINDS or options.has_chain_outages
     if drawn < STORM_SHARE and not special:
         return with_storms(options)
     unit = structs.replace(
@@ -468,7 +468,7 @@ def _with_restores(seed: int, options: Options) -> Options:
 def _with_outages(seed: int, options: Options) -> Options:
     """Let some seeds take whole chains down while clients continue on the others."""
     rng = generator("outages", seed)
-    if options.goals or options.kinds == RESTORE_KINDS or rng.random() >= OUTAGE_SHARE:
+    if options.kinds == RESTORE_KINDS or rng.random() >= OUTAGE_SHARE:
         return options
     sequencer = structs.replace(options.sequencer, unit_dead_s=0.5)
     return replace(

@@ -14,7 +14,7 @@ from corfu.archiver.files.manifest import KEY_INDEX
 from corfu.formats import record_keys
 from corfu.storage_units.storage.posting_file import POSTINGS_PREFIX
 from corfu.tools.lab.sim.machine.randomness import generator
-from corfu.tools.lab.sim.options import OUTAGE_KINDS, RESTORE_KINDS, STORM_KINDS, Options
+from corfu.tools.lab.sim.options import RESTORE_KINDS, STORM_KINDS, Options
 from corfu.tools.lab.sim.world import Host, World
 from corfu.transactional import row_cache, transaction_reads
 
@@ -34,7 +34,7 @@ def with_some_keyed_reads(options: Options, seed: int) -> Options:
     if rng.random() >= KEYED_SHARE or not has_keys or options.kinds == STORM_KINDS:
         return options
     options = with_index_settings(options, rng)
-    if options.kinds not in (RESTORE_KINDS, OUTAGE_KINDS):
+    if options.kinds != RESTORE_KINDS and not options.has_chain_outages:
         faults = (INDEX_FAULT,) * (1 + len(options.kinds) // 8)
         options = replace(options, kinds=options.kinds + faults)
     # Index files cover only closed offsets, and are written during housekeeping.
