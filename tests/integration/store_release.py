@@ -7,8 +7,8 @@ installed:
 
     RELEASE/bin/python tests/integration/store_release.py COMMIT
 
-Add the commit to `RELEASES` in releases.py, and to the table in docs/internals/formats.md.
-Delete the pickles of the release before it.
+Add the commit to the table in docs/internals/formats.md, and to `RELEASES` in releases.py, with its
+`LAST_VERSION`. Rename `COMMIT_clients.py`, and delete the pickles of the release before it.
 
 This file uses only the public interface, because it runs with the code of any release.
 """

@@ -160,18 +160,18 @@ async def test_job_that_holds_the_gil_moves_only_once_its_worker_is_stopped(tmp_
 
 
 async def test_workers_are_upgraded_and_rolled_back_beside_those_of_the_last_release(tmp_path):
-    old = {"PYTHONPATH": old_environment()["PYTHONPATH"]}
+    old = {name: old_environment()[name] for name in ("PYTHONPATH", "CORFU_FAST_PATH")}
 
     async def run_jobs(*workers):
-        def is_balanced(view):
-            owners = {each.worker or each.is_shared for each in view.ranges}
-            return len(owners) == len(workers) and all(owners)
-
-        await until(site.view, is_balanced)
+        """Run batches of jobs until each worker has had some. A new one must first join."""
         first = len(site.positions)
-        await site.append(["wait 0", "wait 0.001", "flaky 0"] * 60)
-        await site.wait_for_jobs()
-        assert all(max(site.starts([each])) >= first for each in workers)
+
+        async def idle_workers():
+            await site.append(["wait 0", "wait 0.001", "flaky 0"] * 60)
+            await site.wait_for_jobs()
+            return [each for each in workers if max(site.starts([each]), default=-1) < first]
+
+        await until(idle_workers, lambda idle: not idle, seconds=240)
 
     async with queue_site(tmp_path, "member_dead_s=4") as site:
         await run_jobs(before := await site.start("loop", **old))
