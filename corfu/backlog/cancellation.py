@@ -29,7 +29,6 @@ async def cancel_job(editor: QueueEditor, position: Position) -> CancelResult:
             return CancelResult.UNKNOWN
         if not view.is_unfinished(position):
             return CancelResult.FINISHED
-        editor.check_changeable(view, position)
         if editor.is_held(view, position):
             return CancelResult.RUNNING
         change.finish(position)

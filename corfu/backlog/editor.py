@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from corfu.api.internals import LogInternals
 from corfu.backlog.queue_lookup import QueueInfo, queue_info
-from corfu.errors import UnavailableError, UsageError
+from corfu.errors import UnavailableError
 from corfu.messages import LetterHold
 from corfu.queues.change import QueueChange
 from corfu.queues.context import queue_group
@@ -79,7 +79,7 @@ class QueueEditor:
             await self.log.backend.hold_letters(group, hold, self.log.deadline(None))
 
     def is_held(self, view: QueueView, position: Position) -> bool:
-        """Return True if a live worker has claimed a job, or owns its whole slot."""
+        """Return True if a live worker has claimed a job."""
         if (worker := view.worker_of(position)) in self.queue.group.members:
             return True
         if worker not in self._absent:
@@ -87,11 +87,3 @@ class QueueEditor:
         # A new leader lists a worker without slots late, so leave the decision to the others.
         row = view.workers.get(worker)
         return row is not None and not row.has_slots and bool(self.queue.group.members)
-
-    def check_changeable(self, view: QueueView, position: Position) -> None:
-        """Raise UsageError if a job's slot belongs to a worker that would not notice a change."""
-        if not view.is_shared(position) and self.is_held(view, position):
-            raise UsageError(
-                f"queue {self.queue.name} has a worker that cannot notice a cancellation or replay "
-                f"of job {position}: upgrade all of its workers first"
-            )

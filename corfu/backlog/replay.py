@@ -176,7 +176,6 @@ class Replay:
                 if position is None:
                     unrecoverable.append(letter.position)
                     continue
-                self._editor.check_changeable(view, position)
                 # After a reset, the job may be unfinished already.
                 is_pending = position != letter.position and view.is_unfinished(position)
                 if not is_pending and position not in change.jobs:

@@ -379,3 +379,10 @@ class LocalGroupConnection:
     async def list_members(self, name: str, deadline: float) -> frozenset[MemberId]:
         """See `GroupConnection`. The group must be the opened one."""
         return frozenset(self._group.member_ids)
+
+    async def read_cursors(self, name: str, member: MemberId, deadline: float) -> list[RangeCursor]:
+        """See `GroupConnection`."""
+        group = self._coordinator.cursors(name)
+        if group is None or member not in group.members:
+            raise UnavailableError(f"group {name} has no member {member}")
+        return [RangeCursor(slots.start, slots.stop, 0, cursor) for slots, cursor in group.cursors]

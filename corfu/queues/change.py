@@ -6,7 +6,7 @@ from bisect import bisect_left
 from collections.abc import Sequence
 from itertools import islice
 
-from corfu.messages import RangeCursor
+from corfu.messages import GROUP_SLOTS, RangeCursor
 from corfu.queues.claims import (
     CLAIM_PREFIX,
     FINISHED,
@@ -23,6 +23,7 @@ from corfu.queues.ranges import (
     FENCE_KEY,
     NO_WORKER,
     RANGE_KEYS,
+    UNSET,
     QueueRange,
     RangeChange,
     share_ranges,
@@ -112,7 +113,7 @@ class QueueChange:
         count = self.room - (len(held) == self.room + 1)
         for position in islice(held, count):
             job, crashes = view.parked[position], view.claim(position).crashes
-            if is_alone and crashes and view.is_shared(position):
+            if is_alone and crashes:
                 job = job._replace(deliveries=job.deliveries + 1)
                 self.park(position, job, Claim(NO_WORKER, crashes + 1))
             else:
@@ -161,12 +162,14 @@ class QueueChange:
         return merged
 
 
-def share_slots(view: QueueView, wanted: Sequence[RangeCursor], fence: int) -> RangeChange | None:
-    """Return the transaction that shares more slots, or None if that must wait.
+def share_slots(view: QueueView, starts: Sequence[RangeCursor], fence: int) -> RangeChange:
+    """Return the transaction that shares all slots (rule `queue-share-all-slots`).
+
+    `starts` has the group's cursors of all slots. It may be empty if every slot has a stored one.
 
     Spans apply to all shared slots, so the new slots' jobs between them would count as finished.
+    They are therefore deleted, which loses no job (rule `queue-cursor-is-lower-bound`).
     """
-    if not wanted or view.spans[1:]:
-        return None
+    wanted = starts or [RangeCursor(0, GROUP_SLOTS, 0, UNSET)]
     reads, rows = share_ranges(view.rows, wanted, fence)
     return RangeChange([*reads, SPANS_KEY], [*rows, (SPANS_KEY, None)])

@@ -1,7 +1,7 @@
 """`QueueDispatcher`: follows a queue's table and streams, and serves the requests of its workers.
 
 A queue normally has one dispatcher, in one of its workers. That only saves work: every write is
-conditional, so dispatchers may run beside each other and beside workers of earlier releases.
+conditional, so dispatchers may run beside each other.
 """
 
 from __future__ import annotations
@@ -11,7 +11,6 @@ import math
 from collections.abc import Awaitable, Callable, Coroutine
 from contextlib import aclosing
 from functools import partial
-from itertools import chain
 from typing import TypeVar
 
 from msgspec.structs import replace
@@ -20,31 +19,30 @@ from corfu.api.internals import LogInternals
 from corfu.errors import ChangedError, CorfuError, UsageError
 from corfu.groups.group_connection import GroupConnection
 from corfu.groups.reader_state import ORIGIN
-from corfu.queues.change import QueueChange
+from corfu.messages import RangeCursor
+from corfu.queues.change import QueueChange, share_slots
 from corfu.queues.context import WorkerContext, queue_group
 from corfu.queues.follower import QueueFollower
 from corfu.queues.liveness import WorkerLiveness
 from corfu.queues.lookahead import Lookahead, needs_lookahead
-from corfu.queues.ranges import NO_WORKER, UNSET, slot_bits
+from corfu.queues.ranges import UNSET, slot_bits
 from corfu.queues.reading import QueueReader
 from corfu.queues.requests import (
     DispatcherReply,
     QueueStatus,
     Request,
-    SlotSharing,
     WriteRequest,
     WriteResult,
-    pack_slots,
     streams_digest,
 )
 from corfu.queues.selection import PARKED_MAX, JobSelection
 from corfu.queues.state import WRITE_INTERVAL_S
 from corfu.queues.table import until_available
 from corfu.queues.tasks import WorkerTasks
-from corfu.queues.view import ALL_SLOTS, QueueView
+from corfu.queues.view import ALL_SLOTS
 from corfu.queues.waiting_workers import WaitingWorkers
 from corfu.queues.window import RecordWindow
-from corfu.queues.write_batch import WriteBatch, earlier_result, share_leased_slots
+from corfu.queues.write_batch import WriteBatch, earlier_result
 from corfu.runtime.event_loop import ThreadSafeEvent, cancel_and_wait
 from corfu.runtime.loggers import LOG, warn_always
 from corfu.streams import Stream
@@ -258,7 +256,11 @@ class QueueDispatcher:
         self._changed.clear()
         self._update_status()
         try:
-            if not await self._share_or_evict():
+            if self._table.view.shared != ALL_SLOTS:
+                await self._share_slots()
+            elif (dead := self._liveness.next_dead(self._table.view)) is not None:
+                await self._evict(dead)
+            else:
                 await self._write_or_wait()
         except ChangedError:
             # The view has the other write now. The pause spreads out the writers that have lost.
@@ -268,22 +270,27 @@ class QueueDispatcher:
         else:
             self._conflicts = 0
 
-    async def _share_or_evict(self) -> bool:
-        """Share the slots of workers, or evict a dead one. Return False if neither is due."""
-        view = self._table.view
-        requests = chain(self._writes.values(), self._waiting.requests.values())
-        change = share_leased_slots(view, requests, self._table.offset + 1)
-        if change is None and (dead := self._liveness.next_dead(view)) is not None:
-            eviction = QueueChange(view)
-            eviction.evict(dead)
-            change = eviction.build()
-            self._isolating.pop(dead, None)
-            if (wait := self._waiting.requests.get(dead)) is not None:
-                self._waiting.remove(dead)
-                self._answer(wait, DispatcherReply(self.status))
-        if change is not None:
+    async def _share_slots(self) -> None:
+        """Make all slots shared, before any other write (rule `queue-share-all-slots`)."""
+        starts: list[RangeCursor] = []
+        if slot_bits(each for each in self._table.view.ranges if each.cursor != UNSET) != ALL_SLOTS:
+            deadline = self._log.deadline(None)
+            starts = await self._connection.read_cursors(
+                self._group, self._context.worker, deadline
+            )
+        # Another dispatcher may have shared them during that request.
+        if (view := self._table.view).shared != ALL_SLOTS:
+            change = share_slots(view, starts, self._table.offset + 1)
             self._written_until = await self._table.commit(change)
-        return change is not None
+
+    async def _evict(self, dead: int) -> None:
+        eviction = QueueChange(self._table.view)
+        eviction.evict(dead)
+        self._isolating.pop(dead, None)
+        if (wait := self._waiting.requests.get(dead)) is not None:
+            self._waiting.remove(dead)
+            self._answer(wait, DispatcherReply(self.status))
+        self._written_until = await self._table.commit(eviction.build())
 
     async def _write_or_wait(self) -> None:
         view, now = self._table.view, self._log.wall_time()
@@ -408,8 +415,8 @@ class QueueDispatcher:
         view, cursor, has_unread = self._table.view, ORIGIN, False
         has_spans = len(view.spans) > 1
         self.has_claims = has_spans or bool(view.held)
-        if (start := view.first_unclaimed) != UNSET:
-            window = self._move_window()
+        if view.shared == ALL_SLOTS:
+            start, window = view.first_unclaimed, self._move_window()
             has_unread = bool(window.positions) and window.positions[-1] >= start
             is_pending = has_spans or has_unread
             cursor = view.spans[0].start if is_pending else max(start, window.reached)
@@ -418,8 +425,7 @@ class QueueDispatcher:
         self.status = QueueStatus(
             self._table.offset,
             view.reset_fence,
-            _slot_sharing(view),
-            min(cursor, view.parked.first),
+            cursor=min(cursor, view.parked.first),
             has_backlog=has_unread or due <= self._log.wall_time(),
         )
         self.is_loaded.set()
@@ -501,7 +507,7 @@ class QueueDispatcher:
         """Check the group's cursors and members after each heartbeat, or each poll while idle."""
         context, liveness, held = self._context, self._liveness, UNSET
         while True:
-            # An older worker, or a replay that was interrupted, may have left a job without a hold.
+            # A stored table, or a replay that was interrupted, may have a job without a hold.
             first = self._table.view.parked.first
             if first < context.membership.cursor and first != held:
                 await self._retrying(partial(self._hold_jobs, held := first))
@@ -531,11 +537,3 @@ class QueueDispatcher:
 
     async def _list_members(self) -> frozenset[int]:
         return await self._connection.list_members(self._group, self._log.deadline(None))
-
-
-def _slot_sharing(view: QueueView) -> SlotSharing:
-    if view.shared == ALL_SLOTS:
-        return SlotSharing(view.fence)
-    served = view.shared | slot_bits(each for each in view.ranges if each.worker != NO_WORKER)
-    unserved = b"" if len(view.spans) > 1 else pack_slots(~served)
-    return SlotSharing(view.fence, pack_slots(~view.shared), unserved)

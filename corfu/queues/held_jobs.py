@@ -150,7 +150,7 @@ class HeldJobs:
         """Hold the jobs of a result. Return it without those that must not be delivered."""
         claimed = [each for each in result.claimed if each.position not in self.singles]
         if self.singles and (running := self.singles.keys() & result.batch):
-            # These jobs have lost their rows while an older worker owned their slots.
+            # These jobs are in progress here, although the table has no rows for them.
             self.unclaimed |= running
             result = replace(result, batch=(), records=())
         self.singles |= {job.position: HeldJob(now, job.deliveries, job.crashes) for job in claimed}

@@ -12,7 +12,7 @@ from collections.abc import Sequence
 
 from corfu.formats.due_times import due_time
 from corfu.queues.selection import PARKED_MAX
-from corfu.queues.view import ALL_SLOTS, QueueView
+from corfu.queues.view import QueueView
 from corfu.queues.window import RecordWindow
 from corfu.stream_records import StreamRecord
 from corfu.types import Position
@@ -29,8 +29,7 @@ _RECORDS_MAX, _BYTES_MAX = 1000, 8 << 20
 
 def needs_lookahead(view: QueueView, window: RecordWindow, now: float) -> bool:
     """Return True if the next transaction would mainly park records. `now` is the Unix time."""
-    has_room = len(view.parked) < PARKED_MAX and len(view.finished) < _FINISHED_MAX
-    if view.shared != ALL_SLOTS or not has_room:
+    if len(view.parked) >= PARKED_MAX or len(view.finished) >= _FINISHED_MAX:
         return False
     first = window.indexes(view.first_unclaimed, window.reached).start
     run = window.records[first : first + _RUN_RECORDS]

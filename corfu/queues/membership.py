@@ -1,6 +1,6 @@
 """A queue worker's membership of its consumer group. No I/O.
 
-The group decides which workers are alive, and which hash slots older workers may own.
+The group decides which workers are alive, and which hash slots each reports cursors for.
 The cursors that a worker reports hold back retention, and give a new queue its start.
 """
 
@@ -77,7 +77,10 @@ class QueueMembership:
             return purge_version == self.purge_version and self.now() < self._lease_until
 
     def leased_ranges(self, slots: int) -> list[RangeCursor]:
-        """Return the assigned ranges among some slots, or none if the lease has expired."""
+        """Return the assigned ranges among some slots, or none if the lease has expired.
+
+        Only a dispatcher of release 0.6 needs them. See `SlotSharing`.
+        """
         with self._lock:
             is_leased = self.now() < self._lease_until
             return list(self._parts(self.assigned.slots & slots)) if is_leased else []

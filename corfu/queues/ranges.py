@@ -1,9 +1,10 @@
 """The cursors of a native queue, which are stored by hash slot range. No I/O.
 
 A record's slot is a hash of its position. Normally one *shared* range has all slots, and all
-workers claim jobs from it. An older worker instead owns the slots that its group assigns to it.
-Each reset and each change of ownership writes the row `FENCE_KEY`, which every write reads, so no
-write is committed after a later fence (rule `queue-fence-first`).
+workers claim jobs from it. A reset writes a range that is not shared, and a stored table may have
+ranges that a worker of release 0.3 owned. A dispatcher first shares those. Each reset and each
+sharing writes the row `FENCE_KEY`, which every write reads, so no write is committed after a later
+fence (rule `queue-fence-first`).
 
 A trim may remove any rows that were written below the trim mark. That loses nothing, because those
 rows describe only records that the trim has removed too.
@@ -46,8 +47,8 @@ class QueueRange(NamedTuple):
 
     Attributes:
         cursor: The records of these slots below this position are finished or parked.
-        fence: The fence of the last change of ownership, or reset. Fences increase.
-        worker: The id of the older worker that owns it, or `NO_WORKER`.
+        fence: The fence of the last sharing, change of ownership, or reset. Fences increase.
+        worker: The id of the worker of release 0.3 that owned it, or `NO_WORKER`.
         reset_fence: The fence of the queue's last reset. Parked rows of lower fences are obsolete.
         writes: The number of the owner's writes under this fence, or `SHARED`.
         deaths: How many owners in a row have ended without releasing the range.
@@ -147,7 +148,7 @@ def share_ranges(
         ]
         ranges = _replaced(ranges, first, end, shared)
     change = _change(rows, ranges, fence)
-    # The owner of a trimmed row may be writing it again, under a key that this client cannot know.
+    # A dispatcher may be writing a trimmed row again, under a key that this client cannot know.
     return change._replace(reads=(FENCE_KEY, *RANGE_KEYS)) if has_gap else change
 
 
@@ -162,7 +163,7 @@ def _change(rows: Mapping[bytes, bytes], ranges: list[QueueRange], fence: int) -
     values = {RANGE_KEYS[each.first]: each.encode() for each in ranges}
     changed: list[Row] = [(FENCE_KEY, fence.to_bytes(8))]
     changed += [(key, values.get(key)) for key in RANGE_KEYS if values.get(key) != rows.get(key)]
-    # Each write of an owner changes all its rows, so reading the changed ones detects it.
+    # Each write of cursors changes all shared ranges, so reading the changed rows detects it.
     return RangeChange([key for key, _ in changed], changed)
 
 

@@ -99,12 +99,15 @@ class JobReport(Struct, frozen=True, array_like=True):
 
 
 class SlotSharing(Struct, frozen=True, array_like=True):
-    """The state of a queue's hash slots. See `pack_slots`.
+    """The state of a queue's hash slots, from a dispatcher of release 0.6. See `pack_slots`.
+
+    Such a dispatcher shares only the slots that workers name in `WorkerRequest.leased`. Later ones
+    share all slots by themselves, and always send the defaults.
 
     Attributes:
         fence: The highest fence of a range.
         unshared: The slots that are not shared.
-        unserved: Those of them that no older worker owns, if they can be shared now.
+        unserved: Those of them that have no owner, if they can be shared now.
     """
 
     fence: int = 0
@@ -117,7 +120,7 @@ class QueueStatus(Struct, frozen=True, array_like=True):
 
     Attributes:
         offset: The status reflects the table's entries below this offset.
-        cursor: No job of the shared slots is unfinished below this position.
+        cursor: No job is unfinished below this position, except in `sharing.unshared`.
         has_backlog: Whether a claim is likely to find a job.
     """
 
@@ -127,6 +130,10 @@ class QueueStatus(Struct, frozen=True, array_like=True):
     cursor: Position = ORIGIN
     has_backlog: bool = False
 
+    def differs_from(self, other: QueueStatus) -> bool:
+        """Return True if a worker that has the other status must act on this one."""
+        return self.reset_fence != other.reset_fence or self.sharing != other.sharing
+
 
 class WorkerRequest(Struct, frozen=True, array_like=True):
     """Base class of the requests. A worker has one at a time.
@@ -134,7 +141,7 @@ class WorkerRequest(Struct, frozen=True, array_like=True):
     Attributes:
         streams: The `streams_digest` of its streams, which must equal the dispatcher's.
         status: The latest status that the worker has.
-        leased: The unshared slots for which it had a lease after it had received `status`.
+        leased: The slots of `status.sharing.unshared` for which it has had a lease since then.
     """
 
     worker: int
@@ -145,7 +152,7 @@ class WorkerRequest(Struct, frozen=True, array_like=True):
 
 
 class WaitRequest(WorkerRequest, frozen=True, tag=0):
-    """Reply when a job meets the demand, or the sharing of slots changes. It claims nothing."""
+    """Reply when a job meets the demand, or `status` is outdated. It claims nothing."""
 
 
 class WriteRequest(WorkerRequest, frozen=True, tag=1):

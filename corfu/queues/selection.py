@@ -16,7 +16,6 @@ from corfu.queues.claims import Claim, Span
 from corfu.queues.ranges import NO_WORKER, UNSET, position_slot
 from corfu.queues.requests import ClaimedJob, Demand, Interval
 from corfu.queues.state import Unfinished
-from corfu.queues.view import ALL_SLOTS
 from corfu.queues.window import RecordWindow
 from corfu.stream_records import StreamRecord
 from corfu.types import Offset, Position
@@ -195,7 +194,7 @@ class JobSelection:
         window, span = self._window, self._spans[0]
         indexes = window.indexes(span.start, span.end)
         is_large = min(own.prefetch, own.wanted, len(indexes)) >= self.SPAN_JOBS_MIN
-        as_span = is_large and not span.is_abandoned and self._view.shared == ALL_SLOTS
+        as_span = is_large and not span.is_abandoned
         if as_span and self._are_all_ready(taken := indexes[: own.wanted]):
             own.batch = window.positions[taken.start : taken.stop]
             own.records = window.records[taken.start : taken.stop]
@@ -248,12 +247,7 @@ class JobSelection:
         return True
 
     def _is_new_job(self, position: Position) -> bool:
-        view = self._view
-        return (
-            view.is_shared(position)
-            and view.is_unread(position)
-            and position not in self._change.jobs
-        )
+        return self._view.is_unread(position) and position not in self._change.jobs
 
     def _claim_with_row(self, own: Selected, record: StreamRecord, due: float) -> None:
         self._change.park(record.position, Unfinished(due), Claim(own.worker))

@@ -113,7 +113,7 @@ class QueueSession:
     def _on_status(self, status: QueueStatus) -> None:
         if status.offset < self._status.offset or not self._held.version:
             return
-        if status.sharing != self._status.sharing:
+        if status.differs_from(self._status):
             self._changed.set()
         self._status, (slots, fence) = status, self._assignment
         shared = slots & ~int.from_bytes(status.sharing.unshared)
@@ -170,7 +170,8 @@ class QueueSession:
         is_empty = not (buffer or delivery.pending) and planned.passed == len(self._held.batch)
         if not (waiting := len(buffer.waiters)) or not (is_empty and planned.is_complete):
             return Demand()
-        # Only this worker can share the slots that it is about to get, so no job may block it yet.
+        # A dispatcher of release 0.6 needs this worker's lease to share the slots that it is about
+        # to get, so no job may block it yet.
         must_share = membership.target & int.from_bytes(self._status.sharing.unserved)
         if must_share or now >= membership.lease_until(membership.lease_number):
             return Demand()

@@ -182,8 +182,8 @@ class QueueStreams:
         ends = accumulate(length for length, _ in runs)
         slots = [RangeCursor(end - n, end, 0, at) for (n, at), end in zip(runs, ends, strict=True)]
         fence = self._log.tables.offset + 1
-        if view.shared != ALL_SLOTS and (shared := share_slots(view, slots, fence)):
-            change.rows |= shared.rows
+        if view.shared != ALL_SLOTS:
+            change.rows |= share_slots(view, slots, fence).rows
         change.rows[FENCE_KEY] = fence.to_bytes(8)
         change.rows[STREAMS_KEY] = row.encode(view.fence)
         return row

@@ -57,7 +57,7 @@ class QueueView:
     Attributes:
         fence: The highest fence of a range. New rows are written under it.
         reset_fence: The rows of lower fences are obsolete.
-        shared: The slots of the shared ranges, as bits.
+        shared: The slots of the shared ranges, as bits. Jobs are claimed only if these are all.
         spans: The spans of the shared slots, in log order. The last has no end and no worker.
         parked: The unfinished jobs that have rows.
         held: The positions of each worker's claims.
@@ -79,9 +79,9 @@ class QueueView:
                 self.rows.pop(key, None)
             else:
                 self.rows[key] = value
-        before = self.reset_fence, self.shared
+        before = self.reset_fence
         self._read_ranges()
-        if before != (self.reset_fence, self.shared):
+        if before != self.reset_fence:
             self._index_all()
         else:
             self._index(dict(changes))
@@ -97,10 +97,6 @@ class QueueView:
         slot = position_slot(position)
         index = bisect_right(self.ranges, slot, key=_FIRST) - 1
         return self.ranges[index] if index >= 0 and slot < self.ranges[index].end else None
-
-    def is_shared(self, position: Position) -> bool:
-        """Return True if a record's slot is shared."""
-        return self.shared == ALL_SLOTS or bool(self.shared >> position_slot(position) & 1)
 
     def is_passed(self, position: Position, spans: Sequence[Span]) -> bool:
         """Return True if a record is finished unless it is parked, given these spans."""
@@ -118,9 +114,7 @@ class QueueView:
         return position in self.parked or self.is_unread(position)
 
     def worker_of(self, position: Position) -> int:
-        """Return the worker that holds a job or owns its whole slot, or `NO_WORKER`."""
-        if (own := self.range_of(position)) is None or not own.is_shared:
-            return NO_WORKER if own is None else own.worker
+        """Return the worker that holds a job, or `NO_WORKER`."""
         if position in self.parked:
             return self.claim(position).worker
         span = span_at(self.spans, position)
@@ -158,8 +152,7 @@ class QueueView:
         return [each for each in near if self._is_due(each, now)]
 
     def _is_due(self, position: Position, now: float) -> bool:
-        is_free = position not in self._claims and self.is_shared(position)
-        return is_free and self.parked[position].due <= now
+        return position not in self._claims and self.parked[position].due <= now
 
     def next_due(self, now: float) -> float:
         """Return the first due time after `now`, or infinity if it follows many that are due."""
@@ -220,8 +213,6 @@ class QueueView:
 
         Almost all rows of a large table are of this kind, and `_index_job` is much slower.
         """
-        if self.shared != ALL_SLOTS:
-            return {}
         fence = self.reset_fence.to_bytes(8)
         unclaimed = {
             key: value
@@ -243,13 +234,12 @@ class QueueView:
         position = job_position(parked_key)
         self.parked.discard(parked_key)
         self._forget(position)
-        is_shared = self.is_shared(position)
-        parked, claimed = self._current(parked_key, is_shared), self._current(claim_key, True)
+        parked, claimed = self._current(parked_key), self._current(claim_key)
         claim = NO_CLAIM if claimed is None else decode_claim(claim_key, claimed)
         if parked is None and claim.worker == FINISHED:
             self.finished[position] = None
         elif claimed is not None and (parked is None or claim.worker == FINISHED):
-            # An older worker, which ignores claims, has finished or parked the job.
+            # The owner of a stored range, which ignored claims, has finished or parked the job.
             self.obsolete[claim_key], claim = None, NO_CLAIM
         if parked is None:
             return
@@ -261,7 +251,7 @@ class QueueView:
             self.crashed[position] = None
         if claim.worker != NO_WORKER:
             self.held.setdefault(claim.worker, {})[position] = None
-        elif is_shared:
+        else:
             heapq.heappush(self._due, (parked_due(parked), parked_key))
 
     def _forget(self, position: Position) -> None:
@@ -272,13 +262,12 @@ class QueueView:
             if not self.held[worker]:
                 del self.held[worker]
 
-    def _current(self, key: bytes, may_delete: bool) -> bytes | None:
+    def _current(self, key: bytes) -> bytes | None:
         """Return a row's value, unless it was written before the last reset."""
         self.obsolete.pop(key, None)
         if (value := self.rows.get(key)) is None or fence_of(value) >= self.reset_fence:
             return value
-        if may_delete:
-            self.obsolete[key] = None
+        self.obsolete[key] = None
         return None
 
 

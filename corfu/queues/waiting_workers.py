@@ -7,7 +7,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
-from corfu.queues.requests import Demand, QueueStatus, SlotSharing, WaitRequest, WriteRequest
+from corfu.queues.requests import Demand, QueueStatus, WaitRequest, WriteRequest
 from corfu.queues.selection import JobSelection
 
 _WAKES_PER_TIMEOUT = 3
@@ -27,9 +27,9 @@ class WaitingWorkers:
         """The workers that want jobs, longest waiting first."""
         self._woken: dict[int, tuple[float, Demand]] = {}
         """The workers that were woken, each with the time until which jobs are left for it."""
-        self._sharing = SlotSharing()
+        self._status = QueueStatus()
         self._unchecked: dict[int, WaitRequest] = {}
-        """The requests that may have another state of the slots than `_sharing`."""
+        """The requests that have a status that may differ from `_status`."""
 
     @property
     def has_demand(self) -> bool:
@@ -53,12 +53,12 @@ class WaitingWorkers:
             each.pop(worker, None)
 
     def take_outdated(self, status: QueueStatus) -> list[WaitRequest]:
-        """Remove and return the requests that have an earlier state of the slots."""
-        if status.sharing != self._sharing:
-            self._sharing, self._unchecked = status.sharing, dict(self.requests)
+        """Remove and return the requests whose workers must act on a later status."""
+        if status.differs_from(self._status):
+            self._status, self._unchecked = status, dict(self.requests)
         if not (unchecked := self._unchecked.values()):
             return []
-        differing = [each for each in unchecked if each.status.sharing != status.sharing]
+        differing = [each for each in unchecked if status.differs_from(each.status)]
         self._unchecked = {each.worker: each for each in differing}
         outdated = [each for each in differing if each.status.offset <= status.offset]
         for each in outdated:

@@ -2,19 +2,18 @@
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
+from collections.abc import Container
 
 from corfu.formats.labels import NewRecord
-from corfu.queues.change import QueueChange, share_slots
+from corfu.queues.change import QueueChange
 from corfu.queues.claims import DEAD_STREAM_PREFIX, Claim, Span, WorkerRow, worker_key
 from corfu.queues.dead_letters import count_fitting
-from corfu.queues.ranges import NO_WORKER, RangeChange, slot_bits
+from corfu.queues.ranges import NO_WORKER
 from corfu.queues.requests import (
     ClaimedJob,
     Interval,
     JobReport,
     Release,
-    WorkerRequest,
     WriteEffect,
     WriteRequest,
     WriteResult,
@@ -22,7 +21,7 @@ from corfu.queues.requests import (
 )
 from corfu.queues.selection import JobSelection, Selected
 from corfu.queues.state import Unfinished
-from corfu.queues.view import ALL_SLOTS, QueueView
+from corfu.queues.view import QueueView
 from corfu.types import Position
 
 _REQUESTS_MAX = 256
@@ -48,21 +47,6 @@ def _stored_result(view: QueueView, worker: int, version: int) -> WriteResult:
     return WriteResult(version, view.fence, view.reset_fence, claimed, interval)
 
 
-def share_leased_slots(
-    view: QueueView, requests: Iterable[WorkerRequest], fence: int
-) -> RangeChange | None:
-    """Return the transaction that shares the slots of some workers, if any can be shared.
-
-    A lease is void here if a reset or an older worker has written a fence since it was checked.
-    """
-    if view.shared == ALL_SLOTS:
-        return None
-    latest = max((each.fence for each in view.ranges if not each.is_shared), default=0)
-    current = (each for each in requests if each.status.sharing.fence >= latest)
-    wanted = [part for each in current for part in each.leased if slot_bits([part]) & ~view.shared]
-    return share_slots(view, wanted, fence)
-
-
 class WriteBatch:
     """A transaction that first stores the reports of workers, and then claims jobs for them.
 
@@ -77,6 +61,7 @@ class WriteBatch:
     ) -> None:
         """`view` has the rows below the offset `snapshot`, and `now` is the Unix time.
 
+        All its slots must be shared.
         The jobs in `erased` are dropped instead of becoming dead letters.
         """
         self.change = QueueChange(view, now)
@@ -153,18 +138,15 @@ class WriteBatch:
         if request.dead is not None and self._uses_dead_stream(request):
             self.dead = request.dead
             change.rows[DEAD_STREAM_PREFIX + request.dead.encode()] = b"1"
-        is_whole = report.span is None or self._shorten_span(worker, report.span)
+        if report.span is not None:
+            self._shorten_span(worker, report.span)
         self._claim_running(worker, report)
         letters = dict(zip(report.rejected, request.letters, strict=False))
         releases, dropped = dict(report.released), set(report.dropped)
+        is_whole = True
         for position in filter(view.is_unfinished, report.ended):
             release = releases.get(position)
-            if not view.is_shared(position):
-                # An older worker owns the slot, and would not notice a change of the parked row.
-                is_whole &= release is not None and not release.counts
-                if view.claim(position).worker == worker:
-                    change.set_claim(position, Claim())
-            elif release is None:
+            if release is None:
                 # Rule `queue-late-ack-counts`: it does not matter who holds the job.
                 change.finish(position)
                 if position in dropped or position in self._erased:
@@ -177,20 +159,17 @@ class WriteBatch:
                 is_whole &= not release.counts
         return WriteEffect.STORED if is_whole else WriteEffect.PARTLY_DISCARDED
 
-    def _shorten_span(self, worker: int, kept: Interval) -> bool:
-        """Return False if an older worker may repeat some of the jobs that this finishes."""
+    def _shorten_span(self, worker: int, kept: Interval) -> None:
         span, (start, end) = self._view.span_of(worker), kept
         assert span is not None
         self.change.replace_span(span, Span(start, end, worker), Span(end, span.end))
-        return start == span.start or self._view.shared == ALL_SLOTS
 
     def _claim_running(self, worker: int, report: JobReport) -> None:
         """Give rows to the jobs that leave the worker's span, or that it had when evicted."""
         view = self._view
         for position in filter(view.is_unfinished, report.running):
             job = view.parked.get(position, Unfinished())
-            is_free = view.worker_of(position) in (worker, NO_WORKER) and job.due <= self._now
-            if is_free and view.is_shared(position):
+            if view.worker_of(position) in (worker, NO_WORKER) and job.due <= self._now:
                 self.change.park(position, job, Claim(worker, view.claim(position).crashes))
 
     def _release(self, position: Position, release: Release) -> None:

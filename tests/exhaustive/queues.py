@@ -4,7 +4,7 @@ It runs the production code that plans reports and transactions. A transaction i
 step and committed in a later one, unless a row that it has read was written meanwhile. Several
 dispatchers may serve the same request, even after its worker has sent the next one, and any reply
 may be lost. Any worker may be evicted at any time, as if its lease had failed, and then continues.
-An older worker may take slots, and knows only the cursors and parked rows.
+A worker of release 0.3 may take slots at any time, which yields the tables that it can have stored.
 """
 
 from __future__ import annotations
@@ -17,24 +17,22 @@ from msgspec.structs import replace
 
 from corfu.formats.labels import new_record
 from corfu.messages import RangeCursor
-from corfu.queues import ranges, write_batch
+from corfu.queues import change, ranges, write_batch
 from corfu.queues.change import QueueChange
-from corfu.queues.claims import Claim, WorkerRow, worker_key
+from corfu.queues.claims import Claim, Span, WorkerRow, worker_key
 from corfu.queues.held_jobs import HeldJob, HeldJobs, PlannedReport
 from corfu.queues.ranges import RANGE_KEYS, UNSET, position_slot
 from corfu.queues.requests import (
     Demand,
     QueueStatus,
     Release,
-    SlotSharing,
-    WaitRequest,
     WriteEffect,
     WriteRequest,
     row_version,
 )
 from corfu.queues.selection import JobSelection
 from corfu.queues.state import Unfinished
-from corfu.queues.view import QueueView
+from corfu.queues.view import ALL_SLOTS, QueueView
 from corfu.queues.window import RecordWindow
 from corfu.queues.write_batch import WriteBatch
 from corfu.types import Position
@@ -130,6 +128,7 @@ class Script(NamedTuple):
         has_delayed: Whether a dispatcher may serve a request after its worker has the result.
         crashes: How many crashes each job has seen at the start.
         has_lookahead: Whether the second worker gets jobs from a lookahead, the last one first.
+        has_stored_spans: Whether the table starts with spans, and with slots that are not shared.
     """
 
     writes: tuple[tuple[int, ...], ...]
@@ -139,6 +138,7 @@ class Script(NamedTuple):
     has_delayed: bool = False
     crashes: int = 0
     has_lookahead: bool = False
+    has_stored_spans: bool = False
 
     @property
     def jobs(self):
@@ -215,8 +215,9 @@ def commit(index, is_answered, state):
     elif own.actor == "cancel":
         state = state._replace(handled=state.handled | own.finishes)
     was_finished, finished = finished_in(before), finished_in(after)
-    # An older worker repeats what was finished ahead of the cursor.
-    if own.actor not in ("reset", "old worker") and (again := was_finished - finished):
+    # What was finished only by the spans is repeated once an old worker has taken slots.
+    drops_spans = own.actor == "old worker" or (own.actor == "share" and before.spans[1:])
+    if own.actor != "reset" and not drops_spans and (again := was_finished - finished):
         return f"job {min(again)} was finished, and would be delivered again"
     if lost := finished - state.handled:
         return f"job {min(lost)} is finished, although no worker has handled it"
@@ -333,7 +334,7 @@ def finish(script, number, index, state):
 def serve(script, requests, state):
     view = view_of(state.rows)
     in_flight = sum(each.actor == "dispatcher" for each in state.pending)
-    if in_flight == script.in_flight_max or None in requests:
+    if in_flight == script.in_flight_max or None in requests or view.shared != ALL_SLOTS:
         return None
     if any(write_batch.earlier_result(view, each) for each in requests):
         return None
@@ -358,7 +359,7 @@ def serve(script, requests, state):
     return with_pending(
         *(state, batch.change.build(), "dispatcher"),
         letters=tuple(Position.parse(each.data) for each in batch.letters),
-        finishes=frozenset(filter(view.is_shared, finishes)),
+        finishes=frozenset(finishes),
         claims=tuple(each for each in claims if each not in given_up),
         results=tuple(results),
     )
@@ -372,13 +373,18 @@ def serve_delayed(script, number, state):
     return serve(script, [state.workers[number].delayed], updated(state, number, delayed=None))
 
 
+def sharing_of(view):
+    return change.share_slots(view, [RangeCursor(*ALL, 0, START)], view.fence + 1)
+
+
+def share(state):
+    view = view_of(state.rows)
+    if view.shared == ALL_SLOTS or any(each.actor == "share" for each in state.pending):
+        return None
+    return with_pending(state, sharing_of(view), "share")
+
+
 # The transactions of others.
-
-
-def shared(view, slots, leased_at_fence=None):
-    status = QueueStatus(sharing=SlotSharing(leased_at_fence or view.fence))
-    request = WaitRequest(1, 0, Demand(), status, (RangeCursor(*slots, 0, START),))
-    return write_batch.share_leased_slots(view, [request], view.fence + 1)
 
 
 def claim_of_old_worker(view):
@@ -386,6 +392,13 @@ def claim_of_old_worker(view):
     reads, rows = ranges.share_ranges(view.rows, [RangeCursor(*HIGH, 0, START)], view.fence + 1)
     own = view_of(applied(view.rows, rows)).ranges[-1]._replace(worker=OLD_WORKER, writes=0)
     return ranges.RangeChange(reads, [*rows, (RANGE_KEYS[own.first], own.encode())])
+
+
+def with_stored_spans(rows):
+    """Return a table whose spans have passed the first job, which is in an old worker's slots."""
+    edited = QueueChange(view_of(rows := applied(rows, claim_of_old_worker(view_of(rows)).rows)))
+    edited.spans = [Span(JOBS[1], JOBS[2], is_abandoned=True), Span(JOBS[2], UNSET)]
+    return applied(rows, edited.build().rows)
 
 
 def next_event(script, state):
@@ -403,16 +416,14 @@ def next_event(script, state):
         built = ranges.reset_ranges(view.rows, START, view.fence + 1)
     elif event == "old worker":
         built = claim_of_old_worker(view)
-    elif event == "share" and not view.is_shared(JOBS[0]):
-        built = shared(view, HIGH if view.shared else ALL)
     return built and with_pending(state._replace(events=state.events + 1), built, event, **more)
 
 
 def violation(script, state):
     view = view_of(state.rows)
-    jobs = [each for each in script.jobs if view.is_unfinished(each) and view.is_shared(each)]
-    if any(each.worker == OLD_WORKER for each in view.ranges) and shared(view, HIGH, 1):
-        return "a delayed request takes the slots of an older worker"
+    if view.shared != ALL_SLOTS:
+        return ""
+    jobs = list(filter(view.is_unfinished, script.jobs))
     claim = selection(script, QueueChange(view)).select(IDLE_WORKER, Demand(1, tries=9))
     if not claim.claimed and not all(map(view.worker_of, jobs)):
         return "a job that no worker holds waits beside an idle worker"
@@ -433,7 +444,10 @@ def violation(script, state):
 
 def _model(name, script):
     numbers = range(len(script.writes))
-    steps = {"cluster": {"begins an event": partial(next_event, script)}, "dispatcher": {}}
+    steps = {
+        "cluster": {"begins an event": partial(next_event, script)},
+        "dispatcher": {"shares the slots": share},
+    }
     for index in range(script.in_flight_max + 1):
         steps["cluster"][f"commits {index}"] = partial(commit, index, True)
         steps["cluster"][f"commits {index} without a reply"] = partial(commit, index, False)
@@ -448,7 +462,7 @@ def _model(name, script):
             "gives back": partial(give_back, n),
             **{f"finishes {j}": partial(finish, script, n, j) for j in range(len(script.jobs))},
         }
-    rows = applied((), shared(QueueView({}), ALL).rows)
+    rows = applied((), sharing_of(QueueView({})).rows)
     suspects = QueueChange(view_of(rows))
     for job in script.jobs if script.crashes else ():
         suspects.park(job, Unfinished(), Claim(crashes=script.crashes))
@@ -456,6 +470,8 @@ def _model(name, script):
         worker_key(n + 1): WorkerRow(Worker().version, True).encode() for n in numbers
     }
     workers, rows = (Worker(),) * len(script.writes), applied(rows, suspects.build().rows)
+    if script.has_stored_spans:
+        rows = with_stored_spans(rows)
     first = State(workers, rows, evicted=frozenset({0}))
     return AtomicModel(name, first, steps, partial(violation, script))
 
@@ -471,9 +487,10 @@ def models():
         "lookahead": Script(((2, 0), (1, 0)), in_flight_max=2, has_lookahead=True),
         "crashes": Script(((2, 0), (2,)), events=("evict",), crashes=1),
         "cancel": Script(((2, 2, 0),), events=("cancel",)),
-        "reset": Script(((2, 1, 1),), (RETRY, ACK), ("reset", "share")),
-        "sharing": Script(((2,), (1, 0)), (ACK, ACK, ACK), ("old worker", "share")),
-        "old-worker": Script(((2, 1), (1,)), (ACK, ACK, ACK), ("old worker", "share")),
+        "reset": Script(((2, 1, 1),), (RETRY, ACK), ("reset",)),
+        "sharing": Script(((2,), (1, 0)), (ACK, ACK, ACK), has_stored_spans=True),
+        "old-worker": Script(((2, 1), (1,)), (ACK, ACK, ACK), ("old worker",)),
+        "late-sharing": Script(((1, 0, 1),), events=("old worker", "reset")),
     }
     return {f"queue-{name}": _model(f"queue-{name}", each) for name, each in scripts.items()}
 
@@ -492,7 +509,7 @@ def claim_reads_only_the_fence():
 
 
 def no_fence():
-    """A write does not depend on the row that a reset or an older worker writes."""
+    """A write does not depend on the row that a reset writes."""
     return _edited(QueueChange, "__init__", "[FENCE_KEY]", "[]")
 
 
@@ -539,7 +556,9 @@ def only_last_span_is_claimed():
 
 def evicted_worker_takes_job_back():
     """An evicted worker gets the claim of its running job, although another worker holds it."""
-    return _edited(WriteBatch, "_claim_running", "if is_free and", "if")
+    return _edited(
+        WriteBatch, "_claim_running", "view.worker_of(position) in (worker, NO_WORKER) and", ""
+    )
 
 
 def repeated_request_omits_claims():
@@ -569,9 +588,15 @@ def batch_changes_job_twice():
     return _edited(WriteBatch, "_fits", " or not self.change.jobs.isdisjoint(jobs)", "")
 
 
-def outdated_lease_shares_slots():
-    """Slots are shared for a lease from before an older worker took them."""
-    return _edited(write_batch, "share_leased_slots", ">= latest", ">= 0")
+def sharing_outlasts_reset():
+    """Sharing does not depend on the rows that it has read, and restores cursors after a reset."""
+    return _edited(change, "share_slots", "[*reads, SPANS_KEY]", "[]")
+
+
+def sharing_ignores_stored_cursors():
+    """All slots start at the group's cursor, which lags behind the table's."""
+    (patch,) = _edited(ranges, "share_ranges", "each.cursor == UNSET", "True")
+    return (Patch(change, patch.name, patch.new),)
 
 
 def crash_blames_all():
@@ -594,9 +619,9 @@ def lookahead_ignores_spans():
     return _edited(JobSelection, "_claim_ahead", "if is_free and", "if")
 
 
-def sharing_drops_spans():
-    """Slots are shared while there are spans."""
-    return _edited(write_batch, "share_slots", " or view.spans[1:]", "")
+def sharing_keeps_spans():
+    """The spans also apply to the slots that become shared."""
+    return _edited(change, "share_slots", "[*rows, (SPANS_KEY, None)]", "rows")
 
 
 def reset_under_old_fence():
@@ -623,11 +648,12 @@ QUEUE_BUGS = {
         (request_is_served_without_row, "delayed-requests"),
         (report_outlasts_reset, "reset"),
         (batch_changes_job_twice, "dead-letters"),
-        (outdated_lease_shares_slots, "old-worker"),
+        (sharing_outlasts_reset, "late-sharing"),
+        (sharing_ignores_stored_cursors, "old-worker"),
         (crash_blames_all, "crashes"),
         (suspects_run_together, "crashes"),
         (cancel_misses_span, "cancel"),
-        (sharing_drops_spans, "sharing"),
+        (sharing_keeps_spans, "sharing"),
         (reset_under_old_fence, "reset"),
         (lookahead_ignores_spans, "lookahead"),
     )

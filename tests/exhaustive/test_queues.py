@@ -18,6 +18,7 @@ MODELS = queues.models()
 @pytest.mark.rule(
     "queue-request-applies-once",
     "queue-fence-first",
+    "queue-share-all-slots",
     "queue-cursor-is-lower-bound",
     "queue-merge-at-equal-cursors",
 )

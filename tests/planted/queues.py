@@ -51,8 +51,8 @@ BUGS = (
         "Only the present holder of a job can finish it.",
         *(WriteBatch, "_store"),
         (
-            "elif release is None:",
-            "elif release is None and planted.when(view.worker_of(position) != worker):\n"
+            "if release is None:",
+            "if release is None and planted.when(view.worker_of(position) != worker):\n"
             "            is_whole = False\n"
             "        elif release is None:",
         ),

@@ -9,6 +9,8 @@ import corfu
 from corfu.formats.table_checkpoint import CHECKPOINT_PREFIX
 from corfu.messages import GROUP_SLOTS, SlotMapping
 from corfu.queues.ranges import UNSET, stored_ranges
+from corfu.queues.requests import SlotSharing
+from corfu.queues.router import DispatcherRouter
 from corfu.queues.table import QueueTable
 from corfu.tools.cli.clients.group_client import GroupClient
 from corfu.tools.cli.clients.queue_client import find_queue, queue_status, reset_queue
@@ -226,6 +228,26 @@ async def test_reset_reaches_an_idle_worker_and_voids_its_jobs_in_progress(scena
     async with worker(log, start=corfu.LATEST) as queue:
         await log.stream("jobs").append(b"5")
         assert await ack_all(queue) == [5]
+
+
+@pytest.mark.rule("queue-share-all-slots")
+@cluster_test
+async def test_dispatcher_shares_the_slots_of_a_new_or_reset_queue_by_itself(scenario, monkeypatch):
+    sent, call = set(), DispatcherRouter.call
+
+    async def record(router, request):
+        sent.add((request.status.sharing, request.leased))
+        return await call(router, request)
+
+    monkeypatch.setattr(DispatcherRouter, "call", record)
+    log = await with_jobs(scenario, 20)
+    groups = GroupClient(log)
+    async with worker(log, start=corfu.LATEST) as first, worker(await scenario.log()) as second:
+        await log.stream("jobs").append(b"20")
+        assert await ack_all(second) == [20]
+        await reset_queue(groups, await find_queue(groups, "q"), Position(0, 0), lambda *_: None)
+        assert await ack_all(first) == list(range(21))
+    assert sent == {(SlotSharing(), ())}
 
 
 @pytest.mark.rule("queue-one-append")

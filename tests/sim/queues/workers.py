@@ -1,5 +1,12 @@
 """Test helpers: jobs and workers of a queue in a simulated cluster."""
 
+from corfu.messages import GROUP_SLOTS
+from corfu.queues.position_ranges import position_after
+from corfu.queues.ranges import RANGE_KEYS, QueueRange, position_slot
+from corfu.queues.table import QueueTable
+from corfu.tools.mirror.groups import create_group
+from corfu.types import Position
+
 
 async def with_jobs(scenario, count, **options):
     log = await scenario.log()
@@ -23,9 +30,16 @@ async def letters_of(log):
 
 
 async def ack_one_half(log):
-    """Finish the jobs of half the slots. The owner of the others leaves without sharing them."""
+    """Store a queue in which the owner of half the slots has finished their jobs. Return those.
 
-    other = worker(log)
-    other._context.membership.leased_ranges = lambda _slots: []
-    async with other, worker(log) as queue:
-        return await ack_all(queue)
+    The other slots have a cursor only in the group.
+    """
+    jobs, half = [each async for each in log.stream("jobs").scan()], GROUP_SLOTS // 2
+    end = position_after(jobs[-1].position)
+    cursors = [(0, half, end), (half, GROUP_SLOTS, Position(0, 0))]
+    await create_group(log, "q.queue", ("jobs",), cursors)
+    row = QueueRange(0, end, half, fence=1, worker=7, writes=1).encode()
+    table = QueueTable(log.internals, "q")
+    await table.create()
+    await table.change(lambda change: change.rows.update({RANGE_KEYS[0]: row}))
+    return [int(each.data) for each in jobs if position_slot(each.position) < half]
