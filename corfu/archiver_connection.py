@@ -15,7 +15,7 @@ from corfu.formats.archive_results import (
     decode_result,
 )
 from corfu.messages import ArchivePart, ArchiveQuery, CheckArchiveStore, GetArchiveParts, Message
-from corfu.messages.overloads import RunTaskStep, named_request
+from corfu.messages.overloads import RunTaskStep
 from corfu.ports import Clock, Network, UnansweredError
 from corfu.types import Address, RequestId
 
@@ -99,7 +99,7 @@ class ArchiverConnection:
             if (result := await self._query_once(to, query, budget_s)) is not None:
                 return result
             budget_s = deadline - network.now() - pause_s
-            if budget_s <= 0 or isinstance(named_request(query), RunTaskStep):
+            if budget_s <= 0 or isinstance(query, RunTaskStep):
                 raise UnansweredError("the result has expired")
             await network.sleep(pause_s)
             pause_s = min(2 * pause_s, _PAUSE_S_MAX)

@@ -535,6 +535,7 @@ class StorageUnit:
             ReadRun: self._read_run,
             **dict.fromkeys(control, self._handle_control),
             Scrub: self._scrub,
+            PurgeJournal: self._handle_control,
             # Pings between units, and replies to this unit's own requests.
             Entries: self._copier.on_entries,
             TokenStreamsAre: self._tokens.on_reply,

@@ -92,7 +92,9 @@ async def find_last(
     catalog: Catalog, indexes: KeyIndexReader, view: ArchiveView, query: FindLastArchived
 ) -> FoundOffset:
     """Return the highest offset that may match."""
-    only, end = query.only, min(query.end, view.status.archived)
+    only, end = ArchiveFilter.decode(query.streams), min(query.end, view.status.archived)
+    if not only.streams:
+        return FoundOffset(None)
     lookups = IndexedRead(catalog, indexes, view, only, query.start, end)
     files = catalog.files_of(view.manifest, tuple(only.streams))
     return FoundOffset(await lookups.find_last(files))

@@ -303,7 +303,7 @@ class Publisher:
     async def finish_erasures(self, results: Sequence[Erasure]) -> None:
         """Report erasures as finished, or as blocked."""
         request = self._log.endpoint.new_request()
-        await self._ask(ReportErasures(request, tuple(results)).to_wire())
+        await self._ask(ReportErasures(request, tuple(results)))
 
     async def next_revision(self, state: StreamState) -> int:
         """Store a stream's policy again, and return the new revision that its state then has."""

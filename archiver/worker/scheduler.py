@@ -264,7 +264,7 @@ class TaskScheduler:
         began = self._now()
         try:
             result = await self._log.archive.connection.query(
-                peer.address, lambda id_, burst: RunTaskStep(id_, burst, data).to_wire(), limit_s
+                peer.address, lambda id_, burst: RunTaskStep(id_, burst, data), limit_s
             )
             if isinstance(result, FileChunk):
                 return decode_task_result(result.data)

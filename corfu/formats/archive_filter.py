@@ -1,6 +1,7 @@
 """The streams, keys and slots of a `ReadArchive`, as encoded in its field `streams`. No I/O.
 
-Stream ids have 32 bits, so higher numbers can carry the other parts of the filter.
+`FindLastArchived` has the same field. Stream ids have 32 bits, so higher numbers can carry the
+other parts of the filter.
 """
 
 from __future__ import annotations
@@ -17,7 +18,7 @@ KEY_HASH_MASK = 2**32 - 1
 LOOKUPS_MAX = 1024
 """With more pairs of a stream and a key, the keys are ignored."""
 
-_FINDS_LAST, _KEY = 1 << 32, 2 << 32
+_STREAMS_END, _KEY = 1 << 32, 2 << 32
 
 _CHOICE, _CHOICE_BYTES, _PIECE_BYTES = 3 << 32, 129, 3
 """A choice of slots travels in pieces. Each number has a piece's position (u8) and its bytes."""
@@ -29,13 +30,11 @@ class ArchiveFilter(NamedTuple):
     Attributes:
         streams: The ids of the streams.
         keys: The hashes of the record keys; empty for any key.
-        finds_last: Whether the result is only the highest offset that may match.
         choice: An encoded `RecordChoice`. It is sent without ranges, and only if it has slots.
     """
 
     streams: Collection[StreamId]
     keys: Collection[int] = ()
-    finds_last: bool = False
     choice: bytes = b""
 
     @property
@@ -47,8 +46,6 @@ class ArchiveFilter(NamedTuple):
     def encode(self) -> tuple[StreamId, ...]:
         """Return the value of `ReadArchive.streams`."""
         numbers = {*self.streams, *(_KEY | key & KEY_HASH_MASK for key in self._limited().keys)}
-        if self.finds_last:
-            numbers.add(_FINDS_LAST)
         if (choice := RecordChoice.decode(self.choice)) and choice.slots is not None:
             for at in range(0, _CHOICE_BYTES, _PIECE_BYTES):
                 numbers.add(
@@ -61,16 +58,10 @@ class ArchiveFilter(NamedTuple):
         """Decode the value of `ReadArchive.streams`. Unknown numbers are ignored."""
         pieces = sorted([each for each in numbers if each & ~KEY_HASH_MASK == _CHOICE])
         return ArchiveFilter(
-            [each for each in numbers if each < _FINDS_LAST],
+            [each for each in numbers if each < _STREAMS_END],
             [each & KEY_HASH_MASK for each in numbers if each & ~KEY_HASH_MASK == _KEY],
-            _FINDS_LAST in numbers,
             b"".join([each.to_bytes(8)[-_PIECE_BYTES:] for each in pieces]),
         )._limited()
-
-    @staticmethod
-    def asks_for_last(numbers: Sequence[StreamId]) -> bool:
-        """Return `decode(numbers).finds_last`, without decoding the rest."""
-        return _FINDS_LAST in numbers
 
     def _limited(self) -> ArchiveFilter:
         lookups = len(self.streams) * len(self.keys)

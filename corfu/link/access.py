@@ -19,8 +19,8 @@ from corfu.keys import (
     role_of,
     show_key_name,
 )
+from corfu.messages import overloads
 from corfu.messages.kinds import ROLES
-from corfu.messages.overloads import ActivateArchiveAsGateway, EnableTenants
 from corfu.types import Address, RequestId
 
 
@@ -124,7 +124,9 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.Fill: "filling",
     messages.FindStreams: "creating a stream",
     messages.ShapeStreams: "running a gateway",
+    overloads.EnableGateways: "running a gateway",
     messages.RemoveStreams: "removing the streams of deleted topics",
+    overloads.EnableRemoval: "removing the streams of deleted topics",
     messages.GroupHeartbeat: "running a gateway",
     messages.Trim: "trimming",
     messages.SetGoal: "changing the cluster",
@@ -132,14 +134,21 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.Scrub: "starting a scrub",
     messages.SetRetention: "setting the retention",
     messages.SetArchive: "configuring the archive",
+    overloads.SetIdleArchive: "configuring the archive",
+    overloads.SetArchivePlacement: "configuring the archive",
     messages.SetStreamPolicy: "changing what a stream keeps",
     messages.SetTopicPolicies: "setting what a topic keeps",
-    ActivateArchiveAsGateway: "setting what a topic keeps",
+    overloads.ActivateArchiveAsGateway: "setting what a topic keeps",
     messages.CreateGatewayStream: "creating a stream for Kinesis or Pulsar",
     messages.RemoveDeletedStreams: "removing the names of deleted streams",
     messages.ReleaseName: "creating a table",
     messages.SetGatewayPolicy: "changing what a Kinesis stream or Pulsar topic keeps",
     messages.RunArchive: "running the archive's policies",
+    overloads.ActivateArchiveAsAdmin: "turning the archive on",
+    overloads.EvictOffsets: "evicting records",
+    overloads.EraseKeys: "erasing a record key",
+    overloads.PurgeJournal: "purging erased records",
+    overloads.ConfirmFilesDeleted: "purging erased records",
     messages.AbandonArchiveFile: "abandoning an archive file",
     messages.ChooseArchiveCopies: "configuring the archive",
     messages.MoveArchive: "configuring the archive",
@@ -161,7 +170,7 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.ReportPulsarGateway: "running a gateway",
     messages.ListRights: "listing rights and quotas",
     messages.ChangeRights: "changing rights and quotas",
-    EnableTenants: "changing rights and quotas",
+    overloads.EnableTenants: "changing rights and quotas",
     messages.MarkGateway: "changing a gateway mark",
     messages.CreateKey: "creating a key",
     messages.RequireKeys: "changing whether keys are required",

@@ -25,9 +25,10 @@ request id, and a reply has the id of its request. This package re-exports its m
 - `kinesis`: signing keys and heartbeats of Kinesis gateways.
 - `pulsar`: heartbeats of Pulsar gateways. `gateway_reports` has what both kinds share.
 
-`overloads`, which is not re-exported, names the requests that are sent as special values of others.
+`overloads`, which is not re-exported, has the requests that release 0.6 sends as special values.
 """
 
+from corfu.messages import overloads as overloads
 from corfu.messages.archive import *
 from corfu.messages.archive_members import *
 from corfu.messages.data import *

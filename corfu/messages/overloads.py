@@ -4,8 +4,9 @@ Some messages select another operation, or carry other data, with a special valu
 Released clients send and expect those values, so they stay on the wire. Add no others: give a new
 operation a new message. docs/internals/messages.md has the table.
 
-A caller builds a `NamedRequest`, and sends its `to_wire()`. A server checks the role of the wire
-message, and then passes it through `named_request` before it chooses a handler.
+Callers send a `NamedRequest` itself. Only `corfu.runtime.named_requests` sends its `to_wire()`, to
+servers of release 0.6. A server checks the role of the message that it has received, and then
+passes it through `named_request` before it chooses a handler.
 """
 
 # ruff: noqa: D102 - `NamedRequest` describes `to_wire`
@@ -18,7 +19,7 @@ from typing import Any
 from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
-from corfu.formats.archive_filter import ArchiveFilter
+from corfu.keys import Role
 from corfu.messages.archive import (
     EVERY_START,
     ArchiveConfig,
@@ -41,16 +42,18 @@ from corfu.messages.archive_members import ArchivePlacement
 from corfu.messages.data import Reason, Refused
 from corfu.messages.erasures import Erasure
 from corfu.messages.gateways import Cell, GetShapes, RemoveStreams, ShapeStreams
-from corfu.messages.groups import GroupHeartbeat, OpenGroup, ResetGroup, SlotMapping
-from corfu.messages.kinds import Message
+from corfu.messages.groups import GroupHeartbeat, GroupMessage, OpenGroup, ResetGroup, SlotMapping
+from corfu.messages.kinds import Message, numbered
+from corfu.messages.sequencer import SequencerMessage
 from corfu.messages.tenants import ChangeRights
 from corfu.messages.transactions import AllowMixedWriters, GuardedAre, GuardedInfo
-from corfu.messages.units import Scrub
-from corfu.types import Epoch, Incarnation, Offset, Position, RequestId, UnitId
+from corfu.messages.units import Scrub, UnitMessage
+from corfu.types import Epoch, Incarnation, Offset, Position, RequestId, StreamId, UnitId
 
 _IDLE_GROUP, _ERASURES_GROUP, _MEMBERS_GROUP = "\0idle", "\0erasures", "\0members"
 _NO_NAME = ""
 _NO_GENERATION = 0
+_FINDS_LAST = StreamId(1 << 32)
 _TASK_FILE = "task-1"
 _IDLE_TOPICS_CELL = "idle-topic-retention"
 _ACCEPTS_REPORTS = 1
@@ -60,17 +63,18 @@ _BY_KEY_NONCE = 1 << 63
 
 
 class NamedRequest(Message, frozen=True):
-    """Base class of the requests that have no number.
+    """Base class of the requests that release 0.6 knows only as special values of others."""
 
-    The method `to_wire` returns the message to send, which determines the required role and the
-    type of the reply. A request that only release 0.6 sends lacks that method.
-    """
+    def to_wire(self) -> Message:
+        """Return the form of release 0.6, which needs the same role and gets the same reply."""
+        raise NotImplementedError
 
 
 # Requests to the sequencer about the archive.
 
 
-class GetIdleArchive(NamedRequest, frozen=True):
+@numbered(430, Role.READER)
+class GetIdleArchive(NamedRequest, SequencerMessage, frozen=True):
     """Like `GetArchive`, but an idle archive has the status with which it would begin."""
 
     confirmed: bool = True
@@ -79,7 +83,8 @@ class GetIdleArchive(NamedRequest, frozen=True):
         return GetArchive(self.request, self.confirmed, _IDLE_GROUP)
 
 
-class GetErasures(NamedRequest, frozen=True):
+@numbered(431, Role.READER)
+class GetErasures(NamedRequest, SequencerMessage, frozen=True):
     """Like `GetArchive`, but the reply also has `ArchiveStatus.erasures`."""
 
     confirmed: bool = True
@@ -88,7 +93,8 @@ class GetErasures(NamedRequest, frozen=True):
         return GetArchive(self.request, self.confirmed, _ERASURES_GROUP)
 
 
-class GetArchiveMembers(NamedRequest, frozen=True):
+@numbered(432, Role.READER)
+class GetArchiveMembers(NamedRequest, SequencerMessage, frozen=True):
     """Like `GetArchive`, but the reply also has `ArchiveIs.membership`."""
 
     confirmed: bool = True
@@ -97,21 +103,24 @@ class GetArchiveMembers(NamedRequest, frozen=True):
         return GetArchive(self.request, self.confirmed, _MEMBERS_GROUP)
 
 
-class ActivateArchiveAsAdmin(NamedRequest, frozen=True):
+@numbered(433, Role.ADMIN)
+class ActivateArchiveAsAdmin(NamedRequest, SequencerMessage, frozen=True):
     """Admin to leader: turn the archive on if it is idle."""
 
     def to_wire(self) -> RunArchive:
         return RunArchive(self.request, ArchiveRun())
 
 
-class ActivateArchiveAsGateway(NamedRequest, frozen=True):
+@numbered(434, Role.WRITER)
+class ActivateArchiveAsGateway(NamedRequest, SequencerMessage, frozen=True):
     """Marked key to leader: turn the archive on if it is idle. It is refused if that is off."""
 
     def to_wire(self) -> SetTopicPolicies:
         return SetTopicPolicies(self.request, ())
 
 
-class EvictOffsets(NamedRequest, frozen=True):
+@numbered(435, Role.ADMIN)
+class EvictOffsets(NamedRequest, SequencerMessage, frozen=True):
     """Admin to leader: archive and evict the offsets below `until`. An idle archive is activated.
 
     The leader does not store this, so the sender repeats it until the trim mark is there.
@@ -123,7 +132,8 @@ class EvictOffsets(NamedRequest, frozen=True):
         return RunArchive(self.request, ArchiveRun(0, self.until))
 
 
-class EraseKeys(NamedRequest, frozen=True):
+@numbered(436, Role.ADMIN)
+class EraseKeys(NamedRequest, SequencerMessage, frozen=True):
     """Admin to leader: store one or more erasures, which the worker then carries out."""
 
     erasures: tuple[Erasure, ...]
@@ -132,7 +142,8 @@ class EraseKeys(NamedRequest, frozen=True):
         return RunArchive(self.request, ArchiveRun(), self.erasures)
 
 
-class ReportErasures(NamedRequest, frozen=True):
+@numbered(437, Role.SERVER)
+class ReportErasures(NamedRequest, SequencerMessage, frozen=True):
     """Worker to leader: one or more erasures are finished or blocked."""
 
     erasures: tuple[Erasure, ...]
@@ -141,7 +152,8 @@ class ReportErasures(NamedRequest, frozen=True):
         return UpdateStreams(self.request, StreamUpdates(), self.erasures)
 
 
-class SetIdleArchive(NamedRequest, frozen=True):
+@numbered(438, Role.ADMIN)
+class SetIdleArchive(NamedRequest, SequencerMessage, frozen=True):
     """Admin to leader: change the settings of an idle archive, which stays idle."""
 
     config: ArchiveConfig
@@ -150,7 +162,8 @@ class SetIdleArchive(NamedRequest, frozen=True):
         return SetArchive(self.request, self.config.as_idle())
 
 
-class SetArchivePlacement(NamedRequest, frozen=True):
+@numbered(439, Role.ADMIN)
+class SetArchivePlacement(NamedRequest, SequencerMessage, frozen=True):
     """Admin to leader: store a placement and `config.copies`. The other settings are ignored."""
 
     config: ArchiveConfig
@@ -163,33 +176,36 @@ class SetArchivePlacement(NamedRequest, frozen=True):
 # Requests to the sequencer about streams, groups and rights.
 
 
-class EnableGateways(NamedRequest, frozen=True):
+@numbered(440, Role.WRITER)
+class EnableGateways(NamedRequest, SequencerMessage, frozen=True):
     """Gateway to leader: confirm that the gateways' stream and group exist."""
 
     def to_wire(self) -> ShapeStreams:
         return ShapeStreams(self.request, ())
 
 
-class EnableRemoval(NamedRequest, frozen=True):
+@numbered(441, Role.WRITER)
+class EnableRemoval(NamedRequest, SequencerMessage, frozen=True):
     """Gateway to leader: from now on, record which streams are permanent. It needs no mark."""
 
     def to_wire(self) -> RemoveStreams:
         return RemoveStreams(self.request, ())
 
 
-class EnableTenants(NamedRequest, frozen=True):
+class EnableTenants(Message, frozen=True):
     """Marked key of release 0.6 to leader: confirm that keys may be tenants."""
 
     based_on: int
     admin: str
 
 
-class EnableConditions(NamedRequest, frozen=True):
+class EnableConditions(Message, frozen=True):
     """Client of release 0.6 to leader: confirm that it checks conditions on plain streams."""
 
 
-class LookUpShapes(NamedRequest, frozen=True):
-    """Client to leader: look up the ids and shapes of these streams. The empty name counts too."""
+@numbered(442, Role.READER)
+class LookUpShapes(NamedRequest, SequencerMessage, frozen=True):
+    """Client to leader: look up the ids and shapes of these streams."""
 
     names: tuple[str, ...]
 
@@ -197,7 +213,8 @@ class LookUpShapes(NamedRequest, frozen=True):
         return GetShapes(self.request, (*self.names, _NO_NAME))
 
 
-class GetGroupInputs(NamedRequest, frozen=True):
+@numbered(443, Role.READER)
+class GetGroupInputs(NamedRequest, GroupMessage, frozen=True):
     """Client to leader: return `GroupInputsAre`, or `GroupRefused` if there is no such group."""
 
     name: str
@@ -206,7 +223,8 @@ class GetGroupInputs(NamedRequest, frozen=True):
         return OpenGroup(self.request, self.name, (), None)
 
 
-class HoldJobs(NamedRequest, frozen=True):
+@numbered(444, Role.READER)
+class HoldJobs(NamedRequest, GroupMessage, frozen=True):
     """Client to leader: lower the cursors of a queue's group (rule `jobs-hold-retention`).
 
     `start` is the position of a job that is unfinished again.
@@ -222,7 +240,8 @@ class HoldJobs(NamedRequest, frozen=True):
 # Requests to storage units and archivers.
 
 
-class PurgeJournal(NamedRequest, frozen=True):
+@numbered(445, Role.ADMIN)
+class PurgeJournal(NamedRequest, UnitMessage, frozen=True):
     """Admin to unit: remove the trimmed entries below `until` from the journal files.
 
     `ScrubIs.purge` of the reply has the progress.
@@ -236,6 +255,7 @@ class PurgeJournal(NamedRequest, frozen=True):
         return Scrub(self.request, self.unit, self.incarnation, False, (self.until,))
 
 
+@numbered(446, Role.ADMIN)
 class ConfirmFilesDeleted(NamedRequest, ArchiveQuery, frozen=True):
     """Admin to archiver: confirm that all data files up to a manifest are listed or deleted.
 
@@ -248,20 +268,25 @@ class ConfirmFilesDeleted(NamedRequest, ArchiveQuery, frozen=True):
         return ListArchiveFiles(self.request, self.burst_bytes, (self.number,))
 
 
+@numbered(447, Role.READER)
 class FindLastArchived(NamedRequest, ArchiveQuery, frozen=True):
-    """Client to archiver: return the highest offset in `[start, end)` that may match `only`."""
+    """Client to archiver: return the highest offset in `[start, end)` that may match a filter.
+
+    `streams` is an encoded `ArchiveFilter`.
+    """
 
     start: Offset
     end: Offset
-    only: ArchiveFilter
+    streams: tuple[StreamId, ...]
 
     def to_wire(self) -> ReadArchive:
-        listed = self.only._replace(finds_last=True).encode()
+        listed = tuple(sorted((*self.streams, _FINDS_LAST)))
         return ReadArchive(
             self.request, self.burst_bytes, self.start, self.end, 1, EVERY_START, listed
         )
 
 
+@numbered(448, Role.READER)
 class GetPartitionEnds(NamedRequest, ArchiveQuery, frozen=True):
     """Gateway to archiver: return the ends of all partitions."""
 
@@ -269,6 +294,7 @@ class GetPartitionEnds(NamedRequest, ArchiveQuery, frozen=True):
         return ReadPartition(self.request, self.burst_bytes, _NO_GENERATION, 0, 0, 0, 0)
 
 
+@numbered(449, Role.ADMIN)
 class RunTaskStep(NamedRequest, ArchiveQuery, frozen=True):
     """Worker to archiver: run the step of a task that `data`, an encoded `TaskRequest`, names."""
 
@@ -320,11 +346,13 @@ def _from_open_group(message: OpenGroup) -> NamedRequest | None:
 
 
 def _from_read_archive(message: ReadArchive) -> NamedRequest | None:
-    if not ArchiveFilter.asks_for_last(message.streams or ()):
+    listed = message.streams or ()
+    if _FINDS_LAST not in listed or min(listed) == _FINDS_LAST:
         return None
-    only = ArchiveFilter.decode(message.streams or ())._replace(finds_last=False)
-    named = FindLastArchived(message.request, message.burst_bytes, message.start, message.end, only)
-    return named if only.streams else None
+    streams = tuple(each for each in listed if each != _FINDS_LAST)
+    return FindLastArchived(
+        message.request, message.burst_bytes, message.start, message.end, streams
+    )
 
 
 def _from_write_archive_file(message: WriteArchiveFile) -> NamedRequest | None:
@@ -335,7 +363,7 @@ def _from_write_archive_file(message: WriteArchiveFile) -> NamedRequest | None:
     return task if task.to_wire().file == message.file else None
 
 
-OVERLOADED: dict[type[Message], Callable[[Any], NamedRequest | None]] = {
+OVERLOADED: dict[type[Message], Callable[[Any], Message | None]] = {
     GetArchive: _from_get_archive,
     RunArchive: _from_run_archive,
     SetArchive: _from_set_archive,

@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Coroutine, Iterable, Sequence
 from functools import partial
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, assert_never
@@ -40,6 +40,7 @@ from corfu.messages import (
     ServerIs,
     SpaceIs,
 )
+from corfu.messages.overloads import NamedRequest
 from corfu.ports import (
     BufferedDatagrams,
     Datagrams,
@@ -65,6 +66,7 @@ from corfu.runtime.direct_udp import DirectDatagrams
 from corfu.runtime.event_loop import wait_until_done
 from corfu.runtime.load import GRACE_S, LoopDelay, TimeoutGrace
 from corfu.runtime.loggers import LOG
+from corfu.runtime.named_requests import NamedRequestSender
 from corfu.runtime.resolver import Resolver, Servers, system_resolver
 from corfu.runtime.sockets import granted_bytes
 from corfu.types import Address, RequestId
@@ -234,6 +236,7 @@ class Driver:
         self._on_event = on_event
         self._asks: dict[RequestId, asyncio.Future[Message | ForeignPeer | Denial | None]] = {}
         self._asked_once: RequestId | None = None
+        self._named_requests = NamedRequestSender(self, self._ask, loop)
         self._multipart_replies: dict[RequestId, _MultipartReply] = {}
         self._started = self._stopped = False
         self._started_at = loop.time()
@@ -482,7 +485,7 @@ class Driver:
         at = self.resolve(server)
         return server in self._kept_alive and (at is None or at in self.link.unreached())
 
-    async def ask(self, to: Address, message: Message, budget_s: float) -> Message:
+    def ask(self, to: Address, message: Message, budget_s: float) -> Coroutine[Any, Any, Message]:
         """Send a request, retransmit it with backoff, and return the first reply to it.
 
         Raises:
@@ -493,6 +496,11 @@ class Driver:
             UnansweredError: No reply within `budget_s` seconds, or too many requests are in flight.
                 The request may have been executed.
         """
+        if isinstance(message, NamedRequest):
+            return self._named_requests.ask(to, message, budget_s)
+        return self._ask(to, message, budget_s)
+
+    async def _ask(self, to: Address, message: Message, budget_s: float) -> Message:
         if self.handshaker is not None:
             self.handshaker.check(message)
         request = message.request

@@ -362,7 +362,11 @@ class ArchiveHandler:
     def _on_set_archive(
         self, message: SetArchive | SetIdleArchive, sender: Address, _now: float
     ) -> None:
-        if self._directory.admits(message, sender):
+        if isinstance(message, SetIdleArchive) and not message.config.is_idle:
+            self._directory.refuse(
+                message, sender, "the settings of an idle archive have revision 0"
+            )
+        elif self._directory.admits(message, sender):
             self._out.notify(ArchiveRequested(message, sender))
 
     def _on_set_placement(self, message: SetArchivePlacement, sender: Address, now: float) -> None:
@@ -478,7 +482,9 @@ class ArchiveHandler:
     ) -> None:
         erasures = message.erasures
         command = (AddErasures if isinstance(message, EraseKeys) else FinishErasures)(erasures)
-        if any(each.until > each.tail for each in erasures):
+        if not erasures:
+            self._directory.refuse(message, sender, "the request names no erasure")
+        elif any(each.until > each.tail for each in erasures):
             self._directory.refuse(message, sender, "an erasure must end at or below its tail")
         elif len(erasures) > ERASURES_MAX:
             self._directory.refuse(message, sender, f"more than {ERASURES_MAX} erasures")

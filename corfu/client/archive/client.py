@@ -57,6 +57,7 @@ from corfu.messages.overloads import (
     GetArchiveMembers,
     GetErasures,
     GetIdleArchive,
+    SetIdleArchive,
 )
 from corfu.ports import DeniedError, UnansweredError
 from corfu.refusals import ArchiveOffError
@@ -187,7 +188,7 @@ class ArchiveClient:
     async def _report_as(
         self, kind: type[GetArchiveMembers | GetErasures | GetIdleArchive], deadline: float
     ) -> ArchiveIs:
-        message = kind(self._endpoint.new_request()).to_wire()
+        message = kind(self._endpoint.new_request())
         return await self.expect_report(message, deadline, "get the archive's state")
 
     async def expect_report(self, message: Message, deadline: float, doing: str) -> ArchiveIs:
@@ -263,7 +264,7 @@ class ArchiveClient:
         """Like `status`, but first turn an idle archive on. Gateways need only their mark."""
         if await self.idle_status(deadline) is not None:
             kind = ActivateArchiveAsAdmin if as_admin else ActivateArchiveAsGateway
-            message = kind(self._endpoint.new_request()).to_wire()
+            message = kind(self._endpoint.new_request())
             await self._directory.ask(message, deadline, "activate the archive", 5.0)
             self._is_on = True
         return await self.status(deadline)
@@ -278,8 +279,12 @@ class ArchiveClient:
                 await self._endpoint.sleep(cluster.backoff().next_s())
 
     async def configure(self, config: ArchiveConfig, deadline: float) -> ArchiveIs:
-        """Turn the archive on, or change its settings. `config` needs the next revision."""
-        message = SetArchive(self._endpoint.new_request(), config)
+        """Turn the archive on, or change its settings. `config` needs the next revision.
+
+        An idle `config` changes the settings of an idle archive, which stays idle.
+        """
+        kind = SetIdleArchive if config.is_idle else SetArchive
+        message = kind(self._endpoint.new_request(), config)
         await self._directory.expect(ArchiveIs, message, deadline, "configure the archive", 5.0)
         return await self.report(deadline)
 
@@ -320,7 +325,7 @@ class ArchiveClient:
 
     async def request_eviction(self, until: Offset, deadline: float) -> None:
         """Ask the present leader to have the offsets below `until` archived and evicted."""
-        message = EvictOffsets(self._endpoint.new_request(), until).to_wire()
+        message = EvictOffsets(self._endpoint.new_request(), until)
         await self.expect_report(message, deadline, "request an eviction")
 
     async def erasures(self, deadline: float) -> ErasureStatus:
@@ -340,7 +345,7 @@ class ArchiveClient:
 
     async def add_erasures(self, erasures: tuple[Erasure, ...], deadline: float) -> None:
         """Store erasures, which the worker then carries out."""
-        message = EraseKeys(self._endpoint.new_request(), erasures).to_wire()
+        message = EraseKeys(self._endpoint.new_request(), erasures)
         try:
             await self.expect_report(message, deadline, "erase a key")
         except UnavailableError as error:

@@ -228,7 +228,7 @@ class ErasureClient:
 
     async def _ask_unit(self, unit: UnitStatus, until: Offset) -> PurgeStage | None:
         endpoint = self._cluster.endpoint
-        request = PurgeJournal(endpoint.new_request(), unit.unit, unit.incarnation, until).to_wire()
+        request = PurgeJournal(endpoint.new_request(), unit.unit, unit.incarnation, until)
         reply = await ask_or_none(endpoint, unit.address, request, _UNIT_BUDGET_S)
         return reply.purge[0] if isinstance(reply, ScrubIs) and reply.purge else None
 
@@ -258,7 +258,7 @@ class ErasureClient:
         """
 
         def make(request: RequestId, burst_bytes: int) -> ArchiveQuery:
-            return ConfirmFilesDeleted(request, burst_bytes, number).to_wire()
+            return ConfirmFilesDeleted(request, burst_bytes, number)
 
         budget_s = _RETIRED_BUDGET_S if is_retired else _ARCHIVER_BUDGET_S
         try:

@@ -255,7 +255,7 @@ async def _update(
             return
         new = replace(new, revision=new.revision + 1)
         config = replace(config, copies=least)
-        message = SetArchivePlacement(log.endpoint.new_request(), config, new).to_wire()
+        message = SetArchivePlacement(log.endpoint.new_request(), config, new)
         try:
             deadline = log.endpoint.now() + timeout_s
             await log.archive.expect_report(message, deadline, "change the archive's placement")

@@ -224,7 +224,7 @@ class DirectoryClient:
 
     async def open_gateways(self, deadline: float) -> None:
         """Create the gateways' stream and group."""
-        message = EnableGateways(self._cluster.endpoint.new_request()).to_wire()
+        message = EnableGateways(self._cluster.endpoint.new_request())
         await self.has_gateways(deadline)
         self._apply_shapes(await self.expect(ShapesAre, message, deadline, "start a gateway"))
 
@@ -252,7 +252,7 @@ class DirectoryClient:
         """Enable `remove_streams`. Streams that were created before that are never removed."""
         if self._has_removal:
             return
-        message = EnableRemoval(self._cluster.endpoint.new_request()).to_wire()
+        message = EnableRemoval(self._cluster.endpoint.new_request())
         await self.expect(StreamsAre, message, deadline, "remove deleted topics")
         self._has_removal = True
 
@@ -405,7 +405,7 @@ class DirectoryClient:
     async def count_reshapes(self, deadline: float) -> int:
         """Return the leader's `ShapesAre.reshaped`. Raises the errors of `ask`."""
         doing = "check the ids of streams"
-        message = LookUpShapes(self._cluster.endpoint.new_request(), ()).to_wire()
+        message = LookUpShapes(self._cluster.endpoint.new_request(), ())
         return (await self.expect(ShapesAre, message, deadline, doing)).reshaped
 
     def _forget_renamed(self, streams: Sequence[NamedStream]) -> None:
@@ -509,7 +509,7 @@ class DirectoryClient:
             part = names[at : at + step]
             plain = (name for name in part if name in self.known and name not in self.guarded)
             cached = [NamedStream(name, self.known[name]) for name in plain]
-            message = LookUpShapes(self._cluster.endpoint.new_request(), part).to_wire()
+            message = LookUpShapes(self._cluster.endpoint.new_request(), part)
             reply = await self.expect(ShapesAre, message, deadline, "get the shapes of streams")
             found = set(reply.streams)
             self._forget_renamed([each for each in cached if each not in found])

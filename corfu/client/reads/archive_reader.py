@@ -119,11 +119,11 @@ class ArchiveReader:
         """See `Backend.find_last`. The range must be archived."""
         if not only.streams or end <= self.cluster.trim_mark:
             return None
-        wanted = ArchiveFilter(only.streams, only.keys)
+        wanted = ArchiveFilter(only.streams, only.keys).encode()
         doing = "find the last record in the archive"
         try:
             result = await self.archive.query(
-                lambda id_, burst: FindLastArchived(id_, burst, start, end, wanted).to_wire(),
+                lambda id_, burst: FindLastArchived(id_, burst, start, end, wanted),
                 deadline,
                 doing,
                 waits_for_files=False,

@@ -38,7 +38,7 @@ async def continue_from_archive(log: LogClient, state: GatewayState) -> None:
         return
     found = await log.archive.expect(
         PartitionEnds,
-        lambda request, burst: GetPartitionEnds(request, burst).to_wire(),
+        lambda request, burst: GetPartitionEnds(request, burst),
         request_deadline(log),
         "get the Kafka offsets of the archived records",
     )

@@ -14,8 +14,6 @@ from corfu.formats.archive_filter import ArchiveFilter
 from corfu.formats.batches import Codec
 from corfu.formats.compression import Compression
 from corfu.formats.filters import key_filter
-from corfu.messages import ReadArchive
-from corfu.messages.overloads import OVERLOADED
 from corfu.tools.lab.sim.machine.disk import SimDisk
 from tests.sim.archive.cluster import archive_test, fill, read
 from tests.sim.archive_store import bucket_test, data_of
@@ -210,7 +208,6 @@ async def test_lookups_that_end_early_or_ignore_keys_change_no_result(scenario, 
     else:
         # Earlier versions take all numbers of the filter for stream ids.
         monkeypatch.setattr(ArchiveFilter, "decode", ArchiveFilter)
-        monkeypatch.delitem(OVERLOADED, ReadArchive)
     log = await scenario.bucket_on()
     for n in range(7):
         await fill(log, rounds=1 + n % 3)

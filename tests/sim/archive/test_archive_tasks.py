@@ -29,8 +29,8 @@ from corfu.archiver.worker.tasks import (
 )
 from corfu.client.archive.placement import start_placement, wait_until_placed
 from corfu.formats.archive_results import FileChunk
-from corfu.messages import ArchiveConfig, WriteArchiveFile
-from corfu.messages.overloads import OVERLOADED, RunTaskStep
+from corfu.messages import ArchiveConfig
+from corfu.messages.overloads import RunTaskStep
 from tests.sim.archive.cluster import ArchiveScenario, archive_test, read
 from tests.sim.archive_store import bucket_test
 from tests.sim.archived_topics import consume, produce
@@ -178,8 +178,11 @@ async def test_slow_archiver_gets_few_tasks(scenario, monkeypatch):
 
 @pytest.mark.more
 @archive_test(archivers=2, archiver=SMALL)
-async def test_archiver_of_an_earlier_version_gets_no_task(scenario, monkeypatch):
-    monkeypatch.delitem(OVERLOADED, WriteArchiveFile)
+async def test_archiver_that_refuses_tasks_leaves_them_to_the_worker(scenario, monkeypatch):
+    async def refuse(_runner, _query):
+        raise StoreError("refused")
+
+    monkeypatch.setattr(TaskRunner, "answer", refuse)
     log = await scenario.archive_on()
     records = await append(log, 30, "a")
     await scenario.run_archive(log)
@@ -241,7 +244,7 @@ async def test_repeated_late_and_malformed_requests_run_no_step(scenario):
 
     async def ask(request):
         def query(id_, burst):
-            return RunTaskStep(id_, burst, msgpack.encode(request)).to_wire()
+            return RunTaskStep(id_, burst, msgpack.encode(request))
 
         result = await log.archive.connection.query(host.address, query, 5)
         return decode_task_result(result.data) if isinstance(result, FileChunk) else result

@@ -128,7 +128,7 @@ async def test_stored_index_of_version_1_finds_its_keys(tmp_path):
 
 
 def test_filter_adds_only_numbers_that_are_no_stream_ids():
-    numbers = ArchiveFilter([3], [2**64 - 1, 0], finds_last=True).encode()
-    assert numbers == (3, 2**32, 2**33, 2**33 + 2**32 - 1)
-    assert ArchiveFilter.decode(numbers) == ([3], [0, 2**32 - 1], True, b"")
+    numbers = ArchiveFilter([3], [2**64 - 1, 0]).encode()
+    assert numbers == (3, 2**33, 2**33 + 2**32 - 1)
+    assert ArchiveFilter.decode(numbers) == ([3], [0, 2**32 - 1], b"")
     assert ArchiveFilter([3], range(LOOKUPS_MAX + 1)).encode() == (3,)

@@ -62,6 +62,7 @@ ENDLESS = (
     "ReadPartial",
     "ImagePart",
     "ArchivePart",
+    "RunTaskStep",
     "GetTokenIf",
     "LockRows",
     "CallIs",

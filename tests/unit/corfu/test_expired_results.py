@@ -53,5 +53,5 @@ async def test_read_ends_within_its_budget():
 async def test_step_of_a_task_is_not_repeated():
     archiver = BusyArchiver()
     with pytest.raises(UnansweredError, match="expired"):
-        await archiver.query(lambda id_, burst: RunTaskStep(id_, burst, b"step").to_wire(), 5)
+        await archiver.query(lambda id_, burst: RunTaskStep(id_, burst, b"step"), 5)
     assert archiver.queries == 1

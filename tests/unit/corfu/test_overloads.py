@@ -12,6 +12,7 @@ from corfu.cluster.goals import (
     unwrap_from_status,
 )
 from corfu.formats.archive_filter import ArchiveFilter
+from corfu.link.access import role_needed
 from corfu.messages import overloads as o
 from corfu.types import Position, RequestId
 
@@ -43,7 +44,7 @@ NAMED = [
     (o.PurgeJournal(ID, 2, FOLDER, 0), m.Scrub(ID, 2, FOLDER, False, (0,))),
     (o.ConfirmFilesDeleted(ID, 99, 0), m.ListArchiveFiles(ID, 99, (0,))),
     (
-        o.FindLastArchived(ID, 99, 5, 8, ArchiveFilter([3], [6])),
+        o.FindLastArchived(ID, 99, 5, 8, ArchiveFilter([3], [6]).encode()),
         m.ReadArchive(ID, 99, 5, 8, 1, 2**63, (3, 2**32, 2**33 + 6)),
     ),
     (o.GetPartitionEnds(ID, 99), m.ReadPartition(ID, 99, 0, 0, 0, 0, 0)),
@@ -89,6 +90,11 @@ def test_named_request_is_sent_as_the_released_message_and_recovered_from_it(nam
     assert o.named_request(received) == named
 
 
+@pytest.mark.parametrize(("named", "wire"), NAMED, ids=[type(each).__name__ for each, _ in NAMED])
+def test_both_forms_need_the_same_role(named, wire):
+    assert role_needed(named) is role_needed(wire)
+
+
 @pytest.mark.parametrize(("named", "wire"), ONLY_RECEIVED)
 def test_request_that_only_the_previous_release_sends_is_recovered(named, wire):
     assert o.named_request(wire) == named
@@ -101,7 +107,7 @@ def test_message_without_a_special_value_is_unchanged(message):
 
 def test_examples_cover_every_translation():
     examples = NAMED + ONLY_RECEIVED
-    assert {type(named) for named, _ in examples} == set(o.NamedRequest.__subclasses__())
+    assert {type(named) for named, _ in NAMED} == set(m.members_of(o.NamedRequest))
     assert {type(wire) for _, wire in examples} == set(o.OVERLOADED) <= set(map(type, ORDINARY))
 
 

@@ -197,7 +197,7 @@ async def read_archive(client: AdminClient, health: Health, counts: Counts) -> A
     if not replicas:
         return None
     asked = leader if leader is not None and leader in replicas else replicas[0]
-    request: Message = GetArchiveMembers(client.new_request(), confirmed=False).to_wire()
+    request: Message = GetArchiveMembers(client.new_request(), confirmed=False)
     if counts[asked].get(MOVING_COUNTER):
         request = GetArchiveMove(request.request, confirmed=False)
     reply = await client.ask(asked, request, SERVER_TIMEOUT_S)
@@ -228,7 +228,7 @@ async def _departed(
 
 async def read_departed(client: AdminClient, leader: Address) -> tuple[Address, ...]:
     """Return the archivers that left the placement while they were down, and are not retired."""
-    request = GetErasures(client.new_request(), confirmed=False).to_wire()
+    request = GetErasures(client.new_request(), confirmed=False)
     reply = await client.ask(leader, request, SERVER_TIMEOUT_S)
     if isinstance(reply, ArchiveIs) and reply.status is not None and reply.status.erasures:
         return reply.status.erasures[0].departed_archivers
