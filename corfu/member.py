@@ -402,6 +402,11 @@ class Member:
         if self._failure is not None:
             raise self._failure
 
+    @property
+    def _is_ending(self) -> bool:
+        """Whether the workers must end. Only those that were already idle are woken for that."""
+        return self._stopped or self._failure is not None
+
     def _loop_with(self, worker: Worker, batches: BatchOptions | None = None) -> Worker:
         self._prepare_consumer()
         self._assignment.isolate_suspects(enabled=False)
@@ -781,6 +786,8 @@ class Worker:
             if isinstance(taken, StreamRecord):
                 return taken
             if taken is None:
+                if member._is_ending:
+                    continue
                 if member._options.idle_timeout is None:
                     await self._event.wait_and_clear()
                 elif not await self._wait_unless_idle(has_waited=has_waited):
@@ -823,6 +830,8 @@ class Worker:
                 has_waited = False
             elif taken:
                 return taken
+            elif self._member._is_ending:
+                continue
             elif not wanted:
                 await self._event.wait_at_most(resume_at - now)
             elif taken is not None:

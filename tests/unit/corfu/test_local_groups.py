@@ -84,3 +84,26 @@ async def test_cursors_that_cannot_be_stored_are_reported():
         with pytest.raises(corfu.UnavailableError, match="cannot store the cursors: No space"):
             await member.__aexit__(None, None, None)
         del worker.background
+
+
+@pytest.mark.parametrize(("loop", "take"), [("__iter__", "take"), ("batches", "take_batch")])
+def test_member_that_stops_just_before_its_worker_becomes_idle_ends(
+    tmp_path, monkeypatch, loop, take
+):
+    def stop_and_take(*arguments, **options):
+        member.stop()
+        assignment.leave()
+        return original(*arguments, **options)
+
+    def refuse_to_wait(*_):
+        raise AssertionError("nothing would wake this worker")
+
+    with corfu.sync.local(tmp_path, file_bytes=4 << 20) as log:
+        log.stream("a").create()
+        with log.group("g", streams=["a"]) as member:
+            assignment = member._member._assignment
+            original = getattr(assignment, take)
+            monkeypatch.setattr(assignment, take, stop_and_take)
+            for wait in ("wait_and_clear", "wait_at_most"):
+                monkeypatch.setattr(f"corfu.sync.member.BlockingEvent.{wait}", refuse_to_wait)
+            assert list(getattr(member, loop)()) == []
