@@ -39,6 +39,7 @@ def full(names):
         commit = RECORD.tested_commit()
         if not run(f"the part {name}", PARTS.select([name])):
             failed.append(name)
+            RECORD.forget(name)
         elif commit is None or commit != RECORD.tested_commit():
             click.echo(f"ci: {name} is not recorded, because it has tested uncommitted changes")
         else:

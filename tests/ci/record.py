@@ -23,7 +23,7 @@ class Record:
         remedy = f"run `make test-full PARTS={part}`, and commit {FILE}"
         ancestors = self._git("rev-list", "HEAD")
         if commit not in ancestors:
-            raise click.ClickException(f"the part {part} has passed at no earlier commit: {remedy}")
+            raise click.ClickException(f"the part {part} has no recorded run: {remedy}")
         if (age := len(self._git("rev-list", f"{commit}..HEAD"))) > COMMITS_MAX:
             raise click.ClickException(
                 f"the part {part} last passed {age} commits ago, at most {COMMITS_MAX} are "
@@ -38,8 +38,14 @@ class Record:
         return self._git("rev-parse", "HEAD")[0]
 
     def save(self, part, commit):
-        text = json.dumps(self._commits() | {part: commit}, indent=2, sort_keys=True)
-        (self._root / FILE).write_text(text + "\n")
+        self._write(self._commits() | {part: commit})
+
+    def forget(self, part):
+        """Remove a part that has failed, so that the gate fails until it passes again."""
+        self._write({name: commit for name, commit in self._commits().items() if name != part})
+
+    def _write(self, commits):
+        (self._root / FILE).write_text(json.dumps(commits, indent=2, sort_keys=True) + "\n")
 
     def _commits(self):
         return json.loads((self._root / FILE).read_text())

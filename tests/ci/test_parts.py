@@ -30,6 +30,8 @@ def test_every_listed_pattern_matches_a_test_file(pattern):
         ("archiver/stores/s3.py", "tests/integration/archive/test_s3_store.py"),
         ("corfu/client/log_client.py", "tests/integration/core/test_streams.py"),
         ("corfu/queues/dispatcher.py", "tests/integration/queues/test_queue_workers.py"),
+        ("docs/operate/upgrades.md", "tests/integration/upgrades/test_wheel_upgrade.py"),
+        ("examples/pulsar/run.sh", "tests/integration/pulsar/test_pulsar_admin.py"),
         ("gateway/kafka/router.py", "tests/integration/kafka/test_kafka_clients.py"),
         ("sequencer/leader/term.py", "tests/integration/bad_cases/test_epoch_phases.py"),
         ("sequencer/paxos/acceptor.py", "tests/exhaustive/test_explorer.py"),
@@ -66,10 +68,12 @@ def test_changes_include_both_names_of_a_moved_file_and_uncommitted_files(tmp_pa
     assert runs.tested_commit() is None
 
 
-def test_gate_fails_if_a_part_is_unrecorded_or_too_old(tmp_path, git, monkeypatch):
+def test_gate_fails_if_a_part_has_failed_or_is_too_old(tmp_path, git, monkeypatch):
     monkeypatch.setattr(record, "COMMITS_MAX", 1)
     runs = record.Record(tmp_path)
-    with pytest.raises(click.ClickException, match=r"no earlier commit.*PARTS=core"):
+    runs.save("core", runs.tested_commit())
+    runs.forget("core")
+    with pytest.raises(click.ClickException, match=r"no recorded run.*PARTS=core"):
         runs.changes_since("core")
     runs.save("core", runs.tested_commit())
     git("commit -qam second")
