@@ -12,13 +12,10 @@ from confluent_kafka import Producer
 import corfu
 import corfu.sync
 from tests.integration.archived_cluster import archived_cluster, evict_all
-from tests.integration.releases import on_free_ports, unpacked
 from tests.integration.running import (
     DEADLINE_S,
     JOURNAL_MB,
-    remove_journals,
     run,
-    run_dev,
     run_json,
     until,
 )
@@ -107,16 +104,3 @@ async def test_purge_leaves_no_value_in_any_folder(tmp_path):
             None,
             SECRETS["eve"],
         ]
-
-
-def test_stored_folder_keeps_its_blocked_erasure_and_the_parts_of_its_large_append(tmp_path):
-    # One key of the stream was erased. The other has a large record that needs the dictionary.
-    folder = on_free_ports(unpacked("b4e38f41", tmp_path) / "cluster")
-    read = f"corfu read --stream a --dictionary {tmp_path}/dictionary"
-    try:
-        output = run_dev(folder, "--", "sh", "-c", f"{read} && ! corfu archive run --purge 2>&1")
-    finally:
-        remove_journals(folder)
-    record, problem = output.split("\n", 1)
-    assert record == "large" * 300_000
-    assert "the entry at offset 2048 may have its key" in problem

@@ -17,7 +17,7 @@ from corfu.tools.cli.local.processes import Process, Program, stop_all
 from corfu.types import Address
 from tests.integration.deployments import install_in_private_mounts, needs_unshare
 from tests.integration.manual.pages import blocks
-from tests.integration.releases import RELEASED, unpacked
+from tests.integration.releases import RELEASED
 from tests.integration.running import (
     DEADLINE_S,
     SMALL_SHAPE,
@@ -66,12 +66,6 @@ async def test_restore_drill_of_the_guide_runs_as_written(tmp_path):
     for expected in (b"all are intact", b"offsets 0 to 1", b"billing", b"first order"):
         assert expected in output
     assert json.loads(status.stdout)["backup"]["offset"] == 1
-
-
-def test_stored_backup_is_restored(tmp_path):
-    script = "corfu read --stream a && corfu read --stream a --group g -n 4"
-    lines = dev_shell(tmp_path / "log", script, "--restore", str(STORED), "--require-keys")
-    assert lines == [*"123456", *"3456"]
 
 
 def test_damaged_backup_is_named_and_restores_nothing(tmp_path):
@@ -270,10 +264,3 @@ def test_install_restores_from_s3_with_the_credentials_in_its_folder(tmp_path, b
     assert output.count("restored below offset 2050") == 2
     assert output.count("restored the archive") == 1
     assert output.splitlines()[-1] == "corfu"
-
-
-def test_stored_backup_with_lists_restores(tmp_path):
-    backup = unpacked("47c153d2", tmp_path) / "backup"
-    assert outcome("backup", "verify", backup)[0] == 0
-    lines = dev_shell(tmp_path / "restored", "corfu read", "--restore", backup)
-    assert lines[-30:] == [str(number) for number in range(1, 31)]

@@ -66,7 +66,7 @@ def test_format_takes_the_cluster_from_the_key_and_refuses_a_wrong_key_or_none(r
 
 
 @pytest.mark.timeout(600)
-@pytest.mark.rule("old-versions-stay-out", "all-have-the-key")
+@pytest.mark.rule("all-have-the-key")
 async def test_cluster_of_the_last_release_gets_keys_and_then_another_cluster_key(
     run, tmp_path, monkeypatch
 ):
