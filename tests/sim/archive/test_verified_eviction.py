@@ -197,11 +197,12 @@ async def test_eviction_advances_beside_a_slow_archiver_while_manifests_change(
     archives = (host.process.archive for host in scenario.archivers)
     store = next(each for each in archives if not each.is_worker).copies.store
     get, store.get, marks = store.get, slow_get, []
-    for _ in range(100):
+    # Each verification takes longer than the last, because more files have been written meanwhile.
+    while len(marks) < 100 or (marks[-1] == marks[50] and len(marks) < 600):
         await log.stream("a").append(scenario.rng.randbytes(1000))
         await asyncio.sleep(0.5)
         marks.append((await status_of(scenario, log)).trim_mark)
-    assert len({*marks[10:]}) >= 3, f"the mark has not advanced twice: {marks}"
+    assert marks[10] < marks[50] < marks[-1], marks
 
 
 @placed_test(archivers=2, units_per_chain=1)
