@@ -43,4 +43,7 @@ class HistoryBoundsClient:
         doing = "mark a history as incomplete"
         reply = await self._directory.expect(HistoryBoundsAre, message, deadline, doing)
         if reply.bounds.incomplete_until < until:
-            raise UsageError(f"cannot {doing}: first run `corfu sequencer upgrade` in its cluster")
+            raise UsageError(
+                f"cannot {doing}: its stream was removed, or its cluster first needs "
+                "`corfu sequencer upgrade`"
+            )

@@ -25,7 +25,7 @@ class MixedWriterClient:
         Does nothing if the name is no longer guarded.
 
         Raises:
-            GuardedStreamError: It is a table or internal, or the cluster is not upgraded.
+            GuardedStreamError: It is a table or internal.
         """
         directory, cached = self._directory, self._guarded.cached((name,))
         message = AllowMixedWriters(self._cluster.endpoint.new_request(), name)

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 import corfu
-from corfu.errors import ChangedError, TrimmedError
+from corfu.errors import ChangedError, TrimmedError, UsageError
 from corfu.gateway.kafka import messages as m
 from corfu.sequencer.settings import SequencerSettings
 from corfu.tools.mirror.state import MirrorSpec
@@ -24,6 +24,14 @@ async def trimmed_log(scenario):
     await log.stream("old").append(b"trimmed", key="a")
     await log.trim(corfu.LATEST)
     return log
+
+
+@archive_test(archivers=0)
+async def test_gap_that_the_leader_has_not_stored_is_an_error(scenario):
+    log = await trimmed_log(scenario)
+    unknown_stream = 999
+    with pytest.raises(UsageError, match="cannot mark a history as incomplete"):
+        await log.history_bounds.report_gap(unknown_stream, await log.tail(), scenario.deadline())
 
 
 @archive_test(replicas=3, sequencer=SequencerSettings(sample_s=0.5))
