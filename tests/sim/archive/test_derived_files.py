@@ -143,8 +143,8 @@ async def test_trim_beyond_a_lost_file_leaves_no_missing_file(scenario):
 @bucket_test()
 async def test_unverified_rebuild_names_the_streams_that_an_erasure_may_have_changed(scenario):
     log = await scenario.bucket_on()
-    await log.stream("s").append(b"personal", key="ann")
-    await scenario.archived(log, "s", b"kept")
+    # The records share a file, so the erasure must rewrite it and cannot just remove it.
+    await log.stream("s").append_many([log.stream("s").record(b"personal", key="ann"), b"kept"])
     await scenario.archived(log, "later", b"unrelated")
     stale = dict(scenario.bucket.objects)
     await log.stream("s").erase_key("ann")
