@@ -174,4 +174,7 @@ def test_command_when_a_bug_is_not_found_in_time_exits_with_1() -> None:
 def test_command_reports_the_rule_that_found_a_bug() -> None:
     result = CliRunner().invoke(main, ["junk-over-data", "--jobs", "1", "-o", "json"])
     assert result.exit_code == 0
-    assert [found["violation"] for found in json.loads(result.stdout)["found"]] == ["alarm"]
+    # Which rule finds the bug first depends on the timing of the seed.
+    violation = search(BUGS["junk-over-data"], SEEDS, SECONDS_LONG).violation
+    assert "alarm" in violation
+    assert [found["violation"] for found in json.loads(result.stdout)["found"]] == [violation]
