@@ -126,14 +126,18 @@ class OwnNetwork:
     def answers_only(self, servers: Iterable[int]) -> Cut:
         """Admit datagrams to unlisted ports only from peers that the port has contacted.
 
-        This emulates a stateful firewall in front of the clients.
+        This emulates a stateful firewall in front of the clients that send from now on. Servers may
+        still be probing the closed ports of earlier ones.
         """
         self._cuts += 1
         name = f"cut{self._cuts}"
-        ports = ", ".join(map(str, servers))
+        from_client = f"udp sport != {{ {', '.join(map(str, servers))} }}"
         _nft(
             f"add chain inet cuts {name} {{ type filter hook input priority 0; }}; "
-            f"add rule inet cuts {name} udp dport != {{ {ports} }} ct state new counter drop"
+            f"add set inet cuts {name} {{ type inet_service; flags dynamic; }}; "
+            f"add chain inet cuts {name}_sent {{ type filter hook output priority 0; }}; "
+            f"add rule inet cuts {name}_sent {from_client} add @{name} {{ udp sport }}; "
+            f"add rule inet cuts {name} udp dport @{name} ct state new counter drop"
         )
         return Cut(name)
 
