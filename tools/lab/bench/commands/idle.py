@@ -123,8 +123,8 @@ def _running(shape: Shape) -> Iterator[dict[str, int]]:
     """Run `corfu dev` in a temporary folder, and yield the process ids by name."""
     with temporary_folder(None) as folder:
         argv = [sys.executable, "-Pm", "corfu.tools", "dev", "--data", str(folder / "cluster")]
-        for name in ("base_port", "sequencers", "chains", "replicas"):
-            argv += ["--" + name.replace("_", "-"), str(getattr(shape, name))]
+        argv += [f"--base-port={shape.base_port}", f"--sequencers={shape.sequencers}"]
+        argv += [f"--chains={shape.chains}", f"--copies={shape.replicas}"]
         with (
             (folder / "stderr").open("w+b") as stderr,
             subprocess.Popen(  # noqa: S603 - our own command line
