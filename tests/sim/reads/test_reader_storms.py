@@ -6,7 +6,8 @@ from dataclasses import replace
 import pytest
 
 from corfu.core.effects import Notify
-from corfu.messages import GetStatus, StatusIs
+from corfu.core.scheduler import Scheduler
+from corfu.messages import GetStatus, Read, StatusIs
 from corfu.sequencer.events import DiskCheckDue
 from corfu.storage_units.handlers.selection import Selector
 from corfu.tools.lab.sim.draw import READ_BYTE_S, with_storms
@@ -38,15 +39,27 @@ def in_world(steps, seed=1, **options):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("seed", range(1, sized(2, 4, 30)))
+@pytest.mark.parametrize("seed", range(sized(1, 4, 30)))
 def test_readers_that_queue_for_longer_than_their_timeout_are_served_once(monkeypatch, seed):
     selections, select = [], Selector.select
+    sent_ids, too_late, enqueue = {}, [], Scheduler._enqueue
+
+    def noting(self, queue, request, now):
+        """Note each Read that is sent again with a new id after the first has left the queue."""
+        message, id_ = request.message, request.message.request
+        if isinstance(message, Read):
+            ids = sent_ids.setdefault((id_.client, message.offset), set())
+            if ids and id_ not in ids and ids.isdisjoint(queue.clients.get(id_.client, ())):
+                too_late.append(id_)
+            ids.add(id_)
+        return enqueue(self, queue, request, now)
 
     def counted(self, offsets, *arguments, **options):
         selections.append(offsets)
         return select(self, offsets, *arguments, **options)
 
     monkeypatch.setattr(Selector, "select", counted)
+    monkeypatch.setattr(Scheduler, "_enqueue", noting)
 
     async def steps(world):
         log, call = await client(world)
@@ -62,9 +75,10 @@ def test_readers_that_queue_for_longer_than_their_timeout_are_served_once(monkey
         alone, began = len(selections), world.loop.now
         assert await asyncio.gather(*map(scan, readers)) == [100] * 60
         assert world.loop.now - began > 1.0
-        # About a dozen Reads time out before a notice arrives. Each is sent again with a new id,
+        # A dozen or two Reads time out before a notice arrives. Each is sent again with a new id,
         # which replaces it in the queue unless the unit has served it in the meantime.
-        assert 0 < 60 * alone <= len(selections) - alone <= 60 * alone + 2
+        assert 0 < 60 * alone == len(selections) - alone - len(too_late)
+        assert 2 * len(too_late) < sum(len(ids) - 1 for ids in sent_ids.values())
         assert epoch(world) == before
 
     in_world(steps, seed, read_byte_s=12 * READ_BYTE_S)
