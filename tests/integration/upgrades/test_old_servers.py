@@ -21,6 +21,6 @@ def test_every_feature_works_and_the_upgrade_command_asks_for_newer_servers(tmp_
         run_step(LAST_RELEASE, folder, "resume", *features_of(LAST_RELEASE))
         require_every_feature(cluster.cluster, cluster.key_file("admin"))
         done = cluster.with_key("admin", "sequencer upgrade")
-        assert done.returncode == 0, done.stderr
-        assert b"version 11 are enabled" in done.stdout
+        assert done.returncode == 1
+        assert b"only version 11 is enabled" in done.stderr
         assert b"run this command again" in done.stderr

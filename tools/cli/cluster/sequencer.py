@@ -22,7 +22,8 @@ from corfu.tools.cli.common.common_options import (
     dry_run_option,
     request_deadline,
 )
-from corfu.tools.cli.common.options import require_role, warn
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.options import require_role
 from corfu.tools.cli.common.runner import run
 from corfu.tools.cli.common.tables import plain_table, short, table_console
 from corfu.types import ReplicaId
@@ -204,5 +205,9 @@ def upgrade(opts: CommonOptions) -> None:
     require_role(Role.ADMIN, "enabling features")
     version = opts.run(lambda log: log.directory.enable_features(request_deadline(log)))
     if version < NEWEST_VERSION:
-        warn("the leader runs an earlier release: run this command again after upgrading it")
+        raise CommandError(
+            f"the leader runs an earlier release, so only version {version} is enabled: upgrade "
+            "all replicas, and run this command again",
+            Status.NO,
+        )
     opts.report({"feature_version": version}, f"the features of version {version} are enabled")
