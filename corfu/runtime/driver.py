@@ -10,7 +10,7 @@ from __future__ import annotations
 import asyncio
 import math
 from collections import Counter
-from collections.abc import Callable, Coroutine, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from functools import partial
 from itertools import accumulate
 from typing import TYPE_CHECKING, Any, assert_never
@@ -236,7 +236,7 @@ class Driver:
         self._on_event = on_event
         self._asks: dict[RequestId, asyncio.Future[Message | ForeignPeer | Denial | None]] = {}
         self._asked_once: RequestId | None = None
-        self._named_requests = NamedRequestSender(self, self._ask, loop)
+        self._named_requests = NamedRequestSender(self, partial(self.ask, as_is=True), loop)
         self._multipart_replies: dict[RequestId, _MultipartReply] = {}
         self._started = self._stopped = False
         self._started_at = loop.time()
@@ -485,8 +485,12 @@ class Driver:
         at = self.resolve(server)
         return server in self._kept_alive and (at is None or at in self.link.unreached())
 
-    def ask(self, to: Address, message: Message, budget_s: float) -> Coroutine[Any, Any, Message]:
+    async def ask(
+        self, to: Address, message: Message, budget_s: float, *, as_is: bool = False
+    ) -> Message:
         """Send a request, retransmit it with backoff, and return the first reply to it.
+
+        Unless `as_is` is set, a server of release 0.6 gets a `NamedRequest` in its old form.
 
         Raises:
             AccessError: The role of this process's key does not allow the request. Nothing was
@@ -496,11 +500,8 @@ class Driver:
             UnansweredError: No reply within `budget_s` seconds, or too many requests are in flight.
                 The request may have been executed.
         """
-        if isinstance(message, NamedRequest):
-            return self._named_requests.ask(to, message, budget_s)
-        return self._ask(to, message, budget_s)
-
-    async def _ask(self, to: Address, message: Message, budget_s: float) -> Message:
+        if isinstance(message, NamedRequest) and not as_is:
+            return await self._named_requests.ask(to, message, budget_s)
         if self.handshaker is not None:
             self.handshaker.check(message)
         request = message.request
