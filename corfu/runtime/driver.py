@@ -529,9 +529,7 @@ class Driver:
                     self.link.cancel(request, self._loop.time())
                     self._schedule_flush()
         if reply is None:
-            if self.handshaker is not None:
-                self.handshaker.unanswered(at, self._loop.time())
-                self._schedule_flush()
+            self._note_unanswered(at)
             raise UnansweredError(f"no answer from {to} within {budget_s} s")
         if isinstance(reply, Message):
             if self._names.unanswered:
@@ -541,6 +539,11 @@ class Driver:
         if isinstance(reply, ForeignPeer):
             raise OtherClusterError(to, reply.cluster)
         raise DeniedError(reply.text, certain=reply.certain)
+
+    def _note_unanswered(self, server: Address) -> None:
+        if self.handshaker is not None:
+            self.handshaker.unanswered(server, self._loop.time())
+            self._schedule_flush()
 
     def ask_once(
         self, to: Address, wire: Encoded, *, is_delayed: bool = False
