@@ -36,7 +36,8 @@ def run(name, selection):
     allocator = {"LD_PRELOAD": MIMALLOC, "PYTHONMALLOC": "malloc", "MIMALLOC_LARGE_OS_PAGES": "1"}
     results = [
         _pytest(simulations, workers=2, **(allocator if MIMALLOC.exists() else {})),
-        _pytest(clusters, workers=2),
+        # A test of a cluster waits for about half of its time.
+        _pytest(clusters, workers=3),
         _pytest(alone, workers=0),
         *(subprocess.call(["sh", script], cwd=ROOT) == 0 for script in selection.scripts),
     ]
