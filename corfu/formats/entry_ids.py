@@ -5,6 +5,13 @@
 A client draws its id when it opens the log, and counts its entries from 0. The four random bytes
 keep ids unique when a client is duplicated by a fork or a copy of a running machine: both copies
 continue from the same counter, and may even be granted the same offset.
+
+An entry that is written while the client's previous one is in flight names that *predecessor*:
+
+    client id (6 random bytes), 2 random bytes, distance u16, 0x8000, counter u32
+
+The distance is the difference between their offsets. Every message and journal record that carries
+an entry has its id, so a unit always knows the predecessor (rule `stored-after-predecessor`).
 """
 
 from __future__ import annotations
@@ -12,7 +19,7 @@ from __future__ import annotations
 from collections.abc import Callable
 from typing import NewType
 
-from corfu.types import JUNK_ID, EntryId
+from corfu.types import JUNK_ID, EntryId, Offset
 
 ClientId = NewType("ClientId", bytes)
 """The random bytes with which all entry ids of one opened log begin."""
@@ -20,6 +27,13 @@ ClientId = NewType("ClientId", bytes)
 _CLIENT_BYTES = 6
 _RANDOM_BYTES = 4
 _COUNT_BYTES = 6
+
+_DISTANCE = slice(8, 10)
+_MARKER = slice(10, 12)
+_HAS_PREDECESSOR = b"\x80\x00"
+
+DISTANCE_MAX = 0xFFFF
+"""The largest distance between an entry and the predecessor that it names."""
 
 
 def new_client_id(entropy: Callable[[int], bytes]) -> ClientId:
@@ -52,12 +66,32 @@ class EntryIds:
         return b"".join(parts)
 
 
+def with_predecessor(id_: EntryId, distance: int) -> EntryId:
+    """Return the id for an entry whose predecessor is `distance` offsets below it; 0 is none."""
+    assert 0 <= distance <= DISTANCE_MAX
+    if not distance and id_[_MARKER] != _HAS_PREDECESSOR:
+        return id_
+    named = distance.to_bytes(2) + _HAS_PREDECESSOR
+    return EntryId(id_[: _DISTANCE.start] + named + id_[_MARKER.stop :])
+
+
+def predecessor_distance(id_: EntryId) -> int:
+    """Return the distance to the predecessor that an id names, or 0 if it names none."""
+    return int.from_bytes(id_[_DISTANCE]) if id_[_MARKER] == _HAS_PREDECESSOR else 0
+
+
+def predecessor_of(id_: EntryId, offset: Offset) -> Offset | None:
+    """Return the offset of the predecessor of the entry at `offset`, or None if it names none."""
+    distance = predecessor_distance(id_)
+    return Offset(offset - distance) if 0 < distance <= offset else None
+
+
 def client_of(id_: EntryId) -> ClientId | None:
     """Return the id of the client that created an entry id, or None if it is unknown.
 
     Older clients generated fully random ids. To avoid reporting clients that never existed, an id
-    is attributed only if its counter is below 2 ** 32. One in 65,536 random ids still passes that
-    test.
+    is attributed only if its counter is below 2 ** 32, or it names a predecessor. One in 32,768
+    random ids still passes that test.
     """
-    is_counted = id_[-_COUNT_BYTES:-4] == bytes(2) and id_ != JUNK_ID
+    is_counted = id_[_MARKER] in (bytes(2), _HAS_PREDECESSOR) and id_ != JUNK_ID
     return ClientId(id_[:_CLIENT_BYTES]) if is_counted else None

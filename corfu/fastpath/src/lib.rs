@@ -17,6 +17,7 @@ pub mod client;
 pub mod columns;
 pub mod compression;
 pub mod entry;
+pub mod entry_ids;
 pub mod json;
 pub mod labels;
 pub mod link;
