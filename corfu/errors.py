@@ -96,6 +96,10 @@ class NotAwaitedError(UsageError):
     """A callback is `async` where it cannot be awaited. The record is not retried."""
 
 
+class WriteInTransactionError(UsageError):
+    """A transaction's function has written outside its `tx`. The record is not retried."""
+
+
 class LimitError(UsageError):
     """The log has reached a limit: it can have at most `most` of `what`.
 

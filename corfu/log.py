@@ -151,11 +151,14 @@ class Log(abc.ABC):
         nothing is written. Transactions that have had a conflict take turns, so none starves.
 
         Raises:
+            UsageError: The function has written to this log outside `tx`, or has begun another
+                transaction. That includes the tasks that it starts, until it returns.
             ChangedError: The conflicts lasted until the timeout. Nothing was written.
             TooLargeError: The writes do not fit in one append. Nothing was written.
             NotAppendedError: Nothing was written, for another reason.
             AppendUnknownError: The transaction may have been committed. It is not retried.
         """
+        self.internals.check_write()
         return await transactions.run_transaction(
             self.internals, transactions.Caller(), function, args, timeout
         )
@@ -171,7 +174,7 @@ class Log(abc.ABC):
         """
         from corfu.groups.removal import drop_group
 
-        deadline = self.internals.deadline(timeout)
+        deadline = self.internals.deadline(timeout, writes=True)
         await drop_group(self.internals.backend, checked_name(name, "group"), deadline)
 
     async def drop_queue(self, name: str, *, timeout: float | None = None) -> None:
@@ -181,7 +184,7 @@ class Log(abc.ABC):
         """
         from corfu.queues.removal import drop_queue
 
-        await drop_queue(self.internals, name, self.internals.deadline(timeout))
+        await drop_queue(self.internals, name, self.internals.deadline(timeout, writes=True))
 
     async def streams(self, *, timeout: float | None = None) -> list[str]:
         """Return the sorted names of all streams and tables, except unused deleted ones."""
@@ -204,7 +207,8 @@ class Log(abc.ABC):
                 was known.
         """
         records = (checked_record(data),)
-        return (await self.internals.backend.append(records, self.internals.deadline(timeout)))[0]
+        deadline = self.internals.deadline(timeout, writes=True)
+        return (await self.internals.backend.append(records, deadline))[0]
 
     async def append_many(
         self,
@@ -232,7 +236,7 @@ class Log(abc.ABC):
             NotAppendedError: The remaining records are not in the log.
             AppendUnknownError: The records of one entry may be in the log. Later records are not.
         """
-        deadline = self.internals.deadline(timeout)
+        deadline = self.internals.deadline(timeout, writes=True)
         # Validate all records before packing any, so that an invalid one fails only this call.
         checked = checked_records(records)
         if unchanged_since is None:
@@ -256,7 +260,7 @@ class Log(abc.ABC):
                 submitted.append(log.submit(record))
                 await log.drain()
         """
-        deadline = self.internals.deadline(timeout)
+        deadline = self.internals.deadline(timeout, writes=True)
         return self.internals.backend.submit(checked_record(data), deadline)
 
     async def drain(self) -> None:
@@ -704,6 +708,7 @@ class Log(abc.ABC):
         from corfu.backlog.cancellation import CancelResult, cancel_job
         from corfu.backlog.editor import QueueEditor
 
+        self.internals.check_write()
         editor = QueueEditor(self.internals, await queue_lookup.queue_info(self.internals, queue))
         if (result := await cancel_job(editor, checked_position(position))) is CancelResult.UNKNOWN:
             raise UsageError(f"the streams of queue {queue} have no record at {position}")
@@ -729,6 +734,7 @@ class Log(abc.ABC):
         from corfu.backlog.editor import QueueEditor
         from corfu.backlog.replay import Replay
 
+        self.internals.check_write()
         chosen = None if positions is None else list(map(checked_position, positions))
         info = await queue_lookup.queue_info(self.internals, queue)
         replay = Replay(QueueEditor(self.internals, info))
@@ -820,7 +826,7 @@ class Log(abc.ABC):
         Raises:
             UsageError: The offset is at or above the confirmed tail.
         """
-        deadline = self.internals.deadline(timeout)
+        deadline = self.internals.deadline(timeout, writes=True)
         place = checked_offset(offset)
         # Storage units do not know the tail, so check it here. A fill above the tail would take the
         # offset of a future append.
@@ -842,7 +848,7 @@ class Log(abc.ABC):
             UsageError: The offset is above the confirmed tail. Nothing was trimmed.
             TrimHeldError: No archiver can keep the rows or jobs, or the trim has timed out.
         """
-        deadline = self.internals.deadline(timeout)
+        deadline = self.internals.deadline(timeout, writes=True)
         return await self.internals.backend.trim(
             await self.internals.trim_end(offset, deadline), deadline, force=force
         )

@@ -291,7 +291,8 @@ class Member:
         `tx` is a `Transaction`. Its writes are appended in one entry with the fact that the record
         is done, so they take effect once, whatever fails. The handler may be called more than once
         for a record, and must have no other effects. Up to 1,000 records share a transaction.
-        `stop`, Ctrl-C and a rebalance end it after the record in progress.
+        `stop`, Ctrl-C and a rebalance end it after the record in progress. If the handler writes to
+        this log outside `tx`, this method raises UsageError, whatever `tries` and `dead` are.
 
         All members of the group must use this method. The group can no longer be reset backwards.
         See `run` for `tries` and `dead`. The writes of a call that raises are discarded, and writes
@@ -304,6 +305,7 @@ class Member:
     def _begin_process(
         self, handle: Handler, tries: int, dead: str | None, new_worker: Callable[[], Worker]
     ) -> HandlerJob:
+        self._log.check_write()
         if dead is not None:
             checked_name(dead)
         return self._begin_run(

@@ -140,7 +140,7 @@ class Stream:
             UsageError: The offset is above the tail, or as for `retain`. Nothing was deleted.
             UnavailableError: If the deletion was stored, it takes effect once the archive works.
         """
-        deadline = self._log.deadline(timeout)
+        deadline = self._log.deadline(timeout, writes=True)
         start = await self._log.trim_end(offset, deadline)
         return await self._log.backend.delete_below(self._name, start, deadline, hides=False)
 
@@ -150,7 +150,7 @@ class Stream:
         A later append brings the name back. See `trim` for the requirements and errors. It also
         raises UsageError if a consumer group reads the stream.
         """
-        deadline = self._log.deadline(timeout)
+        deadline = self._log.deadline(timeout, writes=True)
         start = await self._log.trim_end(LATEST, deadline)
         await self._log.backend.delete_below(self._name, start, deadline, hides=True)
 
@@ -180,7 +180,7 @@ class Stream:
             UnavailableError: The erasure or the purge is unfinished, for example because a server
                 is down. A stored erasure continues, but a purge must be repeated.
         """
-        backend, deadline = self._log.backend, self._log.deadline(timeout)
+        backend, deadline = self._log.backend, self._log.deadline(timeout, writes=True)
         if (checked := checked_bytes(key, "a key")) is None:
             raise UsageError("the key to erase is None: pass bytes or a str")
         until = await self._log.trim_end(before, deadline)
@@ -274,7 +274,8 @@ class Stream:
         records = (self.record(data, key=key, headers=headers, time=time, delay=delay),)
         if unchanged_since is not None:
             return (await self._append_all(records, unchanged_since, timeout))[0]
-        return (await self._log.backend.append(records, self._log.deadline(timeout)))[0]
+        deadline = self._log.deadline(timeout, writes=True)
+        return (await self._log.backend.append(records, deadline))[0]
 
     async def append_many(
         self,
@@ -289,7 +290,7 @@ class Stream:
     async def _append_all(
         self, records: tuple[NewRecord, ...], since: int | None, timeout: float | None
     ) -> list[Position]:
-        log, deadline = self._log, self._log.deadline(timeout)
+        log, deadline = self._log, self._log.deadline(timeout, writes=True)
         if since is None:
             return await log.append_all(records, deadline)
         return await stream_conditions.append_if_unchanged(log, records, since, deadline)
@@ -330,10 +331,10 @@ class Stream:
         if record.label_bytes + len(record.data or b"") > _SMALL_BYTES:
             check_large((record,))
             if EntrySize((record,)).is_large:
-                backend, deadline = self._log.backend, self._log.deadline(timeout)
+                backend, deadline = self._log.backend, self._log.deadline(timeout, writes=True)
                 future = backend.begin_buffer(backend.new_buffer(record), deadline)
                 return Submitted(Call((), deadline, future, self._log.now()), 0)
-        return self._log.backend.submit(record, self._log.deadline(timeout))
+        return self._log.backend.submit(record, self._log.deadline(timeout, writes=True))
 
     async def read(self, position: Position, *, timeout: float | None = None) -> StreamRecord:
         """Return this stream's record at a position.

@@ -10,6 +10,7 @@ import pytest
 import corfu
 from corfu.errors import ChangedError, TrimmedError, UsageError
 from corfu.tools.lab.sim.clients.guarded_streams import guarded_stream
+from tests.function_writes import unrelated
 
 
 async def history(log, stream="orders", key="a", **options):
@@ -79,7 +80,7 @@ async def only_a_record_that_the_scan_would_return_is_a_conflict(log, other):
         async def command(tx):
             calls.append(await tx.scan("orders", key=read))
             if len(calls) == 1:
-                await other.stream("orders").append(b"x", key=written)
+                await unrelated(other.stream("orders").append(b"x", key=written))
             tx.append("jobs", b"x")
 
         await log.transact(command)
@@ -102,7 +103,7 @@ async def rows_and_records_have_one_snapshot(log, _other):
     async def compare(tx, first, second, writes):
         count = len(await first(tx))
         if writes:
-            await log.transact(writes.pop())
+            await unrelated(log.transact(writes.pop()))
         assert len(await second(tx)) == count
 
     await log.transact(write)
@@ -116,7 +117,7 @@ async def failed_condition_ends_a_transaction(log, other):
     async def pay(tx, key, since, racing):
         await tx.scan("jobs", key=key)
         if racing:
-            await other.stream("orders").append(racing.pop(), key=key)
+            await unrelated(other.stream("orders").append(racing.pop(), key=key))
         tx.append("orders", b"paid", key=key, unchanged_since=since)
         tx.append("jobs", b"ship")
 
@@ -233,9 +234,9 @@ async def trim_after_a_newer_snapshot_row_is_a_conflict(log, other):
 
     async def load(tx):
         if not (start := int(await tx.get(log.table("snapshots"), "a", b"0"))):
-            kept = await other.stream("orders").append(b"new", key="a")
-            await other.table("snapshots").put("a", str(kept.offset))
-            await other.stream("orders").trim(kept.offset, timeout=120)
+            kept = await unrelated(other.stream("orders").append(b"new", key="a"))
+            await unrelated(other.table("snapshots").put("a", str(kept.offset)))
+            await unrelated(other.stream("orders").trim(kept.offset, timeout=120))
         return [each.data for each in await tx.scan("orders", key="a", start=start)]
 
     assert await log.transact(load, timeout=200) == [b"new"]
@@ -268,7 +269,7 @@ async def compaction_beyond_the_snapshot_hides_no_key(log, other):
 
     async def read(tx):
         await tx.scan("jobs")
-        await orders.append(b"new", key="a")
+        await unrelated(orders.append(b"new", key="a"))
         await other.purge("orders", timeout=200)
         return [each.data for each in await tx.scan("orders", key="a", start=corfu.EARLIEST)]
 

@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import TypeVar
 
 from corfu.api.backend import Backend
+from corfu.api.function_calls import FUNCTION_CALLS, check_outside_function
 from corfu.api.retries import LASTING_ERRORS, retry
 from corfu.errors import CorfuError, UsageError
 from corfu.places import checked_timeout
@@ -82,13 +83,23 @@ class LogContext:
         seconds = checked_timeout(timeout)
         return self.timeout_s if seconds is None else seconds
 
-    def deadline(self, timeout: float | None) -> float:
-        """Like `enter`, and return the deadline of a call that begins now."""
+    def deadline(self, timeout: float | None, *, writes: bool = False) -> float:
+        """Like `enter`, and return the deadline of a call that begins now.
+
+        `writes` adds `check_write`, for a program's call that appends or deletes records.
+        """
         # This runs for each record, so it avoids the calls that would find nothing to raise.
         is_usable = self.pid() == self._own_pid and not self.is_closed and self.fatal_error is None
         if not (is_usable and self.in_own_loop()):
             self.enter()
+        if writes and FUNCTION_CALLS.get():
+            check_outside_function(self)
         return self.now() + (self.timeout_s if timeout is None else self.timeout_seconds(timeout))
+
+    def check_write(self) -> None:
+        """Raise UsageError if the caller is in the function of a transaction of this log."""
+        if FUNCTION_CALLS.get():
+            check_outside_function(self)
 
     async def ask_until_available(
         self, ask: Callable[[float], Awaitable[T]], timeout_s: float, *, waits: bool

@@ -105,6 +105,7 @@ class SyncLog:
         timeout: float | None = None,
     ) -> T:
         """See `Log.transact`. Calls `function` in this thread, with a `SyncTransaction`."""
+        self._log.internals.check_write()
         caller = sync_tables.BlockingCaller(self._thread)
         result: T = run_blocking(
             transactions.run_transaction(self._log.internals, caller, function, args, timeout)
@@ -149,6 +150,7 @@ class SyncLog:
         on stderr.
         """
         self._thread.check()
+        self._log.internals.check_write()
         if self._traced:
             return self._submitter.submit_call(self._log.append(data, timeout=timeout))
         try:
@@ -690,6 +692,7 @@ class SyncStream:
     ) -> concurrent.futures.Future[Position]:
         """See `Stream.submit` and `SyncLog.submit`."""
         self._log._thread.check()
+        self._log._log.internals.check_write()
         # Copy in the caller's thread: the caller may change its headers or buffer right away.
         own = self._stream.record(data, key=key, headers=headers, time=time)
         if not self._log._traced:

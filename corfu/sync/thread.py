@@ -9,6 +9,7 @@ import threading
 import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
+from contextvars import Context
 from typing import Any, Generic, TypeVar
 
 from corfu.errors import UsageError
@@ -112,7 +113,9 @@ class LogThread:
         The patched locks of futures, and whatever their callbacks use, belong to the program's hub.
         """
         if self._callbacks is None:
-            callback()
+            # The present context may be that of a transaction's function, whose read has begun
+            # the append. The program's callbacks are no part of that function.
+            Context().run(callback)
         else:
             self._callbacks.call_soon(callback)
 

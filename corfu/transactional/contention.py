@@ -11,7 +11,6 @@ import asyncio
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable
 from contextlib import asynccontextmanager, closing, nullcontext, suppress
-from contextvars import ContextVar
 from dataclasses import dataclass
 from functools import partial
 from typing import TypeVar
@@ -332,15 +331,6 @@ class TransactionLock:
         return self._locks.unlock(local, has_expired=has_expired)
 
 
-RUNNING: ContextVar[TransactionLock | None] = ContextVar("corfu_transaction", default=None)
-"""The lock of the transaction whose function has called the present code."""
-
-
-def is_nested() -> bool:
-    """Return True inside a function that holds a lock. A call there must not wait for locks."""
-    return (outer := RUNNING.get()) is not None and outer.is_held
-
-
 async def append_with_locks(
     locks: ClientLocks,
     append: Callable[[], Awaitable[T]],
@@ -362,7 +352,7 @@ async def append_with_locks(
         lock: The caller's lock, after its `before_commit`. The caller releases it.
         snapshot_at: When the condition's snapshot was the tail, if that is known.
     """
-    if lock is None and locks.queue.locks and not is_nested():
+    if lock is None and locks.queue.locks:
         with closing(TransactionLock(locks)) as own:
             if not await own.before_commit(condition, deadline):
                 raise NotAppendedError(_LOCK_TIMEOUT)
@@ -374,7 +364,6 @@ async def append_with_locks(
     with suppress(RefusalLimitError):
         return await append()
     condition.check_timeout = nullcontext
-    # A nested call may now wait for the outer function's lock, which expires.
     with closing(TransactionLock(locks)) if lock is None else nullcontext(lock) as held:
         return await _append_locked(locks.log, append, condition, deadline, held)
 

@@ -13,9 +13,16 @@ from collections.abc import Awaitable, Callable, Collection, Coroutine, Mapping,
 from contextvars import copy_context
 from typing import NamedTuple, TypeVar
 
+from corfu.api.function_calls import FunctionCall
 from corfu.api.internals import LogInternals
 from corfu.api.retries import LASTING_ERRORS, RETRY_S_MAX, RETRY_S_MIN, ConsumerBackoff, retry
-from corfu.errors import ChangedError, CorfuError, NotAwaitedError, TooLargeError
+from corfu.errors import (
+    ChangedError,
+    CorfuError,
+    NotAwaitedError,
+    TooLargeError,
+    WriteInTransactionError,
+)
 from corfu.formats.labels import SLOTS
 from corfu.groups.dead_letters import MemberCrashedError
 from corfu.groups.handler_calls import start_in_context
@@ -342,12 +349,13 @@ class Processor:
                     break
                 self._reached, savepoint = count + 1, tx._savepoint()
                 try:
-                    work = call(options.handle, tx, record)
-                    if (rest := start_in_context(copy_context(), work)) is not None:
-                        await rest
+                    with FunctionCall(self._log):
+                        work = call(options.handle, tx, record)
+                        if (rest := start_in_context(copy_context(), work)) is not None:
+                            await rest
                     if tx._unchecked:
                         await self._caller.in_loop(tx._check_appends(savepoint))
-                except NotAwaitedError:
+                except (NotAwaitedError, WriteInTransactionError):
                     raise
                 except Exception as error:  # noqa: BLE001 - it is retried, raised or a dead letter
                     tx._roll_back(savepoint)

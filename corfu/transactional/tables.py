@@ -29,7 +29,7 @@ from corfu.runtime.event_loop import cancel_and_wait, wait_until_done
 from corfu.scans.iterators import ResumableIterator
 from corfu.stream_records import StreamRecord
 from corfu.streams import checked_bytes
-from corfu.transactional.contention import TransactionLock, is_nested
+from corfu.transactional.contention import TransactionLock
 from corfu.transactional.guarded import check_one_append, open_guarded
 from corfu.transactional.table_reader import (
     DROP_MARKER_KEY,
@@ -96,7 +96,7 @@ class Table:
             UnavailableError: The table may or may not have been dropped.
         """
         log, backend, name = self._log, self._log.backend, self._name
-        deadline = log.deadline(timeout)
+        deadline = log.deadline(timeout, writes=True)
         await backend.refresh_guarded((name,), deadline)
         if (stream := await find_table(backend, name, deadline)) is None:
             return
@@ -181,7 +181,7 @@ class Table:
         If the erasure fails, the row may already be deleted.
         """
         backend, checked = self._log.backend, checked_key(key)
-        deadline = self._log.deadline(timeout)
+        deadline = self._log.deadline(timeout, writes=True)
         await backend.stream_ids((self._name,), deadline, create=False)
         until = (await self._write(checked, None, timeout)).offset
         await backend.erase_key(self._name, checked, until, deadline, purges=purge)
@@ -257,7 +257,7 @@ class Table:
 
     async def _write(self, key: bytes, value: bytes | None, timeout: float | None) -> Position:
         log, record, open_table = self._log, self._record(key, value), self._open
-        deadline = log.deadline(timeout)
+        deadline = log.deadline(timeout, writes=True)
         check_one_append((record,))
         while True:
             try:
@@ -266,7 +266,7 @@ class Table:
                 raise NotAppendedError(str(error)) from error
             condition, lock = Condition.always({stream.id: [key]}), TransactionLock(log.locks)
             with closing(lock), suppress(TableDroppedError):
-                if not (is_nested() or await lock.before_commit(condition, deadline)):
+                if not await lock.before_commit(condition, deadline):
                     raise NotAppendedError("not written in time: transactions had locked the row")
                 if log.backend.guarded.get(self._name) == stream:
                     (position,) = await log.backend.append_if((record,), condition, deadline)

@@ -9,6 +9,7 @@ from contextlib import contextmanager, suppress
 from datetime import datetime
 from typing import Any, TypeVar, overload
 
+from corfu.api.function_calls import FunctionCall
 from corfu.api.internals import LogInternals
 from corfu.api.policy_arguments import Duration
 from corfu.client.directory.client import checked_name
@@ -25,13 +26,7 @@ from corfu.formats.labels import NewRecord, slot_of
 from corfu.places import LATEST, Edge, OnLost, Place, check_on_lost, checked_offset, checked_place
 from corfu.refusals import NameReleasedError
 from corfu.streams import GivenHeaders, Stream, StreamRecord, checked_bytes
-from corfu.transactional.contention import (
-    PLAIN_WRITERS_ADVICE,
-    RUNNING,
-    TransactionLock,
-    append_with_locks,
-    is_nested,
-)
+from corfu.transactional.contention import PLAIN_WRITERS_ADVICE, TransactionLock, append_with_locks
 from corfu.transactional.guarded import check_one_append
 from corfu.transactional.histories import HistoryQuery, OpenedStream
 from corfu.transactional.stream_conditions import check_ids, checked_condition, open_stream
@@ -433,19 +428,13 @@ class Transaction:
 
     @contextmanager
     def _running(self) -> Iterator[None]:
-        """Measure the time in the program's function, and mark its calls as nested."""
-        if (lock := self._lock) is None:
-            yield
-            return
-        began, outer = self._log.now(), RUNNING.get()
-        RUNNING.set(lock)
+        """Measure the time in the program's function."""
+        began = self._log.now()
         try:
             yield
         finally:
-            # The garbage collector may close an abandoned call in another context.
-            if RUNNING.get() is lock:
-                RUNNING.set(outer)
-            lock.function_s = self._log.now() - began
+            if self._lock is not None:
+                self._lock.function_s = self._log.now() - began
 
     def _append_if(
         self,
@@ -505,14 +494,15 @@ async def run_transaction(
         raise UsageError(f"transact() takes a function, not {type(function).__name__}")
     deadline, next_pause_s = await caller.in_loop(begin())
     lock = TransactionLock(log.locks)
-    tx, attempts = Transaction(log, deadline, None if is_nested() else lock), 0
+    tx, attempts = Transaction(log, deadline, lock), 0
     tx._reads.is_optimistic = True
     try:
         while True:
             attempts, result = attempts + 1, None
             try:
                 with tx._running():
-                    result = await caller.call(function, tx, *args)
+                    with FunctionCall(log):
+                        result = await caller.call(function, tx, *args)
                     if tx._unchecked:
                         await caller.in_loop(tx._check_appends())
             except Exception:
@@ -525,9 +515,6 @@ async def run_transaction(
                 tx._raise_failure()
                 await caller.in_loop(tx._commit())
                 return result
-            if not is_nested():
-                # An outer function's lock may have expired since the first attempt.
-                tx._lock = lock
             has_read_streams = bool(tx._reads.streams)
             tx = await caller.in_loop(tx._next_attempt(next_pause_s() if attempts > 1 else 0))
             if log.now() >= deadline:

@@ -165,10 +165,9 @@ async def test_silent_holder_delays_others_only_for_its_lease_and_loses_no_updat
 
 
 @cluster_test
-async def test_nested_transaction_does_not_wait_for_the_outer_lock(scenario):
+async def test_write_of_another_client_in_a_locked_function_causes_a_retry(scenario):
     log, other = await scenario.log(), await scenario.log()
-    await with_lock(log, other, lambda: log.transact(increment, log.table("t"), timeout=0.1))
-    await with_lock(log, other, lambda: log.table("t").put("n", "10", timeout=0.1))
+    await with_lock(log, other, lambda: other.table("t").put("n", "10"))
     assert await other.table("t").get("n") == b"11"
 
 

@@ -11,6 +11,7 @@ from corfu.sequencer.state import directory, dropped_tables
 from corfu.tools.lab.sim.clients.guarded_streams import guarded_stream
 from corfu.tools.mirror.state import MirrorSpec
 from corfu.transactional.table_reader import DROP_MARKER_KEY
+from tests.function_writes import unrelated
 from tests.sim.archive.cluster import archive_test
 from tests.sim.backup import Restored, Source
 from tests.sim.mirrors import catch_up, data_of, mirror_test, promote, running
@@ -91,7 +92,7 @@ async def test_transaction_that_has_read_a_dropped_table_starts_again(
     async def function(tx):
         seen.append(await tx.get(log.table("t"), "old"))
         if len(seen) == 1:
-            await (log if is_own_drop else other).table("t").drop()
+            await unrelated((log if is_own_drop else other).table("t").drop())
             await other.table("u").put("is-dropped", "yes")
         if writes:
             tx.append("out", seen[-1] or b"none")

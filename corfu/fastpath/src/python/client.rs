@@ -20,6 +20,7 @@ use self::record_buffer::RecordBuffer;
 use super::address;
 use super::clock::CachedTime;
 use super::endpoint::FastPathHandler;
+use super::function_calls::may_be_in_function;
 use super::grants::ConditionFields;
 use super::labels::{OptionalArg, bytes_of, headers_of, pairs, time_us_of};
 use super::panics::caught;
@@ -642,6 +643,9 @@ impl Client {
         timeout: OptionalArg<'_, 'py>,
     ) -> PyResult<Option<Bound<'py, PyAny>>> {
         let Some(timeout_s) = self.timeout_s(timeout) else { return Ok(None) };
+        if may_be_in_function(py)? {
+            return Ok(None);
+        }
         // Another event loop on this thread can run only between iterations, so check when idle.
         if self.scheduled.load(Relaxed) == IDLE && !self.in_loop.call0(py)?.is_truthy(py)? {
             return Ok(None);
@@ -716,6 +720,9 @@ impl Client {
         timeout: OptionalArg<'_, 'py>,
     ) -> PyResult<Option<Bound<'py, PyAny>>> {
         let Some(timeout_s) = self.timeout_s(timeout) else { return Ok(None) };
+        if may_be_in_function(py)? {
+            return Ok(None);
+        }
         let now = self.now(py)?;
         let deadline = now + timeout_s;
         label.map(|(_, writer)| writer.resolve(py, deadline)).transpose()?;

@@ -18,6 +18,7 @@ mod endpoint;
 mod entries;
 mod entry_bytes;
 mod fetch;
+mod function_calls;
 mod grants;
 mod index;
 mod json;
@@ -130,6 +131,7 @@ fn _native(module: &Bound<'_, PyModule>) -> PyResult<()> {
     module.add_class::<range_stream::RangeStream>()?;
     module.add_class::<cipher::DatagramCipher>()?;
     module.add_function(wrap_pyfunction!(client::forked, module)?)?;
+    module.add_function(wrap_pyfunction!(function_calls::watch_function_calls, module)?)?;
     module.add_class::<index::OffsetIndex>()?;
     module.add_class::<confirmations::Confirmations>()?;
     module.add_class::<parked::ParkedReads>()?;

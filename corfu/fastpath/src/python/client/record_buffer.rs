@@ -16,6 +16,7 @@ use self::futures::FutureClasses;
 use super::{Client, push_record, record_fields};
 use crate::client::packing::Records;
 use crate::labels::Label;
+use crate::python::function_calls::may_be_in_function;
 use crate::python::labels::{OptionalArg, bytes_of, headers_of, time_us_of};
 
 /// The records of one call; see `corfu.client.appends.record_buffer.RecordBuffer`.
@@ -199,6 +200,9 @@ impl BatchWriter {
         mut label: Option<Label<'_>>,
         timeout: OptionalArg<'_, 'py>,
     ) -> PyResult<Option<Bound<'py, PyAny>>> {
+        if may_be_in_function(py)? {
+            return Ok(None);
+        }
         let open = self.open.bind(py);
         let batch = match open.get_item(py.None())? {
             None => open.get_item(&self.name)?,
