@@ -634,7 +634,7 @@ class Log(abc.ABC):
     ) -> work_queue.WorkQueue:
         """Return a worker of a work queue, whose jobs are the records of some streams.
 
-            async with log.queue("mailer", streams=["jobs"], tries=5, dead="jobs.dead") as queue:
+            async with log.queue("mailer", streams=["jobs"], tries=5) as queue:
                 await queue.run(send_mail, parallel=8)
 
         Each job goes to a worker that is waiting for one, whatever its key. Jobs may be finished in
@@ -648,8 +648,8 @@ class Log(abc.ABC):
                 counts if it ends in `retry` or fails in `run`. If an error or a crash ends the
                 worker, it counts only for a job that was alone in it.
             dead: The dead-letter stream, which gets each job that is rejected or runs out of tries
-                exactly once. See `Member.run` for its records. Without it, such jobs are discarded
-                with a warning.
+                exactly once. See `Member.run` for its records. The default is `QUEUE.dead`, which
+                the first dead letter creates.
             start: Where the queue starts in the streams that it has never read.
             on_lost: What to do at an offset with no intact copy: "raise" or "skip".
             name: This worker's name in `corfu queue show`. The default is its host and process id.

@@ -15,7 +15,7 @@ from contextvars import Context, copy_context
 from datetime import datetime
 from functools import partial
 from types import CoroutineType, TracebackType
-from typing import Any, NamedTuple, Protocol, Self
+from typing import Any, Literal, NamedTuple, Protocol, Self
 
 from corfu.api.internals import JoinedMember, LogInternals
 from corfu.api.retries import RETRY_S_MAX, RETRY_S_MIN
@@ -25,7 +25,7 @@ from corfu.groups.assignment import AssignmentChange, WorkerState
 from corfu.groups.batch_assignment import BatchAssignment
 from corfu.groups.batch_iterator import BatchIterator
 from corfu.groups.batch_options import BATCH_SIZE, BATCH_WAIT_S, BatchOptions, BatchRetries
-from corfu.groups.dead_letters import MemberCrashedError
+from corfu.groups.dead_letters import MemberCrashedError, default_dead_stream
 from corfu.groups.group_connection import GroupConnection
 from corfu.groups.group_readers import GroupReaders
 from corfu.groups.handler_calls import (
@@ -64,6 +64,9 @@ BatchHandler = Callable[[Sequence[StreamRecord]], object]
 
 OnSlots = Callable[[frozenset[int], frozenset[int]], object]
 """A callback that receives the gained slots and the lost slots. It may be `async`."""
+
+Dead = str | Literal[False] | None
+"""The name of a dead-letter stream, False for none, or None for the default."""
 
 _YIELD_INTERVAL_S = 0.002
 """The longest time that handlers which never await can block the event loop and the readers."""
@@ -239,7 +242,12 @@ class Member:
             call_soon_if_open(self._heartbeat_task.get_loop(), self._assignment.leave)
 
     async def run(
-        self, handle: RecordHandler, *, parallel: int = 1, tries: int = 1, dead: str | None = None
+        self,
+        handle: RecordHandler,
+        *,
+        parallel: int = 1,
+        tries: int | None = None,
+        dead: Dead = None,
     ) -> None:
         """Call `handle` for each record until `stop`. A record is done when the call returns.
 
@@ -252,13 +260,16 @@ class Member:
                 above 1, and otherwise blocks the event loop.
             parallel: The maximum number of records in progress, each from a different slot.
             tries: The maximum number of calls of `handle` for one record while it raises. The delay
-                between attempts doubles from 0.1 s up to 5 s. With `dead`, a call that crashes the
-                process counts too, after two such crashes have made the record a suspect.
+                between attempts doubles from 0.1 s up to 5 s. With a dead-letter stream, a call
+                that crashes the process counts too, after two such crashes have made the record a
+                suspect. None means one call.
             dead: The dead-letter stream. A record that fails every attempt is appended to it, and
                 its slot continues. The record keeps its key, data, headers and time, and gains the
-                headers `corfu.group`, `corfu.stream`, `corfu.position` and `corfu.error`. Without a
-                dead-letter stream, `run` finishes the other records in progress and raises the
-                handler's error, and the failed record is not done.
+                headers `corfu.group`, `corfu.stream`, `corfu.position` and `corfu.error`. With
+                `tries`, the default is `GROUP.dead`. There is no such stream if `dead` is False,
+                if neither argument is given, or by default with a reader key. `run` then finishes
+                the other records in progress and raises the handler's error, and the failed record
+                is not done.
         """
         await self._run(handle, parallel, tries, dead, None)
 
@@ -268,14 +279,14 @@ class Member:
         *,
         size: int = BATCH_SIZE,
         wait: float = BATCH_WAIT_S,
-        tries: int = 1,
-        dead: str | None = None,
+        tries: int | None = None,
+        dead: Dead = None,
     ) -> None:
         """Call `handle` for each batch until `stop`. A batch is done when the call returns.
 
-        See `batches` for `size` and `wait`, and `run` for `tries` and `dead`. With `dead`, a batch
-        that fails every attempt is halved until the failing record is alone in its batch. That
-        record gets `tries` attempts of its own, and only then becomes a dead letter.
+        See `batches` for `size` and `wait`, and `run` for `tries` and `dead`. With a
+        dead-letter stream, a batch that fails every attempt is halved until the failing record is
+        alone. That record gets `tries` attempts of its own, and only then becomes a dead letter.
         """
         await self._run(handle, 1, tries, dead, BatchOptions.checked(size, wait))
 
@@ -283,8 +294,8 @@ class Member:
         self,
         handle: Callable[[Transaction, StreamRecord], object],
         *,
-        tries: int = 1,
-        dead: str | None = None,
+        tries: int | None = None,
+        dead: Dead = None,
     ) -> None:
         """Call `handle(tx, record)` for each record until `stop`, and commit it exactly once.
 
@@ -303,11 +314,9 @@ class Member:
         await job.workers[0].process(job, Caller())
 
     def _begin_process(
-        self, handle: Handler, tries: int, dead: str | None, new_worker: Callable[[], Worker]
+        self, handle: Handler, tries: int | None, dead: Dead, new_worker: Callable[[], Worker]
     ) -> HandlerJob:
         self._log.check_write()
-        if dead is not None:
-            checked_name(dead)
         return self._begin_run(
             handle, 1, tries, dead, BatchOptions(PROCESS_BATCH_SIZE, 0), new_worker
         )
@@ -316,8 +325,8 @@ class Member:
         self,
         handle: RecordHandler | BatchHandler,
         parallel: int,
-        tries: int,
-        dead: str | None,
+        tries: int | None,
+        dead: Dead,
         batches: BatchOptions | None,
     ) -> None:
         self._log.enter()
@@ -330,7 +339,7 @@ class Member:
         job = job._replace(policy=policy)
         tasks: list[asyncio.Task[None]] = []
         try:
-            if dead is not None:
+            if dead:
                 await self._create_stream(dead)
             for worker in job.workers:
                 worker.task = asyncio.create_task(worker.work(job))
@@ -393,7 +402,7 @@ class Member:
         return JoinedMember(self._leave, self.stop, self._uses_stored_slots)
 
     async def _create_stream(self, name: str) -> None:
-        await Stream(self._log, checked_name(name)).create()
+        await Stream(self._log, name).create()
 
     def _uses_stored_slots(self, streams: Iterable[str]) -> bool:
         is_stored = self._assignment.mapping.current is SlotMapping.STORED
@@ -434,12 +443,14 @@ class Member:
         self,
         handle: RecordHandler | BatchHandler,
         parallel: int,
-        tries: int,
-        dead: str | None,
+        tries: int | None,
+        dead: Dead,
         batches: BatchOptions | None,
         new_worker: Callable[[], Worker],
     ) -> HandlerJob:
-        parallel, tries = checked_integer(parallel, "parallel"), checked_integer(tries, "tries")
+        stream = self._dead_stream(dead, has_tries=tries is not None)
+        parallel = checked_integer(parallel, "parallel")
+        tries = 1 if tries is None else checked_integer(tries, "tries")
         check_handler(handle)
         if not 1 <= parallel <= GROUP_SLOTS:
             raise UsageError(
@@ -447,16 +458,25 @@ class Member:
             )
         if tries < 1:
             raise UsageError(f"tries must be an integer of 1 or more, not {tries!r}")
-        if dead in self._options.streams:
-            raise UsageError(
-                f"dead-letter stream {dead!r} must not be one of the group's input streams"
-            )
         self._prepare_consumer()
-        self._assignment.isolate_suspects(enabled=dead is not None)
+        self._assignment.isolate_suspects(enabled=stream is not None)
         workers = [new_worker() for _ in range(parallel)]
         workers[0].batch_options = batches
         self._running = True
-        return HandlerJob(handle, tries, dead, workers, [])
+        return HandlerJob(handle, tries, stream, workers, [])
+
+    def _dead_stream(self, dead: Dead, *, has_tries: bool) -> str | None:
+        """Return the stream of dead letters, or None if a record's last failure must be raised."""
+        group, inputs = self._options.group, self._options.streams
+        if dead is None and has_tries and not self._log.backend.is_read_only:
+            return default_dead_stream(group, inputs)
+        if dead is None or dead is False:
+            return None
+        if checked_name(dead) in inputs:
+            raise UsageError(
+                f"dead-letter stream {dead!r} must not be one of the group's input streams"
+            )
+        return dead
 
     async def _release_slots(self, worker: Worker) -> None:
         """Stop delivering records, and notify the program that it loses all its slots."""

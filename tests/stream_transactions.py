@@ -139,7 +139,7 @@ async def handlers_see_the_appends_of_their_batch(log, other):
 
     async with log.group("g", streams=["in"]) as member:
         with pytest.raises(ChangedError, match="stream unique"):
-            await member.process(handle, tries=1)
+            await member.process(handle)
     assert await history(other) == [b"0", b"1"]
     assert await history(other, "unique", None) == [b"a", b"b"]
 

@@ -87,11 +87,6 @@ class Replay:
         rows = queue.letters(await queue.table.view())
         # Jobs that fail again get letters beyond this end.
         start, end = queue.letters_start(rows), Position(log.tables.offset, 0)
-        if dead is None and not rows.streams:
-            raise UsageError(
-                f"no worker of queue {queue.name} has recorded a dead-letter stream: if it has "
-                "one, name it with dead= (in a command: --dead)"
-            )
         streams = await existing_streams(log, rows.streams) if dead is None else [dead]
         if positions is not None:
             chosen = await self._chosen(rows, streams, positions)

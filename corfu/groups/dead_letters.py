@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Container
 from contextlib import aclosing, suppress
+from itertools import count
 
 from corfu.api.backend import KEPT
 from corfu.client.appends.large_limits import check_large
@@ -11,6 +12,7 @@ from corfu.errors import TrimmedError, UsageError
 from corfu.formats.labels import Headers, NewRecord, new_record
 from corfu.groups.assignment import position_after
 from corfu.groups.handler_calls import error_text
+from corfu.messages import NAME_LENGTH_MAX
 from corfu.runtime.loggers import LOG
 from corfu.scans.scanner import Scanner
 from corfu.stream_records import TIME_RANGE_US, StreamRecord
@@ -23,6 +25,17 @@ _KEY_BYTES_MAX = 60_000
 
 class MemberCrashedError(Exception):
     """The reason given in the dead letter of a record that has crashed members."""
+
+
+def default_dead_stream(name: str, inputs: Container[str]) -> str:
+    """Return the dead-letter stream of a group or queue that names none: `NAME.dead`.
+
+    If that is an input stream, a number is added. A name that would be too long is shortened, which
+    is harmless: each letter names its group, so groups can share a stream.
+    """
+    suffixes = (".dead" if number == 1 else f".dead{number}" for number in count(1))
+    streams = (name[: NAME_LENGTH_MAX - len(suffix)] + suffix for suffix in suffixes)
+    return next(stream for stream in streams if stream not in inputs)
 
 
 async def is_deleted(scanner: Scanner, group: str, record: StreamRecord) -> bool:

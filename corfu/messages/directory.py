@@ -26,7 +26,8 @@ LAST_ID_COUNTERS = {"sequencer": "last_replica_id", "storage": "last_unit_id"}
 MEASURE_OFFSETS = 8192
 """A `Measure` covers at most one aligned block of this many offsets."""
 
-_NAME = re.compile(r"[A-Za-z0-9._-]{1,249}")
+NAME_LENGTH_MAX = 249
+_NAME = re.compile(rf"[A-Za-z0-9._-]{{1,{NAME_LENGTH_MAX}}}")
 
 
 def name_problem(name: str, what: str = "stream") -> str | None:

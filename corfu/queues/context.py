@@ -10,13 +10,14 @@ from typing import NamedTuple
 from corfu.api.internals import LogInternals
 from corfu.client.directory.client import checked_name
 from corfu.errors import UsageError
+from corfu.groups.dead_letters import default_dead_stream
 from corfu.groups.group_connection import GroupConnection
-from corfu.messages import QUEUE_GROUP_SUFFIX
+from corfu.messages import NAME_LENGTH_MAX, QUEUE_GROUP_SUFFIX
 from corfu.places import Edge, OnLost, Place, checked_integer
 from corfu.queues.jobs import JobBuffer, Outcomes
 from corfu.queues.membership import QueueMembership
 
-_NAME_MAX = 249 - len(QUEUE_GROUP_SUFFIX)
+_NAME_MAX = NAME_LENGTH_MAX - len(QUEUE_GROUP_SUFFIX)
 _TRIES_MAX = 1_000_000
 
 
@@ -31,6 +32,11 @@ class QueueOptions(NamedTuple):
     tries: int | None
     dead: str | None
     prefetch: bool
+
+    @property
+    def dead_stream(self) -> str:
+        """The dead-letter stream. Unless `dead` names it, the first letter creates it."""
+        return self.dead or default_dead_stream(self.name, self.streams)
 
     def checked(self) -> QueueOptions:
         """Return these options, or raise UsageError if one is invalid."""

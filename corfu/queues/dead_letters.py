@@ -9,7 +9,6 @@ from typing import NamedTuple
 from corfu.errors import UsageError
 from corfu.formats.labels import NewRecord
 from corfu.groups.dead_letters import dead_letter, dead_letter_without_contents
-from corfu.runtime.loggers import warn_always
 from corfu.stream_records import StreamRecord
 from corfu.types import Position
 
@@ -27,8 +26,7 @@ class _Letter(NamedTuple):
 class DeadLetters:
     """Dead letters in the order of their rejection."""
 
-    def __init__(self, queue: str, dead: str | None) -> None:
-        """Without a stream `dead`, the jobs are finished with only a warning."""
+    def __init__(self, queue: str, dead: str) -> None:
         self._queue = queue
         self._dead = dead
         self._letters: dict[Position, _Letter] = {}
@@ -40,7 +38,7 @@ class DeadLetters:
 
     def add(self, record: StreamRecord, reason: str) -> None:
         """Give up on a job."""
-        copy = dead_letter(self._dead or "", self._queue, record, reason)
+        copy = dead_letter(self._dead, self._queue, record, reason)
         self._letters[record.position] = _Letter(record, reason, copy)
 
     def next_batch(self) -> list[Position]:
@@ -50,13 +48,11 @@ class DeadLetters:
 
     def records(self, positions: Iterable[Position]) -> tuple[NewRecord, ...]:
         """Return the records to append."""
-        return () if self._dead is None else tuple(self._letters[each].copy for each in positions)
+        return tuple(self._letters[each].copy for each in positions)
 
     def omit_contents(self, positions: Iterable[Position], refusal: UsageError) -> bool:
         """Shorten letters whose append was refused. Return False if none can be shortened."""
         whole = [each for each in positions if self._letters[each].has_contents]
-        if self._dead is None:
-            return False
         for position in whole:
             record, reason, *_ = self._letters[position]
             copy = dead_letter_without_contents(
@@ -65,16 +61,8 @@ class DeadLetters:
             self._letters[position] = _Letter(record, reason, copy, has_contents=False)
         return bool(whole)
 
-    def remove(self, stored: Iterable[Position]) -> None:
-        """Forget the letters that were stored, or whose jobs were finished already."""
-        for position in stored:
-            reason = self._letters.pop(position).reason
-            if self._dead is None:
-                text = "queue %s has no dead-letter stream, and discards job %s: %s"
-                warn_always(text, self._queue, position, reason)
-
-    def cancel(self, positions: Iterable[Position]) -> None:
-        """Forget some letters that must not be stored."""
+    def remove(self, positions: Iterable[Position]) -> None:
+        """Forget some letters: they were stored, or their jobs were finished or deleted."""
         for position in positions:
             del self._letters[position]
 

@@ -32,7 +32,7 @@ class JobDelivery:
 
     def __init__(self, context: WorkerContext) -> None:
         self.held = HeldJobs()
-        self.letters = DeadLetters(context.options.name, context.options.dead)
+        self.letters = DeadLetters(context.options.name, context.options.dead_stream)
         self.prefetch = PrefetchPolicy(context.now())
         self.pending: WriteResult | None = None
         self.first_ack_at = -math.inf
@@ -103,7 +103,7 @@ class JobDelivery:
 
     def drop(self, rejected: Collection[Position]) -> None:
         """Finish rejected jobs without dead letters, because their records were deleted."""
-        self.letters.cancel(rejected)
+        self.letters.remove(rejected)
         self.held.drops.update(rejected)
         self._warn_of_dropped(rejected)
 

@@ -161,8 +161,8 @@ class WriteRequest(WorkerRequest, frozen=True, tag=1):
     Attributes:
         has_slots: See `WorkerRow`.
         is_last: The worker is leaving, so its row is deleted.
-        dead: The worker's dead-letter stream.
-        letters: The dead letters of `report.rejected`, if it has such a stream.
+        dead: The worker's dead-letter stream, if it has letters or the program has named one.
+        letters: The dead letters of `report.rejected`. A worker of release 0.6 may send none.
         purge_version: The version under which those jobs still existed.
     """
 

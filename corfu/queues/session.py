@@ -156,7 +156,7 @@ class QueueSession:
     async def _drop_erased(self, rejected: Sequence[Position]) -> bool:
         """Cancel the dead letters of purged jobs. Return True if there are any."""
         context = self._context
-        if not rejected or context.options.dead is None:
+        if not rejected:
             return False
         if context.now() < context.membership.lease_until(self._idle_lease_number):
             return False
@@ -220,7 +220,8 @@ class QueueSession:
         began, lease, assigned = context.now(), membership.lease_number, membership.assigned
         common = *self._sender, demand, self._status, self._leased_ranges()
         has_slots = membership.keep_slots()
-        request = WriteRequest(*common, planned.report, has_slots, is_last, context.options.dead)
+        dead = context.options.dead_stream if planned.report.rejected else context.options.dead
+        request = WriteRequest(*common, planned.report, has_slots, is_last, dead)
         reply = await self._call_with_letters(replace(request, purge_version=purge_version))
         assert reply.result is not None
         is_stored = reply.result.effect is not WriteEffect.REGISTERED
@@ -250,6 +251,12 @@ class QueueSession:
                 return reply
             # Any cause of the error other than the letters' size recurs in the next attempt.
             if not letters.omit_contents(rejected, reply):
+                if rejected:
+                    reply.add_note(
+                        f"queue {self._context.options.name}: job {rejected[0]} stays unfinished, "
+                        f"because its dead letter was not appended to {request.dead!r}. To use "
+                        "another stream, pass dead="
+                    )
                 raise reply
 
     def _deliver(self, claim: WriteResult, began: float) -> None:

@@ -14,7 +14,7 @@ from typing import Self
 
 from corfu.groups.batch_options import BATCH_SIZE, BATCH_WAIT_S, BatchOptions
 from corfu.groups.handler_calls import refuse_coroutine
-from corfu.member import BatchHandler, Member, RecordHandler, Worker
+from corfu.member import BatchHandler, Dead, Member, RecordHandler, Worker
 from corfu.runtime.threads import Mailbox, new_mailbox
 from corfu.streams import StreamRecord
 from corfu.sync.tables import BlockingCaller, SyncTransaction
@@ -67,7 +67,12 @@ class SyncMember:
         self._member.stop()
 
     def run(
-        self, handle: RecordHandler, *, parallel: int = 1, tries: int = 1, dead: str | None = None
+        self,
+        handle: RecordHandler,
+        *,
+        parallel: int = 1,
+        tries: int | None = None,
+        dead: Dead = None,
     ) -> None:
         """See `Member.run`. Calls `handle` in this thread and in `parallel - 1` other threads.
 
@@ -82,8 +87,8 @@ class SyncMember:
         *,
         size: int = BATCH_SIZE,
         wait: float = BATCH_WAIT_S,
-        tries: int = 1,
-        dead: str | None = None,
+        tries: int | None = None,
+        dead: Dead = None,
     ) -> None:
         """See `Member.run_batches`. Calls `handle` in this thread."""
         self._run(handle, 1, tries, dead, BatchOptions.checked(size, wait))
@@ -92,8 +97,8 @@ class SyncMember:
         self,
         handle: Callable[[SyncTransaction, StreamRecord], object],
         *,
-        tries: int = 1,
-        dead: str | None = None,
+        tries: int | None = None,
+        dead: Dead = None,
     ) -> None:
         """See `Member.process`. Calls `handle` in this thread, with a `SyncTransaction`."""
         job = self._member._begin_process(handle, tries, dead, self._worker)
@@ -103,8 +108,8 @@ class SyncMember:
         self,
         handle: RecordHandler | BatchHandler,
         parallel: int,
-        tries: int,
-        dead: str | None,
+        tries: int | None,
+        dead: Dead,
         batches: BatchOptions | None,
     ) -> None:
         job = self._member._begin_run(handle, parallel, tries, dead, batches, self._worker)
@@ -117,7 +122,7 @@ class SyncMember:
                 job.failures.append(error)
 
         try:
-            if dead is not None:
+            if dead:
                 self._thread.call(self._member._create_stream(dead))
             for worker in job.workers[1:]:
                 thread = threading.Thread(

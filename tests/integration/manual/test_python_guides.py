@@ -71,7 +71,7 @@ async def test_guide_to_groups(shared_cluster, tmp_path):
     )
     async with corfu.connect(shared_cluster.cluster) as log:
         await check_snippet(retries, {"log": log}, ("reserve", b"tent"))
-        assert [each.data async for each in log.stream("sales.dead").scan()] == [b"mug"]
+        assert [each.data async for each in log.stream("stock.dead").scan()] == [b"mug"]
         await check_snippet(batches, {"log": log}, ("insert", 2))
     assert "warehouse" in run_commands(shared_cluster, "python/groups.md")
 

@@ -85,7 +85,7 @@ async def test_handler_that_raises_ends_run_after_the_others_and_is_not_done(log
 
     with pytest.raises(ZeroDivisionError):
         async with join(log) as member:
-            await member.run(handle, parallel=4, tries=2)
+            await member.run(handle, parallel=4, tries=2, dead=False)
     assert await rest(log) == [0, 2, 3]
 
 

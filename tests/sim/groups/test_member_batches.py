@@ -86,7 +86,7 @@ async def test_failing_batch_is_retried_and_only_its_bad_records_are_dead_letter
 
     async with join(log, idle_timeout=0.5) as member:
         with pytest.raises(ValueError, match="rejected"):
-            await member.run_batches(handle, size=20, tries=2)
+            await member.run_batches(handle, size=20, tries=2, dead=False)
         assert [call[0] for call in calls] == [0, 0, 20, 20]
         await member.run_batches(handle, size=20, tries=2, dead="dead")
     assert done == [*range(23), *range(25, 60)]

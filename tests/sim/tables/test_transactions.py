@@ -268,7 +268,7 @@ async def test_failed_and_oversized_results_become_dead_letters_without_their_wr
             raise KeyError("sold out")
 
     with pytest.raises(KeyError):
-        await process_until_idle(log, sell, tries=2)
+        await process_until_idle(log, sell, tries=2, dead=False)
     assert await data_of(log, "sold") == [b"0", b"1", b"2"]
     await process_until_idle(log, sell, tries=2, dead="dead")
     assert sorted(map(int, await data_of(log, "sold"))) == [0, 1, 2, 4, 5, 6, 8, 9, 10, 11]

@@ -1,7 +1,6 @@
 """Work queues of the embedded log, and the validation of their arguments."""
 
 import asyncio
-import logging
 import sys
 import threading
 from contextlib import closing
@@ -140,10 +139,16 @@ def test_handler_that_exits_ends_run_and_becomes_a_dead_letter(log):
     assert (letter.data, dict(letter.headers)["corfu.error"]) == (b"2", b"SystemExit: 3")
 
 
-@pytest.mark.parametrize("is_configured", [False, True])
-def test_discarded_job_is_printed_unless_logging_is_configured(log, capsys, is_configured):
-    with pytest.MonkeyPatch.context() as patch:
-        patch.setattr(logging.root, "handlers", [logging.NullHandler()] * is_configured)
-        with log.queue("q", streams=["jobs"]) as queue:
-            next(queue).reject("no such user")
-    assert ("no such user" in capsys.readouterr().err) != is_configured
+def test_rejected_job_goes_to_the_default_stream_and_can_be_replayed(log):
+    with log.queue("q", streams=["jobs"]) as queue:
+        next(queue).reject("no such user")
+    (letter,) = log.stream("q.dead").scan()
+    assert (letter.data, dict(letter.headers)["corfu.error"]) == (b"0", b"no such user")
+    assert (log.queue_stats("q").dead, log.replay_dead_letters("q")) == (1, 1)
+
+
+@pytest.mark.parametrize("method", ["run", "run_batches", "process"])
+def test_group_with_tries_has_a_default_dead_letter_stream(log, method):
+    with log.group("g", streams=["jobs"], idle_timeout=0.2) as member:
+        getattr(member, method)(lambda *_: 1 / 0, tries=1)
+    assert sorted(int(each.data) for each in log.stream("g.dead").scan()) == [*range(6)]

@@ -90,7 +90,7 @@ def cancel(name: str, places: tuple[PlaceArgument, ...], opts: CommonOptions) ->
 Examples:
   corfu queue replay mailer --dry-run            count the letters
   corfu queue replay mailer
-  corfu read --stream jobs.dead -f '%p %h\\n'     find a letter's position and error
+  corfu read --stream mailer.dead -f '%p %h\\n'   find a letter's position and error
   corfu queue replay mailer 1802.0               replay only that letter
 """
 )

@@ -123,7 +123,7 @@ class MemberWorkload:
             if rng.random() < _BATCH_SHARE:
                 await self._consume_batches(member)
             elif parallel := rng.choice((0, 0, 1, 4, 16)):
-                await member.run(self._handle, parallel=parallel, tries=_TRIES)
+                await member.run(self._handle, parallel=parallel, tries=_TRIES, dead=False)
             while not self._stopping:
                 with suppress(_InjectedError):
                     async for record in member:
@@ -133,7 +133,9 @@ class MemberWorkload:
         rng = self._rng
         size, wait = rng.choice((2, 8, 100)), rng.choice((0, 0.02, 0.3))
         if rng.random() < 0.5:
-            await member.run_batches(self._handle_batch, size=size, wait=wait, tries=_TRIES)
+            await member.run_batches(
+                self._handle_batch, size=size, wait=wait, tries=_TRIES, dead=False
+            )
         while not self._stopping:
             with suppress(_InjectedError):
                 async for batch in member.batches(size=size, wait=wait):
