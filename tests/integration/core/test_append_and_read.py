@@ -51,7 +51,7 @@ def test_jsonl_copies_records_exactly(cluster, tmp_path):
 
 def test_read_selects_by_record_key(cluster, tmp_path):
     script = r"""
-    printf 'a,1\n,2\nb,3\na,4\n5\n\xff,6\n' | corfu append --stream s --binary --key-sep , >&2
+    printf 'a,1\n,2\nb,3\na,4\nc,5\n\xff,6\n' | corfu append --stream s --binary --key-sep , >&2
     by_key() { corfu read --stream s --delimiter '' --record-key "$@"; echo; }
     by_key a
     by_key a --last 1

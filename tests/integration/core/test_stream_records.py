@@ -25,12 +25,13 @@ def told(cluster, line, stdin=b""):
 
 
 def test_lines_with_keys_come_back_in_order_from_their_stream_alone(cluster):
-    lines = b"".join(b"%020d\t\n" % n for n in range(20_000)) + b"k\ta\tb\nno key\n"
+    lines = b"".join(b"%020d\t\n" % n for n in range(20_000)) + b"k\ta\tb\n"
     told(cluster, r"append --stream clicks --key-sep \t", lines)
+    told(cluster, "append --stream clicks", b"no key\n")
     with corfu.sync.connect(cluster) as log:
         for _ in range(200):
             log.stream("other").append(b"x")
-    assert told(cluster, r"read --stream clicks --key-sep \t") == lines
+    assert told(cluster, r"read --stream clicks --key-sep \t") == lines + b"no key\n"
     assert told(cluster, "read --stream clicks --last 2 --follow -n 2") == b"a\tb\nno key\n"
     both = told(cluster, "read --stream other --stream clicks --last 202 -n 3 -f %n,%k,%K;")
     assert both == b"clicks,k,1;clicks,,-1;other,,-1;"
@@ -55,6 +56,30 @@ def test_key_that_is_too_long_ends_the_append_at_its_line(cluster):
     result = command("read", "--stream", "lung", cluster=cluster)
     assert result.returncode == 2
     assert b"did you mean 'long'?" in result.stderr
+
+
+@pytest.mark.parametrize(
+    ("option", "lines", "problem"),
+    [
+        ("--key-sep=,", b"a,1\nb;2\nc,3\n", "line 2: the key separator ',' is missing in 'b;2'"),
+        ("--key-sep=;", b"a;1\n\nc;3\n", "line 2: the line is empty"),
+        ("--key-sep=\t", b'a\t1\nb\t"two\nlines\t"\n', "line 2 ends within a quoted cell"),
+        ("--key-field=k", b'{"k": "a"}\n\n{"K": "b"}\n{"k": "c"}\n', "line 3: the object has no"),
+    ],
+)
+def test_line_without_a_key_ends_the_append_after_the_earlier_ones(cluster, option, lines, problem):
+    name = f"keyless{option.encode().hex()}"
+    result = command("append", "--stream", name, option, cluster=cluster, stdin=lines)
+    assert result.returncode == 2
+    assert problem in result.stderr.decode()
+    assert b"1 record is certainly in the log" in result.stderr
+    assert told(cluster, f"read --stream {name} -f %k") == b"a"
+
+
+def test_table_put_refuses_an_oversized_input(cluster):
+    result = command("table", "put", "huge", "k", "-", cluster=cluster, stdin=bytes(17 << 20))
+    assert result.returncode == 2
+    assert b"more than 16,777,216 bytes" in result.stderr
 
 
 @pytest.mark.parametrize("way", ["", "--serial", "--batch 3 --inflight 2", "--rate 100"])

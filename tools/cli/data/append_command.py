@@ -31,12 +31,12 @@ from corfu.tools.cli.common.tables import counted
 from corfu.tools.cli.completion import complete_stream
 
 from .appending import InputFormat, Totals, append_records, appended_text
-from .json_input import JSON_EXPANSION_MAX, InputRecord, parse_json_lines
+from .json_input import JSON_EXPANSION_MAX, InputRecord, parse_json_lines, parse_keyed_objects
+from .keyed_lines import check_keyed_lines
 from .record_formats import key_separator_of, unescape
 from .record_writers import json_writer, line_writer
-from .separators import check_delimiter, check_key_separator
 from .splitting import Lines, split, split_frames
-from .text_input import decode_text, normalize_line_endings, warn_of_bom
+from .text_input import check_delimiter, decode_text, plain_text, warn_of_bom
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,6 +45,7 @@ class _InputOptions:
 
     stream: str | None
     key_sep: str | None
+    key_field: str | None
     record_key: str | None
     headers: tuple[str, ...]
     delimiter: str | None
@@ -62,6 +63,7 @@ Examples:
   echo hello | corfu append -o json
   corfu append --compression zstd access.log
   corfu append --stream clicks --key-sep '\\t' clicks.tsv
+  corfu append --stream clicks --key-field user clicks.jsonl
   echo mug | corfu append --stream clicks --record-key user-9 --header source=web
   corfu append --stream scans --frames scans.bin
   find . -print0 | corfu append --delimiter '\\0'
@@ -73,6 +75,9 @@ command fails, it reports on stderr how many records are certainly in the log. A
 
 Lines end with LF, or with CRLF if the first line does. A byte order mark is removed, and UTF-16 or
 UTF-32 text that has one is converted to UTF-8. --binary, --delimiter and --frames change no byte.
+
+--key-sep stops at a line without the separator. It knows no CSV syntax, so it also stops at a
+quoted key or a cell of several lines, and stores a row of column names like any other.
 
 --jsonl reads the fields stream, key, headers, time and data, with key_base64 and base64 for bytes
 that are not UTF-8. An object with "table": true is a row of a table. With --jsonl, --stream
@@ -89,7 +94,12 @@ replaces the stream or table of every record.
 @click.option(
     "--key-sep",
     metavar="S",
-    help="Use the text before the first S as the record key. A line without S has no key.",
+    help="Use the text before the first S as the record key. Every line must contain S.",
+)
+@click.option(
+    "--key-field",
+    metavar="NAME",
+    help="Read JSON Lines, and use this field of each object as its record key.",
 )
 @click.option("--record-key", metavar="KEY", help="Give every record this key.")
 @click.option(
@@ -113,11 +123,12 @@ def append(
     file: BinaryIO, compression: str, level: int | None, opts: CommonOptions, **input_options: Any
 ) -> None:
     """Append each line of FILE, or of standard input, as a record."""
-    key = own_key_explained("to give the records a key, use --record-key KEY or --key-sep S")
+    key = own_key_explained("to give the records a key, use --record-key, --key-sep or --key-field")
     chosen = compression_of_options(compression, level, opts.dictionaries)
     options = _InputOptions(**input_options)
     _check_combination(options)
-    form: InputFormat[Any] = _json_format(options) if options.jsonl else _line_format(options)
+    is_json = options.jsonl or options.key_field is not None
+    form: InputFormat[Any] = _json_format(options) if is_json else _line_format(options)
     # `ordered` keeps the input order in the log, even across a leader failure.
     opener = corfu.connect(
         opts.cluster,
@@ -146,13 +157,15 @@ def _check_combination(options: _InputOptions) -> None:
         "--record-key": options.record_key is not None,
     }
     conflicts = [("--delimiter", "--frames"), ("--key-sep", "--record-key")]
-    conflicts += [("--jsonl", name) for name in given]
-    given["--jsonl"] = options.jsonl
+    conflicts += [(json, name) for json in ("--key-field", "--jsonl") for name in given]
+    given |= {"--jsonl": options.jsonl, "--key-field": options.key_field is not None}
     for one, other in conflicts:
         if given[one] and given[other]:
             raise click.UsageError(f"{one} and {other} cannot be combined")
     if options.stream is not None:
         checked_name(options.stream)
+    elif options.key_field is not None:
+        raise click.UsageError("only the records of a stream have keys: add --stream")
     elif not options.jsonl:
         for is_given, what in (
             (options.record_key is not None, "have keys"),
@@ -185,10 +198,11 @@ def _line_format(options: _InputOptions) -> InputFormat[bytes]:
 
     def parse(chunks: Iterator[bytes]) -> Iterator[Lines]:
         if options.frames:
-            batches = split_frames(chunks, bytes_max)
-        else:
-            batches = split(_checked_text(chunks, options, delimiter), delimiter, bytes_max)
-        return batches if separator is None else check_key_separator(batches, separator, _report)
+            return split_frames(chunks, bytes_max)
+        batches = split(_checked_text(chunks, options, delimiter), delimiter, bytes_max)
+        if separator is None or options.binary or options.delimiter is not None:
+            return batches
+        return check_keyed_lines(batches, separator)
 
     headers = _parse_headers(options.headers)
     writer = partial(
@@ -203,7 +217,7 @@ def _checked_text(
     if options.binary:
         return chunks
     if options.delimiter is None:
-        chunks = normalize_line_endings(decode_text(chunks, _report), _report)
+        chunks = plain_text(chunks, _report)
     else:
         chunks = warn_of_bom(chunks, _report)
     return check_delimiter(chunks, delimiter, _report)
@@ -216,7 +230,10 @@ def _json_format(options: _InputOptions) -> InputFormat[InputRecord]:
     def parse(chunks: Iterator[bytes]) -> Iterator[list[InputRecord]]:
         # The encoding and the line endings of JSON do not affect the records.
         lines = split(decode_text(chunks, lambda _: None), bytes_max=bytes_max)
-        return parse_json_lines(lines, options.stream, headers, _report)
+        if options.key_field is None:
+            return parse_json_lines(lines, options.stream, headers, _report)
+        assert options.stream is not None
+        return parse_keyed_objects(lines, options.key_field, options.stream, headers)
 
     return InputFormat(parse, partial(json_writer, is_renamed=options.stream is not None), "record")
 

@@ -39,6 +39,7 @@ from corfu.tools.cli.common.tables import counted, plain_table, table_console
 from .appending import CHUNK_BYTES
 from .dictionary_training import TrainedDictionary, train
 from .splitting import split
+from .text_input import plain_text
 
 RECORDS_MAX = 20_000
 SAMPLE_BYTES_MAX = 64 << 20
@@ -169,7 +170,9 @@ def train_command(
 def _lines(source: BinaryIO, count: int) -> list[bytes]:
     records: list[bytes] = []
     size = 0
-    for lines in split(iter(lambda: source.read(CHUNK_BYTES), b"")):
+    chunks = iter(lambda: source.read(CHUNK_BYTES), b"")
+    # The lines must be those that `corfu append` stores, which also explains the conversions.
+    for lines in split(plain_text(chunks, lambda _: None)):
         for line in lines:
             if len(records) == count or size + len(line) > SAMPLE_BYTES_MAX:
                 return records

@@ -1,8 +1,8 @@
-"""Parsing of the input of `corfu append --jsonl`: the objects that `corfu read -o jsonl` prints."""
+"""Parsing of JSON Lines for `corfu append`: the output of `corfu read -o jsonl`, or any objects."""
 
 from __future__ import annotations
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from datetime import datetime
 from functools import lru_cache
 
@@ -16,7 +16,7 @@ from corfu.stream_records import TIME_RANGE_US
 from corfu.tools.cli.common.failure import CommandError, Status
 
 from .splitting import Lines
-from .text_input import Report
+from .text_input import Report, shown
 
 JSON_EXPANSION_MAX = 8
 """A bound on the bytes of JSON per byte of a record. A control character takes six."""
@@ -63,11 +63,13 @@ class _JsonRecord(Struct, forbid_unknown_fields=True, gc=False):
 
 
 _decode = msgspec.json.Decoder(_JsonRecord).decode
+_decode_fields = msgspec.json.Decoder(dict[str, msgspec.Raw]).decode
+_decode_string = msgspec.json.Decoder(str).decode
 _checked_stream = lru_cache(maxsize=1024)(checked_name)
 
 _FORMAT = (
     '--jsonl reads one object per line, such as {"stream": "a", "key": "k", "data": "text"}; '
-    "to store each line as it is, omit --jsonl"
+    "to store each line as it is, omit --jsonl, or use --key-field"
 )
 
 
@@ -85,7 +87,37 @@ def parse_json_lines(
     Raises:
         CommandError: A line is invalid. The earlier records have been yielded.
     """
-    number, has_reported = 0, False
+    has_reported = False
+
+    def convert(line: bytes) -> InputRecord:
+        nonlocal has_reported
+        record = _convert(_decode(line), stream, headers)
+        if record.stream is None and record.time is not None and not has_reported:
+            has_reported = True
+            report(
+                "note: records without a stream get the time of this append, because only "
+                "the records of a stream have an event time"
+            )
+        return record
+
+    return _convert_lines(batches, convert, _FORMAT)
+
+
+def parse_keyed_objects(
+    batches: Iterator[Lines], field: str, stream: str, headers: Headers
+) -> Iterator[list[InputRecord]]:
+    """Like `parse_json_lines`, for any objects. Each is a record's data, and `field` its key."""
+
+    def convert(line: bytes) -> InputRecord:
+        return InputRecord(stream, line.removesuffix(b"\r"), _key_of(line, field), headers)
+
+    return _convert_lines(batches, convert, "--key-field reads one JSON object per line")
+
+
+def _convert_lines(
+    batches: Iterator[Lines], convert: Callable[[bytes], InputRecord], expected: str
+) -> Iterator[list[InputRecord]]:
+    number = 0
     for lines in batches:
         records: list[InputRecord] = []
         for line in lines:
@@ -93,21 +125,33 @@ def parse_json_lines(
             if not line or line.isspace():
                 continue
             try:
-                record = _convert(_decode(line), stream, headers)
+                records.append(convert(line))
             except (msgspec.DecodeError, UnicodeError, RecursionError) as error:
                 yield records
-                raise CommandError(f"line {number:,}: {error}; {_FORMAT}", Status.USAGE) from None
+                if b"}\r{" in line:
+                    expected = "end the lines with LF or CRLF, not with CR alone"
+                raise CommandError(f"line {number:,}: {error}; {expected}", Status.USAGE) from None
             except UsageError as error:
                 yield records
                 raise CommandError(f"line {number:,}: {error}", Status.USAGE) from None
-            if record.stream is None and record.time is not None and not has_reported:
-                has_reported = True
-                report(
-                    "note: records without a stream get the time of this append, because only "
-                    "the records of a stream have an event time"
-                )
-            records.append(record)
         yield records
+
+
+def _key_of(line: bytes, field: str) -> bytes:
+    fields = _decode_fields(line)
+    if field not in fields:
+        raise UsageError(
+            f"the object has no field {field!r}, only {list(fields)!r:.200}: correct the line or "
+            "--key-field"
+        )
+    value = bytes(fields[field])
+    if value.startswith(b'"'):
+        return _decode_string(value).encode()
+    if not value.removeprefix(b"-").isdigit():
+        raise UsageError(
+            f"the field {field!r} is {shown(value)}, but a key must be a string or an integer"
+        )
+    return value
 
 
 def _convert(found: _JsonRecord, stream: str | None, added: Headers) -> InputRecord:

@@ -6,15 +6,17 @@ from collections.abc import Awaitable, Callable, Iterator, Sequence
 from dataclasses import dataclass
 from functools import partial
 from itertools import takewhile
-from typing import Generic, TypeVar
+from typing import Generic, NoReturn, TypeVar
 
 import corfu
 from corfu.client.appends.packing import Submitted
+from corfu.errors import UsageError
 from corfu.formats.labels import Headers
 from corfu.types import Position
 
 from .json_input import InputRecord
 from .row_import import RowImporter
+from .text_input import shown
 
 Item = TypeVar("Item")
 Result = TypeVar("Result")
@@ -40,7 +42,8 @@ def line_writer(
 ) -> RecordWriter[bytes]:
     """Return the writer of lines to the stream `name`, or without a stream if that is None.
 
-    The record key is the text before `separator`, or `key` if there is no separator.
+    The record key is the text before `separator`, or `key` if that is None. A line without the
+    separator raises UsageError.
     """
 
     async def append_plain(lines: list[bytes]) -> Sequence[Position]:
@@ -55,7 +58,7 @@ def line_writer(
         if separator is None:
             return (call(line, key=key, headers=given) for line in lines)
         return (
-            call(data, key=before, headers=given) if found else call(before, headers=given)
+            call(data, key=before, headers=given) if found else _refuse(line, separator)
             for line in lines
             for before, found, data in [line.partition(separator)]
         )
@@ -64,6 +67,15 @@ def line_writer(
         return [await next(call_each(stream.append, lines))]
 
     return RecordWriter(partial(call_each, stream.submit), append)
+
+
+def _refuse(line: bytes, separator: bytes) -> NoReturn:
+    if not line:
+        raise UsageError("the line is empty, but --key-sep needs a key in every line: remove it")
+    raise UsageError(
+        f"the key separator {shown(separator)} is missing in {shown(line)}: correct the line or "
+        "--key-sep"
+    )
 
 
 def json_writer(log: corfu.Log, *, is_renamed: bool = False) -> RecordWriter[InputRecord]:

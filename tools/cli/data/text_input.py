@@ -24,9 +24,16 @@ _BOMS = (
 """Byte order marks. UTF-32 comes before UTF-16, because its LE mark starts with UTF-16's."""
 
 _SAMPLE_BYTES = 4096
-"""The length of the input's start from which its encoding and separators are judged."""
+"""The length of the input's start from which its encoding and delimiter are judged."""
 
-_EXACT = "--binary keeps every byte"
+_SHOWN_BYTES = 60
+
+EXACT = "--binary keeps every byte"
+
+
+def plain_text(chunks: Iterator[bytes], report: Report) -> Iterator[bytes]:
+    """Return a text without a byte order mark, and with LF instead of CRLF line endings."""
+    return normalize_line_endings(decode_text(chunks, report), report)
 
 
 def decode_text(chunks: Iterator[bytes], report: Report) -> Iterator[bytes]:
@@ -40,10 +47,10 @@ def decode_text(chunks: Iterator[bytes], report: Report) -> Iterator[bytes]:
     start = _read_start(chunks)
     mark, encoding = _find_bom(start)
     if encoding == "UTF-8":
-        report(f"note: the byte order mark at the start of the input is not stored; {_EXACT}")
+        report(f"note: the byte order mark at the start of the input is not stored; {EXACT}")
         yield from chain((start[len(mark) :],), chunks)
     elif encoding is not None and _is_valid(start[:_SAMPLE_BYTES], encoding):
-        report(f"note: the input is converted from {encoding} to UTF-8; {_EXACT}")
+        report(f"note: the input is converted from {encoding} to UTF-8; {EXACT}")
         yield from _transcode(chain((start[len(mark) :],), chunks), encoding)
     else:
         if (likely := _guess_utf16(start[:_SAMPLE_BYTES])) is not None:
@@ -109,7 +116,7 @@ def _transcode(chunks: Iterator[bytes], encoding: str) -> Iterator[bytes]:
         yield valid.encode()
         line += valid.count("\n")
         raise CommandError(
-            f"line {line:,} is not valid {encoding} ({error.reason}); {_EXACT}", Status.USAGE
+            f"line {line:,} is not valid {encoding} ({error.reason}); {EXACT}", Status.USAGE
         ) from None
 
 
@@ -127,7 +134,7 @@ def normalize_line_endings(chunks: Iterator[bytes], report: Report) -> Iterator[
             continue
         rest = chain((previous + chunk,), chunks)
         if (chunk[:end] or previous).endswith(b"\r"):
-            report(f"note: the CRLF line endings of the input are not stored; {_EXACT}")
+            report(f"note: the CRLF line endings of the input are not stored; {EXACT}")
             yield from _replace_crlf(rest)
         else:
             yield from _warn_of_crlf(rest, report)
@@ -160,3 +167,25 @@ def _warn_of_crlf(chunks: Iterator[bytes], report: Report) -> Iterator[bytes]:
             return
         last = chunk[-1:] or last
         yield chunk
+
+
+def check_delimiter(chunks: Iterator[bytes], delimiter: bytes, report: Report) -> Iterator[bytes]:
+    """Pass the input on, and warn if its start has several lines but no `delimiter`."""
+    start = b""
+    for chunk in chunks:
+        start += chunk
+        yield chunk
+        if len(start) >= _SAMPLE_BYTES or delimiter in start:
+            break
+    if delimiter not in start and len(start.rstrip(b"\r\n").splitlines()) > 1:
+        where = "the input" if len(start) < _SAMPLE_BYTES else f"the first {len(start):,} bytes"
+        report(
+            f"warning: the delimiter {shown(delimiter)} does not occur in {where}, which begins "
+            f"with {shown(start)}, so several lines become one record; use --delimiter"
+        )
+    yield from chunks
+
+
+def shown(text: bytes) -> str:
+    """Return the start of some input in quotes, with its control characters escaped."""
+    return repr(text[:_SHOWN_BYTES].decode(errors="replace")) + "..." * (len(text) > _SHOWN_BYTES)

@@ -13,6 +13,7 @@ import click
 
 from corfu.client.log_client import LogClient
 from corfu.errors import TableDroppedError
+from corfu.formats.large import LARGE_BYTES_MAX
 from corfu.text.escaping import escape_bytes
 from corfu.tools.cli.clients.table_client import find_table, table_names
 from corfu.tools.cli.common.common_options import CommonOptions, change_options, common_options
@@ -101,8 +102,14 @@ def get(name: str, row: str | None, prefix: str, skip_lost: bool, opts: CommonOp
 @click.argument("value")
 @common_options
 def put(name: str, row: str, value: str, opts: CommonOptions) -> None:
-    """Set a row, and create the table if necessary. A VALUE of - is read from stdin."""
-    data = sys.stdin.buffer.read() if value == "-" else os.fsencode(value)
+    """Set a row, and create the table if necessary. A VALUE of - is all of stdin, unchanged."""
+    data = sys.stdin.buffer.read(LARGE_BYTES_MAX + 1) if value == "-" else os.fsencode(value)
+    if len(data) > LARGE_BYTES_MAX:
+        raise CommandError(
+            f"the input has more than {LARGE_BYTES_MAX:,} bytes, the maximum size of a value: "
+            "split it into several rows",
+            Status.USAGE,
+        )
     _report(opts.run(lambda log: log.table(name).put(os.fsencode(row), data)), opts)
 
 

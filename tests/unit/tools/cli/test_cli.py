@@ -64,6 +64,8 @@ def _elsewhere(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
         ["append", "--stream", "s", "--header", "name: value"],
         ["append", "--stream", "s", "--record-key", "k", "--key-sep", ","],
         ["append", "--jsonl", "--frames"],
+        ["append", "--key-field", "k"],
+        ["append", "--stream", "s", "--key-field", "k", "--key-sep", ","],
         ["read", "--group", "g", "--to", "3"],
         ["read", "--from-time", "-1h", "--to-time", "-2h"],
         ["read", "--follow", "--to-time", "-1h"],

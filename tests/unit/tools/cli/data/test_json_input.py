@@ -1,4 +1,4 @@
-"""The input of `corfu append --jsonl`."""
+"""The input of `corfu append --jsonl` and `--key-field`."""
 
 from __future__ import annotations
 
@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from corfu import Position, StreamRecord
 from corfu.places import time_us
 from corfu.tools.cli.common.failure import CommandError, Status
-from corfu.tools.cli.data.json_input import InputRecord, parse_json_lines
+from corfu.tools.cli.data.json_input import InputRecord, parse_json_lines, parse_keyed_objects
 from corfu.tools.cli.data.record_formats import record_format
 
 VALUES = st.none() | st.binary(max_size=8) | st.text(max_size=8).map(str.encode)
@@ -72,3 +72,32 @@ def test_invalid_line_is_named_after_the_earlier_records(line, problem):
     with pytest.raises(CommandError, match=f"^line 3: .*{problem}") as refused:
         next(batches)
     assert refused.value.status is Status.USAGE
+
+
+@pytest.mark.parametrize(
+    ("value", "key"),
+    [(b'"Zo\\u00eb"', "Zoë".encode()), (b"-7", b"-7"), (b"9" * 30, b"9" * 30), (b'""', b"")],
+)
+def test_key_field_gives_the_key_of_an_unchanged_line(value, key):
+    line = b'{"data": {"user": 1}, "user" : %b }' % value
+    batches = parse_keyed_objects(iter([[line + b"\r", b"\r"]]), "user", "s", (("h", b"1"),))
+    assert list(batches) == [[InputRecord("s", line, key, (("h", b"1"),))]]
+
+
+@pytest.mark.parametrize(
+    ("line", "problem"),
+    [
+        (b'{"User": "a"}', r"no field 'user', only \['User'\]"),
+        (b'{"user": null}', "is 'null', but a key must be a string or an integer"),
+        (b'{"user": 1.0}', "must be a string or an integer"),
+        (b'{"user": "\xff"}', "one JSON object per line"),
+        (b'[{"user": "a"}]', "one JSON object per line"),
+        (b"{", "one JSON object per line"),
+        (b'{"user": 2}\r{"user": 3}', "not with CR alone"),
+    ],
+)
+def test_object_without_a_usable_key_is_named_after_the_earlier_ones(line, problem):
+    found = []
+    with pytest.raises(CommandError, match=f"line 3: .*{problem}"):
+        found += parse_keyed_objects(iter([[b'{"user": 1}', b"", line]]), "user", "s", ())
+    assert found == [[InputRecord("s", b'{"user": 1}', b"1")]]

@@ -1,15 +1,13 @@
-"""The input of `corfu append` as editors save it, and separators that do not occur in it."""
+"""The input of `corfu append` as editors save it, and the lines that it would misread."""
 
 from __future__ import annotations
-
-import re
 
 import pytest
 
 from corfu.tools.cli.common.failure import CommandError
-from corfu.tools.cli.data.separators import LINES_CHECKED, check_delimiter, check_key_separator
+from corfu.tools.cli.data.keyed_lines import check_keyed_lines
 from corfu.tools.cli.data.splitting import split
-from corfu.tools.cli.data.text_input import decode_text, normalize_line_endings, warn_of_bom
+from corfu.tools.cli.data.text_input import check_delimiter, decode_text, plain_text, warn_of_bom
 
 LINES = ["user-9,mug", "", "日本,a\rb \U0001f600", "last"]
 
@@ -18,7 +16,7 @@ def _read(content, size):
     """Return the lines and messages of an input that arrives in chunks of `size` bytes."""
     said = []
     chunks = (content[at : at + size] for at in range(0, len(content), size))
-    text = normalize_line_endings(decode_text(chunks, said.append), said.append)
+    text = plain_text(chunks, said.append)
     return [line for batch in split(text) for line in batch], said
 
 
@@ -66,8 +64,8 @@ def test_complete_line_is_available_before_more_input():
         pytest.fail("the reader waited for more input")
 
     ignore = [].append
-    text = normalize_line_endings(decode_text(chunks(), ignore), ignore)
-    batches = check_key_separator(split(check_delimiter(text, b"\n", ignore)), b",", ignore)
+    text = plain_text(chunks(), ignore)
+    batches = check_keyed_lines(split(check_delimiter(text, b"\n", ignore)), b",")
     assert next(batches) == [b"a"]
 
 
@@ -78,32 +76,54 @@ def test_bom_before_an_explicit_delimiter_is_kept_with_a_warning():
 
 
 @pytest.mark.parametrize(
-    ("batches", "expected"),
+    ("line", "separator", "problem"),
     [
-        ([], None),
-        ([[b'"a","b"']], "CSV quoting"),
-        ([[b"a"], [b"b,c"], [b"d"]], None),
-        ([[b"", b"a;b"], [b"c;d"]], "no line contains the key separator ',', .* --key-sep ';'"),
-        ([[b"a"] * LINES_CHECKED, [b"b,c"]], "none of the first 1,000 lines"),
+        (b'"a,b",c', b",", "has a quoted key"),
+        (b'"a";"b"', b";", "has a quoted key"),
+        (b'"first half', b"\t", "has a quoted key"),
+        (b'a,"b ""c"", d",e,"first, half', b",", "ends within a quoted cell"),
+        (b'a\t"', b"\t", "ends within a quoted cell"),
+        (b"a;mug;12,50", b",", "has ';' in its key"),
+        (b";;;", b";", "has only empty cells"),
+        (b"sep=;", b";", "declares the separator"),
+        (b"a:1\rb:2", b":", "has a carriage return"),
+        ("a,1".encode("UTF-16LE"), b",", "has a NUL byte"),
     ],
 )
-def test_key_separator_in_no_line_gives_a_warning(batches, expected):
-    said = []
-    assert list(check_key_separator(iter(batches), b",", said.append)) == batches
-    assert len(said) == (expected is not None)
-    assert all(re.search(expected, each) for each in said)
+def test_keyed_line_that_would_be_misread_is_named_after_the_earlier_ones(line, separator, problem):
+    good, found = b"k" + separator + b"v", []
+    with pytest.raises(CommandError, match=f"line 3 {problem}"):
+        found += check_keyed_lines(iter([[good], [good, line, good]]), separator)
+    assert found == [[good], [good]]
 
 
 @pytest.mark.parametrize(
-    ("chunks", "delimiter", "suggested"),
+    ("line", "separator"),
     [
-        ([b"a\r", b"b\r"], b"\n", r"'\r'"),
-        ([b"a\nb\n"], b"\0", r"'\n'"),
-        ([b"a\nb", b"\0", b"c"], b"\0", None),
-        ([b"one line\n"], b"\0", None),
+        (b'a,"Red, Green",5" disk', b","),
+        (b'a,{"b":"x,","c":"5\\" disk"}', b","),
+        (b",no key", b","),
+        (b"a,b;c,d", b","),
+        (b"Smith, Jo;12,50", b";"),
+        (b'"user-9"\t{"a": 1}', b"\t"),
+        (b'"a":"b', b":"),
+        (b"a\0b", b"\0"),
     ],
 )
-def test_delimiter_that_does_not_occur_gives_a_warning(chunks, delimiter, suggested):
+def test_other_keyed_lines_pass_unchanged(line, separator):
+    assert list(check_keyed_lines(iter([[line]]), separator)) == [[line]]
+
+
+@pytest.mark.parametrize(
+    ("chunks", "delimiter", "warnings"),
+    [
+        ([b"a\r", b"b\r"], b"\n", 1),
+        ([b"a\nb\n"], b"\0", 1),
+        ([b"a\nb", b"\0", b"c"], b"\0", 0),
+        ([b"one line\n"], b"\0", 0),
+    ],
+)
+def test_delimiter_that_does_not_occur_gives_a_warning(chunks, delimiter, warnings):
     said = []
     assert list(check_delimiter(iter(chunks), delimiter, said.append)) == chunks
-    assert [each.split()[-1] for each in said] == ([f"{suggested}?"] if suggested else [])
+    assert ["several lines become one record" in each for each in said] == [True] * warnings
