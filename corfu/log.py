@@ -11,14 +11,14 @@ from __future__ import annotations
 
 import abc
 import asyncio
+import math
 from collections.abc import AsyncGenerator, Awaitable, Callable, Iterable, Sequence
-from contextlib import suppress
 from datetime import datetime
 from types import TracebackType
 from typing import TYPE_CHECKING, Self, TypeVar, TypeVarTuple, overload
 
-from corfu.api.context import OTHER_LOOP
-from corfu.api.internals import LogInternals
+from corfu.api.context import LEAVE_S, OTHER_LOOP
+from corfu.api.internals import JoinedMember, JoinedWorker, LogInternals
 from corfu.client.appends.packing import Submitted
 from corfu.client.directory.client import checked_name, checked_streams
 from corfu.errors import DeletedRecordError, LogStateError, UnwrittenError, UsageError
@@ -866,12 +866,19 @@ class Log(abc.ABC):
         await self.internals.backend.purge(name, self.internals.deadline(timeout))
 
     async def close(self, *, timeout: float | None = None) -> None:
-        """Wait up to `timeout` seconds for in-flight appends, then close the log.
+        """Wait until every append has completed or reached its own timeout, then close the log.
 
-        By default, it first waits as `drain` does, and then 5 s. Appends that are still unresolved
-        raise AppendUnknownError where they are awaited. Iterators and other calls raise UsageError.
-        Closing a closed log does nothing.
+        A `timeout` or a cancellation ends the wait earlier, and the unfinished appends then fail.
+        Iterators and other calls raise UsageError. Closing a closed log does nothing.
+
+        Raises:
+            NotAppendedError: Submitted records have failed, and the program has not retrieved their
+                errors. None of them is in the log. The log is closed nevertheless.
+            AppendUnknownError: The same, but some of them may be in the log.
         """
+        await self._close_and_check(timeout, None)
+
+    async def _close_and_check(self, timeout: float | None, leaving: BaseException | None) -> None:
         internals = self.internals
         if internals.is_closed:
             return
@@ -882,34 +889,43 @@ class Log(abc.ABC):
         if not internals.in_own_loop():
             raise UsageError(OTHER_LOOP)
         seconds = checked_timeout(timeout, at_once=True)
-        seconds = internals.close_s if seconds is None else seconds
-        try:
-            if internals.workers:
-                # Workers append their last outcomes, so the log must still be open.
-                until = internals.now() + seconds
-                await asyncio.gather(*(worker.leave(seconds) for worker in internals.workers))
-                seconds = until - internals.now()
-        finally:
-            await self._close_backend(seconds, drains=timeout is None)
+        with internals.backend.failures.closing(leaving):
+            await self._close(seconds)
 
-    async def _close_backend(self, seconds: float, *, drains: bool) -> None:
+    async def _close(self, timeout_s: float | None) -> None:
+        """Close the log without raising the failures of submitted records."""
         internals = self.internals
-        if internals.is_closed:
-            return
-        internals.is_closed = True
+        until = math.inf if timeout_s is None else internals.now() + timeout_s
+        leave_until = internals.now() + LEAVE_S if timeout_s is None else until
         try:
-            if internals.members:
-                until = internals.now() + seconds
-                await asyncio.gather(*(member.leave(seconds) for member in internals.members))
-                seconds = until - internals.now()
-            if drains:
-                # A program that has never called `drain` may have queued any amount.
-                with suppress(TimeoutError):
-                    async with asyncio.timeout(internals.timeout_s):
-                        await internals.backend.drain()
+            # Workers append their last outcomes, so the log must still be open.
+            await self._leave(internals.workers, leave_until)
+        except asyncio.CancelledError:
+            until = internals.now()
+            raise
         finally:
-            await internals.backend.close(seconds)
-            internals.free_caches()
+            if not internals.is_closed:
+                internals.is_closed = True
+                await self._close_backend(leave_until, until)
+        if internals.backend.failures.error() is not None:
+            # Callbacks and waiting tasks observe a failure up to three loop iterations after it.
+            for _ in range(3):
+                await asyncio.sleep(0)
+
+    async def _close_backend(self, leave_until: float, until: float) -> None:
+        internals, seconds = self.internals, 0.0
+        try:
+            await self._leave(internals.members, leave_until)
+            seconds = until - internals.now()
+        finally:
+            try:
+                await internals.backend.close(seconds)
+            finally:
+                internals.free_caches()
+
+    async def _leave(self, joined: Sequence[JoinedMember | JoinedWorker], until: float) -> None:
+        if joined:
+            await asyncio.gather(*(each.leave(until - self.internals.now()) for each in joined))
 
     async def __aenter__(self) -> Self:
         return self
@@ -920,13 +936,14 @@ class Log(abc.ABC):
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        await self.close()
+        await self._close_and_check(None, error)
 
 
 async def close_with_loop(log: Log) -> None:
     """Close a log that is still open when its event loop ends. Later calls report the cause."""
     if not log.internals.is_closed:
-        await log.close()
+        # As at exit, nobody could catch the error of `close`.
+        await log._close_and_check(None, SystemExit())
         log.internals.fatal_error = log.internals.fatal_error or UsageError(OTHER_LOOP)
 
 

@@ -17,6 +17,7 @@ from functools import partial
 from types import CoroutineType, TracebackType
 from typing import Any, Literal, NamedTuple, Protocol, Self
 
+from corfu.api.context import LEAVE_S
 from corfu.api.internals import JoinedMember, LogInternals
 from corfu.api.retries import RETRY_S_MAX, RETRY_S_MIN
 from corfu.client.directory.client import checked_name
@@ -132,7 +133,7 @@ async def wait_for_admission(
         await leave(0)
         raise UnavailableError(f"{name}: no leader answered in time") from None
     except BaseException:
-        await leave(log.close_s)
+        await leave(LEAVE_S)
         raise
 
 
@@ -485,7 +486,7 @@ class Member:
         await worker.release_idle_slots()
 
     async def _exit(self, *, failed: bool) -> None:
-        problem = await self._leave(self._log.close_s if failed else self._log.timeout_s)
+        problem = await self._leave(LEAVE_S if failed else self._log.timeout_s)
         if problem and not failed:
             raise UnavailableError(problem, "unknown")
 

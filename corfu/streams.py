@@ -332,7 +332,9 @@ class Stream:
             check_large((record,))
             if EntrySize((record,)).is_large:
                 backend, deadline = self._log.backend, self._log.deadline(timeout, writes=True)
-                future = backend.begin_buffer(backend.new_buffer(record), deadline)
+                append = backend.begin_buffer(backend.new_buffer(record), deadline)
+                future = backend.failures.new_future(append.get_loop())
+                append.add_done_callback(future.copy_outcome)
                 return Submitted(Call((), deadline, future, self._log.now()), 0)
         return self._log.backend.submit(record, self._log.deadline(timeout, writes=True))
 

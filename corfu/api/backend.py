@@ -10,6 +10,7 @@ from typing import NamedTuple, Protocol
 
 from corfu.client.appends.packing import AnyRecord, Submitted
 from corfu.client.appends.record_buffer import AnyBuffer
+from corfu.client.appends.unobserved import UnobservedFailures
 from corfu.client.reads.cache import ValueCache
 from corfu.formats.compression import EntryCodec
 from corfu.formats.conditions import Condition, RowHashes
@@ -205,6 +206,7 @@ class Backend(abc.ABC):
     cache: ValueCache
     """Final values that were recently read or appended."""
     queue_rules: QueueRules
+    failures: UnobservedFailures
     known_ids: Mapping[str, StreamId]
     """The ids of the streams and tables that are known so far, which entries use."""
     guarded: Mapping[str, GuardedInfo]
@@ -315,7 +317,7 @@ class Backend(abc.ABC):
 
     @abc.abstractmethod
     def remove_records(self, future: asyncio.Future[Position], indexes: Sequence[int]) -> bool:
-        """Remove some, but not all, records from a call of `begin_buffer`, by sorted indexes.
+        """Remove records from a call of `begin_buffer`, by sorted indexes. One must remain.
 
         Returns False, and removes none, if the call is already in an entry.
         """
@@ -412,7 +414,10 @@ class Backend(abc.ABC):
 
     @abc.abstractmethod
     async def close(self, timeout_s: float) -> None:
-        """Wait up to `timeout_s` for appends, then fail all waiting calls and free resources."""
+        """Wait up to `timeout_s` for appends, then fail all waiting calls and free resources.
+
+        The timeout may be infinite. Cancelling ends only the wait.
+        """
 
     # The defaults below are correct for a log with a single writer. A shared log overrides them to
     # ask the cluster.

@@ -16,6 +16,9 @@ from corfu.stats import ThroughputCounter
 
 T = TypeVar("T")
 
+LEAVE_S = 5.0
+"""Time that a member or worker has to leave after an error, or when its log is closed."""
+
 OTHER_LOOP = (
     "this log was opened in another event loop: open one in each (each asyncio.run() makes a new "
     "one), or use corfu.sync"
@@ -32,7 +35,6 @@ class LogContext:
         now: The clock used for deadlines.
         wall_us: Returns Unix time in microseconds.
         timeout_s: The default timeout of calls.
-        close_s: The default timeout of `Log.close`.
         pid: Returns the current process id. A forked copy of the log shares its socket or folder
             with the parent, so calls on the copy are refused.
         in_own_loop: Returns True if the caller runs in the log's event loop.
@@ -42,7 +44,6 @@ class LogContext:
     now: Callable[[], float]
     wall_us: Callable[[], int]
     timeout_s: float
-    close_s: float
     pid: Callable[[], int]
     in_own_loop: Callable[[], bool]
 

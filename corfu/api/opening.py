@@ -47,7 +47,7 @@ class LogOpener(abc.ABC, Generic[L]):
         traceback: TracebackType | None,
     ) -> None:
         if self._log is not None:
-            await self._log.close()
+            await self._log.__aexit__(kind, error, traceback)
 
     if not TYPE_CHECKING:  # type checkers report these mistakes themselves
 

@@ -11,13 +11,14 @@ import asyncio
 from collections.abc import Awaitable, Callable, Generator, Iterator, Mapping
 from contextlib import contextmanager
 from functools import partial, wraps
-from typing import ParamSpec, TypeVar
+from typing import ParamSpec, TypeVar, cast
 
 from opentelemetry import context, trace
 from opentelemetry.trace import Span, SpanKind, StatusCode, Tracer, TracerProvider
 from opentelemetry.util.types import AttributeValue
 
-from corfu.client.appends.packing import Submitted
+from corfu.client.appends.packing import Submitted, exception_of, result_of
+from corfu.client.appends.unobserved import FailedCall, UnobservedFailures
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError
 from corfu.log import Log
@@ -73,7 +74,7 @@ def trace_calls(log: Log, name: str, provider: TracerProvider | None) -> None:
         tail=spans.around(log.tail, _offset),
         seek=spans.around(log.seek, _offset),
         submit=spans.around_submit(log.submit),
-        close=spans.around_close(log.close),
+        _close=spans.around_close(log._close),
     )
 
 
@@ -160,9 +161,12 @@ class _Spans:
 
         @wraps(close)
         async def closing(*args: P.args, **kwargs: P.kwargs) -> None:
-            await close(*args, **kwargs)
-            # Every record has an outcome by now.
-            await asyncio.gather(*self._ending)
+            try:
+                await close(*args, **kwargs)
+            finally:
+                # Every record has an outcome by now. The last batch may not have its task yet.
+                await asyncio.sleep(0)
+                await asyncio.gather(*self._ending)
 
         return closing
 
@@ -175,7 +179,7 @@ class _Spans:
 
     async def _end(self, batch: _Batch) -> None:
         with self.ending(batch.span):
-            await batch.settled()
+            await batch.settled(self._log.internals.backend.failures)
 
     def begin(self, operation: str) -> Span:
         """Start the span of a call, as a child of the caller's span."""
@@ -219,75 +223,67 @@ class _Batch:
     def __init__(self, span: Span, context: context.Context) -> None:
         self.span = span
         self.context = context
-        self.awaited = False
-        """True if the program has awaited any of the records."""
-        self._submitted: list[Submitted] = []
+        self._submitted: list[_Submitted] = []
         self._size = 0
-        self._failure: CorfuError | None = None
-        self._loop = asyncio.get_running_loop()
 
     def add(self, submitted: Submitted, size: int) -> _Submitted:
         """Add a record, and return the awaitable for the program."""
-        self._submitted.append(submitted)
+        self._submitted.append(own := _Submitted(submitted))
         self._size += size
-        return _Submitted(submitted, self)
+        return own
 
-    async def settled(self) -> None:
+    async def settled(self, failures: UnobservedFailures) -> None:
         """Wait for the outcome of every record, and record the results in the span."""
         submitted, self._submitted = self._submitted, []
         self.span.set_attributes({_COUNT: len(submitted), _SIZE: self._size})
         first: Position | None = None
+        has_failed = False
         for each in submitted:
             try:
-                position = await each
+                position = await each.untraced
                 first = first or position
             except CorfuError as error:
-                if self._failure is None:
+                if not each.is_observed:
+                    # This wait has observed the failure in place of the program.
+                    each.failed = failures.add(error, 1)
+                if not has_failed:
                     _fail(self.span, error)
-                    # The traceback would keep this object alive, and delay the report in `__del__`.
-                    self._failure = error.with_traceback(None)
+                    has_failed = True
         if first is not None:
             self.span.set_attributes(_appended(first))
-
-    def __del__(self) -> None:
-        # Awaiting a record marks its failure as observed. `settled` did that in place of the
-        # program, so report the failure here.
-        if self._failure is not None and not self.awaited and not self._loop.is_closed():
-            self._loop.call_exception_handler(
-                {
-                    "message": "a submitted record failed, and nobody awaited it",
-                    "exception": self._failure,
-                }
-            )
 
 
 class _Submitted:
     """See `corfu.client.appends.packing.Submitted`."""
 
-    __slots__ = ("_batch", "_submitted")
+    __slots__ = ("failed", "is_observed", "untraced")
 
-    def __init__(self, submitted: Submitted, batch: _Batch) -> None:
-        self._submitted = submitted
-        self._batch = batch
+    def __init__(self, submitted: Submitted) -> None:
+        self.untraced = submitted
+        self.is_observed = False
+        self.failed: FailedCall | None = None
 
     def done(self) -> bool:
         """See `Submitted`."""
-        return self._submitted.done()
+        return self.untraced.done()
 
     def result(self) -> Position:
         """See `Submitted`."""
-        self._batch.awaited |= self.done()
-        return self._submitted.result()
+        return result_of(cast("Submitted", self))
 
     def exception(self) -> CorfuError | None:
         """See `Submitted`."""
-        self._batch.awaited |= self.done()
-        return self._submitted.exception()
+        return exception_of(cast("Submitted", self))
 
     def add_done_callback(self, callback: Callable[[_Submitted], object]) -> None:
         """See `Submitted`."""
-        self._submitted.add_done_callback(lambda _: callback(self))
+        self.untraced.add_done_callback(lambda _: callback(self))
 
     def __await__(self) -> Generator[object, None, Position]:
-        self._batch.awaited = True
-        return self._submitted.__await__()
+        try:
+            return (yield from self.untraced.__await__())
+        except CorfuError:
+            self.is_observed = True
+            if self.failed is not None:
+                self.failed.observe(0)
+            raise

@@ -153,7 +153,7 @@ class ClusterLogOpener(LogOpener[LogClient]):
         async def on_loop_end() -> None:
             nonlocal ending
             ending = True
-            await close_with_loop(log)
+            await guard.close_log()
 
         async def close() -> None:
             guard.closed()
@@ -183,7 +183,9 @@ class ClusterLogOpener(LogOpener[LogClient]):
             role=Role.ADMIN if self._key is None else self._key.role,
         )
         logs.append(log)
-        guard = UnclosedLogGuard(lambda: log.appending)
+        guard = UnclosedLogGuard(
+            lambda: log.appending, log.internals.backend.failures, partial(close_with_loop, log)
+        )
         lifetime = until_loop_ends(on_loop_end)
         try:
             await anext(lifetime)

@@ -144,7 +144,6 @@ class LogClient(Log):
             now=endpoint.now,
             wall_us=wall_us,
             timeout_s=settings.timeout_s,
-            close_s=settings.close_s,
             pid=pid,
             in_own_loop=here,
         )

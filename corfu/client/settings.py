@@ -22,9 +22,6 @@ class ClientSettings(Struct, frozen=True, kw_only=True):
     timeout_s: float = 30.0
     """Default timeout of a call."""
 
-    close_s: float = 5.0
-    """Default time that `close()` waits for appends in flight."""
-
     linger_s: float = 0.0
     """Time that a record waits for others to batch with when nothing is in flight."""
 

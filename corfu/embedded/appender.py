@@ -8,6 +8,7 @@ from contextlib import ExitStack
 
 from corfu.client.appends.packing import AnyRecord, Call
 from corfu.client.appends.stream_resolver import StreamResolver
+from corfu.client.appends.unobserved import UnobservedFailures
 from corfu.embedded.context import LocalContext
 from corfu.embedded.journal_writer import JournalWriter
 from corfu.errors import AppendUnknownError, NotAppendedError, TableDroppedError, UnavailableError
@@ -31,6 +32,7 @@ class LocalAppender:
         self._writer = writer
         self._queue = writer.queue
         self._pauses = writer.pauses
+        self.failures = UnobservedFailures(context.loop.time)
         self._resolver = StreamResolver(
             context.names, context.spawn, on_progress=self._on_progress, refuse=Call.fail
         )
@@ -110,8 +112,8 @@ class LocalAppender:
         is_conditional: bool = False,
     ) -> Call:
         """Queue a call, which fails at its deadline."""
-        now, future = self._loop.time(), self._loop.create_future()
-        call = Call(records, deadline, future, now, collecting=collecting)
+        future = self.failures.new_future(self._loop) if collecting else self._loop.create_future()
+        call = Call(records, deadline, future, self._loop.time(), collecting=collecting)
         expiry = self._loop.call_at(deadline, self._expire, call)
         call.future.add_done_callback(lambda _: expiry.cancel())
         if is_conditional:

@@ -30,6 +30,9 @@ _POLL_S = 0.02
 _CLEANER_CLOSE_S = 2.5
 """Closing waits this long for the cleaner, or short-lived programs would never free space."""
 
+_CLEAN_STOP_S = 5.0
+"""Longest time that closing takes after the last append, for the cleaner and the index."""
+
 
 class JournalWriter:
     """Moves queued calls and trims to the journal, and acknowledges them once they are durable.
@@ -117,15 +120,16 @@ class JournalWriter:
     # Closing.
 
     async def finish(self, timeout_s: float) -> None:
-        """Wait up to `timeout_s` until everything is durable and a clean stop is marked."""
+        """Wait up to `timeout_s` until every call has completed and a clean stop is marked."""
         until = self._loop.time() + timeout_s
+        # Appends may need new journal files, which a finishing committer does not await.
+        self.schedule()
+        while self._has_unfinished_calls() and (left := until - self._loop.time()) > 0:
+            await wait_until_done(self._context.progress, min(left, _POLL_S))
+        until = min(until, self._loop.time() + _CLEAN_STOP_S)
         if self._context.tasks:
-            await asyncio.wait(self._context.tasks, timeout=timeout_s)
+            await asyncio.wait(self._context.tasks, timeout=until - self._loop.time())
         await self.cleaner.finish(min(_CLEANER_CLOSE_S, (until - self._loop.time()) / 2))
-        # A large append may need new journal files, which a finishing committer does not await.
-        has_large = any(each.is_large for each in self.queue)
-        while has_large and self.queue.first() is not None and self._loop.time() < until:
-            await wait_until_done(self._context.progress, _POLL_S)
         if self._context.is_stopped:
             return
         for task in self._context.tasks:
@@ -138,6 +142,10 @@ class JournalWriter:
                 return
             await asyncio.wait({self._context.progress}, timeout=min(left, 0.05))
         await self._index.finish(until - self._loop.time())
+
+    def _has_unfinished_calls(self) -> bool:
+        is_committing = not all(call.future.done() for call in self.calls_in_commit)
+        return is_committing or self.queue.first() is not None
 
     def stop(self, reason: str) -> None:
         """Stop writing, and fail all pending appends and trims."""

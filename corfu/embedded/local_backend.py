@@ -65,6 +65,7 @@ class LocalBackend(Backend):
         self._queue = self._writer.queue
         self._appender = LocalAppender(context, self._writer)
         self._changes = StreamChanges(context, self._reader.row_reader(TIMEOUT_S), self._writer)
+        self.failures = self._appender.failures
         self.cache = context.cache
         self.codec = context.codec
         self.coordinator = context.coordinator

@@ -19,8 +19,6 @@ from corfu.messages import MemberId
 from corfu.ports import DiskWorker
 from corfu.types import Position
 
-_CLOSE_S = 5.0
-
 
 class LocalLog(Log):
     """A log in one folder, for one process. An append returns after its fsync."""
@@ -65,7 +63,6 @@ class LocalLog(Log):
             now=loop.time,
             wall_us=wall_us,
             timeout_s=TIMEOUT_S,
-            close_s=_CLOSE_S,
             pid=pid,
             in_own_loop=here,
         )

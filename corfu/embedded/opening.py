@@ -70,8 +70,7 @@ class LocalLogOpener(LogOpener[LocalLog]):
         worker = ThreadDiskWorker(disk, loop.call_soon_threadsafe, on_disk_error)
 
         async def ends() -> None:
-            if log is not None:
-                await close_with_loop(log)
+            await guard.close_log()
 
         lifetime = until_loop_ends(ends)
 
@@ -95,7 +94,9 @@ class LocalLogOpener(LogOpener[LocalLog]):
             lease_clock=time.monotonic,
             row_cache_bytes=self._row_cache_bytes,
         )
-        guard = UnclosedLogGuard(lambda: log.appending)
+        guard = UnclosedLogGuard(
+            lambda: log.appending, log.internals.backend.failures, partial(close_with_loop, log)
+        )
         log.lifetime = lifetime
         await anext(lifetime)
         log_opened(log.client_id, f"the log in {self._path}")

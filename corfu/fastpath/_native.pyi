@@ -138,7 +138,6 @@ class RecordBuffer:
     def records(self) -> list[bytes | NewRecord]: ...
     def __len__(self) -> int: ...
     def add(self, record: bytes | NewRecord) -> int | None: ...
-    def remove(self, indexes: Sequence[int]) -> bool: ...
 
 @final
 class BatchWriter:
@@ -190,7 +189,7 @@ class Client:
         resolve: Callable[[str, float], None],
         compress: Callable[[bytes], bytes] | None,
         in_loop: Callable[[], bool],
-        create_future: Callable[[], _Future],
+        create_future: Callable[..., _Future],
         clock: Callable[[], float],
         pump: Callable[[], object],
         wake: Callable[[float], object],

@@ -6,6 +6,7 @@ import asyncio
 from collections.abc import Callable
 from contextlib import aclosing
 
+from corfu.api.context import LEAVE_S
 from corfu.api.internals import LogInternals
 from corfu.errors import CorfuError, UsageError
 from corfu.groups.group_connection import ClusterGroupConnection, GroupConnection
@@ -77,7 +78,7 @@ class DispatcherRouter:
         if self._own is not None:
             dispatcher, task = self._own
             dispatcher.stop()
-            await asyncio.wait((task,), timeout=self._log.close_s)
+            await asyncio.wait((task,), timeout=LEAVE_S)
 
     async def _dispatch(self, dispatcher: QueueDispatcher) -> None:
         async with aclosing(dispatcher):

@@ -10,6 +10,7 @@ from collections.abc import Callable, Coroutine
 from types import TracebackType
 from typing import Self
 
+from corfu.api.context import LEAVE_S
 from corfu.api.internals import JoinedWorker, LogInternals
 from corfu.api.policy_arguments import Duration
 from corfu.errors import (
@@ -229,7 +230,7 @@ class WorkQueue:
         )
         if isinstance(error, Exception | SystemExit) and not is_ours:
             self._context.exit_error = error
-        problem = await self._leave(self._log.timeout_s if error is None else self._log.close_s)
+        problem = await self._leave(self._log.timeout_s if error is None else LEAVE_S)
         if problem is not None and error is None:
             raise problem
 

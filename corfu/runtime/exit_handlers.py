@@ -1,4 +1,7 @@
-"""Exit handlers that also run in the children of `multiprocessing`, which skip `atexit`."""
+"""Exit handlers that also run in the children of `multiprocessing`, which skip `atexit`.
+
+A handler can also make the exit status non-zero, which `atexit` does not provide for.
+"""
 
 from __future__ import annotations
 
@@ -7,17 +10,35 @@ import os
 import sys
 import threading
 from collections.abc import Callable
+from contextlib import suppress
 from functools import cache
 
 _handlers: list[Callable[[], None]] = []
 _exit_threads: dict[int, threading.Thread] = {}
 """The thread that runs the handlers, by process id, because a fork copies this."""
+_failed: set[int] = set()
+"""The ids of the processes that have called `fail_exit`."""
+
+_FAILED_STATUS = 1
 
 
 def at_exit(handler: Callable[[], None]) -> None:
     """Like `atexit.register`, for a handler that may run twice. See `prepare_child_exit`."""
     atexit.register(handler)
     _handlers.append(handler)
+
+
+def fail_exit() -> None:
+    """Make the process end with status 1. Call this from an exit handler.
+
+    The C library calls `_exit` once Python has shut down, so the other handlers still run and open
+    files are flushed, unlike after `os._exit`.
+    """
+    import ctypes
+
+    _failed.add(os.getpid())
+    library = ctypes.CDLL(None)
+    library["__cxa_atexit"](library["_exit"], ctypes.c_void_p(_FAILED_STATUS), None)
 
 
 @cache
@@ -30,6 +51,7 @@ def prepare_child_exit(process_id: int) -> None:
     def register(_module: object = None) -> None:
         if os.getpid() == process_id:
             util.Finalize(None, _on_child_exit, exitpriority=0)
+            util.Finalize(None, _end_failed_child, exitpriority=-sys.maxsize)
 
     if parent_process() is None:
         # A child of the fork server imports the main module before it knows its parent.
@@ -57,6 +79,7 @@ def _start_exit_thread() -> None:
         while threads := _other_threads():
             threads[0].join()
         _run_handlers()
+        _end_failed_child()
 
     thread = threading.Thread(target=run, name="corfu-exit", daemon=False)
     # Two such threads would wait for each other.
@@ -67,6 +90,15 @@ def _start_exit_thread() -> None:
 def _run_handlers() -> None:
     for handler in reversed(_handlers):
         handler()
+
+
+def _end_failed_child() -> None:
+    """Apply `fail_exit` in a child, which may end without the exit handlers of the C library."""
+    if os.getpid() in _failed:
+        for stream in (sys.stdout, sys.stderr):
+            with suppress(OSError, ValueError, AttributeError):
+                stream.flush()
+        os._exit(_FAILED_STATUS)
 
 
 def _other_threads() -> list[threading.Thread]:

@@ -13,14 +13,15 @@ import asyncio
 import heapq
 import operator
 import threading
-from bisect import bisect_left
-from collections.abc import Callable
+from bisect import bisect_left, insort
+from collections.abc import Callable, Sized
 from concurrent.futures import Future, InvalidStateError
 from concurrent.futures._base import CANCELLED, FINISHED, PENDING, RUNNING
 from copy import copy
 from typing import Any
 
 from corfu.client.appends.record_buffer import AnyBuffer
+from corfu.client.appends.unobserved import FailedCall, UnobservedFailures
 from corfu.runtime.threads import new_reentrant_lock, unpatched, uses_gevent
 from corfu.types import Offset, Position
 
@@ -44,6 +45,11 @@ class _LazyCondition(unpatched(_thread, "RLock")):  # type: ignore[misc]
             self._variable = threading.Condition(self)
         return self._variable.wait(timeout)
 
+    @property
+    def _waiters(self) -> Sized:
+        """The waiting threads, as in `threading.Condition`."""
+        return () if self._variable is None else self._variable._waiters  # type: ignore[attr-defined]
+
     def notify_all(self) -> None:
         """See `threading.Condition`."""
         if self._variable is not None:
@@ -62,40 +68,38 @@ class SubmittedBatch:
         append: The future of the first record's position, while the append is in progress.
         appended: Records below this index are in the entry at `offset`, from index `first` on, and
             their futures are resolved. Any thread may read these three without a lock.
-        failure: The error of the append.
     """
 
     __slots__ = (
-        *("_cancelled", "_lock", "_observed", "_on_cancel", "_on_unobserved", "_outcome"),
-        *("_resolved", "_watched", "_withdrawn", "append", "appended", "buffer", "count"),
-        *("_new_condition", "_watched_indexes", "failure", "first", "offset", "timeout"),
+        *("_cancel", "_failed", "_failures", "_lock", "_new_condition", "_outcome", "_resolved"),
+        *("_watched", "_watched_indexes", "_withdrawn", "append", "appended", "buffer", "count"),
+        *("first", "offset", "timeout"),
     )
 
     def __init__(
         self,
         buffer: AnyBuffer | None,
         timeout: float | None,
-        on_cancel: Callable[[SubmittedBatch], None],
-        on_unobserved: Callable[[BaseException], None],
+        cancel: Callable[[SubmittedBatch, int], bool],
+        failures: UnobservedFailures,
     ) -> None:
         """Create a pending batch.
 
         Args:
             buffer: The records, or None for one record that is not appended from a buffer.
             timeout: The timeout of the append.
-            on_cancel: Called in the program's thread when it has cancelled one of the futures.
-            on_unobserved: Called if the batch is destroyed with a failure that was not retrieved
-                from each of its futures.
+            cancel: Has the event loop call `withdraw` for a record, and returns the result.
+            failures: Counts the records if the append fails.
         """
-        self.failure: BaseException | None = None
         self.buffer = buffer
         self.timeout = timeout
         self.count = 1
         self.append: asyncio.Future[Position] | None = None
         self.appended = self.first = 0
         self.offset = Offset(0)
-        self._on_cancel = on_cancel
-        self._on_unobserved = on_unobserved
+        self._cancel = cancel
+        self._failures = failures
+        self._failed: FailedCall | None = None
         self._lock = new_reentrant_lock()
         self._outcome: Position | BaseException | None = None
         self._resolved = 0
@@ -105,11 +109,8 @@ class SubmittedBatch:
         self._watched_indexes: list[int] = []
         """Heap of the keys of `_watched`."""
         self._new_condition = threading.Condition if uses_gevent() else _LazyCondition
-        self._cancelled: list[int] = []
-        """Indexes of cancelled records that `withdraw_cancelled` has not seen yet."""
         self._withdrawn: list[int] = []
         """Sorted indexes of the cancelled records that were removed from the call."""
-        self._observed: set[int] = set()
 
     def future(self, index: int) -> SubmittedFuture:
         """Return a new future of the record at `index`. Call it once for each record."""
@@ -117,38 +118,37 @@ class SubmittedBatch:
         future._batch, future._index = self, index
         return future
 
-    def withdraw_cancelled(self, remove: Callable[[list[int]], bool]) -> bool:
-        """Remove newly cancelled records from the call, if that is still possible.
+    def withdraw(self, index: int, remove: Callable[[int | None], bool]) -> bool:
+        """Remove a record from the call, in the event loop. Return False if it is too late.
 
-        `remove` takes their sorted indexes among the remaining records, and returns False if the
-        records are already in an entry.
-
-        Returns:
-            False if no record would remain. The caller must then withdraw the whole call.
+        `remove` takes its index among the remaining records, or None if it is the only one. It
+        returns False if the record is already in an entry.
         """
-        with self._lock:
-            cancelled, self._cancelled = sorted(self._cancelled), []
-            if not cancelled:
-                return True
-            if len(cancelled) + len(self._withdrawn) == self.count:
-                return False
-        if remove([self._index_in_call(index) for index in cancelled]):
-            self._withdrawn = sorted(self._withdrawn + cancelled)
+        if self._is_withdrawn(index):
+            return True
+        is_last = len(self._withdrawn) + 1 == self.count
+        if not remove(None if is_last else self._index_in_call(index)):
+            return False
+        insort(self._withdrawn, index)
         return True
 
     def complete(
         self, outcome: Position | BaseException | None, run: RunCallback = operator.call
     ) -> None:
-        """Resolve the futures in order: with the first position, an error, or None to cancel."""
-        self._outcome, self.buffer, self.append = outcome, None, None
+        """Resolve the futures in order: with the first position, or with an error.
+
+        The outcome is None if all records were withdrawn.
+        """
+        assert outcome is not None or len(self._withdrawn) == self.count
         if isinstance(outcome, Position):
             self.offset, self.first = outcome
-        else:
-            self.failure = outcome
+        elif outcome is not None:
+            self._failed = self._failures.add(outcome, self.count - len(self._withdrawn))
+        self._outcome, self.buffer, self.append = outcome, None, None
         run(self._resolve_all)
 
     def _resolve_all(self) -> None:
-        is_contiguous = is_appended = isinstance(self._outcome, Position)
+        is_contiguous = isinstance(self._outcome, Position)
         interruption: BaseException | None = None
         indexes = self._watched_indexes
         while True:
@@ -160,26 +160,24 @@ class SubmittedBatch:
                     break
                 future = self._watched.pop(index)
             try:
-                if is_appended:
-                    future._set_appended()
+                if self._withdrawn and self._is_withdrawn(index):
+                    # Later records have moved up in the entry.
+                    is_contiguous = False
+                    Future.cancel(future)
                 else:
-                    self._fail(future)
+                    future._finish(None if self._failed is None else self._new_error())
             except InvalidStateError:
-                # It was cancelled, so later records may have moved up in the entry.
+                # The program has resolved the future itself.
                 is_contiguous = False
             except BaseException as error:  # noqa: BLE001 - such as `gevent.Timeout` in a callback
                 interruption = error
         if interruption is not None:
             raise interruption
 
-    def lost(self) -> int:
-        """Return how many records are not known to be appended, and count that as observed."""
-        self._observed.update(range(self.count))
-        return len(self._withdrawn) if isinstance(self._outcome, Position) else self.count
-
     def observe(self, index: int) -> None:
-        """Record that the program has seen the outcome of the record at `index`."""
-        self._observed.add(index)
+        """Record that the program has seen the error of the record at `index`."""
+        if self._failed is not None:
+            self._failed.observe(index)
 
     def watch(self, future: SubmittedFuture) -> None:
         """Give a future the state of an ordinary one, and resolve it now or in `complete`."""
@@ -195,14 +193,11 @@ class SubmittedBatch:
             if index >= self._resolved:
                 self._watched[index] = future
                 heapq.heappush(self._watched_indexes, index)
-            elif isinstance(self._outcome, Position):
-                state["_state"] = FINISHED
             else:
-                failed: Future[Position] = Future()
-                self._fail(failed)
-                state = vars(failed)
                 # Without the GIL, a reader must not see the state before the exception.
-                state["_state"] = state.pop("_state")
+                if self._failed is not None:
+                    attributes["_exception"] = self._new_error()
+                state["_state"] = FINISHED
             # One step, because other threads read the attributes without this lock.
             attributes |= state
 
@@ -213,27 +208,17 @@ class SubmittedBatch:
             return None
         return _new_tuple(Position, (outcome.offset, outcome.index + self._index_in_call(index)))
 
-    def cancel(self, index: int) -> None:
-        """Have the record at `index` withdrawn, because its future was cancelled."""
-        self.observe(index)
-        with self._lock:
-            self._cancelled.append(index)
-        self._on_cancel(self)
-
     def _index_in_call(self, index: int) -> int:
         return index - bisect_left(self._withdrawn, index)
 
-    def _fail(self, future: Future[Position]) -> None:
-        """Give a future the batch's failure, or cancel it if there is none."""
-        if self.failure is not None:
-            # Each future gets its own exception object, so that they do not share a traceback.
-            future.set_exception(self.failure if self.count == 1 else copy(self.failure))
-        elif future.cancel() and not isinstance(future, SubmittedFuture):
-            future.set_running_or_notify_cancel()
+    def _is_withdrawn(self, index: int) -> bool:
+        place = bisect_left(self._withdrawn, index)
+        return self._withdrawn[place : place + 1] == [index]
 
-    def __del__(self) -> None:
-        if self.failure is not None and len(self._observed) < self.count:
-            self._on_unobserved(self.failure)
+    def _new_error(self) -> BaseException:
+        """Return an exception for one future, so that the futures do not share a traceback."""
+        assert isinstance(self._outcome, BaseException)
+        return self._outcome if self.count == 1 else copy(self._outcome)
 
 
 class _OnFirstUse:
@@ -273,7 +258,7 @@ class SubmittedFuture(Future[Position]):
     _waiters: Any = _OnFirstUse()
     _result: Any = _Default(lambda future: future._batch.position_of(future._index))
     _done_callbacks = _Default(lambda future: vars(future).setdefault("_done_callbacks", []))
-    _exception = None
+    _exception: BaseException | None = None
 
     def done(self) -> bool:
         """See `concurrent.futures.Future`."""
@@ -286,8 +271,8 @@ class SubmittedFuture(Future[Position]):
             return _new_tuple(Position, (batch.offset, batch.first + self._index))
         try:
             return super().result(timeout)
-        except BaseException:
-            if self.done():
+        except BaseException as error:
+            if error is self._exception:
                 batch.observe(self._index)
             raise
 
@@ -299,22 +284,32 @@ class SubmittedFuture(Future[Position]):
         self._batch.observe(self._index)
         return failure
 
-    def _set_appended(self) -> None:
-        """Do what `set_result` does, without creating the position or the list of callbacks."""
+    def cancel(self) -> bool:
+        """Withdraw the record and return True, or return False if it may be appended."""
+        if self.done():
+            return self.cancelled()
+        return self._batch._cancel(self._batch, self._index) and super().cancel()
+
+    def _finish(self, error: BaseException | None) -> None:
+        """Like `set_result` or `set_exception`, but create no position and no list of callbacks."""
         condition = self._condition
         with condition:
             if self._state not in (PENDING, RUNNING):
                 raise InvalidStateError(self._state)
+            if error is not None:
+                self._exception = error
+                if condition._waiters:
+                    # A thread waits in `result` or `exception`, and `close` may end before it runs.
+                    self._batch.observe(self._index)
             self._state = FINISHED
             for waiter in self._waiters:
-                waiter.add_result(self)
+                (waiter.add_result if error is None else waiter.add_exception)(self)
             condition.notify_all()
         if "_done_callbacks" in self.__dict__:
             self._invoke_callbacks()
 
     def _invoke_callbacks(self) -> None:
         if self._state == CANCELLED:
-            self._batch.cancel(self._index)
             # `wait` and `as_completed` count a cancelled future as done only after this call.
             self.set_running_or_notify_cancel()
         super()._invoke_callbacks()  # type: ignore[misc]

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import concurrent.futures
 import os
 import threading
@@ -15,15 +16,14 @@ from corfu.errors import UsageError
 from corfu.fastpath import native
 from corfu.formats.labels import NewRecord
 from corfu.log import EARLIEST, LATEST, Edge, Log, LogStats, OnLost, Place
-from corfu.places import checked_record
+from corfu.places import checked_record, checked_timeout
 from corfu.read_batch import Batch
+from corfu.runtime.event_loop import wait_until_done
 from corfu.runtime.exit_handlers import at_exit
 from corfu.runtime.lazy_module import LazyModule
-from corfu.runtime.program import print_error
 from corfu.scans.arrow import load_pyarrow
 from corfu.streams import GivenHeaders, Stream, StreamRecord, checked_keys
 from corfu.sync.arrow import ArrowScan
-from corfu.sync.futures import SubmittedBatch
 from corfu.sync.iterators import blocking
 from corfu.sync.submitter import Submitter
 from corfu.sync.thread import LogThread, run_blocking
@@ -65,8 +65,7 @@ class SyncLog:
         self._traced = traced
         """Whether each submitted record is appended by a call of its own, which gives it a span."""
         self._streams: dict[str, SyncStream] = {}
-        self._unfinished: list[SubmittedBatch] = []
-        """The submitted records that were pending when the program began to exit."""
+        self._closing: asyncio.Task[object] | None = None
         self._thread = LogThread()
         try:
             self._log = self._thread.wait(_awaited(open_log))
@@ -74,7 +73,11 @@ class SyncLog:
             self._thread.stop()
             raise
         self._submitter = Submitter(
-            self._log.internals, self._thread.loop, self._thread.check, self._thread.run_callback
+            self._log.internals,
+            self._thread.loop,
+            self._thread.check,
+            self._thread.run_callback,
+            self._thread.ask_loop,
         )
         self._thread.before_call = self._submitter.flush
         self._bind_fast_path(self, None)
@@ -145,9 +148,9 @@ class SyncLog:
     ) -> concurrent.futures.Future[Position]:
         """Start appending one record, and return a future of its position.
 
-        See `Log.submit`. Cancelling the future has the same effect as cancelling `Log.append`. If
-        the program never retrieves a future's failure, the first such failure of the log is printed
-        on stderr.
+        See `Log.submit`. The future's `cancel` returns True only if it has withdrawn the record,
+        which is then never appended. It returns False once the record is in an entry, and always if
+        the log is traced.
         """
         self._thread.check()
         self._log.internals.check_write()
@@ -507,9 +510,11 @@ class SyncLog:
 
     def close(self, *, timeout: float | None = None) -> None:
         """See `Log.close`. This also stops the background thread."""
-        self._close(timeout, None)
+        self._close(checked_timeout(timeout, at_once=True), None, None)
 
-    def _close(self, timeout: float | None, stop_s: float | None) -> None:
+    def _close(
+        self, timeout_s: float | None, stop_s: float | None, leaving: BaseException | None
+    ) -> None:
         with self._close_lock:
             if self._thread.closed:
                 return
@@ -519,20 +524,30 @@ class SyncLog:
         if self._thread.is_forked:
             # After a fork, the background thread exists only in the parent.
             return
-        try:
-            self._thread.wait(self._close_in_loop(timeout))
-        finally:
-            self._thread.loop.call_soon_threadsafe(self._submitter.abandon)
-            self._thread.stop(stop_s)
+        with self._log.internals.backend.failures.closing(leaving):
+            try:
+                self._thread.wait(self._close_in_loop(timeout_s))
+            finally:
+                try:
+                    self._thread.wait(self._resolve_futures())
+                finally:
+                    self._thread.stop(stop_s)
 
     async def _close_in_loop(self, timeout_s: float | None) -> None:
-        unfinished = self._submitter.shut_down()
-        if self._thread.exiting_thread is not None:
-            self._unfinished = unfinished
-        await self._log.close(timeout=timeout_s)
+        self._closing = asyncio.current_task()
+        self._submitter.shut_down()
+        await self._log._close(timeout_s)
 
-    def _close_at_exit(self) -> None:
-        """Close the log at program exit, and report submitted records that were not appended.
+    async def _resolve_futures(self) -> None:
+        """Resolve all futures, also if Ctrl-C has cancelled `_close_in_loop` or prevented it."""
+        if self._closing is None:
+            await self._close_in_loop(0)
+        else:
+            await wait_until_done(self._closing)
+        self._submitter.abandon()
+
+    def _close_at_exit(self, timeout_s: float | None) -> None:
+        """Close the log at program exit. Its `UnclosedLogGuard` then sets the exit status.
 
         Background threads stop after the exit handlers, so a later close would wait forever.
         """
@@ -540,19 +555,7 @@ class SyncLog:
             # After a fork, the parent is responsible for the records that it submitted.
             return
         self._thread.exiting_thread = threading.current_thread()
-        failure: BaseException | None = None
-        try:
-            self._close(None, _STOP_S)
-        except (Exception, KeyboardInterrupt) as error:  # noqa: BLE001 - nobody is left to catch it
-            failure = error
-        lost = 0
-        for batch in self._unfinished:
-            lost += batch.lost()
-            failure = batch.failure or failure
-        if lost:
-            were = "record was" if lost == 1 else "records were"
-            why = f": {failure}" if str(failure or "") else ""
-            print_error(f"corfu: the program ended before {lost} submitted {were} appended{why}")
+        self._close(timeout_s, _STOP_S, SystemExit())
 
     def __enter__(self) -> Self:
         return self
@@ -563,7 +566,7 @@ class SyncLog:
         error: BaseException | None,
         traceback: TracebackType | None,
     ) -> None:
-        self.close()
+        self._close(None, None, error)
 
 
 class SyncStream:
@@ -820,8 +823,12 @@ async def _awaited(open_log: Callable[[], Awaitable[Log]]) -> Log:
 
 
 def _close_open_logs() -> None:
+    timeout_s: float | None = None
     for log in list(_open_logs):
-        log._close_at_exit()
+        try:
+            log._close_at_exit(timeout_s)
+        except KeyboardInterrupt:
+            timeout_s = 0
 
 
 # Runs before Python stops daemon threads, and after exit handlers that the program registers later.

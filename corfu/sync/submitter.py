@@ -10,18 +10,15 @@ from __future__ import annotations
 import asyncio
 import operator
 import time
-from collections import deque
 from collections.abc import Callable, Coroutine
 from concurrent.futures import Future
-from contextlib import suppress
 from functools import partial
 from types import ModuleType
 
 from corfu.api.internals import LogInternals
 from corfu.client.appends.packing import EARLIER_APPEND_FAILED, AnyRecord
 from corfu.client.appends.record_buffer import AnyBuffer
-from corfu.errors import CorfuError, NotAppendedError
-from corfu.runtime.program import print_error
+from corfu.errors import AppendUnknownError, CorfuError, NotAppendedError
 from corfu.runtime.threads import new_reentrant_lock
 from corfu.sync.futures import RunCallback, SubmittedBatch, SubmittedFuture
 from corfu.types import Position
@@ -48,14 +45,19 @@ class Submitter:
         loop: asyncio.AbstractEventLoop,
         check: Callable[[], None],
         run_callback: RunCallback = operator.call,
+        ask_loop: Callable[[Callable[[], bool]], bool] = operator.call,
     ) -> None:
-        """Create an empty queue. `check` raises UsageError if the log accepts no more calls."""
+        """Create an empty queue. `check` raises UsageError if the log accepts no more calls.
+
+        See `LogThread` for `run_callback` and `ask_loop`.
+        """
         self._log = log
         self._backend = log.backend
         self._rules = log.backend.queue_rules
         self._loop = loop
         self._check = check
         self._run_callback = run_callback
+        self._ask_loop = ask_loop
         self._lock = new_reentrant_lock()
         """Guards the following six fields. A signal handler may submit while it is held."""
         self._open: dict[str | None, SubmittedBatch] = {}
@@ -77,9 +79,6 @@ class Submitter:
         self._overdue: list[SubmittedBatch] = []
         """The batches that were open when the timer was set."""
         self._timer: asyncio.TimerHandle | None = None
-        self._has_reported = False
-        self._cancelled: deque[SubmittedBatch] = deque()
-        """The batches with newly cancelled records. Any thread may add one."""
 
     # Methods for any thread.
 
@@ -156,21 +155,10 @@ class Submitter:
         return None
 
     def _new_batch(self, buffer: AnyBuffer | None, timeout: float | None) -> SubmittedBatch:
-        return SubmittedBatch(buffer, timeout, self._on_cancel, self._report_unobserved)
+        return SubmittedBatch(buffer, timeout, self._cancel, self._backend.failures)
 
-    def _on_cancel(self, batch: SubmittedBatch) -> None:
-        self._cancelled.append(batch)
-        # A closed loop has nothing left to withdraw.
-        with suppress(RuntimeError):
-            self._loop.call_soon_threadsafe(self._withdraw_cancelled)
-
-    def _report_unobserved(self, failure: BaseException) -> None:
-        """Print an unretrieved failure. Only once, since later ones may have the same cause."""
-        if not self._has_reported:
-            self._has_reported = True
-            print_error(
-                f"corfu: a submitted record failed, and its future was never checked: {failure}"
-            )
+    def _cancel(self, batch: SubmittedBatch, index: int) -> bool:
+        return self._ask_loop(lambda: self._withdraw(batch, index))
 
     # Methods for the event loop's thread.
 
@@ -179,19 +167,18 @@ class Submitter:
         if self._waiting:
             self._begin_waiting(everything=True)
 
-    def shut_down(self) -> list[SubmittedBatch]:
-        """Flush for the last time, after `check` has begun to raise. Return what is unfinished."""
+    def shut_down(self) -> None:
+        """Flush for the last time, after `check` has begun to raise."""
         self._begin_waiting(everything=True)
-        return list(self._in_flight)
 
     def abandon(self) -> None:
-        """Cancel the futures that are still pending, because the event loop is about to stop."""
+        """Resolve the futures that are still pending, because the event loop is about to stop."""
         self._overdue = []
         waiting = self._take_waiting()
         for batch in list(self._in_flight):
             self._finish(batch)
         for batch in waiting:
-            batch.complete(None, self._run_callback)
+            batch.complete(NotAppendedError("the log was closed"), self._run_callback)
 
     def _take_waiting(self) -> list[SubmittedBatch]:
         with self._lock:
@@ -233,17 +220,12 @@ class Submitter:
             if self._is_polling and self._timer is None:
                 self._overdue = list(still_open)
                 self._timer = self._loop.call_later(_POLL_S, self._on_timer)
-        # These batches may have records that were submitted after a cancellation.
-        self._withdraw_cancelled()
         for batch in complete:
             self._begin(batch)
 
     def _begin(self, batch: SubmittedBatch) -> None:
         buffer = _close(batch).buffer
         assert buffer is not None
-        if not batch.withdraw_cancelled(buffer.remove):
-            batch.complete(None, self._run_callback)
-            return
         size, batch.buffer = buffer.packed, None
         try:
             append = self._backend.begin_buffer(buffer, self._log.deadline(batch.timeout))
@@ -275,8 +257,10 @@ class Submitter:
         assert append is not None
         if append.done() and not append.cancelled():
             batch.complete(append.exception() or append.result(), self._run_callback)
-        else:
+        elif append.cancelled() and not isinstance(append, asyncio.Task):
             batch.complete(None, self._run_callback)
+        else:
+            batch.complete(AppendUnknownError("the log was closed"), self._run_callback)
 
     def _fail_in_order(self) -> None:
         """Resolve a failed append and fail all records behind it, as ordered mode requires.
@@ -289,18 +273,19 @@ class Submitter:
         for batch in waiting:
             batch.complete(NotAppendedError(EARLIER_APPEND_FAILED), self._run_callback)
 
-    def _withdraw_cancelled(self) -> None:
-        while self._cancelled:
-            self._withdraw(self._cancelled.popleft())
+    def _withdraw(self, batch: SubmittedBatch, index: int) -> bool:
+        """Remove a record from the log's queue. Return False if it is already in an entry."""
+        self.flush()
+        return batch.withdraw(index, partial(self._remove, batch.append))
 
-    def _withdraw(self, batch: SubmittedBatch) -> None:
-        append = batch.append
-        if isinstance(append, asyncio.Task):
-            append.cancel()
-        elif append is not None and not batch.withdraw_cancelled(
-            partial(self._backend.remove_records, append)
-        ):
+    def _remove(self, append: asyncio.Future[Position] | None, index: int | None) -> bool:
+        # The task of `submit_call` is not a queued call, so its record is never found.
+        if append is None or append.done():
+            return False
+        is_queued = self._backend.remove_records(append, [] if index is None else [index])
+        if is_queued and index is None:
             self._backend.withdraw(append)
+        return is_queued
 
 
 def _close(batch: SubmittedBatch) -> SubmittedBatch:

@@ -99,6 +99,19 @@ class LogThread:
         finally:
             self._calls.discard(call)
 
+    def ask_loop(self, question: Callable[[], bool]) -> bool:
+        """Call a function in the event loop, from any thread. Return False if the log is closed."""
+        if self.is_current and not self.is_forked:
+            return question()
+
+        async def ask() -> bool:
+            return question()
+
+        try:
+            return self.call(ask())
+        except UsageError:
+            return False
+
     def run_here(self, work: Coroutine[object, object, T]) -> T:
         """Like `run_blocking`, for a wait that closing the log at program exit would end."""
         try:

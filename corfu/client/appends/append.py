@@ -32,13 +32,14 @@ from corfu.client.appends.pending import PendingAppends
 from corfu.client.appends.record_buffer import AnyBuffer, RecordBuffer
 from corfu.client.appends.sender import EntrySender, timeout_error
 from corfu.client.appends.stream_resolver import StreamResolver
+from corfu.client.appends.unobserved import UnobservedFailures
 from corfu.client.cluster import Cluster
 from corfu.client.directory.client import DirectoryClient
 from corfu.client.process_info import ProcessInfo
 from corfu.config import BURST_BYTES_MAX, ENTRY_BYTES_MAX
 from corfu.errors import AppendUnknownError, CorfuError, NotAppendedError
 from corfu.formats.entry_ids import EntryIds
-from corfu.runtime.event_loop import cancel_and_wait, shielded
+from corfu.runtime.event_loop import cancel_and_wait, shielded, wait_until_done
 from corfu.stats import AppendStats
 from corfu.types import Offset, Position
 
@@ -50,6 +51,9 @@ _READY_ENTRIES = 4
 
 Each loop iteration costs as much as several records. Values of 2 and 8 measured slower.
 """
+
+_ABANDONED_WAIT_S = 0.5
+"""Longest time that closing waits for entries whose calls were all cancelled or have timed out."""
 
 
 class Appender:
@@ -90,6 +94,7 @@ class Appender:
         self._settings = cluster.settings
         self._names = names
         self._queue = Queue(names.permanent, ordered=self._settings.ordered)
+        self.failures = UnobservedFailures(self._endpoint.now)
         self.barrier = WriteBarrier(self._on_barrier_change)
         self._pending = PendingAppends(
             cluster,
@@ -124,7 +129,7 @@ class Appender:
         self._records_reported = 0
         """The last number of records in `appends`. It never decreases."""
         self._idle: asyncio.Future[None] | None = None
-        """Set only by `close`, which waits for it until nothing is queued or in flight."""
+        """Set only by `finish`, which waits for it until nothing is queued or in flight."""
         self._room: asyncio.Future[None] | None = None
         """The unresolved future for which all callers of `drain` wait, if any do."""
         if compiled is not None:
@@ -134,6 +139,7 @@ class Appender:
                 self._sender.tokens,
                 names,
                 here=here,
+                failures=self.failures,
                 ids=ids,
                 wall_us=wall_us,
                 bytes_target=self._entry_bytes_target,
@@ -236,7 +242,7 @@ class Appender:
         queue, target = self._queue, self._settings.entry_bytes_target
         submitted = queue.submit(record, deadline, target)
         if submitted is None:
-            future: asyncio.Future[Position] = asyncio.get_running_loop().create_future()
+            future = self.failures.new_future(asyncio.get_running_loop())
             call = Call((record,), deadline, future, self._endpoint.now(), collecting=True)
             self._enqueue(call)
             submitted = Submitted(call, 0)
@@ -248,13 +254,9 @@ class Appender:
     def remove_records(self, future: asyncio.Future[Position], indexes: Sequence[int]) -> bool:
         """See `Backend`."""
         fast_path = self._pending.fast_path
-        if fast_path is not None and fast_path.client.remove_records(future, indexes):
+        if fast_path is not None and fast_path.remove_records(future, indexes):
             return True
-        if self._queue.remove_records(future, indexes):
-            return True
-        # The call's other records need its entry, which may still move to a higher offset.
-        self.barrier.close_until(future)
-        return False
+        return self._queue.remove_records(future, indexes)
 
     def withdraw(self, future: asyncio.Future[Position]) -> None:
         """Ensure that a call whose future was cancelled precedes all later calls, or is dropped.
@@ -283,24 +285,36 @@ class Appender:
                 self._room = asyncio.get_running_loop().create_future()
             await shielded(self._room)
 
-    async def close(self, timeout_s: float) -> None:
-        """Wait up to `timeout_s` for queued and in-flight appends, then fail the rest.
+    async def finish(self, deadline: float) -> None:
+        """Wait until every call has completed, or until `deadline`. Admit no more calls."""
+        pending = self._pending
+        self._refuse_calls()
+        if pending.is_idle:
+            return
+        self._idle = asyncio.get_running_loop().create_future()
+        self._flush()
+        while (left_s := deadline - self._endpoint.now()) > 0:
+            if await wait_until_done(self._idle, min(left_s, _ABANDONED_WAIT_S)):
+                return
+            has_calls = self._queue.first() is not None or any(pending.fast_path_load)
+            if not has_calls and all(entry.is_abandoned for entry in pending.entries):
+                return
 
-        The caller must admit no new appends. Appends with an unsettled offset fail with
-        AppendUnknownError, the others with NotAppendedError.
+    def _refuse_calls(self) -> None:
+        self._pending.is_closing = True
+        if self._pending.fast_path is not None:
+            self._pending.fast_path.client.open = False
+
+    async def close(self) -> None:
+        """Fail the unfinished calls, and end all tasks.
+
+        Appends with an unsettled offset fail with AppendUnknownError, the others with
+        NotAppendedError.
         """
         pending = self._pending
-        pending.is_closing = True
-        if pending.fast_path is not None:
-            pending.fast_path.client.open = False
+        self._refuse_calls()
         if not pending.is_idle:
-            self._idle = asyncio.get_running_loop().create_future()
-            self._flush()
-            try:
-                async with asyncio.timeout(timeout_s):
-                    await self._idle
-            except TimeoutError:
-                self._end_all()
+            self._end_all()
         if self._flush_timer is not None:
             self._flush_timer.cancel()
         pending.deadlines.cancel()

@@ -43,7 +43,7 @@ class CommitWindow:
         """Return a place."""
         self._places.release()
 
-    async def close(self, deadline: float) -> None:
+    async def finish(self, deadline: float) -> None:
         """Admit the waiting calls until a deadline, and refuse the rest."""
         with suppress(NotAppendedError):
             await self.enter(deadline)

@@ -19,6 +19,7 @@ from typing import TypeVar, cast
 import xxhash
 from msgspec import Struct
 
+from corfu.client.appends.unobserved import SubmitFuture
 from corfu.cluster.layout import Layout
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import AppendError, CorfuError, UsageError
@@ -38,7 +39,7 @@ from corfu.formats.token_streams import (
     streams_of_entry,
 )
 from corfu.messages import Shape
-from corfu.runtime.event_loop import retrieve_error, shielded
+from corfu.runtime.event_loop import wait_until_done
 from corfu.types import Digest, EntryId, Offset, Position, RequestId, StreamId, Token
 
 AnyRecord = bytes | NewRecord
@@ -183,6 +184,8 @@ class Call(EntrySize):
     def fail(self, error: CorfuError) -> None:
         """Fail the call with `error`, unless it has already completed."""
         if not self.future.done():
+            if self.count and isinstance(self.future, SubmitFuture):
+                self.future.records = self.count
             self.future.set_exception(error)
 
     def release(self) -> None:
@@ -201,8 +204,8 @@ def positions_from(first: Position, count: int) -> tuple[Position, ...]:
 class Submitted(Struct, eq=False, gc=False):
     """A submitted record. Await it, any number of times, to get its position.
 
-    Awaiting raises the errors of `append`. Cancelling stops the wait but not the append. If no
-    record of a failed entry is awaited, asyncio logs that its exception was never retrieved.
+    Awaiting raises the errors of `append`. Cancelling stops the wait but not the append. If the
+    program never gets a record's error, from `await`, `result` or `exception`, `Log.close` raises.
     `asyncio.gather` accepts this object, but `asyncio.wait` needs `asyncio.ensure_future` of it.
     """
 
@@ -285,18 +288,13 @@ def after_one_iteration(position: Position) -> Generator[None, None, Position]:
 def awaited(future: asyncio.Future[Position], number: int) -> Generator[object, None, Position]:
     """Wait for a call's future and return the position of its record at index `number`."""
     if not future.done():
-        try:
-            # Shield the future: the call's other records have their own waiters.
-            yield from shielded(future).__await__()
-        except AppendError as error:
-            # Each waiter gets its own exception below, so that they do not share a traceback.
-            error.__traceback__ = None
-        except asyncio.CancelledError:
-            # The waiter cancelled, so do not log a later error as never retrieved.
-            future.add_done_callback(retrieve_error)
-            raise
+        # Do not cancel the future: the call's other records have their own waiters.
+        yield from wait_until_done(future).__await__()
     failure = future.exception()
+    if failure is not None and isinstance(future, SubmitFuture) and future.failed is not None:
+        future.failed.observe(number)
     if isinstance(failure, AppendError):
+        # Each waiter gets its own exception, so that they do not share a traceback.
         raise type(failure)(str(failure))
     offset, index = future.result()
     return tuple.__new__(Position, (offset, index + number))

@@ -8,7 +8,7 @@ from __future__ import annotations
 from collections.abc import Container, Sequence
 from typing import Protocol
 
-from corfu.client.appends.packing import AnyRecord, EntrySize, without
+from corfu.client.appends.packing import AnyRecord, EntrySize
 
 
 class AnyBuffer(Protocol):
@@ -30,9 +30,6 @@ class AnyBuffer(Protocol):
 
     def add(self, record: AnyRecord) -> int | None:
         """Add a record and return its index, or return None if it needs another buffer."""
-
-    def remove(self, indexes: Sequence[int]) -> bool:
-        """Remove the records at these indexes, which are sorted. Always returns True."""
 
 
 class RecordBuffer:
@@ -74,9 +71,3 @@ class RecordBuffer:
 
     def _has_id(self, stream: str | None) -> bool:
         return stream is None or stream in self._known
-
-    def remove(self, indexes: Sequence[int]) -> bool:
-        """See `AnyBuffer`."""
-        self.records = without(self.records, indexes)
-        self._size = EntrySize(self.records)
-        return True

@@ -6,7 +6,7 @@ from dataclasses import replace
 import pytest
 from msgspec import structs
 
-from corfu.errors import NotAppendedError, TooLargeError
+from corfu.errors import AppendError, NotAppendedError, TooLargeError
 from corfu.tools.lab.sim.machine.network import NetworkSettings
 from tests.sim.archive.cluster import archive_test, read
 
@@ -53,7 +53,7 @@ async def test_cancelled_ordered_batch_leaves_a_prefix(scenario, native_share, w
 
 @cluster_test
 async def test_close_waits_for_a_backlog_that_was_never_drained(scenario):
-    log = await open_ordered(scenario, queue_bytes_max=100_000, close_s=0.1)
+    log = await open_ordered(scenario, queue_bytes_max=100_000)
     submitted = [log.submit(bytes(50_000)) for _ in range(60)]
     await log.close()
     assert len(set(await asyncio.gather(*submitted))) == 60
@@ -63,7 +63,8 @@ async def test_close_waits_for_a_backlog_that_was_never_drained(scenario):
 async def test_close_with_a_timeout_does_not_wait_for_a_backlog(scenario):
     log = await open_ordered(scenario, queue_bytes_max=100_000)
     submitted = [log.submit(bytes(50_000)) for _ in range(60)]
-    await log.close(timeout=0.1)
+    with pytest.raises(AppendError, match="not confirmed"):
+        await log.close(timeout=0.1)
     *_, last = await asyncio.gather(*submitted, return_exceptions=True)
     assert isinstance(last, NotAppendedError)
 

@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 import pytest
 
 import corfu.sync
+from corfu.client.appends.unobserved import UnobservedFailures
 from corfu.errors import NotAppendedError, UsageError
 from corfu.messages import GetToken, Write
 from corfu.sync.futures import SubmittedBatch
@@ -102,9 +103,9 @@ def test_cancelled_record_is_withdrawn_until_it_is_in_an_entry(is_queued, cancel
             if is_queued:
                 await asyncio.sleep(0.01)
             assert futures[number].cancel()
-        # Cancelling a record that is in an entry only stops the wait.
-        assert first.cancel()
-        assert not concurrent.futures.wait([first, futures[cancelled[0]]], 0).not_done
+            assert futures[number].cancel()
+        assert not first.cancel()
+        assert concurrent.futures.wait([first, futures[cancelled[0]]], 0).not_done == {first}
         last = submit(b"last")
         await asyncio.sleep(0.01)
         released.set()
@@ -113,6 +114,7 @@ def test_cancelled_record_is_withdrawn_until_it_is_in_an_entry(is_queued, cancel
         stored = [record async for record in log.scan()]
         assert [each.data for each in stored] == [b"first", *(b"%d" % n for n in kept), b"last"]
         assert [futures[n].result(0) for n in kept] == [each.position for each in stored[1:-1]]
+        assert first.result(0) == stored[0].position
         for number in cancelled:
             with pytest.raises(concurrent.futures.CancelledError):
                 futures[number].result(0)
@@ -121,18 +123,16 @@ def test_cancelled_record_is_withdrawn_until_it_is_in_an_entry(is_queued, cancel
 
 
 @each_way
-def test_cancelled_record_of_a_retried_batch_precedes_later_records():
+def test_cancelled_large_record_is_withdrawn_from_the_queue():
     async def test(cluster, log):
-        async def lose_first(_to, message):
-            return DROP if isinstance(message, Write) and message.offset == 0 else None
-
-        cluster.script = lose_first
-        submit = submitting(log).to(None)
-        cancelled, other = submit(b"cancelled"), submit(b"other")
+        await log.stream("a").create()
+        submit, released = submitting(log).to("a"), hold(cluster, Write)
+        first = submit(b"first")
         await asyncio.sleep(0.01)
-        assert cancelled.cancel()
-        await outcomes([other, submit(b"later")])
-        assert [each.data async for each in log.scan()] == [b"cancelled", b"other", b"later"]
+        assert submit(bytes(2 << 20)).cancel()
+        released.set()
+        await outcomes([first, submit(b"last")])
+        assert [each.data async for each in log.stream("a").scan()] == [b"first", b"last"]
 
     run(test)
 
@@ -230,7 +230,7 @@ def test_room_counts_waiting_and_unfinished_records():
 
 
 @each_way
-def test_failure_is_reported_unless_every_future_was_checked(capsys):
+def test_failure_is_reported_unless_every_future_was_checked(caplog):
     async def test(cluster, log):
         submit = submitting(log).to(None)
         hold(cluster, GetToken)
@@ -240,7 +240,9 @@ def test_failure_is_reported_unless_every_future_was_checked(capsys):
             assert all(future.exception(0) for future in futures[:checked])
             del futures
             gc.collect(1)
-            assert ("never checked" in capsys.readouterr().err) == (checked == 1)
+            assert ("has not checked" in caplog.text) == (checked == 1)
+        with pytest.raises(NotAppendedError, match="1 submitted record is not confirmed"):
+            await log.close()
 
     run(test)
 
@@ -262,7 +264,7 @@ def test_futures_work_with_the_standard_library(tmp_path):
 
 
 def batch_of(count):
-    batch = SubmittedBatch(None, None, lambda _: None, lambda _: None)
+    batch = SubmittedBatch(None, None, lambda *_: False, UnobservedFailures(lambda: 0.0))
     batch.count = count
     return batch, [batch.future(index) for index in range(count)]
 
@@ -281,7 +283,7 @@ def test_wait_creates_no_result_and_no_list_of_callbacks():
     assert list(map(concurrent.futures.Future.result, futures)) == [(7, n) for n in range(1, 5)]
 
 
-@pytest.mark.parametrize("outcome", [Position(7, 0), NotAppendedError("refused"), None])
+@pytest.mark.parametrize("outcome", [Position(7, 0), NotAppendedError("refused")])
 def test_every_waiting_thread_is_woken_by_any_outcome(outcome):
     batch, futures = batch_of(50)
     with pytest.raises(TimeoutError):
@@ -292,7 +294,7 @@ def test_every_waiting_thread_is_woken_by_any_outcome(outcome):
         batch.complete(outcome)
         assert [len(each.result(10).done) for each in waits] == [50, 49]
         found = {type(each.exception(10) or each.result()) for each in results}
-    assert found == {type(outcome or concurrent.futures.CancelledError())}
+    assert found == {type(outcome)}
 
 
 @pytest.mark.more

@@ -111,10 +111,6 @@ def test_failure_of_a_submitted_record_is_noted_and_still_the_programs(spans: Sp
         return DROP if isinstance(message, GetToken) else None
 
     async def test(cluster: FakeCluster, log: LogClient) -> None:
-        overlooked: list[str] = []
-        asyncio.get_running_loop().set_exception_handler(
-            lambda _, told: overlooked.append(told["message"])
-        )
         trace_calls(log, "log", spans.provider)
         position = await log.append(b"x")
         (span,) = spans.take()
@@ -125,12 +121,15 @@ def test_failure_of_a_submitted_record_is_noted_and_still_the_programs(spans: Sp
             await awaited
         del awaited
         await asyncio.sleep(1)
-        assert overlooked == []
         log.submit(b"b", timeout=0.5)
         await asyncio.sleep(1)
-        assert overlooked == ["a submitted record failed, and nobody awaited it"]
+        log.submit(b"c", timeout=0.5)
+        late = log.submit(b"d", timeout=0.5)
+        late.add_done_callback(lambda done: done.exception())
+        with pytest.raises(NotAppendedError, match="2 submitted records are not confirmed"):
+            await log.close()
         found = spans.take()
-        assert [span.attributes["error.type"] for span in found] == ["NotAppendedError"] * 2
+        assert [span.attributes["error.type"] for span in found] == ["NotAppendedError"] * 3
 
     run(test)
 

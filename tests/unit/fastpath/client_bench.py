@@ -52,7 +52,7 @@ class World:
             resolve=lambda name, _deadline: self.resolving.append(name),
             compress=compress,
             in_loop=lambda: self.in_loop,
-            create_future=lambda: (self.loop or asyncio.get_running_loop()).create_future(),
+            create_future=lambda *_: (self.loop or asyncio.get_running_loop()).create_future(),
             clock=lambda: self.now,
             pump=lambda: self.woken.append(-1.0),
             wake=self.woken.append,

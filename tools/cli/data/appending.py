@@ -16,7 +16,7 @@ import click
 
 import corfu
 from corfu.client.appends.packing import Submitted
-from corfu.errors import AccessError, CorfuError, UsageError
+from corfu.errors import AccessError, AppendError, CorfuError, UsageError
 from corfu.runtime.standard_streams import read_blocking
 from corfu.tools.cli.common.failure import CommandError, Status, status_of
 from corfu.tools.cli.common.position_json import position_fields
@@ -31,6 +31,9 @@ PENDING_BYTES_MAX = 384 << 10
 
 _ITEM_BYTES = 32
 """Counted for each item beyond its length, so that the limit holds for empty lines too."""
+
+_INTERRUPTED_WAIT_S = 1.0
+"""Time that the submitted records get after Ctrl-C."""
 
 _SUBMIT_ITEMS = 128
 """Items submitted per iteration of the event loop.
@@ -109,16 +112,28 @@ async def append_records(
             except CommandError as error:
                 raise CommandError(f"{error}; {appended_text(totals)}", error.status) from error
             except asyncio.CancelledError:
-                # Closing waits for the submitted records, so that the totals include them.
-                try:
-                    await log.close()
-                    with suppress(CorfuError):
-                        await pipeline.confirm_all()
-                finally:
-                    click.echo(f"interrupted; {appended_text(totals)}", err=True)
+                await _close_interrupted(log, pipeline, totals)
                 raise
     totals.seconds = time.monotonic() - started_at
     return totals
+
+
+async def _close_interrupted(
+    log: corfu.Log, pipeline: AppendPipeline[Item], totals: Totals
+) -> None:
+    """Give the submitted records a moment to complete, and print how many have."""
+    try:
+        # The pipeline counts the failed records below.
+        with suppress(AppendError):
+            await log.close(timeout=_INTERRUPTED_WAIT_S)
+    finally:
+        with suppress(CorfuError):
+            await pipeline.confirm_all()
+        text = f"interrupted; {appended_text(totals)}"
+        if pipeline.failed:
+            verb = "is" if pipeline.failed == 1 else "are"
+            text += f"; {counted(pipeline.failed, 'later record')} {verb} not confirmed"
+        click.echo(text, err=True)
 
 
 def appended_text(totals: Totals) -> str:
@@ -143,6 +158,8 @@ class AppendPipeline(Generic[Item]):
         self._pending: deque[tuple[list[Item], int, list[Submitted]]] = deque()
         """The submitted items, their total length, and their results."""
         self._pending_bytes = 0
+        self.failed = 0
+        """The number of submitted items whose append has failed."""
 
     async def append_all(self, batches: AsyncIterator[list[Item]]) -> None:
         """Append all items.
@@ -229,13 +246,14 @@ class AppendPipeline(Generic[Item]):
         """Count the items before the first one that failed, and return its error."""
         failure = None
         while self._pending:
-            # Await every record, because asyncio logs a failure that nobody retrieves.
+            # Await every record, because closing the log raises any failure that is left.
             items, _, results = self._pending.popleft()
             for item, submitted in zip(items, results, strict=True):
                 try:
                     position = await submitted
                 except CorfuError as error:
                     failure = failure or error
+                    self.failed += 1
                 else:
                     self._totals.count(1, len(item), position, position)
         return failure

@@ -5,12 +5,11 @@ The whole log is read raw, because the checker takes an offset without records f
 
 from __future__ import annotations
 
-import asyncio
 import contextlib
 import random
-from collections.abc import AsyncGenerator, Iterable
+from collections.abc import AsyncGenerator, Coroutine, Iterable
 
-from corfu.client.appends.packing import chunks
+from corfu.client.appends.packing import Submitted, chunks
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import (
     AppendUnknownError,
@@ -146,13 +145,8 @@ class RecordedLog:
 
     async def _submit(self, record: bytes, timeout_s: float) -> Position:
         # Submit before draining, or a later call could overtake this one while it waits.
-        submitted = self.log.submit(record, timeout=timeout_s)
-        try:
-            await self.log.drain()
-        except asyncio.CancelledError:
-            # The history has an unknown outcome, so a later failure needs no report by asyncio.
-            submitted.add_done_callback(lambda done: done.exception())
-            raise
+        submitted = observed(self.log.submit(record, timeout=timeout_s))
+        await self.log.drain()
         return await submitted
 
     async def _append_labelled(
@@ -162,7 +156,8 @@ class RecordedLog:
             name, key, headers, time = labels[0]
             stream = self.log.stream(name)
             call = stream.append if self._numbers % 3 else stream.submit
-            return [await call(records[0], key=key, headers=headers, time=time, timeout=timeout_s)]
+            result = call(records[0], key=key, headers=headers, time=time, timeout=timeout_s)
+            return [await (result if isinstance(result, Coroutine) else observed(result))]
         made: list[bytes | NewRecord] = [
             self.log.stream(name).record(data, key=key, headers=headers, time=time)
             if name
@@ -427,3 +422,9 @@ async def _records_of(batches: AsyncGenerator[Iterable[Record], None]) -> _Recor
         async for batch in batches:
             for record in batch:
                 yield record
+
+
+def observed(submitted: Submitted) -> Submitted:
+    """Keep `close` from raising a record's failure if the wait for it is cancelled."""
+    submitted.add_done_callback(lambda done: done.exception())
+    return submitted

@@ -482,6 +482,7 @@ impl Client {
         while let Some(mut entry) =
             self.with(|appender| appender.pack(timestamp_us, bytes_target, &mut streams))?
         {
+            entry.calls.iter().for_each(|call| call.caller.set_records(call.count));
             // The codec releases the GIL, so it must run outside `with`. If it fails, the entry is
             // kept uncompressed, and the next `pump` sends it.
             let compressed = self.compress(py, &mut entry);
@@ -607,7 +608,10 @@ impl Client {
     fn abandon<'py>(&self, py: Python<'py>) -> PyResult<(Futures<'py>, Futures<'py>)> {
         self.open.store(false, Relaxed);
         let queued = self.appender.replace(Appender::fresh).queue.take_all();
-        let queued = queued.into_iter().map(|call| call.caller.released().future(py).cloned());
+        let queued = queued.into_iter().map(|call| {
+            call.caller.set_records(call.records.count());
+            call.caller.released().future(py).cloned()
+        });
         let lost = self.calls.take_lost();
         let lost = lost.iter().map(|call_state| call_state.future(py).cloned());
         let unresolved = std::mem::take(&mut *self.unresolved());

@@ -6,10 +6,11 @@
 
 use std::ffi::{CStr, c_void};
 use std::mem::{ManuallyDrop, take};
-use std::sync::atomic::{AtomicBool, Ordering::Relaxed};
+use std::sync::atomic::{AtomicBool, AtomicUsize, Ordering::Relaxed};
 use std::sync::{Arc, Mutex, OnceLock, PoisonError};
 
 use pyo3::ffi::{self, PyMethodDef, PyMethodDefPointer, PyObject};
+use pyo3::intern;
 use pyo3::prelude::*;
 use pyo3::sync::PyOnceLock;
 use pyo3::types::{PyBool, PyType};
@@ -26,7 +27,7 @@ type Outcome = (Py<PyAny>, usize);
 /// What all calls of a client share.
 pub struct CallContext {
     /// Creates a future of the log's event loop, whichever loop asks. asyncio then rejects an await
-    /// from another loop.
+    /// from another loop. With the argument `True`, it creates a `SubmitFuture`.
     pub create_future: Py<PyAny>,
     /// The calls that were dropped without a result, which happens only in a panic.
     lost: Mutex<Vec<Arc<CallState>>>,
@@ -60,15 +61,27 @@ pub struct CallState {
     last_position: Mutex<Option<Py<PyAny>>>,
     /// An `asyncio.Future[Position]`, set when the result is awaited or Python takes over the call.
     future: PyOnceLock<Py<PyAny>>,
+    /// The number of records of a call of `submit`, once it has left the queue.
+    records: AtomicUsize,
+    /// False if the call was created with a future, so that it has no `Submitted`.
+    is_submitted: bool,
     context: Arc<CallContext>,
     /// When the call's first record was submitted.
     pub began: f64,
 }
 
 impl CallState {
-    fn new(context: Arc<CallContext>, began: f64) -> Self {
-        let (outcome, future) = (OnceLock::new(), PyOnceLock::new());
-        Self { outcome, last_position: Mutex::default(), future, context, began }
+    fn new(context: Arc<CallContext>, began: f64, is_submitted: bool) -> Self {
+        let (outcome, future, records) = (OnceLock::new(), PyOnceLock::new(), AtomicUsize::new(1));
+        Self {
+            outcome,
+            last_position: Mutex::default(),
+            future,
+            records,
+            is_submitted,
+            context,
+            began,
+        }
     }
 
     /// Returns the position at `index` of the call's entry, which is at `offset`, or None with the
@@ -89,8 +102,14 @@ impl CallState {
 
     /// Returns the future, creating it if necessary.
     pub fn future<'py>(&self, py: Python<'py>) -> PyResult<&Bound<'py, PyAny>> {
-        let made = self.future.get_or_try_init(py, || self.context.create_future.call0(py))?;
-        Ok(made.bind(py))
+        let create = || self.context.create_future.call1(py, (true,));
+        let future = self.future.get_or_try_init(py, create)?.bind(py);
+        // Python counts the records of a failed call, but a handover may omit them.
+        let records = self.records.load(Relaxed);
+        if self.is_submitted && records > 1 {
+            future.setattr(intern!(py, "records"), records)?;
+        }
+        Ok(future)
     }
 }
 
@@ -103,9 +122,13 @@ pub struct Waiting {
 }
 
 impl Waiting {
-    /// Creates the handle for a call that starts now.
+    /// Creates the handle for a call of `submit` that starts now.
     pub fn new(context: &Arc<CallContext>, now: f64) -> Self {
-        let call_state = Arc::new(CallState::new(Arc::clone(context), now));
+        Self::of(CallState::new(Arc::clone(context), now, true))
+    }
+
+    fn of(call_state: CallState) -> Self {
+        let call_state = Arc::new(call_state);
         Self { call_state, is_released: false, condition: None }
     }
 
@@ -116,7 +139,7 @@ impl Waiting {
         py: Python<'_>,
         future: Py<PyAny>,
     ) -> Self {
-        let waiting = Self::new(context, now);
+        let waiting = Self::of(CallState::new(Arc::clone(context), now, false));
         // The state is new, so this cannot fail.
         let _ = waiting.call_state.future.set(py, future);
         waiting
@@ -125,6 +148,11 @@ impl Waiting {
     /// Returns when the call started.
     pub fn began(&self) -> f64 {
         self.call_state.began
+    }
+
+    /// Stores the number of the call's records, when it leaves the queue.
+    pub fn set_records(&self, records: usize) {
+        self.call_state.records.store(records, Relaxed);
     }
 
     /// Returns the result of `submit` for the call's record with index `number`.

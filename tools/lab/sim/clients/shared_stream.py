@@ -31,6 +31,7 @@ from corfu.tools.lab.sim.fault.client_processes import (
 )
 from corfu.tools.lab.sim.machine.randomness import generator
 from corfu.tools.lab.sim.world import World
+from corfu.tools.lab.workload.recorded_log import observed
 from corfu.tools.lab.workload.recorded_transactions import RecordedTransaction
 from corfu.transactional.stream_conditions import check_stream, checked_condition, open_stream
 from corfu.transactional.transaction_reads import UNCONTENDED_COMMITS_MIN
@@ -208,7 +209,9 @@ class SharedStreamWorkload:
             headers = self._headers() or {"padding": bytes(600)}
             with self._history.call(write := self._history.new_write("submit")):
                 stream = log.stream(STREAM)
-                await stream.submit(write.name, key=key, headers=headers, timeout=TIMEOUT_S)
+                await observed(
+                    stream.submit(write.name, key=key, headers=headers, timeout=TIMEOUT_S)
+                )
 
         await _concurrently(submit(self._rng.choice(_KEYS)), submit(key))
         # With further streams, the leader reaches its limit of marks.

@@ -100,12 +100,6 @@ impl RecordBuffer {
         Ok(self.push(record.py(), data, (label.stream != 0).then_some(&label)))
     }
 
-    fn remove(&self, indexes: Vec<usize>) -> bool {
-        let mut records = self.lock();
-        *records = records.without(&indexes);
-        true
-    }
-
     fn __traverse__(&self, visit: PyVisit<'_>) -> Result<(), PyTraverseError> {
         visit.call(&self.client)
     }

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import gc
 from pathlib import Path
-from typing import Any
 
 import pytest
 
@@ -86,38 +84,6 @@ def test_cancelled_wait_leaves_the_record_and_the_others_alone() -> None:
     run(test)
 
 
-@pytest.mark.more
-def test_error_after_a_cancelled_wait_is_not_reported_as_unobserved() -> None:
-    async def test(cluster: FakeCluster, log: LogClient) -> None:
-        async def no_chains(to: Address, message: Message) -> Message | Drop | None:
-            if isinstance(message, GetToken):
-                return Rejected(message.request, Epoch(1), Rejection.NO_CHAINS, "")
-            return None
-
-        cluster.script = no_chains
-        reported: list[object] = []
-        asyncio.get_running_loop().set_exception_handler(
-            lambda _, context: reported.append(context)
-        )
-
-        async def wait() -> None:
-            await log.submit(b"1", timeout=1)
-
-        waiting = asyncio.ensure_future(wait())
-        await asyncio.sleep(0.1)
-        waiting.cancel()
-        await asyncio.sleep(2)
-        gc.collect()
-        assert reported == []
-        # The failure of a record that was never awaited is reported.
-        log.submit(b"2", timeout=1)
-        await asyncio.sleep(2)
-        gc.collect()
-        assert len(reported) == 1
-
-    run(test)
-
-
 def test_timeout_of_a_later_record_is_its_own() -> None:
     """Records share a deadline only if they were submitted shortly after one another."""
 
@@ -191,7 +157,8 @@ def test_drain_ends_when_the_log_is_closed() -> None:
         submitted = log.submit(bytes(2000))
         draining = asyncio.ensure_future(log.drain())
         await asyncio.sleep(0.01)
-        await log.close(timeout=0.1)
+        with pytest.raises(NotAppendedError, match="not confirmed"):
+            await log.close(timeout=0.1)
         with pytest.raises(NotAppendedError, match="closed"):
             await submitted
         async with asyncio.timeout(1):
@@ -229,26 +196,3 @@ def test_blocking_log_gives_futures(tmp_path: Path) -> None:
         log.drain()
         positions = [future.result(timeout=10) for future in futures]
         assert positions == sorted(positions)
-
-
-@pytest.mark.more
-def test_unretrieved_failure_of_a_future_is_printed_once(
-    tmp_path: Path, capsys: pytest.CaptureFixture[str]
-) -> None:
-    number: Any = 7
-    with corfu.sync.local(tmp_path / "log") as log:
-        seen = [log.submit(number) for _ in range(2)]
-        with pytest.raises(UsageError):
-            seen[0].result(timeout=10)
-        assert isinstance(seen[1].exception(timeout=10), UsageError)
-        del seen
-        gc.collect()
-        assert capsys.readouterr().err == ""
-        for _ in range(2):
-            log.submit(number)
-        log.append(b"behind them")
-        gc.collect()
-    (line,) = capsys.readouterr().err.splitlines()
-    assert line.startswith(
-        "corfu: a submitted record failed, and its future was never checked: a r"
-    )
