@@ -140,7 +140,6 @@ from .handlers.guarded import GuardedHandler
 from .handlers.history_bounds import HistoryBoundsHandler
 from .handlers.limits import limit_usage
 from .handlers.maintenance import MaintenanceHandler
-from .handlers.mirrors import MirrorHandler
 from .handlers.network import NetworkHandler
 from .handlers.open_tokens import OpenGrant
 from .handlers.outdated_state import OutdatedStateGuard, is_from_later_layout
@@ -351,7 +350,6 @@ class ReplicaCore:
             **QueueCallHandler(self.directory_handler, self.timers, lambda: self.leads).handlers,
             **self.archive_handler.handlers,
             **self.tenant_handler.handlers,
-            **MirrorHandler(self, self._out, self.directory_handler).handlers,
             **self._gateway_reports.handlers,
             **self._server_ids.handlers,
             **HistoryBoundsHandler(

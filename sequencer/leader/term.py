@@ -29,7 +29,6 @@ from corfu.sequencer.events import (
     MaintenanceChanged,
     MaintenanceRequested,
     RetentionRequested,
-    SkipRequested,
     StateChanged,
     TermEvent,
     TrimRequested,
@@ -269,8 +268,6 @@ class EpochRunner:
             self._wakeup.clear()
             if context.core.directory.has_archive and not self._has_archive:
                 return "the archive is on"
-            if self._reconfigurator.is_skip_due:
-                return "a promotion skips offsets"
             for unit in (u for u in self._units if u in attached or u.id in self._read_only):
                 reason = self._needs_epoch(unit)
                 if reason is not None:
@@ -473,9 +470,6 @@ class LeaderTerm:
                 self._archive.handle(request, sender)
             case UpgradeRequested():
                 self._begin_upgrade()
-            case SkipRequested(until):
-                self._reconfigurator.skip_until = max(self._reconfigurator.skip_until, until)
-                self._wakeup.set()
             case GroupScanRequested(groups, tail):
                 self._group_scanner.scan_for_report(groups, tail)
 

@@ -67,7 +67,6 @@ class Kind(enum.IntEnum):
     HISTORY = 36
     REMOVED_INTERNAL = 40
     DELETED_TOPIC = 41
-    COPY = 45
 
 
 _LIMITS = {

@@ -3,7 +3,7 @@
 import asyncio
 
 from corfu.tools.backup.catalog import read_catalog
-from corfu.tools.backup.plan import Planner, first_offset_after
+from corfu.tools.backup.plan import Planner
 from corfu.tools.backup.restore import Restorer
 from corfu.tools.backup.selection import Selector
 from corfu.tools.backup.writer import BackupSettings, BackupWriter
@@ -69,7 +69,5 @@ class Restored(ArchiveScenario):
     async def _restore(self, now, offset, time):
         await asyncio.sleep(now)
         self.plan, _, self.warnings = await select(self.store, offset=offset, time=time)
-        points = (await read_catalog(self.store)).points()
-        self.first_offset = first_offset_after(points, self.loop.now)
-        restorer = Restorer(self.store, self.plan, self.first_offset, ignore)
+        restorer = Restorer(self.store, self.plan, ignore)
         self.bootstrap = await restore_into(self, self.archivers, restorer)
