@@ -14,7 +14,8 @@ from pathlib import Path
 ROOT = Path(__file__).parents[1]
 
 SPECIFICATIONS = tuple(
-    f"tests/exhaustive/test_{model}.py" for model in ("open_tokens", "retained", "stream_removal")
+    f"tests/exhaustive/test_{model}.py"
+    for model in ("open_tokens", "predecessors", "retained", "stream_removal")
 )
 """The tests of models that run no production code. They count for no rule."""
 

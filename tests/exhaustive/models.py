@@ -10,6 +10,7 @@ from . import (
     membership,
     open_tokens,
     paxos,
+    predecessors,
     queues,
     replication_factor,
     restriping,
@@ -27,6 +28,7 @@ def models() -> dict[str, Model]:
     """Return all models by name."""
     kinds = (
         paxos,
+        predecessors,
         chain,
         fan_out,
         consumers,

@@ -21,6 +21,7 @@ from .open_tokens import OPEN_TOKEN_BUGS
 from .planted_chain import CHAIN_BUGS
 from .planted_paxos import PAXOS_BUGS
 from .planting import Patch
+from .predecessors import PREDECESSOR_BUGS
 from .queues import QUEUE_BUGS
 from .replication_factor import COPIES_BUGS
 from .restriping import RESTRIPING_BUGS
@@ -90,5 +91,6 @@ PLANTED = {
         | UNSEALED_CHAIN_BUGS
         | QUEUE_BUGS
         | KEY_SHARED_BUGS
+        | PREDECESSOR_BUGS
     ).items()
 }

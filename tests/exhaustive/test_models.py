@@ -12,6 +12,7 @@ from . import (
     key_shared,
     membership,
     open_tokens,
+    predecessors,
     queues,
     replication_factor,
     restriping,
@@ -115,6 +116,7 @@ def test_models_are_all_explored_by_more_than_a_million_states() -> None:
     apart |= queues.models() | key_shared.models()
     apart |= membership.models() | replication_factor.models() | stream_removal.models()
     apart |= trimmed.models() | restriping.models()
+    apart |= predecessors.models()
     apart |= open_tokens.models() | retained.models() | bounds.models() | unsealed_chains.models()
     assert EXHAUSTED.keys() | BOUNDED.keys() == models().keys() - apart.keys()
     assert sum(EXHAUSTED.values()) + sum(BOUNDED.values()) > 1_000_000
