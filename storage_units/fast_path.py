@@ -175,6 +175,7 @@ class UnitFastPath:
             start=max(readable_from, unit_state.closed_until) if may_store else OFFSET_MAX,
             readable_from=readable_from,
             other_commit=store.other_commit,
+            awaited=store.awaited,
         )
         self._unit.scans_queued = context.scheduler.has_scans
         self._set_commit_file()

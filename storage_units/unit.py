@@ -95,6 +95,7 @@ from .handlers.last_match import read_last
 from .handlers.layouts import send_layout
 from .handlers.loads import ReadCached, RecordLoader
 from .handlers.notices import NoticeHandler
+from .handlers.predecessor_waits import PredecessorWaits
 from .handlers.reads import FilteredReadHandler, ReadHandler
 from .handlers.retained import report_retained
 from .handlers.token_queries import TokenQuerier
@@ -180,7 +181,8 @@ class StorageUnit:
         self._notices = NoticeHandler(
             context, self._copier, parts.Confirmations(), parts.EarlyNotices()
         )
-        self._writes = WriteHandler(context, self._notices)
+        self._waits = PredecessorWaits(context, timers)
+        self._writes = WriteHandler(context, self._notices, self._waits)
         self._fills = FillHandler(context, self._copier, self._notices)
         self._reads = ReadHandler(context, parts.ParkedReads(), timers)
         self._tokens = TokenQuerier(context, self._copier.new_request, timers)
@@ -438,7 +440,9 @@ class StorageUnit:
         self._store.release_committed()
 
     def _finish_event(self, effects: list[Effect], now: float) -> list[Effect]:
-        """Finish an event: wake waiting Reads, and put a `Persist` first if it appended."""
+        """Finish an event: resume waiting requests, and put a `Persist` first if it appended."""
+        if self._store.arrived:
+            effects += self._waits.resume_ready(now)
         damage = self._store.damage
         for line in damage.log_lines:
             self._context.log(line)
@@ -484,6 +488,7 @@ class StorageUnit:
 
     def _on_seal(self, now: float) -> None:
         self._copier.cancel_all()
+        self._waits.cancel_all()
         self._notices.on_seal()
         self._tokens.on_seal()
         self._reads.expire_below(OFFSET_MAX, now)

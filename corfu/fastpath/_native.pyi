@@ -588,6 +588,7 @@ class Unit:
         start: int,
         readable_from: int,
         other_commit: int,
+        awaited: set[Offset],
     ) -> None: ...
     def commit_to(
         self,

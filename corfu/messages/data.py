@@ -457,6 +457,8 @@ class Reason(enum.IntEnum):
     """The unit's epoch is older than one it was sealed at before: its folder is a stale copy."""
     RESTARTED = 16
     """The request was addressed to an earlier process of this unit."""
+    NO_PREDECESSOR = 17
+    """The offset of the entry's predecessor is junk, trimmed or lost at the head."""
 
 
 @numbered(13, reply=True)

@@ -8,10 +8,12 @@ forwards entries; `NoticeHandler` sends the messages that are due once they are 
 from __future__ import annotations
 
 from collections.abc import Mapping
+from functools import partial
 
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.core.effects import Effect, Send
 from corfu.formats.disk_reserve import reserve_of
+from corfu.formats.entry_ids import predecessor_distance, predecessor_of
 from corfu.messages import (
     Deliver,
     FanOutWrite,
@@ -23,18 +25,23 @@ from corfu.messages import (
     Written,
 )
 from corfu.storage_units.storage.index import EntryName, StoredEntry, entry_digest
+from corfu.storage_units.storage.predecessors import missing_predecessor
 from corfu.storage_units.storage.state import ChainPosition
 from corfu.storage_units.storage.tentative import ConfirmTo, TentativeEntry
 from corfu.types import JUNK_ID, OFFSET_MAX, Address, Offset, State
 
 from .context import UnitContext
 from .notices import NoticeHandler
+from .predecessor_waits import PredecessorWaits
 
 
 class WriteHandler:
     """Stores and replicates the entries of Write, FanOutWrite, Offer, Deliver and Forward."""
 
-    def __init__(self, context: UnitContext, notices: NoticeHandler) -> None:
+    def __init__(
+        self, context: UnitContext, notices: NoticeHandler, waits: PredecessorWaits
+    ) -> None:
+        self._waits = waits
         self._context = context
         self._notices = notices
         self.is_disk_full = False
@@ -69,6 +76,8 @@ class WriteHandler:
         # could get junk as the result, and have its entry stored later.
         if offset < unit_state.layout.first_offset:
             return context.refuse(message, Reason.BELOW_FIRST_OFFSET, sender)
+        if not _has_valid_predecessor(message, position, unit_state.layout.first_offset):
+            return context.refuse(message, Reason.MALFORMED, sender)
         context.raise_window_end(message.window_end)
         # Rule `window-end`: one stray offset would become the local tail, and make it look as if
         # the sequencer had lost its state.
@@ -83,6 +92,10 @@ class WriteHandler:
         store = context.store
         match store.state_at_head(offset):
             case State.EMPTY:
+                predecessor = predecessor_of(message.entry_id, offset)
+                if predecessor is not None and store.state_at_head(predecessor) is not State.DATA:
+                    assert isinstance(message, Write)
+                    return self._wait_or_refuse(message, predecessor, sender, now)
                 reason = self._cannot_store(message.entry, at_head=True)
                 if reason is not None:
                     return context.refuse(message, reason, sender)
@@ -114,6 +127,22 @@ class WriteHandler:
                 # The damaged record may have been acknowledged, so nothing is stored or forwarded
                 # until it is repaired or settled.
                 return context.refuse(message, Reason.DAMAGED, sender)
+
+    def _wait_or_refuse(
+        self, message: Write, predecessor: Offset, sender: Address, now: float
+    ) -> list[Effect]:
+        """Handle a Write whose predecessor the head lacks: rule `stored-after-predecessor`.
+
+        A trimmed or lost offset may have held junk. After a refusal, the client settles its offset.
+        """
+        match self._context.store.state_at_head(predecessor):
+            case State.EMPTY:
+                resume = partial(self.write, message, sender)
+                return self._waits.add(message, sender, predecessor, resume, now)
+            case State.DAMAGED:
+                return self._context.refuse(message, Reason.DAMAGED, sender)
+            case _:
+                return self._context.refuse(message, Reason.NO_PREDECESSOR, sender)
 
     def offer(self, message: Offer, sender: Address, now: float) -> list[Effect]:
         """Handle an Offer: an entry sent directly by its client, before the head has decided.
@@ -242,6 +271,11 @@ class WriteHandler:
             tentative.offered and not _is_same_entry(tentative.name, message)
         ):
             return self._repeated_forward(message, tentative, position)
+        predecessor = missing_predecessor(store, offset, message.entry_id)
+        if predecessor is not None and store.state(offset) in (State.EMPTY, State.DAMAGED):
+            # Rule `stored-after-predecessor`: this unit may become the head.
+            resume = partial(self.forward, message, sender)
+            return self._waits.add(message, client, predecessor, resume, now)
         durable_above = message.durable_above or self._notices.early_notices.take(
             offset, message.entry_id
         )
@@ -387,6 +421,22 @@ class WriteHandler:
 
 def _within_limits(offset: Offset, entry: bytes) -> bool:
     return offset < OFFSET_MAX and len(entry) <= ENTRY_BYTES_MAX
+
+
+def _has_valid_predecessor(
+    message: Write | FanOutWrite | Offer, position: ChainPosition, first_offset: Offset
+) -> bool:
+    """Return True if an entry names no predecessor, or is a Write after one of its chain and epoch.
+
+    The units of a fan-out write store the entry without waiting for the head's check.
+    """
+    distance = predecessor_distance(message.entry_id)
+    if not distance:
+        return True
+    predecessor = Offset(message.offset - distance)
+    return (
+        isinstance(message, Write) and predecessor >= first_offset and position.holds(predecessor)
+    )
 
 
 def _is_same_entry(name: EntryName, message: Forward | Offer) -> bool:

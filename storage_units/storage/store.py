@@ -8,6 +8,7 @@ until then.
 from __future__ import annotations
 
 import itertools
+from collections import deque
 from collections.abc import Iterable, Sequence
 from types import ModuleType
 
@@ -125,6 +126,10 @@ class Store:
         """True if a record was appended since the owner last reset this flag."""
         self.fresh: list[Range] = []
         """Ranges stored since the owner last cleared this list, used to wake parked reads."""
+        self.awaited: set[Offset] = set()
+        """The offsets for which requests wait, as those of their entries' predecessors."""
+        self.arrived: deque[Offset] = deque()
+        """The awaited offsets that have got a record. The owner removes them."""
         self.other_commit = -1
         """Commit number of the latest junk, seal, trim or other control record."""
         self._closed_recorded = unit_state.closed_until
@@ -596,6 +601,8 @@ class Store:
         if self.index.set(offset, cell):
             self.files.replaced()
             self.tentative.drop(offset)
+        if offset in self.awaited:
+            self.arrived.append(offset)
         if self.damage.offsets:
             dropped = self.damage.drop(offset)
             self.damage.repaired += dropped

@@ -10,9 +10,13 @@ pub fn name_predecessor(id: &mut [u8; 16], distance: u16) {
     id[MARKER].copy_from_slice(&HAS_PREDECESSOR);
 }
 
+/// Returns the distance to the predecessor that an id names, or 0 if it names none.
+pub fn predecessor_distance(id: &[u8; 16]) -> u64 {
+    let distance = u16::from_be_bytes([id[DISTANCE.start], id[DISTANCE.start + 1]]);
+    if id[MARKER] == HAS_PREDECESSOR { distance.into() } else { 0 }
+}
+
 /// Returns the offset of the predecessor of the entry at `offset`, or None if it names none.
 pub fn predecessor_of(id: &[u8; 16], offset: u64) -> Option<u64> {
-    let distance = u16::from_be_bytes([id[DISTANCE.start], id[DISTANCE.start + 1]]);
-    let is_named = id[MARKER] == HAS_PREDECESSOR && distance > 0;
-    offset.checked_sub(distance.into()).filter(|_| is_named)
+    offset.checked_sub(predecessor_distance(id)).filter(|predecessor| *predecessor < offset)
 }

@@ -89,6 +89,7 @@ def test_chains_are_alike_where_no_bug_is_planted(planted: ModuleType) -> None:
         "offered-entry-stored",
         "shown-before-the-commit",
         "shown-below-a-mark",
+        "stored-before-predecessor",
         "stored-below-a-mark",
         "told-before-the-commit",
     ],

@@ -26,6 +26,7 @@ from tests.filtering import entry_of
 from tests.size import some
 from tests.unit.fastpath.unit_pair import (
     ADDRESSES,
+    DISTANCES,
     KINDS,
     NUMBERS,
     OFFSETS,
@@ -56,11 +57,12 @@ STEPS = st.tuples(*map(st.sampled_from, (KINDS, ADDRESSES, NUMBERS, SIZES)))
     steps=st.lists(STEPS, min_size=20, max_size=100),
     parallel=st.booleans(),
     chains=st.integers(1, 2),
+    distances=st.tuples(*[st.sampled_from(DISTANCES)] * len(OFFSETS)),
 )
 def test_chain_with_the_fast_path_is_like_one_without(
-    fast_path: ModuleType, steps: list[Step], *, parallel: bool, chains: int
+    fast_path: ModuleType, steps: list[Step], *, parallel: bool, chains: int, distances
 ) -> None:
-    Pair(fast_path, parallel=parallel, chains=chains).run(steps)
+    Pair(fast_path, parallel=parallel, chains=chains, distances=distances).run(steps)
 
 
 @pytest.mark.sized
@@ -69,9 +71,11 @@ def test_long_run_of_both_chains_is_alike(fast_path: ModuleType, seed: int) -> N
     run_pair(fast_path, seed)
 
 
+@pytest.mark.parametrize("distance", [0, 1])
 @pytest.mark.parametrize("parallel", [False, True])
-def test_common_case_never_reaches_python(fast_path: ModuleType, *, parallel: bool) -> None:
-    pair = Pair(fast_path, parallel=parallel, chains=1)
+def test_common_case_never_reaches_python(fast_path, parallel, distance):
+    distances = [min(offset, distance) for offset in OFFSETS]
+    pair = Pair(fast_path, parallel=parallel, chains=1, distances=distances)
     before = _taken(pair)
     for offset in OFFSETS:
         pair.step("write", offset)
@@ -87,6 +91,16 @@ def test_common_case_never_reaches_python(fast_path: ModuleType, *, parallel: bo
     pair.step("fill", 0, len(OFFSETS))
     _settle(pair)
     assert _taken(pair) == [(taken + 1, left) for taken, left in before]
+
+
+def test_only_waiting_and_awaited_entries_reach_python(fast_path):
+    pair = Pair(fast_path, parallel=True, chains=1, distances=(0, 1, 0, 1, 1, 0, 0, 0))
+    declined = []
+    for offset in (3, 0, 1, 2, 4):
+        before = _taken(pair)[0][1]
+        pair.step("write", offset)
+        declined.append(_taken(pair)[0][1] - before)
+    assert declined == [1, 0, 0, 1, 0]
 
 
 def test_fan_out_write_never_reaches_python(fast_path: ModuleType) -> None:

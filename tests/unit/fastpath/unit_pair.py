@@ -9,11 +9,12 @@ from types import ModuleType
 from msgspec.structs import replace
 
 from corfu.core.effects import Effect, Fetch, Send
+from corfu.formats.entry_ids import with_predecessor
 from corfu.journal.execute import execute_all
 from corfu.journal.recovery import allocate_spares
 from corfu.messages import Deliver, Durable, FanOutWrite, Message, Offer, Read, Write
 from corfu.ports import DiskOperation
-from corfu.types import Address, Epoch, Incarnation, Offset, RequestId
+from corfu.types import Address, EntryId, Epoch, Incarnation, Offset, RequestId
 from tests.unit.storage_units.unit_bench import (
     CLIENT,
     LEADER,
@@ -88,6 +89,7 @@ class Process:
             [(store.memory.entry(offset), store.memory.pending(offset)) for offset in OFFSETS],
             store.memory.uncommitted_bytes,
             store.unit_state,
+            store.awaited,
             store.files._unindexed,
             store.journal.commits_needed,
         )
@@ -125,6 +127,8 @@ KINDS = (
 
 ADDRESSES, NUMBERS, SIZES = range(8), (1, 1, 1, 2), (0, 5, 900, 5000)
 
+DISTANCES = (0, 0, 1, 2, 2)
+
 Step = tuple[str, int, int, int]
 """An action, its offset or message index, and the number and size of an entry."""
 
@@ -133,8 +137,16 @@ class Pair:
     """Two copies of one chain, one with the fast path and one without."""
 
     def __init__(
-        self, fast_path: ModuleType, *, parallel: bool, chains: int, parallel_bytes: int = 0
+        self,
+        fast_path: ModuleType,
+        *,
+        parallel: bool,
+        chains: int,
+        parallel_bytes: int = 0,
+        distances: Sequence[int] = (0,) * len(OFFSETS),
     ) -> None:
+        """`distances` has, for each offset, the distance to the predecessor of its entries."""
+
         class NativeBench(Bench):
             native = fast_path
 
@@ -144,6 +156,7 @@ class Pair:
             number: [Process(kind.fresh(number, own)) for kind in kinds] for number in (1, 2, 3)
         }
         self._chains = chains
+        self._distances = distances
         self._epoch = self._first = self._closed = self._trim = 0
         self._flying: list[tuple[int, tuple[Message, ...], Address]] = []
         self._writes: dict[tuple[int, int, int], Write] = {}
@@ -172,7 +185,7 @@ class Pair:
             self._left(unit, [process.commit() for process in self.units[unit]])
         elif name == "notice":
             # The notice may precede its entry, or name one that never arrives.
-            unit, noted = 2 + place % 2, ((Offset(place), entry_id(number)),)
+            unit, noted = 2 + place % 2, ((Offset(place), self._entry_id(place, number)),)
             notice = Durable(request(), Epoch(self._epoch), Offset(place), noted)
             self.give(unit, notice, unit_value(unit - 1).address)
         elif name in ("read", "park", "reread"):
@@ -243,8 +256,12 @@ class Pair:
         # A retransmission reuses the request id of the first attempt.
         key = offset, number, self._epoch
         if key not in self._writes:
-            self._writes[key] = write(offset, number, self._epoch, bytes([number]) * size)
+            message = write(offset, number, self._epoch, bytes([number]) * size)
+            self._writes[key] = replace(message, entry_id=self._entry_id(offset, number))
         return self._writes[key]
+
+    def _entry_id(self, offset: int, number: int) -> EntryId:
+        return with_predecessor(entry_id(number), self._distances[offset])
 
     def _advance(self) -> None:
         self._epoch += 1
@@ -271,4 +288,5 @@ def run_pair(fast_path: ModuleType, seed: int) -> None:
         (rng.choice(KINDS), rng.choice(ADDRESSES), rng.choice(NUMBERS), rng.choice(SIZES))
         for _ in range(count)
     ]
-    Pair(fast_path, parallel=parallel, chains=chains).run(steps)
+    distances = [rng.choice(DISTANCES) if seed % 2 else 0 for _ in OFFSETS]
+    Pair(fast_path, parallel=parallel, chains=chains, distances=distances).run(steps)

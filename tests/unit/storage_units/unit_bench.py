@@ -13,6 +13,7 @@ from msgspec.structs import replace
 from corfu import codec
 from corfu.cluster.layout import Layout, Leader, Replica, Segment, Unit
 from corfu.core.effects import Effect, Fetch, Persist, Send, SendEncoded
+from corfu.formats.entry_ids import with_predecessor
 from corfu.journal.execute import execute_all
 from corfu.journal.recovery import allocate_spares
 from corfu.messages import (
@@ -113,6 +114,12 @@ def write(offset: int, number: int, epoch: int = 1, entry: bytes | None = None) 
         WINDOW_END,
         b"entry %d" % number if entry is None else entry,
     )
+
+
+def successor(offset: int, predecessor: int, epoch: int = 1, entry: bytes | None = None) -> Write:
+    """Return the Write of an entry that names a predecessor."""
+    message = write(offset, offset + 1, epoch, entry)
+    return replace(message, entry_id=with_predecessor(message.entry_id, offset - predecessor))
 
 
 def fill(start: int, end: int | None = None, epoch: int = 1, *, only: bool = False) -> Fill:

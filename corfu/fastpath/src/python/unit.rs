@@ -1,5 +1,6 @@
 //! Bindings of the storage unit's fast-path handler.
 
+use std::collections::BTreeSet;
 use std::fs::File;
 use std::os::fd::{FromRawFd, OwnedFd};
 use std::sync::Arc;
@@ -119,7 +120,7 @@ impl Unit {
     }
 
     /// Enables the fast path, given the unit's state and its `ChainPosition` in the open segment.
-    #[pyo3(signature = (state, chain_position, *, start, readable_from, other_commit))]
+    #[pyo3(signature = (state, chain_position, *, start, readable_from, other_commit, awaited))]
     fn open(
         &self,
         state: UnitState,
@@ -127,6 +128,7 @@ impl Unit {
         start: u64,
         readable_from: u64,
         other_commit: i64,
+        awaited: BTreeSet<u64>,
     ) -> PyResult<()> {
         let neighbour = |name| -> PyResult<_> {
             let address = chain_position.getattr(name)?;
@@ -150,6 +152,7 @@ impl Unit {
         self.0.with(|unit| {
             unit.chain_position = Some(chain_position);
             unit.window_end = state.window_end;
+            unit.awaited = awaited;
         });
         Ok(())
     }

@@ -1,11 +1,12 @@
 //! The fast-path handler of a storage unit: the common cases of `writes.py`, `fills.py` and
 //! `reads.py` in `storage_units/`. Python handles all other cases.
 
-use std::collections::VecDeque;
+use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::net::SocketAddr;
 
 use crate::entry::ENTRY_BYTES_MAX;
+use crate::entry_ids::{predecessor_distance, predecessor_of};
 use crate::link::data_messages::{
     DELIVER, DURABLE, DurableEntry, FAN_OUT_WRITE, FILL, FILL_LIST, FORWARD, Forward,
     NOTICE_ENTRIES_MAX, OFFER, OFFSET_MAX, READ, READ_FILTERED, READ_PARTIAL, Read, WRITE, Write,
@@ -93,7 +94,16 @@ impl IncomingEntry {
         let head = message.head;
         let in_chain =
             chain_position.holds(head.offset) && head.offset >= chain_position.first_offset;
-        let eligible = in_chain && entry_id != JUNK_ID && entry.len() <= ENTRY_BYTES_MAX;
+        let has_valid_predecessor = predecessor_distance(&entry_id) == 0
+            || matches!(head.kind, WRITE | FORWARD)
+                && predecessor_of(&entry_id, head.offset).is_some_and(|predecessor| {
+                    predecessor >= chain_position.first_offset.max(chain_position.readable_from)
+                        && predecessor % chain_position.step == chain_position.residue
+                });
+        let eligible = in_chain
+            && has_valid_predecessor
+            && entry_id != JUNK_ID
+            && entry.len() <= ENTRY_BYTES_MAX;
         eligible.then(|| Self {
             head: *head,
             client,
@@ -185,6 +195,9 @@ pub struct Unit {
     pub chain_position: Option<ChainPosition>,
     /// Offsets at or above this are refused.
     pub window_end: u64,
+    /// The offsets for which requests wait in Python. Only Python stores them, and then resumes
+    /// those requests.
+    pub awaited: BTreeSet<u64>,
     /// The unit's stored state.
     pub store: Store,
     /// The journal file whose commits this handler starts. If it is None, Python starts all
@@ -299,6 +312,7 @@ impl Unit {
         Self {
             chain_position: None,
             window_end: 0,
+            awaited: BTreeSet::new(),
             store,
             file: None,
             python_batch: None,
@@ -954,7 +968,17 @@ impl Unit {
     }
 
     fn can_store(&self, incoming: &IncomingEntry) -> Option<()> {
-        let length = incoming.stored.name.length;
+        let (offset, name) = (incoming.head.offset, &incoming.stored.name);
+        // Rule `stored-after-predecessor`. A head has no tentative entry of its own epoch.
+        let has_predecessor = predecessor_of(&name.entry_id, offset).is_none_or(|predecessor| {
+            matches!(self.store.cell(predecessor) & STATE_MASK, DATA | TENTATIVE)
+        });
+        if !(has_predecessor || planted("stored-before-predecessor"))
+            || self.awaited.contains(&offset)
+        {
+            return None;
+        }
+        let length = name.length;
         let backlog = self.store.memory.with(|memory| memory.uncommitted_bytes);
         let admitted = backlog == 0 || backlog + length <= self.settings.backlog_bytes_max;
         (admitted && self.store.has_room(length as usize)).then_some(())
