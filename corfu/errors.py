@@ -10,7 +10,7 @@ from __future__ import annotations
 
 from typing import Literal
 
-from corfu.types import Offset, Position
+from corfu.types import Offset
 
 Outcome = Literal["not_applied", "unknown"]
 
@@ -177,15 +177,7 @@ class LostError(LogStateError):
 
 
 class AppendError(CorfuError):
-    """An append failed, or its outcome is unknown.
-
-    A large call is appended entry by entry, in order. `appended` holds the positions of the call's
-    records that were appended before the failure.
-    """
-
-    def __init__(self, text: str, appended: tuple[Position, ...] = ()) -> None:
-        super().__init__(text)
-        self.appended = appended
+    """An append failed, or its outcome is unknown. The outcome applies to all its records."""
 
 
 class NotAppendedError(AppendError):

@@ -217,24 +217,20 @@ class Log(abc.ABC):
         unchanged_since: int | None = None,
         timeout: float | None = None,
     ) -> list[Position]:
-        """Append records in order, and return their positions.
+        """Append records atomically and in order, and return their positions.
 
-        Records that fit in one entry (1 MiB, and 64 KB of keys and headers) are appended
-        atomically. A larger call is appended entry by entry, in order. If it fails, the error's
-        `appended` attribute holds the positions of the records before the entry that failed.
+        Each record is bytes, a str or a value returned by `Stream.record`. A call may have 16 MiB
+        of data, 16 MiB of keys and headers, and 200,000 records. One that exceeds an entry (1 MiB,
+        or 64 KB of keys and headers) may have 64 streams. To load more, use `submit`.
 
-        Each record is bytes, a str or a value returned by `Stream.record`. A call with records of
-        several streams is always atomic, so it must fit in one entry, or else in a large append
-        of 16 MiB and 4,096 records.
-
-        With `unchanged_since`, the call is atomic too, and the condition of `Stream.append` must
-        hold for every record. For a condition on only some of them, use `Transaction.append`.
+        With `unchanged_since`, the condition of `Stream.append` must hold for every record. For a
+        condition on only some of them, use `Transaction.append`.
 
         Raises:
             ChangedError: The condition does not hold. Nothing was appended.
-            UsageError: The records belong to several streams and exceed these limits.
-            NotAppendedError: The remaining records are not in the log.
-            AppendUnknownError: The records of one entry may be in the log. Later records are not.
+            TooLargeError: The records exceed these limits. Nothing was appended.
+            NotAppendedError: None of the records is in the log, and none will be.
+            AppendUnknownError: Either all of the records may be in the log, or none.
         """
         deadline = self.internals.deadline(timeout, writes=True)
         # Validate all records before packing any, so that an invalid one fails only this call.

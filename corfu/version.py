@@ -29,6 +29,11 @@ def is_too_old(version: str | None) -> bool:
     return release is not None and release < OLDEST_RELEASE
 
 
+def is_previous_release(version: str | None) -> bool:
+    """Return True if a package version is known to be of `OLDEST_RELEASE`."""
+    return release_of(version) == OLDEST_RELEASE
+
+
 @cache
 def installed_version() -> str:
     """Return the package's version, or `UNKNOWN_VERSION` if the sources are run uninstalled.

@@ -31,6 +31,7 @@ from corfu.messages import (
     CONSUMER_HOLDS_COUNTER,
     FEATURE_RELAY,
     FEATURE_RELAY_IF,
+    FEATURE_RELEASE_0_7,
     MOVING_COUNTER,
     REPLICA_LAG_COUNTER,
     REQUIRED_COPIES_COUNTER,
@@ -832,6 +833,8 @@ class ReplicaCore:
 
     def _on_get_features(self, message: GetFeatures, sender: Address, _now: float) -> None:
         features = 0 if self._relay_handler is None else FEATURE_RELAY | FEATURE_RELAY_IF
+        if self.directory.is_enabled(ClusterFeature.RELEASE_0_7):
+            features |= FEATURE_RELEASE_0_7
         self._out.send(sender, FeaturesAre(message.request, features), ordered=False)
 
     def _on_get_token_streams(self, message: GetTokenStreams, sender: Address, _now: float) -> None:

@@ -12,10 +12,7 @@ from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from corfu.api.context import LogContext
 from corfu.client.appends.large_limits import check_large
-from corfu.client.appends.packing import AnyRecord, chunks, positions_from
-from corfu.config import ENTRY_BYTES_MAX
-from corfu.errors import AppendError
-from corfu.formats.labels import NewRecord
+from corfu.client.appends.packing import AnyRecord, EntrySize
 from corfu.messages import SlotMapping
 from corfu.places import Edge, checked_offset, trim_end
 from corfu.scans.scanner import Scanner
@@ -131,37 +128,10 @@ class LogInternals(LogContext):
         created.pop("queue_views", None)
 
     async def append_all(self, records: tuple[AnyRecord, ...], deadline: float) -> list[Position]:
-        """Append validated records, entry by entry. See `Log.append_many`."""
-        parts = chunks(records, ENTRY_BYTES_MAX)
-        if len(parts) > 1 and len({getattr(each, "stream", None) for each in records}) > 1:
+        """Append validated records atomically. See `Log.append_many`."""
+        if EntrySize(records).is_large:
             check_large(records)
-            parts = [records]
-        for first in [part[0] for part in parts if len(part) == 1]:
-            # A caller may have built the record without `Stream.record`.
-            if isinstance(first, NewRecord):
-                check_large((first,))
-        appended: list[Position] = []
-        # A log that keeps the order of calls queues all parts now, so later calls stay behind them.
-        # Any other could store a part after an earlier one has failed, so it sends one at a time.
-        is_queued = len(parts) > 1 and not self.backend.queue_rules.groups_streams
-        queued = [self.backend.begin_append(part, deadline) for part in parts if is_queued]
-        try:
-            for index, part in enumerate(parts):
-                if queued:
-                    appended += positions_from(await queued[index], len(part))
-                else:
-                    appended += await self.backend.append(part, deadline)
-        except AppendError as error:
-            error.appended = tuple(appended)
-            raise
-        finally:
-            # The last part goes first, so that no part is sent without the one before it.
-            for future in reversed(queued):
-                if future.done() and not future.cancelled():
-                    future.exception()
-                else:
-                    self.backend.withdraw(future)
-        return appended
+        return list(await self.backend.append(records, deadline)) if records else []
 
     async def trim_end(self, offset: int | Edge, deadline: float) -> Offset:
         """Validate the argument of a trim, and return it as an offset that is at most the tail."""

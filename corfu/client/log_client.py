@@ -321,11 +321,12 @@ class LogClient(Log):
     ) -> Offset:
         """Like `append_entry`, but store records and their labels as a large append. For gateways.
 
-        The labels must be uncompressed, and the caller must check the limits in
+        The labels must be uncompressed, and the caller must check the basic limits in
         `corfu.formats.large` and the gateway level. Returns the offset of the main entry.
         """
         deadline = self.internals.deadline(timeout)
         contents = LargeAppend(records, headers, timestamp_us)
+        assert not contents.is_extended
         return (await self._backend.begin_large(contents, deadline)).offset
 
     async def joined(self, value: Value, *, timeout: float | None = None) -> Value:

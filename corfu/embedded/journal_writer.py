@@ -324,7 +324,7 @@ class JournalWriter:
             )
             if is_blocked and first is not self.pauses.conditional:
                 return
-            if first.columns and first.is_large:
+            if first.is_large:
                 if self._add_large_entry(first):
                     continue
                 break

@@ -11,22 +11,18 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Mapping
 
 from corfu.client.appends.packing import Call, data_of
-from corfu.embedded.rows import labels_only, lost_row, value_of
+from corfu.embedded.rows import lost_row
 from corfu.formats.archived_entry import EntryDetails, Row, encode_with_parts
 from corfu.formats.compression import EntryCodec
 from corfu.formats.entry import headers_of
-from corfu.formats.filters import Filter
 from corfu.formats.labels import encode_new_headers, slot_of
 from corfu.formats.large import (
     PART_HEADERS,
     LargeAppend,
-    decode_index,
-    index_bytes,
     is_part,
     parts_of,
 )
 from corfu.formats.value import Value
-from corfu.storage_units.storage.terms import filter_terms, has_term
 from corfu.types import Offset, State, StreamId
 
 
@@ -66,19 +62,15 @@ class LargeWrite:
         return not self.entry
 
 
-async def joined_row(
-    main: Value, parts: AsyncIterator[Row], only: Filter | None, codec: EntryCodec
-) -> Row | None:
+async def joined_row(main: Value, parts: AsyncIterator[Row]) -> Row | None:
     """Return one row with a main entry and its stored parts, which thus stay compressed.
 
     `parts` yields the rows at the durable offsets of the parts. The result is None if the append is
-    incomplete, or if its labels do not match `only`.
+    incomplete.
     """
     entries: list[bytes] = []
     async for row in parts:
         if row.entry and not is_part(headers_of(row.entry)):
-            return None
-        if not entries and only is not None and not _may_match(main, value_of(row, codec), only):
             return None
         entries.append(row.entry)
     if len(entries) < len(parts_of(main).offsets):
@@ -87,12 +79,3 @@ async def joined_row(
         # Rule `part-lost-all-lost`.
         return lost_row(main.offset, main.offset)
     return Row(main.offset, EntryDetails(is_joined=True), encode_with_parts(main, entries))
-
-
-def _may_match(main: Value, first_part: Value, only: Filter) -> bool:
-    """Check the labels in the first part, since the journal's index lacks these keys."""
-    piece = first_part.records[0] if first_part.records else b""
-    if not only.streams or index_bytes(main, piece) > len(piece):
-        return True
-    labels, _ = decode_index(main, parts_of(main), piece)
-    return has_term(labels_only(main.record_count, labels), filter_terms(only))

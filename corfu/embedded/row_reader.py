@@ -24,7 +24,7 @@ from corfu.formats.filters import Filter
 from corfu.formats.large import is_main, is_part, parts_of
 from corfu.messages import UNKNOWN_STREAM
 from corfu.storage_units.storage.postings import OFFSET_BITS, SPAN_MAX
-from corfu.storage_units.storage.terms import filter_terms
+from corfu.storage_units.storage.terms import filter_terms, has_term
 from corfu.types import Offset
 
 _PAGE_BYTES, _PAGE_ROWS = 256 << 10, BLOCK_ROWS_MAX
@@ -138,10 +138,12 @@ class RowReader:
         return RowPage(rows, Offset(offsets[len(stored)]) if len(stored) < len(offsets) else end)
 
     async def _large_page(self, main: Row, only: Filter | None, end: Offset) -> RowPage:
+        if only is not None and only.streams and not has_term(main.entry, filter_terms(only)):
+            return RowPage([], Offset(main.offset + 1))
         head = value_of(main, self.catalog.codec)
         after = Offset(parts_of(head).offsets[-1] + 1)
         async with aclosing(self._durable_rows(main.offset + 1, after)) as parts:
-            row = await joined_row(head, parts, only, self.catalog.codec)
+            row = await joined_row(head, parts)
         # The offsets that an incomplete append lists may hold later entries.
         reached = min(end, after) if row and row.entry else Offset(main.offset + 1)
         return RowPage([row] if row else [], reached)

@@ -29,6 +29,7 @@ from corfu.formats.labels import (
     only_stream_of,
     summary_of,
 )
+from corfu.formats.large import LargeAppend
 from corfu.formats.value import Value
 from corfu.messages import UNKNOWN_STREAM
 from corfu.types import Offset, StreamId
@@ -79,19 +80,15 @@ def stream_sizes(row: Row, codec: EntryCodec) -> Mapping[StreamId, int]:
     return {stream: max(1, size * weight // total) for stream, weight in weights.items()}
 
 
-def labels_only(record_count: int, labels: bytes) -> bytes:
-    """Return an entry for an index, with empty records. An empty result matches every filter."""
-    size = ENTRY_HEAD_BYTES + len(labels) + record_count * packed_bytes(b"")
-    fits = len(labels) <= HEADERS_BYTES_MAX and size <= ENTRY_BYTES_MAX
-    return encode_entry([b""] * record_count, 0, labels) if fits else b""
-
-
 def indexed_entry(row: Row, codec: EntryCodec) -> bytes:
     """Return an ordinary entry that has the streams and keys of a row."""
     if not row.details.is_joined:
         return row.entry
     value = value_of(row, codec)
-    return labels_only(value.record_count, value.headers)
+    records = [b""] * value.record_count
+    if value.missing is not None:
+        return encode_entry(records, 0, value.headers)
+    return LargeAppend(records, value.headers, 0).main_entry([row.offset])
 
 
 class OpenRow:

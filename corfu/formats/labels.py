@@ -17,7 +17,7 @@ Readers skip unknown columns and any bytes after the runs, which leaves room for
 Column 7 marks the records as Kafka record batches (`corfu.formats.batches`). `CODEC_LARGE` marks
 the entries of a large append (`corfu.formats.large`), and column 8 of its main entry lists the
 parts. Column 9 describes the batches in which a Pulsar producer sent the records
-(`corfu.formats.origins`).
+(`corfu.formats.origins`). Column 10 replaces the slots in the main entry of an extended append.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ import enum
 import struct
 import zlib
 from bisect import bisect_right
+from collections import defaultdict
 from collections.abc import Iterable, Mapping, Sequence
 from functools import lru_cache
 from itertools import accumulate, chain, groupby, pairwise, repeat
@@ -38,6 +39,7 @@ from msgspec.structs import astuple
 
 from corfu.errors import WireError
 from corfu.formats.entry import CODEC_NONE, Compressed, decode_sizes
+from corfu.formats.slot_counts import decode_slot_counts, encode_slot_counts
 from corfu.messages import KeyHash, Shape
 from corfu.types import StreamId
 
@@ -90,6 +92,7 @@ class _Column(enum.IntEnum):
     BATCHES = 7
     PARTS = 8
     ORIGINS = 9
+    SLOT_COUNTS = 10
 
 
 _LABELLED, _KEYED, _HEADED, _TIMED = 1, 2, 4, 8
@@ -462,20 +465,59 @@ def counted_headers(headers: bytes) -> bytes:
     return b"".join((summary, bytes((CODEC_NONE,)), columns))
 
 
-def encode_main_headers(counted: bytes, parts: bytes) -> bytes:
-    """Encode a main entry's headers from the result of `counted_headers` and its list of parts."""
+def sorted_counted_headers(headers: bytes, count: int) -> bytes:
+    """Like `counted_headers`, with the records sorted by stream and slot, and only the newest time.
+
+    Raises:
+        WireError: The headers are malformed or compressed, or have more than RUNS_MAX streams.
+    """
+    summary, packed = summary_of(headers), columns_of(headers)
+    if packed.codec != CODEC_NONE:
+        raise WireError(f"labels with codec {packed.codec}")
+    runs, slots, times = decode_slots_and_times(summary, bytes(packed.data), count)
+    by_stream, end = defaultdict[StreamId, list[int]](list), 0
+    for stream, records in runs:
+        by_stream[stream] += slots[end : (end := end + records)]
+    if len(by_stream) > RUNS_MAX:
+        raise WireError(f"labels with more than {RUNS_MAX} streams")
+    return _encode(
+        [(stream, len(own)) for stream, own in by_stream.items()],
+        list(chain.from_iterable(map(sorted, by_stream.values()))),
+        [(_Column.TIMES, b"" if times is None else struct.pack(">q", max(times)))],
+    )
+
+
+def encode_main_headers(counted: bytes, parts: bytes, *, is_sorted: bool = False) -> bytes:
+    """Encode a main entry's headers from the result of `counted_headers` and its list of parts.
+
+    With `is_sorted`, they are from `sorted_counted_headers`, and only each slot's count is stored.
+    """
     summary, found = _split(counted, CODEC_NONE)
-    columns = _encode_columns([*found.items(), (_Column.PARTS, parts)])
-    return b"".join((summary, bytes((CODEC_LARGE,)), columns))
+    found[_Column.PARTS] = parts
+    if is_sorted:
+        lengths = [records for _, records in summary_of(counted).runs or ()]
+        slots = _numbers("H", found.pop(_Column.SLOTS, bytes(2)), sum(lengths))
+        found[_Column.SLOT_COUNTS] = encode_slot_counts(lengths, slots, SLOTS)
+    return b"".join((summary, bytes((CODEC_LARGE,)), _encode_columns(found.items())))
 
 
 def split_main_headers(headers: bytes) -> tuple[bytes, bytes]:
-    """Return the arguments that `encode_main_headers` was given. May raise WireError."""
+    """Return the labels and the list that `encode_main_headers` was given. May raise WireError."""
     summary, found = _split(headers, CODEC_LARGE)
-    counted = counted_headers(
-        b"".join((summary, bytes((CODEC_NONE,)), headers[len(summary) + 1 :]))
-    )
+    if (counts := found.get(_Column.SLOT_COUNTS)) is None:
+        plain = b"".join((summary, bytes((CODEC_NONE,)), headers[len(summary) + 1 :]))
+        return counted_headers(plain), found.get(_Column.PARTS, b"")
+    runs = list(summary_of(headers).runs or ())
+    slots = decode_slot_counts([records for _, records in runs], counts, SLOTS)
+    counted = _encode(runs, slots, [(_Column.TIMES, found.get(_Column.TIMES, b""))])
+    if not counted.startswith(summary):
+        raise WireError("slot counts of a main entry that do not match its summary")
     return counted, found.get(_Column.PARTS, b"")
+
+
+def has_slot_counts(headers: bytes) -> bool:
+    """Return True if a main entry's headers were encoded with `is_sorted`. May raise WireError."""
+    return _Column.SLOT_COUNTS in _split(headers, CODEC_LARGE)[1]
 
 
 def _split(headers: bytes, codec: int) -> tuple[bytes, dict[int, bytes]]:

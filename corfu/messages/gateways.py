@@ -24,6 +24,9 @@ PULSAR_GROUP = "pulsar:gateways"
 GATEWAY_GROUPS = (GATEWAYS_GROUP, PULSAR_GROUP)
 """The groups through which gateways share hash slots. They consume nothing."""
 
+EXTENDED_LEVEL = 4
+"""The lowest gateway level whose gateways count extended large appends."""
+
 PULSAR_CATALOG = f"{PULSAR_PREFIX}topics"
 """The table of Pulsar's topics. Creating it also creates `PULSAR_GROUP`."""
 

@@ -383,6 +383,9 @@ FEATURE_RELAY_IF = 1 << 12
 FEATURE_PARTIAL = 1 << 24
 """A `FeaturesAre` bit: the unit accepts `ReadPartial` and `LoadDictionary`."""
 
+FEATURE_RELEASE_0_7 = 1 << 30
+"""The replica has applied the command that enables `ClusterFeature.RELEASE_0_7`."""
+
 
 @numbered(50, Role.READER)
 class GetFeatures(UnitMessage, frozen=True):

@@ -11,6 +11,7 @@ from typing import Protocol, assert_never
 
 from msgspec.structs import replace
 
+from corfu.cluster.features import ClusterFeature
 from corfu.cluster.layout import Unit
 from corfu.cluster.version_skew import skew_text
 from corfu.messages import (
@@ -107,7 +108,7 @@ from corfu.sequencer.state.retention import OffsetAges, retention_of, samples_of
 from corfu.sequencer.state.trim_holds import trim_holds_of
 from corfu.sequencer.state.wiped_servers import ForgetServers
 from corfu.types import Address, Incarnation, Offset, RequestId, StreamId
-from corfu.version import is_too_old
+from corfu.version import is_previous_release, is_too_old
 
 from .context import Handler, HandlerContext
 from .directory import DirectoryHandler
@@ -305,6 +306,12 @@ class ArchiveHandler:
         elif is_too_old(info.version):
             # Rule `one-release-apart`. It could verify no file, and would not notice a move.
             self._directory.refuse(message, sender, skew_text([f"the archiver at {info.address}"]))
+        elif is_previous_release(info.version) and self._core.directory.is_enabled(
+            ClusterFeature.RELEASE_0_7
+        ):
+            # Rule `extended-after-upgrade`. It would archive a main entry without its parts.
+            text = f"the cluster has enabled {ClusterFeature.RELEASE_0_7.title}"
+            self._directory.refuse(message, sender, f"{text}: upgrade corfu-log on this archiver")
         elif not self._make_room(info, now):
             self._directory.refuse(
                 message, sender, f"a cluster has at most {ARCHIVERS_MAX} archivers"

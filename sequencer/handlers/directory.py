@@ -51,9 +51,11 @@ from corfu.sequencer.events import (
 from corfu.sequencer.paxos.proposer import ProposalCallback
 from corfu.sequencer.state.directory import CreateStreams, DirectoryCommand, Kind
 from corfu.sequencer.state.gateways import (
+    OLD_FIRST_GATEWAY,
     ChangeCell,
     ChangeShapes,
     cell_of,
+    is_old_first_pointer,
     reshaped,
     shape_of,
 )
@@ -347,6 +349,9 @@ class DirectoryHandler:
         return ShapesAre(message.request, streams, shapes, reshaped(directory))
 
     def _on_raise_cell(self, message: RaiseCell, sender: Address, now: float) -> None:
+        if is_old_first_pointer(self._core.directory, message.cell):
+            self.refuse(message, sender, OLD_FIRST_GATEWAY)
+            return
         command = ChangeCell(message.cell)
         names = [command.stored_name(self._core.directory)]
         self._change(command, message, sender, lambda: self._cells(message, names), now)

@@ -14,6 +14,7 @@ from corfu.sequencer.state.directory import OpenDirectory
 from corfu.sequencer.state.idle_archive import OpenIdleArchive
 from corfu.sequencer.state.membership import joining_replicas
 from corfu.sequencer.state.model import enabling_command
+from corfu.version import is_previous_release
 
 from .context import TermContext
 
@@ -60,10 +61,12 @@ async def enable_keys(context: TermContext) -> None:
 
 
 async def enable_newest_features(context: TermContext) -> None:
-    """Enable the features of this release if every replica supports them, or record why not."""
+    """Enable the features of this release if all servers support them, or record why not."""
     versions = await _versions(context)
     handler = context.core.feature_handler
-    if old := _below(versions, NEWEST_VERSION):
+    archivers = context.core.archive_handler.archivers(context.now())
+    old = [f"the archiver at {e.address}" for e in archivers if is_previous_release(e.version)]
+    if old := _below(versions, NEWEST_VERSION) + old:
         handler.upgrade_obstacle = f"first upgrade {' and '.join(old)}"
     elif silent := [name for name, version in versions.items() if version is None]:
         handler.upgrade_obstacle = f"every replica must run: start {' and '.join(silent)}"

@@ -17,6 +17,7 @@ from corfu.keys import Role
 from corfu.messages import (
     CELL_BYTES_MAX,
     COMMANDS_STREAM,
+    EXTENDED_LEVEL,
     GATEWAYS_GROUP,
     PARTITIONS_MAX,
     RETENTION_IS_SET,
@@ -40,6 +41,10 @@ _RESHAPED = b"reshaped"
 
 ARCHIVE_LEVEL = 2
 """The lowest gateway level whose gateways can read the archive."""
+
+OLD_FIRST_GATEWAY = (
+    f"this cluster needs gateway level {EXTENDED_LEVEL}: upgrade corfu-log on all gateways"
+)
 
 OLD_GATEWAYS = (
     f"the archive needs gateway level {ARCHIVE_LEVEL}: upgrade corfu-log on all gateways, and then "
@@ -135,6 +140,13 @@ def cell_of(directory: Directory, name: str) -> Cell | None:
 def is_old_pointer(cell: Cell, level: int = ARCHIVE_LEVEL) -> bool:
     """Return True for the checkpoint pointer of gateways below `level`."""
     return cell.name == POINTER_CELL and int.from_bytes(cell.value[:2]) < level
+
+
+def is_old_first_pointer(directory: Directory, cell: Cell) -> bool:
+    """Return True if a cluster's first gateway may skip appends: rule `extended-after-upgrade`."""
+    is_first = cell_of(directory, POINTER_CELL) is None
+    is_upgraded = directory.is_enabled(ClusterFeature.RELEASE_0_7)
+    return is_first and is_upgraded and is_old_pointer(cell, EXTENDED_LEVEL)
 
 
 def admits_old_gateways(directory: Directory) -> bool:

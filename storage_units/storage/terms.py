@@ -16,13 +16,13 @@ from corfu.formats.compression import Compression, EntryCodec, MissingCodec
 from corfu.formats.entry import ENTRY_HEAD_BYTES, FORMAT_VERSION, headers_of
 from corfu.formats.filters import Filter, streams_in
 from corfu.formats.labels import decode_runs_and_keys, summary_of
-from corfu.formats.record_keys import key_hash
+from corfu.formats.large import listed_keys
+from corfu.formats.record_keys import key_hash, stream_key_hash
 
 _UNKNOWN_STREAMS = 0
 _UNKNOWN_KEYS = 1 << 32
 _STREAM = 2 << 32
 _KEY = 1 << 39
-_MULTIPLIER = 0x9E37_79B9_7F4A_7C15
 
 _KEY_TERMS_MAX = 256
 """The keys of a filter are ignored if it has more pairs of stream and key."""
@@ -31,7 +31,7 @@ _NO_DICTIONARIES = Compression()
 
 
 def _key_term(stream: int, hash_: int) -> int:
-    return _KEY | ((hash_ ^ stream) * _MULTIPLIER & 2**64 - 1) >> 25
+    return _KEY | stream_key_hash(stream, hash_)
 
 
 def filter_terms(only: Filter) -> list[int]:
@@ -58,6 +58,8 @@ def entry_terms(entry: bytes) -> set[int]:
     streams, slots = streams_in(entry)[:2]
     if not slots:
         return set()
+    if streams and (listed := listed_keys(entry)) is not None:
+        return {_STREAM | stream for stream in streams} | {_KEY | each for each in listed}
     return (
         _decoded_terms(entry)
         or {kind | stream for stream in streams for kind in (_STREAM, _UNKNOWN_KEYS)}

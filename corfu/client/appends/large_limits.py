@@ -5,10 +5,16 @@ from __future__ import annotations
 from collections.abc import Sequence
 
 from corfu.client.appends.packing import AnyRecord, EntrySize
+from corfu.client.directory.gateway_level import SUBMIT_REMEDY
 from corfu.errors import TooLargeError
 from corfu.formats.entry import RECORD_LENGTH_BYTES
 from corfu.formats.labels import RUNS_MAX, NewRecord, frame_bytes
-from corfu.formats.large import LARGE_BYTES_MAX, LARGE_LABEL_BYTES_MAX, LARGE_RECORDS_MAX
+from corfu.formats.large import (
+    BASIC_LABEL_BYTES_MAX,
+    LARGE_BYTES_MAX,
+    LARGE_LABEL_BYTES_MAX,
+    LARGE_RECORDS_MAX,
+)
 
 _HEADER_NAME_BYTES_MAX = 2**16 - 1
 
@@ -26,15 +32,18 @@ def check_large(records: Sequence[AnyRecord], progress_bytes: int = 0) -> None:
     data_bytes, label_bytes = data_bytes - moved_bytes, label_bytes + moved_bytes
     headers = [header for each in records if isinstance(each, NewRecord) for header in each.headers]
     name_bytes = max([len(name.encode()) for name, _ in headers], default=0)
-    for found, most, what in (
+    streams = {each.stream if isinstance(each, NewRecord) else None for each in records}
+    what, remedy, label_bytes_max = "a record", "make it smaller", BASIC_LABEL_BYTES_MAX
+    if size.count > 1:
+        what, remedy, label_bytes_max = "an atomic append", SUBMIT_REMEDY, LARGE_LABEL_BYTES_MAX
+    for found, most, unit in (
         (data_bytes, LARGE_BYTES_MAX, "bytes of data"),
-        (label_bytes, LARGE_LABEL_BYTES_MAX, "bytes of keys, headers and other labels"),
+        (label_bytes, label_bytes_max, "bytes of keys, headers and other labels"),
         (name_bytes, _HEADER_NAME_BYTES_MAX, "bytes in the name of a header"),
         (size.count, LARGE_RECORDS_MAX, "records"),
-        (size.runs, RUNS_MAX, "runs of adjacent records of one stream"),
+        (len(streams), RUNS_MAX, "streams if it exceeds one entry"),
     ):
         if found > most:
             raise TooLargeError(
-                f"a large append has at most {most:,} {what}, and this one has {found:,}: "
-                "append less at a time"
+                f"{what} has at most {most:,} {unit}, and this one has {found:,}: {remedy}"
             )

@@ -10,12 +10,14 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
+from typing import Protocol
 
 from corfu.client.appends.packing import Call, GrantedToken, OutgoingEntry, pre_encoded
 from corfu.client.appends.round_trips import RoundTrips
 from corfu.client.appends.tokens import TokenFetcher
 from corfu.client.appends.write import Writer
 from corfu.client.cluster import Cluster
+from corfu.client.directory.gateway_level import SUBMIT_REMEDY
 from corfu.errors import AppendError, NotAppendedError, UnavailableError
 from corfu.formats.compression import EntryCodec
 from corfu.formats.entry_ids import EntryIds
@@ -33,12 +35,20 @@ _PARTS_IN_FLIGHT_MAX = 32
 """It must not exceed the number of entries that the fast path can start in one `pump`, 64."""
 
 
+class LargeCheck(Protocol):
+    """`check_large_allowed` for one cluster."""
+
+    def __call__(self, deadline: float, *, is_extended: bool) -> Awaitable[None]:
+        """Raise an error to refuse an append."""
+        ...
+
+
 class LargeEntry(OutgoingEntry):
     """The main entry of a large append. Its body is empty until the parts are written.
 
     Attributes:
         contents: The records and labels.
-        check: Called with the deadline before a token is taken. It raises to refuse the append.
+        check: Called before a token is taken. It raises to refuse the append.
     """
 
     __slots__ = ("check", "contents")
@@ -50,7 +60,7 @@ class LargeEntry(OutgoingEntry):
         contents: LargeAppend,
         *,
         ordered: bool,
-        check: Callable[[float], Awaitable[None]] | None = None,
+        check: LargeCheck | None = None,
     ) -> None:
         super().__init__([call], ids.new(), 0, ordered=ordered, encode=pre_encoded(b""))
         self.contents = contents
@@ -103,8 +113,7 @@ class LargeWriter:
                     return granted.token.offset
         raise NotAppendedError(
             f"a large append of {entry.contents.size:,} bytes lost its offset {_TRIES} "
-            f"times ({entry.last_error}). It must be sent within seconds: append less at a "
-            "time, or from nearer the cluster"
+            f"times ({entry.last_error}). It must be sent within seconds: {SUBMIT_REMEDY}"
         )
 
     async def _attempt(self, entry: LargeEntry, granted: GrantedToken) -> bool:
@@ -162,6 +171,6 @@ async def _run_check(entry: LargeEntry) -> None:
     if entry.check is not None:
         entry.last_error = "the leader did not report the gateway level"
         try:
-            await entry.check(entry.deadline)
+            await entry.check(entry.deadline, is_extended=entry.contents.is_extended)
         except UnavailableError as error:
             raise NotAppendedError(str(error)) from error

@@ -137,8 +137,8 @@ def _fits(packed: int, labels: int, columns: int, count: int, runs: int, bytes_m
 class Call(EntrySize):
     """Records that were submitted together and are stored together in one entry.
 
-    That is one `append`, one entry's share of an `append_many`, or many `submit` calls. In the last
-    case the call is `collecting`: it accepts more records while it is the last one queued.
+    That is one `append`, one `append_many`, or many `submit` calls. In the last case the call is
+    `collecting`: it accepts more records while it is the last one queued.
 
     `future` receives the position of the first record, and the others follow it. `began` is the
     time at which the first record was submitted. `unresolved` counts the call's streams whose ids

@@ -17,6 +17,7 @@ from corfu.errors import (
 from corfu.messages import (
     COMMANDS_STREAM,
     DELETED_STREAMS_KEPT,
+    FEATURE_RELEASE_0_7,
     NAMES_PER_MESSAGE_MAX,
     SHAPES_PER_COMMAND_MAX,
     STREAMS_MAX,
@@ -24,8 +25,10 @@ from corfu.messages import (
     CellsAre,
     DirectoryIs,
     EnableFeatures,
+    FeaturesAre,
     FindStreams,
     GetCells,
+    GetFeatures,
     GetRetention,
     GuardedInfo,
     ListStreams,
@@ -247,6 +250,12 @@ class DirectoryClient:
         message = EnableFeatures(self._cluster.endpoint.new_request())
         reply = await self.expect(DirectoryIs, message, deadline, "enable the new features")
         return reply.version
+
+    async def is_upgraded(self, deadline: float) -> bool:
+        """Return True if the cluster has enabled `ClusterFeature.RELEASE_0_7`."""
+        message = GetFeatures(self._cluster.endpoint.new_request())
+        reply = await self.expect(FeaturesAre, message, deadline, "get the cluster's version")
+        return bool(reply.features & FEATURE_RELEASE_0_7)
 
     async def open_removal(self, deadline: float) -> None:
         """Enable `remove_streams`. Streams that were created before that are never removed."""

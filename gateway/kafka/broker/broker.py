@@ -37,7 +37,7 @@ from corfu.gateway.kafka.state.commands import (
     ReleaseSlots,
 )
 from corfu.gateway.kafka.state.conflicts import Resource, named_resources
-from corfu.gateway.kafka.state.levels import LATEST_LEVEL, member_label
+from corfu.gateway.kafka.state.levels import member_label
 from corfu.gateway.kafka.state.listeners import Listener, default_listener_name
 from corfu.gateway.kafka.state.model import NO_NODE, GatewayNode, GatewayState
 from corfu.gateway.kafka.state.partitions import PartitionKey
@@ -46,7 +46,7 @@ from corfu.types import Offset
 
 from .archive_watch import watch_archive
 from .archived_offsets import prefer_archive
-from .checkpoints import REQUEST_TIMEOUT_S, CheckpointPointer, request_deadline
+from .checkpoints import REQUEST_TIMEOUT_S, CheckpointPointer, request_deadline, target_level
 from .discovery_index import DiscoveryIndex
 from .loading import LoadingReplayer
 from .partition_quota import publish_deleted_topics
@@ -385,22 +385,22 @@ class Broker:
             LOG.warning("stopping without a checkpoint: %s", error)
 
     async def _raise_level(self) -> None:
-        """Raise the cluster's gateway level to `LATEST_LEVEL`, whose rules the broker assumes.
+        """Raise the cluster's gateway level to `target_level`, whose rules the broker assumes.
 
         Any number of gateways may do this at once, and each step may be repeated.
 
         Raises:
             UnavailableError: The level may or may not have been raised.
         """
-        checkpoints = self._replayer.checkpoints
+        checkpoints, level = self._replayer.checkpoints, await target_level(self.log)
 
         def raised(pointer: CheckpointPointer) -> CheckpointPointer:
             # The state of another era may lack the commands.
-            is_applied = (self.state.era, self.state.level) == (pointer.era, LATEST_LEVEL)
-            return pointer._replace(level=LATEST_LEVEL) if is_applied else pointer
+            is_applied = self.state.era == pointer.era and self.state.level >= level > pointer.level
+            return pointer._replace(level=level) if is_applied else pointer
 
-        while min(self.state.level, checkpoints.pointer.level) < LATEST_LEVEL:
-            await self.write(RaiseLevel(min(self.state.level + 1, LATEST_LEVEL)))
+        while min(self.state.level, checkpoints.pointer.level) < level:
+            await self.write(RaiseLevel(min(self.state.level + 1, level)))
             # The pointer changes last: it permits large appends, which must follow the commands.
             await checkpoints.update(raised)
 

@@ -26,7 +26,7 @@ from corfu.formats.entry import encode_entry
 from corfu.formats.labels import Label, encode_headers
 from corfu.formats.value import Value
 from corfu.gateway.kafka.state.errors import NewerFormatError
-from corfu.gateway.kafka.state.levels import LATEST_LEVEL
+from corfu.gateway.kafka.state.levels import COMPATIBLE_LEVEL, LATEST_LEVEL
 from corfu.gateway.kafka.state.model import GatewayState, unpack_state
 from corfu.messages import Cell
 from corfu.types import Offset, State, StreamId
@@ -82,6 +82,12 @@ class CheckpointPointer(NamedTuple):
     def to_cell(self, number: int) -> Cell:
         """Return the pointer's cell, with this version number."""
         return Cell(POINTER_CELL, number, _POINTER.pack(self.level, *self[:-1]))
+
+
+async def target_level(log: LogClient) -> int:
+    """Return the highest gateway level that the cluster allows. May raise UnavailableError."""
+    is_upgraded = await log.directory.is_upgraded(request_deadline(log))
+    return LATEST_LEVEL if is_upgraded else COMPATIBLE_LEVEL
 
 
 class CheckpointStore:

@@ -40,7 +40,6 @@ from corfu.gateway.kafka.state.commands import (
     encode_command,
 )
 from corfu.gateway.kafka.state.deferred import complete
-from corfu.gateway.kafka.state.levels import LATEST_LEVEL
 from corfu.gateway.kafka.state.model import (
     GatewayState,
     InternalStreams,
@@ -54,7 +53,7 @@ from corfu.messages import INTERNAL_STREAMS, Retention
 from corfu.types import Offset, Position, State
 
 from .archived_offsets import continue_from_archive
-from .checkpoints import REQUEST_TIMEOUT_S, CheckpointPointer, request_deadline
+from .checkpoints import REQUEST_TIMEOUT_S, CheckpointPointer, request_deadline, target_level
 from .open_offsets import read_final
 from .replay import StateReplayer
 
@@ -370,11 +369,14 @@ class RecoveringReplayer(StateReplayer):
             await self.log.endpoint.sleep(POLL_INTERVAL_S)
 
     async def _propose_next_era(self, pointer: CheckpointPointer) -> None:
+        level = pointer.level
+        if not pointer.era:
+            level = await retry_until_available(self.log, partial(target_level, self.log))
         draft = StateSnapshot(self.state).restore()
         is_exact = draft.is_closed and draft.era == pointer.era
         draft.era = pointer.era + 1
         # The `RaiseLevel` command may be among the entries that the draft has not applied.
-        draft.raise_level(pointer.level if pointer.era else LATEST_LEVEL, draft.at)
+        draft.raise_level(level, draft.at)
         if not pointer.era:
             await continue_from_archive(self.log, draft)
         if not is_exact:

@@ -16,7 +16,12 @@ from corfu.formats.archive_results import EntryPage
 from corfu.formats.archived_entry import decode_rows
 from corfu.formats.compression import EntryCodec
 from corfu.formats.labels import batch_indexes
-from corfu.gateway.kafka.broker.checkpoints import CheckpointStore, request_deadline
+from corfu.formats.large import is_extended, is_main
+from corfu.gateway.kafka.broker.checkpoints import (
+    REQUEST_TIMEOUT_S,
+    CheckpointStore,
+    request_deadline,
+)
 from corfu.gateway.kafka.broker.index_pages import read_index_page
 from corfu.gateway.kafka.broker.upgrade import append_command
 from corfu.gateway.kafka.state.commands import (
@@ -169,6 +174,9 @@ class KafkaState:
     async def _indexes(self, topic: Topic, number: int, leaf: LeafExtent) -> Sequence[int]:
         """Return the index in its entry of each record of an extent; none if some were deleted."""
         value = await self.log.internals.scanner.read_value(leaf.at, request_deadline(self.log))
+        if is_main(value.headers) and is_extended(value):
+            # Only the parts have the order of the records.
+            value = await self.log.joined(value, timeout=REQUEST_TIMEOUT_S)
         if value.state is not State.DATA:
             return ()
         parsed = self.state.parse_entry(value, self._codec)

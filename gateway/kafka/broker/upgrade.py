@@ -1,7 +1,7 @@
 """Raises the gateway level from outside a gateway: `corfu gateway upgrade`.
 
-A gateway does this itself when it starts. A cluster that no longer runs one keeps its level, which
-may be too low for large appends, the archive or tenants.
+A gateway does this itself when it starts, and `corfu sequencer upgrade` does it too. A cluster that
+no longer runs one keeps its level, which may be too low for large appends, the archive or tenants.
 """
 
 from __future__ import annotations
@@ -10,15 +10,14 @@ from corfu.client.log_client import LogClient
 from corfu.formats.entry import encode_entry
 from corfu.formats.labels import Label, encode_headers
 from corfu.gateway.kafka.state.commands import GatewayCommand, RaiseLevel, encode_command
-from corfu.gateway.kafka.state.levels import LATEST_LEVEL
 from corfu.messages import COMMANDS_STREAM
 from corfu.types import Offset
 
-from .checkpoints import REQUEST_TIMEOUT_S, CheckpointStore, request_deadline
+from .checkpoints import REQUEST_TIMEOUT_S, CheckpointStore, request_deadline, target_level
 
 
 async def raise_level(log: LogClient, time_us: int) -> int | None:
-    """Raise the gateway level to `LATEST_LEVEL`. No gateway needs to be running.
+    """Raise the gateway level to `target_level`. No gateway needs to be running.
 
     The call is idempotent, so it can be repeated after any error.
 
@@ -35,12 +34,12 @@ async def raise_level(log: LogClient, time_us: int) -> int | None:
     before = await store.refresh()
     if not before.era:
         return None
-    if before.level == LATEST_LEVEL:
+    if before.level >= (target := await target_level(log)):
         return before.level
-    for level in range(before.level + 1, LATEST_LEVEL + 1):
+    for level in range(before.level + 1, target + 1):
         await append_command(log, RaiseLevel(level), time_us)
     # The pointer changes last: it permits large appends, which must follow the command in the log.
-    await store.update(lambda pointer: pointer._replace(level=LATEST_LEVEL))
+    await store.update(lambda pointer: pointer._replace(level=max(pointer.level, target)))
     return before.level
 
 

@@ -2,8 +2,8 @@
 
 All gateways must derive the same state, so a release that changes these rules adds a level, and
 replay follows the old rules up to a `RaiseLevel` command. A gateway raises the level before it
-registers, so only replay sees a lower one. The level is the counterpart of Kafka's
-`metadata.version`. docs/internals/formats.md lists what each level adds.
+registers, so only replay sees one below `COMPATIBLE_LEVEL`. The level is the counterpart of
+Kafka's `metadata.version`. docs/internals/formats.md lists what each level adds.
 """
 
 from __future__ import annotations
@@ -16,10 +16,13 @@ from corfu.messages import CUT_OFF_SUFFIX, MEMBER_LABEL_MAX
 FIRST_LEVEL = 1
 """The level of checkpoints and commands that name none."""
 
-LATEST_LEVEL = 3
-"""The highest level that this release supports, and the only one at which its gateways serve."""
+COMPATIBLE_LEVEL = 3
+"""The level of a cluster that can still return to the previous release."""
 
-_LABEL = re.compile(r"(.*) level=[0-9]+(?: .*)?")
+LATEST_LEVEL = 4
+"""The highest level that this release supports."""
+
+_LABEL = re.compile(r"(.*) level=([0-9]{1,9})(?: .*)?")
 _LISTENERS = re.compile(r" listeners=(\S+)")
 
 
@@ -44,3 +47,9 @@ def name_in_label(label: str) -> str:
     """Return the name of the gateway with this label."""
     found = _LABEL.fullmatch(label)
     return found[1] if found else label
+
+
+def level_in_label(label: str) -> int:
+    """Return the highest level that the gateway with this label supports."""
+    found = _LABEL.fullmatch(label)
+    return int(found[2]) if found else FIRST_LEVEL

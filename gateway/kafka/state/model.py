@@ -37,10 +37,10 @@ from corfu.formats.labels import (
     slot_of,
     summary_of,
 )
-from corfu.formats.large import head_of_main, is_main, is_part
+from corfu.formats.large import head_of_main, is_extended, is_main, is_part
 from corfu.formats.value import Value
 from corfu.gateway.core.usage import KeyUsage
-from corfu.messages import STREAMS_MAX
+from corfu.messages import EXTENDED_LEVEL, STREAMS_MAX
 from corfu.types import Offset, Position, StreamId
 
 from .deleted_streams import DeletedStreams
@@ -297,8 +297,9 @@ class GatewayState(Struct, kw_only=True, dict=True):
             return ParsedEntry(value, problem="its format is unknown" if is_unreadable else "")
         try:
             if is_main(headers):
-                if self.level_at(value.offset) < LARGE_LEVEL:
-                    problem = f"a large append needs level {LARGE_LEVEL}: run corfu gateway upgrade"
+                level = EXTENDED_LEVEL if is_extended(value) else LARGE_LEVEL
+                if self.level_at(value.offset) < level:
+                    problem = f"a large append needs level {level}: run corfu gateway upgrade"
                     return ParsedEntry(value, problem=problem)
                 value = head_of_main(value)
                 headers = value.headers

@@ -9,15 +9,15 @@ from __future__ import annotations
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from corfu.formats.large import LARGE_RECORDS_MAX
+from corfu.formats.large import BASIC_RECORDS_MAX
 from corfu.queues.state import WHOLE_BATCH
 from corfu.types import Offset, Position
 
 _INDEX_MAX = 2**32 - 2
 _WORD = 2**64 - 1
-_MASK_WORDS = LARGE_RECORDS_MAX // 64
+_MASK_WORDS = BASIC_RECORDS_MAX // 64
 
-WIDE_MASK = 1 << LARGE_RECORDS_MAX
+WIDE_MASK = 1 << BASIC_RECORDS_MAX
 """The mask of an unopened batch with too many messages for a bit each. It needs a whole ack."""
 
 

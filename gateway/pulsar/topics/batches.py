@@ -19,7 +19,7 @@ from corfu.errors import WireError
 from corfu.formats.compression import EntryCodec, MissingCodec
 from corfu.formats.due_times import due_time
 from corfu.formats.labels import Columns, batch_labels, decode_columns, summary_of
-from corfu.formats.large import LARGE_RECORDS_MAX
+from corfu.formats.large import BASIC_RECORDS_MAX
 from corfu.formats.origins import BatchOrigin, origins_of
 from corfu.formats.value import Value
 from corfu.gateway.pulsar.protocol.message_ids import WIDE_MASK, MessageId
@@ -274,7 +274,7 @@ def _producer_batch(
     if origin.count != metadata.count and not (metadata.is_opaque and origin.count == 1):
         raise WireError("an origin's metadata does not match its records")
     # Compaction hides single records, so only an unopened batch can do without a bit for each.
-    is_wide = metadata.is_opaque and metadata.count > LARGE_RECORDS_MAX
+    is_wide = metadata.is_opaque and metadata.count > BASIC_RECORDS_MAX
     whole = WIDE_MASK if is_wide else (1 << metadata.count) - 1
     position, partition = Position(offset, origin.first), origin.partition
     batch = ProducerBatch(

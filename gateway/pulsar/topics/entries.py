@@ -20,7 +20,7 @@ from corfu.formats.labels import (
     encode_keyless_headers,
     slots_of,
 )
-from corfu.formats.large import LARGE_BYTES_MAX, LARGE_LABEL_BYTES_MAX, LARGE_RECORDS_MAX
+from corfu.formats.large import BASIC_LABEL_BYTES_MAX, BASIC_RECORDS_MAX, LARGE_BYTES_MAX
 from corfu.formats.origins import BatchOrigin, OriginBatch, encode_origins, origin_bytes
 from corfu.messages import Shape
 from corfu.types import StreamId
@@ -78,9 +78,9 @@ class QueuedSend(Struct, gc=False):
         labels = _label_bytes(self.label_bytes, self.columns, count)
         return _fits_entry(self.data_bytes, labels, count) or (
             allows_large
-            and count + _RESERVED_ROWS <= LARGE_RECORDS_MAX
+            and count + _RESERVED_ROWS <= BASIC_RECORDS_MAX
             and self.data_bytes + _RESERVED_BYTES <= LARGE_BYTES_MAX
-            and labels <= LARGE_LABEL_BYTES_MAX
+            and labels <= BASIC_LABEL_BYTES_MAX
         )
 
 

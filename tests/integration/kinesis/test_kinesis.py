@@ -128,7 +128,8 @@ def test_http2_has_cbor_and_a_stalled_subscriber_stops_the_reading(site, kinesis
     with contextlib.closing(Http2(site.kinesis, "PutRecord", **fields, Data=b"x")) as put:
         assert cbor2.loads(put.body())["ShardId"] == FIRST
     with corfu.sync.connect(site.cluster) as log:
-        log.stream("stalled").append_many([bytes(100_000)] * 400)
+        for _ in range(40):
+            log.stream("stalled").append_many([bytes(100_000)] * 10)
     before = gateway_status(site.cluster, site.kinesis, bool)["counters"]["bytes_read"]
     start = {"ShardId": FIRST, "StartingPosition": {"Type": "TRIM_HORIZON"}}
     with contextlib.closing(Http2(site.kinesis, "SubscribeToShard", ConsumerARN=consumer, **start)):

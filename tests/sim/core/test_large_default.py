@@ -9,7 +9,7 @@ import pytest
 import corfu
 from corfu.errors import TooLargeError
 from corfu.formats.labels import HEADERS_BYTES_MAX
-from corfu.formats.large import LARGE_BYTES_MAX, LARGE_LABEL_BYTES_MAX, is_main
+from corfu.formats.large import BASIC_LABEL_BYTES_MAX, LARGE_BYTES_MAX, is_main
 from tests.sim.archive.cluster import archive_test
 from tests.sim.embedded.logs import embedded_test
 
@@ -48,10 +48,10 @@ async def check_limits(log):
     with pytest.raises(TooLargeError, match=f"at most {LARGE_BYTES_MAX:,} bytes of data"):
         await stream.append(bytes(LARGE_BYTES_MAX + 1))
     assert len(stream.record(bytes(LARGE_BYTES_MAX), key=b"k", time=1).data) == LARGE_BYTES_MAX
-    with pytest.raises(TooLargeError, match=f"at most {LARGE_LABEL_BYTES_MAX:,} bytes") as refused:
-        await stream.append(b"", key=bytes(LARGE_LABEL_BYTES_MAX))
+    with pytest.raises(TooLargeError, match=f"at most {BASIC_LABEL_BYTES_MAX:,} bytes") as refused:
+        await stream.append(b"", key=bytes(BASIC_LABEL_BYTES_MAX))
     found = int(re.search(r"this one has ([\d,]+)", str(refused.value))[1].replace(",", ""))
-    key = bytes(LARGE_LABEL_BYTES_MAX - (found - LARGE_LABEL_BYTES_MAX))
+    key = bytes(BASIC_LABEL_BYTES_MAX - (found - BASIC_LABEL_BYTES_MAX))
     with pytest.raises(TooLargeError):
         await stream.append(b"", key=key + b"k")
     await stream.append(b"", key=key)

@@ -41,14 +41,13 @@ async def test_later_ordered_call_follows_all_entries_of_a_batch(scenario, nativ
 @pytest.mark.parametrize("native_share", [0, 1])
 @pytest.mark.parametrize("wait_s", [0, 0.003, 0.007, 0.01])
 @cluster_test
-async def test_cancelled_ordered_batch_leaves_a_prefix(scenario, native_share, wait_s):
+async def test_cancelled_ordered_batch_leaves_all_or_nothing(scenario, native_share, wait_s):
     log = await open_ordered(scenario, native_share)
     batch = asyncio.create_task(log.stream("s").append_many(RECORDS))
     await asyncio.sleep(wait_s)
     assert batch.cancel()
     await log.stream("s").append(b"later")
-    *prefix, last = [each.data for each in await read(log, "s")]
-    assert (prefix, last) == (RECORDS[: len(prefix)], b"later")
+    assert [each.data for each in await read(log, "s")] in ([b"later"], [*RECORDS, b"later"])
 
 
 @cluster_test

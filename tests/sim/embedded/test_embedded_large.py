@@ -11,6 +11,7 @@ from corfu.errors import JunkError, LostError, MissingCodecError, NotAppendedErr
 from corfu.formats.compression import EntryCodec
 from corfu.formats.large import LARGE_BYTES_MAX
 from corfu.tools.lab.sim.machine.disk import SimDisk
+from tests.atomic_appends import check_readers, check_refusals, contents, keyed_records, scanned
 from tests.sim.archive.cluster import dictionary_client
 from tests.sim.embedded.logs import Folder, all_bytes, embedded_test
 
@@ -150,9 +151,10 @@ def test_trim_frees_the_parts_of_an_append_that_has_filled_the_disk():
 
 
 @large_test
-async def test_damaged_part_loses_the_whole_record(folder):
+async def test_damaged_part_loses_the_whole_append(folder):
     log, disk = await folder.log(), folder.disk
-    await log.stream("a").append_many([BIG, b"small"])
+    await log.stream("a").append_many([BIG, b"lost too"])
+    await log.stream("a").append(b"small")
     log = await folder.log()
     for name in disk.names():
         if (at := disk.read(name, 0, disk.size(name)).find(BIG[500_000:500_020])) >= 0:
@@ -185,3 +187,43 @@ def test_blocking_log_takes_16_mib_and_no_more(tmp_path):
         assert [record.data for record in log.stream("a").scan()] == values
         with pytest.raises(UsageError, match="16,777,216 bytes of data"):
             log.stream("a").append(bytes(LARGE_BYTES_MAX + 1))
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("count", [2000, 100_000])
+@embedded_test(file_bytes=2 << 20)
+async def test_many_keyed_records_are_one_append_in_the_journal_and_in_segments(folder, count):
+    log = await folder.log()
+    records = keyed_records(log, count, "ab")
+    positions = await log.append_many(records)
+    log = await folder.log()
+    await check_readers(log, records, positions)
+    await log.purge()
+    assert folder.segments()
+    await check_readers(await folder.log(), records, positions)
+
+
+@pytest.mark.more
+@large_test
+async def test_erasure_removes_one_record_of_an_extended_append(folder):
+    log = await folder.log()
+    records = keyed_records(log, 5000, "ab")
+    await log.append_many(records)
+    erased = records.pop(1)
+    await log.stream("b").erase_key(erased.key, purge=True)
+    log = await folder.log()
+    assert contents(await scanned(log, "ab")) == contents(records)
+    assert (await log.stream("a").last(key=records[1].key)).data == records[1].data
+    assert erased.key not in all_bytes(folder.disk)
+
+
+@pytest.mark.more
+@large_test
+async def test_records_without_a_stream_are_one_append_within_the_limits(folder):
+    log, values = await folder.log(), [BIG[:600_000], b"", BIG[-600_000:]]
+    await check_refusals(log)
+    assert await log.append_many(values) == [(0, index) for index in range(3)]
+    log = await folder.log()
+    assert await data_of(log) == values
+    await log.purge()
+    assert await data_of(await folder.log()) == values

@@ -16,7 +16,12 @@ from corfu.gateway.kafka.broker.checkpoints import CheckpointStore, request_dead
 from corfu.gateway.kafka.broker.upgrade import append_command, raise_level
 from corfu.gateway.kafka.state.commands import CommandChunk, DeleteTopic, RaiseLevel, encode_command
 from corfu.gateway.kafka.state.errors import NewerFormatError
-from corfu.gateway.kafka.state.levels import LATEST_LEVEL, member_label, name_in_label
+from corfu.gateway.kafka.state.levels import (
+    COMPATIBLE_LEVEL,
+    LATEST_LEVEL,
+    member_label,
+    name_in_label,
+)
 from corfu.keys import Role
 from corfu.messages import COMMANDS_STREAM, MEMBER_LABEL_MAX, Cell
 from tests.sim.full_disk import fill_disk
@@ -71,13 +76,15 @@ def test_gateways_that_start_together_raise_the_level_before_they_register(name,
         await scenario.start_gateways(3)
         await check_large_allowed(log.directory, request_deadline(log))
         pointer, _, *running = await levels(scenario, log)
-        assert [pointer, *running] == [LATEST_LEVEL] * 4
+        assert [pointer, *running] == [COMPATIBLE_LEVEL] * 4
         first, *others = (host.gateway.broker.state for host in scenario.gateways)
         assert others == [first] * 2
-        assert min(node.since for node in first.live_nodes()) >= first.level_offsets[LATEST_LEVEL]
+        assert (
+            min(node.since for node in first.live_nodes()) >= first.level_offsets[COMPATIBLE_LEVEL]
+        )
         assert await produce((await scenario.leader("t")).connect(), batch("a")) == [0]
         tail = await log.tail()
-        assert (await raise_level(log, 0), await log.tail()) == (LATEST_LEVEL, tail)
+        assert (await raise_level(log, 0), await log.tail()) == (COMPATIBLE_LEVEL, tail)
 
     run()
 
@@ -90,16 +97,16 @@ def test_command_raises_the_level_without_a_gateway(name, level):
         log = await scenario.log()
         assert await raise_level(log, 0) == level
         await check_large_allowed(log.directory, request_deadline(log))
-        assert await levels(scenario, log) == [LATEST_LEVEL, level]
+        assert await levels(scenario, log) == [COMPATIBLE_LEVEL, level]
         tail = await log.tail()
         await scenario.start_gateways()
-        assert broker_of(scenario).state.level_offsets[LATEST_LEVEL] == tail
+        assert broker_of(scenario).state.level_offsets[COMPATIBLE_LEVEL] == tail
 
     run()
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("reached", [2, LATEST_LEVEL])
+@pytest.mark.parametrize("reached", [2, COMPATIBLE_LEVEL])
 def test_upgrade_that_was_interrupted_is_completed_by_a_gateway(reached):
     @stored_test("empty_topic_1")
     async def run(scenario):
@@ -110,7 +117,7 @@ def test_upgrade_that_was_interrupted_is_completed_by_a_gateway(reached):
             await check_large_allowed(log.directory, request_deadline(log))
         await scenario.start_gateways()
         pointer, _, running = await levels(scenario, log)
-        assert (pointer, running) == (LATEST_LEVEL, LATEST_LEVEL)
+        assert (pointer, running) == (COMPATIBLE_LEVEL, COMPATIBLE_LEVEL)
 
     run()
 
@@ -125,7 +132,7 @@ async def test_gateway_raises_the_level_after_rebuilding_a_trimmed_state(scenari
     await log.trim(await log.tail())
     await scenario.start_gateways(2)
     pointer, _, *running = await levels(scenario, log)
-    assert ([pointer, *running], broker_of(scenario).state.era) == ([LATEST_LEVEL] * 3, 2)
+    assert ([pointer, *running], broker_of(scenario).state.era) == ([COMPATIBLE_LEVEL] * 3, 2)
 
 
 @pytest.mark.more
@@ -136,7 +143,7 @@ async def test_gateway_needs_no_admin_key_to_raise_the_level(scenario, monkeypat
     monkeypatch.setattr(scenario, "client_key", lambda role: writer_key)
     await scenario.start_gateways()
     pointer, _, running = await levels(scenario, log)
-    assert (pointer, running) == (LATEST_LEVEL, LATEST_LEVEL)
+    assert (pointer, running) == (COMPATIBLE_LEVEL, COMPATIBLE_LEVEL)
 
 
 @pytest.mark.more
@@ -146,7 +153,7 @@ async def test_gateway_raises_the_level_and_serves_consumers_on_a_full_disk(scen
     await fill_disk(scenario, log)
     await scenario.start_gateways()
     pointer, _, running = await levels(scenario, log)
-    assert (pointer, running) == (LATEST_LEVEL, LATEST_LEVEL)
+    assert (pointer, running) == (COMPATIBLE_LEVEL, COMPATIBLE_LEVEL)
     assert [each.value for each in await consume(scenario)] == [b"first"]
     assert await produce(scenario, batch("a")) == ["KAFKA_STORAGE_ERROR"]
 
@@ -156,7 +163,7 @@ async def test_gateway_raises_the_level_and_serves_consumers_on_a_full_disk(scen
 async def test_archiver_raises_the_level_when_it_writes_a_checkpoint(scenario):
     log = await scenario.archive_on()
     await scenario.run_archive(log)
-    assert await levels(scenario, log) == [LATEST_LEVEL] * 2
+    assert await levels(scenario, log) == [COMPATIBLE_LEVEL] * 2
 
 
 @scenario_test()
@@ -194,7 +201,7 @@ async def append_garbage(log, level):
     return offset
 
 
-async def restart_second_and_compare(scenario):
+async def restart_second_and_compare(scenario, level):
     """Check that a gateway which replays the log again agrees with one that keeps running."""
     first = broker_of(scenario)
     scenario.gateways[1].kill()
@@ -205,14 +212,14 @@ async def restart_second_and_compare(scenario):
     for broker in brokers:
         await broker.catch_up()
     assert brokers[0].state == brokers[1].state
-    assert (brokers[0], first.state.level, first.state.era) == (first, LATEST_LEVEL, 1)
+    assert (brokers[0], first.state.level, first.state.era) == (first, level, 1)
 
 
 @scenario_test(2)
 async def test_garbage_in_the_command_stream_is_skipped_alike_by_all_gateways(scenario, caplog):
     await scenario.create("t")
     offset = await append_garbage(await scenario.log(), LATEST_LEVEL)
-    await restart_second_and_compare(scenario)
+    await restart_second_and_compare(scenario, LATEST_LEVEL)
     assert f"skipping offset {offset} " in caplog.text
 
 
@@ -222,7 +229,7 @@ async def test_garbage_in_the_command_stream_at_level_1_is_skipped_alike(scenari
     log = await scenario.log()
     offset, tail = await append_garbage(log, 1), await log.tail()
     await scenario.start_gateways(2)
-    await restart_second_and_compare(scenario)
+    await restart_second_and_compare(scenario, COMPATIBLE_LEVEL)
     assert broker_of(scenario).state.level_at(tail) == 1
     assert f"skipping offset {offset} " in caplog.text
 

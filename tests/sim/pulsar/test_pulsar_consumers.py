@@ -7,7 +7,7 @@ import pytest
 
 from corfu.errors import ConflictError
 from corfu.formats.due_times import due_header
-from corfu.formats.large import LARGE_RECORDS_MAX
+from corfu.formats.large import BASIC_RECORDS_MAX
 from corfu.gateway.core.chunks import CACHE_S
 from corfu.gateway.pulsar.delivery import backlog, stored_queue, subscription
 from corfu.gateway.pulsar.protocol.compression import CompressionType
@@ -312,7 +312,7 @@ async def test_compacted_view_has_the_last_message_of_each_key_below_its_horizon
 @pytest.mark.more
 @gateway_test()
 async def test_compacted_view_hides_single_messages_of_a_batch_wider_than_a_large_append(gateway):
-    messages = [(None, b"")] * (LARGE_RECORDS_MAX - 1) + [(None, b"a"), (b"k", b"b"), (b"k", b"c")]
+    messages = [(None, b"")] * (BASIC_RECORDS_MAX - 1) + [(None, b"a"), (b"k", b"b"), (b"k", b"c")]
     await gateway.send(messages)
     await gateway.admin("compact")
     assert await gateway.read(read_compacted=True) == b"ac"

@@ -29,8 +29,10 @@ from corfu.messages import (
     ChangeRights,
     ListRights,
 )
+from corfu.sequencer.settings import SequencerSettings
 from tests.sim.cluster import keyed_test
 
+NOT_UPGRADED = SequencerSettings(enable_all_features=False)
 SHA256 = ScramHash.SHA256
 OWN = Rule(ResourceType.TOPIC, "shop.", True, Operation.ALL)
 PRICES = Rule(ResourceType.TOPIC, "prices", False, Operation.READ)
@@ -134,7 +136,7 @@ async def test_changes_are_validated_applied_once_and_logged(world):
 
 @pytest.mark.more
 @pytest.mark.rule("no-way-around")
-@keyed_test("open", replicas=1)
+@keyed_test("open", replicas=1, sequencer=NOT_UPGRADED)
 async def test_tenants_need_required_keys_and_the_gateway_level(world):
     await world.refused("corfu key require", "create", Role.TENANT, "shop")
     world.clients_key = world.first
@@ -155,7 +157,7 @@ async def test_tenants_need_required_keys_and_the_gateway_level(world):
 
 
 @pytest.mark.rule("no-way-around")
-@keyed_test(replicas=1)
+@keyed_test(replicas=1, sequencer=NOT_UPGRADED)
 async def test_tenant_is_refused_until_the_gateway_level_rises(world):
     directory = await world.directory()
     await directory.open_gateways(world.within())

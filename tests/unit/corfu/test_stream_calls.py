@@ -105,14 +105,13 @@ def test_records_without_a_key_share_one_slot_in_an_entry_and_not_across_entries
     with_log(test)
 
 
-def test_keys_beyond_the_room_of_one_entry_go_into_several(with_log):
+def test_submitted_keys_beyond_the_room_of_one_entry_go_into_several(with_log):
     async def test(log):
         (a,) = await created(log, "a")
         keys = [b"%1000d" % n for n in range(150)]
-        records = [a.record(b"", key=key) for key in keys]
-        assert len({each.offset for each in await a.append_many(records)}) == 3
-        await asyncio.gather(*[a.submit(b"", key=key) for key in keys])
-        assert [each.key async for each in a.scan()] == keys * 2
+        positions = await asyncio.gather(*[a.submit(b"", key=key) for key in keys])
+        assert len({each.offset for each in positions}) >= 3
+        assert [each.key async for each in a.scan()] == keys
 
     with_log(test)
 

@@ -3,12 +3,17 @@
 from __future__ import annotations
 
 import json
+import time
 
 import click
 
+from corfu.client.log_client import LogClient
 from corfu.cluster.features import NEWEST_VERSION
+from corfu.gateway.kafka.state.levels import LATEST_LEVEL, level_in_label, name_in_label
 from corfu.health.summary import Health
 from corfu.keys import Role
+from corfu.messages import GATEWAYS_GROUP, GetGroup, GroupIs
+from corfu.text.escaping import escape_name
 from corfu.tools.cli.clients.admin_client import cluster_health
 from corfu.tools.cli.clients.sequencer_client import (
     ReplicaRow,
@@ -193,17 +198,18 @@ def transfer(replica: int, opts: CommonOptions) -> None:
 Examples:
   corfu sequencer upgrade
 
-Run this command after you have upgraded all replicas, and while all of them run. It enables the
-features that would prevent a downgrade, and cannot be undone. A new cluster already has them.
+Run this command after you have upgraded all servers and gateways, and while all replicas run. It
+enables the features that would prevent a downgrade, and cannot be undone. A new cluster already has
+them.
 
 See docs/operate/upgrades.md.
 """,
 )
 @common_options
 def upgrade(opts: CommonOptions) -> None:
-    """Enable the features of this release after upgrading all replicas."""
+    """Enable the features of this release after upgrading all servers."""
     require_role(Role.ADMIN, "enabling features")
-    version = opts.run(lambda log: log.directory.enable_features(request_deadline(log)))
+    version = opts.run(enable_features)
     if version < NEWEST_VERSION:
         raise CommandError(
             f"the leader runs an earlier release, so only version {version} is enabled: upgrade "
@@ -211,3 +217,22 @@ def upgrade(opts: CommonOptions) -> None:
             Status.NO,
         )
     opts.report({"feature_version": version}, f"the features of version {version} are enabled")
+
+
+async def enable_features(log: LogClient) -> int:
+    """Enable the features and raise the gateway level. Return the cluster's version."""
+    # Imported late because it is slow to load, and `corfu --help` loads this module.
+    from corfu.gateway.kafka.broker.upgrade import raise_level
+
+    directory, deadline = log.directory, request_deadline(log)
+    if await directory.has_gateways(deadline):
+        request = GetGroup(log.endpoint.new_request(), GATEWAYS_GROUP)
+        group = await directory.expect(GroupIs, request, deadline, "list the Kafka gateways")
+        labels = [each.label for each in group.members if each.label]
+        if old := [name_in_label(e) for e in labels if level_in_label(e) < LATEST_LEVEL]:
+            names = " and ".join([f"the Kafka gateway {escape_name(each)}" for each in old])
+            raise CommandError(f"first upgrade {names}", Status.NO)
+    version = await directory.enable_features(request_deadline(log))
+    if version >= NEWEST_VERSION:
+        await raise_level(log, time.time_ns() // 1000)
+    return version

@@ -15,7 +15,7 @@ import corfu
 from corfu.client.directory.client import checked_name
 from corfu.formats.entry import RECORD_BYTES_MAX
 from corfu.formats.labels import Headers
-from corfu.formats.large import LARGE_BYTES_MAX, LARGE_LABEL_BYTES_MAX
+from corfu.formats.large import BASIC_LABEL_BYTES_MAX, LARGE_BYTES_MAX
 from corfu.runtime.serving import new_loop
 from corfu.tools.cli.common.arguments import InputFile
 from corfu.tools.cli.common.common_options import CommonOptions, common_options
@@ -194,7 +194,7 @@ def _line_format(options: _InputOptions) -> InputFormat[bytes]:
     bytes_max = RECORD_BYTES_MAX
     if options.stream is not None:
         # A line may hold a key too. The client checks the key and the data separately.
-        bytes_max = LARGE_BYTES_MAX + LARGE_LABEL_BYTES_MAX * bool(separator)
+        bytes_max = LARGE_BYTES_MAX + BASIC_LABEL_BYTES_MAX * bool(separator)
 
     def parse(chunks: Iterator[bytes]) -> Iterator[Lines]:
         if options.frames:
@@ -225,7 +225,7 @@ def _checked_text(
 
 def _json_format(options: _InputOptions) -> InputFormat[InputRecord]:
     headers = _parse_headers(options.headers)
-    bytes_max = JSON_EXPANSION_MAX * (LARGE_BYTES_MAX + LARGE_LABEL_BYTES_MAX)
+    bytes_max = JSON_EXPANSION_MAX * (LARGE_BYTES_MAX + BASIC_LABEL_BYTES_MAX)
 
     def parse(chunks: Iterator[bytes]) -> Iterator[list[InputRecord]]:
         # The encoding and the line endings of JSON do not affect the records.

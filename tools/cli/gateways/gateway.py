@@ -10,14 +10,15 @@ from typing import TYPE_CHECKING, Any
 import click
 from click.core import ParameterSource
 
+from corfu.client.directory.gateway_level import gateway_level
+from corfu.client.log_client import LogClient
 from corfu.cluster.addresses import LOOPBACK_HOSTS, parse_address, parse_addresses
 from corfu.formats.labels import SLOTS
-from corfu.gateway.kafka.state.levels import LATEST_LEVEL
 from corfu.gateway.kafka.state.listeners import LISTENERS_MAX, default_listener_name
 from corfu.keys import Role
 from corfu.messages import KeyHash
 from corfu.tools.cli.common.arguments import TIME
-from corfu.tools.cli.common.common_options import CommonOptions, common_options
+from corfu.tools.cli.common.common_options import CommonOptions, common_options, request_deadline
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import TIMEOUT_S, cluster_option, own_key, require_role
@@ -234,16 +235,19 @@ def upgrade(opts: CommonOptions) -> None:
     # Imported late because it is slow to load, and `corfu --help` loads this module.
     from corfu.gateway.kafka.broker.upgrade import raise_level
 
-    before = opts.run(lambda log: raise_level(log, time.time_ns() // 1000))
+    async def run(log: LogClient) -> tuple[int | None, int | None]:
+        before = await raise_level(log, time.time_ns() // 1000)
+        return before, gateway_level((await log.directory.cells(request_deadline(log))).values())
+
+    before, level = opts.run(run)
     if opts.as_json:
-        level = None if before is None else LATEST_LEVEL
         click.echo(json.dumps({"level_before": before, "level": level}))
     elif before is None:
         click.echo("no gateway has run in this cluster: the first one sets the level")
-    elif before == LATEST_LEVEL:
-        click.echo(f"the gateway level is already {LATEST_LEVEL}")
+    elif before == level:
+        click.echo(f"the gateway level is already {level}")
     else:
-        click.echo(f"raised the gateway level from {before} to {LATEST_LEVEL}")
+        click.echo(f"raised the gateway level from {before} to {level}")
 
 
 gateway.add_command(kinesis)

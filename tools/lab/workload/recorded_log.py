@@ -9,8 +9,7 @@ import contextlib
 import random
 from collections.abc import AsyncGenerator, Coroutine, Iterable
 
-from corfu.client.appends.packing import Submitted, chunks
-from corfu.config import ENTRY_BYTES_MAX
+from corfu.client.appends.packing import Submitted
 from corfu.errors import (
     AppendUnknownError,
     JunkError,
@@ -114,13 +113,11 @@ class RecordedLog:
             else:
                 positions = list(await self.log.append_many(records, timeout=timeout))
             ended = True
-        except NotAppendedError as error:
-            positions, outcome, ended = list(error.appended), Outcome.NOT_APPENDED, True
-        except AppendUnknownError as error:
-            positions, outcome, ended = list(error.appended), Outcome.UNKNOWN, True
-        except UsageError:
-            # The log is closed. If the call had several entries, the first may be appended.
-            outcome, ended = Outcome.UNKNOWN if count > 1 else Outcome.NOT_APPENDED, True
+        except (NotAppendedError, UsageError):
+            # A UsageError means that the log is closed.
+            outcome, ended = Outcome.NOT_APPENDED, True
+        except AppendUnknownError:
+            outcome, ended = Outcome.UNKNOWN, True
         finally:
             for index, position in enumerate(positions):
                 places[index] = (position.offset, position.index)
@@ -133,10 +130,8 @@ class RecordedLog:
                     keys,
                     tuple(places),
                     outcome if ended else Outcome.UNKNOWN,
-                    # An append_many with several entries completes entry by entry, and has its own
-                    # ordering rule. This flag only orders separate calls.
                     self._ordered,
-                    tuple(map(len, chunks(records, ENTRY_BYTES_MAX))),
+                    (count,),
                     tuple(
                         (each.stream, slot_of(each.key) if each.key else None) for each in labels
                     ),

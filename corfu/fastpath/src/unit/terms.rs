@@ -20,6 +20,10 @@ const COLUMN_BATCHES: u8 = 7;
 const COLUMN_PARTS: u8 = 8;
 const NULL: u32 = u32::MAX;
 
+const CODEC_LARGE: u8 = 128;
+const KEY_LIST_VERSION: u8 = 1;
+const KEY_HASH_BYTES: usize = 5;
+
 fn key_term(stream: u32, hash: u64) -> u64 {
     KEY | (hash ^ u64::from(stream)).wrapping_mul(MULTIPLIER) >> 25
 }
@@ -55,10 +59,31 @@ pub fn entry_terms(entry: &[u8], mut add: impl FnMut(u64)) {
     if summary.streams.is_empty() {
         add(UNKNOWN_STREAMS);
     }
+    let listed = if summary.streams.is_empty() { None } else { listed_keys(entry) };
     for stream in summary.streams.into_iter().map(u64::from) {
         add(STREAM | stream);
-        add(UNKNOWN_KEYS | stream);
+        if listed.is_none() {
+            add(UNKNOWN_KEYS | stream);
+        }
     }
+    for &[a, b, c, d, e] in listed.unwrap_or_default() {
+        add(KEY | u64::from_be_bytes([0, 0, 0, a, b, c, d, e]));
+    }
+}
+
+/// Returns the hashes in a large append's main entry, which has a valid summary. Mirrors
+/// `listed_keys` in `corfu/formats/large.py`.
+fn listed_keys(entry: &[u8]) -> Option<&[[u8; KEY_HASH_BYTES]]> {
+    let (head, rest) = entry.split_at(ENTRY_HEAD_BYTES);
+    let (headers, body) = rest.split_at_checked(Fields(&head[4..]).u16().into())?;
+    let (codec, columns) = headers[usize::from(Fields(&headers[2..]).u16())..].split_first()?;
+    if head[1] != 0 || *codec != CODEC_LARGE || columns.is_empty() {
+        return None;
+    }
+    let listed = body.get(4 * Fields(&head[8..]).u32() as usize..)?;
+    let is_whole = listed.len() == u32::from_be_bytes(*body.first_chunk()?) as usize;
+    let (hashes, rest) = listed.strip_prefix(&[KEY_LIST_VERSION])?.as_chunks();
+    (is_whole && rest.is_empty()).then_some(hashes)
 }
 
 /// Adds the terms of an entry with a valid summary, or none if its columns cannot be decoded.

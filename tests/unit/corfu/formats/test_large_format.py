@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import hashlib
 import random
 import struct
 
@@ -10,7 +11,7 @@ from msgspec.structs import replace
 
 from corfu.errors import ConflictError, WireError
 from corfu.formats.compression import Compression, EntryCodec, MissingCodec
-from corfu.formats.entry import encode_entry, head_of
+from corfu.formats.entry import encode_entry, head_of, headers_of
 from corfu.formats.labels import (
     BatchLabel,
     Label,
@@ -22,15 +23,19 @@ from corfu.formats.labels import (
     split_main_headers,
 )
 from corfu.formats.large import (
+    BASIC_RECORDS_MAX,
     LARGE_BYTES_MAX,
     LARGE_RECORDS_MAX,
     PART_HEADERS,
     PARTS_MAX,
     LargeAppend,
     head_of_main,
+    is_extended,
     is_main,
     is_part,
+    listed_keys,
 )
+from corfu.formats.record_keys import key_hash, stream_key_hash
 from corfu.formats.value import Value, data_value, head_value
 from corfu.scans.large_reader import join
 from corfu.types import State
@@ -84,8 +89,12 @@ def with_parts(main, length, offsets):
     return replace(main, headers=encode_main_headers(counted, column))
 
 
-async def test_stored_sample_is_still_written_and_joins_into_the_ordinary_value():
-    assert tuple(entry.hex() for entry in entries_of()) == STORED
+async def test_stored_sample_lacks_only_the_key_list_and_joins_into_the_ordinary_value():
+    main, *parts = entries_of()
+    assert listed_keys(main) == [stream_key_hash(7, key_hash(b"k"))]
+    unlisted = encode_entry([b""] * 2, 5, headers_of(main))
+    assert tuple(entry.hex() for entry in (unlisted, *parts)) == STORED
+    assert listed_keys(unlisted) is listed_keys(head_of(main)) is listed_keys(parts[0]) is None
     ordinary = data_value(0, encode_entry(RECORDS, 5, HEADERS), CODEC)
     assert await joined(values_of(map(bytes.fromhex, STORED))) == ordinary
 
@@ -117,13 +126,37 @@ def test_head_of_a_main_entry_has_the_labels_and_size_of_its_batches():
 
 
 @pytest.mark.more
-async def test_largest_append_fits_its_main_entry_even_with_the_smallest_parts():
-    numbers = range(LARGE_RECORDS_MAX)
-    headers = encode_headers([Label(1 + n // 64, n % 1024, time_us=n) for n in numbers])
-    records = (bytes(LARGE_BYTES_MAX // LARGE_RECORDS_MAX),) * LARGE_RECORDS_MAX
-    entries = entries_of(records, headers, 1024)
+@pytest.mark.parametrize("count", [BASIC_RECORDS_MAX, 100_000, LARGE_RECORDS_MAX])
+async def test_largest_append_fits_its_main_entry_even_with_the_smallest_parts(count):
+    labels = [Label(1 + n * 64 // count, n % 1024, b"%d" % n, time_us=n) for n in range(count)]
+    records = (bytes(LARGE_BYTES_MAX // count),) * count
+    entries = entries_of(records, encode_headers(labels), 1024)
     assert len(entries) == 1 + PARTS_MAX
-    assert (await joined(values_of(entries))).records == records
+    assert is_extended((values := values_of(entries))[0]) == (count > BASIC_RECORDS_MAX)
+    assert (listed_keys(entries[0]) is None) == (count == LARGE_RECORDS_MAX)
+    assert (await joined(values)).records == records
+
+
+ALTERNATING = [Label(7 + n % 2, n * 37 % 1024, b"%d" % n, time_us=n % 50) for n in range(70)]
+"""Labels that have too many runs for the basic format."""
+
+
+def test_head_of_an_extended_append_has_the_slots_of_each_stream_and_the_newest_time():
+    entry = entries_of([b"x"] * 70, encode_headers(ALTERNATING), 1000)[0]
+    assert hashlib.sha256(headers_of(entry)).hexdigest()[:16] == "ccd921334ed50f87"
+    head = head_of_main(head_value(0, head_of(entry), CODEC))
+    places = sorted((each.stream, each.slot) for each in ALTERNATING)
+    assert head.headers == encode_headers([Label(*each, time_us=49) for each in places])
+
+
+@pytest.mark.rule("joined-is-bounded")
+async def test_damaged_labels_of_an_extended_main_entry_raise_only_conflict_error():
+    main, *parts = values_of(entries_of([b"x"] * 70, encode_headers(ALTERNATING), 1000))
+    for at in range(len(main.headers)):
+        headers = bytearray(main.headers)
+        headers[at] ^= 0x80
+        with pytest.raises(ConflictError):
+            await joined([replace(main, headers=bytes(headers)), *parts])
 
 
 @pytest.mark.rule("joined-is-bounded")

@@ -27,7 +27,7 @@ GOALS = (
 
 _STREAM = "bench.jobs"
 _RETRY_EVERY = 100
-_RECORDS_PER_CALL = 500
+_RECORDS_PER_CALL, _BYTES_PER_CALL = 500, 1_000_000
 _TIMEOUT_S = 60.0
 
 EPILOG = f"""\
@@ -64,8 +64,9 @@ def _start_meter() -> Callable[[int, int], Figures]:
 async def _append_jobs(cluster: str, jobs: int, size: int) -> None:
     data = os.urandom(size)
     async with corfu.connect(cluster, key=own_key(), timeout=_TIMEOUT_S) as log:
-        for first in range(0, jobs, _RECORDS_PER_CALL):
-            await log.stream(_STREAM).append_many([data] * min(_RECORDS_PER_CALL, jobs - first))
+        step = max(1, min(_RECORDS_PER_CALL, _BYTES_PER_CALL // (size + 1)))
+        for first in range(0, jobs, step):
+            await log.stream(_STREAM).append_many([data] * min(step, jobs - first))
 
 
 async def _work(cluster: str, name: str, jobs: int) -> Figures:

@@ -83,12 +83,12 @@ class Writer:
                 made = [_record_of(log, each) for each in records]
                 positions = await log.append_many(made, timeout=_TIMEOUT_S)
         except AppendError as error:
-            positions = list(error.appended)
             if isinstance(error, NotAppendedError):
                 records[-1].is_refused = True
+            return
         except UnavailableError:
             return
-        for written, position in zip(records, positions, strict=False):
+        for written, position in zip(records, positions, strict=True):
             self._model.place(written, position)
             written.acknowledged = self._world.loop.now
 

@@ -226,19 +226,6 @@ def test_append_many_fitting_one_entry_is_one_entry() -> None:
     run(test)
 
 
-def test_append_many_larger_fails_with_positions_reached() -> None:
-    async def test(cluster: FakeCluster, log: LogClient) -> None:
-        async def second_fails(to: Address, message: Message) -> Message | Drop | None:
-            return DROP if isinstance(message, Write | Fill) and message.offset == 1 else None
-
-        cluster.script = second_fails
-        with pytest.raises(AppendUnknownError) as caught:
-            await log.append_many([bytes(600_000)] * 3, timeout=4)
-        assert caught.value.appended == (Position(Offset(0), 0),)
-
-    run(test)
-
-
 def test_append_ordered_keeps_one_entry_in_flight() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         async def lose_first(to: Address, message: Message) -> Message | Drop | None:

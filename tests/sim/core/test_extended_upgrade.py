@@ -1,0 +1,90 @@
+"""Extended large appends wait until no server or gateway of the previous release can meet them."""
+
+import asyncio
+
+import pytest
+
+from corfu.cluster.trim_holds import POINTER_CELL
+from corfu.errors import TooLargeError, UnavailableError, UsageError
+from corfu.formats.large import BASIC_RECORDS_MAX
+from corfu.gateway.kafka.broker.checkpoints import CheckpointPointer
+from corfu.gateway.kafka.state import levels
+from corfu.sequencer.settings import SequencerSettings
+from corfu.tools.cli.cluster.sequencer import enable_features
+from corfu.tools.cli.common.failure import CommandError
+from tests.atomic_appends import keyed_records, scanned
+from tests.sim.archive.cluster import archive_test
+from tests.sim.kafka_partitions import broker_of, consume, restart
+
+pytestmark = [pytest.mark.more, pytest.mark.rule("extended-after-upgrade")]
+
+OPTIONS = {"unit_journal_bytes": 8 << 20, "datagram_bytes_max": 60_000}
+NOT_UPGRADED = {"sequencer": SequencerSettings(enable_all_features=False), **OPTIONS}
+COUNT = BASIC_RECORDS_MAX + 1
+
+
+async def check_refused(log):
+    for records in (keyed_records(log, COUNT, "t"), keyed_records(log, 2000, "st")):
+        with pytest.raises(TooLargeError, match=r"`corfu sequencer upgrade`.*`submit`"):
+            await log.append_many(records)
+    assert await scanned(log, "t") == []
+
+
+@archive_test(archivers=0, **NOT_UPGRADED)
+async def test_only_the_basic_format_is_written_before_the_upgrade(scenario):
+    log = await scenario.log()
+    await check_refused(log)
+    await log.append_many(keyed_records(log, BASIC_RECORDS_MAX, "t"))
+    await enable_features(await scenario.log())
+    await log.append_many(keyed_records(log, COUNT, "t"))
+    assert len(await scanned(log, "t")) == BASIC_RECORDS_MAX + COUNT
+
+
+@archive_test(gateways=1, archivers=0, **NOT_UPGRADED)
+async def test_upgrade_raises_the_level_of_running_gateways(scenario):
+    log = await scenario.log()
+    await scenario.create("t")
+    await log.directory.enable_features(scenario.deadline())
+    assert broker_of(scenario).state.level == levels.COMPATIBLE_LEVEL
+    await check_refused(log)
+    await enable_features(log)
+    await log.append_many(keyed_records(log, COUNT, "t"))
+    await broker_of(scenario).catch_up()
+    assert len(await consume((await scenario.leader("t")).connect())) == COUNT
+
+
+@archive_test(gateways=1, archivers=0, **NOT_UPGRADED)
+async def test_upgrade_is_refused_while_an_old_gateway_runs(scenario, monkeypatch):
+    log = await scenario.log()
+    monkeypatch.setattr(levels, "LATEST_LEVEL", levels.COMPATIBLE_LEVEL)
+    await restart(scenario)
+    with pytest.raises(CommandError, match="first upgrade the Kafka gateway"):
+        await enable_features(log)
+    assert not await log.directory.is_upgraded(scenario.deadline())
+
+
+@archive_test(archivers=0, **OPTIONS)
+async def test_old_gateway_cannot_become_the_first(scenario):
+    directory = (await scenario.log()).directory
+    await directory.open_gateways(scenario.deadline())
+    pointer = CheckpointPointer(era=1, level=levels.COMPATIBLE_LEVEL)
+    with pytest.raises(UsageError, match="needs gateway level 4: upgrade"):
+        await directory.raise_cell(pointer.to_cell(1), scenario.deadline())
+    assert POINTER_CELL not in await directory.cells(scenario.deadline())
+
+
+@archive_test(**NOT_UPGRADED)
+async def test_old_archiver_delays_the_upgrade_and_is_refused_afterwards(scenario):
+    log, process = await scenario.archive_on(), scenario.archivers[0].process
+
+    async def report(version):
+        process._version = version
+        await asyncio.sleep(30)
+        return scenario.leaders()[0].process.core.archive_handler.archivers(scenario.loop.now)
+
+    assert await report("0.6.0")
+    with pytest.raises(UnavailableError, match="first upgrade the archiver at"):
+        await log.directory.enable_features(scenario.deadline(5))
+    assert await report("0.7.0")
+    await log.directory.enable_features(scenario.deadline())
+    assert not await report("0.6.0")
