@@ -106,7 +106,7 @@ class ArchiverProcess:
         on_fatal: Callable[[Exception], None],
         native: ModuleType | None = None,
         keys: tuple[ClusterKey, ...] = (),
-        wall_us: Callable[[], int] | None = None,
+        wall: Callable[[], float] | None = None,
     ) -> None:
         """Create a process. `open_store` opens an object store by its URL, or raises StoreError."""
         self.identity = identity
@@ -117,7 +117,7 @@ class ArchiverProcess:
         self._on_fatal = on_fatal
         self._native = native
         self._keys = keys
-        self._wall_us = wall_us
+        self._wall = wall
         self._version = installed_version()
         self._problems = Problems(loop.time, log)
         self._tasks: dict[asyncio.Task[None], None] = {}
@@ -163,7 +163,7 @@ class ArchiverProcess:
             rng=self._rng,
             entropy=self._entropy,
             sequencers=self._replicas.addresses,
-            wall_us=self._wall_us,
+            wall=self._wall,
         )
         self._follower = StateFollower(self.log, self._describe, self._report)
         self._queries = QueryServer(

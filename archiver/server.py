@@ -130,7 +130,7 @@ async def _serve(options: ServerOptions, disk: FileDisk, log: ServerLog) -> None
         settings=replace(options.settings, advertise=advertise, link=link),
         open_store=_open_store,
         keys=options.keys,
-        wall_us=lambda: time.time_ns() // 1000,
+        wall=time.time,
     )
     announcing = asyncio.create_task(_announce(process, log))
     try:

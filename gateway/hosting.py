@@ -142,7 +142,7 @@ async def report_certificates(log: LogClient, listeners: Mapping[str, TlsContext
 
 
 def wall_ms() -> int:
-    """Return the Unix time in milliseconds."""
+    """Return this machine's Unix time in milliseconds, by which logins expire."""
     return time.time_ns() // 1_000_000
 
 

@@ -14,6 +14,7 @@ from corfu.messages import (
     AnnounceStop,
     GetMaintenance,
     GetRetention,
+    GetWallClock,
     Message,
     SetGoal,
     SetMaintenance,
@@ -97,6 +98,13 @@ class ReplicaMoveReported(Struct, frozen=True):
     member: Replica
 
 
+class WallClockRequested(Struct, frozen=True):
+    """A request for the time has arrived."""
+
+    request: GetWallClock
+    sender: Address
+
+
 class KeysRequested(Struct, frozen=True):
     """A request about keys has arrived."""
 
@@ -155,6 +163,7 @@ ReplicaEvent = (
     | TermEvent
     | ReplicaMoveReported
     | KeysRequested
+    | WallClockRequested
     | OrderReceived
     | BackupChanged
     | DiskCheckDue

@@ -25,6 +25,7 @@ from corfu.runtime.resolver import Resolver
 from corfu.types import Address, Epoch, Incarnation, ReplicaId, Slot
 
 from .address_updater import AddressUpdater
+from .clock_monitor import ClockMonitor
 from .disk_check import CHECK_OPERATIONS
 from .events import (
     Alarm,
@@ -48,6 +49,7 @@ from .events import (
     TrimRequested,
     UnitsChanged,
     UpgradeRequested,
+    WallClockRequested,
 )
 from .leader.context import TermContext
 from .leader.credentials import ORDERS, KeyHandler
@@ -193,12 +195,13 @@ class ReplicaProcess:
         settings: SequencerSettings,
         log: Callable[[str], None],
         on_fatal: Callable[[BaseException], None],
+        wall: Callable[[], float],
         advertise: Address | None = None,
         sequencers: tuple[Address, ...] = (),
         native: ModuleType | None = None,
         resolver: Resolver | None = None,
         source_towards: Callable[[Address], str | None] | None = None,
-        wall: Callable[[], float] | None = None,
+        keeps_dated_files: bool = True,
         keys: tuple[ClusterKey, ...] = (),
     ) -> None:
         """Store the dependencies. Nothing runs until `start` is called.
@@ -213,14 +216,14 @@ class ReplicaProcess:
             settings: Timeouts and sizes.
             log: Writes one line to the operator's log.
             on_fatal: Called once, after the process has stopped because it cannot continue.
+            wall: Returns this machine's Unix time.
             advertise: The address at which others reach it, if that is not the bound one.
             sequencers: Further addresses of other replicas, in case all have moved.
             native: The fast-path module; None selects the Python fallback.
             resolver: Resolves host names. Defaults to the system resolver.
             source_towards: Returns the local IP address used to reach an address. None if the
                 machine has only one.
-            wall: Returns the Unix time, to store past epochs, the last backup and maintenance
-                windows. With None, they are not stored.
+            keeps_dated_files: Whether to store past epochs, the last backup and maintenance.
             keys: The cluster keys, oldest first.
         """
         self._disk = disk
@@ -238,6 +241,8 @@ class ReplicaProcess:
         self._source_towards = source_towards
         self._native = native
         self._wall = wall
+        self._keeps_dated_files = keeps_dated_files
+        self._clock_monitor: ClockMonitor | None = None
         self._keys = keys
         self._key_manager: KeyManager | None = None
         self._key_handler: KeyHandler | None = None
@@ -336,7 +341,9 @@ class ReplicaProcess:
             log=self._log,
         )
         self._spawn(self._save_snapshots(), "snapshots")
-        if self._wall is not None:
+        self._clock_monitor = ClockMonitor(self._context(), self._wall)
+        self._spawn(self._clock_monitor.run(), "clocks")
+        if self._keeps_dated_files:
             self._keep_dated_files(self._wall)
         self._spawn(self._address_updater.announce(), "announce")
 
@@ -437,6 +444,9 @@ class ReplicaProcess:
                 )
             case KeysRequested(request, sender):
                 self._key_handler.handle(request, sender)
+            case WallClockRequested(query, sender):
+                assert self._clock_monitor is not None
+                self._clock_monitor.answer(query, sender)
             case OrderReceived(order, sender):
                 self._key_handler.log_order(order, sender)
             case DiskCheckDue():

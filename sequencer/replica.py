@@ -59,6 +59,7 @@ from corfu.messages import (
     GetToken,
     GetTokenIf,
     GetTokenStreams,
+    GetWallClock,
     GetWriteMarks,
     Heartbeat,
     HolesAre,
@@ -126,6 +127,7 @@ from .events import (
     TermEnded,
     TrimRequested,
     UnitsChanged,
+    WallClockRequested,
 )
 from .handlers import grants as fallback
 from .handlers.archive import ArchiveHandler
@@ -229,6 +231,7 @@ class ReplicaCore:
         """The free disk space that units need before the leader can move copies to them."""
         self.rebuild_copied_bytes = 0
         self.slow_disk_counts: dict[str, int] = {}
+        self.clock_counts: dict[str, int] = {}
         self.capacity = CapacityReport()
         """The leader's counters about degraded units."""
         self.disk_check = DiskCheck()
@@ -329,6 +332,7 @@ class ReplicaCore:
             Trim: self._on_trim,
             ReportLatency: self._on_report_latency,
             ReportBackup: self.backup_handler.on_report,
+            GetWallClock: self._on_get_wall_clock,
             GetLogBounds: self._send_log_bounds,
             Probed: self._on_probed,
             **dict.fromkeys(members_of(PaxosMessage), self._on_paxos),
@@ -438,6 +442,7 @@ class ReplicaCore:
             **self._gateway_reports.certificates.counts(now),
             **self._gateway_reports.logins.counts(now),
             **self._server_ids.counts(),
+            **self.clock_counts,
             "can_upgrade": int(not self.directory.is_enabled(ClusterFeature.RELEASE_0_7)),
             "has_archive": int(self.directory.has_archive),
             "archive_idle": int(self.directory.has_idle_archive),
@@ -1035,6 +1040,9 @@ class ReplicaCore:
         epoch = self.state.active.epoch
         reply = Transferring(message.request, epoch, message.to)
         self._out.send(sender, reply, ordered=False)
+
+    def _on_get_wall_clock(self, message: GetWallClock, sender: Address, _now: float) -> None:
+        self._out.notify(WallClockRequested(message, sender))
 
     def _on_keys(self, message: Message, sender: Address, _now: float) -> None:
         self._out.notify(KeysRequested(message, sender))

@@ -170,7 +170,7 @@ class ClusterLogOpener(LogOpener[LogClient]):
             sequencers=self._sequencers,
             pid=process_id,
             here=EventLoopCheck(),
-            wall_us=lambda: time.time_ns() // 1000,
+            wall=time.time,
             process=_this_process(self._key),
             on_cluster=learn,
             on_close=close,

@@ -26,6 +26,7 @@ from corfu.client.directory.tenants import TenantClient
 from corfu.client.heartbeat_runner import HeartbeatRunner
 from corfu.client.process_info import ProcessInfo
 from corfu.client.reads.single_entries import OnValue
+from corfu.client.sequencer_time import SequencerTime
 from corfu.client.settings import ClientSettings
 from corfu.errors import UnavailableError, UsageError
 from corfu.formats.entry_ids import EntryIds, new_client_id
@@ -49,9 +50,9 @@ if TYPE_CHECKING:
 class Prefix(NamedTuple):
     """The offsets `[start, end)` that a trim would delete, including holes and junk.
 
-    `times` holds the timestamps of the first and last entry, in Unix microseconds by their clients'
-    clocks, or None if no entry could be read near one of the ends. `units` is the number of storage
-    units that hold part of the range.
+    `times` holds the timestamps of the first and last entry, in Unix microseconds, or None if no
+    entry could be read near one of the ends. `units` is the number of storage units that hold part
+    of the range.
     """
 
     start: Offset
@@ -81,7 +82,7 @@ class LogClient(Log):
         sequencers: tuple[Address, ...],
         pid: Callable[[], int] = lambda: 0,
         here: Callable[[], bool] = lambda: True,
-        wall_us: Callable[[], int] | None = None,
+        wall: Callable[[], float] | None = None,
         process: ProcessInfo | None = None,
         on_cluster: Callable[[ClusterId], None] | None = None,
         on_close: Callable[[], Awaitable[None]] | None = None,
@@ -104,7 +105,7 @@ class LogClient(Log):
             pid: Returns the current process id. A forked copy of the client is refused, because it
                 would reuse request ids and take the parent's replies.
             here: Returns True if the caller runs in the event loop of `endpoint`.
-            wall_us: Returns Unix time in microseconds, for entry timestamps.
+            wall: Returns this machine's Unix time. The default is the clock of `endpoint`.
             process: Describes the process, for the diagnosis of its stalls.
             on_cluster: Called once with the cluster id from the first layout.
             on_close: Called at the end of `close` to release the endpoint.
@@ -124,11 +125,12 @@ class LogClient(Log):
         cluster.on_fatal_error = self._end
         client_id = new_client_id(entropy)
         directory = DirectoryClient(cluster)
-        wall_us = wall_us or (lambda: int(endpoint.now() * 1e6))
+        self.clock = SequencerTime(self._heartbeat_runner.now, wall or endpoint.now)
+        """The clock of timestamps and due times, exposed for gateways."""
         appender = Appender(
             cluster,
             EntryIds(client_id, entropy),
-            wall_us,
+            self.clock.unix_us,
             names=directory,
             process=process or ProcessInfo(),
             here=here,
@@ -137,12 +139,12 @@ class LogClient(Log):
             failed=self.fail,
         )
         self._backend = ClusterBackend(
-            cluster, directory, appender, on_close, retransmissions, role, wall_us
+            cluster, directory, appender, on_close, retransmissions, role, self.clock
         )
         internals = ClusterInternals(
             self._backend,
             now=endpoint.now,
-            wall_us=wall_us,
+            wall_us=self.clock.unix_us,
             timeout_s=settings.timeout_s,
             pid=pid,
             in_own_loop=here,
@@ -212,7 +214,7 @@ class LogClient(Log):
         return not self._backend.appender.is_idle
 
     async def open(self, *, timeout: float | None = None) -> Self:
-        """Fetch the first layout.
+        """Fetch the first layout, and measure the sequencer time.
 
         Raises:
             UnavailableError: No replica returned a layout in time. The message lists those tried.

@@ -7,6 +7,7 @@ request id, and a reply has the id of its request. This package re-exports its m
 - `units`: control of the storage units by the sequencer and tools.
 - `sequencer`: requests to the sequencer.
 - `names`: lookup of servers' host names.
+- `clocks`: the replicas' wall clocks.
 - `network`: measurement of the links between servers.
 - `maintenance`: maintenance and clean stops of storage units.
 - `retained`: the entries that a returning unit still has.
@@ -31,6 +32,7 @@ request id, and a reply has the id of its request. This package re-exports its m
 from corfu.messages import overloads as overloads
 from corfu.messages.archive import *
 from corfu.messages.archive_members import *
+from corfu.messages.clocks import *
 from corfu.messages.data import *
 from corfu.messages.directory import *
 from corfu.messages.erasures import *

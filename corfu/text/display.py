@@ -48,3 +48,8 @@ def duration_text(seconds: float) -> str:
     if minutes < 24 * 60:
         return f"{minutes // 60} h {minutes % 60} min"
     return f"{minutes // (24 * 60)} d {minutes // 60 % 24} h"
+
+
+def clock_difference_text(ahead_s: float) -> str:
+    """Format the middle of "one clock is 5.0 s ahead of another", or of "5.0 s behind"."""
+    return f"{duration_text(round(abs(ahead_s), 1))} {'ahead of' if ahead_s > 0 else 'behind'}"

@@ -152,7 +152,9 @@ class ExternalAuthenticator:
             return self._now() + left_s
         if method == "token" and left_s + CLOCK_SKEW_S > 0:
             return self._now() + left_s + CLOCK_SKEW_S
-        raise ExpiredLoginError(f"the {method} expired {abs(left_s):,.0f} s ago")
+        raise ExpiredLoginError(
+            f"the {method} expired {abs(left_s):,.0f} s ago by the gateway's clock"
+        )
 
     async def _admit(
         self,

@@ -7,6 +7,7 @@ from collections.abc import Mapping, Sequence
 import jwt
 
 from corfu.errors import UnavailableError
+from corfu.text.display import clock_difference_text
 
 from .identities import CLOCK_SKEW_S, ExternalIdentity, LoginError, MappingRule
 from .jwks import ALGORITHMS, JwksCache
@@ -53,8 +54,11 @@ class TokenVerifier:
         if claims is None:
             raise LoginError("the token is not signed by a key in the issuer's JWKS")
         self._check_audience(claims)
-        if "nbf" in claims and _time(claims, "nbf") > now_s + CLOCK_SKEW_S:
-            raise LoginError("the token is not valid yet: check the clocks")
+        if "nbf" in claims and (early_s := _time(claims, "nbf") - now_s) > CLOCK_SKEW_S:
+            raise LoginError(
+                f"the token is not valid yet: its nbf is {clock_difference_text(early_s)} the "
+                "gateway's clock, so check the clocks of the gateway and the issuer"
+            )
         if not isinstance(name := claims.get(self._claim), str) or not name:
             raise LoginError(f"the token has no name in its claim {self._claim!r}")
         return ExternalIdentity((name,), _time(claims, "exp"))

@@ -19,7 +19,6 @@ from corfu.gateway.hosting import (
     bind,
     listen,
     report_certificates,
-    wall_ms,
 )
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
@@ -126,7 +125,6 @@ async def _run(
             log,
             *bound[0].address,
             rng=random.Random(os.urandom(16)),  # noqa: S311 - for ids, not for secrets
-            wall_ms=wall_ms,
             node=options.node,
             settings=BrokerSettings(offsets_retention_s=options.offsets_retention_s),
             listeners=[each.advertised for each in bound],

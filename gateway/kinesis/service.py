@@ -50,14 +50,14 @@ class KinesisService:
 
     Attributes:
         log: A client that allows large appends.
-        wall_ms: Returns the Unix time in milliseconds.
+        wall_ms: Returns the sequencer time in milliseconds.
         registry: Decides the ownership, retention and deletion of streams.
         counts: Totals since the start, for metrics.
     """
 
-    def __init__(self, log: LogClient, catalog: StreamCatalog, wall_ms: Callable[[], int]) -> None:
+    def __init__(self, log: LogClient, catalog: StreamCatalog) -> None:
         self.log = log
-        self.wall_ms = wall_ms
+        self.wall_ms = log.clock.unix_ms
         self.registry = StreamRegistry(log, Interface.KINESIS, catalog.read_stored)
         self.catalog = catalog
         self.cache = ChunkCache(log, catalog)
@@ -68,14 +68,12 @@ class KinesisService:
         self._shard_maps: dict[str, tuple[StreamRow, ShardMap]] = {}
 
     @classmethod
-    async def open(
-        cls, log: LogClient, wall_ms: Callable[[], int], *, on_lost: OnLost = "raise"
-    ) -> Self:
+    async def open(cls, log: LogClient, *, on_lost: OnLost = "raise") -> Self:
         """Create the table if necessary. The caller loads it, with `catalog.catch_up`."""
         table = await open_guarded(
             log.internals.backend, TABLE, GuardedKind.TABLE, log.internals.deadline(None)
         )
-        return cls(log, StreamCatalog(log, table, on_lost), wall_ms)
+        return cls(log, StreamCatalog(log, table, on_lost))
 
     async def run(self) -> None:
         """Maintain the cache and the catalog, until cancelled."""

@@ -9,6 +9,7 @@ from datetime import datetime
 from typing import NamedTuple
 
 from corfu.gateway.core.http_exchange import HttpHead
+from corfu.text.display import clock_difference_text
 
 from .calls import DEFAULT_REGION
 from .errors import ErrorType, KinesisError
@@ -66,7 +67,10 @@ class RequestSignature(NamedTuple):
         if abs(time_ms - now_ms) > SKEW_MINUTES_MAX * 60_000:
             # SDKs recognize these words, and correct their clock offset.
             what = "Signature expired" if time_ms < now_ms else "Signature not yet current"
-            text = f"{what}: {time} is over {SKEW_MINUTES_MAX} minutes from the gateway's clock"
+            text = (
+                f"{what}: {time} is {clock_difference_text((time_ms - now_ms) / 1000)} the "
+                f"gateway's clock, and the limit is {SKEW_MINUTES_MAX} minutes: check the clocks"
+            )
             raise KinesisError(ErrorType.INVALID_SIGNATURE, text)
         return signature
 

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from collections.abc import Callable
 from contextlib import suppress
 from itertools import count
 from typing import Self
@@ -73,7 +72,7 @@ class PulsarService:
 
     Attributes:
         log: The gateway's client.
-        wall_ms: Returns the Unix time in milliseconds.
+        wall_ms: Returns the sequencer time in milliseconds.
         counts: Totals since the start, for metrics.
     """
 
@@ -83,10 +82,10 @@ class PulsarService:
         catalog: PulsarCatalog,
         urls: GatewayUrls,
         member: int,
-        wall_ms: Callable[[], int],
         defaults: PulsarTopicSettings,
     ) -> None:
-        self.log, self.catalog, self.wall_ms, self.defaults = log, catalog, wall_ms, defaults
+        self.log, self.catalog, self.defaults = log, catalog, defaults
+        self.wall_ms = wall_ms = log.clock.unix_ms
         self.schemas = SchemaRegistry(log, wall_ms, catalog.source.on_lost, catalog.schema_strategy)
         self.ownership = TopicOwnership(log, member, urls, self._release)
         self.batches = BatchCache(log)
@@ -103,7 +102,6 @@ class PulsarService:
         log: LogClient,
         urls: GatewayUrls,
         member: int,
-        wall_ms: Callable[[], int],
         defaults: PulsarTopicSettings | None = None,
         on_lost: OnLost = "raise",
     ) -> Self:
@@ -118,7 +116,7 @@ class PulsarService:
         )
         catalog = PulsarCatalog(log, TableSource(table, on_lost))
         await catalog.catch_up()
-        service = cls(log, catalog, urls, member, wall_ms, defaults or PulsarTopicSettings())
+        service = cls(log, catalog, urls, member, defaults or PulsarTopicSettings())
         await service.schemas.load()
         return service
 

@@ -221,8 +221,7 @@ class Site:
         self.kinesis_host = (await scenario.kinesis("kinesis", key)).host
         log = await scenario.gateway_log(key).open()
         tokens = TokenAuthenticator(log, has_key=True)
-        urls, wall_ms = GatewayUrls("pulsar://gateway:6650"), self.kinesis_host.wall_ms
-        self.pulsar = await PulsarService.open(log, urls, 1, wall_ms)
+        self.pulsar = await PulsarService.open(log, GatewayUrls("pulsar://gateway:6650"), 1)
         self.pulsar_app = AdminApp(self.pulsar, tokens.authenticate)
 
         async def test():

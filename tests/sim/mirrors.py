@@ -40,7 +40,7 @@ def two_clusters(test_body):
 
 async def opened(source, target, spec, name="east", warn=lambda _: None, is_admin=True, **choices):
     logs = await source.log(), await target.log()
-    mirror = Mirror(name, *logs, wall=lambda: 1 + source.loop.now, warn=warn, is_admin=is_admin)
+    mirror = Mirror(name, *logs, warn=warn, is_admin=is_admin)
     await mirror.open(spec, **choices)
     return mirror
 

@@ -199,12 +199,15 @@ class ClusterMonitor:
                     async with asyncio.timeout(STATUS_TIMEOUT_S):
                         await self._poll_mirrors()
                 self._mirrors_until = time.monotonic() + _MIRRORS_FRESH_S
-            return [each._replace(now=time.time()) for each in self._mirrors]
+            if self._mirror_monitor is None:
+                return []
+            now = self._mirror_monitor.log.internals.wall_time()
+            return [each._replace(now=now) for each in self._mirrors]
 
     async def _poll_mirrors(self) -> None:
         log = await self.log()
         if self._mirror_monitor is None or self._mirror_monitor.log is not log:
-            self._mirror_monitor = MirrorMonitor(log, time.time)
+            self._mirror_monitor = MirrorMonitor(log)
         self._mirrors = await self._mirror_monitor.poll(_MIRRORS_SEARCH_S)
 
     async def keys(self) -> KeysAre | None:
@@ -282,7 +285,7 @@ class ClusterMonitor:
         log = await self.log()
         async with self._streams_lock:
             if self._meter is None or self._meter.log is not log:
-                self._meter, self._streams = StreamMeter(log, time.time), None
+                self._meter, self._streams = StreamMeter(log, log.internals.wall_time), None
             began = time.monotonic()
             if self._streams is None or began >= self._streams_until:
                 self._streams = await self._meter.measure(_STREAMS_BUDGET)

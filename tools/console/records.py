@@ -9,7 +9,7 @@ from itertools import islice
 from corfu.client.log_client import LogClient
 from corfu.errors import TrimmedError, UnwrittenError
 from corfu.formats.batches import BadBatchError, decode_records, expand_batch
-from corfu.tools.cli.common.arguments import parse_place, parse_time, position_of
+from corfu.tools.cli.common.arguments import log_time, parse_place, parse_time, position_of
 from corfu.tools.cli.common.position_json import position_fields, time_text
 from corfu.types import Position
 
@@ -53,7 +53,8 @@ async def records_json(log: LogClient, query: Mapping[str, str]) -> dict[str, ob
             error = UnwrittenError(start.offset, f"the tail is {tail}")
             page = RecordPage(last, last, error=str(error))
     elif query.get("time") and not query.get("before"):
-        start = Position(await log.seek(parse_time(query["time"])), 0)
+        since = log_time(parse_time(query["time"]), log.internals.wall_time)
+        start = Position(await log.seek(since), 0)
         page = await search.run(start, last, count, backwards=False)
     else:
         end = min(last, _position(query["before"])) if query.get("before") else last

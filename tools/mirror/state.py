@@ -146,7 +146,7 @@ class MirrorState(Struct, frozen=True):
         since: The source's tail when the mirror was created.
         cursor: All source records below this position are copied.
         listed_until: The cursor after the last commit that has a `CommitPositions`.
-        caught_up_at: The Unix time at which the source had nothing beyond the cursor, or 0.
+        caught_up_at: The target's time at which the source had nothing beyond the cursor, or 0.
         is_in_history: Whether the cursor is in archived records, of which some may be compacted.
         promoted_at: The target's offset at the promotion, after which nothing is copied.
         first_manifest: The source's manifest when the mirror was created. Tombstones that were

@@ -7,7 +7,6 @@ its state row is therefore searched for backwards from the tail.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable
 from contextlib import aclosing, suppress
 from typing import NamedTuple
 
@@ -137,10 +136,8 @@ class _StateSearch:
 class MirrorMonitor:
     """Reads the status of the mirrors that write to a cluster. Calls must not overlap."""
 
-    def __init__(self, log: LogClient, wall: Callable[[], float]) -> None:
-        """`wall` returns the Unix time."""
+    def __init__(self, log: LogClient) -> None:
         self.log = log
-        self._wall = wall
         self._searches: dict[str, _StateSearch] = {}
 
     async def poll(self, budget_s: float | None = None) -> list[MirrorStatus]:
@@ -160,7 +157,7 @@ class MirrorMonitor:
                 async with asyncio.timeout(budget_s and budget_s / len(searches)):
                     await search.advance(tail)
         return [
-            MirrorStatus(name, search.state, self._wall())
+            MirrorStatus(name, search.state, log.internals.wall_time())
             for name, search in sorted(searches.items())
             if search.state is not None or not search.is_complete
         ]
@@ -168,7 +165,7 @@ class MirrorMonitor:
 
 async def mirror_states(log: LogClient) -> dict[str, MirrorState]:
     """Return the states of the mirrors that write to a cluster, or once did."""
-    statuses = await MirrorMonitor(log, log.internals.wall_time).poll()
+    statuses = await MirrorMonitor(log).poll()
     return {each.name: each.state for each in statuses if each.state is not None}
 
 

@@ -112,7 +112,6 @@ class Broker:
         port: int,
         *,
         rng: random.Random,
-        wall_ms: Callable[[], int],
         node: int | None = None,
         label: str = "",
         settings: BrokerSettings | None = None,
@@ -125,14 +124,14 @@ class Broker:
             host: The host at which clients reach this gateway.
             port: The port at which clients reach this gateway.
             rng: A generator that is seeded differently in every process.
-            wall_ms: Returns Unix time in milliseconds.
             node: The node id. By default, the id that this address had before, or else the lowest
                 free one.
             label: The name in this gateway's member label. By default, the address.
             settings: Overrides for tests.
             listeners: All listeners of this gateway. By default, one without TLS at the address.
         """
-        self.log, self.host, self.port, self.rng, self.wall_ms = log, host, port, rng, wall_ms
+        self.log, self.host, self.port, self.rng = log, host, port, rng
+        self.wall_ms = log.clock.unix_ms
         plain = Listener(default_listener_name(tls=False), host, port, tls=False)
         self.listeners = tuple(listeners) or (plain,)
         self.label = member_label(label or f"{host}:{port}", [e.title for e in self.listeners])
@@ -148,7 +147,7 @@ class Broker:
         self.on_slots: list[Callable[[frozenset[int], frozenset[int]], None]] = []
         self.on_applied: list[Callable[[AppliedEntry], None]] = []
         self.settings = settings or BrokerSettings()
-        self._replayer = LoadingReplayer(log, self.member, wall_ms, self.settings)
+        self._replayer = LoadingReplayer(log, self.member, self.settings)
         self.is_loaded, self.on_loaded = self._replayer.is_loaded, self._replayer.on_loaded
         self.check_invariants = self._replayer.check_invariants
         self.on_rollback = self._replayer.on_rollback
@@ -172,7 +171,6 @@ class Broker:
             self.settings,
             member=self.member,
             fence=self.fence,
-            wall_ms=wall_ms,
         )
         self._configured_id = node
         self._leading: dict[int, int] = {}

@@ -45,7 +45,7 @@ class HeadlessBroker(Broker):
 
     def __init__(self, log: LogClient, rng: random.Random) -> None:
         super().__init__(
-            log, "", 0, rng=rng, wall_ms=lambda: log.internals.wall_us() // 1000, label="archiver",
+            log, "", 0, rng=rng, label="archiver",
             settings=BrokerSettings(skipped_offsets_min=OFFSET_MAX),
         )  # fmt: skip
         self.aborted: list[str] = []

@@ -45,10 +45,8 @@ class LoadingReplayer(RecoveringReplayer):
         on_loaded: Callbacks that run when all streams have been loaded.
     """
 
-    def __init__(
-        self, log: LogClient, member: int, wall_ms: Callable[[], int], settings: BrokerSettings
-    ) -> None:
-        super().__init__(log, member, wall_ms, settings)
+    def __init__(self, log: LogClient, member: int, settings: BrokerSettings) -> None:
+        super().__init__(log, member, settings)
         self.on_loaded: list[Callable[[], None]] = []
         self._may_skip = True
         self._skipped: SkippedEntries | None = None

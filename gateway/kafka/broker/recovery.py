@@ -14,7 +14,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Callable, Sequence
+from collections.abc import Sequence
 from contextlib import aclosing, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -119,15 +119,13 @@ class BrokerSettings:
 class RecoveringReplayer(StateReplayer):
     """A replayer that also writes checkpoints and rebuilds the state. Call `open` first."""
 
-    def __init__(
-        self, log: LogClient, member: int, wall_ms: Callable[[], int], settings: BrokerSettings
-    ) -> None:
+    def __init__(self, log: LogClient, member: int, settings: BrokerSettings) -> None:
         super().__init__(log)
         self.dictionaries = tuple(map(dictionary_id, log.settings.compression.dictionaries))
         self.own = OwnEntries()
         """Identifies the entries that the callbacks of `on_applied` must get one by one."""
         self._member = member
-        self._wall_ms = wall_ms
+        self._wall_ms = log.clock.unix_ms
         self._settings = settings
         self._floor_is_near = asyncio.Event()
         self._extents_since = 0

@@ -82,6 +82,9 @@ _LEASE_POLL_S = 0.02
 _BURST_GAP_S = 0.0025
 """An append continues a burst if it begins this soon after the previous one was applied."""
 
+_STAMP_AHEAD_US_MAX = 1_000_000
+"""How far timestamps may run ahead of the clock, so that they keep rising."""
+
 _UNINTERRUPTED_MIN = 6
 """After this many such appends without other writers' entries, the next one expects none."""
 
@@ -147,12 +150,11 @@ class LogWriter:
         *,
         member: int,
         fence: Callable[[int], int | None],
-        wall_ms: Callable[[], int],
     ) -> None:
         """`fence` returns the fencing token of a slot that the gateway leads, or else None."""
         self.applied_count = 0
         self._replayer, self._membership, self._settings = replayer, membership, settings
-        self._member, self._fence, self._wall_ms = member, fence, wall_ms
+        self._member, self._fence, self._wall_ms = member, fence, replayer.log.clock.unix_ms
         self._log, self._now = replayer.log, replayer.log.endpoint.now
         self._own_at = self._others_at = 0.0
         """When an entry of this gateway, and one of another writer, was last applied."""
@@ -425,7 +427,13 @@ class LogWriter:
         headers: bytes,
         batches: Sequence[BatchLabel] = (),
     ) -> _InFlightEntry:
-        time_us = self._time_us = max(self._wall_ms() * 1000, self._time_us + 1)
+        # The timestamp identifies the entry, but must follow a clock that was set back.
+        time_us = self._wall_ms() * 1000
+        if time_us <= self._time_us < time_us + _STAMP_AHEAD_US_MAX:
+            time_us = self._time_us + 1
+        while time_us in self._in_flight:
+            time_us += 1
+        self._time_us = time_us
         is_large = len(batches) == 1 and self._is_large(records[0])
         entry = None if is_large else encode_entry(records, time_us, headers)
         size = sum(map(len, records)) if entry is None else len(entry)

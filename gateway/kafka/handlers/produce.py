@@ -59,6 +59,7 @@ from corfu.gateway.kafka.state.model import find_partition
 from corfu.gateway.kafka.state.partitions import NO_TIME, PartitionKey, sequence_after
 from corfu.gateway.kafka.state.topics import Topic
 from corfu.gateway.kafka.wire import produce_codec
+from corfu.text.display import clock_difference_text
 
 from .coalescing import Coalescer
 from .guarded_topics import GuardedTopics
@@ -631,7 +632,12 @@ def _validate_batch(
         oldest_ms, newest_ms = now_ms - limits.before_ms_max, now_ms + limits.after_ms_max
         bad = yield from find_invalid_records(batch, RECORD_ERRORS_MAX, (oldest_ms, newest_ms))
         if bad:
-            text = f"timestamp outside [{oldest_ms}, {newest_ms}]: see message.timestamp.*.max.ms"
+            worst_ms = checked.newest_ms if checked.newest_ms > newest_ms else checked.oldest_ms
+            text = (
+                f"a timestamp is {clock_difference_text((worst_ms - now_ms) / 1000)} the gateway's "
+                f"clock, and outside [{oldest_ms}, {newest_ms}]: check the producer's clock, or "
+                "see message.timestamp.*.max.ms"
+            )
             raise BadRecordsError(Code.INVALID_TIMESTAMP, text, bad)
     if lacks_keys:
         bad = yield from find_invalid_records(batch, RECORD_ERRORS_MAX, needs_keys=True)

@@ -9,11 +9,12 @@ from functools import partial
 from itertools import count
 from typing import TypeVar
 
-from corfu.errors import UnavailableError
+from corfu.errors import AppendError, UnavailableError
 from corfu.gateway.core.tasks import LOG
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.commit_copier import CommitId
 from corfu.gateway.kafka.broker.scheduler import WorkBudget
+from corfu.gateway.kafka.broker.upgrade import append_command
 from corfu.gateway.kafka.broker.writer import FencedError
 from corfu.gateway.kafka.messages import (
     AddOffsetsToTxnRequest,
@@ -59,6 +60,8 @@ from corfu.gateway.kafka.state.transactions import (
     ProducerIdentity,
     TransactionPhase,
 )
+
+from .transaction_timeouts import TransactionTimeouts
 
 V = TypeVar("V")
 
@@ -345,16 +348,20 @@ class TransactionHandler:
 
     async def run(self) -> None:
         """Abort timed-out transactions and remove idle transactional ids, until cancelled."""
+        timeouts = TransactionTimeouts()
         for check in count():
             await self._broker.log.endpoint.sleep(_EXPIRY_CHECK_S)
             self._wake_producers()
             transactions, now_ms = self._broker.state.transactions, self._broker.wall_ms()
-            names: Iterable[str] = transactions.open
+            producers = transactions.transactors
+            running = {name: producers[name] for name in transactions.open}
+            expired = timeouts.overdue(running, self._broker.now(), now_ms)
             if check % _CHECKS_PER_SWEEP == 0:
-                names = transactions.transactors
-                self._stale_requests.retain(names)
-            expired = [name for name in names if transactions.transactors[name].is_expired(now_ms)]
-            await asyncio.gather(*map(self._expire, filter(self._coordinates, expired)))
+                self._stale_requests.retain(producers)
+                idle = (name for name in producers if name not in running)
+                expired += [name for name in idle if producers[name].is_expired(now_ms)]
+            own = filter(self._coordinates, expired)
+            await asyncio.gather(*(self._expire(name, producers[name].deadline_ms) for name in own))
 
     def _wake_producers(self) -> None:
         """Close the connection of each producer that announced offsets but did not send them.
@@ -385,11 +392,23 @@ class TransactionHandler:
             if isinstance(command, AddTransactionOffsets | EndTransaction):
                 self._expected.pop(command.name, None)
 
-    async def _expire(self, name: str) -> None:
+    async def _expire(self, name: str, deadline_ms: int) -> None:
         # If the command fails, the next check finds the id again, here or on another gateway.
-        with suppress(UnavailableError):
-            if await self._broker.write(ExpireTransaction(name), slot_of_name(name)):
+        with suppress(AppendError, UnavailableError):
+            if await self._write_expiry(name, deadline_ms):
                 LOG.warning("aborted the transaction of %r: its time is over", name)
+
+    async def _write_expiry(self, name: str, deadline_ms: int) -> bool:
+        """Write `ExpireTransaction`. Return True if it has aborted a transaction."""
+        broker, command = self._broker, ExpireTransaction(name)
+        if deadline_ms <= broker.wall_ms():
+            return await broker.write(command, slot_of_name(name))
+        # The clock was ahead when the transaction began. Replay compares the stored time with the
+        # timestamp of the command's entry, so that must be on the same clock.
+        await append_command(broker.log, command, 1000 * deadline_ms)
+        await broker.catch_up()
+        producer = broker.state.transactions.transactors.get(name)
+        return producer is not None and producer.changed_ms == deadline_ms
 
     async def _add_to_transaction(self, command: AddToTransaction, context: RequestContext) -> Code:
         slot = self._slot(command.name)

@@ -90,10 +90,15 @@ class TransactionalProducer(Struct, array_like=True):
     phase: TransactionPhase = TransactionPhase.EMPTY
     began_ms: int = NO_TIME
 
+    @property
+    def deadline_ms(self) -> int:
+        """The time at which the open transaction times out, or else the idle id expires."""
+        limit_ms = self.timeout_ms if self.phase is TransactionPhase.OPEN else IDLE_MS
+        return self.changed_ms + limit_ms
+
     def is_expired(self, now_ms: int) -> bool:
         """Return True if the open transaction has timed out, or the id has been idle too long."""
-        limit_ms = self.timeout_ms if self.phase is TransactionPhase.OPEN else IDLE_MS
-        return now_ms - self.changed_ms >= limit_ms
+        return now_ms >= self.deadline_ms
 
 
 class OpenTransaction(Struct, array_like=True):

@@ -26,6 +26,7 @@ from corfu.gateway.kinesis.positions import (
 )
 from corfu.gateway.kinesis.service import KinesisService, KinesisStream, missing_stream
 from corfu.gateway.kinesis.shards import find_shard
+from corfu.text.display import clock_difference_text
 from corfu.types import Offset, Position
 
 from .shards import hash_key_range
@@ -105,7 +106,10 @@ async def first_iterator(
             raise invalid_argument("the type AT_TIMESTAMP needs a Timestamp")
         time_ms = call.encoding.time_ms(start.timestamp)
         if time_ms > service.wall_ms() + _CLIENT_SKEW_MS:
-            raise invalid_argument(f"the Timestamp {start.timestamp} is in the future")
+            difference = clock_difference_text((time_ms - service.wall_ms()) / 1000)
+            raise invalid_argument(
+                f"the Timestamp {start.timestamp} is in the future, {difference} the gateway"
+            )
         time = max(0, time_ms - _WRITER_SKEW_MS) / 1000
         position = Position(await seek_stream(service.log, stream.in_log.id, time), 0)
     else:

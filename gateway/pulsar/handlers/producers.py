@@ -14,6 +14,7 @@ from collections.abc import Callable
 from typing import NamedTuple
 
 from corfu.gateway.core.pulsar_rows import StateRowKind, epoch_key, sequence_key
+from corfu.gateway.core.tasks import LOG
 from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError, not_allowed, not_ready
 from corfu.gateway.pulsar.protocol.messages import SentBatch, unpack_opaque, unpack_send
 from corfu.gateway.pulsar.protocol.names import TopicName
@@ -26,9 +27,13 @@ from corfu.gateway.pulsar.topics.entries import (
     measured_send,
 )
 from corfu.gateway.pulsar.topics.topic import LoadedTopic
+from corfu.text.display import clock_difference_text
 
 SEQUENCE_EXPIRY_MS = 6 * 3600 * 1000
 """The sequence id of a disconnected producer is deleted this long after its last send."""
+
+_CLOCK_DIFFERENCE_S_MAX = 5.0
+"""This leaves time for a client's batching and for a failover."""
 
 _EXPIRY_CHECK_MS = 600 * 1000
 _SEQUENCE_ROW = struct.Struct(">qqq")
@@ -90,6 +95,7 @@ class Producer:
         self.sequence_ids = SequenceIds()
         self.messages = self.bytes = 0
         self.large_refusal: str | None = None
+        self.is_clock_reported = False
         self.owner: TopicProducers | None = None
         self.close_error = not_ready("the producer was closed while it was being created")
         self.turn: asyncio.Event | None = None
@@ -306,12 +312,26 @@ class TopicProducers:
         else:
             if send.row is not None:
                 producer.sequence_ids = _sequence_ids(send.row[1])
+            if send.due and not producer.is_clock_reported:
+                self._check_clock(producer, sent)
             count = 0 if send.batch is None else sent.count
             unanswered = _Unanswered(*ids, sent.memory_bytes, count, send.data_bytes)
         self._unanswered.append(unanswered)
         self._unanswered_by_key[producer.row_key] += 1
         producer.session.hold(unanswered.memory_bytes)
         self.topic.publish(send)
+
+    def _check_clock(self, producer: Producer, sent: SentBatch) -> None:
+        """Report a wrong clock: the protocol has only a delivery time, which a client computes."""
+        ahead_s = (sent.outer.publish_time - self._wall_ms()) / 1000
+        if abs(ahead_s) > _CLOCK_DIFFERENCE_S_MAX:
+            producer.is_clock_reported = True
+            LOG.warning(
+                "producer %s of %s has published a delayed message at a time %s the gateway's "
+                "clock, so its delays may be that much too %s: check the producer's clock",
+                *(producer.name, producer.topic, clock_difference_text(ahead_s)),
+                "long" if ahead_s > 0 else "short",
+            )
 
     def _to_send(self, producer: Producer, sent: SentBatch) -> QueuedSend:
         row = None

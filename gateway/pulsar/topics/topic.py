@@ -104,7 +104,7 @@ class LoadedTopic:
 
     Attributes:
         log: The gateway's client.
-        wall_ms: Returns the Unix time in milliseconds.
+        wall_ms: Returns the sequencer time in milliseconds.
         counts: The gateway's totals.
         batches: The gateway's cache, through which subscriptions read.
         turns: The gateway's budget for the work in one turn of the event loop.

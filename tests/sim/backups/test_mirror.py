@@ -209,7 +209,7 @@ async def test_each_copied_input_has_one_output_after_a_promotion_under_load(eas
 @two_clusters
 async def test_monitor_finds_the_last_commit_far_behind_the_tail(east, west):
     log, copy, spec = await east.log(), await west.log(), MirrorSpec(("a",), (), "")
-    monitor = MirrorMonitor(copy, lambda: 1 + east.loop.now)
+    monitor = MirrorMonitor(copy)
 
     async def phases(budget_s=None):
         return [(each.name, each.phase, each.is_late) for each in await monitor.poll(budget_s)]
@@ -229,7 +229,7 @@ async def test_monitor_finds_the_last_commit_far_behind_the_tail(east, west):
     await asyncio.sleep(61)
     assert await phases() == [("east", "following", True)]
     stored = decode_state(await state_table(copy, "east").get(STATE_KEY))
-    assert (await MirrorMonitor(copy, lambda: 0).poll())[0].state == stored
+    assert (await MirrorMonitor(copy).poll())[0].state == stored
     await Promotion(copy, "east").run()
     assert await phases() == [("east", "promoted", False)]
 

@@ -258,7 +258,7 @@ class PulsarSite(Site):
         authenticator = TokenAuthenticator(
             log, has_key=True, external=self.settings, accepts_passwords=False
         )
-        service = await PulsarService.open(log, GatewayUrls("pulsar://a"), 1, self.settings.wall_ms)
+        service = await PulsarService.open(log, GatewayUrls("pulsar://a"), 1)
         self.connections = PulsarConnections(CommandDispatcher(service, authenticator))
         await authenticator.run("pulsar://a")
 

@@ -53,7 +53,6 @@ class Process:
             host,
             9092,
             rng=random.Random(world.entropy(8)),
-            wall_ms=lambda: int(world.loop.now * 1000),
             settings=SETTINGS,
             **more,
         )

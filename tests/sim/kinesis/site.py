@@ -256,7 +256,7 @@ class KinesisHost:
         if authenticator is not None:
             await authenticator.check_mark()
         service = await retry_until_available(
-            log, lambda: KinesisService.open(log, self.wall_ms, on_lost=on_lost)
+            log, lambda: KinesisService.open(log, on_lost=on_lost)
         )
         await retry_until_available(
             log, lambda: service.catalog.catch_up(log.internals.deadline(None))

@@ -65,6 +65,7 @@ class QueueStatus(NamedTuple):
         retried: How many of those have had a delivery that counts as a try.
         dropped: The number of jobs whose records were deleted while they were parked.
         first_due: Some parked jobs: those that have run longest, and then those due first.
+        now: The time of the status, on the clock of the due times.
     """
 
     name: str
@@ -76,6 +77,7 @@ class QueueStatus(NamedTuple):
     retried: int
     dropped: int
     first_due: list[ParkedJob]
+    now: float
 
     @property
     def delayed(self) -> int:
@@ -134,7 +136,7 @@ async def queue_status(
         _first_jobs(view, queue.group.members, jobs_max, log.internals.wall_time()),
     )
     stats, problem = await queue_stats(log.internals, queue, log.internals.now() + seconds)
-    return QueueStatus(queue.name, group, stats, problem, *from_rows)
+    return QueueStatus(queue.name, group, stats, problem, *from_rows, log.internals.wall_time())
 
 
 def running_jobs(

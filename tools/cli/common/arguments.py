@@ -68,6 +68,15 @@ def position_of(place: PlaceArgument) -> Position:
 _UNIT_S = {"s": 1.0, "m": 60.0, "h": 3600.0, "d": 86400.0}
 
 
+class RelativeTime(float):
+    """A Unix time that was given as an age, and computed from this machine's clock."""
+
+
+def log_time(given: float, wall_time: Callable[[], float]) -> float:
+    """Return a result of `parse_time` on the clock of a log's timestamps."""
+    return given + wall_time() - time.time() if isinstance(given, RelativeTime) else given
+
+
 def parse_time(text: str) -> float:
     """Parse an ISO 8601 or relative time into Unix seconds. The default zone is local time.
 
@@ -76,7 +85,7 @@ def parse_time(text: str) -> float:
     """
     ago = re.fullmatch(r"-([0-9]{1,9}(?:\.[0-9]{1,6})?)([smhd])", text)
     if ago is not None:
-        return time.time() - float(ago[1]) * _UNIT_S[ago[2]]
+        return RelativeTime(time.time() - float(ago[1]) * _UNIT_S[ago[2]])
     try:
         return datetime.fromisoformat(text).timestamp()
     except (ValueError, OverflowError):

@@ -22,6 +22,7 @@ from corfu.messages import GuardedInfo, is_droppable
 from corfu.places import Edge, OnLost, Place, end_of, offset_of, time_us
 from corfu.scans.last_record import find_suffix
 from corfu.scans.scanner import ScanOptions
+from corfu.tools.cli.common.arguments import log_time
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import warn
 from corfu.tools.cli.common.output import Output
@@ -120,7 +121,7 @@ def _scan(log: corfu.Log, streams: Sequence[str], options: ScanOptions) -> Batch
 
 async def _start_place(log: LogClient, options: ReadOptions) -> Place | Edge:
     if options.since is not None:
-        return await log.seek(options.since)
+        return await log.seek(log_time(options.since, log.internals.wall_time))
     if options.last is not None:
         return await last_place(
             log,
@@ -135,6 +136,7 @@ async def _start_place(log: LogClient, options: ReadOptions) -> Place | Edge:
 
 async def end_at_time(log: corfu.Log, until: float) -> Offset:
     """Return the offset of the first entry that is not older than `until`, or else the tail."""
+    until = log_time(until, log.internals.wall_time)
     start = await log.seek(until)
     end = max(start, await log.tail(linearizable=False))
     # Near a long run of filled offsets, `seek` may return too early an offset. That is safe for

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import time
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
@@ -236,7 +235,7 @@ def upgrade(opts: CommonOptions) -> None:
     from corfu.gateway.kafka.broker.upgrade import raise_level
 
     async def run(log: LogClient) -> tuple[int | None, int | None]:
-        before = await raise_level(log, time.time_ns() // 1000)
+        before = await raise_level(log, log.clock.unix_us())
         return before, gateway_level((await log.directory.cells(request_deadline(log))).values())
 
     before, level = opts.run(run)

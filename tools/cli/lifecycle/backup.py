@@ -138,7 +138,9 @@ async def _back_up(
     follow: bool,
 ) -> bool:
     """Add restore points. Return False if one has a gap, or expired ones were not deleted."""
-    writer = BackupWriter(log, store, settings, wall=time.time, progress=progress, warn=_warn)
+    writer = BackupWriter(
+        log, store, settings, wall=log.internals.wall_time, progress=progress, warn=_warn
+    )
     if follow:
         await writer.follow(partial(_print_point, writer, opts, progress))
     point = await writer.add_point()

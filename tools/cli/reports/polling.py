@@ -78,6 +78,7 @@ from corfu.types import Address, ClusterId, Offset, Range
 
 from .certificate_status import with_certificates
 from .client_path import path_problems, probe_archivers
+from .clock_status import with_wrong_clocks
 from .gateway_status import (
     read_cells,
     read_gateways,
@@ -298,6 +299,7 @@ _CHECKS: tuple[Callable[[Health, ClusterSnapshot], Health], ...] = (
     lambda health, of: with_gateways(health, of.gateways),
     lambda health, of: with_gateway_absence(health, of.counts, is_absent=of.lacks_gateway),
     lambda health, of: with_certificates(health, of.counts, time.time()),
+    lambda health, of: with_wrong_clocks(health, of.counts),
     lambda health, of: with_trim_holds(health, of.counts, of.cells),
     lambda health, of: with_archive(health, of.archive),
     lambda health, of: with_idle_archive(health, of.idle_archivers, of.counts),

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import time
 from dataclasses import replace
 from typing import TYPE_CHECKING
 
@@ -29,7 +28,7 @@ async def read_mirrors(
 
     try:
         async with corfu.connect(cluster, timeout=STATUS_TIMEOUT_S, key=client.key) as log:
-            return health, tuple(await MirrorMonitor(log, time.time).poll(SEARCH_S))
+            return health, tuple(await MirrorMonitor(log).poll(SEARCH_S))
     except CorfuError as error:
         remark = f"the mirrors could not be read: {error}"
         return replace(health, remarks=(*health.remarks, remark)), ()

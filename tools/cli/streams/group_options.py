@@ -12,7 +12,7 @@ from corfu.client.log_client import LogClient
 from corfu.messages import GroupIs
 from corfu.text.display import duration_text
 from corfu.tools.cli.clients.group_client import GroupClient
-from corfu.tools.cli.common.arguments import parse_place, parse_time, position_of
+from corfu.tools.cli.common.arguments import log_time, parse_place, parse_time, position_of
 from corfu.tools.cli.common.common_options import CommonOptions
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import warn
@@ -89,7 +89,7 @@ async def cursor_for(log: LogClient, info: GroupIs, target: ResetTarget) -> Posi
     if isinstance(target, str):
         return Position(info.trim_mark if target == "beginning" else await log.tail(), 0)
     if not isinstance(target, Position):
-        return Position(await log.seek(target), 0)
+        return Position(await log.seek(log_time(target, log.internals.wall_time)), 0)
     if not Position(info.trim_mark, 0) <= target <= Position(info.tail, 0):
         text = f"{target} is outside the log, which spans {info.trim_mark} to its tail {info.tail}"
         raise CommandError(text, Status.USAGE)

@@ -5,7 +5,6 @@ from __future__ import annotations
 import asyncio
 import json
 import os
-import time
 from collections.abc import Sequence
 from contextlib import AsyncExitStack
 
@@ -191,7 +190,6 @@ def run_mirror(
                 checked_mirror_name(name),
                 other,
                 target,
-                wall=time.time,
                 warn=warn,
                 is_admin=is_admin,
             )
@@ -200,7 +198,8 @@ def run_mirror(
             chosen = {option: each for option, each in choices.items() if each is not None}
             state = await own.open(spec, predecessor, **chosen)
             logs.push_async_callback(_store_cursor, own)
-            click.echo(_status_text(MirrorStatus(name, state, time.time())), err=True)
+            status = MirrorStatus(name, state, target.internals.wall_time())
+            click.echo(_status_text(status), err=True)
             await check_mirror_room(other, target, state.spec.streams, state.cursor.offset)
             await run_until_first(own.run(skips=skip), _report_progress(own))
 
@@ -233,7 +232,7 @@ async def _read_mirrors(log: LogClient, name: str | None) -> list[tuple[MirrorSt
     """Return one mirror or all, each with its differences."""
     return [
         (each, [] if each.state is None else await read_differences(log, each.name, each.state))
-        for each in await MirrorMonitor(log, time.time).poll()
+        for each in await MirrorMonitor(log).poll()
         if name in (None, each.name)
     ]
 
@@ -284,7 +283,7 @@ def promote(name: str, opts: CommonOptions) -> None:
         state = decode_state(await state_table(log, name).get(STATE_KEY, b""))
         return (
             groups,
-            MirrorStatus(name, state, time.time()),
+            MirrorStatus(name, state, log.internals.wall_time()),
             await read_differences(log, name, state),
         )
 

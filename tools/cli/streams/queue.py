@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import time
 from collections.abc import Awaitable, Callable
 
 import click
@@ -168,7 +167,7 @@ async def _find(
 
 
 def _print_queue(info: GroupIs, status: QueueStatus, names: dict[int, str]) -> None:
-    group, stats, now = info.summary, status.stats, time.time()
+    group, stats, now = info.summary, status.stats, status.now
     counts = (f"{count_text(getattr(stats, state), status.problem)} {state}" for state in _STATES)
     dead = f"; dead letters in {', '.join(status.dead_streams)}" if status.dead_streams else ""
     oldest = f"; the oldest has been due for {duration_text(stats.oldest_due_s)}"

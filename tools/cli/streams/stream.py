@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import json
 import sys
-import time
 from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 from typing import Any
@@ -116,7 +115,7 @@ def ls(is_long: bool, exact: bool, opts: CommonOptions) -> None:
     """
 
     async def measured(log: LogClient) -> StreamReport:
-        meter = StreamMeter(log, time.time)
+        meter = StreamMeter(log, log.internals.wall_time)
         return await (_measure_exactly(meter) if exact else meter.measure(ReadBudget()))
 
     if not (is_long or exact or opts.as_json or sys.stdout.isatty()):

@@ -142,6 +142,15 @@ def with_low_cost(options: Options, seed: int) -> Options:
     )
 
 
+def with_wrong_wall_clocks(options: Options, seed: int) -> Options:
+    """Return the options with wrong wall clocks on the clients, on one replica or on none."""
+    whose = generator("wall-clock-options", seed).choice(("none", "clients", "clients", "replica"))
+    if whose == "replica" and options.disasters:
+        # The replica that survives a disaster is a majority.
+        whose = "clients"
+    return replace(options, wrong_wall_clocks=whose)
+
+
 def with_cancellations_and_bursts(options: Options, seed: int) -> Options:
     """Let some seeds cancel calls of every kind, and check progress before their faults."""
     rng = generator("cancellations", seed)

@@ -482,6 +482,9 @@ class Options:
     backup_gap_s: float = 0.0
     """Mean time between two restore points; 0 for no backup."""
 
+    wrong_wall_clocks: str = "none"
+    """Whose wall clocks are wrong by up to a month: "none", "clients" (and gateways), "replica"."""
+
     wrong_clock_share: float = 0.0
     """Fraction of the backup's runs whose clock is wrong by a day or a year."""
 

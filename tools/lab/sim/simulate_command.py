@@ -45,6 +45,7 @@ from .features import (
     with_cancellations_and_bursts,
     with_low_cost,
     with_some_shared_streams,
+    with_wrong_wall_clocks,
 )
 from .limits import check_limits, draw_limits
 from .mixing import with_mixed_cluster, with_some_resizing
@@ -137,7 +138,7 @@ class SeedChoices:
         return replace(options, limits=draw_limits(options, seed), audits_copies=True)
 
     def _drawn_workloads(self, seed: int) -> Options:
-        options = draw_with_features(seed, self.features_of(seed))
+        options = with_wrong_wall_clocks(draw_with_features(seed, self.features_of(seed)), seed)
         if not self.features_of(seed):
             return with_some_stalled_writers(with_some_address_faults(options, seed), seed)
         if (self.mixed and draws_backup(seed)) or "backup" in self.features:

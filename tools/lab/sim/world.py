@@ -22,6 +22,7 @@ from corfu.client.cluster import Cluster
 from corfu.client.heartbeat_runner import HeartbeatRunner
 from corfu.client.log_client import LogClient
 from corfu.client.process_info import ProcessInfo
+from corfu.client.sequencer_time import SequencerTime
 from corfu.client.settings import ClientSettings
 from corfu.cluster.layout import Replica, Unit
 from corfu.config import LinkSettings
@@ -63,6 +64,8 @@ from corfu.types import (
 
 from .options import RELIABLE_NETWORK, Options
 
+_CLOCK_ERRORS_S = 0.0, 0.3, 5.0, 3600.0, 30 * 86_400.0
+
 
 class World:
     """The replicas, units, clients and network of one simulation, all derived from one seed."""
@@ -84,6 +87,7 @@ class World:
         self.network = SimNetwork(self.loop, generator("network", seed), RELIABLE_NETWORK)
         self.network.route_bytes_max = options.route_bytes_max
         self.name_server = SimNameServer(self.loop, generator("names", seed))
+        self._clock_rng = generator("wall-clocks", seed)
         self._nat_rng = generator("nat", seed)
         self.failure: BaseException | None = None
         self.faults: dict[str, int] = {}
@@ -111,6 +115,12 @@ class World:
         """Whether a timer that a core failed to update ends the run. Off when counting work."""
         self.client_addresses: list[Address] = []
         self.fastest_replica_clock = 1.0
+        self.clock_errors: dict[Address, float] = {}
+        """The seconds by which the wall clocks of replicas and clients are ahead, by address."""
+        if options.wrong_wall_clocks == "replica" and options.replicas >= 3:
+            # Virtual time starts at 0, so a replica cannot report a clock that is behind.
+            wrong = self._clock_rng.choice(self.replicas)
+            self.clock_errors[wrong.address] = abs(self._clock_error_s())
         self.on_chosen: Callable[[Slot, bytes, Directory], None] | None = None
         """Hook called for each Paxos slot when the first replica has applied it."""
         self.on_process_change: Callable[[Host], None] = lambda _: None
@@ -209,6 +219,10 @@ class World:
         for host in self.hosts:
             host.start()
 
+    def wall_time(self, address: Address) -> float:
+        """Return the reading of a machine's wall clock."""
+        return self.loop.now + self.clock_errors.get(address, 0.0)
+
     def link_settings(self) -> LinkSettings:
         """Return the link settings of this run."""
         size = self.options.datagram_bytes_max
@@ -300,6 +314,13 @@ class World:
         async def stop() -> None:
             driver.stop()
 
+        def wall() -> float:
+            # A client that no replica has answered yet can only trust its own clock.
+            is_wrong = error_s and clocks and clocks[0].is_measured
+            return self.wall_time(driver.address) + (error_s if is_wrong else 0.0)
+
+        clocks: list[SequencerTime] = []
+        error_s = self._clock_error_s() if self.options.wrong_wall_clocks == "clients" else 0.0
         name = ProcessName(driver.address.host, "simulated", len(self.log_drivers))
         log = LogClient(
             driver,
@@ -309,6 +330,7 @@ class World:
             sequencers=self.sequencers,
             on_cluster=learn,
             on_close=stop,
+            wall=wall,
             process=ProcessInfo(name=None if role is Role.READER else name),
             compiled=None
             if module is None or driver._fast_path is None
@@ -316,7 +338,11 @@ class World:
             heartbeat_runner=heartbeat_runner,
             role=Role.ADMIN if key is None else role,
         )
+        clocks.append(log.clock)
         return log, driver
+
+    def _clock_error_s(self) -> float:
+        return self._clock_rng.choice((-1, 1)) * self._clock_rng.choice(_CLOCK_ERRORS_S)
 
     def _replica_host(self, number: int) -> Host:
         address = Address(f"10.0.1.{number}", 9700)
@@ -347,6 +373,8 @@ class World:
             resolver=self.name_server.resolve,
             advertise=host.advertised,
             keys=host.keys,
+            wall=lambda: self.wall_time(host.address),
+            keeps_dated_files=False,
         )
 
     def _build_unit(

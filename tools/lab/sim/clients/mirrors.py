@@ -115,9 +115,7 @@ class _Route(NamedTuple):
 
 def _new_mirror(world: World, name: str, source: LogClient, target: LogClient) -> Mirror:
     warn = partial(world.note, f"mirror {name}")
-    return Mirror(
-        name, source, target, wall=lambda: 1 + world.loop.now, warn=warn, groups_s=_GROUPS_S
-    )
+    return Mirror(name, source, target, warn=warn, groups_s=_GROUPS_S)
 
 
 async def _run_promotion(

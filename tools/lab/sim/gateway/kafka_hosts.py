@@ -76,7 +76,6 @@ class GatewayHost(GatewayMachine):
             self.name,
             PORT,
             rng=random.Random(world.entropy(8)),  # noqa: S311
-            wall_ms=lambda: int(world.loop.now * 1000),
             settings=self.settings,
             listeners=self.listeners,
         )

@@ -79,15 +79,12 @@ class PulsarHost(GatewayMachine):
         async def open_service() -> PulsarService:
             # Only an offset whose value no client has seen can be lost in these runs.
             return await PulsarService.open(
-                log, GatewayUrls(self.url), member, self._wall_ms, self._defaults, "skip"
+                log, GatewayUrls(self.url), member, self._defaults, "skip"
             )
 
         self.service = await retry_until_available(log, open_service)
         self._connections = PulsarConnections(CommandDispatcher(self.service))
         await self.service.run()
-
-    def _wall_ms(self) -> int:
-        return int(self.world.loop.now * 1000)
 
     def _begin_stop(self) -> None:
         assert self.service is not None
