@@ -770,11 +770,11 @@ class Log(abc.ABC):
         Use it as `scan(await log.seek(time))`. It returns the tail if all entries are older, and
         takes O(log n) reads.
 
-        An entry's timestamp comes from the clock of the appending client, at the time the records
-        were packed. The result is therefore exact if the clients' clocks agree. If timestamps are
-        out of order, it is one of the offsets where an older entry is followed by one that is not
-        older. In a gap of more than a few thousand filled or lost offsets, the result may be the
-        start of the gap or an earlier offset. It is never later than the correct one.
+        An entry's timestamp is the time at which its records were packed, by the clocks of the
+        sequencer's replicas. If timestamps are out of order, the result is one of the offsets where
+        an older entry is followed by one that is not older. In a gap of more than a few thousand
+        filled or lost offsets, the result may be the start of the gap or an earlier offset. It is
+        never later than the correct one.
 
         Args:
             time: Unix seconds, or a timezone-aware datetime.

@@ -61,8 +61,7 @@ class StreamRecord(Struct, frozen=True, gc=False):
         data: The record's value, or None for a null record.
         key: The record key, or None if it has none.
         headers: (name, value) pairs, in the order in which they were given.
-        time: Unix seconds. This is the time that the writer gave, or else the append time by the
-            writer's clock.
+        time: Unix seconds. This is the time that the writer gave, or else the append time.
         slot: The hash slot, from 0 to 1023, which is the same for all records of a key, in every
             stream. Consumer groups divide their work by slot.
         fence: A fencing token, set when a group member delivers the record. It increases each time

@@ -136,8 +136,8 @@ class _RecordTuple(NamedTuple):
 class Record(_RecordTuple):
     """An appended value and its position. Unpack it as `position, data = record`.
 
-    `time` is the append time in Unix seconds, by the clock of the appending client, or NaN if it is
-    unknown. Like `key` and `headers`, it is not an item of the tuple, and comparisons ignore it.
+    `time` is the append time in Unix seconds, or NaN if it is unknown. Like `key` and `headers`, it
+    is not an item of the tuple, and comparisons ignore it.
 
     All records of an entry share one `__dict__`, which holds the time and, under "labels", the keys
     and headers by index. A dictionary per record would be the largest cost of a scan.

@@ -8,7 +8,7 @@ from __future__ import annotations
 import asyncio
 import re
 from collections.abc import Awaitable, Callable
-from datetime import timedelta
+from datetime import datetime, timedelta
 from typing import TYPE_CHECKING, NamedTuple, TypeVar
 
 from msgspec import Struct
@@ -366,6 +366,17 @@ def _is_temporary(error: Exception) -> bool:
     return re.search(r"status code: (5\d\d|408|429)|HTTP error", str(error)) is not None
 
 
+def _clock_difference(response: str) -> str | None:
+    """Return the explanation of a refused signature, if the response has both clocks' times."""
+    found = re.findall(r"<(RequestTime|ServerTime)>([0-9T:.-]{15,32}Z)<", response)
+    try:
+        times = {name: datetime.fromisoformat(text) for name, text in found}
+        ahead_s = (times["RequestTime"] - times["ServerTime"]).total_seconds()
+    except (KeyError, ValueError):
+        return None
+    return f"this machine's clock is {clock_difference_text(ahead_s)} the server's: set the clock"
+
+
 def _explain(error: Exception, server: str) -> tuple[str, str]:
     """Return the code of a failure, and its cause with a remedy. obstore has both only as text."""
     text = str(error)
@@ -379,6 +390,8 @@ def _explain(error: Exception, server: str) -> tuple[str, str]:
         is_temporary = status.startswith("5")
         other = "has failed: try again later" if is_temporary else f"refuses it: {_CHECK_ENDPOINT}"
         why = _EXPLANATIONS.get(code) or _EXPLANATIONS.get(status) or f"{server} {other}"
+        if code == "RequestTimeTooSkewed":
+            why = _clock_difference(text) or why
         return code or status, f"{why} ({f'{status} {code}'.strip()})"
     if "redirect" in text:
         return "", _WRONG_REGION

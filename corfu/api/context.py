@@ -33,7 +33,7 @@ class LogContext:
     Attributes:
         backend: The implementation for this kind of log.
         now: The clock used for deadlines.
-        wall_us: Returns Unix time in microseconds.
+        wall_us: Returns Unix time in microseconds. In a cluster, that is the sequencer time.
         timeout_s: The default timeout of calls.
         pid: Returns the current process id. A forked copy of the log shares its socket or folder
             with the parent, so calls on the copy are refused.

@@ -62,7 +62,7 @@ RECORD_BYTES_MAX = ENTRY_BYTES_MAX - ENTRY_HEAD_BYTES - RECORD_LENGTH_BYTES
 
 
 class EntryBody(Struct, frozen=True):
-    """A decoded entry. `timestamp_us` is from the appender's clock, and does not define order."""
+    """A decoded entry. `timestamp_us` is the time of its packing, and does not define order."""
 
     timestamp_us: int
     records: Sequence[bytes]

@@ -30,7 +30,7 @@ class Value(Struct, frozen=True, gc=False):
 
     Attributes:
         size: Approximate memory use in bytes: the length of the uncompressed entry.
-        timestamp_us: The writer's clock when it packed the entry.
+        timestamp_us: The time at which the writer packed the entry.
         missing: The codec that this process lacks to decode the records. The state is still DATA,
             and only a caller that needs the records gets an error.
         headers: The entry's headers, which `corfu.formats.labels` parses.

@@ -1,4 +1,4 @@
-"""Compares the clock of the backup's machine with the cluster clock. No I/O.
+"""Compares the times of restore points with the cluster clock. No I/O.
 
 The cluster clock counts only time that replicas have observed, so a wrong date cannot move it.
 """
@@ -32,12 +32,12 @@ def clock_warning(last: RestorePoint, point: RestorePoint) -> str | None:
     step_ms, cluster_ms = point.time_ms - last.time_ms, _cluster_step_ms(last, point)
     if step_ms < 0:
         return (
-            f"the previous restore point has the later time {last.time_text}: this machine's "
+            f"the previous restore point has the later time {last.time_text}: the replicas' "
             "clock is wrong, or was wrong then"
         )
     if cluster_ms is not None and abs(step_ms - cluster_ms) > _DIFFERENCE_MS_MAX:
         return (
-            f"the previous restore point is {duration_text(step_ms / 1000)} old by this machine's "
+            f"the previous restore point is {duration_text(step_ms / 1000)} old by the replicas' "
             f"clock, but the cluster has counted {duration_text(cluster_ms / 1000)}: check the "
             "clock, unless the cluster was stopped"
         )

@@ -493,9 +493,9 @@ Examples:
 
 Each unit of the chain is queried, from head to tail. Durable "here" means that the entry is on this
 unit's disk, but not known to be on the disks of all earlier units, so readers do not see it yet.
-Times come from the appending client's clock. The client id matches `log.client_id`, which the
-logger corfu.client prints when a log is opened. This command changes nothing; use `corfu fill` to
-close a hole. An "evicted" entry is no longer on a unit, and is read from the archive.
+The client id matches `log.client_id`, which the logger corfu.client prints when a log is opened.
+This command changes nothing; use `corfu fill` to close a hole. An "evicted" entry is no longer on a
+unit, and is read from the archive.
 """,
 )
 @click.argument("place", metavar="OFFSET", type=PLACE)

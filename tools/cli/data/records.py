@@ -52,7 +52,7 @@ Examples:
 --from and --to take the offset of an entry (17), or the position of a record (17.3 is the record
 with index 3 in entry 17). --to and --to-time are exclusive. Times are ISO 8601, in the local zone
 by default, or relative: -30s, -5m, -2h, -1d. They are compared with the append times, not event
-times, so the result is exact if the appending clients' clocks agree.
+times.
 
 With --group, a record is committed once it has been written to standard output, which includes a
 pipe's buffer: use -n, not `| head`. The command ends when the group has reached the tail, unless
