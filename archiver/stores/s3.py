@@ -15,6 +15,7 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from corfu.runtime.native_threads import wait_for_native_threads_at_exit
+from corfu.text.display import clock_difference_text
 
 from .s3_environment import S3Environment, read_environment
 from .store import ArchiveStore, BadFileError, FileFilter, OfflineFileError, StoreError, any_file

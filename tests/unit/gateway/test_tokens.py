@@ -162,3 +162,8 @@ async def test_audience_can_be_in_another_claim(issuer):
 async def test_claims_other_than_the_name_may_be_numbers(issuer):
     token = issuer.token("x", jti=7, sub=8, azp="shop")
     assert (await verify(issuer, token, "azp")).names == ("shop",)
+
+
+async def test_token_from_the_future_is_refused_with_the_difference(issuer):
+    with pytest.raises(LoginError, match="nbf is 5 min ahead of the gateway's clock"):
+        await verify(issuer, issuer.token("x", 600, nbf=NOW + 300))
