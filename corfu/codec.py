@@ -64,6 +64,7 @@ from corfu.messages import (
     GetStatus,
     GetStreamTokenIf,
     GetTokenIf,
+    GetWallClock,
     Inspect,
     Inspected,
     InspectHeaders,
@@ -630,6 +631,11 @@ def decode_untrusted(datagram: bytes) -> Decoded:
     return Decoded(frames, "")
 
 
+def is_clock_request(frame: Frame) -> bool:
+    """Return True for a `GetWallClock`. It needs no cluster id, but shares its frame kind."""
+    return frame.fragments == 1 and _extended_type(frame.kind, frame.payload) is GetWallClock
+
+
 def peek_request(frame: bytes) -> tuple[int, RequestId]:
     """Return the kind and the request id of a frame that this process has encoded."""
     _, _, kind, *_, client, sequence, _, _ = _HEAD.unpack_from(frame)
@@ -694,4 +700,5 @@ __all__ = [
     "encode",
     "encode_frame",
     "encode_whole",
+    "is_clock_request",
 ]

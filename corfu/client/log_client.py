@@ -121,12 +121,12 @@ class LogClient(Log):
         self._entropy = entropy
         self._endpoint = endpoint
         native = None if compiled is None else compiled.native
-        cluster = Cluster(endpoint, settings, rng, sequencers, on_cluster, native)
+        self.clock = SequencerTime(self._heartbeat_runner.now, wall or endpoint.now)
+        """The clock of timestamps and due times, exposed for gateways."""
+        cluster = Cluster(endpoint, settings, rng, sequencers, on_cluster, native, self.clock)
         cluster.on_fatal_error = self._end
         client_id = new_client_id(entropy)
         directory = DirectoryClient(cluster)
-        self.clock = SequencerTime(self._heartbeat_runner.now, wall or endpoint.now)
-        """The clock of timestamps and due times, exposed for gateways."""
         appender = Appender(
             cluster,
             EntryIds(client_id, entropy),

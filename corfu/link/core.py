@@ -55,7 +55,9 @@ _DISCOVERY_KINDS = codec.OPEN_KINDS | LINK_KINDS
 
 def _is_discovery(frame: Frame) -> bool:
     """Return True if this is a frame that a sender may use before it knows the cluster id."""
-    return frame.cluster == NO_CLUSTER and frame.kind in _DISCOVERY_KINDS
+    return frame.cluster == NO_CLUSTER and (
+        frame.kind in _DISCOVERY_KINDS or codec.is_clock_request(frame)
+    )
 
 
 class Delivery(NamedTuple):
@@ -92,7 +94,8 @@ class Link:
 
         Args:
             cluster: The cluster id, or None if it is not yet known. Until `cluster` is set, frames
-                of any cluster are accepted, and servers answer only `codec.OPEN_KINDS`.
+                of any cluster are accepted, and servers answer only `codec.OPEN_KINDS` and
+                `GetWallClock`.
             session: A new incarnation, which is the prefix of all request ids of this link.
             settings: Size limits, window sizes and timeouts.
             rng: The source of jitter and of the address validation secret. In a server it must be

@@ -21,7 +21,16 @@ from corfu.messages import (
     TopicPolicy,
 )
 from corfu.tools.console.gateway_metrics import kinesis_counters
-from tests.sim.kinesis.site import HALF, Client, Exchange, data_of, error_of, kinesis_test, shard
+from tests.sim.kinesis.site import (
+    HALF,
+    Client,
+    Exchange,
+    RefusedError,
+    data_of,
+    error_of,
+    kinesis_test,
+    shard,
+)
 from tests.sim.kinesis_requests import Site, requests_for
 
 DENIED, THROTTLED = "AccessDeniedException", "ProvisionedThroughputExceededException"
@@ -61,6 +70,8 @@ async def test_only_a_complete_recent_signature_of_a_valid_key_is_accepted(scena
         (Client(host, credentials=(label, secret), skew_s=-960), "InvalidSignature"),
     ):
         assert await other.error("ListStreams") == f"{expected}Exception"
+    with pytest.raises(RefusedError, match="20 min behind the gateway's clock"):
+        await Client(host, credentials=(label, secret), skew_s=-1230)("ListStreams")
 
     headers, body = client.prepare("DescribeStream", StreamName="s")
     target = {"x-amz-target": "Kinesis_20131202.ListShards"}

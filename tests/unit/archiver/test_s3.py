@@ -5,7 +5,7 @@ import sys
 
 import pytest
 
-from corfu.archiver.stores.s3 import open_s3, parse_s3_url
+from corfu.archiver.stores.s3 import _explain, open_s3, parse_s3_url
 from corfu.archiver.stores.store import StoreError
 from tests.integration.s3 import use_endpoint
 
@@ -13,6 +13,18 @@ from tests.integration.s3 import use_endpoint
 @pytest.fixture(autouse=True)
 def _variables(monkeypatch):
     use_endpoint(monkeypatch, 1)
+
+
+@pytest.mark.parametrize(
+    ("server_time", "text"),
+    [("2026-05-01T12:00:00Z", "is 20 min ahead of the"), ("2026-13-01T12:00:00Z", "differs from")],
+)
+def test_refused_signature_names_the_clock_difference(server_time, text):
+    response = (
+        "status code: 403: <Code>RequestTimeTooSkewed</Code>"
+        f"<RequestTime>20260501T122000Z</RequestTime><ServerTime>{server_time}</ServerTime>"
+    )
+    assert text in _explain(OSError(response), "the server")[1]
 
 
 def test_url_gives_bucket_and_prefix():
