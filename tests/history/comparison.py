@@ -16,7 +16,7 @@ from .reference_checker import GivenUpError, ReferenceChecker
 SHARES = OperationWeights(append=4, read=3, scan=0.6, follow=0.6, tail=1.5, fill=0.8, trim=0.6)
 OPERATIONS_MAX = 12
 
-BEYOND = frozenset({"call-order", "many-order", "batch"})
+BEYOND = frozenset({"call-order", "stream-order", "many-order", "batch"})
 """Rules that the reference checker's model does not cover."""
 
 

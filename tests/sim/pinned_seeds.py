@@ -20,5 +20,6 @@ UNSTRESSED = (
     "conditional_writers=default",
     "full_chains=default",
     "replica_counts=default",
+    "burst_gap_s=default",
 )
 """Overrides for a seed that was found before seeds drew these options."""

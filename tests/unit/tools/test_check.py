@@ -140,6 +140,10 @@ PLANTED = (
     Bad("ordered_client_swapped", "call-order",
         (append(9.2, 13, {"k": None}, ordered=True), append(9.3, 14, {"l": None}, ordered=True)),
         _with({10: ("l",), 11: ("k",)}) | {"tail": 12}),
+    Bad("calls_of_one_stream_swapped", "stream-order",
+        (replace(append(9.2, 13, {"k": None}), stream_ordered=True),
+         replace(append(9.3, 14, {"l": None}), stream_ordered=True)),
+        _with({10: ("l",), 11: ("k",)}) | {"tail": 12}),
     Bad("tail_below_an_acked_append", "tail", (tail(13, 14, 9),)),
     Bad("tail_falls", "tail", (tail(3.11, 3.12, 3), tail(3.15, 3.16, 2))),
     Bad("append_below_a_tail", "tail",
@@ -312,6 +316,19 @@ def test_history_long_final_log_is_split_and_joined() -> None:
 def test_history_bad_line_raises_with_its_number(line: str) -> None:
     with pytest.raises(HistoryFormatError, match="line 2"):
         decode_history(["", line])
+
+
+@pytest.mark.parametrize(
+    ("field", "rules"), [("", []), (',"stream_ordered":true', ["stream-order"])]
+)
+def test_history_is_held_to_the_order_of_streams_only_if_it_promises_it(field, rules) -> None:
+    history, _ = decode_history(
+        f'{{"op":"append","invoked":{invoked},"completed":3,"client":"c","records":["r{offset}"],'
+        f'"places":[[{offset},0]],"outcome":"appended","ordered":false{field}}}'
+        for invoked, offset in ((1, 1), (2, 0))
+    )
+    assert [each.rule for each in check(history, None)] == rules
+    assert decode_history(encode_history(history, None))[0] == history
 
 
 def test_history_entries_without_final_raises() -> None:

@@ -38,6 +38,8 @@ JUNK_LATER = replace(FINAL, tail=6, junk=frozenset({2, 4, 5}))
 TRIMMED = replace(FINAL, entries={3: ("d",)}, junk=frozenset(), trimmed_below=3)
 ENDED = replace(FINAL, entries={0: ("a",), 1: ("b", "c"), 3: ("d",), 4: ("e",)}, tail=5)
 PAIR = replace(FINAL, entries={**FINAL.entries, 4: ("e", "f")}, tail=5)
+SWAPPED = replace(FINAL, entries={**FINAL.entries, 4: ("f",), 5: ("e",)}, tail=6)
+BETWEEN = replace(FINAL, entries={**FINAL.entries, 4: ("e",), 5: ("g",), 6: ("f",)}, tail=7)
 
 
 def unknown(
@@ -54,6 +56,12 @@ def refused(start: float, end: float, record: str) -> Append:
 def ordered(start: float, end: float, record: str, place: Place | None) -> Append:
     outcome = Outcome.UNKNOWN if place is None else Outcome.APPENDED
     return Append(start, end, "o", (record,), (place,), outcome, ordered=True)
+
+
+def in_streams(start: float, client: str = "s", **streams: str) -> Append:
+    """Return a call of a default client with an unknown outcome, and each record's stream."""
+    labels = tuple((name, None) for name in streams.values()) if any(streams.values()) else ()
+    return replace(unknown(start, 9, *streams), client=client, labels=labels, stream_ordered=True)
 
 
 def follow(start: Place, end: Place, *items: tuple[Place, str]) -> Scan:
@@ -144,6 +152,24 @@ PAIRS = (
         (ordered(7, 9, "e", None), replace(ordered(8, 9, "f", (4, 0)), ordered=False)),
         replace(FINAL, entries={**FINAL.entries, 4: ("f",), 5: ("e",)}, tail=6),
         replace(FINAL, entries={**FINAL.entries, 4: ("f",), 5: ("e",)}, tail=6)),
+    Pair("calls_of_one_stream_swapped", "stream-order",
+        (in_streams(7, e="x"), in_streams(8, f="x")),
+        (in_streams(7, e="x"), in_streams(8, f="y")), SWAPPED, SWAPPED),
+    Pair("calls_without_a_stream_swapped", "stream-order",
+        (in_streams(7, e=""), in_streams(8, f="")),
+        (in_streams(7, e=""), in_streams(8, f="x")), SWAPPED, SWAPPED),
+    Pair("calls_of_one_client_swapped", "stream-order",
+        (in_streams(7, e="x"), in_streams(8, f="x")),
+        (in_streams(7, e="x"), in_streams(8, "t", f="x")), SWAPPED, SWAPPED),
+    Pair("calls_swapped_by_a_client_that_promises_order", "stream-order",
+        (in_streams(7, e=""), in_streams(8, f="")),
+        (unknown(7, 9, "e"), unknown(8, 9, "f")), SWAPPED, SWAPPED),
+    Pair("call_passes_a_record_of_a_call_with_several_streams", "stream-order",
+        (in_streams(7, e="x", f=""), in_streams(8, g="")),
+        (in_streams(7, e="x", f=""), in_streams(8, g="x")), BETWEEN, BETWEEN),
+    Pair("ordered_calls_of_different_streams_swapped", "call-order",
+        tuple(replace(each, ordered=True) for each in (in_streams(7, e="x"), in_streams(8, f="y"))),
+        (in_streams(7, e="x"), in_streams(8, f="y")), SWAPPED, SWAPPED),
     Pair("scan_misses_one", "scan",
         (Scan(7, 8, "s", (0, 0), (4, 0), (A, B, D)),),
         (Scan(7, 8, "s", (0, 0), (4, 0), (A, B, C, D)),)),

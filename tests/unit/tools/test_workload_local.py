@@ -22,6 +22,7 @@ from corfu.tools.lab.workload.workload import FollowerStalledError, Workload
 
 BUSY = WorkloadOptions(
     append_gap_s=0.002,
+    burst_gap_s=0.02,
     read_gap_s=0.002,
     large_share=0.0,
     trim_clients=1.0,

@@ -90,6 +90,7 @@ def check(
     checker = _Checker(observations, options, report)
     checker.check_values()
     checker.check_appends()
+    check_call_order(observations, report)
     check_order(observations, report)
     checker.check_scans()
     check_scans_to_tail(observations, options.lost_chains, report)
@@ -107,6 +108,14 @@ def check_transaction_history(history: Sequence[Operation]) -> list[Violation]:
     """Return the violations of strict serializability. The history must have all commits."""
     report = Violations(history, DEFAULT_OPTIONS.each_max)
     check_transactions(history, report.add)
+    return report.violations
+
+
+def check_append_order(history: Sequence[Operation], final: FinalLog) -> list[Violation]:
+    """Return only the violations of uniqueness and call order, which no deletion can cause."""
+    options = CheckOptions(appends_complete=False)
+    report = Violations(history, options.each_max)
+    check_call_order(ObservationIndex(history, final, options, report), report)
     return report.violations
 
 
@@ -168,9 +177,8 @@ class _Checker:
                 self._add("invented", f"nobody appended {record}", source)
 
     def check_appends(self) -> None:
-        """Check each append on its own, and the call order of each ordered client."""
+        """Check each append on its own."""
         observations = self._observations
-        ordered: dict[str, list[int]] = {}
         for index, each in enumerate(self._history):
             if not isinstance(each, Append):
                 continue
@@ -185,10 +193,6 @@ class _Checker:
                 self._add("many-order", "records of one call are out of order", index)
             if len(each.records) > 1 and each.entries:
                 check_batch(observations, index, each, self._report)
-            if each.ordered:
-                ordered.setdefault(each.client, []).append(index)
-        for calls in ordered.values():
-            check_call_order(observations, calls, self._report)
 
     def check_scans(self) -> None:
         """Check that every scan returned exactly the records between its bounds."""

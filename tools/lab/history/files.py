@@ -40,7 +40,7 @@ class HistoryFormatError(ValueError):
 Item = tuple[Place, str]
 
 _ENTRIES_PER_LINE = 1_000
-_OPTIONAL = ("labels", "streams")
+_OPTIONAL = ("labels", "streams", "stream_ordered")
 
 _STORED_OPTIONS = {"appends_complete": bool, "own_prefix": str, "trims_complete": bool}
 _STORED_OPTIONS |= {"allow_lost": bool, "allow_lost_unshown": bool, "holes_closed": bool}
@@ -174,7 +174,7 @@ def encode_operation(operation: Operation) -> str:
     else:
         fields |= msgspec.to_builtins(operation)
     if isinstance(operation, Append | Scan):
-        # These are absent from a history without streams.
+        # These are left out if they are empty or false.
         fields = {name: value for name, value in fields.items() if value or name not in _OPTIONAL}
     return _line(fields)
 
@@ -244,7 +244,8 @@ def _decode_append(
     labels = tuple((str(name), _number(slot)) for name, slot in fields.get("labels", ()))
     if labels and len(labels) != len(records):
         raise HistoryFormatError("labels must have one element per record")
-    return Append(invoked, completed, client, records, places, outcome, ordered, entries, labels)
+    details = outcome, ordered, entries, labels, bool(fields.get("stream_ordered"))
+    return Append(invoked, completed, client, records, places, *details)
 
 
 def _decode_final(head: dict[str, Any], entries: dict[int, tuple[str, ...]]) -> FinalLog:

@@ -7,9 +7,10 @@ those of concurrent clients.
 
 from __future__ import annotations
 
+import math
 import random
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 
 from .operations import (
     Append,
@@ -31,6 +32,9 @@ OVERLAP = 3.0
 
 NEAR = 40
 """Maximum distance of a read below the tail."""
+
+STREAMS = ("", "a", "b")
+"""The streams of the client that keeps the order of each stream. "" stands for no stream."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,6 +70,7 @@ class _ModelLog:
         self._number = 0
         self._records = 0
         self._follower = _Follower(0.0)
+        self._invoked_by_stream: dict[str, float] = {}
 
     def run(self, count: int, mix: OperationWeights) -> None:
         """Perform `count` random operations."""
@@ -137,8 +142,18 @@ class _ModelLog:
             # An ordered client's calls are invoked in log order.
             moment = float(self._number)
             self._record(Append(moment, end, "ordered", records, places, outcome, True, entries))
+        elif rng.random() < 0.4:
+            self._record_in_stream(Append(start, end, "streams", records, places, entries=entries))
         else:
             self._record(Append(start, end, client, records, places, outcome, False, entries))
+
+    def _record_in_stream(self, call: Append) -> None:
+        """Record a call that follows the earlier ones of its stream, but not those of others."""
+        stream = self._rng.choice(STREAMS)
+        invoked = max(call.invoked, self._invoked_by_stream.get(stream, -math.inf))
+        self._invoked_by_stream[stream] = invoked
+        labels = ((stream, None),) * len(call.records)
+        self._record(replace(call, invoked=invoked, labels=labels, stream_ordered=True))
 
     def _seen(self, offset: int) -> Seen:
         if offset >= self._tail:

@@ -6,6 +6,7 @@ import enum
 import math
 from collections.abc import Mapping
 from dataclasses import dataclass, field
+from typing import Any
 
 from msgspec import Struct
 
@@ -54,6 +55,8 @@ class Append:
             records of one entry are appended together or not at all.
         labels: Stream ("" for none) and hash slot (None without a key) of each record, or () if no
             record belongs to a stream.
+        stream_ordered: Whether the client guarantees call order within each stream, and among the
+            records without a stream. Every log object does since release 0.7. `ordered` implies it.
     """
 
     invoked: float
@@ -65,6 +68,16 @@ class Append:
     ordered: bool = False
     entries: tuple[int, ...] = ()
     labels: tuple[tuple[str, int | None], ...] = ()
+    stream_ordered: bool = False
+
+
+def _unpickle_append(call: Append, state: list[Any]) -> None:
+    """Set the fields of a pickled call. Those that its release lacked get their defaults."""
+    Append.__init__(call, *state)
+
+
+# Before Python 3.11.4, `dataclass` replaces this method if the class defines it.
+Append.__setstate__ = _unpickle_append  # type: ignore[attr-defined]
 
 
 @dataclass(frozen=True, slots=True)

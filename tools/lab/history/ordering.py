@@ -19,6 +19,7 @@ from .operations import (
     Join,
     Mark,
     Operation,
+    Place,
     Read,
     Reset,
     Scan,
@@ -240,20 +241,34 @@ def is_value(seen: Seen | None) -> bool:
     return isinstance(seen, tuple) or seen is Mark.JUNK or seen is Mark.DATA
 
 
-def check_call_order(observations: ObservationIndex, calls: list[int], report: Violations) -> None:
-    """Check that an ordered client's records appear in the order of its calls."""
-    history = observations.history
-    last = (-1, 0)
-    last_index = FINAL
+def check_call_order(observations: ObservationIndex, report: Violations) -> None:
+    """Check that each client's records appear in the order of its calls, as far as it guarantees.
+
+    The rule covers every record in the log, also those of calls whose outcome is unknown.
+    """
+    calls = [(at, each) for at, each in enumerate(observations.history) if isinstance(each, Append)]
     # The sort is stable, so calls with equal times stay in recorded order.
-    for index in sorted(calls, key=lambda each: history[each].invoked):
-        operation = history[index]
-        assert isinstance(operation, Append)
-        places = observations.places(operation)
-        if places and min(places) <= last:
-            report.add("call-order", "a later call has an earlier position", last_index, index)
-        if places and max(places) > last:
-            last, last_index = max(places), index
+    calls.sort(key=lambda each: each[1].invoked)
+    highest: dict[tuple[str, str | None], tuple[Place, int]] = {}
+    for index, call in calls:
+        for stream, places in _ordered_places(observations, call).items():
+            last, last_index = highest.get((call.client, stream), ((-1, 0), FINAL))
+            if min(places) <= last:
+                rule = "call-order" if stream is None else "stream-order"
+                finding = f"a later call has an earlier position{f' in {stream}' if stream else ''}"
+                report.add(rule, finding, last_index, index)
+            if max(places) > last:
+                highest[call.client, stream] = max(places), index
+
+
+def _ordered_places(observations: ObservationIndex, call: Append) -> dict[str | None, list[Place]]:
+    """Group a call's known positions by the stream whose order they keep. None is all streams."""
+    grouped: dict[str | None, list[Place]] = {}
+    for number in range(len(call.records) if call.ordered or call.stream_ordered else 0):
+        if (place := observations.place(call, number)) is not None:
+            stream = call.labels[number][0] if call.labels else ""
+            grouped.setdefault(None if call.ordered else stream, []).append(place)
+    return grouped
 
 
 def check_batch(

@@ -52,6 +52,7 @@ RULES = {
     "many-order": "the records of one append_many keep their order",
     "batch": "an entry's records are appended together, and no entry follows a failed one",
     "call-order": "an ordered client's records appear in the order of its calls",
+    "stream-order": "a client's records of one stream, or of none, are in the order of its calls",
     "scan": "a scan or follow returns exactly the records between its bounds, in order; "
     "a scan to the tail returns all records that existed when it began",
     "trim": "no value is returned below a mark that trim() has returned; marks never decrease, "

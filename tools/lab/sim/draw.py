@@ -250,6 +250,16 @@ def with_some_stalled_writers(options: Options, seed: int) -> Options:
     return replace(options, stalled_writers=rng.randint(1, 3), streams_first=True)
 
 
+def with_append_bursts(options: Options, seed: int) -> Options:
+    """Add bursts of appends, which fill several entries unless those are large."""
+    if options.kinds == STORM_KINDS:
+        # Their check of the units' delays allows only for small entries.
+        return options
+    rng = generator("append bursts", seed)
+    gap_s = max(options.seconds, options.partial_s, 0.5) / rng.choice((3, 8))
+    return replace(options, burst_gap_s=gap_s)
+
+
 def _with_large(seed: int, options: Options) -> Options:
     """Add writers of large appends to some seeds."""
     rng = generator("large", seed)

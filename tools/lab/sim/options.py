@@ -245,6 +245,9 @@ class Options:
     boot_grace_s: float = 30.0
 
     append_gap_s: float = 0.02
+    burst_gap_s: float = 0.0
+    """Time between a client's bursts of appends; 0 for none. Without `clients`, one is added."""
+
     read_gap_s: float = 0.05
     append_timeout_s: float = 4.0
     record_bytes_max: int = 300
@@ -562,6 +565,8 @@ class Options:
         return WorkloadOptions(
             appenders=self.appenders,
             append_gap_s=self.append_gap_s,
+            burst_gap_s=self.burst_gap_s,
+            burst_record_bytes_max=min(max(1000, self.entry_bytes_target), 4000),
             read_gap_s=self.read_gap_s,
             append_timeout_s=self.append_timeout_s,
             record_bytes_max=self.record_bytes_max,

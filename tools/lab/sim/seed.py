@@ -3,16 +3,17 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Coroutine
 from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError
 from corfu.keys import Role
-from corfu.tools.lab.history.checker import check
+from corfu.tools.lab.history.checker import check, check_append_order
 from corfu.tools.lab.history.operations import Append, FinalLog, Handling, Operation, Outcome, Trim
 from corfu.tools.lab.history.options import CheckOptions, LostChain
+from corfu.tools.lab.history.violations import Violation
 from corfu.tools.lab.sim.archive.backup_checks import BackupChecker
 from corfu.tools.lab.sim.archive.backups import SimulatedBackups
 from corfu.tools.lab.sim.archive.workload import SimulatedArchive
@@ -206,7 +207,8 @@ async def _run(
     large, stalled = LargeWorkload(world), StalledWriters(world)
     await large.begin()
     transactional = await _begin_features(world, stalled, gateways, pulsar)
-    workloads = [_begin_client(world, recorder, n) for n in range(1, options.clients + 1)]
+    bursts: list[Operation] = []
+    workloads = _begin_clients(world, recorder, bursts)
     backups = SimulatedBackups(world)
     await backups.begin()
     full_chains = FullChains(world)
@@ -243,6 +245,7 @@ async def _run(
     history[:0] = earlier
     if options.clients:
         _check_history(history, final, groups, lost if operator is None else operator.lost_chains())
+    _raise_violations(check_append_order(bursts, final) if bursts else [])
     large.check(final)
     if gateways is not None:
         gateways.check(final if archive is None else archive.for_topics(final))
@@ -469,13 +472,33 @@ def _check_history(
             or options.has_tables
         ),
     )
-    violations = check(history, final, options=known)
+    _raise_violations(check(history, final, options=known))
+
+
+def _raise_violations(violations: list[Violation]) -> None:
     if violations:
         raise RuleBroken("; ".join(str(violation) for violation in violations[:5]))
 
 
+def _begin_clients(
+    world: World, recorder: Recorder, bursts: list[Operation]
+) -> list[tuple[Workload, asyncio.Task[None]]]:
+    """Start the usual clients, or else one that only appends, and records its calls in `bursts`.
+
+    Features may delete its records, so its history is checked only for the order of its calls.
+    """
+    options = world.options
+    if options.burst_gap_s and not options.clients:
+        own_recorder = Recorder(lambda: world.loop.now, bursts.append)
+        return [_begin_client(world, own_recorder, 1, Workload.run_bursts)]
+    return [_begin_client(world, recorder, n, Workload.run) for n in range(1, options.clients + 1)]
+
+
 def _begin_client(
-    world: World, recorder: Recorder, number: int
+    world: World,
+    recorder: Recorder,
+    number: int,
+    run: Callable[[Workload], Coroutine[object, object, None]],
 ) -> tuple[Workload, asyncio.Task[None]]:
     name, work, role = f"c{number}", world.options.workload, Role.ADMIN
     if world.options.keys != "off" and number > 1:
@@ -483,7 +506,7 @@ def _begin_client(
     ordered = world.rng.random() < world.options.ordered_share
     open_log = _log_opener(world, role, ordered=ordered)
     workload = Workload(name, open_log, recorder, work, world.seed, ordered=ordered)
-    return workload, world.loop.group(name).create_task(workload.run(), name)
+    return workload, world.loop.group(name).create_task(run(workload), name)
 
 
 async def _run_servers_alone(world: World, seconds: float) -> None:

@@ -32,6 +32,7 @@ from corfu.tools.lab.sim.clients.indexes import with_some_keyed_reads
 from corfu.tools.lab.sim.fault.final_faults import with_some_final_faults
 
 from .draw import (
+    with_append_bursts,
     with_some_address_faults,
     with_some_high_offsets,
     with_some_partial_failures,
@@ -135,6 +136,7 @@ class SeedChoices:
         if self.features_of(seed) - {"archive"} == {"conditions"}:
             # These checks take most of a short run's time, and use no shared stream.
             options = replace(options, burst_calls=0, cancelled_writes=False, lasting_kinds=())
+        options = with_append_bursts(options, seed)
         return replace(options, limits=draw_limits(options, seed), audits_copies=True)
 
     def _drawn_workloads(self, seed: int) -> Options:

@@ -30,16 +30,17 @@ from .bank import BankOptions, BankWorkload
 from .members import MemberOptions, MemberWorkload
 from .options import WorkloadOptions
 from .recorder import Recorder
-from .workload import Workload
+from .workload import BURST_ENTRY_BYTES, Workload
 
 OPTIONS = WorkloadOptions(
     append_gap_s=0.05,
+    burst_gap_s=0.4,
     read_gap_s=0.1,
     append_timeout_s=10.0,
     trimmed_share=0.25,
     catch_up_s=20.0,
 )
-"""Default workload. Four such clients append about 150 times per second.
+"""Default workload. Four such clients append about 250 times per second.
 
 That leaves two CPUs mostly idle, so that the measured delays come from the faults.
 """
@@ -60,8 +61,8 @@ _ROW_CACHE_BYTES = 8000
 class Settings:
     """Settings of the clients in one process.
 
-    The clients named in `ordered` keep log order equal to call order. Those in `far` append as if
-    the hosts were distant, using relayed appends or fan-out writes for small entries.
+    The clients named in `ordered` keep the order of their calls across streams. Those in `far`
+    append as if the hosts were distant, using relayed appends or fan-out writes for small entries.
     """
 
     options: WorkloadOptions
@@ -94,13 +95,16 @@ def _workload(
         return MemberWorkload(name, GROUP, partial(corfu.connect, cluster), recorder, _MEMBER, seed)
     ordered = name in settings.ordered
     client = _DISTANT_SETTINGS if name in settings.far else ClientSettings()
+    entry_bytes = BURST_ENTRY_BYTES if settings.bank is None else client.entry_bytes_target
     connect = partial(
         corfu.connect,
         cluster,
         ordered=ordered,
         compression=settings.compression,
         dictionary=settings.dictionaries,
-        settings=msgspec.structs.replace(client, row_cache_bytes=_ROW_CACHE_BYTES),
+        settings=msgspec.structs.replace(
+            client, row_cache_bytes=_ROW_CACHE_BYTES, entry_bytes_target=entry_bytes
+        ),
     )
     if settings.bank is not None:
         return BankWorkload(name, connect, recorder, settings.bank, seed)

@@ -7,6 +7,7 @@ from contextlib import aclosing
 from corfu.api.backend import KEPT
 from corfu.cluster.layout import Layout
 from corfu.errors import LostError, TrimmedError
+from corfu.formats.entry_ids import predecessor_of
 from corfu.log import Log
 from corfu.messages import Inspect, Inspected, InspectedOffset, Reason, Refused
 from corfu.places import OnLost
@@ -103,7 +104,7 @@ async def compare_units(driver: Driver, layout: Layout, final: FinalLog) -> None
     """Check that each unit durably stores data or junk exactly where the final log has it.
 
     Raises:
-        FinalLogError: A unit differs or does not answer.
+        FinalLogError: A unit differs or does not answer, or an entry's predecessor is junk.
     """
     lost = {offset for start, end in final.lost for offset in range(start, end)}
     for unit in layout.units:
@@ -119,6 +120,14 @@ async def compare_units(driver: Driver, layout: Layout, final: FinalLog) -> None
                     raise FinalLogError(
                         f"unit {unit.id} has {state.name} at {offset}, not {wanted.name}"
                     )
+                if state is State.DATA:
+                    _check_predecessor(stored[offset], final)
+
+
+def _check_predecessor(entry: InspectedOffset, final: FinalLog) -> None:
+    """Check rule `stored-after-predecessor`."""
+    if (predecessor := predecessor_of(entry.entry_id, entry.offset)) in final.junk:
+        raise FinalLogError(f"the predecessor {predecessor} of the entry at {entry.offset} is junk")
 
 
 async def _inspect(driver: Driver, address: Address, final: FinalLog) -> dict[int, InspectedOffset]:

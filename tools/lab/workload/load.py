@@ -44,7 +44,7 @@ class Clients:
     """Number and configuration of the clients of a `Load`.
 
     Attributes:
-        count: Number of clients. Every second one keeps log order equal to call order. Half of each
+        count: Number of clients. Every second one keeps its call order across streams. Half of each
             kind append as if the hosts were distant.
         processes: Number of processes that share the clients, or None for one process each.
         prefix: Prefix of the clients' names, and therefore of their records' keys.

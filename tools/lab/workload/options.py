@@ -13,6 +13,10 @@ class WorkloadOptions:
     """Number of concurrent appending tasks."""
 
     append_gap_s: float = 0.02
+    burst_gap_s: float = 0.0
+    """Time between bursts of appends, which keep several entries in flight; 0 for none."""
+
+    burst_record_bytes_max: int = 1000
     read_gap_s: float = 0.05
     append_timeout_s: float = 4.0
     record_bytes_max: int = 300

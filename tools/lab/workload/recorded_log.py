@@ -48,6 +48,7 @@ MARKS = {
     State.LOST: Mark.LOST,
 }
 _KNOWN_SHARE = 0.7
+_SHORT_TIMEOUT_SHARE = 0.05
 
 _Records = AsyncGenerator[Record | StreamRecord, None]
 
@@ -79,7 +80,7 @@ class RecordedLog:
             options: Rates and limits of the workload.
             rng: Generator for positions, sizes and timeouts.
             known: Positions of appended records, possibly trimmed since. Appends extend it.
-            ordered: Whether the log guarantees that log order equals call order.
+            ordered: Whether the log keeps the order of calls across streams too.
         """
         self.log = log
         self.known = known
@@ -93,10 +94,23 @@ class RecordedLog:
 
     async def append(self, count: int) -> None:
         """Append `count` records in one call."""
-        keys, records = zip(*(self._new_record() for _ in range(count)), strict=True)
-        labels = [labels_of(key) for key in keys] if self._options.streams else []
+        made = [self._new_record(self._random_length()) for _ in range(count)]
         timeouts = (self._options.append_timeout_s, self._rng.uniform(0.05, 1.0), 30.0)
-        timeout = self._rng.choice(timeouts)
+        await self._append(made, self._rng.choice(timeouts), submits=self._numbers % 3 == 0)
+
+    async def submit(self) -> None:
+        """Submit one record of a burst. Most have a timeout that outlasts a failover."""
+        rng = self._rng
+        made = self._new_record(rng.randrange(self._options.burst_record_bytes_max))
+        timeout = rng.uniform(0.001, 0.5) if rng.random() < _SHORT_TIMEOUT_SHARE else 30.0
+        await self._append([made], timeout, submits=True)
+
+    async def _append(
+        self, made: list[tuple[str, bytes]], timeout_s: float, *, submits: bool
+    ) -> None:
+        """Make one call. With `submits`, a single record is passed to `submit`."""
+        count, (keys, records) = len(made), zip(*made, strict=True)
+        labels = [labels_of(key) for key in keys] if self._options.streams else []
         places: list[Place | None] = [None] * count
         positions: list[Position] = []
         outcome = Outcome.APPENDED
@@ -105,13 +119,13 @@ class RecordedLog:
         invoked = self._recorder.now()
         try:
             if any(each.stream for each in labels):
-                positions = await self._append_labelled(records, labels, timeout)
-            elif count == 1 and self._numbers % 3 == 0:
-                positions = [await self._submit(records[0], timeout)]
+                positions = await self._append_labelled(records, labels, timeout_s, submits=submits)
+            elif count == 1 and submits:
+                positions = [await self._submit(records[0], timeout_s)]
             elif count == 1:
-                positions = [await self.log.append(records[0], timeout=timeout)]
+                positions = [await self.log.append(records[0], timeout=timeout_s)]
             else:
-                positions = list(await self.log.append_many(records, timeout=timeout))
+                positions = list(await self.log.append_many(records, timeout=timeout_s))
             ended = True
         except (NotAppendedError, UsageError):
             # A UsageError means that the log is closed.
@@ -145,12 +159,12 @@ class RecordedLog:
         return await submitted
 
     async def _append_labelled(
-        self, records: tuple[bytes, ...], labels: list[Labels], timeout_s: float
+        self, records: tuple[bytes, ...], labels: list[Labels], timeout_s: float, *, submits: bool
     ) -> list[Position]:
         if len(records) == 1:
             name, key, headers, time = labels[0]
             stream = self.log.stream(name)
-            call = stream.append if self._numbers % 3 else stream.submit
+            call = stream.submit if submits else stream.append
             result = call(records[0], key=key, headers=headers, time=time, timeout=timeout_s)
             return [await (result if isinstance(result, Coroutine) else observed(result))]
         made: list[bytes | NewRecord] = [
@@ -372,11 +386,13 @@ class RecordedLog:
             return start
         return Offset(followed.reached[0] + 1)
 
-    def _new_record(self) -> tuple[str, bytes]:
+    def _random_length(self) -> int:
         rng, options = self._rng, self._options
-        self._numbers += 1
         large = rng.random() < options.large_share
-        length = rng.randrange(options.large_bytes_max if large else options.record_bytes_max)
+        return rng.randrange(options.large_bytes_max if large else options.record_bytes_max)
+
+    def _new_record(self, length: int) -> tuple[str, bytes]:
+        self._numbers += 1
         return make_record(self._name, self._numbers, length)
 
     def _random_position(self) -> Position:

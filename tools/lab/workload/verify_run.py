@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import secrets
+import statistics
 import time
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -27,6 +28,7 @@ from .final_log import FinalLogError, read_final_log
 from .load import Clients, Load
 from .options import WorkloadOptions
 from .recorder import Recorder
+from .workload import BURST_CALLS
 
 POLL_S = 0.2
 END_S_MAX = 60.0
@@ -177,9 +179,13 @@ class VerifyRun:
 
     def _workload(self) -> WorkloadOptions:
         request = self._request
+        # Half of the appends are single, and half come in bursts.
+        gap_s = 2 * request.clients / request.rate
         return WorkloadOptions(
             appenders=APPENDERS,
-            append_gap_s=APPENDERS * request.clients / request.rate,
+            append_gap_s=APPENDERS * gap_s,
+            burst_gap_s=statistics.mean(BURST_CALLS) * gap_s,
+            burst_record_bytes_max=request.record_bytes,
             read_gap_s=request.clients / request.rate,
             append_timeout_s=10.0,
             record_bytes_max=request.record_bytes,

@@ -12,6 +12,7 @@ from functools import partial
 
 from corfu.errors import UnavailableError
 from corfu.log import Log
+from corfu.runtime.event_loop import wait_until_set
 from corfu.types import Offset, Position
 
 from .keyed_reads import KeyedReader
@@ -20,6 +21,12 @@ from .recorded_log import RecordedLog
 from .recorder import Recorder
 
 Step = Callable[[], Coroutine[object, object, None]]
+
+BURST_CALLS = 4, 20
+"""The least and the most calls of a burst."""
+
+BURST_ENTRY_BYTES = 1024
+"""An `entry_bytes_target` with which a burst needs several entries."""
 
 
 class FollowerStalledError(Exception):
@@ -57,6 +64,8 @@ class Workload:
         recorded = self._recorded(self._name, log)
         working = [self._append_loop(recorded) for _ in range(self._options.appenders)]
         working.append(self._read_loop(recorded))
+        if self._options.burst_gap_s:
+            working.append(self._burst_loop(recorded))
         if self._options.visits:
             working.append(self._visit_loop())
         loop = asyncio.get_running_loop()
@@ -83,6 +92,12 @@ class Workload:
                 # A follower never ends by itself, so raise the error that ended it.
                 follower.result()
         await log.close()
+
+    async def run_bursts(self) -> None:
+        """Like `run`, but only make bursts of appends."""
+        if (log := await self._open_with_retry()) is not None:
+            await self._burst_loop(self._recorded(self._name, log))
+            await log.close()
 
     def end(self) -> None:
         """Make `run` return once the operations in progress have finished."""
@@ -125,6 +140,22 @@ class Workload:
             await asyncio.sleep(self._rng.expovariate(1 / self._options.append_gap_s))
             count = 1 if self._rng.random() < 0.8 else self._rng.randint(1, 6)
             await self._run_operation(partial(recorded.append, count))
+
+    async def _burst_loop(self, recorded: RecordedLog) -> None:
+        """Repeatedly start many appends without waiting for their results."""
+        rng, loop = self._rng, asyncio.get_running_loop()
+        while not self._stopping.is_set():
+            calls = []
+            for _ in range(rng.randint(*BURST_CALLS)):
+                is_batch = rng.random() < _BURST_BATCH_SHARE
+                step = partial(recorded.append, rng.randint(1, 3)) if is_batch else recorded.submit
+                calls.append(
+                    loop.create_task(self._run_operation(step), name=f"{self._name}.burst")
+                )
+                if rng.random() < _BURST_PAUSE_SHARE:
+                    await asyncio.sleep(rng.expovariate(1 / _BURST_PAUSE_S))
+            await asyncio.gather(*calls)
+            await wait_until_set(self._stopping, rng.expovariate(1 / self._options.burst_gap_s))
 
     async def _read_loop(self, recorded: RecordedLog) -> None:
         choices: list[Step] = [recorded.read_record] * 3 + [recorded.tail] * 2
@@ -196,3 +227,7 @@ _SCAN_ALL_RECORDS = 5000
 """Beyond this many appended records, full scans become rarer, so the history grows linearly."""
 
 _VISIT_GAP_S = 1.0
+
+_BURST_BATCH_SHARE = 0.1
+_BURST_PAUSE_SHARE, _BURST_PAUSE_S = 0.1, 0.003
+"""Pauses within a burst let entries follow others that already have their tokens."""
