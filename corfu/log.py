@@ -25,7 +25,7 @@ from corfu.errors import DeletedRecordError, LogStateError, UnwrittenError, Usag
 from corfu.formats.entry import ENTRY_HEAD_BYTES
 from corfu.formats.entry_ids import ClientId
 from corfu.formats.labels import NewRecord
-from corfu.formats.large import is_part
+from corfu.formats.large import is_main, is_part
 from corfu.formats.value import Value
 from corfu.places import (
     EARLIEST,
@@ -304,8 +304,10 @@ class Log(abc.ABC):
         value = await self.internals.scanner.read_value(offset, deadline)
         if not raw and is_part(value.headers):
             value = Value(offset, State.DATA, size=ENTRY_HEAD_BYTES)
-        elif not raw:
-            value = await self.internals.scanner.joined(value, deadline)
+        elif not raw and is_main(value.headers):
+            indexes = [place.index] if isinstance(place, Position) else []
+            sparse = await self.internals.scanner.joined_at(value, indexes, deadline)
+            value = sparse or await self.internals.scanner.joined(value, deadline)
         self.internals.scanner.require_data(value)
         batch = Batch(renumbered(slice_from(0, value, self.internals.backend.codec)))
         if not isinstance(place, Position):

@@ -515,6 +515,11 @@ def split_main_headers(headers: bytes) -> tuple[bytes, bytes]:
     return counted, found.get(_Column.PARTS, b"")
 
 
+def parts_column(headers: bytes) -> bytes:
+    """Like `split_main_headers`, but return only the list of parts."""
+    return _split(headers, CODEC_LARGE)[1].get(_Column.PARTS, b"")
+
+
 def has_slot_counts(headers: bytes) -> bool:
     """Return True if a main entry's headers were encoded with `is_sorted`. May raise WireError."""
     return _Column.SLOT_COUNTS in _split(headers, CODEC_LARGE)[1]
@@ -718,7 +723,7 @@ def key_indexes(column: bytes, count: int, hashes: Sequence[int], mask: int) -> 
 
 
 def labels_at(summary: Summary, columns: bytes, count: int, indexes: Sequence[int]) -> list[Label]:
-    """Like `decode_labels`, but decode only the labels of some records."""
+    """Like `decode_labels`, but decode only the labels at some ascending indexes."""
     found = _by_number(columns)
     runs = _checked_runs(summary, found, count)
     run_ends = list(accumulate([records for _, records in runs]))
@@ -727,18 +732,22 @@ def labels_at(summary: Summary, columns: bytes, count: int, indexes: Sequence[in
         raise WireError(f"a slot of an entry that is not below {SLOTS}")
     times = _numbers("q", found[_Column.TIMES], count) if _Column.TIMES in found else None
     nulls = _nulls(found.get(_Column.NULLS, b""), count)
-    keys = found.get(_Column.KEYS)
-    headers = found.get(_Column.HEADERS)
+    keys: Sequence[bytes | None] = [None] * len(indexes)
+    headers: Sequence[Headers] = [()] * len(indexes)
+    if _Column.KEYS in found:
+        keys = _values_at(found[_Column.KEYS], count, indexes)
+    if _Column.HEADERS in found:
+        headers = [_headers(each) for each in _values_at(found[_Column.HEADERS], count, indexes)]
     return [
         Label(
             runs[bisect_right(run_ends, index)][0],
             slots[index],
-            None if keys is None else _value_at(keys, count, index),
-            () if headers is None else _headers(_value_at(headers, count, index)),
+            key,
+            own_headers,
             None if times is None else times[index],
             index in nulls,
         )
-        for index in indexes
+        for index, key, own_headers in zip(indexes, keys, headers, strict=True)
     ]
 
 
@@ -846,16 +855,18 @@ def _values(data: bytes, count: int) -> list[bytes | None]:
     ]
 
 
-def _value_at(data: bytes, count: int, index: int) -> bytes | None:
+def _values_at(data: bytes, count: int, indexes: Sequence[int]) -> list[bytes | None]:
     if len(data) < 4 * count:
         raise WireError(f"values of {len(data)} bytes, in an entry of {count} records")
-    *before, length = struct.unpack_from(f">{index + 1}I", data)
-    if length == _NULL:
-        return None
-    start = 4 * count + sum(before) - _NULL * before.count(_NULL)
-    if start + length > len(data):
-        raise WireError("values of an entry that do not add up")
-    return data[start : start + length]
+    values: list[bytes | None] = []
+    start, passed = 4 * count, 0
+    for index in indexes:
+        *before, length = struct.unpack_from(f">{index + 1 - passed}I", data, 4 * passed)
+        start, passed = start + sum(before) - _NULL * before.count(_NULL), index
+        if length != _NULL and start + length > len(data):
+            raise WireError("values of an entry that do not add up")
+        values.append(None if length == _NULL else data[start : start + length])
+    return values
 
 
 def _nulls(data: bytes, count: int) -> frozenset[int]:

@@ -46,6 +46,7 @@ from corfu.formats.labels import (
     encode_headers,
     encode_main_headers,
     has_slot_counts,
+    parts_column,
     sorted_counted_headers,
     split_main_headers,
     summary_of,
@@ -209,7 +210,7 @@ def parts_of(main: Value) -> PartList:
     Raises:
         WireError: The list is malformed, or exceeds the limits (rule `joined-is-bounded`).
     """
-    column = split_main_headers(main.headers)[1]
+    column = parts_column(main.headers)
     count, rest = divmod(len(column) - _PAYLOAD.size, _OFFSET_BYTES)
     if rest or not 0 < count <= PARTS_MAX:
         raise WireError(f"a list of parts of {len(column)} bytes")
@@ -258,6 +259,9 @@ def join_pieces(main: Value, parts: PartList, pieces: Sequence[bytes]) -> Value:
 
     index = payload(0, index_bytes(main, payload(0, _LABELS_LENGTH.size)))
     headers, bounds = decode_index(main, parts, index)
+    counted = _counted(headers, main.record_count, is_extended=is_extended(main))
+    if counted != split_main_headers(main.headers)[0]:
+        raise WireError("labels that differ between the parts and the main entry")
     records = tuple([payload(start, end) for start, end in pairwise(bounds)])
     size = _entry_bytes(parts.length)
     return Value(main.offset, State.DATA, records, size, main.timestamp_us, None, headers)
@@ -279,9 +283,6 @@ def decode_index(main: Value, parts: PartList, payload: bytes) -> tuple[bytes, l
         raise WireError(f"labels of {data_at} bytes")
     lengths_at = data_at - RECORD_LENGTH_BYTES * count
     headers = payload[_LABELS_LENGTH.size : lengths_at]
-    counted = _counted(headers, count, is_extended=is_extended(main))
-    if counted != split_main_headers(main.headers)[0]:
-        raise WireError("labels that differ between the parts and the main entry")
     lengths = struct.unpack_from(f">{count}I", payload, lengths_at)
     bounds = list(accumulate(lengths, initial=data_at))
     if bounds[-1] != parts.length:

@@ -3,14 +3,14 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Iterable, Sequence
 from contextlib import aclosing
 
 from msgspec.structs import replace
 
 from corfu.errors import ConflictError, UnwrittenError, WireError
 from corfu.formats.compression import EntryCodec
-from corfu.formats.labels import has_batch_column
+from corfu.formats.labels import columns_of, encode_headers, has_batch_column, labels_at, summary_of
 from corfu.formats.large import (
     PartList,
     decode_index,
@@ -91,17 +91,37 @@ async def join_keys(
 
     The result is a sparse value. It is None if anything is unusual, which `join` then examines.
     """
+    count = main.record_count
+    return await _join_some(main, lambda labels: select_labels(labels, count, hashes, codec), read)
+
+
+async def join_indexes(main: Value, indexes: Iterable[int], read: ReadOffset) -> Value | None:
+    """Like `join_keys`, for the records at some indexes. It is None for all or none of them."""
+    count = main.record_count
+    wanted = sorted({each for each in indexes if each < count})
+
+    def select(labels: bytes) -> tuple[list[int], bytes]:
+        summary, columns = summary_of(labels), bytes(columns_of(labels).data)
+        return wanted, encode_headers(labels_at(summary, columns, count, wanted))
+
+    return await _join_some(main, select, read) if 0 < len(wanted) < count else None
+
+
+async def _join_some(
+    main: Value, select: Callable[[bytes], tuple[list[int], bytes] | None], read: ReadOffset
+) -> Value | None:
+    """`select` gets the complete labels, and returns the wanted indexes and their labels."""
     if has_batch_column(main.headers):
         return None
     try:
         parts = parts_of(main)
         payload = _Payload(parts, _piece_of(await read(parts.offsets[0])), read)
-        index = await payload.read(0, index_bytes(main, payload.first_piece))
+        (index,) = await payload.read([(0, index_bytes(main, payload.first_piece))])
         labels, bounds = decode_index(main, parts, index)
-        if (selected := select_labels(labels, main.record_count, hashes, codec)) is None:
+        if (selected := select(labels)) is None:
             return None
         indexes, headers = selected
-        records = tuple([await payload.read(bounds[each], bounds[each + 1]) for each in indexes])
+        records = await payload.read([(bounds[each], bounds[each + 1]) for each in indexes])
     except (WireError, UnwrittenError):
         return None
     size = len(headers) + sum(map(len, records))
@@ -118,18 +138,27 @@ class _Payload:
         self.first_piece = first_piece
         self._parts = parts
         self._read = read
+        self._pieces = {parts.offsets[0]: first_piece}
 
-    async def read(self, start: int, end: int) -> bytes:
-        """Return the bytes `[start, end)`. May raise WireError."""
+    async def read(self, ranges: Sequence[tuple[int, int]]) -> tuple[bytes, ...]:
+        """Return the bytes `[start, end)` of each range. May raise WireError."""
+        needed = {offset for each in ranges for offset in self._offsets_of(*each)}
+        for offsets in _groups(self._parts, tuple(sorted(needed - self._pieces.keys()))):
+            pieces = map(_piece_of, await read_all(offsets, self._read))
+            self._pieces.update(zip(offsets, pieces, strict=True))
+        return tuple([self._bytes_of(*each) for each in ranges])
+
+    def _offsets_of(self, start: int, end: int) -> tuple[Offset, ...]:
         step = len(self.first_piece)
-        first, stop = start // step, -(-end // step)
-        pieces = [] if first else [self.first_piece]
-        for offsets in _groups(self._parts, self._parts.offsets[max(1, first) : stop]):
-            pieces += map(_piece_of, await read_all(offsets, self._read))
-        data = b"".join(pieces)
-        if len(data) != min(stop * step, self._parts.length) - first * step:
+        return self._parts.offsets[start // step : -(-end // step)]
+
+    def _bytes_of(self, start: int, end: int) -> bytes:
+        step = len(self.first_piece)
+        first, offsets = start - start % step, self._offsets_of(start, end)
+        data = b"".join([self._pieces[each] for each in offsets])
+        if len(data) != min(step * len(offsets), self._parts.length - first):
             raise WireError("parts of unequal sizes")
-        return data[start - first * step : end - first * step]
+        return data[start - first : end - first]
 
 
 def _piece_of(part: Value) -> bytes:

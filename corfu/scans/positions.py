@@ -34,7 +34,7 @@ async def read_positions(
 ) -> list[StreamRecord]:
     """Return the records of some streams at granted positions, in log order.
 
-    The result omits what `read_stored_records` does, so the caller must scan for the rest.
+    The result may omit any record, so the caller must scan for the rest.
     """
     log, asked = scanner.log, set(positions)
     mapping = scanner.mapping_for(list(wanted.values()))
@@ -43,7 +43,10 @@ async def read_positions(
     selector = RecordSelector(wanted, None, 0, None, log.backend.codec, mapping)
     found: list[StreamRecord] = []
     for offset in dict.fromkeys([each[0] for each in ranges]):
-        if (value := values.get(offset)) is not None and not is_main(value.headers):
+        if (value := values.get(offset)) is not None and is_main(value.headers):
+            indexes = [each.index for each in asked if each.offset == offset]
+            value = await scanner.joined_at(value, indexes, deadline)
+        if value is not None:
             is_done = False
             while not is_done:
                 is_done = selector.take(value)

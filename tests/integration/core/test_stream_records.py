@@ -51,7 +51,7 @@ def test_key_that_is_too_long_ends_the_append_at_its_line(cluster):
     lines = b"a:1\n" + b"k" * 2**20 + b":2\nc:3\n"
     result = command("append", "--stream", "long", "--key-sep", ":", cluster=cluster, stdin=lines)
     assert result.returncode == 2
-    assert b"line 2: a large append has at most 1,048,576 bytes of keys" in result.stderr
+    assert b"line 2: a record has at most 1,048,576 bytes of keys" in result.stderr
     assert told(cluster, "read --stream long") == b"1\n"
     result = command("read", "--stream", "lung", cluster=cluster)
     assert result.returncode == 2

@@ -111,7 +111,7 @@ def test_transaction_that_is_too_large_names_the_remedy_and_writes_nothing(clien
     tail = client.wait(log.tail())
     with pytest.raises(corfu.TooLargeError, match="append less at a time"):
         client.wait(log.transact(write, log, 20))
-    with pytest.raises(corfu.TooLargeError, match="append less at a time"):
+    with pytest.raises(corfu.TooLargeError, match="make it smaller"):
         client.wait(log.table(f"{api}.sizes").put("megabytes", bytes(20_000_000)))
     assert client.wait(log.tail()) == tail
     assert client.wait(log.table(f"{api}.sizes").get("megabytes")) == b"1"

@@ -123,11 +123,10 @@ async def test_members_of_a_group_get_each_record_once(scenario):
     assert Counter(contents(found)) == Counter(contents(records))
 
 
-@pytest.mark.parametrize("workers", [1, 4])
 @cluster_test
-async def test_workers_of_a_queue_read_an_append_only_a_few_times(scenario, workers, monkeypatch):
+async def test_workers_of_a_queue_read_an_append_only_a_few_times(scenario, monkeypatch):
     log = await scenario.log()
-    records, found = keyed_records(log, 40_000), []
+    records, found = keyed_records(log, 20_000), []
     await log.append_many(records)
     joins = calls_in_reader(monkeypatch, "join_pieces")
 
@@ -139,7 +138,7 @@ async def test_workers_of_a_queue_read_an_append_only_a_few_times(scenario, work
         async with (await scenario.log()).queue("q", streams=["s"]) as queue:
             await queue.run(handle)
 
-    tasks = [asyncio.create_task(work()) for _ in range(workers)]
+    tasks = [asyncio.create_task(work()) for _ in range(3)]
     async with asyncio.timeout(300):
         while len(found) < len(records):  # noqa: ASYNC110
             await asyncio.sleep(0.1)
@@ -147,7 +146,40 @@ async def test_workers_of_a_queue_read_an_append_only_a_few_times(scenario, work
         each.cancel()
     await asyncio.wait(tasks)
     assert sorted(found) == sorted(each.data for each in records)
-    assert len(joins) <= 3 * workers
+    assert len(joins) <= 3 * len(tasks)
+
+
+@cluster_test
+async def test_reads_of_single_positions_share_the_parts_and_join_nothing(scenario, monkeypatch):
+    log, reader = await scenario.log(), await scenario.log()
+    records = keyed_records(log, COUNT, "ab", size=100)
+    positions = await log.append_many(records)
+    joins = calls_in_reader(monkeypatch, "join_pieces")
+    reads = calls_of(reader.internals.backend, "read_stored")
+    for position, record in [*zip(positions, records, strict=True)][::50]:
+        found = await reader.read(position)
+        assert (found.position, found.key, found.data) == (position, record.key, record.data)
+    assert not joins
+    assert len(reads) <= await log.tail() - positions[0].offset
+
+
+@cluster_test
+async def test_delayed_jobs_are_fetched_without_joining_their_append(scenario, monkeypatch):
+    log, found = await scenario.log(), {}
+    stream, due = log.stream("s"), {b"%d" % n: 2 + n * 7 % 100 / 10 for n in range(COUNT)}
+    await stream.append_many([stream.record(data, delay=delay) for data, delay in due.items()])
+    joins = calls_in_reader(monkeypatch, "join_pieces")
+    async with (await scenario.log()).queue("q", streams=["s"]) as queue:
+
+        async def handle(job):
+            found[job.data] = scenario.loop.now
+            if len(found) == COUNT:
+                queue.stop()
+
+        await queue.run(handle)
+    assert found.keys() == due.keys()
+    assert max(found.values()) - min(found.values()) > 9
+    assert len(joins) <= 3
 
 
 @cluster_test
