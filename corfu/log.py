@@ -905,10 +905,9 @@ class Log(abc.ABC):
             if not internals.is_closed:
                 internals.is_closed = True
                 await self._close_backend(leave_until, until)
-        if internals.backend.failures.error() is not None:
-            # Callbacks and waiting tasks observe a failure up to three loop iterations after it.
-            for _ in range(3):
-                await asyncio.sleep(0)
+        # A failure takes up to three loop iterations to be counted, and to reach its waiters.
+        for _ in range(3):
+            await asyncio.sleep(0)
 
     async def _close_backend(self, leave_until: float, until: float) -> None:
         internals, seconds = self.internals, 0.0

@@ -119,8 +119,8 @@ PARTLY_LAYERED = {"corfu", "corfu.archiver", "corfu.gateway.pulsar", "corfu.stor
 """Packages whose other modules lie both below and above their layers."""
 
 PRIVATE_ACCESS = {
-    # Tracing wraps the methods with which a log creates its streams.
-    "corfu.api": "_new_stream",
+    # Tracing wraps the methods with which a log creates its streams, and closes.
+    "corfu.api": "_close _new_stream",
     # This type exists only in the stub file of the compiled module.
     "corfu.client.appends": "_Call",
     # The blocking handles run the steps of `Member` and `WorkQueue` in the program's threads.

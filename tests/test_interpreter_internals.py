@@ -32,7 +32,11 @@ UNTYPED_USES = (
 )
 """Patterns of an attribute that the type checker does not know."""
 
-BORROWED_NAMES = {"corfu/sync": {"_buffer", "_exit"}, "tools/lab/sim": {"_lock"}}
+BORROWED_NAMES = {
+    "corfu/api": {"_close"},
+    "corfu/sync": {"_buffer", "_exit"},
+    "tools/lab/sim": {"_lock"},
+}
 """Private names that a folder uses from another folder of this project and not from Python."""
 
 

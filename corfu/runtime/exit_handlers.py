@@ -31,14 +31,14 @@ def at_exit(handler: Callable[[], None]) -> None:
 def fail_exit() -> None:
     """Make the process end with status 1. Call this from an exit handler.
 
-    The C library calls `_exit` once Python has shut down, so the other handlers still run and open
+    The C library calls `_Exit` once Python has shut down, so the other handlers still run and open
     files are flushed, unlike after `os._exit`.
     """
     import ctypes
 
     _failed.add(os.getpid())
     library = ctypes.CDLL(None)
-    library["__cxa_atexit"](library["_exit"], ctypes.c_void_p(_FAILED_STATUS), None)
+    library["__cxa_atexit"](library["_Exit"], ctypes.c_void_p(_FAILED_STATUS), None)
 
 
 @cache

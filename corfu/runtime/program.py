@@ -109,6 +109,9 @@ class UnclosedLogGuard:
         try:
             with delay_interrupt(_cancel_closing):
                 await self._close()
+        except (KeyboardInterrupt, SystemExit) as interruption:
+            # Raised in this task, it would also be logged as never retrieved.
+            self._loop.call_soon(_raise, interruption)
         finally:
             _closing.discard(task)
 
@@ -169,6 +172,10 @@ def _track_failures(reference: weakref.ref[Failures], process: int, is_unobserve
         _unobserved[failures] = process
     else:
         _unobserved.pop(failures, None)
+
+
+def _raise(error: BaseException) -> None:
+    raise error
 
 
 def _cancel_closing() -> None:

@@ -114,6 +114,7 @@ class HistoryReader:
         try:
             await self._backend.keep_history(stream.name, deadline)
         except UsageError as error:
+            self._log.check()
             text = "transactions on stream %s will fail once the log's retention reaches it: %s"
             warn_always(text, stream.name, error)
         return now

@@ -59,6 +59,14 @@ def futures_resolve_in_order(log, stream):
     assert len(set(concurrently(lambda _: stream.submit(b"x").result(), 200))) == 200
 
 
+def cancelled_records_are_not_appended(log, stream):
+    start = log.tail()
+    futures = [stream.submit(b"%d" % number) for number in range(50)]
+    concurrently(lambda number: futures[2 * number].cancel(), 25)
+    kept = [future.result() for future in futures if not future.cancelled()]
+    assert [record.position for record in stream.scan(start)] == kept
+
+
 def interrupted_callback_leaves_other_futures_working(log, stream):
     def interrupt(_):
         raise gevent.GreenletExit
@@ -214,6 +222,7 @@ for check in (
     appends_proceed_while_a_follower_waits,
     follower_survives_a_timeout_and_a_kill,
     futures_resolve_in_order,
+    cancelled_records_are_not_appended,
     interrupted_callback_leaves_other_futures_working,
     appends_proceed_while_no_greenlet_yields,
     group_handlers_run_in_parallel,

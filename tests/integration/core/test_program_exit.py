@@ -7,14 +7,17 @@ import os
 import signal
 import subprocess
 import sys
+from contextlib import contextmanager
 
 import pytest
 
 from tests.integration.running import (
     DEADLINE_S,
     Dev,
+    command,
     corfu,
     environment,
+    eventually,
     output_of,
 )
 
@@ -177,16 +180,114 @@ def test_child_ends_after_several_threads_have_opened_logs_late(running):
     assert _count(running) - before == 4
 
 
-def test_records_that_cannot_be_appended_at_exit_are_reported_in_one_line(running: Dev) -> None:
+@contextmanager
+def paused_unit(running):
     (unit,) = (int(str(each["pid"])) for each in running.processes if each["role"] == "storage")
-    stop = f"import signal\nos.kill({unit}, signal.SIGSTOP)\nlog.submit(b'x')\nlog.submit(b'y')\n"
+    os.kill(unit, signal.SIGSTOP)
     try:
-        status, said = _program(SYNC + stop, running.cluster)
+        yield
     finally:
         os.kill(unit, signal.SIGCONT)
-    assert status == 0
-    assert len(said.splitlines()) == 1, said
-    assert said.startswith("corfu: the program ended before 2 submitted records were appended: ")
+
+
+ENDINGS = """
+import asyncio, atexit, multiprocessing, os, signal, sys, threading
+atexit.register(print, "an earlier exit handler has run", file=sys.stderr)
+import corfu, corfu.sync
+
+def submit(log):
+    kept.extend(log.submit(b"x", timeout={timeout}) for _ in range(2))
+    if {interrupts}:
+        timer = threading.Timer(0.5, os.kill, (os.getpid(), signal.SIGINT))
+        timer.daemon = True
+        timer.start()
+
+def blocking(then=None):
+    with corfu.sync.connect() as log:
+        submit(log)
+        then and then()
+
+async def closed():
+    async with corfu.connect() as log:
+        submit(log)
+
+async def unclosed():
+    kept.append(await corfu.connect())
+    submit(kept[0])
+
+def in_thread():
+    loop = asyncio.new_event_loop()
+    threading.Thread(target=loop.run_forever, daemon=True).start()
+    asyncio.run_coroutine_threadsafe(unclosed(), loop).result()
+
+def in_child():
+    child = multiprocessing.get_context("fork").Process(target=lambda: submit(corfu.sync.connect()))
+    child.start()
+    child.join()
+    sys.exit(child.exitcode)
+
+kept = []
+signal.signal(signal.SIGINT, signal.default_int_handler)
+"""
+
+ENDS = {
+    "with": "blocking()",
+    "with-exit": "blocking(sys.exit)",
+    "unclosed": "submit(corfu.sync.connect())",
+    "unclosed-exit": "submit(corfu.sync.connect())\nsys.exit(0)",
+    "async-with": "asyncio.run(closed())",
+    "async-unclosed": "asyncio.run(unclosed())",
+    "stopped-loop": "asyncio.new_event_loop().run_until_complete(unclosed())",
+    "other-thread": "in_thread()",
+    "child": "in_child()",
+}
+
+
+@pytest.mark.parametrize("interrupts", [False, True], ids=["timeout", "ctrl-c"])
+@pytest.mark.parametrize("end", ENDS)
+def test_records_that_are_not_confirmed_at_the_end_fail_the_program(running, end, interrupts):
+    text = ENDINGS.format(timeout=3600 if interrupts else 0.5, interrupts=interrupts) + ENDS[end]
+    with paused_unit(running):
+        status, said = _program(text, running.cluster)
+    is_killed = interrupts and end in ("with", "with-exit", "async-with", "async-unclosed")
+    assert status == (-signal.SIGINT if is_killed else 1), said
+    assert said.count("2 submitted records are not confirmed") == 1, said
+    assert said.endswith("an earlier exit handler has run\n")
+    assert "never retrieved" not in said
+    assert "Exception ignored" not in said
+
+
+@pytest.mark.parametrize(
+    ("end", "status"),
+    [
+        ("try: blocking()\nexcept corfu.AppendError: pass", 0),
+        ("submit(corfu.sync.connect())\nfor each in kept: each.exception()", 0),
+        ("try: blocking(lambda: 1 / 0)\nexcept ZeroDivisionError: pass", 1),
+        ("blocking(lambda: sys.exit(3))", 3),
+    ],
+    ids=["caught", "checked", "other-error", "own-status"],
+)
+def test_exit_status_is_replaced_only_for_unobserved_failures(running, end, status):
+    with paused_unit(running):
+        found, said = _program(ENDINGS.format(timeout=0.5, interrupts=False) + end, running.cluster)
+    assert (found, "not confirmed" in said) == (status, status != 0), said
+
+
+def test_interrupted_append_command_counts_its_unconfirmed_records(running):
+    pipes = {"stdin": subprocess.PIPE, "stderr": subprocess.PIPE, "bufsize": 0}
+    with subprocess.Popen(command("append"), env=environment(running.cluster), **pipes) as client:
+        before = _count(running)
+        client.stdin.write(b"stored\n")
+        eventually(lambda: _count(running) > before)
+        tail = output_of(running, "tail")
+        with paused_unit(running):
+            client.stdin.write(b"a\nb\n")
+            eventually(lambda: output_of(running, "tail") != tail)
+            client.send_signal(signal.SIGINT)
+            assert client.wait(15) == 130
+        (line,) = client.stderr.read().decode().splitlines()
+    assert line.startswith("interrupted; 1 record is certainly in the log")
+    assert line.endswith("; 2 later records are not confirmed")
 
 
 ASYNC = """
@@ -255,5 +356,5 @@ def test_records_of_a_log_whose_loop_is_closed_are_reported_as_lost(
     ignore = "import warnings\nwarnings.filterwarnings('ignore', '.*_append_entry. was never')\n"
     status, said = _program(ignore + text.format(9), running.cluster, fast_path)
     (line,) = said.splitlines()
-    assert status == 0
+    assert status == 1
     assert line.startswith("corfu: a log was not closed, and records that were still in flight")

@@ -42,19 +42,19 @@ def test_outcome_of_each_future_matches_the_log(seed, native_share):
             rng.choice(list(futures.values())[-40:])[1].cancel()
         while not all(future.done() for _, future in futures.values()):  # noqa: ASYNC110
             await asyncio.sleep(0.1)
-        await writer.close(timeout=30)
         records = [record async for record in reader.scan()]
         stored = {record.data: record.position for record in records}
         assert len(stored) == len(records) > 0
         positions = []
         for data, (_, future) in futures.items():
             if future.cancelled():
-                continue
-            if future.exception(0) is None:
+                assert data not in stored
+            elif future.exception(0) is None:
                 assert stored[data] == future.result(0)
                 positions.append(stored[data])
             elif isinstance(future.exception(0), NotAppendedError):
                 assert data not in stored
+        await writer.close()
         assert not ordered or positions == sorted(positions)
 
     codec = Compression("zstd" if seed % 3 == 0 else None)
