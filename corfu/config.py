@@ -56,6 +56,9 @@ NOTICE_ENTRIES_MAX = 40
 BLOCK_OFFSETS = 1024
 """Offsets per block in a unit's report of the offsets that it holds."""
 
+TOKENS_PER_REQUEST_MAX = 4096
+"""The most tokens that the leader grants to one request."""
+
 WINDOW_OFFSETS_MAX = 1 << 20
 """The largest window a leader reserves at once. A unit accepts tokens up to one window ahead."""
 

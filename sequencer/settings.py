@@ -7,9 +7,6 @@ from msgspec import Struct, field
 from corfu.config import LinkSettings
 from corfu.journal.format import JournalSettings
 
-TOKENS_PER_REQUEST_MAX = 4096
-"""Maximum tokens in one grant. A client requests only as many as it could write at once."""
-
 _IDLE_SHARE = 0.5
 """The idle heartbeat interval, as a fraction of the minimum election timeout."""
 

@@ -29,6 +29,7 @@ from corfu.journal.planner import Journal
 from corfu.messages import (
     FEATURE_FAN_OUT,
     FEATURE_PARTIAL,
+    FEATURE_PREDECESSORS,
     ArchiveUsed,
     Copy,
     Deliver,
@@ -589,7 +590,7 @@ class StorageUnit:
         return [Send(sender, used, ordered=False)]
 
     def _get_features(self, message: GetFeatures, sender: Address, _now: float) -> list[Effect]:
-        features = FEATURE_PARTIAL
+        features = FEATURE_PARTIAL | FEATURE_PREDECESSORS
         if self._context.settings.offers:
             features |= FEATURE_FAN_OUT
         return [Send(sender, FeaturesAre(message.request, features), ordered=False)]

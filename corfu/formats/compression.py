@@ -151,8 +151,6 @@ class EntryCodec:
         """
         self.native = native
         self.dictionaries = compression.dictionaries
-        self.ratio = 1.0
-        """An estimate of the factor by which `compress` will shrink the next entry."""
         self._decode: Callable[[bytes], EntryBody] = (
             decode_entry if native is None else native.decode_entry
         )
@@ -176,14 +174,7 @@ class EntryCodec:
 
         Each of the two is compressed only if that makes it smaller.
         """
-        if self._compressor is None:
-            return entry
-        compressed = self._compressor.compress(entry)
-        # The estimate falls at once and rises slowly, because an entry that is too long costs more
-        # than one that is too short.
-        ratio = len(entry) / len(compressed)
-        self.ratio = min(ratio, (self.ratio + ratio) / 2)
-        return compressed
+        return entry if self._compressor is None else self._compressor.compress(entry)
 
     def encode_with_headers(
         self, records: Sequence[bytes], timestamp_us: int, headers: bytes

@@ -386,6 +386,9 @@ FEATURE_PARTIAL = 1 << 24
 FEATURE_RELEASE_0_7 = 1 << 30
 """The replica has applied the command that enables `ClusterFeature.RELEASE_0_7`."""
 
+FEATURE_PREDECESSORS = 1 << 31
+"""A `FeaturesAre` bit: the unit stores an entry only after the predecessor that its id names."""
+
 
 @numbered(50, Role.READER)
 class GetFeatures(UnitMessage, frozen=True):

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 
 from msgspec import Struct
 
-from corfu.config import WINDOW_OFFSETS_MAX
+from corfu.config import TOKENS_PER_REQUEST_MAX, WINDOW_OFFSETS_MAX
 from corfu.formats.conditions import PURGE_FENCE, Condition, RowHashes, stream_hashes
 from corfu.messages import (
     TABLE_WAS_DROPPED,
@@ -32,7 +32,7 @@ from corfu.messages import (
     TokenRange,
 )
 from corfu.refusals import released_refusal
-from corfu.sequencer.settings import TOKENS_PER_REQUEST_MAX, SequencerSettings
+from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.deleted_streams import released_streams
 from corfu.sequencer.state.directory import Directory
 from corfu.sequencer.state.dropped_tables import DroppedTable

@@ -36,15 +36,12 @@ from corfu.client.appends.unobserved import UnobservedFailures
 from corfu.client.cluster import Cluster
 from corfu.client.directory.client import DirectoryClient
 from corfu.client.process_info import ProcessInfo
-from corfu.config import BURST_BYTES_MAX, ENTRY_BYTES_MAX
+from corfu.config import BURST_BYTES_MAX
 from corfu.errors import AppendUnknownError, CorfuError, NotAppendedError
 from corfu.formats.entry_ids import EntryIds
 from corfu.runtime.event_loop import cancel_and_wait, shielded, wait_until_done
 from corfu.stats import AppendStats
 from corfu.types import Offset, Position
-
-_RATIO_MAX = 4.0
-"""An ordered, compressed entry holds at most this many times `entry_bytes_target`."""
 
 _READY_ENTRIES = 4
 """Number of queued full entries at which `drain` yields to the event loop to send them.
@@ -142,7 +139,8 @@ class Appender:
                 failures=self.failures,
                 ids=ids,
                 wall_us=wall_us,
-                bytes_target=self._entry_bytes_target,
+                support=self._sender.support,
+                fill=self._sender.fill_unused,
                 resolve=partial(self._resolver.prefetch, on_failure=self._pending.take_over_queue),
                 wake=self._flush_in,
                 on_sent=self._sender.stalls.on_sent,
@@ -318,7 +316,7 @@ class Appender:
         if self._flush_timer is not None:
             self._flush_timer.cancel()
         pending.deadlines.cancel()
-        self._sender.stalls.close()
+        self._sender.close()
         if pending.fast_path is not None:
             pending.fast_path.close()
         self._notify_if_room()
@@ -329,7 +327,7 @@ class Appender:
         pending, sender = self._pending, self._sender
         fast_path, pending.fast_path = pending.fast_path, None
         pending.is_closing = True
-        sender.stalls.close()
+        sender.close()
         if fast_path is not None:
             sender.completed = sender.completed.plus(*fast_path.client.stats())
             fast_path.close()
@@ -394,32 +392,19 @@ class Appender:
         if self._flush_timer is not None:
             self._flush_timer.cancel()
             self._flush_timer = None
-        while (
-            self._queue
-            and pending.has_room()
-            and not (self.barrier.is_closed or pending.waits_for_large())
-        ):
-            bytes_target = self._entry_bytes_target()
+        while self._queue and pending.has_room() and not self.barrier.is_closed:
+            bytes_target = self._settings.entry_bytes_target
             if (first := self._queue.first()) is not None and first.packed > BURST_BYTES_MAX:
                 bytes_target = max(bytes_target, pending.long_entry_bytes())
             calls = self._queue.take(bytes_target)
             if not calls:
                 break
             self._start_entry(calls)
+        pending.order.advance()
         if pending.fast_path is not None:
             if pending.is_ahead:
                 pending.sync_fast_path()
             pending.fast_path.pump()
-
-    def _entry_bytes_target(self) -> int:
-        """Return the size of the next entry, before compression.
-
-        An ordered client sends one entry per round trip, so it fills the target after compression.
-        """
-        target = self._settings.entry_bytes_target
-        if not self._settings.ordered:
-            return target
-        return min(int(target * min(self._cluster.codec.ratio, _RATIO_MAX)), ENTRY_BYTES_MAX)
 
     def _start_entry(self, calls: list[Call]) -> None:
         """Build an entry from `calls` and start appending it."""
@@ -427,8 +412,7 @@ class Appender:
         entry: OutgoingEntry
         if calls[0].is_large:
             assert len(calls) == 1
-            assert pending.large is None
-            entry = pending.large = encoder.large_entry(calls[0])
+            entry = encoder.large_entry(calls[0])
         else:
             entry = OutgoingEntry(
                 calls,
@@ -438,8 +422,7 @@ class Appender:
                 encode=encoder.encode,
             )
             entry.alone = pending.is_idle
-        if pending.fast_path is not None or entry is pending.large:
-            pending.awaiting_token.add(entry)
+        entry.serial = pending.take_serial()
         self._sender.start(entry)
 
     def _on_barrier_change(self) -> None:
@@ -496,6 +479,8 @@ class Appender:
     def _on_cluster_change(self) -> None:
         pending = self._pending
         self._sender.stalls.on_cluster_change()
+        if self._sender.support.epoch is not None and not self._sender.is_closed:
+            self._sender.support.update()
         if pending.fast_path is not None:
             pending.fast_path.look()
             pending.fast_path.client.open = not pending.is_closing
@@ -507,7 +492,7 @@ class Appender:
         self._sender.stalls.on_completed(is_idle=is_idle)
         if is_idle:
             self._sender.round_trips.probe_chain(offset)
-        if queued or self._queue.packed:
+        if queued or self._pending.is_ahead:
             self._flush()
         if self._room is not None:
             self._notify_if_room()
@@ -534,5 +519,4 @@ class Appender:
         for call in calls:
             self._enqueue(call)
         self._pending.sync_fast_path()
-        if calls:
-            self._flush_in(0.0)
+        self._flush_in(0.0)

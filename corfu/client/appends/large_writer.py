@@ -13,7 +13,6 @@ from collections.abc import Awaitable, Callable, Sequence
 from typing import Protocol
 
 from corfu.client.appends.packing import Call, GrantedToken, OutgoingEntry, pre_encoded
-from corfu.client.appends.round_trips import RoundTrips
 from corfu.client.appends.tokens import TokenFetcher
 from corfu.client.appends.write import Writer
 from corfu.client.cluster import Cluster
@@ -25,10 +24,12 @@ from corfu.formats.large import PART_HEADERS, LargeAppend
 from corfu.formats.token_streams import (
     TokenStreams,
 )
-from corfu.runtime.event_loop import shielded
+from corfu.runtime.event_loop import wait_until_done
 from corfu.types import Offset, Position
 
 _TRIES = 3
+
+_EPOCH_CHECK_S = 0.1
 
 _BYTES_IN_FLIGHT = 2 << 20
 _PARTS_IN_FLIGHT_MAX = 32
@@ -72,13 +73,13 @@ class LargeEntry(OutgoingEntry):
 
 
 class LargeWriter:
-    """Appends large entries, one at a time (rule `one-large-at-a-time`)."""
+    """Appends large entries, the parts of one at a time (rule `one-large-at-a-time`)."""
 
     def __init__(
         self,
         cluster: Cluster,
         tokens: TokenFetcher,
-        round_trips: RoundTrips,
+        writer: Writer,
         ids: EntryIds,
         begin_part: Callable[[bytes, float], asyncio.Future[Position]],
     ) -> None:
@@ -87,54 +88,55 @@ class LargeWriter:
         self._cluster = cluster
         self._tokens = tokens
         self._ids = ids
-        self._writer = Writer(cluster, tokens, lambda _: None, round_trips)
+        self._writer = writer
         self._lock = asyncio.Lock()
 
-    async def append(self, entry: LargeEntry, on_token: Callable[[OutgoingEntry], None]) -> Offset:
+    async def append(
+        self, entry: LargeEntry, before_retry: Callable[[OutgoingEntry], Awaitable[None]]
+    ) -> Offset:
         """Append `entry` exactly once, and return the offset of the main entry.
 
-        `on_token` is called whenever the main entry has received a token. Raises the errors of
+        `before_retry` waits until the main entry may take another token. Raises the errors of
         `Writer.append`, and the UsageError of the entry's `check`.
         """
         # The check precedes the token, so the main entry is ordered after whatever it observed.
         await _run_check(entry)
-        entry.last_error = "an earlier large append was still in progress"
-        async with self._lock:
-            for attempt in range(_TRIES):
-                if attempt:
-                    self._cluster.retried()
-                entry.last_error = entry.last_error if attempt else "no token was granted"
-                # Rule `main-below-parts`: each new token needs new parts, at offsets above it.
-                granted = await self._tokens.take(entry)
-                if granted is None:
-                    raise NotAppendedError(f"not appended in time: {entry.last_error}")
-                on_token(entry)
-                if await self._attempt(entry, granted):
-                    return granted.token.offset
+        for attempt in range(_TRIES):
+            if attempt:
+                self._cluster.retried()
+                await before_retry(entry)
+            if (offset := await self._attempt(entry)) is not None:
+                return offset
         raise NotAppendedError(
             f"a large append of {entry.contents.size:,} bytes lost its offset {_TRIES} "
             f"times ({entry.last_error}). It must be sent within seconds: {SUBMIT_REMEDY}"
         )
 
-    async def _attempt(self, entry: LargeEntry, granted: GrantedToken) -> bool:
-        """Write all parts and the main entry. Return False if the token was lost."""
-        endpoint = self._cluster.endpoint
-        began = endpoint.now()
-        offsets = None
-        try:
-            offsets = await self._write_parts(entry, granted)
-        finally:
-            if offsets is None:
-                self._tokens.give_back(granted)
+    async def _attempt(self, entry: LargeEntry) -> Offset | None:
+        """Take a token, and write all parts and the main entry. Return None if it was lost."""
+        endpoint, offsets = self._cluster.endpoint, None
+        entry.last_error = "an earlier large append was still in progress"
+        async with self._lock:
+            entry.last_error = "no token was granted"
+            # Rule `main-below-parts`: each new token needs new parts, at offsets above it.
+            granted = await self._tokens.take(entry)
+            if granted is None:
+                raise NotAppendedError(f"not appended in time: {entry.last_error}")
+            began = endpoint.now()
+            try:
+                offsets = await self._write_parts(entry, granted)
+            finally:
+                if offsets is None:
+                    self._tokens.give_back(granted)
         if offsets is None:
             entry.last_error = "the epoch ended while the parts were written"
-            return False
+            return None
         # Rule `main-after-parts`: every part is acknowledged, so no reader has to wait for one.
         entry.set_body(self._ids.new(), entry.contents.main_entry(offsets))
         is_appended = await self._writer.append_at(entry, granted)
         # Readers wait at the main entry's offset for the whole time, so they must allow for it.
         self._tokens.statistics.add_large(endpoint.now() - began)
-        return is_appended
+        return granted.token.offset if is_appended else None
 
     async def _write_parts(
         self, entry: LargeEntry, granted: GrantedToken
@@ -155,13 +157,15 @@ class LargeWriter:
                 piece, time_us = contents.piece(start, end), contents.timestamp_us
                 body = cluster.codec.encode_with_headers([piece], time_us, PART_HEADERS)
                 in_flight.append(self._begin_part(body, entry.deadline))
-            offsets.append(await _offset_of(in_flight.popleft()))
+            # A part on a chain that is down must not delay the next attempt, and all later appends.
+            if await wait_until_done(in_flight[0], _EPOCH_CHECK_S):
+                offsets.append(_offset_of(in_flight.popleft()))
         return None
 
 
-async def _offset_of(part: asyncio.Future[Position]) -> Offset:
+def _offset_of(part: asyncio.Future[Position]) -> Offset:
     try:
-        return (await shielded(part)).offset
+        return part.result().offset
     except AppendError as error:
         # Parts without a main entry are never delivered, whatever became of this one.
         raise NotAppendedError(f"a part of the large append failed: {error}") from error

@@ -26,6 +26,7 @@ from corfu.errors import AppendError, CorfuError, UsageError
 from corfu.formats.compression import EntryCodec
 from corfu.formats.conditions import Condition
 from corfu.formats.entry import ENTRY_HEAD_BYTES, encode_entry, packed_bytes
+from corfu.formats.entry_ids import predecessor_distance, with_predecessor
 from corfu.formats.labels import (
     HEADERS_BYTES_MAX,
     LABEL_WIDTH_MAX,
@@ -359,6 +360,8 @@ class OutgoingEntry:
     Attributes:
         unsettled: The offset at which a Write was sent and whose outcome is unknown. There is at
             most one, because no new token is taken before it is settled.
+        serial: Its number in the order of the queue's entries; 0 if it has bypassed the queue.
+        is_retry: It has lost an offset.
         alone: Nothing else was in flight when the entry was built.
         failed: In ordered mode, the failure was already passed on to the calls behind it.
         started: Its task has taken its first step.
@@ -374,7 +377,7 @@ class OutgoingEntry:
     __slots__ = (
         *("alone", "body", "calls", "digest", "failed", "granted", "id", "last_error", "offered"),
         *("condition", "ordered", "relay_request", "request", "started", "task", "unsettled"),
-        "refused_until",
+        *("is_retry", "refused_until", "serial"),
     )
 
     def __init__(
@@ -389,6 +392,8 @@ class OutgoingEntry:
         assert calls
         self.calls = calls
         self.ordered = ordered
+        self.serial = 0
+        self.is_retry = False
         self.alone = False
         self.failed = False
         self.started = False
@@ -413,6 +418,11 @@ class OutgoingEntry:
         """Set the entry's bytes. `id_` must be new, because one id must never have two digests."""
         self.id, self.body = id_, body
         self.digest = Digest(xxhash.xxh3_64_intdigest(body))
+
+    def set_predecessor(self, distance: int) -> None:
+        """Name the predecessor for the next offset, as `with_predecessor` does."""
+        assert self.unsettled is None
+        self.id = with_predecessor(self.id, distance)
 
     def streams(self, codec: EntryCodec) -> TokenStreams:
         """Return the streams that the entry's token must name. Removing calls adds none."""
@@ -484,7 +494,8 @@ class OutgoingEntry:
         if self.unsettled is None and len(waiting) < len(self.calls):
             self.calls = waiting
             if waiting:
-                self._form(new_id(), wall_us(), encode)
+                id_ = with_predecessor(new_id(), predecessor_distance(self.id))
+                self._form(id_, wall_us(), encode)
 
     def appended(self, offset: Offset) -> None:
         """Resolve every waiting call with its position."""
@@ -499,8 +510,8 @@ class Queue:
     """Queue of the calls that are not in an entry yet. Cancelled calls are dropped.
 
     When more than one entry's worth is queued, a call of one stream may overtake calls of other
-    streams, so that most entries hold a single stream. This is safe because none has a token yet,
-    so they are all concurrent. A call never overtakes one of its own stream, of no stream or of
+    streams, so that most entries hold a single stream. Reading one stream then costs only its own
+    records. A call never overtakes one of its own stream, of no stream or of
     several streams.
     """
 

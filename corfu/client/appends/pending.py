@@ -8,30 +8,35 @@ limits apply to the entries of both together.
 from __future__ import annotations
 
 from collections.abc import Callable, Iterator
-from itertools import accumulate
 
 from corfu.client.appends.barrier import WriteBarrier
 from corfu.client.appends.deadlines import CallDeadlines
 from corfu.client.appends.fast_path import FastPathAppender, PendingLoad
+from corfu.client.appends.order import AppendOrder, FastPathProgress
 from corfu.client.appends.packing import EARLIER_APPEND_FAILED, Call, OutgoingEntry, Queue
 from corfu.client.cluster import Cluster
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.errors import NotAppendedError
+from corfu.types import Offset
 
 _LONG_ENTRY_BYTES = 512 << 10
 """Each entry has a fixed cost in the client, the leader and every unit, so long calls share one."""
 
 _WINDOWS_IN_FLIGHT = 2
-"""Entries in flight may fill the heads' congestion windows this many times.
+"""Entries in flight may fill a head's congestion window this many times.
 
 Further entries would hold their tokens for so long on a slow link that their offsets are filled.
 """
 
 _NO_LOAD = PendingLoad(0, 0, 0)
+_NO_PROGRESS = FastPathProgress(0, 0, 0)
 
 
 class PendingAppends:
     """The state that the parts of the append pipeline share. It sends nothing."""
+
+    order: AppendOrder
+    """The order of the `entries` that come from a queue. `EntrySender` sets it."""
 
     def __init__(
         self,
@@ -63,21 +68,14 @@ class PendingAppends:
         self._bytes = 0
         """The sum of the sizes in `entries`."""
         self._stalled: dict[OutgoingEntry, int] = {}
-        """The subset of `entries` that wait for unresponsive units. It is empty in ordered mode.
+        """The subset of `entries` that wait for unresponsive units, and that others may pass.
 
         They do not count against the in-flight limits, so other entries can be sent. The same
         limits on number and bytes apply to them separately.
         """
         self._bytes_stalled = 0
         """The sum of the sizes in `_stalled`."""
-        self.awaiting_token: set[OutgoingEntry] = set()
-        """The subset of `entries` that must get a token before any queued call does.
-
-        The fast path sends its requests a few loop iterations sooner than Python, so later calls
-        would otherwise get earlier offsets.
-        """
-        self.large: OutgoingEntry | None = None
-        """The large append from the queue that is in `entries`. The next one waits in the queue."""
+        self._last_serial = 0
         self.is_ahead = False
         """Whether `sync_fast_path` last told the fast path to wait for calls in Python."""
 
@@ -105,11 +103,23 @@ class PendingAppends:
         load = self.fast_path_load
         return self.queue.packed + self._bytes + load.queued + load.bytes
 
+    def fast_path_progress(self) -> FastPathProgress:
+        """Return the state of the fast path's entries from the queue."""
+        if self.fast_path is None:
+            return _NO_PROGRESS
+        return FastPathProgress(*self.fast_path.client.order())
+
+    def take_serial(self) -> int:
+        """Return the serial number of the next entry from Python's queue."""
+        if self.fast_path is not None:
+            return self.fast_path.client.take_serial()
+        self._last_serial += 1
+        return self._last_serial
+
     def is_only_queued_append(self, entry: OutgoingEntry) -> bool:
         """Return True if an entry's calls came from the queue, and nothing else is pending."""
-        is_direct = entry.condition is not None or not all(call.records for call in entry.calls)
         has_others = len(self.entries) > 1 or self.queue or any(self.fast_path_load)
-        return not (is_direct or has_others)
+        return bool(entry.serial) and all(call.records for call in entry.calls) and not has_others
 
     def add(self, entry: OutgoingEntry) -> None:
         """Register an entry as in flight."""
@@ -118,33 +128,42 @@ class PendingAppends:
         assert entry not in self.entries
         self.entries[entry] = size
         self._bytes += size
+        if entry.serial:
+            self.order.add(entry)
 
-    def remove(self, entry: OutgoingEntry) -> None:
-        """Remove an entry whose outcome is final, and free the records of its calls."""
+    def remove(self, entry: OutgoingEntry, offset: Offset | None) -> None:
+        """Remove a finished entry, which may be at `offset`, and free the records of its calls."""
         self._bytes -= self.entries.pop(entry)
-        self._bytes_stalled -= self._stalled.pop(entry, 0)
-        self.awaiting_token.discard(entry)
-        if entry is self.large:
-            self.large = None
+        self.unmark_stalled(entry)
+        if entry.serial:
+            self.order.remove(entry, offset)
         for call in entry.calls:
             call.release()
         assert 0 <= self._bytes_stalled <= self._bytes
-        assert self.entries or not (self._bytes or self.awaiting_token or self.large)
+        assert self.entries or not (self._bytes or self.order.is_busy)
 
     def mark_stalled(self, entry: OutgoingEntry) -> bool:
-        """Stop counting an entry against the limits, if possible. Return True if that made room."""
+        """Let other entries pass one, if possible. Return True if that made room."""
         settings, size = self._settings, self.entries[entry]
         if (
-            settings.ordered
-            or entry in self._stalled
+            entry in self._stalled
             or len(self._stalled) >= settings.entries_in_flight_max
             or self._bytes_stalled + size > settings.bytes_in_flight_max
         ):
             return False
+        if entry.serial:
+            # An entry that is passed fails if its offset is filled, so it waits out a failover.
+            if settings.ordered or not self._has_left_open_segment(entry):
+                return False
+            self.order.pass_stalled(entry)
         self._stalled[entry] = size
         self._bytes_stalled += size
         self.sync_fast_path()
         return True
+
+    def unmark_stalled(self, entry: OutgoingEntry) -> None:
+        """Count an entry against the limits again, because its offset is settled."""
+        self._bytes_stalled -= self._stalled.pop(entry, 0)
 
     def has_room(self) -> bool:
         """Return True if the limits allow another entry from a queue."""
@@ -154,35 +173,22 @@ class PendingAppends:
         if not entries:
             return True
         settings = self._settings
-        if settings.ordered:
-            # Only one entry is in flight at a time, so later calls get later tokens even if it has
-            # to be retried.
-            return False
         return (
             entries < settings.entries_in_flight_max
             and size + load.bytes < settings.bytes_in_flight_max
-            and self._fits_windows(size)
+            and size <= _WINDOWS_IN_FLIGHT * max(self._windows(), default=0)
+            and self.order.has_room()
         )
 
     def long_entry_bytes(self) -> int:
         """Return the size of an entry whose first call needs a transfer in any case."""
         return min(_LONG_ENTRY_BYTES, min(self._windows(), default=0) // 2)
 
-    def waits_for_large(self) -> bool:
-        """Return True if the next call must wait for the large append that is in flight.
-
-        No call may get a token before it does, and another large call waits until it has ended.
-        """
-        if self.large is None:
-            return False
-        first = self.queue.first()
-        return self.large in self.awaiting_token or (first is not None and first.is_large)
-
     def sync_fast_path(self) -> None:
         """Report to the fast path what is queued and in flight in Python."""
         fast_path = self.fast_path
         if fast_path is not None:
-            self.is_ahead = bool(self.queue or self.awaiting_token or self.barrier.is_closed)
+            self.is_ahead = bool(self.queue or self.order.is_busy or self.barrier.is_closed)
             fast_path.client.set_python_load(*self._active_load, self.is_ahead)
             cluster = self._cluster
             fast_path.client.observe_tail(
@@ -205,10 +211,12 @@ class PendingAppends:
         """Number and total bytes of Python's entries that count against the in-flight limits."""
         return len(self.entries) - len(self._stalled), self._bytes - self._bytes_stalled
 
-    def _fits_windows(self, size: int) -> bool:
-        """Return True if these bytes in flight leave room in the heads' congestion windows."""
-        totals = accumulate(self._windows())
-        return not size or any(size < _WINDOWS_IN_FLIGHT * total for total in totals)
+    def _has_left_open_segment(self, entry: OutgoingEntry) -> bool:
+        """Return True if the leader appends without the chain of an entry's offset."""
+        assert entry.unsettled is not None
+        layout = self._cluster.layout
+        in_use = {id_ for chain in layout.open_segment.chains for id_ in chain}
+        return bool(in_use) and in_use.isdisjoint(u.id for u in layout.chain_of(entry.unsettled))
 
     def _windows(self) -> Iterator[int]:
         layout = self._cluster.layout

@@ -25,6 +25,7 @@ from corfu.client.appends.write import Inconclusive, offset_state_in
 from corfu.client.cluster import Cluster
 from corfu.cluster.layout import Layout, Unit, overlap
 from corfu.errors import AppendUnknownError, UnavailableError
+from corfu.formats.entry_ids import predecessor_distance
 from corfu.messages import (
     RELAY_BYTES_MAX,
     AlreadyWritten,
@@ -185,6 +186,15 @@ class RelayWriter:
         delay_s = self._round_trips.max_rtt_s + self._stalls.longest_s
         return min(TAIL_AGE_S + 4 * delay_s, _TAIL_AGE_S_MAX)
 
+    def prefers(self, entry: OutgoingEntry, *, has_backlog: bool) -> bool:
+        """Return True if an entry without a token should be relayed, although others must wait.
+
+        A stalling client relays only one entry in each stall, which does not suffice for a backlog.
+        """
+        if self._stalls.relays:
+            return len(entry.body) <= RELAY_BYTES_MAX and (entry.is_retry or not has_backlog)
+        return entry.alone and self._round_trips.should_relay(entry)
+
     def _is_tail_recent(self) -> bool:
         return self._endpoint.now() - self._cluster.tail_seen_at <= self.tail_age_s_max
 
@@ -273,6 +283,7 @@ class RelayWriter:
         endpoint, cluster = self._endpoint, self._cluster
         self._before_send(entry)
         assert entry.calls
+        assert not predecessor_distance(entry.id)
         message = self._tokens.relay_message(entry, relay)
         replies = _RelayReplies(entry, relay.layout, endpoint.now)
         # From now on the entry may be stored at this offset or a higher one.

@@ -14,14 +14,16 @@ from corfu.client.appends.barrier import EARLIER_WRITE_UNFINISHED
 from corfu.client.appends.encoder import EntryEncoder
 from corfu.client.appends.fast_path import Handover
 from corfu.client.appends.large_writer import LargeEntry, LargeWriter
+from corfu.client.appends.order import AppendOrder
 from corfu.client.appends.packing import (
+    EARLIER_APPEND_FAILED,
     Call,
-    GrantedToken,
     OutgoingEntry,
     RelayRequest,
     pre_encoded,
 )
 from corfu.client.appends.pending import PendingAppends
+from corfu.client.appends.pipelining import PipelineSupport
 from corfu.client.appends.relay import RelayWriter
 from corfu.client.appends.round_trips import RoundTrips
 from corfu.client.appends.stalls import StallMonitor
@@ -31,14 +33,15 @@ from corfu.client.cluster import Cluster
 from corfu.client.process_info import ProcessInfo
 from corfu.errors import AppendError, AppendUnknownError, NotAppendedError, UsageError
 from corfu.formats.entry import contents_of
+from corfu.messages import RELAY_BYTES_MAX
 from corfu.refusals import NameReleasedError
 from corfu.runtime.event_loop import background_task
 from corfu.runtime.loggers import LOG
 from corfu.stats import ThroughputCounter
-from corfu.types import Offset, Position
+from corfu.types import Offset, Position, Range
 
 _FILL_TRIES = 3
-"""Attempts to fill an unused token's offset. The leader later fills any that remain."""
+"""Attempts to fill unused offsets. The leader later fills any that remain."""
 
 _SLOW_S = 1.0
 """Appends that take at least this many seconds are logged as warnings."""
@@ -80,23 +83,44 @@ class EntrySender:
         self._enqueue = enqueue
         self.tasks: set[asyncio.Task[None]] = set()
         """All unfinished tasks of the append pipeline. They are cancelled when it closes."""
+        self.is_closed = False
         self.completed = ThroughputCounter()
         """The entries that Python has appended, and those of a fast path that has failed."""
         self.entries_slow_path = 0
         """The number of entries that Python has appended."""
         self._relay_wait: asyncio.Task[None] | None = None
         """The last task of `order_after_relays`. The barrier is closed until it ends."""
-        self.tokens = TokenFetcher(cluster, self.spawn, self._fill_unused, encoder.remove_released)
+        self.tokens = TokenFetcher(cluster, self.spawn, self.fill_unused, encoder.remove_released)
         self.round_trips = RoundTrips(cluster, self.spawn, self._update_fast_path_relay)
         self.stalls = StallMonitor(
             cluster, process, self.spawn, self._update_fast_path_relay, pending.sync_fast_path
         )
         prune = partial(self._remove_abandoned_calls, encoder)
         self.relay = RelayWriter(cluster, self.tokens, self.round_trips, self.stalls, prune)
-        self._writer = Writer(cluster, self.tokens, self._mark_stalled, self.round_trips, prune)
-        self._large_writer = LargeWriter(
-            cluster, self.tokens, self.round_trips, encoder.ids, begin_part
+        self.support = PipelineSupport(cluster, self.spawn, self._on_support_change)
+        self._order = pending.order = AppendOrder(
+            cluster,
+            self.tokens,
+            self.support,
+            is_exclusive=self._is_exclusive,
+            fast_path_progress=pending.fast_path_progress,
         )
+        self._writer = Writer(
+            cluster,
+            self.tokens,
+            self._mark_stalled,
+            self.round_trips,
+            prune,
+            self._order.needs_outcome,
+        )
+        self._large_writer = LargeWriter(
+            cluster, self.tokens, self._writer, encoder.ids, begin_part
+        )
+
+    def close(self) -> None:
+        """Start no more background work. The caller cancels `tasks`."""
+        self.is_closed = True
+        self.stalls.close()
 
     def spawn(self, work: Coroutine[object, object, None]) -> asyncio.Task[None]:
         """Start one of the `tasks`."""
@@ -110,24 +134,21 @@ class EntrySender:
         self._pending.add(entry)
         entry.task = self.spawn(self._append_entry(entry, is_delayed=is_delayed))
         self.stalls.on_sent(self._endpoint.now())
+        self.support.update()
 
     async def _append_entry(self, entry: OutgoingEntry, *, is_delayed: bool) -> None:
         entry.started = True
         began = self._endpoint.now()
+        offset: Offset | None = None
         try:
             if is_delayed:
                 entry.last_error = EARLIER_WRITE_UNFINISHED
                 await self._pending.barrier.wait()
-            offset: Offset | None
+            await self._order.wait(entry)
             if isinstance(entry, LargeEntry):
-                offset = await self._large_writer.append(entry, self._on_token)
-            else:
-                offset = await self.relay.append(entry)
-            if offset is None:
-                if entry in self._pending.awaiting_token:
-                    entry.granted = entry.granted or await self.tokens.take(entry)
-                    self._on_token(entry)
-                offset = await self._writer.append(entry, self.relay.append_if_stalling)
+                offset = await self._large_writer.append(entry, self._wait_for_retry)
+            elif (offset := await self.relay.append(entry)) is None:
+                offset = await self._writer.append(entry, self._relay_retry)
             assert entry.unsettled is None
         except (AppendError, UsageError) as error:
             self._fail(entry, error)
@@ -144,20 +165,32 @@ class EntrySender:
             if entry.alone:
                 self.round_trips.probe_chain(offset)
         finally:
-            self._complete(entry)
+            self._complete(entry, entry.unsettled if offset is None else offset)
             took_s = self._endpoint.now() - began
             if took_s >= _SLOW_S:
                 LOG.warning("an append took %.1f s: %s", took_s, entry.last_error)
 
-    def _on_token(self, entry: OutgoingEntry) -> None:
-        pending = self._pending
-        pending.awaiting_token.discard(entry)
-        if entry is pending.large:
+    def _is_exclusive(self, entry: OutgoingEntry) -> bool:
+        has_backlog = self._pending.unsettled_bytes > RELAY_BYTES_MAX
+        return isinstance(entry, LargeEntry) or self.relay.prefers(entry, has_backlog=has_backlog)
+
+    async def _wait_for_retry(self, entry: OutgoingEntry) -> None:
+        entry.is_retry = True
+        self._pending.unmark_stalled(entry)
+        if entry.serial:
+            # An entry that was passed stops the fast path only now.
             self._flush_in(0.0)
-        if not pending.awaiting_token:
-            pending.sync_fast_path()
-            if pending.fast_path_load.queued:
-                self._flush_in(0.0)
+            await self._order.retry(entry)
+
+    async def _relay_retry(self, entry: OutgoingEntry) -> Offset | None:
+        await self._wait_for_retry(entry)
+        return await self.relay.append_if_stalling(entry)
+
+    def _on_support_change(self) -> None:
+        if self._pending.fast_path is not None:
+            self._pending.fast_path.client.set_pipelined(self.support.is_enabled)
+        if not self._pending.is_idle:
+            self._flush_in(0.0)
 
     def _mark_stalled(self, entry: OutgoingEntry) -> None:
         if self._pending.mark_stalled(entry):
@@ -171,9 +204,9 @@ class EntrySender:
         self.completed.add_append(self._endpoint.now(), began, records, size)
         self.entries_slow_path += 1
 
-    def _complete(self, entry: OutgoingEntry) -> None:
+    def _complete(self, entry: OutgoingEntry, offset: Offset | None) -> None:
         pending = self._pending
-        pending.remove(entry)
+        pending.remove(entry, offset)
         self.stalls.on_completed(is_idle=pending.is_idle)
         pending.sync_fast_path()
         self._on_progress()
@@ -197,11 +230,22 @@ class EntrySender:
             call.fail(kind(str(error)))
         if self._settings.ordered and not entry.failed:
             entry.failed = True
-            self._pending.fail_queued(None)
+            self._fail_later(entry)
+
+    def _fail_later(self, entry: OutgoingEntry) -> None:
+        """Fail every call that follows a failed entry, as ordered mode requires."""
+        if self._pending.fast_path is not None:
+            self._pending.fast_path.end()
+        for later in self._order.later_than(entry) if entry.serial else ():
+            later.failed = True
+            kind = NotAppendedError if later.unsettled is None else AppendUnknownError
+            for call in later.calls:
+                call.fail(kind(EARLIER_APPEND_FAILED))
+        self._pending.fail_queued(None)
 
     def _remove_abandoned_calls(self, encoder: EntryEncoder, entry: OutgoingEntry) -> None:
         if encoder.remove_abandoned_calls(entry) and self._settings.ordered:
-            self._pending.fail_queued(None)
+            self._fail_later(entry)
 
     def expire(self, call: Call, entry: OutgoingEntry) -> None:
         """Fail a call whose deadline has passed while its entry is in flight."""
@@ -210,7 +254,7 @@ class EntrySender:
             entry.failed = True
             for other in entry.calls:
                 other.fail(timeout_error(entry, "an append in the same entry failed"))
-            self._pending.fail_queued(None)
+            self._fail_later(entry)
         # If other calls remain, `remove_abandoned_calls` precedes the entry's next attempt.
         if entry.unsettled is not None:
             self.order_after_relays()
@@ -218,54 +262,56 @@ class EntrySender:
             entry.task.cancel()
             if not entry.started:
                 # A task cancelled before its first step runs none of its code, so complete the
-                # entry here, or ordered mode would block forever. No Write was sent, so
+                # entry here, or later entries would wait forever. No Write was sent, so
                 # NotAppendedError remains correct.
-                self.tokens.leave(entry)
-                self._complete(entry)
+                if (token := self.tokens.claim(entry)) is not None:
+                    self.tokens.drop(token)
+                self._complete(entry, None)
 
     def order_after_relays(self) -> None:
         """Delay new writes while the leader may still relay an entry that a caller has given up."""
         is_waiting = self._relay_wait is not None and not self._relay_wait.done()
-        if not (self._pending.is_closing or is_waiting) and self.tokens.may_overtake_relay():
+        if not (self.is_closed or is_waiting) and self.tokens.may_overtake_relay():
             self._relay_wait = self.spawn(self.tokens.wait_for_relays())
             self._pending.barrier.close_until(self._relay_wait)
+            self._order.hold_until(self._relay_wait)
 
-    def _fill_unused(self, granted: GrantedToken) -> None:
-        self.spawn(self._fill(granted))
+    def fill_unused(self, unused: Range) -> None:
+        """Fill, in the background, the offsets of a range that are on the chain of its start."""
+        if not self.is_closed:
+            self.spawn(self._fill(unused))
 
-    async def _fill(self, granted: GrantedToken) -> None:
+    async def _fill(self, unused: Range) -> None:
+        cluster, backoff = self._cluster, self._cluster.backoff()
         for _ in range(_FILL_TRIES):
-            answer = await ask_fill(
-                self._cluster, granted.token.offset, self._settings.unit_budget_s
-            )
+            budget_s = self._settings.unit_budget_s
+            answer = await ask_fill(cluster, unused.start, budget_s, end=unused.end)
             if not isinstance(answer, Inconclusive):
                 return
-            await self._cluster.refresh()
+            if not await cluster.refresh():
+                await self._endpoint.sleep(backoff.next_s())
 
     # Cooperation with the fast path.
 
     def take_over(self, handover: Handover) -> None:
         """Continue entries that the fast path has handed over, from the state that they had."""
         pending, ordered, entries = self._pending, self._settings.ordered, []
-        for id_, body, calls, condition in handover.entries:
+        for serial, id_, body, calls, condition in handover.entries:
             entry = OutgoingEntry(calls, id_, 0, ordered=ordered, encode=pre_encoded(body))
+            entry.serial = serial
             if condition is not None:
                 entry.set_condition(condition)
             entries.append(entry)
         self._take_over_request(handover, entries)
-        needs_token = handover.granted is None and handover.relayed is None
         for entry in entries:
             entry.alone = pending.is_idle and len(entries) == 1
-            # Queued calls do not wait for a conditional entry, which has bypassed the queue.
-            if needs_token and entry.condition is None:
-                pending.awaiting_token.add(entry)
             self.start(entry)
             for call in entry.calls:
                 pending.deadlines.add(call)
 
     def _take_over_request(self, handover: Handover, entries: list[OutgoingEntry]) -> None:
         """Give the entries of a handover their token and their request in flight, if any."""
-        _, granted, request, relayed, layout, refused_until = handover
+        _, granted, request, stride, relayed, layout, refused_until = handover
         if refused_until is not None:
             entries[0].refused_until = refused_until
         elif request is not None and layout is not None and relayed is not None:
@@ -280,7 +326,8 @@ class EntrySender:
         elif granted is not None:
             entries[0].take_over(granted, request)
         elif request is not None and layout is not None:
-            self.tokens.take_over(entries, TokenRequest(request, layout, len(entries)))
+            asked = TokenRequest(request, layout, len(entries) * stride, stride)
+            self.tokens.take_over(entries, asked)
 
     def _update_fast_path_relay(self) -> None:
         """Let the fast path relay small entries while a unit is distant, or the client stalls."""

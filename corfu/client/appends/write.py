@@ -49,8 +49,8 @@ from corfu.types import JUNK_ID, Digest, Epoch, Offset, State, Token
 
 T = TypeVar("T")
 
-Relay = Callable[[OutgoingEntry], Awaitable[Offset | None]]
-"""See `RelayWriter.append_if_stalling`."""
+BeforeRetry = Callable[[OutgoingEntry], Awaitable[Offset | None]]
+"""Waits until an entry may take another token. Returns its offset if that has appended it."""
 
 _REFRESH_FACTOR = 4.0
 _BUDGET_FACTOR = 8.0
@@ -130,16 +130,23 @@ def offset_state_in(reply: Filled, offset: Offset) -> HeldOffset | None:
 
 
 async def ask_fill(
-    cluster: Cluster, offset: Offset, budget_s: float, *, only_if_written: bool = False
+    cluster: Cluster,
+    offset: Offset,
+    budget_s: float,
+    *,
+    only_if_written: bool = False,
+    end: Offset | None = None,
 ) -> HeldOffset | NotWritten | Inconclusive:
-    """Send a Fill for `offset` to its head in the newest known epoch. Return the result."""
+    """Send a Fill for `offset` to its head in the newest known epoch. Return the result.
+
+    With `end`, the Fill also covers the chain's further offsets below that.
+    """
     layout = cluster.layout
     chain = layout.chain_of(offset)
     if not chain:
         return state_without_chain(cluster, layout, offset)
     request = cluster.endpoint.new_request()
-    end = Offset(offset + 1)
-    message = Fill(request, layout.epoch, offset, end, only_if_written)
+    message = Fill(request, layout.epoch, offset, end or Offset(offset + 1), only_if_written)
     try:
         reply = await cluster.endpoint.ask(chain[0].address, message, budget_s)
     except UnansweredError:
@@ -202,11 +209,14 @@ class Writer:
         on_stalled: Callable[[OutgoingEntry], None],
         round_trips: RoundTrips,
         before_send: Callable[[OutgoingEntry], None] = lambda _: None,
+        needs_outcome: Callable[[OutgoingEntry], bool] = lambda _: False,
     ) -> None:
         """`on_stalled` is called with an entry that is waiting for unresponsive units.
 
-        `before_send` removes abandoned calls. Only entries of several calls need it.
+        `before_send` removes abandoned calls. Only entries of several calls need it. An offset is
+        settled even after its entry's deadline while `needs_outcome` returns True.
         """
+        self._needs_outcome = needs_outcome
         self._before_send = before_send
         self._round_trips = round_trips
         self._cluster = cluster
@@ -215,8 +225,8 @@ class Writer:
         self._endpoint = cluster.endpoint
         self._settings = cluster.settings
 
-    async def append(self, entry: OutgoingEntry, relay: Relay | None = None) -> Offset:
-        """Append `entry` exactly once and return its offset. Each retry tries `relay` first.
+    async def append(self, entry: OutgoingEntry, before_retry: BeforeRetry | None = None) -> Offset:
+        """Append `entry` exactly once and return its offset.
 
         Raises:
             NotAppendedError: The deadline passed, and the entry is not in the log and never will
@@ -240,7 +250,7 @@ class Writer:
                 # Back off after losing to a fill, or writers that are slower than readers' fills
                 # would only make more holes. A write interrupted by a failover lost no race.
                 await self._endpoint.sleep(backoff.next_s())
-            if relay is not None and (offset := await relay(entry)) is not None:
+            if before_retry is not None and (offset := await before_retry(entry)) is not None:
                 return offset
 
     async def append_at(self, entry: OutgoingEntry, granted: GrantedToken) -> bool:
@@ -450,8 +460,10 @@ class Writer:
         if self._cluster.layout.epoch == token.epoch:
             # A timeout usually means that there is a new layout.
             await self._cluster.refresh()
-        budget_s = self._settings.unit_budget_s
-        while (left := entry.deadline - self._endpoint.now()) > 0:
+        budget_s, is_silent = self._settings.unit_budget_s, False
+        while (left := self._settling_left_s(entry)) > 0:
+            if is_silent:
+                self._on_stalled(entry)
             fill = ask_fill(self._cluster, token.offset, min(left, budget_s))
             held = await self._unless_epoch_changes(
                 fill, self._cluster.layout.epoch, _REFRESH_INTERVAL_S
@@ -463,12 +475,15 @@ class Writer:
             entry.last_error = (
                 held.text if isinstance(held, Inconclusive) else "a fill filled nothing"
             )
-            if isinstance(held, Inconclusive) and held.silent:
-                self._on_stalled(entry)
+            if is_silent := isinstance(held, Inconclusive) and held.silent:
                 budget_s = min(2 * budget_s, _FILL_BUDGETS_MAX * self._settings.unit_budget_s)
             if not await self._cluster.refresh():
                 await self._endpoint.sleep(backoff.next_s())
         return None
+
+    def _settling_left_s(self, entry: OutgoingEntry) -> float:
+        left = entry.deadline - self._endpoint.now()
+        return self._settings.unit_budget_s if left <= 0 and self._needs_outcome(entry) else left
 
 
 def _is_retryable(reply: Message, epoch: Epoch) -> bool:

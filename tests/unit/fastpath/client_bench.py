@@ -61,6 +61,7 @@ class World:
             **options,
         )
         self.client.open = self.client.update_cluster(1, LEADER, 0, [HEAD])
+        self.client.set_pipelined(True)
         self.client.refill(bytes(range(160)), 1)
         self.endpoint: Endpoint = fast_path.Endpoint(
             CLUSTER, datagram_bytes_max=60_000, reassembly_bytes_max=0, reassembly_s_max=1.0
@@ -69,7 +70,7 @@ class World:
 
     def pump(self) -> list[tuple[Address, Message]]:
         """Pump the client and return the messages that it sends."""
-        assert self.client.pump(0.0, 5, SETTINGS[1], None)
+        assert self.client.pump(0.0, 5, None)
         self.endpoint.release(self.handler, 0.0)
         return self.outgoing()
 

@@ -12,7 +12,7 @@ from corfu.formats.entry import decode_entry, headers_of
 from corfu.formats.labels import summary_of
 from corfu.messages import GetToken, Grant, Write
 from corfu.types import Epoch, Offset, Position, RequestId
-from tests.unit.fastpath.client_bench import SESSION, SETTINGS, World
+from tests.unit.fastpath.client_bench import SESSION, World
 
 
 @pytest.fixture
@@ -102,9 +102,9 @@ async def test_unanswered_write_is_handed_over_with_all_that_is_known(world: Wor
     assert deadline is not None
     world.client.tick(deadline)
     world.client.hand_over_calls()
-    ((epoch, request, token, _, _, entries),), calls = world.client.handed_over()
+    ((epoch, request, token, _, _, _, entries),), calls = world.client.handed_over()
     assert (epoch, RequestId(SESSION, request or 0), token) == (1, write.request, (4, 9))
-    ((id_, body, ((records, expires_at, future, began),), _),) = entries
+    ((_, id_, body, ((records, expires_at, future, began),), _),) = entries
     assert (id_, body) == (write.entry_id, write.entry)
     # An entry's only call is never withdrawn from it, so its records are not converted.
     assert (records, expires_at, began) == ([], 30.0, 0.0)
@@ -124,7 +124,7 @@ async def test_record_of_an_unknown_stream_waits_in_the_queue_for_the_id(world: 
     world.client.stream("new", None).submit(b"1", key=b"k")
     world.client.submit(b"2")
     assert world.resolving == ["new"]
-    assert world.client.pump(0.0, 5, SETTINGS[1], None) is False
+    assert world.client.pump(0.0, 5, None) is False
     world.streams["new"] = 9
     assert summary_of(headers_of(world.append(0).entry)).runs == ((9, 1), (0, 1))
 
@@ -166,7 +166,7 @@ async def test_client_that_panics_reports_it_once_and_returns_its_calls(world: W
     world.client.refill(bytes(16), 2**64 - 1)
     for _ in range(2):
         with pytest.raises(RuntimeError, match="the compiled path failed"):
-            world.client.pump(0.0, 0, SETTINGS[1], None)
+            world.client.pump(0.0, 0, None)
     assert len(world.failed) == 1
     _, (future,) = world.client.abandon()
     future.set_exception(AppendUnknownError("broken"))
@@ -179,6 +179,6 @@ async def test_forked_client_refuses(fast_path: ModuleType, world: World) -> Non
     world.client.submit(b"1")
     assert world.fallback_calls == [(b"1", None)]
     with pytest.raises(RuntimeError, match="fork"):
-        world.client.pump(0.0, 0, SETTINGS[1], None)
+        world.client.pump(0.0, 0, None)
     # A client created in the child works.
     assert World(fast_path).client.submit(b"1") is not None

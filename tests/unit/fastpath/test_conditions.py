@@ -91,8 +91,8 @@ async def test_entry_that_cannot_be_relayed_is_handed_over_for_a_fan_out_write(
     world.client.start_relaying(1, [[1, 2]], 0.01, is_supported, False)
     world.client.observe_tail(0, tail_seen_at, 1.0)
     _, condition = put(world, is_conditional=is_conditional)
-    assert not world.client.pump(0.0, 5, 1000, None)
-    ((_, request, token, relayed, _, (entry,)),), _ = world.client.handed_over()
+    assert not world.client.pump(0.0, 5, None)
+    ((_, request, token, _, relayed, _, (entry,)),), _ = world.client.handed_over()
     assert (request, token, relayed) == (None, None, None)
     assert entry[-1] is condition
 
@@ -101,7 +101,7 @@ async def test_entry_that_cannot_be_relayed_is_handed_over_for_a_fan_out_write(
 async def test_request_keeps_its_condition_if_its_entry_is_handed_over_first(fast_path):
     world = World(fast_path)
     put(world)
-    world.client.pump(0.0, 5, 1000, None)
+    world.client.pump(0.0, 5, None)
     world.client.tick(10.0)
     world.endpoint.release(world.handler, 10.0)
     assert [type(asked) for _, asked in world.outgoing()] == [GetStreamTokenIf]
@@ -121,7 +121,7 @@ async def test_entry_is_handed_over_with_its_condition(fast_path, reply):
         assert world.answer(Grant(asked.request, 1, 7, 1, 99, 0, 0))
         expected = (world.outgoing()[0][1].request.sequence, (7, 99), None)
     world.client.tick(10.0)
-    ((_, request, token, _, refused_until, (entry,)),), _ = world.client.handed_over()
+    ((_, request, token, _, _, refused_until, (entry,)),), _ = world.client.handed_over()
     assert (request, token, refused_until) == expected
     assert entry[-1] is condition
     assert world.client.load() == (0, 0, 0)

@@ -8,11 +8,12 @@ from types import ModuleType
 from hypothesis import given
 from hypothesis import strategies as st
 
+from corfu.config import TOKENS_PER_REQUEST_MAX
 from corfu.formats.schema import INTEGER_MAX
 from corfu.messages import GetTail, GetToken
 from corfu.sequencer.handlers import grants as fallback
 from corfu.sequencer.handlers.tokens import TokenHandler
-from corfu.sequencer.settings import TOKENS_PER_REQUEST_MAX, SequencerSettings
+from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.units.planner import NO_OUTAGE, Outage
 from corfu.types import Epoch, Incarnation, Offset, RequestId
 from tests.unit.fastpath.leader_pair import EPOCH, SENDER

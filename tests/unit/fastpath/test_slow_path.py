@@ -9,11 +9,11 @@ from itertools import product
 import pytest
 
 import corfu
-from corfu.formats.entry import uncompressed_bytes
 from corfu.messages import GetToken, Write
 from corfu.types import Offset, State
 from tests.submitting import Submitting
 from tests.unit.corfu.client_world import (
+    CHAINS,
     DROP,
     NATIVE,
     REPLICAS,
@@ -43,6 +43,10 @@ def record(number):
     return b"%06d" % number + bytes(40)
 
 
+def entries_of(cluster):
+    return [each.entry for each in cluster.held.values() if each.state is State.DATA]
+
+
 async def produce(submit, count, event=None):
     """Submit records so that the queue is never empty, with an event after the first third."""
     window, positions = deque(), []
@@ -70,7 +74,7 @@ def test_no_combination_of_options_takes_the_slow_path(codec, ordered):
         await log.stream("c").submit(bytearray(record(0)), headers=iter([("h", None)]), time=-1)
         await produce(lambda n: log.submit(record(n)), 24)
         assert (log.stats.records_appended, log.stats.entries_slow_path) == (25 * 24 + 4, 0)
-        assert any(each.entry[1] for each in cluster.held.values()) == (codec is not None)
+        assert any(each[1] for each in entries_of(cluster)) == (codec is not None)
 
     run(test, **settings(codec, ordered))
 
@@ -101,8 +105,8 @@ def drop_once(cluster, kind):
 
 
 def fill_next_offset(cluster, _log):
-    offset = Offset(cluster.tail)
-    cluster.head[offset] = cluster.held[offset] = junk_at(offset)
+    for offset in map(Offset, range(cluster.tail, cluster.tail + len(CHAINS))):
+        cluster.head[offset] = cluster.held[offset] = junk_at(offset)
 
 
 def change_layout(cluster, _log):
@@ -142,27 +146,14 @@ def test_busy_producer_returns_to_the_fast_path_after_an_event(name, codec, orde
         positions = await produce(lambda n: stream.submit(record(n), key=b"k"), 1200, event)
         await asyncio.gather(*calls)
         written = [each for entry in records_written(cluster) for each in entry if len(each) < 99]
-        assert sorted(written) == [record(number) for number in range(1200)]
-        assert not ordered or positions == sorted(positions)
+        assert written == [record(number) for number in range(1200)]
+        assert positions == sorted(positions)
         # Only the entries in flight, and the one that finds the leader, may take the slow path.
-        least, most = (0, 0) if name == "large record" else (1, 2 if ordered else 5)
+        least, most = (0, 0) if name == "large record" else (1, 5)
         assert least <= log.stats.entries_slow_path <= most
         assert log.stats.entries_appended > 15
 
     run(test, entries_in_flight_max=4, **settings(codec, ordered))
-
-
-def test_ordered_producer_fills_its_entries_after_compression():
-    async def test(cluster, log):
-        await produce(lambda n: log.submit(record(n)), 1200)
-        entries = [each.entry for each in cluster.held.values() if each.state is State.DATA]
-        assert 3 * TARGET < max(map(uncompressed_bytes, entries)) <= 4 * TARGET
-        rng = random.Random(1)
-        await produce(lambda _: log.submit(rng.randbytes(46)), 1200)
-        # One entry is packed before the producer learns that the records no longer compress.
-        assert sum(len(each.entry) > TARGET for each in cluster.held.values()) <= 1
-
-    run(test, **settings("zstd", ordered=True))
 
 
 def test_backlog_of_many_interleaved_streams_has_one_call_per_stream():
@@ -189,7 +180,7 @@ def test_producer_that_awaits_only_finished_records_lets_full_entries_be_sent():
         later += [log.submit(record(0)) for _ in range(100)]
         assert first.result() == position
         await asyncio.gather(*later)
-        sizes = [len(each.entry) for each in cluster.held.values()]
+        sizes = list(map(len, entries_of(cluster)))
         assert sum(size < TARGET - 100 for size in sizes) <= 4
 
     run(test, **settings(None, ordered=False))

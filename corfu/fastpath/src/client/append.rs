@@ -1,6 +1,6 @@
 //! The client's fast path for appends: pack queued records into entries, get a token for each,
 //! write it to the head of its chain, and wait for the tail unit's `Written`. Mirrors the common
-//! case of `append.py`, `tokens.py` and `write.py` in `corfu/client/appends/`.
+//! case of `append.py`, `tokens.py`, `order.py` and `write.py` in `corfu/client/appends/`.
 //!
 //! This module never resends a request. After a timeout or an unexpected reply, it hands the entry
 //! over to Python, which continues from the same state. Queued calls stay here meanwhile, so the
@@ -13,8 +13,10 @@ use std::collections::{BTreeMap, VecDeque};
 use std::iter::{from_fn, once};
 use std::net::SocketAddr;
 
+use crate::client::order::Order;
 use crate::client::packing::{Call, Entry, Packed, Queue, Streams};
 use crate::client::relay::{PendingRelay, RelayProgress, RelayRoute};
+use crate::client::unused::UnusedOffsets;
 use crate::client::write_statistics::WriteStatistics;
 use crate::link::data_messages::{STORED, WRITE, WRITTEN};
 use crate::link::frame::{Head, Request};
@@ -25,6 +27,7 @@ use crate::link::peer::{LinkSettings, Peer};
 use crate::link::token_messages::{
     GRANT, GetToken, Grant, MAY_HAVE_CHANGED, MayHaveChanged, TokenRequest,
 };
+use crate::sequencer::grants::TOKENS_PER_REQUEST_MAX;
 use crate::sequencer::relay::RELAYED;
 use crate::token_streams::union_of;
 
@@ -37,7 +40,7 @@ const READY_ENTRIES: usize = 4;
 /// The most bytes that the label columns need for each record, besides its key and headers.
 const LABEL_WIDTH_MAX: usize = 18;
 
-/// Entries in flight may fill the heads' congestion windows this many times. Further entries would
+/// Entries in flight may fill a head's congestion window this many times. Further entries would
 /// hold their tokens for so long on a slow link that their offsets are filled as holes.
 const WINDOWS_IN_FLIGHT: usize = 2;
 
@@ -55,7 +58,7 @@ const INTERVAL_BYTES: usize = 256 << 10;
 /// The fields of `ClientSettings` that the fast path uses.
 #[derive(Clone, Copy, Debug)]
 pub struct Settings {
-    /// True if only one entry may be in flight at a time.
+    /// True if calls of different streams keep their order too.
     pub ordered: bool,
     /// The size at which an entry is complete.
     pub entry_bytes_target: usize,
@@ -114,8 +117,10 @@ pub struct Handover<C> {
     /// The sequence number of the request in flight. With a token the request is a `Write`, so the
     /// entry may already be in the log.
     pub request: Option<u64>,
-    /// The token. If it is None, any request in flight asks for one token per entry.
+    /// The token. If it is None, any request in flight asks for `stride` tokens per entry.
     pub token: Option<Token>,
+    /// See `PendingRequest::stride`.
+    pub stride: u64,
     /// For a relayed entry, the lowest offset that it may have been assigned, whether any unit has
     /// replied, and `PendingRelay::is_stalling`. The entry may already be in the log.
     pub relayed: Option<(u64, bool, bool)>,
@@ -128,7 +133,7 @@ pub struct Handover<C> {
 impl<C> Handover<C> {
     /// Returns the handover of entries that have no request in flight.
     fn unsent(epoch: u64, token: Option<Token>, entries: Vec<Entry<C>>) -> Self {
-        Self { epoch, request: None, token, relayed: None, refused_until: None, entries }
+        Self { epoch, request: None, token, stride: 1, relayed: None, refused_until: None, entries }
     }
 }
 
@@ -181,6 +186,8 @@ struct PendingRequest<C> {
     sent_at: f64,
     /// When to check this request for a timeout.
     due: f64,
+    /// The tokens requested for each entry: one of every chain, or just one.
+    stride: u64,
     step: Step<C>,
 }
 
@@ -199,9 +206,13 @@ struct Unit {
 pub struct Client<C> {
     /// Calls that are not in an entry yet.
     pub queue: Queue<C>,
-    /// True while earlier calls are queued or wait for tokens in Python. No entry is created then,
-    /// because it could overtake them.
+    /// True while Python has earlier calls, queued or in flight. No entry is created then, because
+    /// it could overtake them.
     pub is_behind: bool,
+    /// The order of the entries from the queue.
+    pub order: Order,
+    /// The Fills of the offsets that those entries leave unused.
+    pub unused: UnusedOffsets,
     /// The entries and bytes that Python has in flight. They count against the same limits.
     pub python_load: (usize, usize),
     /// Write latency statistics.
@@ -250,6 +261,8 @@ impl<C> Client<C> {
         Self {
             queue: Queue::new(settings.ordered),
             is_behind: false,
+            order: Order::default(),
+            unused: UnusedOffsets::default(),
             python_load: (0, 0),
             statistics: WriteStatistics::default(),
             relay_route: None,
@@ -346,7 +359,9 @@ impl<C> Client<C> {
     /// their tokens (rule `token-in-its-epoch`). Requests already sent may still get replies.
     pub fn update_cluster(&mut self, view: Option<View>) {
         let epoch = |view: &Option<View>| view.as_ref().map(|view| view.epoch);
-        if epoch(&view) != epoch(&self.view) {
+        let heads = |view: &Option<View>| view.as_ref().map(|view| view.heads.clone());
+        // A head's address changes within an epoch if its host name gets a new one.
+        if epoch(&view) != epoch(&self.view) || heads(&view) != heads(&self.view) {
             for unit in 0..self.units.len() {
                 for request in std::mem::take(&mut self.units[unit].waiting) {
                     self.give_up(request);
@@ -424,14 +439,9 @@ impl<C> Client<C> {
         self.ids.len() < next || self.requests.end - self.requests.start < needed
     }
 
-    /// Packs the next queued calls into an entry of up to `bytes_target`, if the limits allow one.
-    /// The caller may compress it, and must then pass it to `put_entry`.
-    pub fn pack(
-        &mut self,
-        timestamp_us: u64,
-        bytes_target: usize,
-        streams: Streams<'_>,
-    ) -> Option<Entry<C>> {
+    /// Packs the next queued calls into an entry, if the limits allow one. The caller may compress
+    /// it, and must then pass it to `put_entry`.
+    pub fn pack(&mut self, timestamp_us: u64, streams: Streams<'_>) -> Option<Entry<C>> {
         // Python finds the leader, and one entry is enough to make it search.
         let is_searching = self.view.is_some() && !self.knows_leader() && !self.complete.is_empty();
         // What was handed over is earlier than the queue, and Python has not reported it yet.
@@ -442,8 +452,8 @@ impl<C> Client<C> {
             return None;
         }
         let bytes_target = match self.queue.first_packed() {
-            0..=BURST_BYTES_MAX => bytes_target,
-            _ => bytes_target.max(self.long_entry_bytes()),
+            0..=BURST_BYTES_MAX => self.settings.entry_bytes_target,
+            _ => self.settings.entry_bytes_target.max(self.long_entry_bytes()),
         };
         let calls = self.queue.take(bytes_target, streams);
         if calls.is_empty() {
@@ -453,7 +463,9 @@ impl<C> Client<C> {
         let single = self.entries == 0 && calls.len() == 1 && calls[0].records.count() == 1;
         self.single_records = if single { self.single_records.saturating_add(1) } else { 0 };
         let id = self.ids.pop().expect("no refill is needed");
-        Some(Entry::new(calls, id, timestamp_us, streams))
+        let mut entry = Entry::new(calls, id, timestamp_us, streams);
+        entry.serial = self.order.add();
+        Some(entry)
     }
 
     /// Returns true if `release` has something to send: token requests, or writes that were blocked
@@ -482,22 +494,32 @@ impl<C> Client<C> {
         }
         let mut relay_route = self.relay_route.take_if(|route| is_recent && route.is_usable(epoch));
         let is_stalling = relay_route.as_ref().is_some_and(|route| route.is_stalling);
+        let is_overlapping = self.order.in_flight > 1;
         let mut complete = std::mem::take(&mut self.complete)
             .into_iter()
             .map(|entry| {
-                (relay_route.as_mut().is_some_and(|it| it.admits(&entry, alone, now)), entry)
+                let is_admitted =
+                    relay_route.as_mut().is_some_and(|it| it.admits(&entry, alone, now));
+                (is_admitted && !(entry.serial > 0 && is_overlapping), entry)
             })
             .peekable();
         while let Some((is_relayed, first)) = complete.next() {
             let condition = first.condition.clone();
             let is_shared = condition.is_none() && !is_relayed;
+            let is_queued = first.serial > 0;
+            // Rule `one-chain-at-a-time`.
+            let stride = if is_queued && is_overlapping { self.chains() } else { 1 };
+            let entries_max =
+                self.settings.tokens_per_request_max.min(TOKENS_PER_REQUEST_MAX as usize / stride);
+            self.order.is_relaying |= is_queued && is_relayed;
             let others = from_fn(|| {
                 complete.next_if(|(is_relayed, next)| {
-                    is_shared && !is_relayed && next.condition.is_none()
+                    let is_alike = next.condition.is_none() && (next.serial > 0) == is_queued;
+                    is_shared && !is_relayed && is_alike
                 })
             });
             let others = others.map(|(_, entry)| entry);
-            let entries = once(first).chain(others).take(self.settings.tokens_per_request_max);
+            let entries = once(first).chain(others).take(entries_max);
             let request = take_one(&mut self.requests);
             let mut entries: Vec<_> =
                 entries.map(|entry| (take_one(&mut self.requests), entry)).collect();
@@ -507,7 +529,7 @@ impl<C> Client<C> {
             let token_request = GetToken {
                 request: Request { client: self.session, sequence: request },
                 epoch,
-                count: entries.len() as u64,
+                count: (entries.len() * stride) as u64,
                 oldest: oldest.unwrap_or(request),
                 write_p99_us,
                 tokens_lost: 0,
@@ -523,8 +545,9 @@ impl<C> Client<C> {
             };
             let due = step.expires_at().min(now + self.leader.interval());
             self.due = self.due.min(due);
+            let stride = stride as u64;
             self.requests_in_flight
-                .insert(request, PendingRequest { epoch, number, sent_at: now, due, step });
+                .insert(request, PendingRequest { epoch, number, sent_at: now, due, stride, step });
         }
         if relay_route.is_some() {
             self.relay_route = relay_route;
@@ -544,7 +567,7 @@ impl<C> Client<C> {
             return;
         }
         let mut due = Vec::new();
-        self.due = f64::INFINITY;
+        self.due = self.unused.tick(now);
         for (request, pending) in &mut self.requests_in_flight {
             if pending.due <= now {
                 let expires_at = pending.step.expires_at();
@@ -608,6 +631,17 @@ impl<C> Client<C> {
         !(self.handed_over.is_empty() && self.calls_handed_over.is_empty())
     }
 
+    /// Returns the number of entries from the queue that `take_handed_over` would return.
+    pub fn queued_handovers(&self) -> usize {
+        let entries = self.handed_over.iter().flat_map(|each| &each.entries);
+        entries.filter(|entry| entry.serial > 0).count()
+    }
+
+    /// Returns true if Python must take over entries, calls or Fills.
+    pub fn has_work_for_python(&self) -> bool {
+        self.has_handed_over() || !self.unused.handed_over.is_empty()
+    }
+
     /// Returns the work for Python to continue: entries, and the queued calls that follow them.
     pub fn take_handed_over(&mut self) -> (Vec<Handover<C>>, VecDeque<Call<C>>) {
         (std::mem::take(&mut self.handed_over), std::mem::take(&mut self.calls_handed_over))
@@ -617,10 +651,14 @@ impl<C> Client<C> {
         self.view.as_ref().is_some_and(|view| view.leader.is_some())
     }
 
+    fn chains(&self) -> usize {
+        self.view.as_ref().map_or(1, |view| view.heads.len())
+    }
+
     fn has_room(&self) -> bool {
         let entries = self.entries + self.python_load.0;
         entries == 0
-            || !self.settings.ordered
+            || self.order.has_room(self.chains())
                 && entries < self.settings.entries_in_flight_max
                 && self.bytes + self.python_load.1 < self.settings.bytes_in_flight_max
                 && self.bytes + self.python_transfer_bytes()
@@ -638,47 +676,67 @@ impl<C> Client<C> {
         LONG_ENTRY_BYTES.min(smallest.unwrap_or_default() / 2)
     }
 
-    /// Returns the sum of the heads' congestion windows. Without a known head, one initial window.
+    /// Returns the largest congestion window of a head. Without a known head, one initial window.
     fn window_bytes(&self) -> usize {
-        let windows = self.units.iter().map(|unit| unit.peer.window());
-        windows.reduce(|sum, window| sum + window).unwrap_or(self.link.window_bytes_initial)
+        let largest = self.units.iter().map(|unit| unit.peer.window()).max();
+        largest.unwrap_or(self.link.window_bytes_initial)
     }
 
-    /// Writes each entry at its granted offset. Entries without a token are handed over, which
-    /// happens when a chain accepts no appends. If the grant does not match the request, all are
-    /// handed over.
+    /// Returns the offset of a request's first entry, or None if its grant is unusual: too short,
+    /// because a chain accepts no appends, of an old epoch, or out of order.
+    fn first_offset(&self, pending: &PendingRequest<C>, grant: &Grant) -> Option<u64> {
+        let Step::Token(entries) = &pending.step else { return None };
+        let view = self.view.as_ref()?;
+        let is_complete = grant.count == entries.len() as u64 * pending.stride;
+        let is_current = grant.epoch == pending.epoch && grant.epoch == view.epoch;
+        let is_valid = view.start <= grant.offset && grant.offset + grant.count <= OFFSET_MAX;
+        if !(is_complete && is_current && is_valid) {
+            return None;
+        }
+        match entries[0].1.serial {
+            0 => Some(grant.offset),
+            serial => self.order.first_offset(serial, grant.epoch, grant.offset, pending.stride),
+        }
+    }
+
+    /// Writes each entry at its granted offset, and fills the grant's other offsets. After an
+    /// unusual grant, Python repeats the request, and gets the same grant from the leader.
     fn on_grant(&mut self, grant: &Grant, now: f64, out: &mut Outbox) {
         let request = grant.request.sequence;
         let Some(pending) = self.requests_in_flight.remove(&request) else { return };
-        let mut entries = match pending.step {
-            Step::Token(entries)
-                if grant.epoch == pending.epoch
-                    && (1..=entries.len() as u64).contains(&grant.count)
-                    && grant.offset + grant.count <= OFFSET_MAX =>
-            {
-                entries
+        let Some(first) = self.first_offset(&pending, grant) else {
+            let is_old = self.view.as_ref().is_some_and(|view| view.epoch > pending.epoch);
+            if is_old && grant.epoch == pending.epoch && grant.count <= TOKENS_PER_REQUEST_MAX {
+                // The leader of the new epoch does not know this grant.
+                let offsets = grant.offset..OFFSET_MAX.min(grant.offset + grant.count);
+                self.unused.handed_over.extend(offsets.map(|offset| offset..offset + 1));
             }
-            step => return self.hand_over(request, PendingRequest { step, ..pending }),
+            return self.hand_over(request, pending);
         };
+        let PendingRequest { epoch, stride, step: Step::Token(entries), .. } = pending else {
+            unreachable!("`first_offset` has checked the step");
+        };
+        let end = grant.offset + grant.count;
         self.leader.answered(pending.number, 0, pending.sent_at, now);
-        self.observe_tail(grant.offset + grant.count, pending.sent_at);
+        self.observe_tail(end, pending.sent_at);
         self.write_times = (grant.write_p99_us, grant.lost_permille);
-        let without: Vec<_> = entries.drain(grant.count as usize..).map(|(_, each)| each).collect();
-        if !without.is_empty() {
-            self.hand_over_unsent(pending.epoch, None, without);
+        for start in (grant.offset..grant.offset + stride).filter(|start| *start != first) {
+            let due = now + self.units[self.head_of(first)].peer.interval();
+            let head = self.units[self.head_of(start)].address;
+            self.unused.fill((self.session, epoch), head, start..end, due, out);
+            self.due = self.due.min(due);
         }
-        for (offset, (request, entry)) in (grant.offset..).zip(entries) {
-            let token = Token { offset, window_end: grant.window_end };
-            let Some(unit) = self.head_of(pending.epoch, offset) else {
-                self.hand_over_unsent(pending.epoch, Some(token), vec![entry]);
-                continue;
-            };
-            let to = self.units[unit].address;
-            let step = Step::Write { to, token, granted_at: now, entry };
+        for (offset, (request, mut entry)) in (first..end).step_by(stride as usize).zip(entries) {
+            if entry.serial > 0 {
+                self.order.place(&mut entry, epoch, offset);
+            }
+            let (unit, token) =
+                (self.head_of(offset), Token { offset, window_end: grant.window_end });
+            let step = Step::Write { to: self.units[unit].address, token, granted_at: now, entry };
             let due = step.expires_at();
             self.due = self.due.min(due);
-            self.requests_in_flight
-                .insert(request, PendingRequest { number: 0, sent_at: now, due, step, ..pending });
+            let write = PendingRequest { epoch, number: 0, sent_at: now, due, stride: 1, step };
+            self.requests_in_flight.insert(request, write);
             self.units[unit].waiting.push_back(request);
             self.send_writes(unit, now, out);
         }
@@ -697,13 +755,12 @@ impl<C> Client<C> {
         self.push_handover(Handover { refused_until: Some(until), ..unsent });
     }
 
-    /// Returns the index in `units` of the head of an offset's chain, or None if the token is not
-    /// valid in the current view.
-    fn head_of(&self, epoch: u64, offset: u64) -> Option<usize> {
-        let view = self.view.as_ref().filter(|view| view.epoch == epoch && view.start <= offset)?;
+    /// Returns the index in `units` of the head of an offset's chain in the open segment.
+    fn head_of(&self, offset: u64) -> usize {
+        let heads = &self.view.as_ref().expect("a grant is used only with a view").heads;
         // The absolute offset selects the chain, as in `Segment.chain_of`.
-        let head = view.heads[(offset % view.heads.len() as u64) as usize];
-        self.units.iter().position(|unit| unit.address == head)
+        let head = heads[(offset % heads.len() as u64) as usize];
+        self.units.iter().position(|unit| unit.address == head).expect("every head has a unit")
     }
 
     /// Sends a unit's waiting writes while its window has room.
@@ -762,6 +819,9 @@ impl<C> Client<C> {
     }
 
     fn mark_appended(&mut self, offset: u64, entry: Entry<C>) {
+        if entry.serial > 0 {
+            self.order.on_appended(entry.serial, offset);
+        }
         let bytes = entry.record_bytes;
         self.appended.push(Appended { offset, bytes, calls: entry.calls });
     }
@@ -860,7 +920,7 @@ impl<C> Client<C> {
         };
         let request = has_left.then_some(request);
         let unsent = Handover::unsent(pending.epoch, token, entries);
-        self.push_handover(Handover { request, relayed, ..unsent });
+        self.push_handover(Handover { request, stride: pending.stride, relayed, ..unsent });
     }
 
     /// Hands over entries that have no request in flight.
@@ -870,6 +930,7 @@ impl<C> Client<C> {
 
     fn push_handover(&mut self, handed_over: Handover<C>) {
         self.entries -= handed_over.entries.len();
+        self.order.in_flight -= handed_over.entries.iter().filter(|each| each.serial > 0).count();
         self.bytes -= handed_over.entries.iter().map(Entry::size).sum::<usize>();
         self.handed_over.push(handed_over);
     }
@@ -881,7 +942,7 @@ impl<C> Client<C> {
         }
         self.hand_over_complete();
         self.unsent.clear();
-        self.due = f64::INFINITY;
+        self.due = self.unused.tick(f64::INFINITY);
     }
 
     /// Hands over the entries whose tokens have not been requested.
@@ -900,7 +961,8 @@ impl<C> FastPathHandler for Client<C> {
         let Some(pending) =
             self.requests_in_flight.get(&request).filter(|_| head.request.client == self.session)
         else {
-            return self.is_late(head);
+            let is_own = head.request.client == self.session;
+            return is_own && self.unused.on_reply(head) || self.is_late(head);
         };
         match (&pending.step, head.kind) {
             (Step::Token(_), GRANT) => {
@@ -933,7 +995,7 @@ impl<C> FastPathHandler for Client<C> {
     }
 
     fn needs_python(&self) -> bool {
-        !self.appended.is_empty() || self.has_handed_over()
+        !self.appended.is_empty() || self.has_work_for_python()
     }
 
     fn lost(&mut self, request: &Request, size: usize, now: f64) {
@@ -998,6 +1060,8 @@ mod tests {
     use super::*;
     use crate::client::packing::Records;
     use crate::client::packing::tests::known;
+    use crate::entry_ids::predecessor_of;
+    use crate::link::data_messages::{FILL, FILLED};
     use crate::link::frame::{self, Frame};
     use crate::link::peer::tests::SETTINGS as LINK;
 
@@ -1018,7 +1082,7 @@ mod tests {
     }
 
     fn view(epoch: u64) -> View {
-        View { epoch, leader: Some(address(1)), start: 0, heads: vec![address(10), address(11)] }
+        View { epoch, leader: Some(address(1)), start: 0, heads: vec![address(10)] }
     }
 
     /// A request as a server sees it.
@@ -1060,6 +1124,7 @@ mod tests {
         fn new(settings: Settings) -> Self {
             let mut client = Client::new(settings, LINK, SESSION);
             client.update_cluster(Some(view(1)));
+            client.order.is_pipelined = true;
             client.refill((1..100).map(|number| [number; 16]).collect(), 1..200);
             Self { client, out: Outbox::new([0; 8], 60_000), now: 10.0 }
         }
@@ -1072,8 +1137,7 @@ mod tests {
 
         /// Pumps the client, and returns the requests sent since the last call.
         fn pump(&mut self) -> Vec<SentRequest> {
-            let bytes_target = self.client.settings.entry_bytes_target;
-            while let Some(entry) = self.client.pack(7, bytes_target, &mut known) {
+            while let Some(entry) = self.client.pack(7, &mut known) {
                 self.client.put_entry(entry);
             }
             self.client.request_tokens(self.now, None);
@@ -1157,7 +1221,7 @@ mod tests {
         assert!(world.take(&sent_requests[0].grant(7)));
         let writes = world.sent();
         let write = &writes[0];
-        assert_eq!((writes.len(), write.to, write.head.kind, write.head.offset), (1, 11, WRITE, 7));
+        assert_eq!((writes.len(), write.to, write.head.kind, write.head.offset), (1, 10, WRITE, 7));
         assert_eq!(write.body[16..24], 500_u64.to_be_bytes());
         assert_eq!(write.body.len(), 24 + 20 + 8 + 7);
         assert!(world.appended().is_empty());
@@ -1181,7 +1245,7 @@ mod tests {
             }
             let alone = world.client.is_alone();
             let sent_requests = world.pump();
-            assert!(world.take(&sent_requests[0].grant(7)));
+            assert!(world.take(&sent_requests[0].grant(world.client.tail)));
             assert!(!world.client.is_alone());
             let writes = world.sent();
             assert!(world.take(&writes[0].written()));
@@ -1207,13 +1271,13 @@ mod tests {
                 .all(|each| each.body[15] == sent_requests[0].head.request.sequence as u8)
         );
         assert_eq!(world.client.in_flight().0, 8);
-        world.take(&sent_requests[1].grant(20));
+        world.take(&sent_requests[0].grant(20));
         for write in world.sent() {
             world.take(&write.written());
         }
         let mut appended = world.appended();
         appended.sort();
-        assert_eq!(appended, [(20, "d".into()), (21, "e".into()), (22, "f".into())]);
+        assert_eq!(appended, [(20, "a".into()), (21, "b".into()), (22, "c".into())]);
         world.client.python_load = (2, 1800);
         assert_eq!(world.pump()[0].body[7], 1);
     }
@@ -1221,7 +1285,7 @@ mod tests {
     #[test]
     fn writes_wait_for_the_window_of_their_head() {
         let mut world = World::new(Settings { entry_bytes_target: 60_000, ..SETTINGS });
-        for caller in 'a'..='f' {
+        for caller in 'a'..='d' {
             world.put(caller, 40_000);
         }
         // The limit of 100,000 bytes admits 3 entries.
@@ -1233,10 +1297,10 @@ mod tests {
         let writes = world.sent();
         let offsets =
             |writes: &[SentRequest]| writes.iter().map(|e| e.head.offset).collect::<Vec<_>>();
-        assert_eq!(offsets(&writes), [0, 1, 2, 3]);
-        world.take(&writes[2].written());
-        assert_eq!(offsets(&world.sent()), [4]);
-        assert_eq!(world.appended(), [(2, "c".into())]);
+        assert_eq!(offsets(&writes), [0, 1]);
+        world.take(&writes[0].written());
+        assert_eq!(offsets(&world.sent()), [2]);
+        assert_eq!(world.appended(), [(0, "a".into())]);
     }
 
     #[test]
@@ -1247,8 +1311,8 @@ mod tests {
             world.put(caller, 59_000);
         }
         world.pump();
-        // Each of the two heads has a window of 100,000 bytes.
-        assert_eq!((world.client.in_flight().0, world.client.queue.calls()), (7, 1));
+        // The head has a window of 100,000 bytes.
+        assert_eq!((world.client.in_flight().0, world.client.queue.calls()), (4, 4));
     }
 
     #[test]
@@ -1256,14 +1320,14 @@ mod tests {
         for unexpected in [false, true] {
             let mut world = World::new(Settings { entry_bytes_target: 60_000, ..SETTINGS });
             world.client.settings.bytes_in_flight_max = 1_000_000;
-            for caller in 'a'..='f' {
+            for caller in 'a'..='d' {
                 world.put(caller, 40_000);
             }
             let sent_requests = world.pump();
             world.take(&sent_requests[0].grant(0));
             world.take(&sent_requests[1].grant(3));
             let writes = world.sent();
-            assert_eq!(writes.len(), 4);
+            assert_eq!(writes.len(), 2);
             if unexpected {
                 for write in &writes {
                     assert!(world.take(&write.answer(12, 0, Vec::new())));
@@ -1275,7 +1339,7 @@ mod tests {
                 assert!(world.client.has_unsent());
                 world.client.release(world.now, &mut world.out);
             }
-            assert_eq!(world.handed_over().0.len(), 4);
+            assert_eq!(world.handed_over().0.len(), 2);
             assert_eq!(world.sent().len(), 2);
             assert!(!world.client.has_unsent());
         }
@@ -1285,19 +1349,17 @@ mod tests {
     fn timed_out_entries_are_handed_over_with_their_request() {
         let mut world = World::new(SETTINGS);
         world.put('a', 900);
-        world.put('b', 900);
-        let sent_requests = world.pump();
-        world.put('c', 900);
-        let later = world.pump();
-        world.take(&later[0].grant(4));
+        let earlier = world.pump();
+        world.take(&earlier[0].grant(4));
         let write = world.sent().remove(0);
-        let deadline = world.client.deadline().unwrap();
-        assert!((deadline - 10.1).abs() < 1e-9);
-        world.client.tick(deadline - 0.001);
+        world.put('b', 900);
+        world.put('c', 900);
+        let sent_requests = world.pump();
+        world.client.tick(world.client.deadline().unwrap() - 0.001);
         assert!(!world.client.has_handed_over());
-        world.client.tick(deadline);
+        world.client.tick(10.1);
         let requests = [&sent_requests[0], &write].map(|each| Some(each.head.request.sequence));
-        let expected = [(requests[0], false, "ab".into()), (requests[1], true, "c".into())];
+        let expected = [(requests[0], false, "bc".into()), (requests[1], true, "a".into())];
         assert_eq!(world.handed_over(), (expected.to_vec(), String::new()));
         assert_eq!((world.client.in_flight(), world.client.deadline()), ((0, 0), None));
         // Late replies now go to Python.
@@ -1316,11 +1378,9 @@ mod tests {
         world.now += 0.09;
         world.take(&writes.iter().find(|each| each.head.offset == 0).unwrap().written());
         world.client.tick(world.now + 0.02);
-        // Offset 1 belongs to the other chain.
-        let (handed_over, _) = world.handed_over();
-        assert_eq!(handed_over.iter().map(|each| &each.2[..]).collect::<Vec<_>>(), ["b"]);
+        assert!(!world.client.has_handed_over());
         world.client.tick(world.now + 3.0);
-        assert_eq!(world.handed_over().0[0].2, "c");
+        assert_eq!(world.handed_over().0.len(), 2);
     }
 
     #[test]
@@ -1368,7 +1428,7 @@ mod tests {
     }
 
     #[test]
-    fn entries_that_got_no_token_are_handed_over_and_the_others_written() {
+    fn short_grant_is_left_to_python() {
         let mut world = World::new(SETTINGS);
         for caller in 'a'..='c' {
             world.put(caller, 900);
@@ -1376,13 +1436,47 @@ mod tests {
         let sent_requests = world.pump();
         let mut grant = sent_requests[0].grant(7);
         grant.body[7] = 1;
-        assert!(world.take(&grant));
-        let writes = world.sent();
-        assert_eq!((writes.len(), writes[0].head.offset), (1, 7));
-        assert_eq!(world.handed_over().0, [(None, false, "bc".into())]);
-        assert_eq!(world.client.in_flight().0, 1);
-        assert!(world.take(&writes[0].written()));
-        assert_eq!(world.appended(), [(7, "a".into())]);
+        assert!(world.take(&grant) && world.sent().is_empty());
+        assert_eq!(world.handed_over().0, [(Some(1), false, "abc".into())]);
+    }
+
+    #[test]
+    fn grant_that_is_out_of_order_is_left_to_python() {
+        for is_reply_early in [false, true] {
+            let mut world = World::new(SETTINGS);
+            for caller in 'a'..='d' {
+                world.put(caller, 900);
+            }
+            let sent_requests = world.pump();
+            if !is_reply_early {
+                world.take(&sent_requests[0].grant(10));
+                world.sent();
+            }
+            assert!(world.take(&sent_requests[1].grant(9)) && world.sent().is_empty());
+            assert_eq!(world.handed_over().0, [(Some(5), false, "d".into())]);
+        }
+    }
+
+    #[test]
+    fn entries_use_one_chain_and_the_offsets_of_the_others_are_filled() {
+        let mut world = World::new(SETTINGS);
+        let heads = vec![address(10), address(11), address(12)];
+        world.client.update_cluster(Some(View { heads, ..view(1) }));
+        world.put('a', 900);
+        world.put('b', 900);
+        let sent_requests = world.pump();
+        world.take(&sent_requests[0].grant(30));
+        let sent = world.sent();
+        let mut found: Vec<_> = sent.iter().map(|e| (e.head.offset, e.to, e.head.kind)).collect();
+        found.sort();
+        assert_eq!(found, [(30, 10, FILL), (31, 11, WRITE), (32, 12, FILL), (34, 11, WRITE)]);
+        let at = |offset| sent.iter().find(|each| each.head.offset == offset).unwrap();
+        let named = |offset| predecessor_of(at(offset).body[..16].try_into().unwrap(), offset);
+        assert_eq!([named(31), named(34)], [None, Some(31)]);
+        assert!(world.take(&at(30).answer(FILLED, 30, Vec::new())));
+        world.client.tick(20.0);
+        assert_eq!(world.client.unused.handed_over.pop(), Some(32..36));
+        assert!(world.client.unused.handed_over.is_empty());
     }
 
     #[test]
@@ -1404,8 +1498,10 @@ mod tests {
         // Rule `token-in-its-epoch`: Python fills these offsets.
         world.take(&sent_requests[1].grant(3));
         assert!(world.sent().is_empty());
-        let expected = ["d", "e", "f"].map(|callers| (None, true, callers.into()));
-        assert_eq!(world.handed_over().0, expected);
+        assert_eq!(world.handed_over().0, [(Some(5), false, "def".into())]);
+        assert_eq!(world.client.unused.handed_over, [3..4, 4..5, 5..6]);
+        world.client.hand_over_entries();
+        world.handed_over();
         let sent_requests = world.pump();
         assert_eq!(sent_requests[0].head.epoch, 2);
         world.take(&sent_requests[0].grant(100));
@@ -1468,7 +1564,6 @@ mod tests {
         for caller in ['a', 'b'] {
             world.put(caller, 55_000);
         }
-        world.client.update_cluster(Some(View { heads: vec![address(10)], ..view(1) }));
         let sent_requests = world.pump();
         world.take(&sent_requests[0].grant(0));
         assert_eq!(world.sent().len(), 1);
@@ -1477,8 +1572,9 @@ mod tests {
     }
 
     #[test]
-    fn ordered_has_one_entry_in_flight_and_keeps_the_queue_after_a_handover() {
-        let mut world = World::new(Settings { ordered: true, ..SETTINGS });
+    fn old_units_get_one_entry_at_a_time_and_the_queue_stays_after_a_handover() {
+        let mut world = World::new(SETTINGS);
+        world.client.order.is_pipelined = false;
         for caller in 'a'..='c' {
             world.put(caller, 900);
         }
@@ -1488,9 +1584,9 @@ mod tests {
         assert!(world.pump().is_empty());
         let (entries, queued) = world.handed_over();
         assert_eq!((&entries[0].2[..], &queued[..]), ("a", ""));
-        world.client.python_load = (1, 900);
+        world.client.is_behind = true;
         assert!(world.pump().is_empty());
-        world.client.python_load = (0, 0);
+        world.client.is_behind = false;
         assert_eq!(world.pump()[0].body[7], 1);
     }
 

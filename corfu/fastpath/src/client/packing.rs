@@ -261,6 +261,8 @@ pub struct Packed<C> {
 pub struct Entry<C> {
     /// The unique entry id.
     pub id: [u8; 16],
+    /// Its number in the order of the queue's entries; 0 if it has bypassed the queue.
+    pub serial: u64,
     /// The calls that it contains, in order.
     pub calls: Vec<Packed<C>>,
     /// The total size of the records' data, before compression.
@@ -317,6 +319,7 @@ impl<C> Entry<C> {
         }
         Self {
             id,
+            serial: 0,
             calls: packed,
             record_bytes,
             records,
@@ -330,7 +333,8 @@ impl<C> Entry<C> {
     pub fn ready(body: Bytes, id: [u8; 16], call: Packed<C>, record_bytes: usize) -> Self {
         let streams = streams_of_entry(&body);
         let (records, encoding) = (Records::default(), Encoding::Whole(body));
-        Self { id, calls: vec![call], record_bytes, records, condition: None, streams, encoding }
+        let calls = vec![call];
+        Self { id, serial: 0, calls, record_bytes, records, condition: None, streams, encoding }
     }
 
     /// Replaces the entry's bytes with their compressed form. It must not have been sent, because

@@ -70,16 +70,17 @@ type CallFields<'py> = (Vec<Bound<'py, PyAny>>, f64, Bound<'py, PyAny>, f64);
 
 type Futures<'py> = Vec<Bound<'py, PyAny>>;
 
-/// An entry's id, bytes, calls and condition.
+/// An entry's serial number, id, bytes, calls and condition.
 type EntryFields<'py> =
-    (Bound<'py, PyBytes>, Bound<'py, PyBytes>, Vec<CallFields<'py>>, Option<Py<PyAny>>);
+    (u64, Bound<'py, PyBytes>, Bound<'py, PyBytes>, Vec<CallFields<'py>>, Option<Py<PyAny>>);
 
-/// The fields of a `Handover`: epoch, request in flight, token (offset, window end), relay state
-/// (lowest possible offset, whether a unit has the entry), the offset of a refusal, and entries.
+/// The fields of a `Handover`: epoch, request in flight, token (offset, window end), stride, relay
+/// state (lowest possible offset, whether a unit has the entry), the offset of a refusal, and entries.
 type HandoverFields<'py> = (
     u64,
     Option<u64>,
     Option<(u64, u64)>,
+    u64,
     Option<(u64, bool, bool)>,
     Option<u64>,
     Vec<EntryFields<'py>>,
@@ -439,10 +440,36 @@ impl Client {
         })
     }
 
-    /// Sets the entries and bytes that Python has in flight. `ahead` is true if any of them still
-    /// waits for its first token, or if calls are queued in Python.
+    /// Sets the entries and bytes that Python has in flight. `ahead` is true if Python has calls
+    /// that precede the queue.
     fn set_python_load(&self, entries: usize, size: usize, ahead: bool) -> PyResult<()> {
         self.with(|appender| (appender.python_load, appender.is_behind) = ((entries, size), ahead))
+    }
+
+    /// Sets whether several entries from the queue may be in flight.
+    fn set_pipelined(&self, is_pipelined: bool) -> PyResult<()> {
+        self.with(|appender| appender.order.is_pipelined = is_pipelined)
+    }
+
+    /// Returns the serial number for an entry that Python builds from its queue.
+    fn take_serial(&self) -> PyResult<u64> {
+        self.with(|appender| appender.order.take_serial())
+    }
+
+    /// Returns the number of entries from the queue that Python has not taken over and that are
+    /// not appended yet, and the highest serial number and offset of an appended one.
+    fn order(&self) -> PyResult<(usize, u64, u64)> {
+        self.with(|appender| {
+            let (serial, offset) = appender.order.appended;
+            (appender.order.in_flight + appender.queued_handovers(), serial, offset)
+        })
+    }
+
+    /// Returns the starts and ends of the ranges of unused offsets that Python must fill.
+    fn unused_ranges(&self) -> PyResult<Vec<(u64, u64)>> {
+        self.with(|appender| {
+            appender.unused.handed_over.drain(..).map(|range| (range.start, range.end)).collect()
+        })
     }
 
     /// Supplies entry ids, and two request sequence numbers per id, starting at `first`.
@@ -461,7 +488,7 @@ impl Client {
         })
     }
 
-    /// Packs queued calls into entries of up to `bytes_target`, compresses them, and prepares their
+    /// Packs queued calls into entries, compresses them, and prepares their
     /// token requests. Returns true if the endpoint's `release` has requests to send. Returns None if
     /// ids ran out: call `refill`, and then this again.
     fn pump(
@@ -469,7 +496,6 @@ impl Client {
         py: Python<'_>,
         now: f64,
         timestamp_us: u64,
-        bytes_target: usize,
         oldest: Option<u64>,
     ) -> PyResult<Option<bool>> {
         self.thread.store(thread(), Relaxed);
@@ -480,7 +506,7 @@ impl Client {
         }
         let mut streams = self.streams.lookup(py);
         while let Some(mut entry) =
-            self.with(|appender| appender.pack(timestamp_us, bytes_target, &mut streams))?
+            self.with(|appender| appender.pack(timestamp_us, &mut streams))?
         {
             entry.calls.iter().for_each(|call| call.caller.set_records(call.count));
             // The codec releases the GIL, so it must run outside `with`. If it fails, the entry is
@@ -585,10 +611,10 @@ impl Client {
         (stats.entries, stats.records, stats.bytes, intervals.collect())
     }
 
-    /// Returns true if `handed_over` has work, or if `tick` is due before `before`.
+    /// Returns true if `handed_over` or `unused_ranges` has work, or if `tick` is due before `before`.
     fn needs_attention(&self, before: f64) -> PyResult<bool> {
         self.with(|appender| {
-            appender.has_handed_over()
+            appender.has_work_for_python()
                 || appender.deadline().is_some_and(|deadline| deadline < before)
         })
     }
@@ -1022,11 +1048,12 @@ fn handed_over_fields<'py>(
             let call_state = call.caller.released();
             Ok((own, call.deadline, call_state.future(py)?.clone(), call_state.began))
         });
-        Ok((PyBytes::new(py, &entry.id), body, calls.collect::<PyResult<_>>()?, condition))
+        let calls = calls.collect::<PyResult<_>>()?;
+        Ok((entry.serial, PyBytes::new(py, &entry.id), body, calls, condition))
     });
     let entries = entries.collect::<PyResult<_>>()?;
-    let Handover { epoch, request, relayed, refused_until, .. } = handed_over;
-    Ok((epoch, request, token, relayed, refused_until, entries))
+    let Handover { epoch, request, stride, relayed, refused_until, .. } = handed_over;
+    Ok((epoch, request, token, stride, relayed, refused_until, entries))
 }
 
 fn queued_fields<'py>(

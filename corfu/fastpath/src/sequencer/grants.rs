@@ -22,7 +22,7 @@ use crate::shared::Shared;
 use crate::token_streams::{TokenStreams, streams_of_entry};
 
 /// Maximum number of tokens in one grant (`sequencer/settings.py`).
-const TOKENS_PER_REQUEST_MAX: u64 = 4096;
+pub const TOKENS_PER_REQUEST_MAX: u64 = 4096;
 
 /// Maximum size of a window reserved at once (`corfu/config.py`).
 const WINDOW_OFFSETS_MAX: u64 = 1 << 20;

@@ -7,11 +7,11 @@ from types import ModuleType
 
 import pytest
 
-from corfu.config import WINDOW_OFFSETS_MAX
+from corfu.config import TOKENS_PER_REQUEST_MAX, WINDOW_OFFSETS_MAX
 from corfu.messages import GetToken, Grant, Rejected, Rejection
 from corfu.sequencer.handlers.grants import MedianWriteLatency
 from corfu.sequencer.handlers.tokens import TokenHandler, TokenReply
-from corfu.sequencer.settings import TOKENS_PER_REQUEST_MAX, SequencerSettings
+from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.units.planner import NO_OUTAGE, Outage
 from corfu.types import Address, Epoch, Offset, RequestId, UnitId
 from tests.unit.sequencer.replica_bench import incarnation

@@ -179,7 +179,7 @@ def test_call_with_an_unknown_outcome_is_left_out_when_its_entry_is_retried() ->
             await short
         await log.append(b"later")
         assert (await other).index == 0
-        assert [each.data async for each in log.scan()] == [b"later", b"other"]
+        assert [each.data async for each in log.scan()] == [b"other", b"later"]
 
     run(test)
 
@@ -226,22 +226,6 @@ def test_append_many_fitting_one_entry_is_one_entry() -> None:
     run(test)
 
 
-def test_append_ordered_keeps_one_entry_in_flight() -> None:
-    async def test(cluster: FakeCluster, log: LogClient) -> None:
-        async def lose_first(to: Address, message: Message) -> Message | Drop | None:
-            return DROP if isinstance(message, Write) and message.offset == 0 else None
-
-        cluster.script = lose_first
-        tasks = [asyncio.create_task(log.append(bytes(2000) + b"%d" % i)) for i in range(5)]
-        positions = await asyncio.gather(*tasks)
-        assert positions == sorted(positions)
-        assert all(m.count == 1 for m in cluster.requests(GetToken))
-        stored = [record[-1:] for records in records_written(cluster) for record in records]
-        assert stored == [b"0", b"1", b"2", b"3", b"4"]
-
-    run(test, ordered=True, entry_bytes_target=2100)
-
-
 def test_append_ordered_fails_those_queued_behind_a_failure() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         async def silent(to: Address, message: Message) -> Message | Drop | None:
@@ -253,9 +237,9 @@ def test_append_ordered_fails_those_queued_behind_a_failure() -> None:
         behind = asyncio.create_task(log.append(b"behind"))
         with pytest.raises(AppendUnknownError):
             await first
-        with pytest.raises(NotAppendedError, match="an earlier append failed"):
+        with pytest.raises(AppendError, match="an earlier append failed"):
             await behind
-        assert (await log.append(b"later")).offset == 1
+        await log.append(b"later")
         assert records_written(cluster) == [(b"later",)]
 
     run(test, ordered=True)
@@ -309,7 +293,7 @@ def test_append_close_deadline_ends_unsettled_as_unknown_and_queued_as_not_appen
         with pytest.raises(NotAppendedError):
             await queued
 
-    run(test, ordered=True)
+    run(test, entries_in_flight_max=1)
 
 
 def _status(child: int) -> int:
@@ -343,22 +327,6 @@ def test_append_lone_record_lingers_only_if_asked_to() -> None:
         assert 0.02 < cluster.now() < 0.03
 
     run(test, linger_s=0.02)
-
-
-def test_append_stuck_entry_holds_others_up_no_longer_than_gather() -> None:
-    async def test(cluster: FakeCluster, log: LogClient) -> None:
-        async def stuck(to: Address, message: Message) -> Message | Drop | None:
-            return DROP if isinstance(message, Write) and message.offset == 0 else None
-
-        cluster.script = stuck
-        first = asyncio.create_task(log.append(b"1"))
-        await asyncio.sleep(0.01)
-        began = cluster.now()
-        assert (await log.append(b"2")).offset == 1
-        assert cluster.now() - began < 0.01
-        assert (await first).offset == 2
-
-    run(test)
 
 
 def test_cancelled_entry_is_removed_at_its_deadline() -> None:

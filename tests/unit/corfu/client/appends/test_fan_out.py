@@ -76,7 +76,7 @@ def test_sequential_appends_are_fanned_out() -> None:
     run(test, **FAR)
 
 
-@pytest.mark.parametrize("case", ["near", "off", "unknown", "one silent", "large", "several"])
+@pytest.mark.parametrize("case", ["near", "off", "unknown", "one silent", "large"])
 def test_entry_uses_the_chain_when_fan_out_does_not_pay(case: str) -> None:
     async def one_unit_is_older(to: Address, message: Message) -> Drop | None:
         return DROP if isinstance(message, GetFeatures) and to == address_of(2) else None
@@ -87,13 +87,8 @@ def test_entry_uses_the_chain_when_fan_out_does_not_pay(case: str) -> None:
         cluster.offers = case != "unknown"
         await ready(cluster, log)
         record = bytes(20_000 if case == "large" else 5)
-        calls = [log.append(record)]
-        if case == "several":
-            # The second append starts while the first is in flight.
-            calls.append(_later(log, record))
-        await asyncio.gather(*calls)
-        alone = ["FanOutWrite", "Offer"] if case == "several" else []
-        assert [name for name, _ in sent(cluster)] == [*alone, "Write"]
+        await log.append(record)
+        assert [name for name, _ in sent(cluster)] == ["Write"]
 
     path_s = {"near": 2 * TRIP_S, "off": math.inf}.get(case, TRIP_S / 2)
     run(test, spread_path_s=path_s, gather_s=0.0)
@@ -128,9 +123,13 @@ def test_fan_out_is_off_on_loopback_unless_configured():
     assert path_s("192.0.2.1:1") == 0.001
 
 
-async def _later(log: LogClient, record: bytes) -> Position:
-    await asyncio.sleep(TRIP_S / 2)
-    return await log.append(record)
+def test_entries_that_are_in_flight_together_use_the_chain() -> None:
+    async def test(cluster: FakeCluster, log: LogClient) -> None:
+        await ready(cluster, log)
+        await asyncio.gather(*(log.append(bytes(900)) for _ in range(3)))
+        assert [name for name, _ in sent(cluster)] == ["Write"] * 3
+
+    run(test, spread_path_s=TRIP_S / 2, entry_bytes_target=1024)
 
 
 def test_units_are_probed_once_per_epoch_and_again_only_if_distant() -> None:
@@ -139,15 +138,15 @@ def test_units_are_probed_once_per_epoch_and_again_only_if_distant() -> None:
             await log.append(b"a")
             await asyncio.sleep(0.1)
         near = log.settings.spread_path_s > TRIP_S
-        # The leader is probed once, and does not relay.
-        assert len(cluster.requests(GetFeatures)) == 4 * (1 if near else _PROBES_MAX) + 1
+        # The leader is probed once, and does not relay. `PipelineSupport` asks each unit too.
+        assert len(cluster.requests(GetFeatures)) == 4 * (1 if near else _PROBES_MAX) + 1 + 4
         cluster.asked.clear()
         cluster.layout = make_layout(epoch=2, first_offset=cluster.tail)
         for _ in range(4):
             await log.append(b"b")
             await asyncio.sleep(0.1)
-        # The leader is probed once, and does not relay.
-        assert len(cluster.requests(GetFeatures)) == 4 * (1 if near else _PROBES_MAX) + 1
+        # The leader is probed once, and does not relay. `PipelineSupport` asks each unit too.
+        assert len(cluster.requests(GetFeatures)) == 4 * (1 if near else _PROBES_MAX) + 1 + 4
 
     for path_s in (2 * TRIP_S, TRIP_S / 2):
         run(test, spread_path_s=path_s)

@@ -119,17 +119,25 @@ def test_near_units_that_were_busy_when_first_asked_get_the_chain_back(carried):
     run(test, spread_path_s=2 * TRIP_S)
 
 
-@pytest.mark.parametrize("case", ["near", "relaying off", "large", "several"])
+@pytest.mark.rule("placed-in-order")
+def test_entry_behind_a_relayed_one_waits_and_is_relayed_too() -> None:
+    async def test(cluster: FakeCluster, log: LogClient) -> None:
+        await ready(cluster, log)
+        first, second = await asyncio.gather(log.append(b"1"), _later(log, b"2"))
+        assert first < second
+        assert asked(cluster) == ["RelayAppend"] * 2
+
+    run(test, carrying(), spread_path_s=TRIP_S / 2, gather_s=0.0)
+
+
+@pytest.mark.parametrize("case", ["near", "relaying off", "large"])
 def test_entry_is_not_relayed_when_that_does_not_pay(case: str) -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         cluster.carries = case != "relaying off"
         await ready(cluster, log)
         record = bytes(20_000 if case == "large" else 5)
-        calls = [log.append(record)]
-        if case == "several":
-            calls.append(_later(log, record))
-        await asyncio.gather(*calls)
-        assert asked(cluster).count("RelayAppend") == (case == "several")
+        await log.append(record)
+        assert "RelayAppend" not in asked(cluster)
         assert "GetStreamToken" in asked(cluster)
 
     path_s = 2 * TRIP_S if case == "near" else TRIP_S / 2

@@ -12,7 +12,14 @@ from corfu.client.log_client import LogClient
 from corfu.errors import NotAppendedError, UsageError
 from corfu.messages import GetToken, Message, Rejected, Rejection, Write
 from corfu.types import Address, Epoch, Position
-from tests.unit.corfu.client_world import DROP, Drop, FakeCluster, records_written, run
+from tests.unit.corfu.client_world import (
+    DROP,
+    Drop,
+    FakeCluster,
+    begin_pipelining,
+    records_written,
+    run,
+)
 
 pytestmark = pytest.mark.usefixtures("each_way")
 
@@ -136,13 +143,14 @@ def test_drain_waits_until_appends_have_their_outcome() -> None:
 
 def test_drain_lets_full_entries_leave_while_the_program_goes_on_submitting() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
+        await begin_pipelining(cluster, log)
         submitted = []
         for _ in range(100):
             submitted.append(log.submit(bytes(400)))
             await log.drain()
         # Tokens were requested although the program has awaited none of the records.
         counts = [asked.count for _, asked in cluster.asked if isinstance(asked, GetToken)]
-        assert sum(counts) > 20
+        assert sum(counts) > 2 * 20
         assert [await each for each in submitted] == sorted([await each for each in submitted])
 
     run(test, entry_bytes_target=1024)
