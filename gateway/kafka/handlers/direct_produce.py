@@ -74,8 +74,9 @@ class DirectProduceHandler:
                 request = await self._handover
             finally:
                 self._handover = None
-            self._respond(request, await self._broker.writer.finish_batch(request.sent))
-            self._queues.end_direct(request.key)
+            result = await self._broker.writer.finish_batch(request.sent)
+            self._respond(request, result)
+            self._queues.end_direct(request.key, result)
 
     def start(self, connection: DirectConnection, buffer: memoryview, size: int) -> bool:
         """Start the request in the first `size` bytes of a buffer, or return False."""
@@ -118,7 +119,7 @@ class DirectProduceHandler:
             # No other request runs before the state has the batch, so nobody can miss it.
             self._respond(request, request.sent.base_offset)
             self._broker.writer.apply_accepted(request.sent)
-            self._queues.end_direct(request.key)
+            self._queues.end_direct(request.key, request.sent.base_offset)
         except Exception as error:  # noqa: BLE001 - `run` raises it, which stops the gateway
             handover.set_exception(error)
 

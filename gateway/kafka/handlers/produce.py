@@ -3,7 +3,8 @@
 Each partition has at most one entry in flight, and the batches that arrive meanwhile share the next
 entry. A partition's batches therefore reach the log in arrival order, and each is validated against
 all earlier ones, so native readers never see a duplicate. While the units write an entry, the
-gateway answers the previous one, and receives and validates later requests.
+gateway answers the previous one, and receives and validates later requests. If a batch cannot be
+written, those behind it fail too, so that they do not precede its retry.
 
 Validation is charged to the connection's budget, and may take many turns of the event loop. The
 connection's later requests wait until it has ended.
@@ -101,6 +102,9 @@ CHECKED_BYTES_PER_US = 3072
 """Estimated speed of copying and validating an uncompressed batch on the fast path."""
 
 
+_WRITE_FAILURES = (Code.NOT_LEADER_OR_FOLLOWER, Code.REQUEST_TIMED_OUT, Code.KAFKA_STORAGE_ERROR)
+"""The results of an append after which producers send the batch again."""
+
 _ZSTD_SINCE = 7
 """The Produce version that introduced zstd."""
 
@@ -196,8 +200,10 @@ class ProduceHandler:
         assert key not in self._queues
         self._queues[key] = deque()
 
-    def end_direct(self, key: PartitionKey) -> None:
+    def end_direct(self, key: PartitionKey, result: int | Code) -> None:
         """Allow the partition's next entry, because that of `begin_direct` has its result."""
+        if isinstance(result, Code):
+            self._fail_behind(key, result)
         self._release([key])
         if self._ready:
             self._wake()
@@ -442,7 +448,19 @@ class ProduceHandler:
                     deferred.append((each, result))
                 else:
                     answer(each.complete, result)
+                if isinstance(result, Code):
+                    self._fail_behind((each.label.generation, each.label.partition), result)
         return deferred
+
+    def _fail_behind(self, key: PartitionKey, code: Code) -> None:
+        """After a failed write, fail the partition's queued batches too.
+
+        A producer without idempotence has no sequence numbers that would refuse them.
+        """
+        if code in _WRITE_FAILURES:
+            for each in self._split_runs(key):
+                each.complete(code)
+            self._queues[key].clear()
 
     def _should_coalesce(self) -> bool:
         """Return True if the gateway is busy, and the ready partitions would not fill an entry."""
@@ -466,6 +484,8 @@ class ProduceHandler:
         def complete(batch: QueuedBatch, result: int | Code) -> None:
             batch.complete(result)
             key = batch.label.generation, batch.label.partition
+            if isinstance(result, Code):
+                self._fail_behind(key, result)
             left[key] -= 1
             if not left[key]:
                 self._release([key])
@@ -544,9 +564,7 @@ class ProduceHandler:
             )
         except UnavailableError:
             for key in keys:
-                for each in self._split_runs(key):
-                    each.complete(Code.NOT_LEADER_OR_FOLLOWER)
-                self._queues[key].clear()
+                self._fail_behind(key, Code.NOT_LEADER_OR_FOLLOWER)
         for each in waiting:
             each.is_caught_up = True
 

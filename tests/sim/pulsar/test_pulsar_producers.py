@@ -294,7 +294,7 @@ async def test_deletion_with_the_archive_removes_the_records_of_managed_topics_o
 @gateway_test()
 async def test_state_range_stays_short_in_a_busy_log_and_ends_when_idle(gateway):
     await deduplicate(gateway)
-    gateway.host._defaults = PulsarTopicSettings(maintenance_s=0.5, state_offsets_max=10)
+    gateway.host.defaults = PulsarTopicSettings(maintenance_s=0.5, state_offsets_max=10)
     await gateway.restart()
     idle, busy = await Producer.create(gateway, "idle"), await Producer.create(gateway)
     first, _ = await idle.send(3)

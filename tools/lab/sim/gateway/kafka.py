@@ -36,6 +36,7 @@ from corfu.gateway.kafka.state.commands import (
 from corfu.gateway.kafka.state.errors import Code
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.gateway.kafka.state.partitions import ALL_PRODUCERS
+from corfu.stream_records import StreamRecord
 from corfu.tools.lab.history.operations import FinalLog
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
 from corfu.tools.lab.sim.clients.groups import LEASE_SHARE
@@ -56,7 +57,7 @@ RULES = {
     "claim": "a slot's fence never decreases, and no write takes effect after a newer claim",
     "one-offset": "an offset always refers to the same record, at every gateway",
     "once": "a record has one offset, however often it was sent",
-    "order": "each partition has a producer's records in the order in which they were sent",
+    "order": "consumers and native readers get a producer's records of a partition in their order",
     "dense": "a fetch skips no record",
     "trim-limit": "no trim or retention makes offsets jump or prevents the copy of a transaction",
     "config": "a topic's config is never older than the last acknowledged change",
@@ -116,7 +117,7 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
         self._clients: list[Client] = []
         self._tasks: list[asyncio.Task[None]] = []
         self._fetched: list[bytes] = []
-        self._scanned: list[bytes] = []
+        self._scanned: list[StreamRecord] = []
 
     async def begin(self) -> None:
         """Start the gateways, create the topic, and start the clients."""
@@ -175,7 +176,7 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
             self._fetched += await retry(partial(_read_partition, client, partition))
         async with await self._world.client()[0].open() as log:
             records = log.scan(streams=[TOPIC], on_lost="skip")
-            self._scanned = [record.data or b"" async for record in records]
+            self._scanned = [record async for record in records]
             if self._counting is not None:
                 await self._counting.finish(client, log)
         await self._stop_all()
@@ -183,7 +184,7 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
     def check(self, final: FinalLog) -> None:
         """Compare the final reads with the responses that clients got, or raise RuleBroken."""
         world, observed = self._world, self.observed
-        fetched, scanned = Counter(self._fetched), Counter(self._scanned)
+        fetched, scanned = Counter(self._fetched), Counter(e.data or b"" for e in self._scanned)
         if observed.has_jumped:
             world.count("offsets jump")
         # Only the lease hides a fenced batch from native readers, and it needs accurate clocks.
@@ -206,6 +207,8 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
         observed.expect(not missed, f"native: only Kafka consumers get {missed[:3]}")
         if leases_held:
             observed.expect(not extra, f"native: native readers get extra records {extra[:3]}")
+            for key in KEYS:
+                _check_order(observed, [e.data or b"" for e in self._scanned if e.key == key])
 
     def client(self, name: str) -> Client:
         """Return a new Kafka client."""
@@ -353,11 +356,14 @@ async def _read_partition(client: Client, partition: int) -> list[bytes]:
     while offset < end:
         fetched, offset = await client.fetch(partition, offset)
         names += fetched
+    _check_order(client.observed, names)
+    return names
+
+
+def _check_order(observed: Observations, names: list[bytes]) -> None:
+    """Check the order of each producer in the records of one partition."""
     last: dict[bytes, int] = {}
     for name in names:
         producer, number = name.split(b"-")
-        client.observed.expect(
-            int(number) > last.get(producer, -1), f"order: {name!r} is out of order"
-        )
+        observed.expect(int(number) > last.get(producer, -1), f"order: {name!r} is out of order")
         last[producer] = int(number)
-    return names

@@ -183,7 +183,8 @@ class SimProducer(PulsarClient):
         created = await self._request(
             connection, Command.PRODUCER, topic=self.topic, producer_id=1, producer_name=self.name
         )
-        if created.last_sequence_id < len(self.confirmed) - 1:
+        deduplicates = self._hosts[0].defaults.deduplication
+        if deduplicates and created.last_sequence_id < len(self.confirmed) - 1:
             raise RuleBroken(
                 f"sequence: {self.name} has {len(self.confirmed)} receipts, but its last sequence "
                 f"id is {created.last_sequence_id}"

@@ -42,7 +42,7 @@ class PulsarHost(GatewayMachine):
         super().__init__(world, name)
         self.url = f"pulsar://{name}:6650"
         self.service: PulsarService | None = None
-        self._defaults = defaults
+        self.defaults = defaults
         self._connections: PulsarConnections | None = None
 
     @property
@@ -79,7 +79,7 @@ class PulsarHost(GatewayMachine):
         async def open_service() -> PulsarService:
             # Only an offset whose value no client has seen can be lost in these runs.
             return await PulsarService.open(
-                log, GatewayUrls(self.url), member, self._defaults, "skip"
+                log, GatewayUrls(self.url), member, self.defaults, "skip"
             )
 
         self.service = await retry_until_available(log, open_service)
