@@ -28,6 +28,12 @@ _PERIOD_S, _PERIODS = 30.0, 10
 _FILLED_S = 0.25
 """In the ranking, a filled offset counts as held for this long: the readers' default wait."""
 
+_ABANDONED_S = 0.1
+"""With several chains, a client takes surplus tokens and fills them at once. The junk of such a
+grant counts only if it was seen empty for this long."""
+
+_ABANDONED_MAX = 4096
+
 _CLIENTS_MAX, _LISTED_MAX, _NAMES_MAX = 256, 10, 16_384
 _STREAMS_MAX, _OFFSETS_MAX, _TEXT_MAX = 4, 16, 64
 
@@ -77,6 +83,8 @@ class SlowClients:
         self._names: OrderedDict[Incarnation, ProcessName] = OrderedDict()
         self._held: dict[int, list[tuple[Offset, Incarnation]]] = {}
         """For each chain, the first held offset of each grant in the latest sample."""
+        self._abandoned: OrderedDict[tuple[int, Offset], None] = OrderedDict()
+        """The chain and start of the latest grants that were empty for `_ABANDONED_S`."""
 
     def on_report(self, message: ReportClient, sender: Address, now: float) -> None:
         """Record a client's process, and its stall if it reports one."""
@@ -110,6 +118,10 @@ class SlowClients:
                 period.held_s += max(0.0, at - max(granted_at, client.counted_until))
                 period.longest_s = max(period.longest_s, at - granted_at)
                 client.counted_until = max(client.counted_until, at)
+                if at - granted_at >= _ABANDONED_S:
+                    self._abandoned[chain, start] = None
+        while len(self._abandoned) > _ABANDONED_MAX:
+            self._abandoned.popitem(last=False)
         return bool(held)
 
     def record_junk(self, junk: Iterable[Range], chain: int, chains: int, now: float) -> None:
@@ -118,6 +130,9 @@ class SlowClients:
         for at, stop in islice(junk, _GRANTS_MAX):
             for grant in self._open_tokens(at, min(left, stop - at)):
                 left -= 1
+                may_be_surplus = 1 < chains <= grant[1] - grant[0]
+                if may_be_surplus and (chain, grant[0]) not in self._abandoned:
+                    continue
                 start, end = max(at, grant[0]), min(stop, grant[1])
                 if count := len(range(start + (chain - start) % chains, end, chains)):
                     self._holder(grant, now).current(now).filled += count

@@ -35,9 +35,17 @@ def test_fresh_and_skipped_offsets_belong_to_no_client():
 
 def test_junk_counts_only_in_its_chain_and_expires():
     slow = with_grants((0, 1, 1, 0.0), (1, 2, 2, 0.0), (2, 7, 1, 0.0))
+    slow.record_empty(0, [2], 0.5)
     slow.record_junk([Range(0, 5)], 0, 2, 1.0)
-    assert (figures(slow, 299), slow.count(299)) == ([(1, 0, 0, 3)], 1)
+    assert (figures(slow, 299), slow.count(299)) == ([(1, 500, 500, 3)], 1)
     assert (figures(slow, 301), slow.count(301)) == ([], 0)
+
+
+def test_surplus_tokens_that_their_client_fills_do_not_count():
+    slow = with_grants((0, 8, 1, 0.0), (8, 16, 2, 0.0))
+    slow.record_empty(1, [9], 0.03)
+    slow.record_junk([Range(1, 16)], 1, 2, 1.0)
+    assert figures(slow, 1) == [(2, 30, 30, 0)]
 
 
 def test_table_and_reply_are_bounded():
