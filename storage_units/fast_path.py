@@ -22,6 +22,7 @@ from .handlers.context import UnitContext
 from .handlers.notices import NoticeHandler
 from .handlers.reads import FilteredReadHandler, ReadHandler
 from .handlers.selection import FastSelector
+from .storage.index_file import JunkRun
 
 if TYPE_CHECKING:
     from corfu.fastpath._native import DiskThread, FastPathHandler, Unit
@@ -120,13 +121,16 @@ class UnitFastPath:
         """Apply the fast path's changes to the Python state. Call before each Python handler."""
         unit_state, store = self._context.unit_state, self._context.store
         self._configured = False
-        window_end, fresh, blocks = self._unit.take_changes()
+        window_end, fresh, blocks, junk = self._unit.take_changes()
         unit_state.window_end = max(unit_state.window_end, Offset(window_end))
         if fresh is not None:
             low, high = fresh
             store.fresh.append(Range(Offset(low), Offset(high + 1)))
         for serial, block in blocks:
             store.files.put_block(serial, block)
+        for commit, serial, run in junk:
+            store.other_commit = commit
+            store.files.put_run(serial, JunkRun(*run))
 
     def _open_for_reads(self, serial: int) -> None:
         """Let the fast path serve the following Reads of a journal file."""

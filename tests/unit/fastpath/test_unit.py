@@ -103,6 +103,19 @@ def test_only_waiting_and_awaited_entries_reach_python(fast_path):
     assert declined == [1, 0, 0, 1, 0]
 
 
+def test_short_fill_never_reaches_python_and_wakes_a_read(fast_path):
+    pair = Pair(fast_path, parallel=True, chains=2)
+    pair.step("park", 0)
+    pair.give(3, ReadFiltered(request(), 1, 0, 8, 1 << 20, 99, 0, 1, (1,)), CLIENT)
+    before = _taken(pair)
+    pair.step("fill", 0, 64)
+    _settle(pair)
+    assert _taken(pair) == [(taken + 1, left) for taken, left in before]
+    unit = pair.units[3][1].bench.unit
+    assert (len(unit._reads.parked), len(unit._filtered.parked)) == (0, 0)
+    pair.run(())
+
+
 def test_fan_out_write_never_reaches_python(fast_path: ModuleType) -> None:
     pair = Pair(fast_path, parallel=True, chains=1)
     before = _taken(pair)

@@ -90,6 +90,7 @@ class Process:
             store.memory.uncommitted_bytes,
             store.unit_state,
             store.awaited,
+            store.other_commit,
             store.files._unindexed,
             store.journal.commits_needed,
         )

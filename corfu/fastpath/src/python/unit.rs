@@ -26,11 +26,11 @@ use crate::unit::disk_thread::{Batch, write_all_at};
 use crate::unit::handler::{self, BeginCommit, CommitProgress, JournalFile, Settings};
 use crate::unit::recent_streams::Filter;
 use crate::unit::selection::{self, Limits};
-use crate::unit::store::Store;
+use crate::unit::store::{Store, StoredJunk};
 
-/// The window end, the newly readable offsets as (lowest, highest), and the pairs of journal file
-/// and index block that were written.
-type Done = (u64, Option<(u64, u64)>, Vec<(u64, u64)>);
+/// The window end, the newly readable offsets as (lowest, highest), the pairs of journal file and
+/// index block that were written, and the junk records.
+type Done = (u64, Option<(u64, u64)>, Vec<(u64, u64)>, Vec<StoredJunk>);
 
 /// The fields read from `UnitSettings`.
 #[derive(FromPyObject)]
@@ -249,7 +249,7 @@ impl Unit {
         self.0.with(|unit| {
             let fresh = unit.store.fresh.take();
             let blocks = std::mem::take(&mut unit.store.blocks).into_iter().collect();
-            (unit.window_end, fresh, blocks)
+            (unit.window_end, fresh, blocks, std::mem::take(&mut unit.store.junk))
         })
     }
 }

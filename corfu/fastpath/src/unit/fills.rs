@@ -1,22 +1,30 @@
-//! Fills of ranges in which every offset already holds an entry: the common case of
+//! Fills that list stored entries, or store a little junk: the common cases of
 //! `storage_units/handlers/fills.py`.
 //!
-//! Python handles any range with an offset that is empty, junk, damaged, tentative or lost.
+//! Python handles long runs of junk, missing entries, and damaged, tentative or lost offsets.
 
 use std::net::SocketAddr;
+use std::ops::Range;
 
 use crate::link::data_messages::{FILL_LIST, FILLED, OFFSET_MAX, pack_address, take_address};
 use crate::link::frame::{Fields, Head};
 use crate::link::handler::Message;
 use crate::link::outbox::Outbox;
-use crate::unit::index::{DATA, OffsetIndex, STATE_MASK};
+use crate::unit::index::{DATA, JUNK, OffsetIndex, STATE_MASK};
 use crate::unit::recent::EntryCache;
 
 /// Maximum number of entries in one list.
-const HELD_MAX: u64 = 1024;
+const HELD_MAX: usize = 1024;
+
+/// Maximum number of junk offsets in one list. Python schedules the others: rule
+/// `bulk-work-yields`.
+const JUNK_OFFSETS_MAX: usize = 256;
 
 /// Size of a list's fixed fields: its end, and its counts of junk runs and of entries.
 const LIST_BYTES: usize = 12;
+
+/// Size of one listed run of junk: its start and end.
+const RUN_BYTES: usize = 16;
 
 /// Size of one listed entry: offset, state, id and digest.
 const HELD_BYTES: usize = 33;
@@ -28,7 +36,43 @@ pub struct FillList {
     pub client: SocketAddr,
     /// The end of the listed range, which may be lower than the requested end.
     pub end: u64,
+    /// The runs in which this unit has yet to store junk.
+    pub empty: Vec<Range<u64>>,
     list: Vec<u8>,
+}
+
+/// The junk of a list, as runs of the chain's offsets. Each run ends right after its last offset.
+struct JunkOffsets {
+    step: u64,
+    count: usize,
+    all: Vec<Range<u64>>,
+    empty: Vec<Range<u64>>,
+}
+
+impl JunkOffsets {
+    fn new(step: u64) -> Self {
+        Self { step, count: 0, all: Vec::new(), empty: Vec::new() }
+    }
+
+    /// Adds an offset above all earlier ones. Returns None if it is neither junk nor EMPTY, or
+    /// there are too many.
+    fn add(&mut self, index: &OffsetIndex, offset: u64) -> Option<()> {
+        match index.get(offset) & STATE_MASK {
+            0 => extend_runs(&mut self.empty, offset, self.step),
+            JUNK => (),
+            _ => return None,
+        }
+        extend_runs(&mut self.all, offset, self.step);
+        self.count += 1;
+        (self.count <= JUNK_OFFSETS_MAX).then_some(())
+    }
+}
+
+fn extend_runs(runs: &mut Vec<Range<u64>>, offset: u64, step: u64) {
+    match runs.last_mut() {
+        Some(last) if last.end - 1 + step == offset => last.end = offset + 1,
+        _ => runs.push(offset..offset + 1),
+    }
 }
 
 /// Decodes an unconditional `Fill` and returns the end of its range. Returns None for any other.
@@ -40,42 +84,55 @@ pub fn read_fill(message: &Message<'_>) -> Option<u64> {
 }
 
 impl FillList {
-    /// Lists every `step`-th offset in `[start, end)`, up to the size limit. Returns None if one of
-    /// them holds no entry or the entry's name is not cached.
-    pub fn of_held(
+    /// Decides the value of every `step`-th offset in `[start, end)`, up to the size limit, as
+    /// `plan_at_head` does. Returns None if one of the offsets needs Python.
+    pub fn plan(
         index: &OffsetIndex,
         memory: &EntryCache,
-        (start, end, step): (u64, u64, u64),
+        (start, mut end, step): (u64, u64, u64),
         offsets_max: u64,
         client: SocketAddr,
     ) -> Option<Self> {
-        let count = end.saturating_sub(start).div_ceil(step).min(HELD_MAX).min(offsets_max);
-        let reached = start + count * step;
-        let end = end.min(reached);
-        let mut list = Vec::with_capacity(LIST_BYTES + count as usize * HELD_BYTES);
-        list.extend_from_slice(&end.to_be_bytes());
-        list.extend_from_slice(&(count as u32).to_be_bytes());
-        for offset in (start..reached).step_by(step as usize) {
-            list.extend_from_slice(&offset.to_be_bytes());
-            list.extend_from_slice(&held(index, memory, offset)?);
+        let (mut junk, mut rows) = (JunkOffsets::new(step), Vec::new());
+        for (examined, offset) in (0..).zip((start..end).step_by(step as usize)) {
+            if examined == offsets_max || rows.len() == HELD_MAX * HELD_BYTES {
+                end = offset;
+                break;
+            }
+            if let Some(row) = held(index, memory, offset) {
+                rows.extend_from_slice(&offset.to_be_bytes());
+                rows.extend_from_slice(&row);
+            } else {
+                junk.add(index, offset)?;
+            }
         }
-        Some(Self { client, end, list })
+        let mut list = Vec::with_capacity(LIST_BYTES + junk.all.len() * RUN_BYTES + rows.len());
+        list.extend_from_slice(&end.to_be_bytes());
+        list.extend_from_slice(&(junk.all.len() as u16).to_be_bytes());
+        list.extend_from_slice(&((rows.len() / HELD_BYTES) as u16).to_be_bytes());
+        for run in &junk.all {
+            list.extend_from_slice(&run.start.to_be_bytes());
+            list.extend_from_slice(&run.end.to_be_bytes());
+        }
+        list.extend_from_slice(&rows);
+        Some(Self { client, end, empty: junk.empty, list })
     }
 
-    /// Decodes a list. Returns None unless `here` accepts all its offsets and this unit stores
-    /// exactly the listed entries.
-    pub fn read_same(
+    /// Decodes a list. Returns None unless `here` accepts all its offsets, this unit stores exactly
+    /// the listed entries, and the listed junk is stored or EMPTY.
+    pub fn compare(
         index: &OffsetIndex,
         memory: &EntryCache,
         message: &Message<'_>,
+        step: u64,
         here: impl Fn(u64) -> bool,
     ) -> Option<Self> {
         let (client, list) = take_address(message.body)?;
-        let (front, rows) = list.split_at_checked(LIST_BYTES)?;
+        let (front, rest) = list.split_at_checked(LIST_BYTES)?;
         let mut front = Fields(front);
-        // This reads both 16-bit counts as one number, so any junk run exceeds `HELD_MAX`.
-        let (end, count) = (front.u64(), u64::from(front.u32()));
-        let whole = rows.len() as u64 == count * HELD_BYTES as u64;
+        let (end, run_count, count) = (front.u64(), front.u16(), usize::from(front.u16()));
+        let (runs, rows) = rest.split_at_checked(usize::from(run_count) * RUN_BYTES)?;
+        let whole = rows.len() == count * HELD_BYTES;
         if count > HELD_MAX || !whole || message.head.offset >= end || end > OFFSET_MAX {
             return None;
         }
@@ -89,7 +146,16 @@ impl FillList {
             }
             least = offset + 1;
         }
-        Some(Self { client, end, list: list.to_vec() })
+        let (mut junk, mut least) = (JunkOffsets::new(step), message.head.offset);
+        for mut run in runs.chunks_exact(RUN_BYTES).map(Fields) {
+            let run = run.u64()..run.u64();
+            if run.is_empty() || run.start < least || run.end > end || !here(run.start) {
+                return None;
+            }
+            least = run.end;
+            run.step_by(step as usize).try_for_each(|offset| junk.add(index, offset))?;
+        }
+        Some(Self { client, end, empty: junk.empty, list: list.to_vec() })
     }
 
     /// Returns true if the list may be sent now. A long reply requires a proven address.
@@ -127,7 +193,7 @@ fn held(index: &OffsetIndex, memory: &EntryCache, offset: u64) -> Option<[u8; HE
 mod tests {
     use super::*;
     use crate::link::frame;
-    use crate::unit::index::{JUNK, Place, pack_cell};
+    use crate::unit::index::{Place, TENTATIVE, pack_cell};
     use crate::unit::recent::EntryName;
 
     fn unit(count: u64) -> (OffsetIndex, EntryCache) {
@@ -158,13 +224,13 @@ mod tests {
 
     fn read(unit: &(OffsetIndex, EntryCache), (head, body): &(Head, Vec<u8>)) -> Option<FillList> {
         let message = Message::new(head, body, client());
-        FillList::read_same(&unit.0, &unit.1, &message, |offset| offset % 3 == 1)
+        FillList::compare(&unit.0, &unit.1, &message, 3, |offset| offset % 3 == 1)
     }
 
     #[test]
     fn list_of_stored_entries_matches_at_the_next_unit() {
         let unit = unit(40);
-        let list = FillList::of_held(&unit.0, &unit.1, (4, 39, 3), 100, client()).unwrap();
+        let list = FillList::plan(&unit.0, &unit.1, (4, 39, 3), 100, client()).unwrap();
         let sent = sent(&list, 4);
         assert_eq!((sent.0.kind, list.end), (FILL_LIST, 39));
         assert_eq!(read(&unit, &sent), Some(list));
@@ -177,21 +243,29 @@ mod tests {
     fn list_ends_at_its_size_limit() {
         let unit = unit(4000);
         let end = |offsets_max| {
-            FillList::of_held(&unit.0, &unit.1, (1, 3999, 3), offsets_max, client()).unwrap().end
+            FillList::plan(&unit.0, &unit.1, (1, 3999, 3), offsets_max, client()).unwrap().end
         };
         assert_eq!((end(10), end(9999)), (31, 1 + 3 * 1024));
     }
 
     #[test]
-    fn list_is_declined_unless_every_offset_holds_data() {
+    fn list_is_declined_at_a_tentative_entry_or_much_junk() {
         let mut unit = unit(40);
-        let list = |unit: &(OffsetIndex, EntryCache)| {
-            FillList::of_held(&unit.0, &unit.1, (1, 40, 3), 100, client())
+        let list = |unit: &(OffsetIndex, EntryCache), end| {
+            FillList::plan(&unit.0, &unit.1, (1, end, 3), 9999, client())
         };
-        let sent = sent(&list(&unit).unwrap(), 0);
-        for cell in [0, pack_cell(JUNK, Place { serial: 1, position: 512, length: 64 })] {
-            unit.0.set(7, cell);
-            assert_eq!((list(&unit), read(&unit, &sent)), (None, None));
-        }
+        assert_eq!(list(&unit, 4000), None);
+        let sent = sent(&list(&unit, 40).unwrap(), 0);
+        unit.0.set(7, pack_cell(TENTATIVE, Place { serial: 1, position: 512, length: 64 }));
+        assert_eq!((list(&unit, 40), read(&unit, &sent)), (None, None));
+    }
+
+    #[test]
+    fn only_empty_offsets_need_junk() {
+        let mut unit = unit(5);
+        unit.0.set(13, pack_cell(JUNK, Place { serial: 1, position: 512, length: 64 }));
+        let list = FillList::plan(&unit.0, &unit.1, (1, 21, 3), 100, client()).unwrap();
+        assert_eq!(list.empty, [7..11, 16..20]);
+        assert_eq!(read(&unit, &sent(&list, 0)), Some(list));
     }
 }

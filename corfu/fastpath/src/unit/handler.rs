@@ -4,6 +4,7 @@
 use std::collections::{BTreeSet, VecDeque};
 use std::io;
 use std::net::SocketAddr;
+use std::ops::Range;
 
 use crate::entry::ENTRY_BYTES_MAX;
 use crate::entry_ids::{predecessor_distance, predecessor_of};
@@ -540,7 +541,7 @@ impl Unit {
         Some(())
     }
 
-    /// Handles a `Fill` at the head: lists the stored entries for the next unit.
+    /// Handles a `Fill` at the head: stores junk, and lists the values for the next unit.
     fn fill(
         &mut self,
         chain_position: &ChainPosition,
@@ -558,16 +559,17 @@ impl Unit {
         let range = (chain_position.first(start), end, chain_position.step);
         let (most, client) = (self.settings.fill_offsets_max, message.sender);
         let list = self.store.index.with(|index| {
-            self.store.memory.with(|memory| FillList::of_held(index, memory, range, most, client))
+            self.store.memory.with(|memory| FillList::plan(index, memory, range, most, client))
         })?;
         if !list.may_send(chain_position.next, now, out) {
             return None;
         }
+        self.put_junk(chain_position, &list.empty)?;
         self.send_when_durable(chain_position, Outgoing::List(*message.head, list), out);
         Some(())
     }
 
-    /// Handles a `FillList` that matches the entries stored here.
+    /// Handles a `FillList` whose entries are stored here.
     fn fill_list(
         &mut self,
         chain_position: &ChainPosition,
@@ -585,14 +587,32 @@ impl Unit {
         }
         let list = self.store.index.with(|index| {
             let in_chain = |offset| chain_position.holds(offset);
-            self.store.memory.with(|memory| FillList::read_same(index, memory, message, in_chain))
+            let step = chain_position.step;
+            self.store
+                .memory
+                .with(|memory| FillList::compare(index, memory, message, step, in_chain))
         })?;
         let window_end = self.advanced_window_end(list.end);
         if list.end > window_end || !list.may_send(chain_position.next, now, out) {
             return None;
         }
+        self.put_junk(chain_position, &list.empty)?;
         self.window_end = window_end;
         self.send_when_durable(chain_position, Outgoing::List(*message.head, list), out);
+        Some(())
+    }
+
+    /// Stores junk in all of these runs of EMPTY offsets, or in none.
+    fn put_junk(&mut self, chain_position: &ChainPosition, runs: &[Range<u64>]) -> Option<()> {
+        let is_awaited = runs.iter().any(|run| self.awaited.range(run.clone()).next().is_some());
+        if is_awaited || !runs.is_empty() && !self.store.has_junk_room(runs.len()) {
+            return None;
+        }
+        for run in runs {
+            let commit = self.store.put_junk(run, chain_position.step, chain_position.epoch);
+            self.chain_position =
+                Some(ChainPosition { other_commit: commit as i64, ..*chain_position });
+        }
         Some(())
     }
 

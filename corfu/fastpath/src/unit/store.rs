@@ -4,19 +4,21 @@
 //! Memory runs ahead of the disk: a stored entry is durable only after a later commit.
 
 use std::collections::BTreeSet;
+use std::ops::Range;
 
 use bytes::Bytes;
 
 use crate::link::gather::Piece;
 use crate::partial::reducer::EntryReducer;
 use crate::shared::Shared;
-use crate::unit::index::{DATA, OffsetIndex, Place, STATE_MASK, TENTATIVE, pack_cell};
+use crate::unit::index::{DATA, JUNK, OffsetIndex, Place, STATE_MASK, TENTATIVE, pack_cell};
 use crate::unit::recent::{EntryCache, EntryName, StoredEntry};
 use crate::unit::recent_streams::RecentStreams;
 use crate::unit::tail::{self, JournalTail, Record, record_bytes};
 use crate::unit::tentative::{ConfirmTo, TentativeEntries, TentativeEntry};
 
 const KIND_DATA: u8 = 1;
+const KIND_JUNK: u8 = 2;
 const KIND_CONFIRMED: u8 = 10;
 const FLAG_TENTATIVE: u8 = 1;
 
@@ -31,6 +33,9 @@ pub struct Unconfirmed {
     /// True if the entry came from its client rather than from the upstream unit.
     pub offered: bool,
 }
+
+/// A junk record: its commit and journal file, and the start, end, step and cell of its offsets.
+pub type StoredJunk = (u64, u64, (u64, u64, u64, u64));
 
 /// The unit's shared state, and the changes to it that Python has not collected yet.
 pub struct Store {
@@ -50,6 +55,8 @@ pub struct Store {
     pub fresh: Option<(u64, u64)>,
     /// The pairs of journal file and index block for which records were written.
     pub blocks: BTreeSet<(u64, u64)>,
+    /// The junk records that were written.
+    pub junk: Vec<StoredJunk>,
 }
 
 impl Store {
@@ -71,6 +78,7 @@ impl Store {
             reducer,
             fresh: None,
             blocks: BTreeSet::new(),
+            junk: Vec::new(),
         }
     }
 
@@ -89,6 +97,29 @@ impl Store {
     pub fn has_room(&self, body_bytes: usize) -> bool {
         let confirmed = CONFIRMED_RUNS_MAX as u64 * record_bytes(0);
         self.tail.with(|tail| tail.fits(record_bytes(body_bytes) + confirmed))
+    }
+
+    /// Returns true if it has room for this many junk records, and the confirmation records.
+    pub fn has_junk_room(&self, count: usize) -> bool {
+        self.tail.with(|tail| tail.fits((count + CONFIRMED_RUNS_MAX) as u64 * record_bytes(0)))
+    }
+
+    /// Stores junk at every `step`-th offset of an EMPTY run, and returns its commit number.
+    pub fn put_junk(&mut self, run: &Range<u64>, step: u64, epoch: u64) -> u64 {
+        let record = run_record(KIND_JUNK, run, step, epoch);
+        let (serial, position, commit) =
+            self.tail.with(|tail| (tail.serial, tail.put(&record, false), tail.commits_begun));
+        let cell = pack_cell(JUNK, Place { serial, position, length: record_bytes(0) });
+        self.index.with(|index| {
+            for offset in run.clone().step_by(step as usize) {
+                index.set(offset, cell);
+            }
+        });
+        self.junk.push((commit, serial, (run.start, run.end, step, cell)));
+        self.mark_fresh(run.start);
+        self.mark_fresh(run.end - 1);
+        self.record_confirmed(epoch);
+        commit
     }
 
     /// Stores an entry at an empty offset, and returns its commit number. While an entry is
@@ -161,18 +192,7 @@ impl Store {
                 }
                 table.flushed_commit = commit;
                 for (start, end, step) in table.take_confirmed(CONFIRMED_RUNS_MAX) {
-                    let mut run = [0; 16];
-                    run[..8].copy_from_slice(&end.to_le_bytes());
-                    run[8..].copy_from_slice(&step.to_le_bytes());
-                    let record = Record {
-                        kind: KIND_CONFIRMED,
-                        flags: 0,
-                        offset: start,
-                        epoch,
-                        entry_id: run,
-                        body: Piece::default(),
-                        body_digest: tail::body_digest(&[]),
-                    };
+                    let record = run_record(KIND_CONFIRMED, &(start..end), step, epoch);
                     tail.put(&record, false);
                 }
             });
@@ -182,6 +202,22 @@ impl Store {
     fn mark_fresh(&mut self, offset: u64) {
         let (low, high) = self.fresh.unwrap_or((offset, offset));
         self.fresh = Some((low.min(offset), high.max(offset)));
+    }
+}
+
+/// Returns a record that applies to every `step`-th offset of a run.
+fn run_record(kind: u8, run: &Range<u64>, step: u64, epoch: u64) -> Record<'static> {
+    let mut end_and_step = [0; 16];
+    end_and_step[..8].copy_from_slice(&run.end.to_le_bytes());
+    end_and_step[8..].copy_from_slice(&step.to_le_bytes());
+    Record {
+        kind,
+        flags: 0,
+        offset: run.start,
+        epoch,
+        entry_id: end_and_step,
+        body: Piece::default(),
+        body_digest: tail::body_digest(&[]),
     }
 }
 
