@@ -92,6 +92,7 @@ from .handlers.copies import EntryCopier
 from .handlers.empty_offsets import find_empty
 from .handlers.fills import FillHandler
 from .handlers.full_chain import FullChainReporter
+from .handlers.head_decisions import HeadDecider
 from .handlers.last_match import read_last
 from .handlers.layouts import send_layout
 from .handlers.loads import ReadCached, RecordLoader
@@ -184,7 +185,8 @@ class StorageUnit:
         )
         self._waits = PredecessorWaits(context, timers)
         self._writes = WriteHandler(context, self._notices, self._waits)
-        self._fills = FillHandler(context, self._copier, self._notices)
+        self._fills = FillHandler(context, self._copier, self._notices, self._waits)
+        self._decider = HeadDecider(store)
         self._reads = ReadHandler(context, parts.ParkedReads(), timers)
         self._tokens = TokenQuerier(context, self._copier.new_request, timers)
         self._filtered = FilteredReadHandler(context, parts.ParkedReads(), timers, self._tokens)
@@ -442,6 +444,8 @@ class StorageUnit:
 
     def _finish_event(self, effects: list[Effect], now: float) -> list[Effect]:
         """Finish an event: resume waiting requests, and put a `Persist` first if it appended."""
+        if self._decider.blockers:
+            self._decider.resume()
         if self._store.arrived:
             effects += self._waits.resume_ready(now)
         damage = self._store.damage
@@ -496,7 +500,7 @@ class StorageUnit:
         self._filtered.expire_below(OFFSET_MAX, now)
 
     def _on_install(self, now: float) -> None:
-        self._notices.on_install()
+        self._decider.on_install()
         self._successor_monitor.on_install(now)
         self._repairer.on_install()
         self._scrubber.on_install(now)
@@ -665,6 +669,7 @@ class StorageUnit:
             case Seal():
                 return self._control.seal(message, sender, now)
             case Install():
+                self._decider.require_pages()
                 return self._control.install(message, sender, now)
             case TrimTo():
                 return self._control.trim(message, sender)

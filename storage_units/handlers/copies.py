@@ -15,6 +15,7 @@ from corfu.messages import (
 )
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.storage.index import EntryName, entry_digest
+from corfu.storage_units.storage.predecessors import missing_predecessor
 from corfu.storage_units.storage.store import Store
 from corfu.types import Address, Digest, EntryId, Epoch, Incarnation, Offset, RequestId, State
 
@@ -179,6 +180,9 @@ class EntryCopier:
                 continue
             # Accept only the exact entry that the head named, with a matching digest.
             if entry.entry_id != wanted.entry_id or entry_digest(entry.entry) != wanted.digest:
+                continue
+            # Rule `stored-after-predecessor`. The reply is ascending, but may omit an entry.
+            if missing_predecessor(self._store, entry.offset, entry.entry_id) is not None:
                 continue
             if self._store_entry(copy, wanted, entry.entry):
                 del copy.wanted[entry.offset]

@@ -7,8 +7,10 @@ from functools import partial
 
 from corfu.core.effects import Effect, Send
 from corfu.core.scheduler import WorkKind
+from corfu.formats.entry_ids import predecessor_distance, predecessor_of
 from corfu.messages import Fill, Filled, FillList, NotWritten, Reason
 from corfu.storage_units.storage.index import EntryName
+from corfu.storage_units.storage.predecessors import missing_predecessor
 from corfu.storage_units.storage.state import ChainPosition
 from corfu.types import OFFSET_MAX, Address, Epoch, Offset, Range, RequestId, State
 
@@ -16,9 +18,13 @@ from .context import UnitContext
 from .copies import EntryCopier, WantedEntry
 from .fill_plan import FillListWork, FillPlan, compare_fill_list, is_valid_fill_list, plan_at_head
 from .notices import NoticeHandler
+from .predecessor_waits import PredecessorWaits
 
 _SHORT_OFFSETS_MAX = 16
 """A fill of up to this many offsets costs about as much as a write, and is handled on arrival."""
+
+_ASK_INTERVAL_S = 0.1
+"""The head is asked for a missing predecessor at most once in each such interval."""
 
 _JUNK_US = 1
 _HELD_US = 4
@@ -28,10 +34,20 @@ _HELD_US = 4
 class FillHandler:
     """Handles Fill and FillList: settles each offset with the head's value, or else with junk."""
 
-    def __init__(self, context: UnitContext, copies: EntryCopier, notices: NoticeHandler) -> None:
+    def __init__(
+        self,
+        context: UnitContext,
+        copies: EntryCopier,
+        notices: NoticeHandler,
+        waits: PredecessorWaits,
+    ) -> None:
         self._context = context
         self._copier = copies
         self._notices = notices
+        self._waits = waits
+        self._asked: set[Offset] = set()
+        """The predecessors requested in the interval that ends at `_asked_until`."""
+        self._asked_until = 0.0
         self._loading: set[RequestId] = set()
         """The requests that wait for the disk. Their retransmissions are ignored."""
 
@@ -136,8 +152,42 @@ class FillHandler:
             return context.refuse(message, Reason.CONFLICT, client)
         if work.unnamed:
             return self._load_first(message, work.unnamed, sender, client)
-        confirmed = self._notices.confirm(work.tentative)
+        predecessor = self._unlisted_predecessor(message, work)
+        if predecessor is not None:
+            resume = partial(self.submit, message, sender)
+            refusal = self._waits.add(message, client, predecessor, resume, now)
+            return refusal or self._ask_head(predecessor, position, message.epoch, now)
+        confirmed = self._notices.confirm(_confirmable(message, work))
         return [*confirmed, *self._apply(message, work, position, sender, now)]
+
+    def _unlisted_predecessor(self, message: FillList, work: FillListWork) -> Offset | None:
+        """Return an offset that needs a value before the list's entries can be copied or confirmed.
+
+        Rule `stored-after-predecessor`. The entries of one list are copied in ascending order.
+        """
+        if not (work.missing or work.tentative):
+            return None
+        listed = {held.offset for held in message.held if held.state is State.DATA}
+        new = {*work.tentative, *(held.offset for held in work.missing)}
+        for held in message.held:
+            if held.offset in new and predecessor_of(held.entry_id, held.offset) not in listed:
+                missing = missing_predecessor(self._context.store, held.offset, held.entry_id)
+                if missing is not None:
+                    return missing
+        return None
+
+    def _ask_head(
+        self, offset: Offset, position: ChainPosition, epoch: Epoch, now: float
+    ) -> list[Effect]:
+        """Ask the head to send a predecessor down the chain, because its client may be gone."""
+        if now >= self._asked_until:
+            self._asked, self._asked_until = set(), now + _ASK_INTERVAL_S
+        if offset in self._asked:
+            return []
+        self._asked.add(offset)
+        request = self._copier.new_request()
+        fill = Fill(request, epoch, offset, Offset(offset + 1), only_if_written=True)
+        return [Send(position.chain[0].address, fill, ordered=False)]
 
     def _apply(
         self,
@@ -216,6 +266,14 @@ class FillHandler:
         return context.loads.start_names(
             offsets, resume, headers_only=not context.loads.fits(offsets)
         )
+
+
+def _confirmable(message: FillList, work: FillListWork) -> list[Offset]:
+    """Return the tentative entries to confirm now. Successors wait until the copies are stored."""
+    if not work.missing:
+        return work.tentative
+    successors = {held.offset for held in message.held if predecessor_distance(held.entry_id)}
+    return [offset for offset in work.tentative if offset not in successors]
 
 
 def _is_short(message: Fill | FillList) -> bool:

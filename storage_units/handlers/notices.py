@@ -118,22 +118,6 @@ class NoticeHandler:
         self.early_notices.clear()
         self._context.store.tentative.end_waiting()
 
-    def on_install(self) -> None:
-        """Confirm the tentative entries of the chains that this unit heads in the new layout.
-
-        Rule `new-head-holds`: a head has no upstream unit, so its values are the chain's values. No
-        reader has seen another value, because that value would be stored here too.
-        """
-        context = self._context
-        unit_state, store = context.unit_state, context.store
-        if not unit_state.serving:
-            return
-        for offset in store.tentative.offsets():
-            position = unit_state.chain_position_of(offset)
-            if position is not None and position.previous is None:
-                store.confirm(offset)
-        store.record_confirmed()
-
     def _queue_confirmations(
         self, confirmed: Iterable[tuple[Offset, TentativeEntry]]
     ) -> list[Effect]:

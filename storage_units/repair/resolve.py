@@ -22,6 +22,7 @@ from corfu.storage_units.handlers.context import UnitContext
 from corfu.storage_units.handlers.control import INSPECT_OFFSET_US, ControlHandler
 from corfu.storage_units.handlers.copies import EntryCopier, WantedEntry
 from corfu.storage_units.storage.index import JUNK_NAME, EntryName
+from corfu.storage_units.storage.predecessors import first_predecessor
 from corfu.types import (
     OFFSET_MAX,
     Address,
@@ -198,8 +199,7 @@ class ResolveHandler:
                 if item.source is None:
                     return Reason.MALFORMED
                 if not intact:
-                    value = WantedEntry(offset, item.entry_id, item.digest)
-                    wanted.setdefault(item.source, []).append(value)
+                    self._adopt(item, item.source, wanted)
                     return None
                 name = store.entry_name(offset)
                 if name is not None and name[:2] != (item.entry_id, item.digest):
@@ -208,3 +208,21 @@ class ResolveHandler:
             case State.TRIMMED | State.DAMAGED:
                 return Reason.MALFORMED
         return None
+
+    def _adopt(
+        self, item: Resolution, source: Address, wanted: dict[Address, list[WantedEntry]]
+    ) -> None:
+        """Add an entry to `wanted`, or store junk instead: rule `head-checks-predecessor`.
+
+        Resolutions are applied in ascending order, so an EMPTY predecessor is no longer in doubt.
+        """
+        store, offset = self._context.store, item.offset
+        predecessor = first_predecessor(store, offset, item.entry_id)
+        if (
+            predecessor is not None
+            and store.state(predecessor) in (State.JUNK, State.EMPTY)
+            and all(each.offset != predecessor for entries in wanted.values() for each in entries)
+        ):
+            store.put_junk(Range(offset, Offset(offset + 1)), 1, store.unit_state.sealed)
+        else:
+            wanted.setdefault(source, []).append(WantedEntry(offset, item.entry_id, item.digest))

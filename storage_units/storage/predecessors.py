@@ -21,19 +21,33 @@ def local_predecessor(store: Store, offset: Offset, entry_id: EntryId) -> Offset
     return predecessor if is_member else None
 
 
+def first_predecessor(store: Store, offset: Offset, entry_id: EntryId) -> Offset | None:
+    """Follow an entry's predecessors, and return the first offset that has no tentative entry."""
+    predecessor = local_predecessor(store, offset, entry_id)
+    while predecessor is not None and (entry := store.tentative.get(predecessor)) is not None:
+        predecessor = local_predecessor(store, predecessor, entry.name.entry_id)
+    return predecessor
+
+
 def missing_predecessor(store: Store, offset: Offset, entry_id: EntryId) -> Offset | None:
-    """Return the offset that needs a value before this unit may store an entry, or None.
+    """Return an offset that needs a value before this unit may store or confirm an entry, or None.
 
     The entry is one that a head has accepted. Any value will do, even junk: a head of release 0.6
     ignores predecessors, and its decision must still reach the whole chain. This never needs a page
     of the index.
     """
+    unit_state = store.unit_state
     predecessor = local_predecessor(store, offset, entry_id)
-    if predecessor is None or predecessor < store.unit_state.closed_until:
-        return None
-    if predecessor in store.tentative:
-        # Downstream, it gives way only if the head has lost both entries. A head has not decided.
-        position = store.unit_state.chain_position_of(predecessor)
+    if predecessor is not None and predecessor in store.tentative:
+        position = unit_state.chain_position_of(predecessor)
         assert position is not None
-        return predecessor if position.previous is None else None
+        assert unit_state.layout is not None
+        if position.previous is None:
+            return predecessor
+        # Downstream, a tentative entry gives way only if the head has lost its successors too. One
+        # of an earlier epoch may have survived a power failure that tore its own predecessor.
+        is_old = predecessor < unit_state.layout.first_offset
+        predecessor = first_predecessor(store, offset, entry_id) if is_old else None
+    if predecessor is None or predecessor < unit_state.closed_until:
+        return None
     return predecessor if store.state(predecessor) in (State.EMPTY, State.DAMAGED) else None

@@ -163,10 +163,11 @@ class Store:
 
         Rule `bad-never-empty`: an offset that is EMPTY at the head gets filled with junk, so the
         head must not report EMPTY where an acknowledged record may have been. An unidentified
-        damaged record may belong to any offset, except those of a newer epoch.
+        damaged record may belong to any offset, except those of a newer epoch. A head has a
+        tentative entry only while it is in doubt about the entry's predecessor.
         """
         state = self.state(offset)
-        if state is State.EMPTY and self.damage.may_be_at(offset):
+        if state is State.EMPTY and (self.damage.may_be_at(offset) or offset in self.tentative):
             return State.DAMAGED
         return state
 
@@ -354,6 +355,13 @@ class Store:
             self._clear_doubt_if_settled(dropped=self.damage.drop(offset))
         self.fresh.append(Range(offset, Offset(offset + 1)))
         return entry
+
+    def unconfirm(self, offset: Offset, name: EntryName) -> None:
+        """Make a durable entry tentative, until it is confirmed or the unit restarts."""
+        cell = self.index.get(offset)
+        self.index.set(offset, cell & ~STATE_MASK | TENTATIVE)
+        serial = cell_location(cell).serial
+        self.tentative.add(offset, TentativeEntry(name, self.unit_state.epoch_before, serial, -1))
 
     def record_confirmed(self) -> None:
         """Append records for the confirmations that are not yet in the journal."""

@@ -32,6 +32,7 @@ from corfu.storage_units.handlers.context import UnitContext
 from corfu.storage_units.handlers.control import ControlHandler
 from corfu.storage_units.handlers.fill_plan import FillPlan, compare_fill_list
 from corfu.storage_units.handlers.fills import FillHandler
+from corfu.storage_units.handlers.head_decisions import HeadDecider
 from corfu.storage_units.handlers.notices import NoticeHandler, _confirmation
 from corfu.storage_units.handlers.selection import Selector
 from corfu.storage_units.handlers.writes import WriteHandler
@@ -290,12 +291,12 @@ def _tentative_forgotten() -> tuple[Patch, ...]:
 def _tentative_kept_by_all() -> tuple[Patch, ...]:
     """In a new epoch, every unit holds its tentative entries, instead of only the head."""
 
-    def careless(self: NoticeHandler) -> None:
-        store = self._context.store
+    def careless(self: HeadDecider) -> None:
+        store = self._store
         for offset in sorted(store.tentative.entries):
             store.confirm(offset)
 
-    return (Patch(NoticeHandler, "on_install", careless),)
+    return (Patch(HeadDecider, "on_install", careless),)
 
 
 def _offer_stays() -> tuple[Patch, ...]:
@@ -320,17 +321,17 @@ def _stored_before_durable() -> tuple[Patch, ...]:
 
 def _offer_dropped_by_new_head() -> tuple[Patch, ...]:
     """A unit that becomes head forgets what it was offered."""
-    installed = NoticeHandler.on_install
+    installed = HeadDecider.on_install
 
-    def forgetful(self: NoticeHandler) -> None:
-        store = self._context.store
+    def forgetful(self: HeadDecider) -> None:
+        store = self._store
         for offset, entry in list(store.tentative.entries.items()):
             if entry.offered:
                 store.tentative.drop(offset)
                 store.index.set(offset, 0)
         installed(self)
 
-    return (Patch(NoticeHandler, "on_install", forgetful),)
+    return (Patch(HeadDecider, "on_install", forgetful),)
 
 
 def _unordered(effects: list[Effect]) -> list[Effect]:

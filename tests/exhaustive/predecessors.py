@@ -12,6 +12,7 @@ from __future__ import annotations
 
 import sys
 from functools import partial
+from itertools import combinations
 from typing import NamedTuple
 
 from .atomic import AtomicModel, with_item
@@ -51,6 +52,8 @@ def may_store_forward(values, offset):
 
 def may_apply_list(values, offset):
     """Rule `stored-after-predecessor`, for an entry in a FillList."""
+    while _predecessor(values, offset) == TENTATIVE:
+        offset -= 1
     return _predecessor(values, offset) not in (EMPTY, TORN)
 
 
@@ -161,11 +164,11 @@ def _lose_from(offset, chain):
     return _new_epoch(chain)
 
 
-def _tear(offset, count, chain):
-    """The first `count` units lose power. One record is torn, and the later ones are intact."""
+def _tear(offset, units, chain):
+    """Some units lose power. One record is torn, and the later ones are intact."""
     if offset not in chain.unsynced:
         return None
-    for unit in range(count):
+    for unit in units:
         if chain.units[unit][offset] != EMPTY:
             chain = _store(chain, unit, offset, TORN)
     return _new_epoch(chain)
@@ -208,11 +211,15 @@ def _chain_model(name, *, units, entries, faults):
     reader |= {f"reads {at}": partial(_read, at) for at in offsets}
     head = {"syncs": _sync, "doubts all empty offsets": _doubt_all}
     head |= {f"loses its batch from {at}": partial(_lose_from, at) for at in offsets}
-    head |= {f"tears {at}": partial(_tear, at, 1) for at in offsets}
-    head |= {f"tears {at}, as all units do": partial(_tear, at, units) for at in offsets}
+    disks = {
+        f"tear {at} at units {torn}": partial(_tear, at, torn)
+        for at in offsets
+        for count in range(units)
+        for torn in combinations(range(units), count + 1)
+    }
     leader = {f"removes unit {unit}": partial(_remove, unit) for unit in range(units)}
     leader["resolves a doubt"] = _resolve
-    steps = {"client": client, "reader": reader, "head": head, "leader": leader}
+    steps = {"client": client, "reader": reader, "head": head, "disks": disks, "leader": leader}
     for unit in downstream:
         own = {f"gets the Forward of {at}": partial(_forward, unit, at) for at in offsets}
         own |= {f"gets the value of {at}": partial(_confirm, unit, at) for at in offsets}
@@ -267,7 +274,7 @@ def _client_model(name):
 def models():
     found = (
         _chain_model("predecessors-two-units", units=2, entries=3, faults=3),
-        _chain_model("predecessors-three-units", units=3, entries=2, faults=3),
+        _chain_model("predecessors-three-units", units=3, entries=3, faults=2),
         _client_model("predecessors-retries"),
     )
     return {model.name: model for model in found}
@@ -296,6 +303,11 @@ def condition_at_head_only():
 def list_ignores_predecessor():
     """A unit copies or confirms the entry of a FillList although it lacks the predecessor."""
     return _replace(may_apply_list=_always)
+
+
+def list_checks_one_predecessor():
+    """A unit confirms an entry after a tentative one whose own predecessor is torn."""
+    return _replace(may_apply_list=may_store_forward)
 
 
 def new_head_holds_all():
@@ -329,6 +341,7 @@ PREDECESSOR_BUGS = {
         ("two-units", no_condition),
         ("two-units", condition_at_head_only),
         ("two-units", list_ignores_predecessor),
+        ("three-units", list_checks_one_predecessor),
         ("two-units", new_head_holds_all),
         ("two-units", head_adopts_all),
         ("two-units", successor_of_torn_is_held),

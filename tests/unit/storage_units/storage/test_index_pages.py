@@ -10,7 +10,14 @@ from msgspec.structs import replace
 from corfu.core.effects import Fetch
 from corfu.journal.execute import execute_all
 from corfu.journal.format import Location, journal_name
-from corfu.storage_units.storage.index import SERIAL_AT, OffsetIndex, PagedOutError, pack_cell
+from corfu.storage_units.storage.index import (
+    SERIAL_AT,
+    EntryName,
+    OffsetIndex,
+    PagedOutError,
+    entry_digest,
+    pack_cell,
+)
 from corfu.storage_units.storage.index_pager import BlockingIndex
 from corfu.storage_units.storage.index_pages import page_file_name
 from corfu.storage_units.storage.loader import UnitLoader
@@ -24,6 +31,7 @@ from tests.unit.storage_units.unit_bench import (
     fill,
     layout,
     read,
+    successor,
     write,
     written,
 )
@@ -68,6 +76,23 @@ def test_only_old_offsets_need_pages_and_memory_stays_within_the_limit(bench):
     assert bench.unit.store.pages.reads == 0
     assert_readable(bench, range(0, ENTRIES, 3))
     assert bench.unit.store.pages.reads == 16
+
+
+def test_paged_out_predecessor_is_read_for_a_write(bench):
+    page_out(bench)
+    message = successor(ENTRIES, 32)
+    assert bench.reply(message) == written(message)
+    assert bench.unit.store.pages.reads == 1
+
+
+def test_paged_out_predecessor_is_read_by_a_new_head(bench):
+    store, message = bench.unit.store, successor(ENTRIES, 32)
+    name = EntryName(message.entry_id, entry_digest(message.entry), len(message.entry))
+    store.put_tentative(ENTRIES, 1, name, message.entry, None)
+    bench.seal(2)
+    page_out(bench)
+    bench.install(layout(2, [1], first_offset=400))
+    assert (bench.state(ENTRIES), store.index.is_paged_out(32)) == (State.DATA, False)
 
 
 def test_requests_that_need_more_pages_than_the_cache_holds_complete(bench):
