@@ -471,6 +471,11 @@ class Log(abc.ABC):
     ) -> AsyncGenerator[Record | StreamRecord, None]:
         """Iterate over the records from `start` in log order, waiting for new ones.
 
+        From LATEST, it yields every record whose append begins after this call has returned,
+        however late the loop begins. The call cannot wait for the leader, so it may also yield the
+        last records that other clients have appended before it, usually those of one network
+        delay. `follow(await log.tail())` yields none that were acknowledged.
+
         While the cluster is unreachable, it waits. With `idle_timeout`, the loop ends when it has
         waited that many seconds for a record, whatever the reason. After that, and after a
         cancelled wait, the same iterator continues with the next record.

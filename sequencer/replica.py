@@ -55,6 +55,7 @@ from corfu.messages import (
     GetStreamToken,
     GetStreamTokenIf,
     GetTail,
+    GetTailHistory,
     GetTimes,
     GetToken,
     GetTokenIf,
@@ -84,6 +85,7 @@ from corfu.messages import (
     SetKeyRules,
     SlowClientsAre,
     StateIs,
+    TailHistoryIs,
     TailIs,
     TailSample,
     TimesAre,
@@ -151,6 +153,7 @@ from .handlers.relay import RelayHandler
 from .handlers.server_ids import ServerIdHandler
 from .handlers.slow_clients import SlowClients
 from .handlers.status import EpochTimes, history_of, layout_is, registered, status_of
+from .handlers.tail_history import TailHistory
 from .handlers.tenants import MARKED_REQUESTS, TenantHandler
 from .handlers.tokens import TokenHandler, TokenReply
 from .handlers.waiters import LeaderRequest, LeaderWaiters, TailRequest, WaitingTails
@@ -255,6 +258,8 @@ class ReplicaCore:
         self.slow_clients = SlowClients(self._open_tokens)
         self._median_latency = MedianWriteLatency()
         self._times: GrantTimes = self._implementation.GrantTimes()
+        self._closed_history = TailHistory()
+        """Lower bounds of the tail that also cover the terms of other leaders."""
         self._tails = WaitingTails(settings.waiting_max)
         self._leader_waiters = LeaderWaiters(settings.waiting_max)
         self._learner = restored.learner
@@ -321,6 +326,7 @@ class ReplicaCore:
             GetFeatures: self._on_get_features,
             LockRows: self._on_lock_rows,
             GetTail: self._on_get_tail,
+            GetTailHistory: self._on_get_tail,
             GetWriteMarks: self._on_get_tail,
             **dict.fromkeys(get_args(_Query), self._on_query),
             GetHoles: self._on_get_holes,
@@ -656,6 +662,7 @@ class ReplicaCore:
         )
         self.ages_at(now)
         self._times.forget_below(self.state.closed_until)
+        self._closed_history.record(max(self.state.closed_until, active.first_offset), now)
         if handler is not None:
             handler.grants.forget_below(self.state.closed_until)
             handler.expect_plain_writers(with_plain_writers(self.directory))
@@ -937,6 +944,10 @@ class ReplicaCore:
         )  # fmt: skip
         if isinstance(message, GetTail):
             reply = TailIs(*fields)
+        elif isinstance(message, GetTailHistory):
+            past = (*self._closed_history.samples, *self._times.past_tails())
+            ages = [(tail, max(0, int((now - at) * 1e6))) for at, tail in past]
+            reply = TailHistoryIs(*fields, tuple(ages))
         else:
             marks = [table_marks(each, self.directory, handler.grants) for each in message.tables]
             reply = WriteMarksAre(*fields, tuple(marks))

@@ -24,6 +24,7 @@ from corfu.ports import DeniedError, Network, UnansweredError
 from corfu.runtime.binding import ServerAddresses, choose_server_addresses
 from corfu.runtime.disk import FileDisk
 from corfu.runtime.endpoint import client_driver
+from corfu.runtime.event_loop import new_precise_loop
 from corfu.runtime.fast_path_notice import warn_if_fast_path_is_missing
 from corfu.runtime.key_files import find_cluster_keys
 from corfu.runtime.key_manager import check_cluster
@@ -54,7 +55,6 @@ from corfu.runtime.serving import (
     formatting,
     link_settings,
     locked,
-    new_loop,
 )
 from corfu.runtime.sockets import source_towards
 from corfu.runtime.standard_streams import occupy_standard_streams
@@ -483,7 +483,7 @@ def _locked(folder: Path) -> Iterator[None]:
 
 def _start(options: argparse.Namespace, log: ServerLog) -> None:
     keys = find_cluster_keys(options.key, log.write_line)
-    with _locked(options.folder), asyncio.Runner(loop_factory=new_loop) as runner:
+    with _locked(options.folder), asyncio.Runner(loop_factory=new_precise_loop) as runner:
         warn_if_fast_path_is_missing(log.write_line)
         runner.run(_serve(options, keys, log))
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import abc
 import asyncio
 import enum
-from collections.abc import AsyncGenerator, Callable, Collection, Mapping, Sequence
+from collections.abc import AsyncGenerator, Awaitable, Callable, Collection, Mapping, Sequence
 from typing import NamedTuple, Protocol
 
 from corfu.client.appends.packing import AnyRecord, Submitted
@@ -31,6 +31,9 @@ from corfu.messages import (
 from corfu.refusals import NameTakenError
 from corfu.stats import AppendStats
 from corfu.types import Offset, Position, State, StreamId
+
+TailAtCall = Callable[[], Awaitable[Offset]]
+"""Returns where the tail was at an earlier call. It waits while the cluster is unreachable."""
 
 
 class Edges(NamedTuple):
@@ -425,6 +428,19 @@ class Backend(abc.ABC):
     async def edges(self, deadline: float, *, linearizable: bool = True) -> Edges:
         """Return the trim mark and tail. Unless `linearizable`, the tail may be stale."""
         return Edges(self.known.trim_mark, self.known.tail)
+
+    def tail_at_call(self, *, in_loop: bool) -> TailAtCall:
+        """Return a function that finds the present tail later. Any thread may call this method.
+
+        No append that begins after this call gets an offset below the result. With `in_loop`, the
+        caller runs in the log's event loop, and the search may begin at once.
+        """
+        tail = self.known.tail
+
+        async def known_tail() -> Offset:
+            return tail
+
+        return known_tail
 
     async def create_stream(self, name: str, deadline: float) -> None:
         """Create a plain stream, or list a deleted one again. See `Stream.create`."""

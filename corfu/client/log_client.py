@@ -139,7 +139,14 @@ class LogClient(Log):
             failed=self.fail,
         )
         self._backend = ClusterBackend(
-            cluster, directory, appender, on_close, retransmissions, role, self.clock
+            cluster,
+            directory,
+            appender,
+            on_close,
+            retransmissions,
+            role,
+            self.clock,
+            self._heartbeat_runner.now,
         )
         internals = ClusterInternals(
             self._backend,

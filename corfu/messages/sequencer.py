@@ -77,6 +77,21 @@ class TailIs(SequencerMessage, frozen=True):
     lost_permille: int
 
 
+@numbered(474, Role.READER)
+class GetTailHistory(SequencerMessage, frozen=True):
+    """Client to leader: return a confirmed tail, and where the tail was at earlier times."""
+
+
+@numbered(475, reply=True)
+class TailHistoryIs(TailIs, frozen=True):
+    """Leader to client: a `TailIs` with past tails, each with its age in microseconds.
+
+    No append that began after the time of a sample has an offset below that sample's tail.
+    """
+
+    samples: tuple[tuple[Offset, int], ...]
+
+
 @numbered(68, Role.READER)
 class GetLayout(SequencerMessage, frozen=True):
     """To any replica: return the newest activated layout, if newer than `newer_than` (0: any)."""

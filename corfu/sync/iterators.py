@@ -9,14 +9,35 @@ from __future__ import annotations
 import threading
 from collections import deque
 from collections.abc import AsyncGenerator, Generator, Iterable
+from contextlib import suppress
 from itertools import chain, compress, repeat
 from typing import Any, Generic, NoReturn, Self, TypeVar, cast
 
+from corfu.api.context import LogContext
+from corfu.errors import UnavailableError
+from corfu.places import LATEST, Edge, Place
 from corfu.runtime.portability import is_free_threaded
 from corfu.scans.iterators import IdleTimeoutError, ResumableIterator, resumable
 from corfu.sync.thread import LogThread
 
 T = TypeVar("T")
+
+_TAIL_WAIT_S = 1.0
+
+
+def resolved_start(thread: LogThread, log: LogContext, start: Place | Edge) -> Place | Edge:
+    """Return the confirmed tail for LATEST, and otherwise `start`.
+
+    Without a leader the result stays LATEST, which the iterator resolves as an async one does.
+    """
+
+    async def confirmed_tail() -> Place:
+        return (await log.backend.edges(log.deadline(_TAIL_WAIT_S))).tail
+
+    if start is LATEST and not thread.is_current:
+        with suppress(UnavailableError):
+            return thread.call(confirmed_tail())
+    return start
 
 
 def blocking(thread: LogThread, items: AsyncGenerator[T, None]) -> Generator[T, None, None]:

@@ -24,7 +24,7 @@ from corfu.runtime.lazy_module import LazyModule
 from corfu.scans.arrow import load_pyarrow
 from corfu.streams import GivenHeaders, Stream, StreamRecord, checked_keys
 from corfu.sync.arrow import ArrowScan
-from corfu.sync.iterators import blocking
+from corfu.sync.iterators import blocking, resolved_start
 from corfu.sync.submitter import Submitter
 from corfu.sync.thread import LogThread, run_blocking
 from corfu.types import Offset, Position, Record, State
@@ -99,7 +99,9 @@ class SyncLog:
     def table(self, name: str, *, on_lost: OnLost = "raise") -> sync_tables.SyncTable:
         """See `Log.table`."""
         self._thread.check()
-        return sync_tables.SyncTable(self._thread, self._log.table(name, on_lost=on_lost))
+        return sync_tables.SyncTable(
+            self._thread, self._log.internals, self._log.table(name, on_lost=on_lost)
+        )
 
     def transact(
         self,
@@ -299,10 +301,10 @@ class SyncLog:
         raw: bool = False,
         idle_timeout: float | None = None,
     ) -> Generator[Record | StreamRecord, None, None]:
-        """See `Log.follow`. LATEST is resolved at the first call of `next`."""
+        """See `Log.follow`. From LATEST, the call waits up to a second for the tail."""
         return self._iterate(
             self._log.follow,
-            start,
+            self._resolved(start),
             streams=streams,
             on_lost=on_lost,
             raw=raw,
@@ -342,7 +344,7 @@ class SyncLog:
         """See `Log.follow_batches`."""
         return self._iterate(
             self._log.follow_batches,
-            start,
+            self._resolved(start),
             streams=streams,
             on_lost=on_lost,
             raw=raw,
@@ -373,11 +375,14 @@ class SyncLog:
         """See `Log.follow_arrow`."""
         return self._iterate(
             self._log.follow_arrow,
-            start,
+            self._resolved(start),
             streams=streams,
             on_lost=on_lost,
             idle_timeout=idle_timeout,
         )
+
+    def _resolved(self, start: Place | Edge) -> Place | Edge:
+        return resolved_start(self._thread, self._log.internals, start)
 
     def _iterate(
         self, read: Callable[..., AsyncGenerator[Any, None]], *places: object, **options: object
@@ -756,9 +761,13 @@ class SyncStream:
         on_lost: OnLost = "raise",
         idle_timeout: float | None = None,
     ) -> Generator[StreamRecord, None, None]:
-        """See `Stream.follow`. LATEST is resolved at the first call of `next`."""
+        """See `Stream.follow`. From LATEST, the call waits up to a second for the tail."""
         return self._log._iterate(
-            self._stream.follow, start, key=key, on_lost=on_lost, idle_timeout=idle_timeout
+            self._stream.follow,
+            self._log._resolved(start),
+            key=key,
+            on_lost=on_lost,
+            idle_timeout=idle_timeout,
         )
 
     def follow_batches(
@@ -771,7 +780,11 @@ class SyncStream:
     ) -> Generator[list[StreamRecord], None, None]:
         """See `Stream.follow_batches`."""
         return self._log._iterate(
-            self._stream.follow_batches, start, key=key, on_lost=on_lost, idle_timeout=idle_timeout
+            self._stream.follow_batches,
+            self._log._resolved(start),
+            key=key,
+            on_lost=on_lost,
+            idle_timeout=idle_timeout,
         )
 
     def scan_arrow(
@@ -798,7 +811,11 @@ class SyncStream:
     ) -> Generator[RecordBatch, None, None]:
         """See `Stream.follow_arrow`."""
         return self._log._iterate(
-            self._stream.follow_arrow, start, key=key, on_lost=on_lost, idle_timeout=idle_timeout
+            self._stream.follow_arrow,
+            self._log._resolved(start),
+            key=key,
+            on_lost=on_lost,
+            idle_timeout=idle_timeout,
         )
 
     def to_arrow(

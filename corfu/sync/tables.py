@@ -6,12 +6,13 @@ from collections.abc import Callable, Coroutine, Generator
 from datetime import datetime
 from typing import Any, Protocol, TypeVar, overload
 
+from corfu.api.context import LogContext
 from corfu.api.policy_arguments import Duration
 from corfu.errors import UsageError
 from corfu.groups.handler_calls import refuse_coroutine
-from corfu.places import Edge, OnLost, Place
+from corfu.places import LATEST, Edge, OnLost, Place
 from corfu.streams import GivenHeaders, Stream, StreamRecord
-from corfu.sync.iterators import blocking
+from corfu.sync.iterators import blocking, resolved_start
 from corfu.sync.thread import LogThread
 from corfu.transactional.tables import Change, Table
 from corfu.transactional.transactions import Caller, Transaction
@@ -30,8 +31,9 @@ class _StreamHandle(Protocol):
 class SyncTable:
     """A table with blocking methods. Created by `SyncLog.table`. See `corfu.Table`."""
 
-    def __init__(self, thread: LogThread, table: Table) -> None:
+    def __init__(self, thread: LogThread, log: LogContext, table: Table) -> None:
         self._thread = thread
+        self._log = log
         self._table = table
 
     def __repr__(self) -> str:
@@ -106,6 +108,8 @@ class SyncTable:
     ) -> Generator[Change, None, None]:
         """See `Table.watch`."""
         self._thread.check()
+        # A watch starts no lower than the tail that its client knows.
+        resolved_start(self._thread, self._log, LATEST)
         return blocking(self._thread, self._table.watch(prefix, idle_timeout=idle_timeout))
 
 

@@ -4,16 +4,14 @@ from __future__ import annotations
 
 import asyncio
 import concurrent.futures
-import importlib
 import threading
-import time
 from collections.abc import Callable, Coroutine
 from contextlib import suppress
 from contextvars import Context
 from typing import Any, Generic, TypeVar
 
 from corfu.errors import UsageError
-from corfu.runtime.event_loop import shut_down_loop
+from corfu.runtime.event_loop import new_precise_loop, shut_down_loop
 from corfu.runtime.program import process_id
 from corfu.runtime.threads import (
     BackgroundThread,
@@ -39,7 +37,7 @@ class LogThread:
         """Called in the event loop before each call starts."""
         self._calls: set[_Call[Any]] = set()
         self._thread_id: int | None = None
-        self.loop = new_event_loop(_new_loop)
+        self.loop = new_event_loop(new_precise_loop)
         self._thread = BackgroundThread("corfu", self._serve)
         self._callbacks = None
         if uses_gevent():
@@ -213,22 +211,6 @@ class _Call(Generic[T]):
     def _finish(self) -> None:
         self.is_done = True
         self._finished.put(None)
-
-
-def _new_loop() -> asyncio.AbstractEventLoop:
-    """Return a uvloop event loop if uvloop is installed, or else a standard one."""
-    try:
-        # uvloop needs this module, whose import fails once the main thread has returned.
-        importlib.import_module("concurrent.futures.thread")
-        import uvloop
-    except (ImportError, RuntimeError):
-        return asyncio.new_event_loop()
-
-    class PreciseLoop(uvloop.Loop):
-        # uvloop's own clock counts milliseconds, which is too coarse for `log.stats`.
-        time = staticmethod(time.monotonic)
-
-    return PreciseLoop()
 
 
 def run_blocking(work: Coroutine[object, object, T]) -> T:

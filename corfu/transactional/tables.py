@@ -10,7 +10,7 @@ from contextlib import aclosing, closing, suppress
 from functools import partial
 from typing import NamedTuple, TypeVar, overload
 
-from corfu.api.backend import TombstoneCheck
+from corfu.api.backend import TailAtCall, TombstoneCheck
 from corfu.api.internals import LogInternals
 from corfu.api.policy_arguments import Duration, checked_policy
 from corfu.errors import (
@@ -216,15 +216,17 @@ class Table:
     ) -> AsyncGenerator[Change, None]:
         """Iterate over the present rows, and then over their changes, waiting for new ones.
 
-        A reader that is far behind may get only the last of a key's changes. It creates the table
-        if necessary. See `Log.follow` for `idle_timeout`, and for cancelled waits.
+        It yields every change that begins after this call has returned, but a reader that is far
+        behind may get only the last of a key's changes. It creates the table if necessary. See
+        `Log.follow` for changes just before the call, `idle_timeout` and cancelled waits.
 
         It yields only keys that begin with `prefix`. If the table is dropped, it yields the
         deletion of each row, and then raises TableDroppedError.
         """
         self._log.check()
         idle_s = checked_timeout(idle_timeout, name="idle_timeout")
-        return ResumableIterator(self._changes(checked_prefix(prefix)), idle_s)
+        changes = self._changes(checked_prefix(prefix), self._log.scanner.tail_at_call())
+        return ResumableIterator(changes, idle_s)
 
     def _record(self, key: bytes, value: bytes | None) -> NewRecord:
         return new_record(self._name, value, key, (), None)
@@ -275,17 +277,28 @@ class Table:
                     return position
             open_table = self._open_current
 
-    async def _changes(self, prefix: bytes) -> AsyncGenerator[list[Change], None]:
+    async def _changes(
+        self, prefix: bytes, tail_at_call: TailAtCall
+    ) -> AsyncGenerator[list[Change], None]:
         log, follower = self._log, self._log.table_cache.follower(self._name)
         is_known = self._name in log.backend.guarded
         table = await log.ask_until_available(self._open_current, log.timeout_s, waits=is_known)
         seen: Rows = {}
+        first: Offset | None = await tail_at_call()
         while True:
             catch_up = partial(self._catch_up, table)
             if not await log.ask_until_available(catch_up, log.timeout_s, waits=True):
                 break
             start, rows = follower.offset, _with_prefix(follower.rows[self._name], prefix)
             is_marked = follower.may_be_dropped(self._name)
+            if first is not None and first < start:
+                # The rows are newer than the call. Those that have changed since follow as changes.
+                read_keys = partial(self._changed_keys, table.stream, first, start)
+                with suppress(*GAP_ERRORS):
+                    for key in await log.ask_until_available(read_keys, log.timeout_s, waits=True):
+                        rows.pop(key, None)
+                    start = first
+            first = None
             changes = [Change(key, None) for key in seen if key not in rows]
             changes += [Change(*row) for row in rows.items() if seen.get(row[0]) != row[1]]
             seen = rows
@@ -305,6 +318,13 @@ class Table:
         if seen:
             yield [Change(key, None) for key in seen]
         raise TableDroppedError(f"the table {self._name} was dropped")
+
+    async def _changed_keys(
+        self, table: GuardedInfo, start: Offset, end: Offset, _deadline: float
+    ) -> set[bytes]:
+        reader = TableReader(self._log.scanner, (table,), start, TombstoneCheck.NONE)
+        async with aclosing(reader.batches(end)) as batches:
+            return {each.key or b"" async for records in batches for each in records}
 
     async def _catch_up(self, table: TableSource, deadline: float) -> bool:
         """Bring the table's rows up to date. Return False if it was dropped."""

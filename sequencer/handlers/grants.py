@@ -22,6 +22,7 @@ from corfu.types import Address, Epoch, Incarnation, Offset, RequestId, StreamId
 
 from .conditions import ConditionBudget, PlainMarks, ReleasedStreams, WriteMarks
 from .open_tokens import OpenGrant, OpenTokens
+from .tail_history import TailHistory
 
 if TYPE_CHECKING:
     from corfu.fastpath._native import FastPathHandler
@@ -45,6 +46,8 @@ class GrantTimes:
     def __init__(self) -> None:
         self._samples: list[tuple[float, Offset]] = []
         self._apart_s = _APART_S
+        self.history = TailHistory()
+        """The tail after each grant. Unlike the samples, it also covers closed offsets."""
 
     def record(self, tail: Offset, now: float) -> None:
         """Sample the tail before a grant: offsets at or above it are granted from `now` on."""
@@ -82,6 +85,10 @@ class GrantTimes:
     def samples(self, now: float) -> list[tuple[Offset, int]]:
         """Return each sampled tail with its age in milliseconds."""
         return [(tail, max(0, round((now - at) * 1000))) for at, tail in self._samples]
+
+    def past_tails(self) -> list[tuple[float, Offset]]:
+        """Return the samples of `history`."""
+        return list(self.history.samples)
 
 
 # Write statistics reported by clients. `WriteReports` is the Python fallback for the fast path's
@@ -269,6 +276,7 @@ class Grants:
         first = self.next
         self._times.record(first, now)
         self.next = Offset(first + count)
+        self._times.history.record(self.next, now)
         self._open.add((first, self.next, streams, request.client, sender, now))
         self._granted += count
         self._rate.count(count, now)
@@ -348,6 +356,7 @@ class Grants:
         assert self.has_room(count)
         self._times.record(self.next, now)
         self.next = Offset(self.next + count)
+        self._times.history.record(self.next, now)
         self._rate.count(count, now)
 
     def window(self, now: float) -> int:

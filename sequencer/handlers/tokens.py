@@ -176,7 +176,9 @@ class TokenHandler:
             elif self.outage.is_total:
                 answers.append(self._reject_for_outage(request, sender))
             elif self._has_room(request.count):
-                answers.append(self._grant(request, sender, now))
+                # `now` may be the start of a reservation, and no grant may predate its request.
+                arrived_at = until - self._settings.waiting_s
+                answers.append(self._grant(request, sender, max(now, arrived_at)))
             else:
                 break
             self._waiting.popitem(last=False)

@@ -10,10 +10,10 @@ import math
 
 from msgspec import Struct
 
-from corfu.messages import AnyRelayAppend, GetTail, GetToken, GetWriteMarks
+from corfu.messages import AnyRelayAppend, GetTail, GetTailHistory, GetToken, GetWriteMarks
 from corfu.types import Address, RequestId
 
-TailRequest = GetTail | GetWriteMarks
+TailRequest = GetTail | GetTailHistory | GetWriteMarks
 LeaderRequest = GetToken | AnyRelayAppend | TailRequest
 
 

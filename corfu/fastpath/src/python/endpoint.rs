@@ -1,5 +1,6 @@
 //! Bindings of the endpoint and its socket, for `corfu.runtime.driver` and `direct_udp`.
 
+use std::cell::Cell;
 use std::sync::{Mutex, MutexGuard};
 
 use bytes::Bytes;
@@ -203,8 +204,9 @@ impl Endpoint {
         let py = slf.py();
         let (mut touched, mut reply) = (false, None::<entries::Entries>);
         let (mut parts, mut expects_more) = (0, false);
+        let now = Cell::new(now);
         let deliver = |item: Bound<'_, PyAny>, sender| {
-            fallback.call1((item, address::to_python(py, sender)?, now))?.is_truthy()
+            fallback.call1((item, address::to_python(py, sender)?, now.get()))?.is_truthy()
         };
         let deliver_reply = |reply: Option<entries::Entries>| match reply {
             Some(reply) => {
@@ -218,7 +220,7 @@ impl Endpoint {
             if touched {
                 handler = Self::handler(slf)?;
             }
-            let Some(unhandled) = Self::next_unhandled(slf, handler.as_ref(), now)? else {
+            let Some(unhandled) = Self::next_unhandled(slf, handler.as_ref(), now.get())? else {
                 if std::mem::take(&mut slf.borrow_mut().endpoint.expects_fragments) {
                     parts += 1;
                     expects_more = parts < PARTS_MAX;
@@ -226,6 +228,8 @@ impl Endpoint {
                 if let Some(socket) = socket.filter(|_| std::mem::take(&mut expects_more)) {
                     let (mut socket, mut own) = (socket.borrow_mut(), slf.borrow_mut());
                     if !socket.closed && socket.socket.receive_next(&mut own.endpoint) {
+                        // No message is handled at a time before its arrival.
+                        now.set(own.now(py)?);
                         continue;
                     }
                 }
@@ -239,8 +243,8 @@ impl Endpoint {
                 if let Some(socket) = socket.filter(|_| is_large) {
                     Socket::send(socket, slf, &PyList::empty(slf.py()))?;
                 }
-                let needs_python =
-                    handler.map_or(Ok(false), |handler| Self::begin_commit(slf, &handler, now));
+                let needs_python = handler
+                    .map_or(Ok(false), |handler| Self::begin_commit(slf, &handler, now.get()));
                 return Ok(Some(
                     needs_python? || touched || slf.borrow().endpoint.has_cipher_events(),
                 ));

@@ -132,6 +132,10 @@ impl GrantTimes {
     fn samples(&self, now: f64) -> Vec<(u64, u64)> {
         self.0.with(|times| times.samples(now))
     }
+
+    fn past_tails(&self) -> Vec<(f64, u64)> {
+        self.0.with(|times| times.history.samples.clone())
+    }
 }
 
 /// A relay's offset, window end, p99 write latency and lost tokens per thousand.

@@ -1,6 +1,8 @@
 //! Samples of the tail over time, from which readers estimate the age of a hole. The Python
 //! fallback is in `sequencer/handlers/grants.py`.
 
+use crate::sequencer::tail_history::TailHistory;
+
 /// Maximum number of samples kept, and returned in one reply.
 pub const SAMPLES_MAX: usize = 256;
 
@@ -11,11 +13,13 @@ const APART_S: f64 = 0.01;
 pub struct GrantTimes {
     samples: Vec<(f64, u64)>,
     apart_s: f64,
+    /// The tail after each grant. Unlike the samples, it also covers closed offsets.
+    pub history: TailHistory,
 }
 
 impl Default for GrantTimes {
     fn default() -> Self {
-        Self { samples: Vec::new(), apart_s: APART_S }
+        Self { samples: Vec::new(), apart_s: APART_S, history: TailHistory::default() }
     }
 }
 

@@ -231,8 +231,8 @@ impl Grants {
     ) -> Grant {
         assert!(self.has_room(count));
         let first = self.next;
-        self.times.with(|times| times.record(first, now));
         self.next = first + count - u64::from(planted("offset-granted-twice"));
+        self.record_times(first, now);
         let (end, client) = (self.next, request.client);
         self.open.add(OpenGrant { start: first, end, streams, client, address, granted_at: now });
         self.granted += count;
@@ -281,9 +281,17 @@ impl Grants {
     pub fn skip(&mut self, count: u64, now: f64) {
         assert!(self.has_room(count));
         let first = self.next;
-        self.times.with(|times| times.record(first, now));
         self.next = first + count;
+        self.record_times(first, now);
         self.rate.count(count, now);
+    }
+
+    /// Records that the tail has just moved up from `first`.
+    fn record_times(&self, first: u64, now: f64) {
+        self.times.with(|times| {
+            times.record(first, now);
+            times.history.record(self.next, now);
+        });
     }
 
     /// Returns the window size that suits the recent grant rate.

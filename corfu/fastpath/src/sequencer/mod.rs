@@ -6,4 +6,5 @@ pub mod grants;
 pub mod open_tokens;
 pub mod plain_marks;
 pub mod relay;
+pub mod tail_history;
 pub mod write_reports;
