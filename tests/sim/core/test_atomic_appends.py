@@ -13,9 +13,12 @@ from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from corfu.tools.mirror.state import MirrorSpec
 from tests.atomic_appends import check_readers, check_refusals, contents, keyed_records, scanned
 from tests.sim.archive.cluster import archive_test
+from tests.sim.backup import Restored, Source
 from tests.sim.harness import calls_of
 from tests.sim.kafka_partitions import consume, restart
+from tests.sim.kinesis.site import kinesis_test
 from tests.sim.mirrors import catch_up, mirror_test
+from tests.sim.pulsar_clients import TOPIC, gateway_test
 
 pytestmark = pytest.mark.more
 
@@ -218,6 +221,45 @@ async def test_kafka_consumers_get_their_partitions_from_the_units_and_the_archi
         if step == "restarted":
             await scenario.run_archive(log)
         await restart(scenario)
+
+
+@kinesis_test(**OPTIONS)
+async def test_kinesis_consumers_get_all_records(scenario, monkeypatch):
+    kinesis, log = await scenario.kinesis(), await scenario.log()
+    await kinesis.create(shards=2)
+    records = keyed_records(log, 25_000)
+    await log.append_many(records)
+    joins = calls_in_reader(monkeypatch, "join_pieces")
+    found = [*await kinesis.data(0), *await kinesis.data(1)]
+    assert sorted(found) == sorted(each.data for each in records)
+    assert len(joins) <= 4
+
+
+@gateway_test()
+async def test_pulsar_consumer_gets_all_records(gateway, monkeypatch):
+    log = await gateway.scenario.log()
+    records = keyed_records(log, COUNT, [TOPIC])
+    await log.append_many(records)
+    joins = calls_in_reader(monkeypatch, "join_pieces")
+    consumer = await gateway.subscribe(permits=COUNT)
+    assert await consumer.data() == b"".join([each.data for each in records])
+    assert len(joins) <= 4
+
+
+def test_restored_cluster_has_the_append():
+    async def write(source):
+        log = await source.log()
+        records = keyed_records(log, COUNT, "ab")
+        positions = await log.append_many(records)
+        await source.back_up()
+        return records, positions
+
+    async def check(restored):
+        await check_readers(await restored.log(), *written)
+
+    source = Source()
+    written = source.play(write)
+    Restored(source).play(check)
 
 
 @archive_test(**OPTIONS)

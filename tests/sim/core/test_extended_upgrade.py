@@ -1,7 +1,5 @@
 """Extended large appends wait until no server or gateway of the previous release can meet them."""
 
-import asyncio
-
 import pytest
 
 from corfu.cluster.trim_holds import POINTER_CELL
@@ -9,9 +7,11 @@ from corfu.errors import TooLargeError, UnavailableError, UsageError
 from corfu.formats.large import BASIC_RECORDS_MAX
 from corfu.gateway.kafka.broker.checkpoints import CheckpointPointer
 from corfu.gateway.kafka.state import levels
+from corfu.messages import ArchiverInfo
 from corfu.sequencer.settings import SequencerSettings
 from corfu.tools.cli.cluster.sequencer import enable_features
 from corfu.tools.cli.common.failure import CommandError
+from corfu.types import Address
 from tests.atomic_appends import keyed_records, scanned
 from tests.sim.archive.cluster import archive_test
 from tests.sim.kafka_partitions import broker_of, consume, restart
@@ -73,18 +73,13 @@ async def test_old_gateway_cannot_become_the_first(scenario):
     assert POINTER_CELL not in await directory.cells(scenario.deadline())
 
 
-@archive_test(**NOT_UPGRADED)
+@archive_test(archivers=0, **NOT_UPGRADED)
 async def test_old_archiver_delays_the_upgrade_and_is_refused_afterwards(scenario):
-    log, process = await scenario.archive_on(), scenario.archivers[0].process
-
-    async def report(version):
-        process._version = version
-        await asyncio.sleep(30)
-        return scenario.leaders()[0].process.core.archive_handler.archivers(scenario.loop.now)
-
-    assert await report("0.6.0")
-    with pytest.raises(UnavailableError, match="first upgrade the archiver at"):
-        await log.directory.enable_features(scenario.deadline(5))
-    assert await report("0.7.0")
+    log = await scenario.log()
+    info = ArchiverInfo(bytes(16), Address("10.9.9.9", 1), "0.6.0", 0, 0, 0, 0, "")
+    await log.archive.heartbeat(info, scenario.deadline())
+    with pytest.raises(UnavailableError, match=r"first upgrade the archiver at 10\.9\.9\.9:1"):
+        await log.directory.enable_features(scenario.deadline(1))
     await log.directory.enable_features(scenario.deadline())
-    assert not await report("0.6.0")
+    with pytest.raises(UsageError, match="upgrade corfu-log on this archiver"):
+        await log.archive.heartbeat(info, scenario.deadline())

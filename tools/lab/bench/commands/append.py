@@ -7,6 +7,7 @@ from typing import Any
 
 import click
 
+from corfu.formats.large import LARGE_BYTES_MAX
 from corfu.tools.cli.common.failure import STATUS_HELP
 from corfu.tools.cli.common.options import number_option
 from corfu.tools.lab.bench.benchmark import make_plan, measure
@@ -79,6 +80,8 @@ def append(
     stream, keys = parse_stream_options(options)
     if serial:
         options["inflight"] = 1
+    if batch * options["size"] > LARGE_BYTES_MAX:
+        raise click.UsageError(f"--batch times --size must be at most {LARGE_BYTES_MAX:,} bytes")
     submit = batch == 1 and options["inflight"] > 1 and not options["rate"] and not awaited
     plan = make_plan("append", {**options, "batch": batch, "submit": submit})
 
