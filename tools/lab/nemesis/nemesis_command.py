@@ -71,7 +71,8 @@ A seed always produces the same faults. Their victims depend on the current lead
 Each cycle injects one fault that the log guarantees to survive. The nemesis restarts killed
 processes and formats wiped units; the cluster must do all other recovery itself. At the end,
 redundancy must be full, the consumer group must have caught up, and the history of all clients and
-members must be free of violations.
+members must be free of violations. Clients also append in bursts, and each client's records must be
+in the order of its calls: within each stream, or across streams with ordered=True.
 
 Each gateway protocol gets a producer and a consumer from its usual Python library (extra `bench`).
 Every acknowledged record must be consumed in the order of its key, both during the run and by a new
@@ -116,7 +117,7 @@ history are then kept.
     type=click.IntRange(1, 64),
     default=4,
     help="Run N client processes that append, read, follow, fill and trim. Half of them use "
-    "ordered appends, and half use the append paths for distant hosts.",
+    "ordered=True, and half use the append paths for distant hosts.",
 )
 @option(
     "--members",

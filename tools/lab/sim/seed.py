@@ -22,6 +22,7 @@ from corfu.tools.lab.sim.checks.copy_auditor import CopyAuditor
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
 from corfu.tools.lab.sim.checks.link_auditor import LinkAuditor
 from corfu.tools.lab.sim.checks.load_auditor import audited_loads
+from corfu.tools.lab.sim.checks.overtaking_auditor import audited_overtaking
 from corfu.tools.lab.sim.checks.progress import check_progress
 from corfu.tools.lab.sim.checks.recovery import (
     check_placement_stays,
@@ -139,7 +140,12 @@ def _simulate(seed: int, options: Options) -> SeedReport:
     final_faults = FinalFaults(world).kinds() | ({} if archive is None else archive.final_kinds())
     problem: str | None = None
     try:
-        with transaction_constants(options), index_constants(options), audited_loads(world):
+        with (
+            transaction_constants(options),
+            index_constants(options),
+            audited_loads(world),
+            audited_overtaking(world),
+        ):
             run = _run(world, nemesis, groups, keys, gateways, pulsar, archive, history)
             if (checker := world.loop.run(run)) is not None:
                 checker.check_restores()

@@ -149,6 +149,7 @@ class RecordedLog:
                     tuple(
                         (each.stream, slot_of(each.key) if each.key else None) for each in labels
                     ),
+                    stream_ordered=True,
                 )
             )
 

@@ -53,7 +53,8 @@ older. It trims, or fills other users' holes, only with --trim or --fill. Its re
 stay in the log, so choose --rate and --seconds with care on a production cluster. Records that
 others append during the run are read too, and must never change. The appends, reads, scans,
 follows, tails and fills of all clients are checked together. A cancelled or unanswered call may or
-may not take effect.
+may not take effect. Half of the appends come in bursts, and each client's records must be in the
+order of its calls.
 
 --transactions creates two tables (`verify.accounts-...`), which stay until you delete them with
 `corfu table drop`.
@@ -78,13 +79,13 @@ transactions_option = click.option(
 @click.command(epilog=EPILOG)
 @cluster_option
 @option("--seconds", type=POSITIVE, default=10.0, help="Run the clients for N seconds.")
-@number_option("--clients", 256, 4, "Run N clients; half of them use ordered appends.")
+@number_option("--clients", 256, 4, "Run N clients; half of them use ordered=True.")
 @number_option("--processes", 64, 2, "Distribute the clients over N processes.")
 @option(
     "--rate",
     type=POSITIVE,
     default=100.0,
-    help="Make at most N appends per second in total, plus about as many other calls.",
+    help="Make about N appends per second in total, plus about as many other calls.",
 )
 @option(
     "--record-bytes",
