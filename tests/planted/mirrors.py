@@ -61,9 +61,9 @@ BUGS = (
     _bug(
         "mirror-cursors-ahead-of-outputs",
         "A mirror stores a group's cursors before it has copied the records below the tail.",
-        *(Mirror, "_step", "began, tail = self._wall(), await source.tail()"),
+        *(Mirror, "_step", "began, tail = "),
         "await put(partial(self._store_groups, planted(self._source_groups)))\n"
-        "    began, tail = self._wall(), await source.tail()",
+        "    began, tail = ",
     ),
     _bug(
         "promotion-rounds-up",

@@ -21,5 +21,6 @@ UNSTRESSED = (
     "full_chains=default",
     "replica_counts=default",
     "burst_gap_s=default",
+    "wrong_wall_clocks=default",
 )
 """Overrides for a seed that was found before seeds drew these options."""
