@@ -22,7 +22,7 @@ from corfu.client.cluster import Cluster
 from corfu.client.heartbeat_runner import HeartbeatRunner
 from corfu.client.log_client import LogClient
 from corfu.client.process_info import ProcessInfo
-from corfu.client.sequencer_time import SequencerTime
+from corfu.client.sequencer_time import TOLERANCE_S, SequencerTime
 from corfu.client.settings import ClientSettings
 from corfu.cluster.layout import Replica, Unit
 from corfu.config import LinkSettings
@@ -218,6 +218,14 @@ class World:
         """Start every process."""
         for host in self.hosts:
             host.start()
+
+    @property
+    def delay_error_s_max(self) -> float:
+        """How early, in true time, a delay may end. Clocks count whole microseconds."""
+        if self.options.wrong_wall_clocks != "clients":
+            return 2e-6
+        # Both clients know the sequencer time only to within a round trip and the tolerance.
+        return 2 * (self.options.client.replica_budget_s + TOLERANCE_S)
 
     def wall_time(self, address: Address) -> float:
         """Return the reading of a machine's wall clock."""

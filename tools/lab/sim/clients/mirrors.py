@@ -419,7 +419,7 @@ class QueueMirrorWorkload:
         idle_s = _IDLE_WAIT_S_MAX if unfinished else _IDLE_S
         async with log.queue(QUEUE, streams=[JOBS], tries=None, idle_timeout=idle_s) as queue:
             async for job in queue:
-                if log.internals.wall_time() < due_time(job.headers):
+                if self._world.loop.now + self._world.delay_error_s_max < due_time(job.headers):
                     raise RuleBroken(f"failover: {job} is delivered before it is due")
                 if jobs[job.data] in self._finished:
                     raise RuleBroken(f"failover: {job} was finished in the source")

@@ -209,7 +209,7 @@ class QueueWorkload:
                 crashes -= is_crash
                 (data,) = self._new_jobs([rng.choice((CRASH, RAISE) if is_crash else _KINDS)])
                 delay = rng.expovariate(2) if rng.random() < 0.2 else None
-                self._due[data] = log.internals.wall_time() + (delay or 0)
+                self._due[data] = self._world.loop.now + (delay or 0)
                 records.append(stream.record(data, key=rng.choice((None, "hot")), delay=delay))
             with suppress(AppendError):
                 await self._canceller.run(stream.append_many(records, timeout=TIMEOUT_S))
@@ -279,7 +279,7 @@ class QueueWorkload:
 
     def _begin(self, worker: _Worker, job: Job) -> bytes:
         """Check and record a delivery. Return the job's kind."""
-        self._check_delivery(job, worker.log.internals.wall_time())
+        self._check_delivery(job, self._world.loop.now)
         worker.running[job] = worker.queue._context.membership.lease_number
         if worker.queue._buffer.batch:
             self._world.count("jobs delivered from spans")
@@ -301,7 +301,7 @@ class QueueWorkload:
             job.reject()
         elif kind == FAIL or (kind == RETRY and job.deliveries == 1):
             job.retry(after=(delay := self._rng.choice((0, 0.05, 0.5))))
-            due = worker.log.internals.wall_time() + delay
+            due = self._world.loop.now + delay
         else:
             job.ack()
             self._acked[job.position] = max(job._fence, self._acked.get(job.position, 0))
@@ -368,7 +368,7 @@ class QueueWorkload:
             due = 0.0
         if due == math.inf:
             raise RuleBroken(f"job-repeated: {job} follows its stored outcome")
-        if now < (due := max(due, self._due.get(job.data, 0.0))):
+        if now + self._world.delay_error_s_max < (due := max(due, self._due.get(job.data, 0.0))):
             raise RuleBroken(f"job-early: {job} is due at {due:.4f}, and not at {now:.4f}")
         if job.deliveries > TRIES:
             raise RuleBroken(f"job-tries: {job} exceeds {TRIES} tries")
