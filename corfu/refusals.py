@@ -63,8 +63,8 @@ class TrimLimitError(UsageError):
     """A trim would exceed the gateways' trim limit."""
 
 
-class NameReleasedError(NotAppendedError):
-    """An append used the cached id of a deleted stream whose name a table has taken."""
+class StreamRefusedError(CorfuError):
+    """The leader grants no token for one of an entry's streams."""
 
     @property
     def stream(self) -> StreamId | None:
@@ -73,9 +73,18 @@ class NameReleasedError(NotAppendedError):
         return StreamId(int(found[1])) if found else None
 
 
+class NameReleasedError(StreamRefusedError, NotAppendedError):
+    """An append used the cached id of a deleted stream whose name a table has taken."""
+
+
+class MirrorCopyError(StreamRefusedError, UsageError):
+    """An append was for the copy of a mirror that has not been promoted."""
+
+
 _CODES: dict[str, type[CorfuError]] = {
     "retention-set": RetentionSetError,
     "name-released": NameReleasedError,
+    "mirror-copy": MirrorCopyError,
 }
 """Exceptions by code. Never change or reuse a code. The text before it may be reworded."""
 
@@ -110,6 +119,15 @@ def released_refusal(name: str, stream: StreamId) -> str:
         NameReleasedError,
         f"the stream {name} (id {stream}) was deleted, and a table has taken its name: "
         "write to the table, or append to another stream",
+    )
+
+
+def copy_refusal(name: str, stream: StreamId, mirror: str) -> str:
+    """Return the detail of the refusal of a token for a stream that only a mirror may write."""
+    return with_code(
+        MirrorCopyError,
+        f"{name} (id {stream}) is a copy that only the mirror {mirror} writes: write to the "
+        f"original, or fail over with corfu mirror promote {mirror}",
     )
 
 

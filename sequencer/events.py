@@ -81,6 +81,12 @@ class ArchiveRequested(Struct, frozen=True):
     sender: Address
 
 
+class SkipRequested(Struct, frozen=True):
+    """A promotion asks the log to continue at `until` or above. Only a leader emits this."""
+
+    until: Offset
+
+
 class UpgradeRequested(Struct, frozen=True):
     """An operator asks for the features of this release. Only a leader emits this."""
 
@@ -153,6 +159,7 @@ TermEvent = (
     | RetentionRequested
     | ArchiveRequested
     | UpgradeRequested
+    | SkipRequested
     | GroupScanRequested
 )
 """The events that the process forwards to the leader's tasks."""

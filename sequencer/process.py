@@ -43,6 +43,7 @@ from .events import (
     ReplicaMoveReported,
     ReplicaRemoved,
     RetentionRequested,
+    SkipRequested,
     StateChanged,
     TermEnded,
     TermStarted,
@@ -422,6 +423,7 @@ class ReplicaProcess:
                 StateChanged()
                 | UnitsChanged()
                 | UpgradeRequested()
+                | SkipRequested()
                 | TrimRequested()
                 | GoalRequested()
                 | MaintenanceRequested()

@@ -145,6 +145,7 @@ from .handlers.guarded import GuardedHandler
 from .handlers.history_bounds import HistoryBoundsHandler
 from .handlers.limits import limit_usage
 from .handlers.maintenance import MaintenanceHandler
+from .handlers.mirrors import MirrorHandler
 from .handlers.network import NetworkHandler
 from .handlers.open_tokens import OpenGrant
 from .handlers.outdated_state import OutdatedStateGuard, is_from_later_layout
@@ -361,6 +362,7 @@ class ReplicaCore:
             **QueueCallHandler(self.directory_handler, self.timers, lambda: self.leads).handlers,
             **self.archive_handler.handlers,
             **self.tenant_handler.handlers,
+            **MirrorHandler(self, self._out, self.directory_handler).handlers,
             **self._gateway_reports.handlers,
             **self._server_ids.handlers,
             **HistoryBoundsHandler(
@@ -589,7 +591,7 @@ class ReplicaCore:
         )  # fmt: skip
         self._token_handler = TokenHandler(granted, self._settings)
         self._token_handler.expect_plain_writers(with_plain_writers(self.directory))
-        self._token_handler.refuse_released(self.directory)
+        self._token_handler.refuse_streams(self.directory)
         self._token_handler.refuse_tables(dropped_tables(self.directory))
         self._relay_handler = None
         if self._settings.carries:
@@ -666,7 +668,7 @@ class ReplicaCore:
         if handler is not None:
             handler.grants.forget_below(self.state.closed_until)
             handler.expect_plain_writers(with_plain_writers(self.directory))
-            handler.refuse_released(self.directory)
+            handler.refuse_streams(self.directory)
             handler.refuse_tables(dropped_tables(self.directory))
         if handler is not None and self.state.active.epoch != handler.epoch:
             # The epoch is over, and the units are sealed against its tokens. Waiting requests are

@@ -164,7 +164,7 @@ KAFKA_OFFSETS = StateKind(
     "Kafka offsets and producers",
     """kafka:notes kafka:checkpoints kafka:pending GatewayState.transactions Topic.generation
     GatewayState.generations Topic.id Partition.end Partition.levels Partition.producers
-    Partition.forgotten Partition.open""",
+    Partition.forgotten Partition.open Topic.skipped""",
     backup=_COPIED,
     restore=_AS_OF_END,
     mirror=_OMITTED,
@@ -218,7 +218,7 @@ KINESIS_CONSUMERS = StateKind(
 )
 MIRROR_CURSORS = StateKind(
     "mirror cursors",
-    "mirror: mirror:.targets",
+    "mirror: mirror:.targets directory.COPY",
     backup=_COPIED,
     restore=_AS_OF_END,
     mirror=Treatment(StateAction.REFUSED, "while another mirror writes the stream"),
@@ -249,6 +249,6 @@ CLUSTER_STATE = """
     GatewayState.level_offsets GatewayState.is_closed GatewayState.work GatewayState.highest
     GatewayState.first_offset GatewayState.dictionaries GatewayState.writers GatewayState.nodes
     GatewayState.fences GatewayState.leaders GatewayState.topics_revision
-    GatewayState.broker_configs GatewayState.usage GatewayState.grown
+    GatewayState.broker_configs GatewayState.usage GatewayState.grown GatewayState.restored_floor
 """
 """The places whose state belongs to no stream. Mirrors and deletions leave them alone."""

@@ -281,6 +281,7 @@ READERS_OF_GATEWAY_LEVELS = {
     "tools/recovery/directory.py": {"_add_gateways", "run"},
     # The code that raises the level.
     "gateway/kafka/broker/broker.py": {"_raise_level"},
+    "gateway/kafka/broker/offset_skip.py": {"skip_entry"},
     "gateway/kafka/broker/upgrade.py": {"raise_level"},
 }
 """The functions that may read a gateway level. All others assume the highest one."""

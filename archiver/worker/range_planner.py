@@ -38,8 +38,9 @@ class RangePlanner:
             self._start, self._end, self._size = start, start, 0
         count = MEASURE_OFFSETS
         while self._size < _FULL_SHARE * file_bytes:
-            if self._end == limit:
+            if not (parts := self._layout.unskipped(self._end, limit)):
                 return None
+            self._end = parts[0].start
             count = min(count, limit - self._end, MEASURE_OFFSETS - self._end % MEASURE_OFFSETS)
             end, room = Offset(self._end + count), file_bytes - self._size
             size = await self._size_of(Range(self._end, end))
@@ -49,9 +50,13 @@ class RangePlanner:
                 self._end, self._size, count = end, self._size + size, 2 * count
         return self._end
 
+    @property
+    def _layout(self) -> Layout:
+        return self._log.internals.backend.cluster.layout
+
     async def _size_of(self, offsets: Range) -> int:
         """Estimate the memory that a cut needs for some offsets of one block."""
-        layout = self._log.internals.backend.cluster.layout
+        layout = self._layout
         asks = [
             self._ask_chain(layout, segment, number, part)
             for segment in layout.segments

@@ -30,7 +30,7 @@ from corfu.messages import (
 )
 from corfu.refusals import NameTakenError
 from corfu.stats import AppendStats
-from corfu.types import Offset, Position, State, StreamId
+from corfu.types import Offset, Position, Range, State, StreamId
 
 TailAtCall = Callable[[], Awaitable[Offset]]
 """Returns where the tail was at an earlier call. It waits while the cluster is unreachable."""
@@ -543,6 +543,10 @@ class Backend(abc.ABC):
     def closed_until(self) -> Offset:
         """A read below this offset is known not to wait for a writer."""
         return self.known.tail
+
+    def unskipped(self, start: Offset, end: Offset) -> list[Range]:
+        """Return the parts of `[start, end)` that no restore or promotion has skipped."""
+        return [Range(start, end)]
 
     async def fill(self, offset: Offset, deadline: float) -> State:
         """Fill an offset below the tail if it is unwritten, and return its final state."""

@@ -12,6 +12,7 @@ from operator import attrgetter
 
 import xxhash
 from msgspec import Struct
+from msgspec.structs import replace
 
 from corfu.formats import schema
 from corfu.types import (
@@ -66,12 +67,18 @@ class Segment(Struct, frozen=True):
     """An offset range `[start, end)` and its chains. `end` is None for the open segment.
 
     A chain lists unit ids from head to tail unit. An empty chain in a closed segment was abandoned,
-    and its untrimmed offsets are LOST.
+    and its untrimmed offsets are LOST. A closed segment without any chain was skipped by a restore
+    or a promotion: all its offsets hold junk, which no unit stores.
     """
 
     start: Offset
     end: Offset | None
     chains: tuple[tuple[UnitId, ...], ...]
+
+    @property
+    def is_skipped(self) -> bool:
+        """Whether a restore or a promotion has skipped these offsets."""
+        return not self.chains and self.end is not None
 
     def holds(self, offset: Offset) -> bool:
         """Return True if `offset` is in this segment."""
@@ -123,6 +130,20 @@ class Layout(Struct, frozen=True):
     def open_segment(self) -> Segment:
         """The last segment, which receives new entries."""
         return self.segments[-1]
+
+    @property
+    def skipped(self) -> tuple[Range, ...]:
+        """The skipped ranges, ascending. They are too long to examine offset by offset."""
+        every = Range(Offset(0), OFFSET_MAX)
+        return tuple(overlap(each, every) for each in self.segments if each.is_skipped)
+
+    def unskipped(self, start: Offset, end: Offset) -> list[Range]:
+        """Return the parts of `[start, end)` that were not skipped."""
+        return without_ranges(Range(start, end), self.skipped)
+
+    def count_unskipped(self, start: Offset, end: Offset) -> int:
+        """Return the number of offsets in `[start, end)` that were not skipped."""
+        return sum(part.end - part.start for part in self.unskipped(start, end))
 
     def chain_of(self, offset: Offset) -> tuple[Unit, ...]:
         """Return the units of an offset's chain, head first, or () if it has none."""
@@ -183,6 +204,14 @@ def merged(segments: tuple[Segment, ...]) -> tuple[Segment, ...]:
     return tuple(result)
 
 
+def with_skip(segments: Sequence[Segment], skipped: Range) -> tuple[Segment, ...]:
+    """Cut a range out of the open segment, whose chains continue after it."""
+    *closed, last = segments
+    assert last.start <= skipped.start <= skipped.end
+    before, after = replace(last, end=skipped.start), replace(last, start=skipped.end)
+    return merged((*closed, before, Segment(*skipped, ()), after))
+
+
 def segments_in(segments: Sequence[Segment], start: Offset, end: Offset) -> Sequence[Segment]:
     """Return those of some adjacent segments that overlap the non-empty range `[start, end)`."""
     first = bisect_right(segments, start, key=_START)
@@ -196,6 +225,13 @@ def overlap(segment: Segment, offsets: Range) -> Range:
     end = offsets.end if segment.end is None else min(offsets.end, segment.end)
     start = max(offsets.start, segment.start)
     return Range(start, max(start, end))
+
+
+def without_ranges(offsets: Range, omitted: Sequence[Range]) -> list[Range]:
+    """Return the non-empty parts of `offsets` outside some ascending ranges."""
+    starts = [offsets.start, *(max(each.end, offsets.start) for each in omitted)]
+    ends = [*(min(each.start, offsets.end) for each in omitted), offsets.end]
+    return [Range(start, end) for start, end in zip(starts, ends, strict=True) if start < end]
 
 
 def problems(layout: Layout) -> list[str]:

@@ -22,6 +22,7 @@ request id, and a reply has the id of its request. This package re-exports its m
 - `open_tokens`: the streams of tokens.
 - `slow_clients`: the clients that hold offsets longest.
 - `recovery`: disaster recovery.
+- `mirrors`: the protection of a mirror's copies, and its promotion.
 - `tenants`: rights, quotas and gateway marks.
 - `kinesis`: signing keys and heartbeats of Kinesis gateways.
 - `pulsar`: heartbeats of Pulsar gateways. `gateway_reports` has what both kinds share.
@@ -45,6 +46,7 @@ from corfu.messages.kinds import REPLIES as REPLIES
 from corfu.messages.kinds import Message as Message
 from corfu.messages.kinesis import *
 from corfu.messages.maintenance import *
+from corfu.messages.mirrors import *
 from corfu.messages.names import *
 from corfu.messages.network import *
 from corfu.messages.open_tokens import *

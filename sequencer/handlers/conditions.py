@@ -136,7 +136,7 @@ class WriteMarks:
 
 
 class ReleasedStreams:
-    """The deleted streams whose names tables have taken (rule `released-id-is-refused`)."""
+    """The streams of the rules `released-id-is-refused` and `copy-has-one-writer`."""
 
     def __init__(self) -> None:
         self.ids: set[StreamId] = set()

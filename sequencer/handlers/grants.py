@@ -317,9 +317,9 @@ class Grants:
         """Add hashes of dropped tables. The fast path leaves their requests to Python."""
         self._dropped.update(added)
 
-    def watch_released(self, added: list[StreamId]) -> None:
-        """Add streams whose names tables have. The fast path leaves their requests to Python."""
-        self._released.ids.update(added)
+    def watch_released(self, streams: list[StreamId]) -> None:
+        """Set the released streams and protected copies, whose requests Python must handle."""
+        self._released.ids = set(streams)
 
     def find_released(self, request: RequestId, streams: TokenStreams) -> StreamId | None:
         """See `ReleasedStreams.find`."""

@@ -498,7 +498,7 @@ class ConsumerGroupHandler:
 
     def _lag(self, cursor: Position, tail: Offset) -> tuple[int, int]:
         """Return how far a cursor lags behind the tail, in offsets and in milliseconds."""
-        offsets = max(0, tail - cursor.offset)
+        offsets = self._core.state.active.count_unskipped(cursor.offset, tail)
         return offsets, round(self._core.ages.age_s(cursor.offset) * 1000) if offsets else 0
 
     def _names(self, streams: Sequence[StreamId]) -> tuple[str, ...]:

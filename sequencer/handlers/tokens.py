@@ -31,11 +31,12 @@ from corfu.messages import (
     RowsLocked,
     TokenRange,
 )
-from corfu.refusals import released_refusal
+from corfu.refusals import copy_refusal, released_refusal
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.deleted_streams import released_streams
-from corfu.sequencer.state.directory import Directory
+from corfu.sequencer.state.directory import Directory, Kind
 from corfu.sequencer.state.dropped_tables import DroppedTable
+from corfu.sequencer.state.mirror_copies import ProtectedCopy, protected_copies
 from corfu.sequencer.units.planner import NO_OUTAGE
 from corfu.types import Address, Epoch, Offset, RequestId, StreamId
 
@@ -84,6 +85,8 @@ class TokenHandler:
         self._dropped: set[int] = set()
         self._released: dict[StreamId, str] = {}
         self._renames_seen: int | None = None
+        self._copies: dict[StreamId, ProtectedCopy] = {}
+        self._copy_rows: dict[bytes, bytes] = {}
         self._with_plain_writers: set[StreamId] = set()
         self.outage = NO_OUTAGE
         """The chains that accept no appends."""
@@ -266,12 +269,19 @@ class TokenHandler:
             self._dropped.update(hashes)
             self.grants.watch_dropped(list(hashes))
 
-    def refuse_released(self, directory: Directory) -> None:
-        """Grant no tokens for streams whose names tables have (rule `released-id-is-refused`)."""
-        if directory.renames != self._renames_seen:
-            self._renames_seen = directory.renames
+    def refuse_streams(self, directory: Directory) -> None:
+        """Follow the streams of the rules `released-id-is-refused` and `copy-has-one-writer`."""
+        if (directory.renames, directory.entries(Kind.COPY)) != (
+            self._renames_seen,
+            self._copy_rows,
+        ):
+            self._renames_seen, self._copy_rows = (
+                directory.renames,
+                {**directory.entries(Kind.COPY)},
+            )
             self._released.update(released_streams(directory))
-            self.grants.watch_released(list(self._released))
+            self._copies = protected_copies(directory)
+            self.grants.watch_released([*self._released, *self._copies])
 
     def expect_plain_writers(self, latest_first: Iterable[StreamId]) -> None:
         """Check the conditions on these guarded streams against plain tokens too."""
@@ -295,6 +305,22 @@ class TokenHandler:
         self.grants.skip(1, now)
         self._passed_over += 1
         return True
+
+    def _stream_refusal(self, request: GetToken) -> str | None:
+        """Return why a request may not write one of its streams; None if it may write all."""
+        streams = named_streams(request)
+        if (first := self.grants.find_released(request.request, streams)) is None:
+            return None
+        writes = frozenset[int]()
+        if isinstance(request, GetTokenIf):
+            writes = RowHashes.decode(request.reads, request.hashes).writes
+        for stream in streams or (first,):
+            if stream in self._released:
+                return released_refusal(self._released[stream], stream)
+            # Each commit of a mirror also writes its table.
+            if (copy := self._copies.get(stream)) and stream_hashes(copy.table)[0] not in writes:
+                return copy_refusal(copy.name, stream, copy.mirror)
+        return None
 
     def _uses_dropped_table(self, request: GetTokenIf) -> bool:
         if not (self._dropped and self.grants.is_watched(request)):
@@ -344,10 +370,7 @@ class TokenHandler:
     def _grant(self, request: GetToken, sender: Address, now: float) -> TokenReply:
         offsets = self.outage.next_range(self.next, request.count)
         # Rule `checked-at-grant`: a request may have waited, while others were granted.
-        if self._released and (
-            stream := self.grants.find_released(request.request, named_streams(request))
-        ):
-            detail = released_refusal(self._released[stream], stream)
+        if (self._released or self._copies) and (detail := self._stream_refusal(request)):
             return self._reject(request, sender, Rejection.MALFORMED, detail)
         if isinstance(request, GetTokenIf):
             if self._uses_dropped_table(request):

@@ -225,6 +225,8 @@ async def _read(context: TermContext, wanted: Range, only: Filter, bytes_max: in
     layout = context.state.active
     segment = layout.segment_of(wanted.start)
     wanted = Range(wanted.start, min(wanted.end, segment.end or wanted.end))
+    if segment.is_skipped:
+        return _Found([], wanted.end)
     spans = [span for span in spans_of(layout, segment) if span.offsets(*wanted)]
     results = await asyncio.gather(
         *(_read_chain(context, span, wanted, only, bytes_max) for span in spans)

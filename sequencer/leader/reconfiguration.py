@@ -10,12 +10,13 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from functools import partial
 
-from msgspec.structs import replace
+from msgspec.structs import asdict, replace
 
 from corfu.cluster.layout import Layout, Leader, Unit
 from corfu.cluster.placement import Chain, Move
 from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.messages import Install, Installed, Probed, Reason, Refused, Seal, Sealed
+from corfu.sequencer.state.commands import has_skipped
 from corfu.sequencer.state.copies import copies_of
 from corfu.sequencer.state.machine import successor
 from corfu.sequencer.state.model import (
@@ -24,6 +25,7 @@ from corfu.sequencer.state.model import (
     ActivateWithBounds,
     Noop,
     ProposeLayout,
+    ProposeWithSkip,
     SealedUnit,
 )
 from corfu.sequencer.state.unsealed import units_to_seal, unsealed_units
@@ -75,6 +77,13 @@ class Reconfigurator:
         self._logged: set[str] = set()
         self._forgotten: str | None = None
         """What a unit knows and this replica has lost. The unit may not report it again."""
+        self.skip_until = Offset(0)
+        """The highest offset that a promotion has asked this leader to skip to."""
+
+    @property
+    def is_skip_due(self) -> bool:
+        """Whether the next epoch must skip offsets."""
+        return not has_skipped(self._context.state, self._context.core.directory, self.skip_until)
 
     def plan(self) -> tuple[UnitSurvey, ProposeLayout]:
         """Return the current assessment of the units, and the layout to propose for it."""
@@ -150,7 +159,10 @@ class Reconfigurator:
             if (latest.abandoned, copies_of(latest)) != (proposal.abandoned, copies_of(proposal)):
                 continue
             # A unit's host name may have been resolved only now.
-            outcome = await context.decide(self._with_current_addresses(proposal))
+            proposal = self._with_current_addresses(proposal)
+            if self.is_skip_due and not copies_of(proposal):
+                proposal = ProposeWithSkip(**asdict(proposal), first_offset=self.skip_until)
+            outcome = await context.decide(proposal)
             intent = context.state.intent
             if not outcome.accepted or intent is None:
                 context.log(f"the new layout was rejected: {outcome.reason}")

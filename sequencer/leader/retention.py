@@ -290,10 +290,12 @@ class SizeMeasurement:
 
     def _blocks(self, end: Offset) -> Iterator[Range]:
         """Yield the blocks from `end` down to the trim mark."""
-        while end > self._start:
-            start = max(self._start, Offset((end - 1) // MEASURE_OFFSETS * MEASURE_OFFSETS))
-            yield Range(start, end)
-            end = start
+        for part in reversed(self._context.state.active.unskipped(self._start, end)):
+            end = part.end
+            while end > part.start:
+                start = max(part.start, Offset((end - 1) // MEASURE_OFFSETS * MEASURE_OFFSETS))
+                yield Range(start, end)
+                end = start
 
     async def _bytes_in(self, offsets: Range) -> int:
         if offsets.start % (_BLOCKS_PER_TURN * MEASURE_OFFSETS) == 0:

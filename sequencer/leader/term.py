@@ -29,6 +29,7 @@ from corfu.sequencer.events import (
     MaintenanceChanged,
     MaintenanceRequested,
     RetentionRequested,
+    SkipRequested,
     StateChanged,
     TermEvent,
     TrimRequested,
@@ -268,6 +269,8 @@ class EpochRunner:
             self._wakeup.clear()
             if context.core.directory.has_archive and not self._has_archive:
                 return "the archive is on"
+            if self._reconfigurator.is_skip_due:
+                return "a promotion skips offsets"
             for unit in (u for u in self._units if u in attached or u.id in self._read_only):
                 reason = self._needs_epoch(unit)
                 if reason is not None:
@@ -436,7 +439,7 @@ class LeaderTerm:
             self._upgrade.cancel()
         self._context.core.placement_bytes_needed = {}
 
-    def handle_event(self, event: TermEvent) -> None:
+    def handle_event(self, event: TermEvent) -> None:  # noqa: C901 - one case each
         """Handle an event from the replica core."""
         match event:
             case UnitsChanged():
@@ -470,6 +473,9 @@ class LeaderTerm:
                 self._archive.handle(request, sender)
             case UpgradeRequested():
                 self._begin_upgrade()
+            case SkipRequested(until):
+                self._reconfigurator.skip_until = max(self._reconfigurator.skip_until, until)
+                self._wakeup.set()
             case GroupScanRequested(groups, tail):
                 self._group_scanner.scan_for_report(groups, tail)
 

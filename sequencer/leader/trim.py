@@ -126,7 +126,9 @@ class OffsetCloser:
     async def _close(self, target: Offset) -> None:
         context = self._context
         closed = self._reached
-        until = min(target, Offset(closed + _STEP_OFFSETS))
+        # Skipped offsets have no chain to fill, and so do not count towards the step.
+        first = min((each.start for each in self._live_ranges()), default=closed)
+        until = min(target, Offset(first + _STEP_OFFSETS))
         parts = (
             each._replace(start=max(each.start, closed), end=min(each.end, until))
             for each in self._live_ranges()

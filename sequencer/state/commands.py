@@ -6,12 +6,14 @@ from msgspec.structs import replace
 
 from corfu.cluster.features import ClusterFeature
 from corfu.cluster.goals import Goal
+from corfu.cluster.skips import SKIP_END_MAX, first_number
 from corfu.messages import ChainLoss
 from corfu.types import Offset, Slot
 
 from .archive import CommitCut, ConfigureArchive, RaiseLogStart, capped_trim_mark
 from .chain_loss import lose_offsets
 from .directory import CreateStreams, Directory, DirectoryCommand
+from .groups import fence_floor, raise_fence_floor
 from .guarded import AddGuarded
 from .history_bounds import CreateStreamsAt, record_creations
 from .machine import apply, drains_departed_unit, losses_of
@@ -23,6 +25,7 @@ from .model import (
     Command,
     LoseOffsets,
     OpenChains,
+    ProposeWithSkip,
     RaiseTrimMark,
     ReplicaState,
     rejected,
@@ -32,7 +35,7 @@ from .policies import exempt_earlier_deletions, reveal
 from .wiped_servers import ForgetServers
 
 
-def apply_command(
+def apply_command(  # noqa: C901 - one case each
     state: ReplicaState, directory: Directory, slot: Slot, command: Command
 ) -> tuple[ReplicaState, ApplyResult]:
     """Return the state after the command chosen at `slot`. The directory is changed in place."""
@@ -41,6 +44,9 @@ def apply_command(
             return _lose_offsets(state, directory, loss)
         case ActivateLayout():
             return _activate(state, directory, command)
+        case ProposeWithSkip(first_offset=first_offset):
+            # Higher fences are harmless, so this need not depend on the result.
+            raise_fence_floor(directory, first_number(min(first_offset, SKIP_END_MAX)))
         case AddGoal(goal) if reason := _drain_refusal(state, directory, goal):
             return rejected(state, reason)
         case RaiseTrimMark(mark):
@@ -67,6 +73,11 @@ def apply_command(
     if not isinstance(command, DirectoryCommand):
         return apply(state, command)
     return _execute(state, directory, slot, command)
+
+
+def has_skipped(state: ReplicaState, directory: Directory, until: Offset) -> bool:
+    """Return True if the active epoch and the fences are as after a skip to `until`."""
+    return state.active.first_offset >= until and fence_floor(directory) >= first_number(until)
 
 
 def _execute(

@@ -67,6 +67,7 @@ class Kind(enum.IntEnum):
     HISTORY = 36
     REMOVED_INTERNAL = 40
     DELETED_TOPIC = 41
+    COPY = 45
 
 
 _LIMITS = {

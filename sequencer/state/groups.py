@@ -423,7 +423,7 @@ def add_group(
     directory.put(Kind.GROUP, name.encode(), struct.pack(f"<{1 + len(streams)}I", group, *streams))
     # Start above the fences of all removed groups: a sink may remember those of an earlier group
     # with this name.
-    fence = directory.number(Kind.OWN, _FENCE_FLOOR)
+    fence = fence_floor(directory)
     RangeTable(fence, 0, [OwnedRange(0, GROUP_SLOTS, NO_MEMBER, fence, start)]).store(
         directory, group
     )
@@ -433,7 +433,17 @@ def add_group(
 def highest_fence(directory: Directory) -> int:
     """Return the highest fence that any present or removed group has issued."""
     fences = (_HEAD.unpack_from(row)[0] for row in directory.entries(Kind.RANGES).values())
-    return max([directory.number(Kind.OWN, _FENCE_FLOOR), *fences])
+    return max([fence_floor(directory), *fences])
+
+
+def fence_floor(directory: Directory) -> int:
+    """Return the fence with which a new group begins."""
+    return directory.number(Kind.OWN, _FENCE_FLOOR)
+
+
+def raise_fence_floor(directory: Directory, fence: int) -> None:
+    """Make new groups begin with at least this fence."""
+    directory.put_number(Kind.OWN, _FENCE_FLOOR, max(fence, fence_floor(directory)))
 
 
 def restart_groups(directory: Directory, cursor_max: Position, fence: int) -> None:
@@ -650,8 +660,7 @@ class DeleteGroup(DirectoryCommand, frozen=True):
             return None
         if any(slots.member != NO_MEMBER for slots in table.ranges):
             return GroupProblem.HAS_MEMBERS
-        floor = max(table.fence, directory.number(Kind.OWN, _FENCE_FLOOR))
-        directory.put_number(Kind.OWN, _FENCE_FLOOR, floor)
+        raise_fence_floor(directory, table.fence)
         _count_ranges(directory, -len(table.ranges))
         directory.remove(Kind.GROUP, self.name.encode())
         directory.remove(Kind.RANGES, _key(self.group))

@@ -13,9 +13,10 @@ from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
 from corfu.cluster.goals import REPLICA_GOAL_KINDS, Goal, GoalKind, GoalRecord, GoalStatus
-from corfu.cluster.layout import Layout, Segment, Unit, merged, problems, segments_in
+from corfu.cluster.layout import Layout, Segment, Unit, problems, segments_in, with_skip
 from corfu.cluster.lineages import outside_chains
 from corfu.cluster.retirement import retired_units, retirements
+from corfu.cluster.skips import SKIP_END_MAX
 from corfu.config import WINDOW_OFFSETS_MAX
 from corfu.types import OFFSET_MAX, Epoch, Incarnation, Offset, Range, UnitId
 
@@ -43,6 +44,7 @@ from .model import (
     MoveReplica,
     Noop,
     ProposeLayout,
+    ProposeWithSkip,
     RaiseTrimMark,
     Rebuilt,
     RecordRebuilt,
@@ -99,10 +101,12 @@ def propose(state: ReplicaState, command: ProposeLayout) -> tuple[ReplicaState, 
 
 def successor(state: ReplicaState, command: ProposeLayout) -> Layout:
     """Return the layout that the command describes, without validating it."""
-    # T: no token at or above it was granted, and none will be before the activation, because
-    # ReserveOffsets is rejected while an intent is pending. A replacement intent has the same T.
+    # No token at or above `first` was granted, and none will be before the activation, because
+    # ReserveOffsets is rejected while an intent is pending. It is T, unless the command skips.
     first = state.reserved_until
-    assert state.intent is None or state.intent.layout.first_offset == first
+    assert state.intent is None or state.intent.layout.first_offset >= first
+    skip_end = command.first_offset if isinstance(command, ProposeWithSkip) else first
+    skipped = Range(first, max(first, min(skip_end, SKIP_END_MAX)))
     segments: list[Segment] = []
     for old, chains in zip(state.active.segments, command.chains_below, strict=False):
         # Keep the old bounds: an offset's chain is found through its segment, so moving a bound
@@ -115,13 +119,13 @@ def successor(state: ReplicaState, command: ProposeLayout) -> Layout:
         cluster=state.cluster,
         # The state machine numbers epochs, including intents, so that none has two layouts.
         epoch=Epoch(state.last_epoch + 1),
-        first_offset=first,
+        first_offset=skipped.end,
         leader=command.leader,
         replicas=state.replicas,
         units=command.units,
         sync=state.active.sync,
         min_replicas=next_min_replicas(state, command),
-        segments=merged(tuple(segments)),
+        segments=with_skip(segments, skipped),
     )
 
 

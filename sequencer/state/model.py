@@ -74,6 +74,7 @@ from .groups import (
 from .guarded import AddGuarded, OpenGuarded
 from .history_bounds import CreateStreamsAt, RecordHistoryGap
 from .idle_archive import ActivateArchive, ConfigureIdleArchive, OpenIdleArchive, OpenNewCluster
+from .mirror_copies import ChangeCopies
 from .mixed_writers import RecordPlainWriters
 from .policies import (
     AddGatewayStream,
@@ -377,6 +378,15 @@ class ProposeWithCopies(ProposeLayout, frozen=True):
     copies: tuple[Rebuilt, ...]
 
 
+class ProposeWithSkip(ProposeLayout, frozen=True):
+    """A `ProposeLayout` whose T is at least `first_offset`. It skips the offsets up to there.
+
+    It also raises the fence of new groups to match, and needs `ClusterFeature.RELEASE_0_7`.
+    """
+
+    first_offset: Offset
+
+
 class SealedUnit(Struct, frozen=True):
     """A unit that acknowledged the seal of an epoch."""
 
@@ -636,6 +646,8 @@ KINDS: dict[int, type[Command]] = {
     110: ActivateWithBounds,
     111: CreateStreamsAt,
     112: OpenRelease07,
+    113: ProposeWithSkip,
+    114: ChangeCopies,
     120: RenameDeleted,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}

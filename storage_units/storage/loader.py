@@ -2,9 +2,12 @@
 
 from __future__ import annotations
 
+from collections.abc import Sequence
+
 from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
+from corfu.cluster.layout import without_ranges
 from corfu.journal.execute import execute_all
 from corfu.journal.format import record_bytes
 from corfu.ports import Disk
@@ -24,8 +27,9 @@ _COMMIT_BYTES = 8 << 20
 class UnitLoader:
     """Writes one chain's share of the closed `offsets` into an empty folder. Calls raise OSError.
 
-    `place` is the chain's index and the number of chains. Offsets that are not added hold junk. The
-    identity file is written last, so an interrupted load leaves a folder that cannot be started.
+    `place` is the chain's index and the number of chains. Offsets that are not added hold junk,
+    which is not stored for the `skipped` ranges. The identity file is written last, so an
+    interrupted load leaves a folder that cannot be started.
     """
 
     def __init__(
@@ -35,11 +39,12 @@ class UnitLoader:
         settings: UnitSettings,
         offsets: Range,
         place: tuple[int, int],
+        skipped: Sequence[Range] = (),
     ) -> None:
         self._disk, self._identity = disk, identity
         chain, self._step = place
         self._next = Offset(offsets.start + (chain - offsets.start) % self._step)
-        self._end = offsets.end
+        self._end, self._skipped = offsets.end, skipped
         self._uncommitted = 0
         create_journal(disk, identity, settings)
         self._settings = replace(settings, cache_bytes_max=0)
@@ -78,9 +83,10 @@ class UnitLoader:
         )
 
     def _add_junk(self, end: Offset) -> None:
-        if self._next < end:
-            self._make_room(self._next, 0)
-            self._store.put_junk(Range(self._next, end), self._step, Epoch(0))
+        for part in without_ranges(Range(self._next, end), self._skipped):
+            if (first := Offset(part.start + (self._next - part.start) % self._step)) < part.end:
+                self._make_room(first, 0)
+                self._store.put_junk(Range(first, part.end), self._step, Epoch(0))
 
     def _make_room(self, offset: Offset, body_bytes: int) -> None:
         if not self._store.fits(body_bytes):

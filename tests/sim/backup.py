@@ -3,7 +3,7 @@
 import asyncio
 
 from corfu.tools.backup.catalog import read_catalog
-from corfu.tools.backup.plan import Planner
+from corfu.tools.backup.plan import Planner, first_offset_after
 from corfu.tools.backup.restore import Restorer
 from corfu.tools.backup.selection import Selector
 from corfu.tools.backup.writer import BackupSettings, BackupWriter
@@ -56,12 +56,12 @@ class Source(ArchiveScenario):
 class Restored(ArchiveScenario):
     """A new cluster, restored to the end, to an offset, or to a time in seconds."""
 
-    def __init__(self, source, gateways=0, *, offset=None, time=None, **options):
+    def __init__(self, source, gateways=0, *, offset=None, time=None, now=0, **options):
         super().__init__(gateways, seed=source.seed + 1000, **options)
         self.store = SimObjectStore(self)
         self.store.objects = dict(source.store.objects)
         try:
-            self.loop.run(self._restore(source.loop.now, offset, time))
+            self.loop.run(self._restore(max(now, source.loop.now), offset, time))
         except BaseException:
             self.loop.close()
             raise
@@ -69,5 +69,7 @@ class Restored(ArchiveScenario):
     async def _restore(self, now, offset, time):
         await asyncio.sleep(now)
         self.plan, _, self.warnings = await select(self.store, offset=offset, time=time)
-        restorer = Restorer(self.store, self.plan, ignore)
+        points = (await read_catalog(self.store)).points()
+        self.first_offset = first_offset_after(points, self.loop.now)
+        restorer = Restorer(self.store, self.plan, self.first_offset, ignore)
         self.bootstrap = await restore_into(self, self.archivers, restorer)

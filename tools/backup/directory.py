@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from corfu.client.archive.empty_ranges import EMPTY_RANGES_CELL
 from corfu.cluster.features import ClusterFeature
+from corfu.cluster.skips import first_number
 from corfu.cluster.trim_holds import POINTER_CELL
 from corfu.formats import schema
 from corfu.formats.labels import NO_STREAM
@@ -25,6 +26,7 @@ from corfu.messages import (
     StreamState,
     is_removable,
 )
+from corfu.sequencer.handlers.features import INITIAL_FEATURES
 from corfu.sequencer.state.archive import (
     ArchiveProgress,
     ConfigureArchive,
@@ -60,7 +62,7 @@ from corfu.sequencer.state.idle_archive import (
     was_activated,
 )
 from corfu.sequencer.state.marks import ARCHIVED, EVICT_UNTIL, UNCOUNTED_UNTIL, mark_of
-from corfu.sequencer.state.model import RESTORED_SLOT
+from corfu.sequencer.state.model import RESTORED_SLOT, enabling_command
 from corfu.sequencer.state.older_ranges import clear_older_ranges
 from corfu.sequencer.state.policies import (
     is_hidden,
@@ -75,9 +77,6 @@ from corfu.sequencer.state.tenants import keep_rights_revision
 from corfu.types import Offset, Position, StreamId
 
 from .files import NO_GATEWAYS
-
-_FENCE_STEP = 1 << 32
-"""A sink may remember fences that the old cluster issued after its last backup."""
 
 _ERA, _FLOOR, _LAST_PART = slice(2, 10), slice(10, 18), slice(26, 34)
 """The positions of these fields of `CheckpointPointer` in its cell."""
@@ -149,7 +148,8 @@ def merge_later(
         # A shape's revision is a log offset. One beyond the log would reject all new shapes.
         if shape is not None and shape.revision <= end:
             _copy_rows(directory, later, name, Kind.SHAPE, Kind.COMPACTED)
-    _raise_floor(directory, later)
+    if (pointer := cell_of(later, POINTER_CELL)) is not None:
+        _raise_floor(directory, pointer.value[_FLOOR])
     if directory.is_open:
         restart_groups(directory, Position(end, 0), max(map(highest_fence, (directory, later))))
     for stream in renamed + removed + [NamedStream(each.name, each.id) for each in dropped]:
@@ -216,11 +216,10 @@ def _merge_removals(
     return removed, kept
 
 
-def _raise_floor(directory: Directory, later: Directory) -> None:
-    pointer, newer = cell_of(directory, POINTER_CELL), cell_of(later, POINTER_CELL)
-    if pointer is not None and newer is not None:
+def _raise_floor(directory: Directory, floor: bytes) -> None:
+    if (pointer := cell_of(directory, POINTER_CELL)) is not None:
         value = bytearray(pointer.value)
-        value[_FLOOR] = max(pointer.value[_FLOOR], newer.value[_FLOOR])
+        value[_FLOOR] = max(pointer.value[_FLOOR], floor)
         row = pointer.number.to_bytes(8, "little") + value
         directory.put(Kind.CELL, POINTER_CELL.encode(), row)
 
@@ -298,19 +297,29 @@ def _copy_policy(directory: Directory, later: Directory, stream: StreamId) -> No
         directory.put(Kind.GATEWAY_STREAM, stream.to_bytes(8, "little"), b"")
 
 
-def adapt_to_new_cluster(directory: Directory, end: Offset) -> None:
-    """Remove what refers to the old cluster's members and ballots, or to offsets above `end`."""
-    if not directory.is_open:
-        return
+def adapt_to_new_cluster(directory: Directory, end: Offset, first_offset: Offset) -> None:
+    """Remove what refers to the old cluster's members and ballots, or to offsets above `end`.
+
+    The new cluster continues at `first_offset`, which raises its fences and its Kafka floor too.
+    """
+    # Replicas of the previous release do not know skipped offsets.
+    for feature in (*INITIAL_FEATURES, ClusterFeature.RELEASE_0_7):
+        if not directory.is_enabled(feature):
+            problem = directory.execute(RESTORED_SLOT, enabling_command(feature))
+            assert problem is None, problem
     directory.put_number(Kind.OWN, b"opened", RESTORED_SLOT)
-    restart_groups(directory, Position(end, 0), highest_fence(directory) + _FENCE_STEP)
+    floor = first_number(first_offset)
+    # A salvage by an earlier release has left fences far above the floor.
+    fence = max(floor, highest_fence(directory) + first_offset - end)
+    restart_groups(directory, Position(end, 0), fence)
+    _raise_floor(directory, floor.to_bytes(8))
     limit_samples(directory, end)
     limit_bounds(directory, end)
     restore_erasures(directory, end)
     pause_idle_archive(directory)
     forget_move(directory)
     clear_older_ranges(directory)
-    # Those ranges may reach above the end, where offsets are used again.
+    # Those ranges may cover records whose deletion the restore undoes.
     directory.remove(Kind.CELL, EMPTY_RANGES_CELL.encode())
     for stream in list(all_guarded(directory)):
         store_guarded(directory, replace(stream, start=min(stream.start, end)))

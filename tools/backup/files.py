@@ -95,6 +95,7 @@ class RestorePoint(Struct, frozen=True):
         gaps: The streams whose records were deleted before this point could copy them.
         cluster_ms: The cluster clock at `time_ms`; None if it is unknown.
         requires_keys: Whether the cluster refused clients without a key; None if that is unknown.
+        skipped: The ranges below `end` that earlier restores and promotions have skipped.
     """
 
     time_ms: int
@@ -110,6 +111,7 @@ class RestorePoint(Struct, frozen=True):
     gaps: tuple[StreamGap, ...] = ()
     cluster_ms: int | None = None
     requires_keys: bool | None = None
+    skipped: tuple[Range, ...] = ()
 
     @property
     def time_text(self) -> str:

@@ -4,9 +4,11 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 from dataclasses import dataclass
-from itertools import zip_longest
+from itertools import chain, pairwise, zip_longest
 from typing import NamedTuple
 
+from corfu.cluster.layout import without_ranges
+from corfu.cluster.skips import skip_end
 from corfu.errors import UsageError
 from corfu.sequencer.state.machine import join_ranges
 from corfu.text.display import exact_time_text
@@ -15,6 +17,9 @@ from corfu.types import Offset, Range
 from .catalog import Catalog
 from .coverage import Coverage
 from .files import NO_GATEWAYS, EntryFile, RestorePoint
+
+_RATE_POINTS, _RATE_S_MIN = 2880, 3600
+"""A cluster's rate is the average over this many points, a day of `--follow`, and at least 1 h."""
 
 
 class RestorableRange(NamedTuple):
@@ -50,7 +55,7 @@ class RestorePlan:
         point: The restore point whose directory and archive are used.
         later: The next point, if the entries go beyond `point`.
         end: The first offset whose records are not restored.
-        tail: The new log's tail. It is above `end` if a large append has parts there.
+        tail: The end of the restored entries. It is above `end` if a large append has parts there.
         entries: The files with the entries from the point's trim mark to `tail`.
         evicted: The offsets that come from the archive of `later`, or else of `point`, if the plan
             cannot use that archive as a whole.
@@ -83,6 +88,12 @@ class RestorePlan:
         """The advice for a plan that cannot be carried out."""
         return nearest_text([self.point] if self.later is None else [self.point, self.later])
 
+    def skipped(self, first_offset: Offset) -> tuple[Range, ...]:
+        """Return the skipped ranges of a new log that continues at `first_offset`."""
+        earlier = (*self.point.skipped, *(self.later.skipped if self.later else ()))
+        kept = [each for each in earlier if each.start < self.tail]
+        return join_ranges([*kept, Range(self.tail, first_offset)])
+
     def lost(self, start: Offset) -> tuple[Range, ...]:
         """Return the offsets from `start` to the tail that the entry files mark as LOST."""
         ranges = (each for file in self.entries for each in file.lost)
@@ -94,6 +105,17 @@ def nearest_text(points: Sequence[RestorePoint]) -> str:
     """Advise a restore to one of these points."""
     choices = (f"{point.time_text} (offset {point.end})" for point in points)
     return f"the nearest restore point is {' or '.join(choices)}"
+
+
+def first_offset_after(points: Sequence[RestorePoint], now_s: float) -> Offset:
+    """Return the offset at which a cluster continues that is restored now, to any of the points."""
+    recent = points[-_RATE_POINTS:]
+    parts = (without_ranges(Range(a.end, b.end), b.skipped) for a, b in pairwise(recent))
+    offsets = sum(end - start for start, end in chain.from_iterable(parts))
+    span_s = max(_RATE_S_MIN, (recent[-1].time_ms - recent[0].time_ms) / 1000)
+    # A wrong clock may have dated points in the future.
+    ages_s = (now_s - each.time_ms / 1000 for each in reversed(recent))
+    return skip_end(recent[-1].end, next((e for e in ages_s if e >= 0), 0.0), offsets / span_s)
 
 
 class Planner:

@@ -17,32 +17,36 @@ from corfu.archiver.files.placement import FilePlacement
 from corfu.archiver.stores.identity import IDENTITY_NAME, ArchiverIdentity
 from corfu.archiver.stores.store import ArchiveStore
 from corfu.cluster.features import ClusterFeature
+from corfu.cluster.layout import with_skip, without_ranges
 from corfu.cluster.rights import DEFAULT_LABEL
+from corfu.cluster.skips import PULSAR_OFFSET_END, first_number
 from corfu.errors import UsageError
-from corfu.messages import ArchivePlacement, StoredFile
+from corfu.gateway.kafka.broker.offset_skip import skip_entry
+from corfu.messages import COMMANDS_STREAM, PULSAR_CATALOG, ArchivePlacement, StoredFile
 from corfu.ports import Disk
 from corfu.sequencer.paxos.acceptor import AcceptorDoubt
 from corfu.sequencer.paxos.storage import ReplicaIdentity, format_folder
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.archive import adopt_counts, incomplete_until
 from corfu.sequencer.state.directory import Directory, Kind
+from corfu.sequencer.state.guarded_rows import find_guarded
 from corfu.sequencer.state.idle_archive import (
     ConfigureIdleArchive,
     idle_config_of,
     pause_idle_archive,
 )
-from corfu.sequencer.state.model import RESTORED_SLOT, Bootstrap, first_state, is_restored_state
+from corfu.sequencer.state.model import RESTORED_SLOT, Bootstrap, first_state
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.storage.identity import UnitIdentity
 from corfu.storage_units.storage.loader import UnitLoader
 from corfu.text.display import size_text
-from corfu.types import ClusterId, Offset, Range, ReplicaId, Slot, UnitId
+from corfu.types import ClusterId, Offset, Range, ReplicaId, UnitId
 
 from .archive_builder import ArchiveBuilder, OnFile
 from .archive_shares import restored_placement
 from .catalog import Progress
 from .directory import adapt_to_new_cluster, merge_later, replace_archive, turn_archive_on
-from .files import EntryRow, copy_of, read_checked, read_image
+from .files import NO_GATEWAYS, EntryRow, copy_of, read_checked, read_image
 from .kafka_replay import replayed_rows
 from .plan import RestorePlan
 from .rows import is_part_row, parts_of_row, rows_in
@@ -59,11 +63,16 @@ class Restorer:
         self,
         source: ArchiveStore,
         plan: RestorePlan,
+        first_offset: Offset,
         progress: Progress,
         archive_digest: str | None = None,
     ) -> None:
-        """`archive_digest` is the result of that method on another machine, if there was one."""
-        self.plan = plan
+        """Prepare the restore of a log that continues at `first_offset`.
+
+        `archive_digest` is the result of that method on another machine, if there was one.
+        """
+        assert plan.tail < first_offset
+        self.plan, self.first_offset = plan, first_offset
         self._source = source
         self._progress = progress
         self._archive_digest = archive_digest
@@ -85,6 +94,12 @@ class Restorer:
         """Return True if the restored cluster has its archive on."""
         directory = await read_image(self._source, self.plan.point.image)
         return directory.has_archive or self.plan.rebuilds_archive
+
+    async def overflows_pulsar_ids(self) -> bool:
+        """Return True if the cluster has served Pulsar, and skips past `PULSAR_OFFSET_END`."""
+        directory = await read_image(self._source, self.plan.point.image)
+        has_pulsar = find_guarded(directory, PULSAR_CATALOG) is not None
+        return has_pulsar and self.plan.tail < PULSAR_OFFSET_END <= self.first_offset
 
     async def archive_digest(self) -> str | None:
         """Return a digest of the archive if the restore builds one. All machines must agree."""
@@ -116,7 +131,7 @@ class Restorer:
         The `disks` are folders of one file system.
         """
         plan, chains = self.plan, bootstrap.chains
-        offsets = Range(plan.trim_mark, plan.tail)
+        offsets, skipped = Range(plan.trim_mark, self._tail), plan.skipped(self.first_offset)
         own = (each for each in plan.entries if plan.trim_mark <= each.start < each.end <= plan.end)
         size = sum(each.stored.size for each in own) // len(chains)
         members = [unit.id for unit in bootstrap.units if unit.id in disks]
@@ -131,17 +146,23 @@ class Restorer:
                 chain = next(number for number, each in enumerate(chains) if unit.id in each)
                 place = chain, len(chains)
                 loaders[chain].append(
-                    UnitLoader(disks[unit.id], identity, settings, offsets, place)
+                    UnitLoader(disks[unit.id], identity, settings, offsets, place, skipped)
                 )
         shown = offsets.start
+        count = sum(end - start for start, end in without_ranges(offsets, skipped))
         async for offset, entry in self._rows():
             for loader in loaders[offset % len(chains)]:
                 loader.add(offset, entry)
-            if 100 * (offset - shown) >= offsets.end - offsets.start:
+            if 100 * (offset - shown) >= count:
                 self._progress(f"restoring entries: offset {(shown := offset):,} of {plan.tail:,}")
         for chain_loaders in loaders:
             for loader in chain_loaders:
                 loader.finish(required=required)
+
+    @property
+    def _tail(self) -> Offset:
+        """The new log's tail. With gateways, its first offset has their `SkipKafkaOffsets`."""
+        return Offset(self.first_offset + (self.plan.point.gateway_era != NO_GATEWAYS))
 
     async def _rows(self) -> AsyncGenerator[EntryRow, None]:
         """Yield the rows below the plan's end, and the later parts of their large appends.
@@ -161,6 +182,11 @@ class Restorer:
                 yield row
             elif row.offset in parts and (row.entry is None or is_part_row(row)):
                 yield row
+        if self._tail > self.first_offset:
+            stream = (await read_image(self._source, plan.point.image)).stream_id(COMMANDS_STREAM)
+            assert stream is not None
+            floor, time_us = first_number(self.first_offset), 1000 * plan.point.time_ms
+            yield EntryRow(self.first_offset, skip_entry(stream, floor, (), time_us))
 
     async def format_replicas(
         self,
@@ -172,21 +198,24 @@ class Restorer:
         required: bool,
     ) -> None:
         """Format replicas. `archive` is the new `ArchiveConfig.store` and `copies`."""
-        plan = self.plan
+        plan, layout = self.plan, bootstrap.layout()
+        for skipped in plan.skipped(self.first_offset):
+            layout = replace(layout, segments=with_skip(layout.segments, skipped))
         state = replace(
+            # The digest must be the bootstrap's, with which a later replica is formatted.
             first_state(bootstrap.layout()),
-            reserved_until=plan.tail,
-            closed_until=plan.tail,
+            active=layout,
+            reserved_until=self._tail,
+            closed_until=self._tail,
             trim_mark=plan.trim_mark,
             lost=plan.lost(plan.trim_mark),
         )
         directory = await self._directory(bootstrap, archive)
-        slot = RESTORED_SLOT if is_restored_state(RESTORED_SLOT, state, directory) else Slot(0)
         for replica in bootstrap.replicas:
             if replica.id in disks:
                 identity = ReplicaIdentity(bootstrap.cluster, replica.id, replica.incarnation)
                 format_folder(
-                    disks[replica.id], identity, slot, state, settings.journal,
+                    disks[replica.id], identity, RESTORED_SLOT, state, settings.journal,
                     AcceptorDoubt.BLANK, directory, required=required,
                 )  # fmt: skip
 
@@ -201,7 +230,7 @@ class Restorer:
             # Shapes must match the gateways' commands, and evicted ones are not restored.
             entries_end = plan.end if plan.evicted is None else plan.evicted.start
             merge_later(directory, later, entries_end, plan.end)
-        adapt_to_new_cluster(directory, plan.end)
+        adapt_to_new_cluster(directory, plan.end, self.first_offset)
         if (idle := idle_config_of(directory)) is not None:
             # The original's bucket and its number of archivers do not apply to the new cluster.
             ConfigureIdleArchive(replace(idle, store=archive[0], copies=1)).apply(directory)

@@ -321,7 +321,7 @@ class BackupWriter:
         if chosen is not None:
             await self._copy_archive(chosen)
             manifest, manifest_end = copy_of(chosen.file), chosen.manifest.end
-        later = (await fetch_snapshot(self._log, timeout_s)).directory
+        later_state, later = await fetch_snapshot(self._log, timeout_s)
         if (era := gateway_era(directory)) != gateway_era(later):
             raise _OvertakenError("the gateways keep rebuilding their state")
         merge_later(directory, later, end)
@@ -351,6 +351,7 @@ class BackupWriter:
             tuple(sorted(gaps, key=lambda gap: gap.is_deleted)[:_GAPS_MAX]),
             cluster_ms,
             requires_keys,
+            tuple(each for each in later_state.active.skipped if each.start < end),
         )
         await self._check_store_is_unchanged()
         await self._commit(replace(self._index, points=(*self._index.points, point)))
@@ -365,8 +366,10 @@ class BackupWriter:
         files = () if chosen is None else (file.stored for file in chosen.manifest.files)
         size = archived = sum(file.size for file in files if not self._has(copy_of(file)))
         if (gap := self._coverage.first_gap(*offsets)) is not None:
-            usage = await read_journal_usage(self._log.endpoint, self._log.archive.cluster.layout)
-            size += usage.log_bytes * (offsets.end - gap.start) // (offsets.end - offsets.start)
+            layout = self._log.archive.cluster.layout
+            usage = await read_journal_usage(self._log.endpoint, layout)
+            uncopied = layout.count_unskipped(gap.start, offsets.end)
+            size += usage.log_bytes * uncopied // max(1, layout.count_unskipped(*offsets))
         if missing := self._store.missing_bytes(size):
             text = f"the backup's disk needs about {size_text(missing)} more free space"
             if archived and self._store.missing_bytes(archived):

@@ -9,13 +9,18 @@ from msgspec import msgpack
 from msgspec.structs import replace
 
 from corfu.client.log_client import LogClient
+from corfu.cluster.skips import first_number, skip_end
 from corfu.errors import UsageError
+from corfu.gateway.kafka.broker.offset_skip import skip_kafka_offsets
 from corfu.messages import (
     MIRROR_REGISTRY,
     QUEUE_GROUP_SUFFIX,
+    ReleaseCopies,
+    SkipOffsets,
 )
 from corfu.transactional.table_reader import Rows
 from corfu.transactional.transactions import Transaction
+from corfu.types import Offset
 
 from .groups import promote_group, remove_stale_group
 from .kafka_groups import promote_kafka_groups
@@ -63,12 +68,24 @@ class Promotion:
         has_loss = await may_lack_rows(log, self._table)
         if await self._table.get(STATE_KEY) is None and not has_loss:
             raise UsageError(f"there is no mirror {self._name}: see corfu mirror show")
+        is_upgraded = await log.directory.is_upgraded(log.internals.deadline(None))
+        if is_upgraded and await self._table.get(STATE_KEY) is None:
+            # The promotion fails without this row, but the copies must not stay read-only.
+            await store.ask(ReleaseCopies(log.endpoint.new_request(), self._name))
         await log.transact(self._fence)
         await store.load()
         mirror, queues = PromotedMirror(store), decode_queues(store.rows)
+        first_offset = store.state.first_offset
+        assert first_offset is not None
         await _set_policies(mirror)
+        if is_upgraded:
+            # Rule `skip-lost-numbers`. This also raises the fences of the groups that follow.
+            await store.ask(SkipOffsets(log.endpoint.new_request(), first_offset))
         results = await _promote_groups(mirror, queues)
         results += await promote_kafka_groups(mirror)
+        if is_upgraded:
+            await _skip_kafka_offsets(mirror, first_offset)
+            await store.ask(ReleaseCopies(log.endpoint.new_request(), self._name))
         results += await _promote_pulsar_topics(mirror, queues)
         return store.state, [e._replace(problem=e.problem or _LOSS * has_loss) for e in results]
 
@@ -77,9 +94,21 @@ class Promotion:
         if state.promoted_at is None:
             # The read fails the commit if the mirror copies anything from this offset on.
             state = replace(state, promoted_at=self._log.internals.tables.offset)
-            tx.put(self._table, STATE_KEY, msgpack.encode(state))
             for name in state.spec.streams:
                 tx.delete(internal_table(self._log, MIRROR_REGISTRY), state.spec.target_name(name))
+        if state.first_offset is None:
+            age_s = state.caught_up_at and self._log.internals.wall_time() - state.caught_up_at
+            first_offset = skip_end(max(state.since, state.cursor.offset), age_s)
+            state = replace(state, first_offset=first_offset)
+            tx.put(self._table, STATE_KEY, msgpack.encode(state))
+
+
+async def _skip_kafka_offsets(mirror: PromotedMirror, first_offset: Offset) -> None:
+    if mirror.earlier_results("offsets", "") is None:
+        log, names = mirror.log, map(mirror.spec.target_name, mirror.spec.streams)
+        ids = [await log.directory.find_stream(e, log.internals.deadline(None)) for e in names]
+        await skip_kafka_offsets(log, first_number(first_offset), [*filter(None, ids)])
+        await mirror.complete("offsets", "", [])
 
 
 async def _set_policies(mirror: PromotedMirror) -> None:

@@ -154,6 +154,7 @@ class MirrorState(Struct, frozen=True):
         revision: Counts the commits of other rows, so that a second process notices them.
         differences_from: The row `DIFFERENCES_KEY` was last written at or soon after this offset.
         history: What the clusters shared before this mirror, if anything.
+        first_offset: The result of `skip_end` for the source, which the promotion sets.
     """
 
     source: str
@@ -168,6 +169,7 @@ class MirrorState(Struct, frozen=True):
     revision: int = 0
     differences_from: Offset | None = None
     history: SharedHistory | None = None
+    first_offset: Offset | None = None
 
 
 class MirroredGroup(Struct, frozen=True):

@@ -10,9 +10,17 @@ from msgspec.structs import replace
 
 from corfu.client.log_client import LogClient
 from corfu.errors import ChangedError
+from corfu.messages import (
+    COPIES_PER_MESSAGE_MAX,
+    MirrorUpdated,
+    ProtectCopies,
+    ReleaseCopies,
+    SkipOffsets,
+)
 from corfu.queues.rows import Row
 from corfu.transactional.table_reader import Rows
 from corfu.transactional.transactions import Transaction
+from corfu.types import StreamId
 
 from .positions import PositionMap
 from .records import CopyTransaction
@@ -44,12 +52,29 @@ class MirrorStore:
         self.log = log
         self.name = name
         self.table = state_table(log, name)
+        self._protected: set[StreamId] = set()
 
     async def load(self) -> None:
         """Read the rows of a mirror that exists."""
         self.rows = dict(await self.table.items())
         self.state = decode_state(self.rows.get(STATE_KEY, b""))
         self.options = decode_options(self.rows, self.state)
+
+    async def protect_copies(self) -> None:
+        """Have the target refuse other writers of the copies, once its upgrade is complete."""
+        log, directory, spec = self.log, self.log.directory, self.state.spec
+        ids = filter(None, map(directory.known.get, map(spec.target_name, spec.streams)))
+        new = [each for each in ids if each not in self._protected]
+        if new and await directory.is_upgraded(log.internals.deadline(None)):
+            for at in range(0, len(new), COPIES_PER_MESSAGE_MAX):
+                part = tuple(new[at : at + COPIES_PER_MESSAGE_MAX])
+                await self.ask(ProtectCopies(log.endpoint.new_request(), self.name, part))
+            self._protected.update(new)
+
+    async def ask(self, message: ProtectCopies | ReleaseCopies | SkipOffsets) -> None:
+        """Send a request to the target's leader. Raises UnavailableError and UsageError."""
+        deadline, doing = self.log.internals.deadline(None), f"update the mirror {self.name}"
+        await self.log.directory.expect(MirrorUpdated, message, deadline, doing)
 
     async def positions(self) -> PositionMap:
         """Return the map of all copies so far."""

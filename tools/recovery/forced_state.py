@@ -13,7 +13,8 @@ from msgspec.structs import replace
 
 from corfu.cluster.generations import generation_of
 from corfu.cluster.goals import GoalStatus
-from corfu.cluster.layout import Leader, Replica, Segment, merged
+from corfu.cluster.layout import Leader, Replica, Segment, with_skip
+from corfu.cluster.skips import skip_end
 from corfu.sequencer.state.closing import open_ranges, with_closed
 from corfu.sequencer.state.machine import join_ranges
 from corfu.sequencer.state.membership import REMOVED_MAX
@@ -72,23 +73,26 @@ class ClusterView:
                     "or have lost power with --sync os, use corfu recover salvage"
                 )
 
-    def recovered(self, own: Replica, epoch: Epoch, margin: int) -> ReplicaState:
+    def recovered(self, own: Replica, epoch: Epoch, margin: int, *, skips: bool) -> ReplicaState:
         """Return the state in which `own` is the only replica, and the members are sealed.
 
         `margin` further offsets are skipped, for tokens whose reservation no unit has heard of.
+        With `skips`, so are all that the missing units may have stored in later epochs.
         """
         state, layout, mark = self._state, self.layout, self.trim_mark
         known = [state.reserved_until, layout.first_offset, *(r.window_end for r in self._reports)]
         tail = Offset(max(known) + (margin if layout.open_segment.chains else 0))
+        skipped = Range(tail, skip_end(tail, 0.0) if skips else tail)
+        segments = with_skip([*map(self._without_missing, layout.segments)], skipped)
         units = tuple(u for u in layout.units if u.id in self.members)
         active = replace(
             layout,
             epoch=epoch,
-            first_offset=tail,
+            first_offset=skipped.end,
             leader=Leader(own.id, Ballot(0, own.id)),
             replicas=(own,),
             units=tuple(replace(u, address=self.members[u.id].address) for u in units),
-            segments=merged(tuple(map(self._without_missing, layout.segments))),
+            segments=segments,
         )
         lost = [*state.lost, *(each for report in self._reports for each in report.lost)]
         new = replace(
@@ -99,7 +103,7 @@ class ClusterView:
             active=active,
             intent=None,
             last_epoch=epoch,
-            reserved_until=tail,
+            reserved_until=skipped.end,
             trim_mark=mark,
             lost=join_ranges([Range(max(start, mark), end) for start, end in lost if end > mark]),
             sealed_for=tuple(SealedFor(unit.id, unit.incarnation, epoch) for unit in units),

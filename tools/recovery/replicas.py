@@ -12,6 +12,7 @@ from dataclasses import dataclass
 
 from corfu.archiver.files.manifest import Manifest
 from corfu.archiver.stores.store import ArchiveStore, BadFileError
+from corfu.cluster.features import ClusterFeature
 from corfu.cluster.generations import generation_of, next_generation_epoch
 from corfu.cluster.goals import GoalStatus
 from corfu.cluster.layout import Replica
@@ -152,10 +153,11 @@ class ReplicaRecovery:
         own = next((e for e in known if e.incarnation == survivor.identity.incarnation), None)
         if own is None:
             raise RecoveryError("this replica has never joined: use corfu recover salvage")
-        state = view.recovered(own, epoch, 2 * self.settings.window_offsets_steady)
+        skips = view.may_be_outdated and survivor.directory.is_enabled(ClusterFeature.RELEASE_0_7)
+        state = view.recovered(own, epoch, 2 * self.settings.window_offsets_steady, skips=skips)
         directory = Directory.unpack(survivor.directory.pack())
         archive = await self._find_archive(view)
-        if archive is not None and archive.manifest.end > state.reserved_until:
+        if archive is not None and archive.manifest.end > _known_end(state):
             raise RecoveryError(
                 f"the archive reaches offset {archive.manifest.end:,}, beyond all that these units "
                 "know: start the missing units, or use corfu recover salvage"
@@ -209,7 +211,8 @@ class ReplicaRecovery:
                     contents.bad_files.append(f"{error}: streams that only it has get no name")
         if (cell := cell_of(directory, POINTER_CELL)) is not None:
             start = min(start, Offset(CheckpointPointer.of_cell(cell).at))
-        for first in range(max(start, log.start), log.end, _SCAN_OFFSETS):
+        parts = view.layout.unskipped(max(start, log.start), log.end)
+        for first in (at for each in parts for at in range(*each, _SCAN_OFFSETS)):
             self.progress(f"looking for new streams: offset {first:,} of {log.end:,}")
             part = Range(Offset(first), Offset(first + _SCAN_OFFSETS))
             entries: dict[Offset, bytes] = {}
@@ -230,6 +233,12 @@ class ReplicaRecovery:
                 entries |= {value.offset: value.entry for value in read.values}
                 rest = rest[read.count :]
         return entries
+
+
+def _known_end(state: ReplicaState) -> Offset:
+    """Return the end of the offsets that the recovered units may have."""
+    parts = state.active.unskipped(Offset(0), state.reserved_until)
+    return parts[-1].end if parts else Offset(0)
 
 
 def _loss_notes(old: ReplicaState, view: ClusterView, new: ReplicaState) -> list[str]:

@@ -13,7 +13,6 @@ from corfu.archiver.stores.store import ArchiveStore, BadFileError
 from corfu.messages import CHECKPOINTS_STREAM, StoredFile
 from corfu.sequencer.state.archive import ArchiveProgress, progress_of, store_progress
 from corfu.sequencer.state.directory import Directory, Kind
-from corfu.sequencer.state.groups import highest_fence, restart_groups
 from corfu.sequencer.state.machine import LOST_RANGES_MAX, join_ranges
 from corfu.sequencer.state.marks import ARCHIVED, log_start_of
 from corfu.sequencer.state.model import RESTORED_SLOT
@@ -33,7 +32,7 @@ from corfu.tools.backup.files import (
 from corfu.tools.backup.listing import index_names
 from corfu.tools.backup.rows import parts_of_row
 from corfu.tools.backup.stores import SharedFolder
-from corfu.types import Offset, Position, Range
+from corfu.types import Offset, Range
 
 from .archive import FoundArchive, find_archive, read_any_copy, unexplained_trim
 from .contents import LogContents
@@ -111,15 +110,13 @@ class Salvage:
         update = DirectoryUpdate(directory, RESTORED_SLOT, log, hints)
         update.run(contents, archive, 1)
         may_revive = update.name_revived(archive, has_old_units=bool(self._units.missing_units()))
-        # Sinks and tables remember fences, of which nothing is known but that they are below this.
-        fence = max(highest_fence(directory), 1000 * time_ms)
-        restart_groups(directory, Position(log.end, 0), fence)
         image = await self._put(*encode_image(self._cluster, directory))
         log_start = log_start_of(directory, log.start)
         point = RestorePoint(
             time_ms, log.end, log.end, log_start, log.start, image,
             archive_files[-1] if archive_files else None, max(archived, log_start),
             gateway_era(directory), requires_keys=self._units.requires_keys,
+            skipped=self._units.layout.skipped,
         )  # fmt: skip
         index = Index(self._cluster, 1, 1, (point,), tuple(self._files), archive_files)
         await self._put(*encode_index(index))

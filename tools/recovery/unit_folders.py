@@ -48,6 +48,7 @@ class UnitFolders:
         self._with_losses = [state for state in states if state.lost]
         self._closed_until = max(state.closed_until for state in states)
         end = max(folder.store.horizon(is_head=False) for folder in folders)
+        end = max([end, *(each.end for each in layout.skipped)])
         self.offsets = Range(max(state.trim_mark for state in states), end)
 
     @property
@@ -94,9 +95,10 @@ class UnitFolders:
 
     def rows(self, start: Offset) -> Iterator[EntryRow]:
         """Yield the entries and the LOST offsets from `start` on, in log order."""
-        for offset in map(Offset, range(start, self.offsets.end)):
-            if (entry := self.entry_at(offset)) != b"":
-                yield EntryRow(offset, entry)
+        for part in self.layout.unskipped(start, self.offsets.end):
+            for offset in map(Offset, range(*part)):
+                if (entry := self.entry_at(offset)) != b"":
+                    yield EntryRow(offset, entry)
 
     def entry_at(self, offset: Offset) -> bytes | None:
         """Return an offset's entry, no bytes for junk, or None if it is LOST."""

@@ -21,7 +21,7 @@ from corfu.errors import NotAppendedError
 from corfu.formats.entry_ids import EntryIds
 from corfu.formats.labels import NewRecord, encode_new_headers, slot_of
 from corfu.formats.large import LargeAppend
-from corfu.refusals import NameReleasedError
+from corfu.refusals import StreamRefusedError
 
 
 class EntryEncoder:
@@ -70,7 +70,7 @@ class EntryEncoder:
         entry.remove_abandoned_calls(self.ids.new, self.wall_us, self.encode)
         return has_failed
 
-    def remove_released(self, entry: OutgoingEntry, error: NameReleasedError) -> bool:
+    def remove_released(self, entry: OutgoingEntry, error: StreamRefusedError) -> bool:
         """Fail an entry's calls that use a refused stream (rule `released-id-is-refused`).
 
         Returns True if the entry now lacks that stream, and False if it must fail as a whole.
@@ -92,6 +92,6 @@ class EntryEncoder:
         if entry.ordered or len(refused) in (0, len(entry.calls)):
             return False
         for call in refused:
-            call.fail(NameReleasedError(str(error)))
+            call.fail(type(error)(str(error)))
         self.remove_abandoned_calls(entry)
         return stream not in (entry.streams(codec) or ())

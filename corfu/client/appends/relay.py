@@ -417,7 +417,7 @@ def _chain_ranges(
     """Split a range by segment and chain. Yield the start, end and head of each part."""
     for segment in layout.segments:
         first, stop = overlap(segment, Range(start, end))
-        for place in range(max(1, len(segment.chains))):
+        for place in range(len(segment.chains)):
             at = Offset(first + place)
             if at < stop:
                 chain = layout.chain_of(at)

@@ -168,10 +168,13 @@ def state_without_chain(
 ) -> HeldOffset | Inconclusive:
     """Return the state of an offset whose chain is empty in the layout.
 
-    In a closed segment the chain was abandoned, so everything from the trim mark on is lost. In the
-    open segment nothing has been granted on an empty chain, so the layout must be out of date.
+    A skipped offset holds junk. In another closed segment the chain was abandoned, so everything
+    from the trim mark on is lost. In the open segment nothing has been granted on an empty chain,
+    so the layout must be out of date.
     """
-    if layout.segment_of(offset).end is None:
+    if (segment := layout.segment_of(offset)).is_skipped:
+        return HeldOffset(offset, State.JUNK, JUNK_ID, Digest(0))
+    if segment.end is None:
         return Inconclusive(f"the layout of epoch {layout.epoch} has no chain for {offset} yet")
     state = State.TRIMMED if offset < cluster.trim_mark else State.LOST
     return HeldOffset(offset, state, JUNK_ID, Digest(0))

@@ -25,7 +25,7 @@ from corfu.config import PART_BYTES_MAX
 from corfu.errors import UnavailableError, UnwrittenError
 from corfu.formats.value import Decode, Value, data_value, total_size
 from corfu.runtime.event_loop import cancel_and_wait, wait_until_done
-from corfu.types import Offset
+from corfu.types import Offset, State
 
 _NO_LIMIT = 1 << 62
 
@@ -135,7 +135,7 @@ class Reader:
         All chains are read concurrently, up to `ahead_bytes` ahead of the values yielded. Each list
         holds the values that have already arrived, up to `window_bytes`, so a caller that is slower
         than the units gets longer lists. If a unit is slow or unreachable, the values before the
-        gap are yielded without waiting for it.
+        gap are yielded without waiting for it. One junk value stands for many skipped offsets.
 
         Args:
             start: First offset.
@@ -158,8 +158,8 @@ class Reader:
             # The start of a long scan is not worth the memory, whose first use costs page faults.
             fills_cache = read_ahead.may_fit(end - start, self._settings.cache_bytes)
             while requested_until < end and read_ahead.has_room:
-                chains = self._chain_count(requested_until)
-                if (
+                chains = len(self._cluster.layout.segment_of(requested_until).chains) or 1
+                if self._skipped_until(requested_until) or (
                     read_ahead.should_stream(end - requested_until, chains)
                     and self._endpoint.can_stream
                 ):
@@ -172,12 +172,17 @@ class Reader:
 
         try:
             request_ahead()
-            while pending:
-                values = await self._collect(pending, read_ahead, wait, timeout_s)
-                if request_ahead():
-                    await until_requests_sent()
-                yield values
-                if not pending and requested_until < end:
+            while pending or requested_until < end:
+                if pending:
+                    values = await self._collect(pending, read_ahead, wait, timeout_s)
+                    if request_ahead():
+                        await until_requests_sent()
+                    yield values
+                elif skipped_until := self._skipped_until(requested_until):
+                    requested_until = min(end, skipped_until)
+                    yield [Value(Offset(requested_until - 1), State.JUNK)]
+                    request_ahead()
+                else:
                     stream = stream_range(
                         self._cluster, self.chains, requested_until, end, read_ahead
                     )
@@ -238,8 +243,10 @@ class Reader:
             if collected and not is_ready:
                 return collected
 
-    def _chain_count(self, offset: Offset) -> int:
-        return max(1, len(self._cluster.layout.segment_of(offset).chains))
+    def _skipped_until(self, offset: Offset) -> Offset | None:
+        """Return the end of the skipped range that has an offset; None if it was not skipped."""
+        segment = self._cluster.layout.segment_of(offset)
+        return segment.end if segment.is_skipped else None
 
     async def _wait_for(self, window: _Window, deadline: float | None) -> list[Value]:
         """Wait for a window to complete and return [], or return its partial values if slow.
@@ -310,6 +317,9 @@ class Reader:
         layout = self._cluster.layout
         segment = layout.segment_of(start)
         stop = end if segment.end is None else Offset(min(end, segment.end))
+        if segment.is_skipped:
+            values[Offset(stop - 1)] = Value(Offset(stop - 1), State.JUNK)
+            return stop
         spans = [s for s in self._spans_of(layout, segment) if s.offsets(start, stop)]
         if not spans:
             raise Retry(f"the layout has no chain for offset {start} yet")
@@ -327,17 +337,17 @@ class Reader:
         return self._spans[2]
 
     def span_of(self, offset: Offset) -> ChainSpan | None:
-        """Return the chain of an offset, or None if the layout has none yet."""
+        """Return the chain of an offset, or None if it was skipped or has none yet."""
         layout = self._cluster.layout
         segment = layout.segment_of(offset)
         if not segment.chains:
-            # Only an open segment can have no chains, and then none of its offsets is granted.
             return None
         return self._spans_of(layout, segment)[offset % len(segment.chains)]
 
     async def _read_one(self, offset: Offset) -> tuple[ChainSpan | None, ReadResult]:
         if (span := self.span_of(offset)) is None:
-            return None, ReadResult()
+            junk = {offset: Value(offset, State.JUNK)} if self._skipped_until(offset) else {}
+            return None, ReadResult(junk)
         end = Offset(offset + 1)
         found, _ = await self.chains.read(span, offset, end, bytes_max=1)
         return span, found

@@ -46,7 +46,7 @@ class KafkaGroupStatus(Struct, frozen=True):
     state: str
     members: tuple[KafkaMember, ...]
     lag: dict[tuple[str, int], int]
-    """Offsets from the committed one to the partition's end, by topic name and partition."""
+    """Unskipped offsets from the committed one to the end, by topic name and partition."""
     offsets: dict[tuple[str, int], tuple[int, int]]
     """The committed offset and the end offset of the same partitions."""
     topic_names: dict[bytes, str]
@@ -57,13 +57,13 @@ def group_statuses(state: GatewayState) -> list[KafkaGroupStatus]:
     """Return the status of every group, sorted by name."""
     found = []
     for name, group in sorted(state.groups.named.items()):
-        offsets = {}
+        offsets, lag = {}, {}
         for generation, commits in group.commits.items():
             topic = state.topics[generation]
             for number, partition in enumerate(topic.partitions):
                 if number in commits and commits[number].offset >= 0:
                     offsets[topic.name, number] = commits[number].offset, partition.end
-        lag = {key: max(end - committed, 0) for key, (committed, end) in offsets.items()}
+                    lag[topic.name, number] = topic.offsets_from(number, commits[number].offset)
         roster = group.roster
         members = tuple(roster.members.values())
         assigned = map(state.topic_by_id, {id_ for each in members for id_ in each.given})
@@ -91,7 +91,10 @@ class GatewayStatus:
 
 @dataclass(frozen=True, slots=True)
 class TopicStatus:
-    """A topic's status. `ends` and `leaders` give each partition's next offset and live leader."""
+    """A topic's status. `ends` and `leaders` give each partition's next offset and live leader.
+
+    `offsets` counts those of all partitions, except the ones that a restore or promotion skipped.
+    """
 
     name: str
     generation: int
@@ -99,6 +102,7 @@ class TopicStatus:
     ends: tuple[int, ...]
     leaders: tuple[int | None, ...]
     records_s: float | None
+    offsets: int
 
 
 @dataclass(frozen=True, slots=True)
@@ -121,7 +125,7 @@ class GatewaySnapshot:
 
     def busiest(self, limit: int) -> list[TopicStatus]:
         """Return up to `limit` of the fastest-growing topics, sorted by name."""
-        first = sorted(self.topics, key=lambda each: (-(each.records_s or 0), -sum(each.ends)))
+        first = sorted(self.topics, key=lambda each: (-(each.records_s or 0), -each.offsets))
         return sorted(first[:limit], key=lambda each: each.name)
 
     def furthest_behind(self, limit: int) -> list[KafkaGroupStatus]:
@@ -151,7 +155,7 @@ def _topic_json(topic: TopicStatus, limit: int) -> dict[str, Any]:
     return {
         "name": topic.name,
         "compacted": topic.compacted,
-        "offsets": sum(topic.ends),
+        "offsets": topic.offsets,
         "records_s": topic.records_s,
         "partition_count": len(topic.ends),
         "partitions": [
@@ -186,20 +190,20 @@ def take_snapshot(
     leaders = [id_ if id_ in up else None for id_ in state.leaders]
     # Offsets may jump between eras, so rates are computed only within one.
     comparable = before.topics if before.era == state.era and before.at < at else ()
-    previous_ends = {each.generation: sum(each.ends) for each in comparable}
+    previous_offsets = {each.generation: each.offsets for each in comparable}
 
     def topic_status(topic: Topic) -> TopicStatus:
-        ends, old = (
-            tuple(each.end for each in topic.partitions),
-            previous_ends.get(topic.generation),
-        )
+        ends = tuple(each.end for each in topic.partitions)
+        offsets = sum(topic.offsets_from(number, 0) for number in range(len(ends)))
+        old = previous_offsets.get(topic.generation)
         return TopicStatus(
             topic.name,
             topic.generation,
             "compact" in topic.configs.get("cleanup.policy", ""),
             ends,
             tuple(leaders[topic.slot(number)] for number in range(len(ends))),
-            None if old is None else (sum(ends) - old) / (at - before.at),
+            None if old is None else (offsets - old) / (at - before.at),
+            offsets,
         )
 
     topics, groups = tuple(map(topic_status, state.topics.values())), tuple(group_statuses(state))

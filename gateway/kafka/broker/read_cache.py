@@ -732,8 +732,9 @@ class ReadCache:
     def _put_read_page(
         self, name: _CacheKey, led: LedPartition, extents: Sequence[Extent], job: _LoadJob
     ) -> None:
+        skipped = led.topic.skipped.get(led.key[1], ())
         for extent in extents:
-            if type(extent) is GapExtent:
+            if type(extent) is GapExtent and (extent.offset, extent.end) not in skipped:
                 self._report_loss(led, extent)
         job.bytes_left -= (cost := _EXTENT_BYTES * len(extents))
         self._put(name, _CachedPage(cost, extents))

@@ -10,6 +10,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from functools import partial
 from itertools import count
 from typing import NamedTuple, TypeVar, cast
@@ -56,9 +57,9 @@ from corfu.gateway.kafka.state.errors import Code
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.gateway.kafka.state.partitions import Partition
 from corfu.gateway.kafka.state.topic_changes import is_topic_change
-from corfu.refusals import NameReleasedError, reports_full_disk
+from corfu.refusals import MirrorCopyError, NameReleasedError, reports_full_disk
 from corfu.runtime.event_loop import shielded
-from corfu.types import Offset, Position, State
+from corfu.types import Offset, Position, State, StreamId
 
 from .checkpoints import REQUEST_TIMEOUT_S
 from .full_disk import TRIAL_S, FullDiskDetector
@@ -276,9 +277,12 @@ class LogWriter:
     async def finish_batch(self, sent: DirectAppend) -> int | Code:
         """Continue as `append` would, with retries; return the first offset or an error code."""
         entry = sent.entry
-        results = await self._attempt(
-            entry, self._wait_for_replay(entry, self._offset_of(sent.appended), sent.state)
-        )
+        results = None
+        # The retry gets the refusal's error code.
+        with suppress(MirrorCopyError):
+            results = await self._attempt(
+                entry, self._wait_for_replay(entry, self._offset_of(sent.appended), sent.state)
+            )
         if results is None:
             return (await self.append([(entry.batches[0], entry.value.records[0])]))[0]
         return await _final_result(
@@ -307,15 +311,23 @@ class LogWriter:
         self, batches: Sequence[LabelledBatch], slot: int | None
     ) -> list[BatchResult]:
         deadline = self._now() + self._log.settings.timeout_s
+        copies: set[StreamId | None] = set()
         while True:
             labels, records, errors = [], [], []
             for index, (label, batch) in enumerate(batches):
-                if isinstance(routed := self._route(label, slot), Code):
+                if label.topic in copies:
+                    errors.append((index, Code.POLICY_VIOLATION))
+                elif isinstance(routed := self._route(label, slot), Code):
                     errors.append((index, routed))
                 else:
                     labels.append(routed)
                     records.append(batch)
-            results = await self._append_in_lease(records, labels) if labels else []
+            try:
+                results = await self._append_in_lease(records, labels) if labels else []
+            except MirrorCopyError as refusal:
+                copies.add(refusal.stream)
+                await self._log.endpoint.sleep(_LEASE_POLL_S)
+                results = None
             if results is not None:
                 results = results[:] or [Code.REQUEST_TIMED_OUT] * len(labels)
                 for index, error in errors:

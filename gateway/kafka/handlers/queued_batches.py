@@ -147,6 +147,11 @@ class QueuedRun(Struct):
             self.done.set_result(EncodedResponses(frames))
 
 
+_COPY_TEXT = (
+    "the topic is a copy that only its mirror writes: produce to the original, or fail over with "
+    "corfu mirror promote"
+)
+
 QueuedItem = QueuedBatch | QueuedRun
 
 
@@ -156,5 +161,7 @@ def set_result(response: ProduceResponse.Partition, result: int | Code) -> None:
         response.error_code, response.log_append_time_ms = result, NO_TIME
         if result is Code.KAFKA_STORAGE_ERROR:
             response.error_message = FULL_DISK_TEXT
+        elif result is Code.POLICY_VIOLATION:
+            response.error_message = _COPY_TEXT
     else:
         response.base_offset = result

@@ -19,7 +19,7 @@ from corfu.formats.generations import GENERATION_STEP, stream_of
 from corfu.formats.labels import SLOTS, BatchLabel, Columns
 from corfu.formats.value import Value
 from corfu.gateway.core.usage import KeyUsage, add_usage
-from corfu.messages import KeyHash, name_problem
+from corfu.messages import EXTENDED_LEVEL, KeyHash, name_problem
 from corfu.types import Offset, Position, StreamId
 
 from .errors import Code, NewerFormatError
@@ -68,6 +68,7 @@ _HEADER = struct.Struct(">2sHHQ")
 _MAGIC = b"\xc0\xfa"
 _NO_SLOT = 0xFFFF
 _NODE_MAX = 2**31 - 1
+_SKIPPED_FLOOR_MAX = 2**62
 _HISTORY_MAX = 256
 """Limit on tracked writers, and on nodes without slots. The oldest are forgotten first."""
 
@@ -622,6 +623,31 @@ class DeleteRecords(GatewayCommand[Code], frozen=True):
         partition.start = partition.end if self.start == -1 else max(partition.start, self.start)
         state.record_growth(self.generation, self.partition)
         return Code.NONE
+
+
+@register_command(26, level=EXTENDED_LEVEL)
+class SkipKafkaOffsets(GatewayCommand[None], frozen=True):
+    """Makes topics continue at `floor`, above the offsets that another cluster has given out.
+
+    A promotion lists the streams of its copies. A restore lists none, which stands for all topics,
+    including those that are created later.
+    """
+
+    floor: int
+    streams: tuple[StreamId, ...]
+
+    def apply(self, state: GatewayState, at: ApplyContext) -> None:
+        """Add a gap to each partition that ends below the floor."""
+        if not 0 < self.floor <= _SKIPPED_FLOOR_MAX:
+            return
+        if self.streams:
+            topics = [*filter(None, map(state.native_topic, self.streams))]
+        else:
+            topics = [*state.topics.values(), *state.unnamed.values()]
+            state.restored_floor = max(state.restored_floor, self.floor)
+            state.highest = max(state.highest, self.floor)
+        for topic in topics:
+            state.skip_topic_to(topic, self.floor)
 
 
 def next_index_command(

@@ -7,7 +7,7 @@ outcome. This module does no I/O.
 from __future__ import annotations
 
 import enum
-from collections.abc import Container, Iterable
+from collections.abc import Container, Iterable, Mapping
 from functools import cached_property
 from itertools import groupby
 from operator import attrgetter
@@ -215,6 +215,14 @@ class KafkaGroups(Struct, dict=True):
                 offsets = self.named[group].commits.setdefault(topic, {})
                 offsets.update({commit.partition: commit for commit in of_topic})
                 self._by_topic.setdefault(topic, set()).add(group)
+
+    def skip_commits(self, topic: int, ends: Mapping[int, int], floor: int) -> None:
+        """Move the commits that are at the `ends` of their partitions to the offset `floor`."""
+        for group in self.named.values():
+            commits = group.commits.get(topic, {})
+            for number, commit in commits.items():
+                if commit.offset == ends.get(number):
+                    commits[number] = replace(commit, offset=floor)
 
     def has_commits(self, group: str, commits: Iterable[CommittedOffset]) -> bool:
         """Return True if storing these commits would change nothing."""

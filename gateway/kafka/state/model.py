@@ -148,6 +148,8 @@ class GatewayState(Struct, kw_only=True, dict=True):
         work: Grows with each entry by roughly the cost of replaying it.
         highest: The highest end offset that any partition has had.
         first_offset: The first offset of new topics: 0, or the floor during a rebuild.
+        restored_floor: The start of new partitions after a restore. The old cluster may have had
+            topics of the same names.
         dictionaries: The ids of the zstd dictionaries that any gateway was started with. All
             gateways skip entries that need another dictionary.
         fences: The fencing token of the newest claim, by hash slot.
@@ -176,6 +178,7 @@ class GatewayState(Struct, kw_only=True, dict=True):
     work: int = 0
     highest: int = 0
     first_offset: int = 0
+    restored_floor: int = 0
     dictionaries: list[int] = []
     writers: dict[int, CommandWriter] = {}
     nodes: dict[int, GatewayNode] = {}
@@ -408,6 +411,18 @@ class GatewayState(Struct, kw_only=True, dict=True):
             for partition in topic.partitions:
                 partition.skip_to_floor(floor)
 
+    def skip_topic_to(self, topic: Topic, floor: int) -> None:
+        """Continue a topic's partitions at `floor`. A group that had no lag still has none."""
+        ends = {n: each.end for n, each in enumerate(topic.partitions) if each.end < floor}
+        gaps = {n: (*topic.skipped.get(n, ()), (end, floor)) for n, end in ends.items()}
+        topic.skipped = topic.skipped | gaps
+        for number in ends:
+            topic.partitions[number].append_gap(floor)
+        self.highest = max(self.highest, floor)
+        if topic.name:
+            self.groups.skip_commits(topic.generation, ends, floor)
+            self.grown += [(topic.generation, number) for number in ends]
+
     # Topics.
 
     def needs_unnamed_topic(self, stream: StreamId) -> bool:
@@ -475,6 +490,7 @@ class GatewayState(Struct, kw_only=True, dict=True):
         topic.earlier.append((at, old_count))
         is_recreated = topic.generation >= 2 * GENERATION_STEP
         topic.partitions += self._new_partitions(partitions - old_count, is_recreated=is_recreated)
+        topic.skipped = topic.skipped | self._restored_gaps(range(old_count, partitions))
         self.topics_revision += 1
         return True
 
@@ -483,17 +499,25 @@ class GatewayState(Struct, kw_only=True, dict=True):
             Partition(forgotten=ALL_PRODUCERS) if is_recreated else Partition()
             for _ in range(count)
         ]
-        if self.first_offset:
-            for partition in partitions:
+        for partition in partitions:
+            partition.append_gap(self.restored_floor)
+            partition.start = partition.end
+            if self.first_offset:
                 partition.skip_to_floor(self.first_offset)
         return partitions
+
+    def _restored_gaps(self, numbers: range) -> dict[int, tuple[tuple[int, int], ...]]:
+        """Return `Topic.skipped` for new partitions."""
+        return dict.fromkeys(numbers if self.restored_floor else (), ((0, self.restored_floor),))
 
     def _new_topic(self, spec: TopicSpec) -> Topic:
         is_recreated = stream_of(spec.generation) in self.generations
         partitions = self._new_partitions(spec.partitions, is_recreated=is_recreated)
         # Kafka's tools show ids in base64, and mistake an id with a leading dash for a flag.
         id_ = b"k" + self.cluster[:7] + spec.generation.to_bytes(8)
-        return Topic(spec.name, spec.generation, id_, partitions, spec.hash, dict(spec.configs))
+        topic = Topic(spec.name, spec.generation, id_, partitions, spec.hash, dict(spec.configs))
+        topic.skipped = self._restored_gaps(range(spec.partitions))
+        return topic
 
     def release_slots(self, node: int) -> None:
         """Mark all slots that a node leads as leaderless."""

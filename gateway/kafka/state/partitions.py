@@ -358,13 +358,16 @@ class Partition(Struct, gc=False):
         """Continue at `end`, after records up to the log offset `at` that only the archive has."""
         self._add(GapExtent(self.end, end, at, NO_TIME))
 
-    def skip_to_floor(self, floor: int) -> None:
-        """Continue at the offset `floor`, after log entries that could not be replayed."""
-        if floor > self.end:
+    def append_gap(self, end: int) -> None:
+        """Continue at the offset `end`, if that is higher."""
+        if end > self.end:
             # Reuse the previous extent's log offset, so that the gap is trimmed together with it.
             newest = (next(each.from_index(each.count - 1)).at for each in self.levels if each)
-            at = next(newest, Offset(0))
-            self._add(GapExtent(self.end, floor, at, NO_TIME))
+            self._add(GapExtent(self.end, end, next(newest, Offset(0)), NO_TIME))
+
+    def skip_to_floor(self, floor: int) -> None:
+        """Continue at the offset `floor`, after log entries that could not be replayed."""
+        self.append_gap(floor)
         self.forgotten = ALL_PRODUCERS
         self.producers = ProducerTable.of(
             {id_: replace(producer, expected=None) for id_, producer in self.producers.items()}

@@ -37,6 +37,8 @@ class Topic(Struct):
     """Whether a gateway created the stream at level 2, and it holds no native records."""
     is_read_only: bool = False
     """Whether the stream is guarded. Its settings are fixed. See `GuardedTopics` for batches."""
+    skipped: dict[int, tuple[tuple[int, int], ...]] = {}
+    """The offset ranges that restores and promotions have skipped, by partition. Never modified."""
 
     @property
     def stream(self) -> StreamId:
@@ -50,6 +52,11 @@ class Topic(Struct):
         apart = first_slot(partition, first) if partition < first else 633 * partition
         # 633 / 1024 approximates the golden ratio, which spreads consecutive topics far apart.
         return (633 * self.generation + apart) % SLOTS
+
+    def offsets_from(self, partition: int, start: int) -> int:
+        """Return the number of a partition's offsets from `start` on that were not skipped."""
+        gaps = (max(0, end - max(start, begin)) for begin, end in self.skipped.get(partition, ()))
+        return max(0, self.partitions[partition].end - start - sum(gaps))
 
     def partitions_at(self, offset: Offset) -> int:
         """Return the number of partitions that the topic had at a log offset."""

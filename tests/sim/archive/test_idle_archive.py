@@ -319,7 +319,8 @@ def test_policies_of_a_restored_idle_archive_are_paused():
     async def check(restored):
         log = await restored.log()
         await asyncio.sleep(DUE_S)
-        assert await Restorer(restored.store, restored.plan, ignore).has_paused_idle_archive()
+        restorer = Restorer(restored.store, restored.plan, restored.first_offset, ignore)
+        assert await restorer.has_paused_idle_archive()
         assert not (await log.archive.idle_status(restored.deadline())).config.store
         await choose(restored, log, is_paused=False)
         await asyncio.sleep(5)

@@ -6,6 +6,7 @@ from contextlib import suppress
 import pytest
 
 from corfu.archiver.stores.store import StoreError
+from corfu.cluster.skips import first_number
 from corfu.errors import JunkError, LostError, TrimmedError, UsageError
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.messages import PolicyOwner
@@ -91,7 +92,7 @@ def test_restore_equals_the_prefix_on_other_chains(hot_s):
         assert await whole(log) == prefix
         with pytest.raises(JunkError):
             await log.read(junk + 1)
-        assert (await log.stream("a").append(b"new")).offset == restored.plan.end
+        assert (await log.stream("a").append(b"new")).offset == restored.first_offset
         if restored.plan.end > middle:
             assert len(await read(log, "late")) == 1
         if hot_s is not None:
@@ -283,7 +284,8 @@ def test_kafka_offsets_stay_the_same_when_the_units_evict_between_points():
         assert await fetch_all(restored) == records
         await produce(restored, (b"k", b"new", 1))
         await restored.run_archive(await restored.log())
-        assert await fetch_all(restored) == {**records, 30: (b"k", b"new")}
+        floor = first_number(restored.first_offset)
+        assert await fetch_all(restored) == {**records, floor: (b"k", b"new")}
 
     Restored(source, 1, **options).play(check)
 

@@ -5,6 +5,7 @@ import json
 
 import pytest
 
+from corfu.cluster.skips import first_number
 from corfu.errors import UsageError
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
@@ -106,7 +107,10 @@ async def test_kafka_group_continues_at_its_record_in_the_same_partition(east, w
     assert await catch_up(east, west) == []
     if is_evicted:
         await west.run_archive(copy)
-    assert (await Promotion(copy, "east").run())[1][1] == ("g (Kafka)", True, "")
+    state, groups = await Promotion(copy, "east").run()
+    assert groups[1] == ("g (Kafka)", True, "")
+    # The group has no lag in this partition, and so is moved past the skipped offsets.
+    offsets[4] = first_number(state.first_offset)
     assert await committed(west) == offsets
     for n in range(5):
         assert await consume(west, partition=n) == await consume(east, partition=n)

@@ -12,6 +12,7 @@ from corfu.tools.mirror.positions import after
 from corfu.tools.mirror.promoted import OTHER_ORDER
 from corfu.tools.mirror.promotion import Promotion
 from corfu.tools.mirror.state import MirrorSpec, MirrorStoppedError
+from corfu.tools.mirror.store import MirrorStore
 from tests.sim.archive.cluster import ArchiveScenario
 from tests.sim.mirrors import SHOP, catch_up, data_of, mirror_test, opened, promote, sell_all
 
@@ -22,7 +23,11 @@ BACK = {"name": "west", "predecessor": Predecessor("east", True)}
 
 @pytest.mark.parametrize("prefix", ["", "east."])
 @mirror_test()
-async def test_failback_copies_only_new_records_and_reports_the_uncopied(east, west, prefix):
+async def test_failback_copies_only_new_records_and_reports_the_uncopied(
+    east, west, prefix, monkeypatch
+):
+    # Until its upgrade is complete, a target accepts other writers of a copy.
+    monkeypatch.setattr(MirrorStore, "protect_copies", lambda _: asyncio.sleep(0))
     log, copy = await east.log(), await west.log()
     await log.stream("a").append(b"shared")
     await log.table("t").put("k", "shared")

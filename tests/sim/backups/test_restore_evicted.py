@@ -7,6 +7,7 @@ from datetime import datetime
 import pytest
 
 from corfu.archiver.worker.cutter import Cutter
+from corfu.cluster.skips import first_number
 from corfu.errors import LostError, UsageError
 from corfu.formats.archived_entry import NO_DETAILS, TransactionSpan
 from corfu.gateway.kafka import messages as m
@@ -181,7 +182,8 @@ def test_kafka_records_keep_their_offsets_when_a_deletion_is_undone():
         assert [each.data for each in await read(log, "b")] == [b"deleted by mistake"]
         await produce(restored, (b"k", b"new", 1))
         await restored.run_archive(log)
-        assert await consume(restored) == {**records, len(records): (b"k", b"new")}
+        floor = first_number(restored.first_offset)
+        assert await consume(restored) == {**records, floor: (b"k", b"new")}
         return records
 
     source = Source(1)

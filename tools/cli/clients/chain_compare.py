@@ -7,12 +7,11 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
 from corfu.cluster.layout import Layout, overlap
-from corfu.config import BLOCK_OFFSETS
 from corfu.messages import InspectedOffset
 from corfu.types import Offset, Range, State, UnitId
 
 from .admin_client import AdminClient
-from .hole_search import inspect
+from .hole_search import blocks_of, inspect
 
 
 @dataclass(frozen=True, slots=True)
@@ -62,9 +61,7 @@ async def compare(
     """Return the differences in a range below `closed_until`, and the unresponsive units."""
     found: list[Difference] = []
     silent: set[UnitId] = set()
-    at = span.start
-    while at < span.end:
-        block = Range(at, Offset(min(span.end, (at // BLOCK_OFFSETS + 1) * BLOCK_OFFSETS)))
+    for block in blocks_of(layout, span):
         for segment in layout.segments:
             part = overlap(segment, block)
             if part.start >= part.end:
@@ -88,6 +85,5 @@ async def compare(
                 first = part.start + (place - part.start) % len(segment.chains)
                 offsets = range(first, part.end, len(segment.chains))
                 found += differences(chain, offsets, by_unit, place)
-        on_block(block.end - at)
-        at = block.end
+        on_block(block.end - block.start)
     return sorted(found, key=lambda each: each.offset), silent

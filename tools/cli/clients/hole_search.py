@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import enum
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
 from corfu.cluster.layout import Layout, Segment, Unit, overlap
@@ -132,6 +132,13 @@ async def inspect(
     return known
 
 
+def blocks_of(layout: Layout, span: Range) -> Iterator[Range]:
+    """Divide the unskipped offsets of a range into blocks for `inspect`."""
+    for start, end in layout.unskipped(*span):
+        for first in range(start - start % BLOCK_OFFSETS, end, BLOCK_OFFSETS):
+            yield Range(Offset(max(start, first)), Offset(min(end, first + BLOCK_OFFSETS)))
+
+
 class HoleSearch:
     """Inspects the units of a layout block by block, and merges incomplete offsets into runs."""
 
@@ -167,12 +174,9 @@ class HoleSearch:
 
     async def run(self, span: Range, on_block: Callable[[int], None]) -> tuple[HoleRun, ...]:
         """Return the holes in `span` in ascending order. `on_block` receives each block's size."""
-        start = span.start
-        while start < span.end:
-            end = Offset(min(span.end, (start // BLOCK_OFFSETS + 1) * BLOCK_OFFSETS))
-            await self._block(Range(start, end))
-            on_block(end - start)
-            start = end
+        for block in blocks_of(self._layout, span):
+            await self._block(block)
+            on_block(block.end - block.start)
         found = [*self._runs, *self._open.values()]
         return tuple(sorted(found, key=lambda run: (run.start, run.chain)))
 

@@ -266,7 +266,7 @@ async def _check(
     if all(last < limit for limit in (status.tail, end) if limit is not None):
         click.echo(f"offsets from {last:,} on are not compared: they are not closed yet", err=True)
     span = Range(first, max(first, last))
-    with progress_bar("querying the units", span.end - span.start) as advance:
+    with progress_bar("querying the units", status.layout.count_unskipped(*span)) as advance:
         found, silent = await compare(client, status.layout, span, number, advance)
     return span, found, sorted(silent)
 

@@ -116,7 +116,7 @@ async def _search(
         wanted = wanted_span(leader_view, start, end)
         span = Range(wanted.start, min(wanted.end, Offset(wanted.start + SEARCH_OFFSETS_MAX)))
         search = HoleSearch(client, layout, leader_view.samples, older_than_ms)
-        with progress_bar("querying the units", span.end - span.start) as advance:
+        with progress_bar("querying the units", layout.count_unskipped(*span)) as advance:
             runs = await search.run(span, advance)
         counts = (await client.counts([leader], budget_s)).get(leader, {})
         slow = await read_slow_clients(client, leader, counts, budget_s)

@@ -170,7 +170,10 @@ def _print(shown: Layout, status: StatusIs | None) -> None:
         )
     segments = plain_table("offsets", "chains, head to tail unit")
     for segment in shown.segments:
-        chains = "  ".join(map(chain_text, segment.chains)) or "none: nothing can be appended"
+        why = (
+            "skipped by a restore or promotion" if segment.is_skipped else "nothing can be appended"
+        )
+        chains = "  ".join(map(chain_text, segment.chains)) or f"none: {why}"
         segments.add_row(offsets_text(segment.start, segment.end), chains)
     console.print(segments)
     units = plain_table("unit", "incarnation", "address")

@@ -50,6 +50,7 @@ class RestoreSource(msgspec.Struct, frozen=True):
         archivers: The number of archivers; 0 if the backup has no archive.
         archive_digest: The digest of the archive, if the restore builds one.
         allows_open: Whether the cluster file has `keys = false`.
+        first_offset: The offset at which the new log continues; None if release 0.6 has planned it.
     """
 
     url: str
@@ -59,6 +60,7 @@ class RestoreSource(msgspec.Struct, frozen=True):
     archivers: int
     archive_digest: str | None = None
     allows_open: bool = False
+    first_offset: Offset | None = None
 
     @property
     def is_from_s3(self) -> bool:
@@ -113,7 +115,7 @@ async def choose_restore(
             f'--platform {how} restores an archive only into S3: set archive_store = "s3://..."',
             Status.USAGE,
         )
-    click.echo(f"the cluster will have {plan_text(restorer.plan)}", err=True)
+    click.echo(f"the cluster will have {plan_text(restorer)}", err=True)
     return RestoreSource(
         url if folder is None else str(folder.absolute()),
         restorer.plan.point.time_ms,
@@ -122,6 +124,7 @@ async def choose_restore(
         len(placement.archivers) if has_archive else 0,
         archive_digest,
         plan.keys is False,
+        restorer.first_offset,
     )
 
 
@@ -147,11 +150,16 @@ def restore_with(
     """
 
     async def opened(progress: Progress) -> None:
+        if source.first_offset is None:
+            raise CommandError(
+                "an earlier release has planned this restore: run corfu deploy init again",
+                Status.USAGE,
+            )
         store, catalog = await open_backup(source.url)
         plan = Planner(catalog).repeat(source.point_ms, source.end)
         if is_open and plan.requires_keys and not source.allows_open:
             raise CommandError(_KEYS_REFUSAL, Status.USAGE)
-        await work(Restorer(store, plan, progress, source.archive_digest))
+        await work(Restorer(store, plan, source.first_offset, progress, source.archive_digest))
 
     with progress_line() as progress:
         run(opened(progress))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import re
+import time
 from collections.abc import Iterable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
@@ -20,7 +21,7 @@ from corfu.storage_units.process import format_unit
 from corfu.storage_units.settings import UnitSettings
 from corfu.tools.backup.catalog import Progress
 from corfu.tools.backup.gaps import names_text
-from corfu.tools.backup.plan import RestorePlan
+from corfu.tools.backup.plan import first_offset_after
 from corfu.tools.backup.restore import Restorer
 from corfu.tools.backup.selection import Selector
 from corfu.tools.backup.stores import SharedFolder, open_store
@@ -96,31 +97,41 @@ async def plan_restore(url: str, end: RestoreEnd | None, progress: Progress) -> 
     store, catalog = await open_backup(url, progress)
     for problem in catalog.problems:
         warn(f"{problem}, so the restore points and entries that only it lists cannot be used")
-    selector, (offset, time, ambiguous) = Selector(store, catalog, progress), end or RestoreEnd()
+    selector, (offset, end_time, ambiguous) = (
+        Selector(store, catalog, progress),
+        end or RestoreEnd(),
+    )
     if ambiguous and float(ambiguous) < catalog.points()[-1].end + 1:
         raise CommandError(
             f"--to {ambiguous} can be a position or a Unix time: give an offset, or a time such as "
             "2026-05-01T12:00",
             Status.USAGE,
         )
-    if time is not None:
-        found = await selector.to_time(round(time * 1e6))
+    if end_time is not None:
+        found = await selector.to_time(round(end_time * 1e6))
     else:
         found = selector.to_end() if offset is None else await selector.to_offset(offset)
     progress("")
     for text in found.warnings:
         warn(text)
-    restorer = Restorer(store, found.plan, progress)
+    first_offset = first_offset_after(catalog.points(), time.time())
+    restorer = Restorer(store, found.plan, first_offset, progress)
+    if await restorer.overflows_pulsar_ids():
+        warn(
+            f"new records begin at offset {first_offset:,}, where programs that pack Pulsar's "
+            "message ids into 64 bits overflow: check this machine's clock, and those programs"
+        )
     if await restorer.has_paused_idle_archive():
         warn(f"{PAUSED_TEXT} --when-needed")
     return restorer
 
 
-def plan_text(plan: RestorePlan) -> str:
-    """Describe what a plan restores."""
+def plan_text(restorer: Restorer) -> str:
+    """Describe what is restored."""
+    plan = restorer.plan
     return (
         f"the records below offset {plan.end}, with the groups and policies of "
-        f"{plan.point.time_text}"
+        f"{plan.point.time_text}; new records begin at offset {restorer.first_offset}"
     )
 
 
@@ -175,13 +186,13 @@ class _LocalRestore:
     store: str | None
     archivers: int
     has_archive: bool = False
-    _plan: RestorePlan | None = None
+    _planned: Restorer | None = None
 
     def prepare(self, shape: Shape) -> Shape:
         """Decide what to restore. Return the shape, with keys if the old cluster required them."""
         with progress_line() as progress:
-            self._plan = run(plan_restore(self.url, self.end, progress)).plan
-        if not self._plan.requires_keys or shape.keys:
+            self._planned = run(plan_restore(self.url, self.end, progress))
+        if not self._planned.plan.requires_keys or shape.keys:
             return shape
         click.echo("the backed-up cluster required keys, so the new one does too", err=True)
         return replace(shape, keys=True)
@@ -189,17 +200,19 @@ class _LocalRestore:
     def format(self, folder: Path, shape: Shape, key: ClusterKey | None) -> int:
         """Format all data folders from the backup. Return the number of archivers they need."""
         with progress_line() as progress:
-            plan = run(self._format(folder, shape, key, progress))
-        click.echo(f"restored {plan_text(plan)}", err=True)
+            restorer = run(self._format(folder, shape, key, progress))
+        click.echo(f"restored {plan_text(restorer)}", err=True)
         if self.has_archive:
             click.echo(PAUSED_TEXT, err=True)
         return self.archivers if self.has_archive else 0
 
     async def _format(
         self, folder: Path, shape: Shape, key: ClusterKey | None, progress: Progress
-    ) -> RestorePlan:
-        assert self._plan is not None
-        restorer, required = Restorer(open_store(self.url), self._plan, progress), key is not None
+    ) -> Restorer:
+        assert self._planned is not None
+        plan, first_offset = self._planned.plan, self._planned.first_offset
+        restorer = Restorer(open_store(self.url), plan, first_offset, progress)
+        required = key is not None
         await report_access(
             restorer, has_keys=required, remedy="restore with --require-keys to avoid that"
         )
@@ -229,7 +242,7 @@ class _LocalRestore:
             await restorer.format_replicas(
                 replicas, bootstrap, SequencerSettings(), archive, required=required
             )
-        return restorer.plan
+        return restorer
 
     def _archiver_folders(self, folder: Path) -> list[ArchiveStore]:
         paths = [folder / f"archiver-{id_}" for id_ in range(1, self.archivers + 1)]

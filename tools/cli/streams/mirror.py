@@ -272,7 +272,8 @@ def promote(name: str, opts: CommonOptions) -> None:
 
     Groups, queues, Kafka groups and Pulsar subscriptions continue at their copied positions: start
     their clients afterwards. This needs an admin key, but not the source. Records that were not
-    copied yet are missing here. It exits with 1 if a consumer could not be created.
+    copied yet are missing here. The copies then accept other writers, whose records get
+    positions above the source's. It exits with 1 if a consumer could not be created.
     """
     require_role(Role.ADMIN, "a promotion")
     if opts.must_confirm:
@@ -280,6 +281,11 @@ def promote(name: str, opts: CommonOptions) -> None:
 
     async def take_over(log: LogClient) -> tuple[list[PromotedGroup], MirrorStatus, list[str]]:
         _, groups = await Promotion(log, checked_mirror_name(name)).run()
+        if not await log.directory.is_upgraded(log.internals.deadline(None)):
+            warn(
+                "new records may get positions that the source has given out: before clients "
+                "write here, run corfu sequencer upgrade, and then repeat the promotion"
+            )
         state = decode_state(await state_table(log, name).get(STATE_KEY, b""))
         return (
             groups,

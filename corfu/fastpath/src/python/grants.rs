@@ -325,8 +325,8 @@ impl Grants {
         self.0.with(|grants| grants.watched.dropped.extend(added));
     }
 
-    fn watch_released(&self, added: Vec<u32>) {
-        self.0.with(|grants| grants.watched.released.ids.extend(added));
+    fn watch_released(&self, streams: Vec<u32>) {
+        self.0.with(|grants| grants.watched.released.ids = streams.into_iter().collect());
     }
 
     fn find_released(&self, request: RequestId, streams: Option<Vec<u32>>) -> Option<u32> {

@@ -93,7 +93,7 @@ impl WatchedHashes {
 /// The number of refused requests at which they are forgotten.
 const REFUSED_MAX: usize = 4096;
 
-/// The deleted streams whose names tables have taken (rule `released-id-is-refused`).
+/// The streams of the rules `released-id-is-refused` and `copy-has-one-writer`.
 #[derive(Debug, Default)]
 pub struct ReleasedStreams {
     /// The ids of the streams.

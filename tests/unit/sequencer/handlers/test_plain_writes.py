@@ -166,9 +166,9 @@ def test_released_stream_gets_no_token_in_either_form_of_a_request(leader):
     directory = Directory()
     directory.add_streams(["s", f"copy.deleted-{OTHER}"])
     store_state(directory, m.StreamState(STREAM, is_hidden=True))
-    leader.tokens.refuse_released(directory)
+    leader.tokens.refuse_streams(directory)
     assert leader.plain(STREAM) == "p"
     RenameDeleted(m.DeletedStream("s", STREAM, 1)).apply(directory)
-    leader.tokens.refuse_released(directory)
+    leader.tokens.refuse_streams(directory)
     assert leader.plain(STREAM, OTHER) + leader.commit("a", 1) + leader.both_forms(STREAM) == ""
     assert leader.plain(OTHER) + leader.plain() + leader.both_forms(OTHER) == "pppp"

@@ -17,6 +17,7 @@ from corfu.read_batch import Batch, EntrySlice
 from corfu.scans.scanner import ScanOptions
 from corfu.tools.backup.catalog import Catalog, read_catalog, verify
 from corfu.tools.backup.files import NO_GATEWAYS, RestorePoint, StreamGap
+from corfu.tools.backup.plan import first_offset_after
 from corfu.tools.backup.restore import Restorer
 from corfu.tools.backup.selection import Selection, Selector
 from corfu.tools.lab.history.operations import Append, Operation
@@ -39,6 +40,7 @@ RULES = {
     "backup-point": "a point has all that was acknowledged before it, and stays for its --keep",
     "backup-gap": "a point names the records that were deleted before it could copy them",
     "restore-prefix": "a restore has the records below its end, or names what it lacks",
+    "restore-skips": "a restored log continues above every position of the original",
     "restore-time": "a restore to a time has what was acknowledged by then, and nothing later",
     "restore-refused": "only Kafka's state, a table or a lack of records prevents a restore",
 }
@@ -171,7 +173,8 @@ class BackupChecker:
         if (found := await self._select(store, offset, time)) is None:
             world.count("restores refused")
             return
-        plan, restorer = found.plan, Restorer(store, found.plan, lambda _: None)
+        first_offset = first_offset_after((await read_catalog(store)).points(), world.loop.now)
+        plan, restorer = found.plan, Restorer(store, found.plan, first_offset, lambda _: None)
         world.note(
             "restore", f"to {offset or time}: {plan.point.end} to {plan.end}, {plan.evicted}"
         )
@@ -186,8 +189,11 @@ class BackupChecker:
         restored = expect_progress(target, violation, limit_s=world.options.settle_s)
         async with restored, await open_log(target) as log:
             self._check_prefix(found, await _read_all(log))
-            if (await log.append(b"new")).offset < plan.end or offset not in (None, plan.end):
-                raise RuleBroken(f"restore-prefix: the log does not continue at {plan.end}")
+            if offset not in (None, plan.end):
+                raise RuleBroken(f"restore-prefix: the restore to {offset} ends at {plan.end}")
+            new = await log.append(b"new")
+            if new <= (last := max(self._known, default=Position(plan.end, -1))):
+                raise RuleBroken(f"restore-skips: the log continues at {new}, not above {last}")
         if time is not None:
             self._check_time(found, time)
 

@@ -63,6 +63,7 @@ RULES = {
     "prefix": "a mirror's streams and tables are those of its source, up to the end of an entry",
     "cursors": "a group's copied cursors pass only inputs whose outputs were copied",
     "fenced": "a mirror copies nothing after its promotion",
+    "promotion-skips": "a promoted target continues above every offset of its source",
     "idle": "opposite mirrors stop appending when their clients do, and copy no copies",
     "failover": "a promoted queue delivers each unfinished job when it is due, and no job that was "
     "finished before its mirror last started and caught up",
@@ -131,6 +132,14 @@ async def _run_promotion(
             lambda: Promotion(log, name).run(), AppendError, UnavailableError
         )
     return state, group
+
+
+async def _check_skip(source: LogClient, target: LogClient) -> None:
+    """After a promotion, the target must be beyond its source, although that has gone on."""
+    if await until_available(lambda: target.directory.is_upgraded(target.internals.deadline(None))):
+        old, new = await until_available(source.tail), await until_available(target.tail)
+        if new <= old:
+            raise RuleBroken(f"promotion-skips: the target is at {new}, and its source at {old}")
 
 
 class MirrorWorkload:
@@ -276,6 +285,7 @@ class MirrorWorkload:
                 await wait_for_outputs(world, west, *streams, may_repeat=state.is_in_history)
                 world.count("promoted groups")
             await self._check_promoted(east, west, state)
+            await _check_skip(east, west)
         self._mirrors.kill()
         self._members.kill()
         for host in self._peer.hosts:

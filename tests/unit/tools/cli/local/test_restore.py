@@ -82,7 +82,7 @@ def test_new_cluster_has_no_keys_no_old_ballot_and_no_sample_above_the_end():
     directory.put(Kind.OWN, b"round", struct.pack("<Q", 900))
     directory.put(Kind.OWN, b"final-ranges", b"of the old units")
     drop_keys(directory)
-    adapt_to_new_cluster(directory, 50)
+    adapt_to_new_cluster(directory, 50, 1 << 30)
     assert directory.get(Kind.OWN, b"final-ranges") is None
     assert samples_of(directory) == [(10, 20), (20, 40), (30, 50)]
     assert (directory.entries(Kind.KEY), directory.get(Kind.OWN, b"round")) == ({}, None)

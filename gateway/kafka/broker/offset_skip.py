@@ -1,0 +1,46 @@
+"""Makes Kafka offsets continue above those of another cluster, after a restore or a promotion."""
+
+from __future__ import annotations
+
+from collections.abc import Sequence
+
+from corfu.client.log_client import LogClient
+from corfu.formats.entry import encode_entry
+from corfu.formats.labels import Label, encode_headers
+from corfu.gateway.kafka.state.commands import (
+    COMMAND_LEVELS,
+    RaiseLevel,
+    SkipKafkaOffsets,
+    encode_command,
+)
+from corfu.gateway.kafka.state.levels import FIRST_LEVEL
+from corfu.messages import COMMANDS_STREAM
+from corfu.types import StreamId
+
+from .checkpoints import REQUEST_TIMEOUT_S, CheckpointStore, request_deadline
+
+
+def skip_entry(
+    commands_stream: StreamId, floor: int, streams: Sequence[StreamId], time_us: int
+) -> bytes:
+    """Return the entry with a `SkipKafkaOffsets`, which first raises the level for it."""
+    levels = map(RaiseLevel, range(FIRST_LEVEL + 1, COMMAND_LEVELS[SkipKafkaOffsets] + 1))
+    records = [*map(encode_command, levels), encode_command(SkipKafkaOffsets(floor, (*streams,)))]
+    return encode_entry(records, time_us, encode_headers([Label(commands_stream)] * len(records)))
+
+
+async def skip_kafka_offsets(log: LogClient, floor: int, streams: Sequence[StreamId]) -> None:
+    """Make the topics of some streams continue at `floor`, if the cluster has had a gateway.
+
+    The call can be repeated after any error.
+    """
+    if not streams or not await log.directory.has_gateways(request_deadline(log)):
+        return
+    store = CheckpointStore(log)
+    if (await store.refresh()).era:
+        # A state rebuild that misses the command must skip as far.
+        await store.update(lambda pointer: pointer._replace(floor=max(pointer.floor, floor)))
+    entry = skip_entry(
+        log.directory.known[COMMANDS_STREAM], floor, streams, log.internals.wall_us()
+    )
+    await log.append_entry(entry, timeout=REQUEST_TIMEOUT_S)
