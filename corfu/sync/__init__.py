@@ -10,7 +10,8 @@ during a call has the same effect as cancelling the async call. After gevent's m
 call blocks only its own greenlet.
 
 A program may exit without closing its logs. They are then closed at exit, which waits for submitted
-records up to the timeout of `close`, and reports on stderr any that were not appended.
+records until their own timeouts. A failure that the program has not retrieved is logged, and makes
+the exit status 1.
 """
 
 from __future__ import annotations

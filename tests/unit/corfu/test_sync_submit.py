@@ -119,7 +119,7 @@ def test_cancelled_record_is_withdrawn_until_it_is_in_an_entry(is_queued, cancel
             with pytest.raises(concurrent.futures.CancelledError):
                 futures[number].result(0)
 
-    run(test, ordered=True)
+    run(test, entries_in_flight_max=1)
 
 
 @each_way
@@ -295,6 +295,7 @@ def test_every_waiting_thread_is_woken_by_any_outcome(outcome):
         assert [len(each.result(10).done) for each in waits] == [50, 49]
         found = {type(each.exception(10) or each.result()) for each in results}
     assert found == {type(outcome)}
+    assert {type(each.exception(0) or each.result()) for each in futures} == found
 
 
 @pytest.mark.more
