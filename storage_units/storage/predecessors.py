@@ -32,9 +32,8 @@ def first_predecessor(store: Store, offset: Offset, entry_id: EntryId) -> Offset
 def missing_predecessor(store: Store, offset: Offset, entry_id: EntryId) -> Offset | None:
     """Return an offset that needs a value before this unit may store or confirm an entry, or None.
 
-    The entry is one that a head has accepted. Any value will do, even junk: a head of release 0.6
-    ignores predecessors, and its decision must still reach the whole chain. This never needs a page
-    of the index.
+    The entry is one that a head has accepted. Any value will do, even junk, so that a head's
+    decision always reaches the whole chain. This never needs a page of the index.
     """
     unit_state = store.unit_state
     predecessor = local_predecessor(store, offset, entry_id)

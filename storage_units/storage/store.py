@@ -167,7 +167,9 @@ class Store:
         tentative entry only while it is in doubt about the entry's predecessor.
         """
         state = self.state(offset)
-        if state is State.EMPTY and (self.damage.may_be_at(offset) or offset in self.tentative):
+        if state is State.EMPTY and self.damage.may_be_at(offset):
+            return State.DAMAGED
+        if state is State.EMPTY and offset in self.tentative:
             return State.DAMAGED
         return state
 
