@@ -249,7 +249,7 @@ class Log(abc.ABC):
 
         This is the fastest way to append many records. Await the result, now or later, to get the
         record's position, or use its `add_done_callback`. Awaiting raises the same errors as
-        `append`. Unless an append fails, records appear in the log in the order of the calls. The
+        `append`. Records are stored in the order of the calls, and one that fails leaves a gap. The
         queue is unbounded, so call `drain` for backpressure:
 
             for record in records:

@@ -61,8 +61,8 @@ class Stream:
     """A named subset of a log. Created by `Log.stream`. The first append creates the stream.
 
     Its methods have the same guarantees and errors as those of `Log`, and its records are appended
-    in the order of the calls. When more than one entry's worth of records is queued, concurrent
-    records of different streams may be reordered, unless the log was opened with `ordered=True`.
+    in the order of the calls, also through failovers. Unfinished appends to different streams may
+    be reordered, unless the log was opened with `ordered=True`.
     """
 
     def __init__(self, log: LogInternals, name: str) -> None:
@@ -264,7 +264,7 @@ class Stream:
         With `unchanged_since`, the record is appended only if the stream has no record of its key
         from that offset on; without a key, no record at all. Pass the tail up to which you have
         read or, if the key has a record, one more than the offset of its last one. Such an append
-        is not batched, and may overtake unfinished appends.
+        is not batched, and first waits for the unfinished appends of this log object.
 
         Raises:
             ChangedError: The condition does not hold, or a record that breaks it may have been

@@ -349,8 +349,8 @@ def connect(
         key: This program's access key (`corfu key create`), as the path of its file or as its text.
             Defaults to the file named by the environment variable CORFU_KEY, then to systemd's
             credential corfu.key, then to no key.
-        ordered: Keep one entry in flight at a time, so that log order is call order even across
-            failures. If an append fails, those queued behind it are not appended.
+        ordered: Keep the order of the calls across streams too, and let a failed append fail all
+            unfinished later ones. By default each stream keeps its order, and they continue.
         timeout: Default timeout of each call in seconds, including opening. Defaults to 30.
         compression: "zstd" or "lz4" to compress each appended entry, or a `Compression` for more
             options. It helps when the network is the bottleneck. Any client with the `compression`

@@ -14,7 +14,7 @@ class ClientSettings(Struct, frozen=True, kw_only=True):
     """Batching, in-flight limits and timeouts of a client."""
 
     ordered: bool = False
-    """Keep one entry in flight at a time, so log order is call order even across failures."""
+    """Keep the order across streams too, and let a failed append fail the unfinished later ones."""
 
     part_bytes: int = 60_000
     """Size of the parts of a large append, before compression. It has at most 1,024 parts."""
@@ -35,9 +35,8 @@ class ClientSettings(Struct, frozen=True, kw_only=True):
     entry_bytes_target: int = 60_000
     """Size at which an entry is closed, before compression.
 
-    The default fits in one burst of datagrams (`BURST_BYTES_MAX`). In ordered mode it applies to
-    the estimated size after compression, and an entry holds at most four times as much. If an
-    entry's first call exceeds a burst, the calls that are queued behind it may fill 512 KiB.
+    The default fits in one burst of datagrams (`BURST_BYTES_MAX`). If an entry's first call
+    exceeds a burst, the calls that are queued behind it may fill 512 KiB.
     """
 
     compression: Compression = field(default_factory=Compression)

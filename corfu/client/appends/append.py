@@ -18,6 +18,7 @@ from typing import cast
 from corfu.client.appends.barrier import EARLIER_WRITE_UNFINISHED, WriteBarrier
 from corfu.client.appends.deadlines import CallDeadlines
 from corfu.client.appends.direct import DirectAppender
+from corfu.client.appends.earlier_calls import EarlierCalls
 from corfu.client.appends.encoder import EntryEncoder
 from corfu.client.appends.fast_path import FastPathAppender, FastPathBinding, Handover
 from corfu.client.appends.packing import (
@@ -100,6 +101,7 @@ class Appender:
             CallDeadlines(self._endpoint.now, self._on_deadline),
             lambda: self._sender.relay.tail_age_s_max,
         )
+        self.earlier_calls = EarlierCalls(self._endpoint.now, self._pending.oldest_began)
         self._encoder = EntryEncoder(cluster, names, ids, wall_us)
         self._sender: EntrySender = EntrySender(
             cluster,
@@ -265,6 +267,7 @@ class Appender:
         if self._pending.fast_path is not None:
             self._pending.fast_path.withdraw(future)
         self._sender.order_after_relays()
+        self.earlier_calls.notify()
 
     async def drain(self) -> None:
         """Wait until fewer than `queue_bytes_max` bytes are queued or in flight, or until `close`.
@@ -320,6 +323,7 @@ class Appender:
         if pending.fast_path is not None:
             pending.fast_path.close()
         self._notify_if_room()
+        self.earlier_calls.notify()
         await cancel_and_wait(*self._sender.tasks)
 
     def fail(self, why: str) -> None:
@@ -343,6 +347,7 @@ class Appender:
         for task in list(sender.tasks):
             task.cancel()
         self._notify_if_room()
+        self.earlier_calls.notify()
 
     def _end_all(self) -> None:
         if self._pending.fast_path is not None:
@@ -435,6 +440,7 @@ class Appender:
         self._flush()
         self._notify_if_room()
         self._notify_if_idle()
+        self.earlier_calls.notify()
 
     def _is_full(self) -> bool:
         # The entries that `close` abandons remain in flight for ever.
@@ -465,6 +471,7 @@ class Appender:
         else:
             self._sender.expire(call, call.entry)
         self._notify_if_room()
+        self.earlier_calls.notify()
 
     def _why_queued(self) -> str:
         if self.barrier.is_closed:
@@ -498,6 +505,8 @@ class Appender:
             self._notify_if_room()
         if self._idle is not None:
             self._notify_if_idle()
+        if self.earlier_calls.waiting:
+            self.earlier_calls.notify()
 
     def _on_ids_expired(self) -> None:
         """Look up the streams of queued calls again (rule `deleted-id-expires`)."""

@@ -7,7 +7,9 @@ limits apply to the entries of both together.
 
 from __future__ import annotations
 
+import math
 from collections.abc import Callable, Iterator
+from itertools import chain
 
 from corfu.client.appends.barrier import WriteBarrier
 from corfu.client.appends.deadlines import CallDeadlines
@@ -108,6 +110,15 @@ class PendingAppends:
         if self.fast_path is None:
             return _NO_PROGRESS
         return FastPathProgress(*self.fast_path.client.order())
+
+    def oldest_began(self) -> float:
+        """Return when the oldest unfinished call of the queues began; infinity if there is none."""
+        entries = (each for each in self.entries if each.serial)
+        calls = chain(self.queue, *(entry.calls for entry in entries))
+        oldest = min((call.began for call in calls if not call.future.done()), default=math.inf)
+        if self.fast_path is None:
+            return oldest
+        return min(oldest, self.fast_path.client.oldest_began())
 
     def take_serial(self) -> int:
         """Return the serial number of the next entry from Python's queue."""
@@ -215,10 +226,10 @@ class PendingAppends:
         """Return True if the leader appends without the chain of an entry's offset."""
         assert entry.unsettled is not None
         layout = self._cluster.layout
-        in_use = {id_ for chain in layout.open_segment.chains for id_ in chain}
+        in_use = {id_ for ids in layout.open_segment.chains for id_ in ids}
         return bool(in_use) and in_use.isdisjoint(u.id for u in layout.chain_of(entry.unsettled))
 
     def _windows(self) -> Iterator[int]:
         layout = self._cluster.layout
-        heads = (layout.unit(chain[0]).address for chain in layout.open_segment.chains if chain)
+        heads = (layout.unit(ids[0]).address for ids in layout.open_segment.chains if ids)
         return map(self._cluster.endpoint.window_bytes, heads)

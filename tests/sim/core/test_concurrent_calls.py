@@ -327,3 +327,19 @@ async def test_followers_in_a_shared_scan_get_large_appends(scenario, monkeypatc
     await asyncio.sleep(1)
     assert data_of(lists) == [[large, b"a"], [large, b"a"], [b"b"]]
     assert all(task.cancel() for task in tasks)
+
+
+@pytest.mark.rule("condition-follows-queue")
+@reliable_test
+async def test_conditional_append_and_transaction_follow_the_submitted_records(scenario):
+    log = await open_log(scenario, entry_bytes_target=1024, entries_in_flight_max=2)
+    stream = log.stream("s")
+    await stream.create()
+    tail = await log.tail()
+    submitted = [stream.submit(bytes(900), key="a") for _ in range(20)]
+    position = await stream.append(b"conditional", key="b", unchanged_since=tail)
+    assert max([await each for each in submitted]) < position
+    submitted = [stream.submit(bytes(900), key="a") for _ in range(20)]
+    await log.transact(lambda tx: tx.append(stream, b"transaction"))
+    await asyncio.gather(*submitted)
+    assert [each.data async for each in stream.scan()][-1] == b"transaction"

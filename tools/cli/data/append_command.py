@@ -129,7 +129,7 @@ def append(
     _check_combination(options)
     is_json = options.jsonl or options.key_field is not None
     form: InputFormat[Any] = _json_format(options) if is_json else _line_format(options)
-    # `ordered` keeps the input order in the log, even across a leader failure.
+    # With `ordered`, nothing is appended after a failure, so the log has a prefix of the input.
     opener = corfu.connect(
         opts.cluster,
         key=key,

@@ -38,7 +38,7 @@ _INTERRUPTED_WAIT_S = 1.0
 _SUBMIT_ITEMS = 128
 """Items submitted per iteration of the event loop.
 
-An ordered log has one entry in flight, so the cluster is idle while a reply waits for the loop.
+Grants and replies wait for the loop meanwhile, and the cluster may be idle.
 """
 
 _READ_AHEAD_BATCHES = 4

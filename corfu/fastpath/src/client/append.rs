@@ -631,6 +631,21 @@ impl<C> Client<C> {
         !(self.handed_over.is_empty() && self.calls_handed_over.is_empty())
     }
 
+    /// Returns the callers of all unfinished calls that have not bypassed the queue.
+    pub fn callers(&self) -> impl Iterator<Item = &C> {
+        let in_flight = self.requests_in_flight.values().flat_map(|pending| {
+            let (several, one) = match &pending.step {
+                Step::Token(entries) => (&entries[..], None),
+                Step::Write { entry, .. } | Step::Relay(PendingRelay { entry, .. }) => {
+                    (&[][..], Some(entry))
+                }
+            };
+            several.iter().map(|(_, entry)| entry).chain(one)
+        });
+        let calls = in_flight.filter(|entry| entry.serial > 0).flat_map(|entry| &entry.calls);
+        calls.map(|call| &call.caller).chain(self.queue.callers())
+    }
+
     /// Returns the number of entries from the queue that `take_handed_over` would return.
     pub fn queued_handovers(&self) -> usize {
         let entries = self.handed_over.iter().flat_map(|each| &each.entries);

@@ -423,6 +423,11 @@ impl<C> Queue<C> {
         self.calls.len()
     }
 
+    /// Returns the callers of the queued calls.
+    pub fn callers(&self) -> impl Iterator<Item = &C> {
+        self.calls.iter().map(|call| &call.caller)
+    }
+
     /// Returns true if nothing is queued.
     pub fn is_empty(&self) -> bool {
         self.calls.is_empty()

@@ -465,6 +465,11 @@ impl Client {
         })
     }
 
+    /// Returns when the oldest unfinished call of the queue began; infinity if there is none.
+    fn oldest_began(&self) -> PyResult<f64> {
+        self.with(|appender| appender.callers().map(Waiting::began).fold(f64::INFINITY, f64::min))
+    }
+
     /// Returns the starts and ends of the ranges of unused offsets that Python must fill.
     fn unused_ranges(&self) -> PyResult<Vec<(u64, u64)>> {
         self.with(|appender| {
