@@ -7,7 +7,7 @@ from corfu.errors import TooLargeError, UnavailableError, UsageError
 from corfu.formats.large import BASIC_RECORDS_MAX
 from corfu.gateway.kafka.broker.checkpoints import CheckpointPointer
 from corfu.gateway.kafka.state import levels
-from corfu.messages import ArchiverInfo
+from corfu.messages import ArchiverHeartbeat, ArchiverInfo
 from corfu.sequencer.settings import SequencerSettings
 from corfu.tools.cli.cluster.sequencer import enable_features
 from corfu.tools.cli.common.failure import CommandError
@@ -77,9 +77,14 @@ async def test_old_gateway_cannot_become_the_first(scenario):
 async def test_old_archiver_delays_the_upgrade_and_is_refused_afterwards(scenario):
     log = await scenario.log()
     info = ArchiverInfo(bytes(16), Address("10.9.9.9", 1), "0.6.0", 0, 0, 0, 0, "")
-    await log.archive.heartbeat(info, scenario.deadline())
+
+    async def heartbeat():
+        message = ArchiverHeartbeat(log.endpoint.new_request(), info, False)
+        await log.archive.expect_report(message, scenario.deadline(), "heartbeat")
+
+    await heartbeat()
     with pytest.raises(UnavailableError, match=r"first upgrade the archiver at 10\.9\.9\.9:1"):
         await log.directory.enable_features(scenario.deadline(1))
     await log.directory.enable_features(scenario.deadline())
     with pytest.raises(UsageError, match="upgrade corfu-log on this archiver"):
-        await log.archive.heartbeat(info, scenario.deadline())
+        await heartbeat()
