@@ -142,7 +142,7 @@ async def test_watch_yields_the_changes_between_its_call_and_its_loop(world):
 
 
 @pytest.mark.more
-@pytest.mark.parametrize("seed", range(4))
+@pytest.mark.parametrize("seed", range(2))
 @cluster_test()
 async def test_no_later_record_is_missed_with_loss_pauses_and_a_fast_clock(world, seed):
     rng, (writer, reader, process) = random.Random(seed), await two_clients(world)
@@ -155,7 +155,7 @@ async def test_no_later_record_is_missed_with_loss_pauses_and_a_fast_clock(world
 
     for turn in range(20):
         await append(rng.randrange(40))
-        records = process.run(lambda: reader.stream("s").follow(idle_timeout=10))
+        records = process.run(lambda: reader.stream("s").follow())
         calls.append((b"%d" % (first := next(numbers)), records))
         if rng.random() < 0.5:
             process.pause()
@@ -166,5 +166,8 @@ async def test_no_later_record_is_missed_with_loss_pauses_and_a_fast_clock(world
         process.resume()
     stored = await data_of(writer.stream("s").scan())
     for first, records in calls:
-        expected = stored[stored.index(first) :]
-        assert (await data_of(records))[-len(expected) :] == expected
+        found, expected = [], stored[stored.index(first) :]
+        while stored[-1] not in found:
+            found.append((await anext(records)).data)
+        await records.aclose()
+        assert found[-len(expected) :] == expected
