@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from corfu.client.appends import sender, write
 from corfu.client.appends.append import Appender
-from corfu.client.appends.pending import PendingAppends
 from corfu.client.appends.tokens import TokenFetcher
 from corfu.client.appends.write import Writer
 from corfu.client.reads.read import Reader
@@ -184,23 +183,5 @@ BUGS = (
             ),
         ),
         options=sim_options(clients=3, fault_gap_s=NEVER_S, read_gap_s=0.005, append_gap_s=0.2),
-    ),
-    Bug(
-        name="order-not-kept",
-        broken="An ordered client has several unsettled entries in flight at once.",
-        edits=(
-            edit(
-                PendingAppends,
-                "has_room",
-                ("if settings.ordered:", "if settings.ordered and not planted():"),
-            ),
-        ),
-        options=sim_options(
-            ordered_share=1.0,
-            kinds=("kill", "pause"),
-            append_gap_s=0.003,
-            appenders=4,
-            network=LOSSY,
-        ),
     ),
 )

@@ -10,6 +10,7 @@ from corfu.tools.lab.history.violations import RULES
 from corfu.tools.lab.sim.archive.workload import RULES as ARCHIVE_RULES
 from corfu.tools.lab.sim.checks.copy_auditor import RULES as COPY_RULES
 from corfu.tools.lab.sim.checks.link_auditor import RULES as KEY_RULES
+from corfu.tools.lab.sim.checks.overtaking_auditor import RULES as OVERTAKING_RULES
 from corfu.tools.lab.sim.checks.progress import RULES as PROGRESS_RULES
 from corfu.tools.lab.sim.checks.tenant_auditor import RULES as TENANT_RULES
 from corfu.tools.lab.sim.clients.cancellation import RULES as CANCELLATION_RULES
@@ -90,6 +91,7 @@ def violation_of(problem: str) -> str:
         *CANCELLATION_RULES,
         *PROGRESS_RULES,
         *COPY_RULES,
+        *OVERTAKING_RULES,
         *FINAL_RULES,
     )
     if rule in (*RULES, *simulated, "liveness", "alarm"):
