@@ -846,6 +846,10 @@ class ReplicaCore:
     # Requests from clients, units and tools.
 
     def _on_get_features(self, message: GetFeatures, sender: Address, _now: float) -> None:
+        if not self.leads:
+            # A follower may not have applied the command that enables a feature.
+            self.not_leader(message.request, sender)
+            return
         features = 0 if self._relay_handler is None else FEATURE_RELAY | FEATURE_RELAY_IF
         if self.directory.is_enabled(ClusterFeature.RELEASE_0_7):
             features |= FEATURE_RELEASE_0_7

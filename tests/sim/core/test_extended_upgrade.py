@@ -1,5 +1,7 @@
 """Extended large appends wait until no server or gateway of the previous release can meet them."""
 
+from collections import Counter
+
 import pytest
 
 from corfu.cluster.trim_holds import POINTER_CELL
@@ -7,7 +9,7 @@ from corfu.errors import TooLargeError, UnavailableError, UsageError
 from corfu.formats.large import BASIC_RECORDS_MAX
 from corfu.gateway.kafka.broker.checkpoints import CheckpointPointer
 from corfu.gateway.kafka.state import levels
-from corfu.messages import ArchiverHeartbeat, ArchiverInfo
+from corfu.messages import ArchiverHeartbeat, ArchiverInfo, FeaturesAre, GetFeatures, NotLeader
 from corfu.sequencer.settings import SequencerSettings
 from corfu.tools.cli.cluster.sequencer import enable_features
 from corfu.tools.cli.common.failure import CommandError
@@ -88,3 +90,13 @@ async def test_old_archiver_delays_the_upgrade_and_is_refused_afterwards(scenari
     await log.directory.enable_features(scenario.deadline())
     with pytest.raises(UsageError, match="upgrade corfu-log on this archiver"):
         await heartbeat()
+
+
+@archive_test(archivers=0, replicas=3, **OPTIONS)
+async def test_only_the_leader_reports_the_cluster_version(scenario):
+    endpoint = (log := await scenario.log()).endpoint
+    replicas = log.internals.backend.cluster.layout.replicas
+    replies = [
+        await endpoint.ask(e.address, GetFeatures(endpoint.new_request()), 1) for e in replicas
+    ]
+    assert Counter(map(type, replies)) == {FeaturesAre: 1, NotLeader: 2}

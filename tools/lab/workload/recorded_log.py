@@ -50,6 +50,9 @@ MARKS = {
 _KNOWN_SHARE = 0.7
 _SHORT_TIMEOUT_SHARE = 0.05
 
+_CALL_BYTES_MAX = 1_000_000
+"""A call must fit in one entry, because a raw read does not join a large append."""
+
 _Records = AsyncGenerator[Record | StreamRecord, None]
 
 
@@ -94,7 +97,8 @@ class RecordedLog:
 
     async def append(self, count: int) -> None:
         """Append `count` records in one call."""
-        made = [self._new_record(self._random_length()) for _ in range(count)]
+        length_max = _CALL_BYTES_MAX // count
+        made = [self._new_record(min(self._random_length(), length_max)) for _ in range(count)]
         timeouts = (self._options.append_timeout_s, self._rng.uniform(0.05, 1.0), 30.0)
         await self._append(made, self._rng.choice(timeouts), submits=self._numbers % 3 == 0)
 
