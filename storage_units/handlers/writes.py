@@ -10,10 +10,11 @@ from __future__ import annotations
 from collections.abc import Mapping
 from functools import partial
 
+from corfu.cluster.layout import Layout
 from corfu.config import ENTRY_BYTES_MAX
 from corfu.core.effects import Effect, Send
 from corfu.formats.disk_reserve import reserve_of
-from corfu.formats.entry_ids import predecessor_distance, predecessor_of
+from corfu.formats.entry_ids import predecessor_distance
 from corfu.messages import (
     Deliver,
     FanOutWrite,
@@ -76,7 +77,8 @@ class WriteHandler:
         # could get junk as the result, and have its entry stored later.
         if offset < unit_state.layout.first_offset:
             return context.refuse(message, Reason.BELOW_FIRST_OFFSET, sender)
-        if not _has_valid_predecessor(message, position, unit_state.layout.first_offset):
+        distance = predecessor_distance(message.entry_id)
+        if distance and not _may_follow(message, distance, position, unit_state.layout):
             return context.refuse(message, Reason.MALFORMED, sender)
         context.raise_window_end(message.window_end)
         # Rule `window-end`: one stray offset would become the local tail, and make it look as if
@@ -92,8 +94,8 @@ class WriteHandler:
         store = context.store
         match store.state_at_head(offset):
             case State.EMPTY:
-                predecessor = predecessor_of(message.entry_id, offset)
-                if predecessor is not None and store.state_at_head(predecessor) is not State.DATA:
+                predecessor = Offset(offset - predecessor_distance(message.entry_id))
+                if predecessor < offset and store.state_at_head(predecessor) is not State.DATA:
                     assert isinstance(message, Write)
                     return self._wait_or_refuse(message, predecessor, sender, now)
                 reason = self._cannot_store(message.entry, at_head=True)
@@ -271,7 +273,10 @@ class WriteHandler:
             tentative.offered and not _is_same_entry(tentative.name, message)
         ):
             return self._repeated_forward(message, tentative, position)
-        predecessor = missing_predecessor(store, offset, message.entry_id)
+        has_predecessor = predecessor_distance(message.entry_id) > 0
+        predecessor = (
+            missing_predecessor(store, offset, message.entry_id) if has_predecessor else None
+        )
         if predecessor is not None and store.state(offset) in (State.EMPTY, State.DAMAGED):
             # Rule `stored-after-predecessor`: this unit may become the head.
             resume = partial(self.forward, message, sender)
@@ -423,20 +428,16 @@ def _within_limits(offset: Offset, entry: bytes) -> bool:
     return offset < OFFSET_MAX and len(entry) <= ENTRY_BYTES_MAX
 
 
-def _has_valid_predecessor(
-    message: Write | FanOutWrite | Offer, position: ChainPosition, first_offset: Offset
+def _may_follow(
+    message: Write | FanOutWrite | Offer, distance: int, position: ChainPosition, layout: Layout
 ) -> bool:
-    """Return True if an entry names no predecessor, or is a Write after one of its chain and epoch.
+    """Return True if an entry with a predecessor is a Write after one of its chain and epoch.
 
     The units of a fan-out write store the entry without waiting for the head's check.
     """
-    distance = predecessor_distance(message.entry_id)
-    if not distance:
-        return True
     predecessor = Offset(message.offset - distance)
-    return (
-        isinstance(message, Write) and predecessor >= first_offset and position.holds(predecessor)
-    )
+    is_of_epoch = predecessor >= layout.first_offset
+    return isinstance(message, Write) and is_of_epoch and position.holds(predecessor)
 
 
 def _is_same_entry(name: EntryName, message: Forward | Offer) -> bool:

@@ -267,7 +267,7 @@ class Appender:
         if self._pending.fast_path is not None:
             self._pending.fast_path.withdraw(future)
         self._sender.order_after_relays()
-        self.earlier_calls.notify()
+        self._notify()
 
     async def drain(self) -> None:
         """Wait until fewer than `queue_bytes_max` bytes are queued or in flight, or until `close`.
@@ -322,8 +322,7 @@ class Appender:
         self._sender.close()
         if pending.fast_path is not None:
             pending.fast_path.close()
-        self._notify_if_room()
-        self.earlier_calls.notify()
+        self._notify()
         await cancel_and_wait(*self._sender.tasks)
 
     def fail(self, why: str) -> None:
@@ -346,8 +345,7 @@ class Appender:
         self._queue.fail_all(lambda: NotAppendedError(why))
         for task in list(sender.tasks):
             task.cancel()
-        self._notify_if_room()
-        self.earlier_calls.notify()
+        self._notify()
 
     def _end_all(self) -> None:
         if self._pending.fast_path is not None:
@@ -438,24 +436,22 @@ class Appender:
     def _on_progress(self) -> None:
         """Flush and wake waiters after a call has completed or become ready to send."""
         self._flush()
-        self._notify_if_room()
-        self._notify_if_idle()
-        self.earlier_calls.notify()
+        self._notify()
 
     def _is_full(self) -> bool:
         # The entries that `close` abandons remain in flight for ever.
         pending = self._pending
         return pending.unsettled_bytes >= self._settings.queue_bytes_max and not pending.is_closing
 
-    def _notify_if_room(self) -> None:
-        room = self._room
-        if room is not None and not self._is_full():
+    def _notify(self) -> None:
+        """Wake the callers of `drain` and `finish`, and the conditional appends, that may go on."""
+        if (room := self._room) is not None and not self._is_full():
             self._room = None
             room.set_result(None)
-
-    def _notify_if_idle(self) -> None:
         if self._idle is not None and not self._idle.done() and self._pending.is_idle:
             self._idle.set_result(None)
+        if self.earlier_calls.waiting:
+            self.earlier_calls.notify()
 
     # Failures of queued calls.
 
@@ -470,8 +466,7 @@ class Appender:
             self._refuse(call, NotAppendedError(f"not sent in time{self._why_queued()}"))
         else:
             self._sender.expire(call, call.entry)
-        self._notify_if_room()
-        self.earlier_calls.notify()
+        self._notify()
 
     def _why_queued(self) -> str:
         if self.barrier.is_closed:
@@ -501,12 +496,7 @@ class Appender:
             self._sender.round_trips.probe_chain(offset)
         if queued or self._pending.is_ahead:
             self._flush()
-        if self._room is not None:
-            self._notify_if_room()
-        if self._idle is not None:
-            self._notify_if_idle()
-        if self.earlier_calls.waiting:
-            self.earlier_calls.notify()
+        self._notify()
 
     def _on_ids_expired(self) -> None:
         """Look up the streams of queued calls again (rule `deleted-id-expires`)."""

@@ -32,6 +32,6 @@ class EarlierCalls:
 
     def notify(self) -> None:
         """Wake the callers whose earlier calls have ended."""
-        oldest = self._oldest_began() if self.waiting else 0.0
+        oldest = self._oldest_began()
         while self.waiting and self.waiting[0][0] < oldest:
             self.waiting.popleft()[1].set_result(None)

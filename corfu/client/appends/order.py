@@ -52,7 +52,8 @@ class FastPathProgress(NamedTuple):
 class AppendOrder:
     """Decides when each of Python's entries from the queue is written, and with which token.
 
-    An *exclusive* entry gets no token here. It is the only placed one, and takes its own.
+    An *exclusive* entry gets no token here. It is the only placed one, and takes its own. That is
+    also the cheapest way for an entry that is alone.
     """
 
     def __init__(
@@ -114,10 +115,13 @@ class AppendOrder:
             self._placed[entry] = None
         elif entry.granted is not None:
             self._placed[entry] = entry.granted.token
+        elif (token := self._tokens.claim(entry)) is not None:
+            self._enqueue(entry)
+            self._watch(entry, token)
+        elif entry.alone and (self._hold is None or self._hold.done()):
+            self._placed[entry] = None
         else:
             self._enqueue(entry)
-            if (token := self._tokens.claim(entry)) is not None:
-                self._watch(entry, token)
 
     async def wait(self, entry: OutgoingEntry) -> None:
         """Wait until an entry is placed. Unless it is exclusive, that sets `entry.granted`.

@@ -145,13 +145,13 @@ class PendingAppends:
     def remove(self, entry: OutgoingEntry, offset: Offset | None) -> None:
         """Remove a finished entry, which may be at `offset`, and free the records of its calls."""
         self._bytes -= self.entries.pop(entry)
-        self.unmark_stalled(entry)
+        self._bytes_stalled -= self._stalled.pop(entry, 0)
         if entry.serial:
             self.order.remove(entry, offset)
         for call in entry.calls:
             call.release()
         assert 0 <= self._bytes_stalled <= self._bytes
-        assert self.entries or not (self._bytes or self.order.is_busy)
+        assert self.entries or not self._bytes
 
     def mark_stalled(self, entry: OutgoingEntry) -> bool:
         """Let other entries pass one, if possible. Return True if that made room."""

@@ -191,15 +191,16 @@ class RelayWriter:
 
         A stalling client relays only one entry in each stall, which does not suffice for a backlog.
         """
-        if self._stalls.relays:
-            return len(entry.body) <= RELAY_BYTES_MAX and (entry.is_retry or not has_backlog)
-        return entry.alone and self._round_trips.should_relay(entry)
+        is_small = len(entry.body) <= RELAY_BYTES_MAX
+        return self._stalls.relays and is_small and (entry.is_retry or not has_backlog)
 
     def _is_tail_recent(self) -> bool:
         return self._endpoint.now() - self._cluster.tail_seen_at <= self.tail_age_s_max
 
     def _is_faster(self, entry: OutgoingEntry) -> bool:
         """Return True if the entry should be relayed to save a round trip."""
+        if not self._round_trips.has_distant_unit:
+            return False
         if self._stalls.relays or not self._tokens.may_relay(entry):
             return False
         if entry.refused_until is not None:

@@ -134,7 +134,8 @@ class EntrySender:
         self._pending.add(entry)
         entry.task = self.spawn(self._append_entry(entry, is_delayed=is_delayed))
         self.stalls.on_sent(self._endpoint.now())
-        self.support.update()
+        if self.support.epoch is None:
+            self.support.update()
 
     async def _append_entry(self, entry: OutgoingEntry, *, is_delayed: bool) -> None:
         entry.started = True

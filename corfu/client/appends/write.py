@@ -323,6 +323,7 @@ class Writer:
         if (
             entry.alone
             and entry.request is None
+            and self._round_trips.has_distant_unit
             and self._round_trips.should_fan_out(entry, granted, chain)
         ):
             if await self._fan_out(entry, granted, chain):
