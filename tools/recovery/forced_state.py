@@ -73,15 +73,23 @@ class ClusterView:
                     "or have lost power with --sync os, use corfu recover salvage"
                 )
 
+    def tail(self, margin: int) -> Offset:
+        """Return the end of the known windows, and of `margin` further offsets.
+
+        Those are for tokens whose reservation no unit has heard of.
+        """
+        state, layout = self._state, self.layout
+        known = [state.reserved_until, layout.first_offset, *(r.window_end for r in self._reports)]
+        return Offset(max(known) + (margin if layout.open_segment.chains else 0))
+
     def recovered(self, own: Replica, epoch: Epoch, margin: int, *, skips: bool) -> ReplicaState:
         """Return the state in which `own` is the only replica, and the members are sealed.
 
-        `margin` further offsets are skipped, for tokens whose reservation no unit has heard of.
-        With `skips`, so are all that the missing units may have stored in later epochs.
+        The log continues at `tail(margin)`. With `skips`, it also skips the offsets that the
+        missing units may have stored in later epochs.
         """
         state, layout, mark = self._state, self.layout, self.trim_mark
-        known = [state.reserved_until, layout.first_offset, *(r.window_end for r in self._reports)]
-        tail = Offset(max(known) + (margin if layout.open_segment.chains else 0))
+        tail = self.tail(margin)
         skipped = Range(tail, skip_end(tail, 0.0) if skips else tail)
         segments = with_skip([*map(self._without_missing, layout.segments)], skipped)
         units = tuple(u for u in layout.units if u.id in self.members)

@@ -154,10 +154,12 @@ class ReplicaRecovery:
         if own is None:
             raise RecoveryError("this replica has never joined: use corfu recover salvage")
         skips = view.may_be_outdated and survivor.directory.is_enabled(ClusterFeature.RELEASE_0_7)
-        state = view.recovered(own, epoch, 2 * self.settings.window_offsets_steady, skips=skips)
+        margin = 2 * self.settings.window_offsets_steady
+        state = view.recovered(own, epoch, margin, skips=skips)
         directory = Directory.unpack(survivor.directory.pack())
         archive = await self._find_archive(view)
-        if archive is not None and archive.manifest.end > _known_end(state):
+        stored = Range(state.trim_mark, view.tail(margin))
+        if archive is not None and archive.manifest.end > stored.end:
             raise RecoveryError(
                 f"the archive reaches offset {archive.manifest.end:,}, beyond all that these units "
                 "know: start the missing units, or use corfu recover salvage"
@@ -165,7 +167,7 @@ class ReplicaRecovery:
         log = Range(state.trim_mark, state.reserved_until)
         update = DirectoryUpdate(directory, self._slot, log, self.hints)
         generations = generation_of(epoch) - generation_of(old.last_epoch)
-        update.run(await self._scan(view, log, archive), archive, generations)
+        update.run(await self._scan(view, stored, archive), archive, generations)
         update.name_revived(archive, has_old_units=view.may_be_outdated)
         notes = [*_loss_notes(old, view, state), *update.notes]
         return ReplicaPlan(view, state, directory, update.streams, notes)
@@ -233,12 +235,6 @@ class ReplicaRecovery:
                 entries |= {value.offset: value.entry for value in read.values}
                 rest = rest[read.count :]
         return entries
-
-
-def _known_end(state: ReplicaState) -> Offset:
-    """Return the end of the offsets that the recovered units may have."""
-    parts = state.active.unskipped(Offset(0), state.reserved_until)
-    return parts[-1].end if parts else Offset(0)
 
 
 def _loss_notes(old: ReplicaState, view: ClusterView, new: ReplicaState) -> list[str]:

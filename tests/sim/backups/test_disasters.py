@@ -11,6 +11,7 @@ import corfu
 from corfu.archiver.files.file_tree import FileTree
 from corfu.archiver.files.manifest import MANIFEST, PartitionCutoff, stored_file
 from corfu.cluster.generations import generation_of
+from corfu.cluster.skips import SKIPPED_MIN, first_number
 from corfu.journal.format import spare_name
 from corfu.keys import Role
 from corfu.messages import GuardedKind, Probe, RecoveryStep, Refused, TrimTo
@@ -267,6 +268,8 @@ async def test_missing_units_need_consent_and_keep_their_entries_when_they_retur
         await recover(world, operator, without=[2])
     assert "keep them off" in (await recover(world, operator, without=[2, 3])).notes[1]
     assert await contents(world) == written
+    # The missing units may have gone on with the old replicas.
+    assert await log.tail() > SKIPPED_MIN
     await log.trim(await log.tail())
     start(*world.replicas, *missing)
     await asyncio.sleep(10)
@@ -575,10 +578,10 @@ async def produce_with_eviction(world, log):
     return await consume(world)
 
 
-async def check_topic_continues(world, records):
+async def check_topic_continues(world, records, offset=12):
     assert await consume(world) == records
     await produce(world, (b"k", b"new", 1))
-    assert await consume(world) == {**records, 12: (b"k", b"new")}
+    assert await consume(world) == {**records, offset: (b"k", b"new")}
     assert len(await read(await world.log(), "t", "after-the-checkpoint")) == 13
 
 
@@ -605,7 +608,9 @@ def test_salvage_without_any_directory_keeps_topics_and_their_offsets():
 
     source = Source(1, **WITH_ARCHIVE)
     records = source.play(lose)
-    Restored(source, 1).play(lambda world: check_topic_continues(world, records))
+    restored = Restored(source, 1)
+    floor = first_number(restored.first_offset)
+    restored.play(lambda world: check_topic_continues(world, records, floor))
 
 
 @archive_test(1, **UNSYNCED | {"chains": 1})

@@ -162,7 +162,7 @@ class _Checker:
             if offset in observations.data_at:
                 data = observations.data_at[offset]
                 self._add("one-value", f"offset {offset} is data and junk", data, source)
-            elif offset not in final.junk and not self._is_gone(offset):
+            elif not final.is_junk(offset) and not self._is_gone(offset):
                 self._add("durable", f"junk at {offset} has vanished", source, FINAL)
         for place, (record, source) in observations.record_at.items():
             offset, index = place
@@ -279,7 +279,7 @@ class _Checker:
                 self._add("final", f"an entry at {offset} lies outside the log", FINAL)
         if not self._options.holes_closed:
             return
-        for offset in range(final.scanned_from, final.tail):
+        for offset in (at for part in final.unskipped(final.scanned_from) for at in part):
             held = offset in final.entries or offset in final.junk
             if not held and not self._observations.is_lost(offset):
                 self._add("final", f"offset {offset} is a hole", FINAL)

@@ -14,6 +14,8 @@ from typing import Any, get_args
 
 import msgspec
 
+from corfu.types import Range
+
 from .operations import (
     Append,
     Fill,
@@ -76,6 +78,7 @@ def encode_history(
         "junk": sorted(final.junk),
         "lost": [list(each) for each in final.lost],
         "start": final.start,
+        "skipped": [list(each) for each in final.skipped],
     }
     yield _line(head)
     entries = [[offset, list(final.entries[offset])] for offset in sorted(final.entries)]
@@ -257,6 +260,7 @@ def _decode_final(head: dict[str, Any], entries: dict[int, tuple[str, ...]]) -> 
         trimmed_below=int(head["trimmed_below"]),
         lost=tuple((int(start), int(end)) for start, end in head["lost"]),
         start=int(head.get("start", 0)),
+        skipped=tuple(Range(*each) for each in head.get("skipped", ())),
     )
 
 

@@ -10,6 +10,9 @@ from typing import Any
 
 from msgspec import Struct
 
+from corfu.cluster.layout import without_ranges
+from corfu.types import Offset, Range
+
 Place = tuple[int, int]
 """A record's position as a tuple (offset, index)."""
 
@@ -304,6 +307,7 @@ class FinalLog:
         tail: The confirmed tail. Every offset in `[scanned_from, tail)` was scanned.
         start: Offsets below this were not scanned, trimmed or not. Use it for a log that is older
             than the history.
+        skipped: The ranges that a restore, a promotion or a recovery has skipped. They hold junk.
     """
 
     entries: Mapping[int, tuple[str, ...]]
@@ -312,6 +316,16 @@ class FinalLog:
     trimmed_below: int = 0
     lost: tuple[tuple[int, int], ...] = ()
     start: int = 0
+    skipped: tuple[Range, ...] = ()
+
+    def is_junk(self, offset: int) -> bool:
+        """Return True if an offset holds junk, or was skipped."""
+        return offset in self.junk or any(start <= offset < end for start, end in self.skipped)
+
+    def unskipped(self, start: int) -> list[range]:
+        """Return the offsets from `start` to the tail that were not skipped."""
+        offsets = Range(Offset(start), Offset(self.tail))
+        return [range(*each) for each in without_ranges(offsets, self.skipped)]
 
     @property
     def scanned_from(self) -> int:

@@ -5,7 +5,7 @@ from __future__ import annotations
 from contextlib import aclosing
 
 from corfu.api.backend import KEPT
-from corfu.cluster.layout import Layout
+from corfu.cluster.layout import Layout, without_ranges
 from corfu.errors import LostError, TrimmedError
 from corfu.formats.entry_ids import predecessor_of
 from corfu.log import Log
@@ -14,7 +14,7 @@ from corfu.places import OnLost
 from corfu.ports import UnansweredError
 from corfu.runtime.driver import Driver
 from corfu.tools.lab.history.operations import FinalLog
-from corfu.types import Address, Offset, State
+from corfu.types import Address, Offset, Range, State
 
 from .records import key_of
 
@@ -56,9 +56,12 @@ async def read_final_log(log: Log, start: Offset = _BEGIN) -> FinalLog:
             continue
         break
     lost_offsets = {offset for start, end in lost for offset in range(start, end)}
+    scanned = Range(max(start, trim_mark), tail)
+    parts = log.internals.backend.unskipped(*scanned)
     junk = frozenset(
         offset
-        for offset in range(max(start, trim_mark), tail)
+        for part in parts
+        for offset in range(*part)
         if offset not in entries and offset not in lost_offsets
     )
     return FinalLog(
@@ -68,6 +71,7 @@ async def read_final_log(log: Log, start: Offset = _BEGIN) -> FinalLog:
         trimmed_below=trim_mark,
         lost=tuple(lost),
         start=start,
+        skipped=tuple(without_ranges(scanned, parts)),
     )
 
 
@@ -109,7 +113,7 @@ async def compare_units(driver: Driver, layout: Layout, final: FinalLog) -> None
     lost = {offset for start, end in final.lost for offset in range(start, end)}
     for unit in layout.units:
         stored = await _inspect(driver, unit.address, final)
-        for segment in layout.segments:
+        for segment in (each for each in layout.segments if not each.is_skipped):
             end = final.tail if segment.end is None else min(segment.end, final.tail)
             for offset in range(max(segment.start, final.trimmed_below), end):
                 if offset in lost or unit.id not in segment.chain_of(Offset(offset)):
@@ -132,12 +136,13 @@ def _check_predecessor(entry: InspectedOffset, final: FinalLog) -> None:
 
 async def _inspect(driver: Driver, address: Address, final: FinalLog) -> dict[int, InspectedOffset]:
     stored: dict[int, InspectedOffset] = {}
-    at = final.trimmed_below
-    while at < final.tail:
-        end = Offset(min(at + INSPECTED_OFFSETS, final.tail))
-        reply = await _inspect_part(driver, address, Offset(at), end)
-        stored |= {each.offset: each for each in reply.offsets if not each.tentative}
-        at = reply.end
+    for part in final.unskipped(final.trimmed_below):
+        at = part.start
+        while at < part.stop:
+            end = Offset(min(at + INSPECTED_OFFSETS, part.stop))
+            reply = await _inspect_part(driver, address, Offset(at), end)
+            stored |= {each.offset: each for each in reply.offsets if not each.tentative}
+            at = reply.end
     return stored
 
 

@@ -167,7 +167,9 @@ class CopyAuditor:
 
     def _find_acknowledged(self, unit: _Unit, store: Store) -> None:
         state, index = store.unit_state, store.index
-        for offset in map(Offset, range(max(unit.scanned_until, state.trim_mark), index.end)):
+        start = Offset(max(unit.scanned_until, state.trim_mark))
+        parts = [] if state.layout is None else state.layout.unskipped(start, index.end)
+        for offset in (Offset(at) for part in parts for at in range(*part)):
             if not index.is_paged_out(offset) and index.get(offset) & STATE_MASK == State.DATA:
                 position = state.chain_position_of(offset)
                 is_tail = position is not None and position.next is None and state.serving
