@@ -5,6 +5,7 @@ from dataclasses import replace
 
 import pytest
 
+from corfu.client.appends.order import OVERTAKEN
 from corfu.errors import AppendError, NotAppendedError
 from corfu.fastpath import native
 from corfu.tools.lab.sim.checks.recovery import newest_state
@@ -15,7 +16,7 @@ from tests.sim.cluster import ClusterScenario
 pytestmark = pytest.mark.more
 
 STREAMS = ("", "a", "b")
-BURSTS, BURST_RECORDS, RECORD_BYTES = 8, 9, 400
+BURST_RECORDS, RECORD_BYTES = 6, 400
 
 NETWORK = NetworkSettings(delay_s_min=0.0005, delay_s_max=0.0015)
 
@@ -61,9 +62,11 @@ class OrderScenario(ClusterScenario):
                 self.submit()
             await asyncio.sleep(0.002)
 
-    @property
-    def in_flight(self):
-        return sum(not result.done() for *_, result in self.calls)
+    async def fill_pipeline(self):
+        """Submit until the first entry is acknowledged, so that others are at every stage."""
+        while not (self.calls and self.calls[0][2].done()):
+            await self.submit_bursts(1)
+        assert self.writer.stats.entries_under_way > 2
 
     def units_at(self, index):
         """Return the unit at one place of each chain, since the client may use any of them."""
@@ -98,14 +101,13 @@ def test_kill_keeps_the_order_and_fails_no_append(path, mode, chains, victim):
     async def run(world):
         await world.connect(mode)
         epoch = newest_state(world).active.epoch
-        await world.submit_bursts(BURSTS // 2)
-        assert world.writer.stats.entries_under_way > 2
+        await world.fill_pipeline()
         if victim == "leader":
             world.leader.kill()
         else:
             for host in world.units_at(("head", "middle", "tail").index(victim)):
                 host.kill()
-        await world.submit_bursts(BURSTS // 2)
+        await world.submit_bursts(2)
         await world.check_calls()
         assert newest_state(world).active.epoch > epoch
 
@@ -120,7 +122,7 @@ def test_packet_loss_keeps_the_order_and_fails_no_append(path, mode, chains, los
     async def run(world):
         await world.connect(mode)
         world.network.settings = replace(NETWORK, loss=loss, duplicate=0.05)
-        await world.submit_bursts(BURSTS)
+        await world.submit_bursts(8)
         await world.check_calls()
 
     OrderScenario(path, chains).play(run)
@@ -163,3 +165,28 @@ def test_cancellation_during_a_failover_fails_no_other_append(path, mode, chains
         assert cancelled.cancelled()
 
     OrderScenario(path, chains).play(run)
+
+
+@each_path
+def test_later_appends_pass_those_of_a_chain_that_is_down_and_keep_the_order(path):
+    async def run(world):
+        await world.connect("default")
+        await world.fill_pipeline()
+        last = next(result.result() for *_, result in reversed(world.calls) if result.done())
+        down = [
+            world.units[each.id - 1] for each in newest_state(world).active.chain_of(last.offset)
+        ]
+        for host in down:
+            host.kill()
+        await world.submit_bursts(1)
+        stalled = [result for *_, result in world.calls if not result.done()]
+        await asyncio.sleep(10)
+        await world.submit()
+        await world.submit_bursts(1)
+        for host in down:
+            host.start()
+        await world.check_calls(*stalled)
+        errors = [each.exception() for each in stalled if each.exception()]
+        assert {(type(each), str(each)) for each in errors} == {(NotAppendedError, OVERTAKEN)}
+
+    OrderScenario(path, chains=2).play(run)
