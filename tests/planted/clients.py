@@ -118,21 +118,17 @@ BUGS = (
         edits=(
             edit(
                 TokenFetcher,
-                "take",
+                "_get",
                 (
-                    "future = self._taken_over.pop(entry, None)",
-                    "stock = self.__dict__.setdefault('stock', [])\n"
+                    "backoff = self._cluster.backoff()",
+                    "backoff = self._cluster.backoff()\n"
+                    "    stock = self.__dict__.setdefault('stock', [])\n"
                     "    while stock and stock[-1].token.epoch != self._cluster.layout.epoch:\n"
                     "        self.give_back(stock.pop())\n"
-                    "    if stock:\n"
-                    "        return planted(stock.pop())\n"
-                    "    future = self._taken_over.pop(entry, None)",
+                    "    if stock and len(waiters := self._still_waiting(waiters)) == 1:\n"
+                    "        waiters[0][1].set_result(planted(stock.pop()))",
                 ),
-            ),
-            edit(
-                TokenFetcher,
-                "_get",
-                ("self._new_request(len(waiters))", "self._new_request(len(waiters) + 1)"),
+                ("self._new_request(len(waiters),", "self._new_request(len(waiters) + 1,"),
                 (
                     "self.give_back(granted)",
                     "self.__dict__.setdefault('stock', []).append(granted)",

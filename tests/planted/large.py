@@ -55,9 +55,9 @@ BUGS = (
                 (
                     "offsets = await self._write_parts(entry, granted)",
                     "old = vars(entry.contents).get('parts')\n"
-                    "        offsets = old and planted(old)\n"
-                    "        offsets = offsets or await self._write_parts(entry, granted)\n"
-                    "        entry.contents.parts = offsets",
+                    "            offsets = old and planted(old)\n"
+                    "            offsets = offsets or await self._write_parts(entry, granted)\n"
+                    "            entry.contents.parts = offsets",
                 ),
             ),
         ),

@@ -20,7 +20,7 @@ from msgspec import structs
 from corfu.core.timers import Timer
 from corfu.sequencer.leader import failure_detector
 from corfu.storage_units.repair.scrub import Scrubber
-from corfu.tools.lab.sim.draw import draw, draw_base, draw_without_streams
+from corfu.tools.lab.sim.draw import draw, draw_base, draw_without_streams, with_append_bursts
 from corfu.tools.lab.sim.features import draw_with_features, with_backup, with_low_cost
 from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from corfu.tools.lab.sim.machine.loop import VirtualLoop
@@ -107,7 +107,7 @@ def test_simulate_seeds_break_no_rule(first: int) -> None:
     for seed in chain(range(first, first + BATCH), range(further, further + BATCH)):
         if seed >= FURTHER and events >= EVENTS_A_SEED * BATCH:
             break
-        report = simulate(seed)
+        report = simulate(seed, with_append_bursts(draw(seed), seed))
         assert report.problem is None, (
             f"{report.problem}\nreplay: corfu simulate --seeds 1 --start {seed} --trace"
         )
