@@ -305,12 +305,6 @@ class Backend(abc.ABC):
         """Queue a record that fits in one entry. See `Log.submit`."""
 
     @abc.abstractmethod
-    def begin_append(
-        self, records: tuple[AnyRecord, ...], deadline: float
-    ) -> asyncio.Future[Position]:
-        """Queue records like `append`. Return a future of the first one's position."""
-
-    @abc.abstractmethod
     def new_buffer(self, first: AnyRecord) -> AnyBuffer:
         """Begin to collect records for `begin_buffer`. Any thread may call this method."""
 

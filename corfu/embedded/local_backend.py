@@ -219,7 +219,7 @@ class LocalBackend(Backend):
     async def append(self, records: tuple[AnyRecord, ...], deadline: float) -> tuple[Position, ...]:
         """See `Backend`."""
         # A call that is cancelled while still queued is dropped from the queue.
-        return positions_from(await self.begin_append(records, deadline), len(records))
+        return positions_from(await self._appender.enqueue(records, deadline).future, len(records))
 
     def submit(self, record: AnyRecord, deadline: float) -> Submitted:
         """See `Backend`."""
@@ -227,12 +227,6 @@ class LocalBackend(Backend):
         return submitted or Submitted(
             self._appender.enqueue((record,), deadline, collecting=True), 0
         )
-
-    def begin_append(
-        self, records: tuple[AnyRecord, ...], deadline: float
-    ) -> asyncio.Future[Position]:
-        """See `Backend`."""
-        return self._appender.enqueue(records, deadline).future
 
     def new_buffer(self, first: AnyRecord) -> AnyBuffer:
         """See `Backend`."""
