@@ -44,10 +44,9 @@ def check(log, prefix=""):
         assert stream.last(key=found[7].key) == found[7]
 
 
-def check_last_release(how, where, prefix=""):
+def read_with_last_release(how, where, prefix=""):
     argv = sys.executable, "-c", READ, how, str(where), *(prefix + name for name in COUNTS)
-    output = program_output(None, *argv, env=old_environment())
-    assert output.split() == ["2000", "b'7'", "error", "error"]
+    return program_output(None, *argv, env=old_environment()).split()
 
 
 def test_stored_embedded_log_opens_with_its_large_appends(tmp_path):
@@ -59,7 +58,7 @@ def test_stored_embedded_log_opens_with_its_large_appends(tmp_path):
 @pytest.mark.processes
 def test_last_release_fails_at_an_extended_append_of_an_embedded_log_and_keeps_it(tmp_path):
     folder = unpacked("extended_appends", tmp_path) / "log"
-    check_last_release("local", folder)
+    assert read_with_last_release("local", folder) == ["error"] * 4
     with corfu.sync.local(folder) as log:
         check(log)
 
@@ -71,4 +70,5 @@ def test_client_of_the_last_release_reads_a_basic_append_and_fails_at_another(sh
     with corfu.sync.connect(shared_cluster.cluster) as log:
         write(log, "large-")
         check(log, "large-")
-    check_last_release("connect", shared_cluster.cluster, "large-")
+    found = read_with_last_release("connect", shared_cluster.cluster, "large-")
+    assert found == ["2000", "b'7'", "error", "error"]

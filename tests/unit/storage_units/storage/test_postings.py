@@ -16,6 +16,7 @@ from corfu.formats.labels import (
     encode_batch_headers,
     encode_main_headers,
 )
+from corfu.formats.large import LargeAppend
 from corfu.storage_units.storage import memory
 from corfu.storage_units.storage.postings import OFFSET_BITS, POSTING_MAX, SPAN_MAX
 from corfu.storage_units.storage.terms import entry_terms, filter_terms
@@ -61,6 +62,29 @@ def test_entry_with_unknown_keys_matches_every_key_of_its_stream(implementation,
     assert implementation.has_term(entry, terms_of(1, b"other"))
     assert implementation.has_term(entry, terms_of(1))
     assert not implementation.has_term(entry, terms_of(2, b"a"))
+
+
+def main_entry():
+    labels = headers_of(keyed_entry([(1, b"a"), (2, b"b")]))
+    return LargeAppend([b"data"] * 2, labels, 0).main_entry([1])
+
+
+def test_main_entry_matches_only_the_keys_that_it_lists(implementation):
+    pairs = (1, b"a"), (2, b"b"), (1, None), (1, b"b"), (2, b"a"), (3, None)
+    found = [implementation.has_term(main_entry(), terms_of(*each)) for each in pairs]
+    assert found == [True] * 3 + [False] * 3
+
+
+@needs_native
+def test_terms_of_damaged_main_entries_agree():
+    whole = main_entry()
+    for at in range(len(whole)):
+        changed = [whole[:at] + bytes((byte,)) + whole[at + 1 :] for byte in (0, 1, 255)]
+        for entry in (whole[:at], *changed):
+            buffer = native().PostingBuffer(0, 1000)
+            buffer.put(0, entry)
+            found = {each >> OFFSET_BITS for each in array("Q", buffer.encode(0, 1))}
+            assert found == entry_terms(entry), entry
 
 
 @needs_native
