@@ -12,7 +12,7 @@ from corfu.cluster.features import NEWEST_VERSION
 from corfu.gateway.kafka.state.levels import LATEST_LEVEL, level_in_label, name_in_label
 from corfu.health.summary import Health
 from corfu.keys import Role
-from corfu.messages import GATEWAYS_GROUP, GetGroup, GroupIs
+from corfu.messages import GATEWAYS_GROUP, DirectoryIs, GetDirectory, GetGroup, GroupIs
 from corfu.text.escaping import escape_name
 from corfu.tools.cli.clients.admin_client import cluster_health
 from corfu.tools.cli.clients.sequencer_client import (
@@ -225,7 +225,10 @@ async def enable_features(log: LogClient) -> int:
     from corfu.gateway.kafka.broker.upgrade import raise_level
 
     directory, deadline = log.directory, request_deadline(log)
-    if await directory.has_gateways(deadline):
+    query = GetDirectory(log.endpoint.new_request())
+    replica = await directory.expect(DirectoryIs, query, deadline, "get the leader's version")
+    # Replicas are upgraded before gateways, so an old one is reported first.
+    if replica.version >= NEWEST_VERSION and await directory.has_gateways(deadline):
         request = GetGroup(log.endpoint.new_request(), GATEWAYS_GROUP)
         group = await directory.expect(GroupIs, request, deadline, "list the Kafka gateways")
         labels = [each.label for each in group.members if each.label]
