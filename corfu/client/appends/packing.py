@@ -438,8 +438,7 @@ class OutgoingEntry:
 
     def set_condition(self, condition: Condition) -> None:
         """Make the entry conditional, which it must be before it requests or adopts a token."""
-        # No queued call is ordered behind this entry, so its failure must not be passed on.
-        self.condition, self.failed = condition, True
+        self.condition = condition
 
     def take_over(self, granted: GrantedToken, request: RequestId | None) -> None:
         """Adopt the fast path's token and, if there is one, its Write in flight."""

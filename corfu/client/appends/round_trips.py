@@ -12,6 +12,7 @@ from collections.abc import Callable, Sequence
 from corfu.client.appends.packing import GrantedToken, OutgoingEntry
 from corfu.client.cluster import Cluster, Spawn
 from corfu.cluster.layout import Layout, Unit
+from corfu.formats.entry_ids import predecessor_distance
 from corfu.messages import FEATURE_FAN_OUT, FEATURE_RELAY
 from corfu.types import Address, Epoch, Offset, UnitId
 
@@ -94,6 +95,9 @@ class RoundTrips:
     ) -> bool:
         """Return True if the entry should be fanned out to `chain`, its token's chain."""
         if granted.token.epoch != self._epoch or len(entry.body) > SMALL_ENTRY_BYTES_MAX:
+            return False
+        if predecessor_distance(entry.id):
+            # The head must check the predecessor before any other unit stores the entry.
             return False
         rtts = [self._rtts.get(unit.id) for unit in chain]
         # A unit that has not replied counts as unsupported, which rules out the whole chain.

@@ -40,8 +40,11 @@ from corfu.runtime.loggers import LOG
 from corfu.stats import ThroughputCounter
 from corfu.types import Offset, Position, Range
 
-_FILL_TRIES = 3
-"""Attempts to fill unused offsets. The leader later fills any that remain."""
+_FILL_TRIES = 7
+"""Attempts to fill unused offsets. The leader later fills any that remain.
+
+Their backoff spans a probe interval, because a head without Writes learns the window from probes.
+"""
 
 _SLOW_S = 1.0
 """Appends that take at least this many seconds are logged as warnings."""
@@ -235,9 +238,12 @@ class EntrySender:
 
     def _fail_later(self, entry: OutgoingEntry) -> None:
         """Fail every call that follows a failed entry, as ordered mode requires."""
+        if not entry.serial:
+            # No call follows an entry that has bypassed the queue.
+            return
         if self._pending.fast_path is not None:
             self._pending.fast_path.end()
-        for later in self._order.later_than(entry) if entry.serial else ():
+        for later in self._order.later_than(entry):
             later.failed = True
             kind = NotAppendedError if later.unsettled is None else AppendUnknownError
             for call in later.calls:

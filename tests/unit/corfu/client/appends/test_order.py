@@ -1,18 +1,21 @@
 """The order of a client's entries while several are in flight."""
 
 import asyncio
+from unittest.mock import AsyncMock
 
 import pytest
 
-from corfu.client.appends import order
+from corfu.client.appends import encoder, order
 from corfu.cluster.layout import Segment
 from corfu.errors import AppendError, AppendUnknownError, NotAppendedError
 from corfu.formats.entry_ids import predecessor_of
-from corfu.messages import FEATURE_FAN_OUT, Fill, GetFeatures, GetToken, Write
+from corfu.messages import FEATURE_FAN_OUT, Fill, GetFeatures, GetToken, Reason, Refused, Write
+from corfu.sequencer.settings import SequencerSettings
 from corfu.types import Offset
 from tests.unit.corfu.client_world import (
     CHAINS,
     DROP,
+    TRIP_S,
     FakeCluster,
     address_of,
     begin_pipelining,
@@ -52,6 +55,13 @@ def lose_write(cluster, number):
         return None
 
     cluster.script = script
+
+
+def close_second_chain(cluster):
+    """Begin an epoch whose open segment has only the first chain."""
+    old = Segment(Offset(0), Offset(100), CHAINS)
+    cluster.layout = make_layout(2, 100, (old, Segment(Offset(100), None, CHAINS[:1])))
+    cluster.tail = 100
 
 
 @pytest.mark.rule("one-chain-at-a-time")
@@ -192,9 +202,7 @@ def test_later_entries_pass_one_only_once_its_chain_has_left_the_open_segment(is
         later = begin(log, [1, 2])
         await asyncio.sleep(3)
         assert not any(each.done() for each in later)
-        old = Segment(Offset(0), Offset(100), CHAINS)
-        cluster.layout = make_layout(2, 100, (old, Segment(Offset(100), None, CHAINS[:1])))
-        cluster.tail = 100
+        close_second_chain(cluster)
         async with asyncio.timeout(3):
             await asyncio.gather(*later)
         cluster.script = script
@@ -221,3 +229,93 @@ def test_one_entry_is_in_flight_until_the_units_are_upgraded():
 
     old = FakeCluster(unit_features=FEATURE_FAN_OUT, obeys_predecessors=False)
     run(test, old, entry_bytes_target=TARGET)
+
+
+@pytest.mark.rule("down-chain-is-passed")
+def test_passed_entry_that_loses_its_offset_fails_promptly_beside_a_later_entry():
+    async def test(cluster, log):
+        is_back = False
+
+        async def second_chain_is_down(to, message):
+            if to in map(address_of, CHAINS[1]) and not is_back:
+                return DROP
+            if isinstance(message, Fill) and to in map(address_of, CHAINS[1]):
+                later.extend(begin(log, [1]))
+            return None
+
+        await begin_pipelining(cluster, log)
+        cluster.script, later = second_chain_is_down, []
+        (stalled,) = begin(log, [0])
+        await asyncio.sleep(0.5)
+        close_second_chain(cluster)
+        await asyncio.sleep(3)
+        is_back = True
+        async with asyncio.timeout(15):
+            await asyncio.wait([stalled])
+        await asyncio.gather(*later)
+        assert stored(cluster) == ([1] if stalled.exception() else [0, 1])
+
+    run(test, entry_bytes_target=TARGET)
+
+
+def test_abandoned_part_of_a_large_append_fails_no_call_of_an_ordered_log(monkeypatch):
+    monkeypatch.setattr(encoder, "check_large_allowed", AsyncMock())
+
+    async def test(cluster, log):
+        async def second_chain_is_down(to, message):
+            return DROP if to in map(address_of, CHAINS[1]) else None
+
+        await begin_pipelining(cluster, log)
+        await log.append(b"the next main entry is on the first chain")
+        cluster.script, deadline = second_chain_is_down, cluster.now() + 5
+        large = asyncio.create_task(log.append_many([bytes(1 << 19)] * 4, timeout=5))
+        await asyncio.sleep(0.5)
+        close_second_chain(cluster)
+        await large
+        # The parts of the first attempt time out while this call lingers in the queue.
+        await asyncio.sleep(deadline - 0.05 - cluster.now())
+        await log.append(b"unrelated")
+
+    run(test, ordered=True, gather_s=0.1)
+
+
+def test_entry_that_follows_another_is_not_fanned_out():
+    """If the fast path hands over two entries together, the later one may come first."""
+
+    async def test(cluster, log):
+        async def refuse_in_reverse_order(to, message):
+            if not isinstance(message, Write) or message.offset >= end:
+                return None
+            if message.entry.endswith(record(0)):
+                await asyncio.sleep(TRIP_S)
+                cluster.attached = attached
+            elif attached is not None:
+                cluster.attached = (attached[0], lambda: None)
+            return Refused(message.request, message.epoch, message.offset, Reason.NO_SPACE)
+
+        for _ in CHAINS:
+            await log.append(b"measures a chain")
+            await asyncio.sleep(0.5)
+        attached, end = cluster.attached, cluster.tail + 4
+        cluster.script = refuse_in_reverse_order
+        await asyncio.gather(*begin(log, range(2)))
+        assert stored(cluster) == [0, 1]
+
+    run(test, entry_bytes_target=TARGET, spread_path_s=TRIP_S / 2)
+
+
+@pytest.mark.rule("one-chain-at-a-time")
+def test_fill_of_unused_offsets_is_repeated_until_a_probe_has_raised_the_window():
+    async def test(cluster, log):
+        async def refuse_fills(to, message):
+            if isinstance(message, Fill) and cluster.now() < probed_at:
+                return Refused(message.request, message.epoch, message.offset, Reason.ABOVE_WINDOW)
+            return None
+
+        await begin_pipelining(cluster, log)
+        cluster.script, probed_at = refuse_fills, cluster.now() + SequencerSettings().probe_s
+        await asyncio.gather(*begin(log, range(5)))
+        await asyncio.sleep(1)
+        assert sorted(cluster.held) == list(range(11))
+
+    run(test, entry_bytes_target=TARGET)
