@@ -584,8 +584,18 @@ impl<C> Client<C> {
             self.due = self.due.min(pending.due);
         }
         for request in due {
-            let pending = &self.requests_in_flight[&request];
+            let pending = self.requests_in_flight.get_mut(&request).expect("it is due");
             let peer = peer_of(&mut self.leader, &mut self.units, &pending.step);
+            let expires_at = pending.step.expires_at();
+            let is_queued = matches!(&pending.step, Step::Write { entry, .. } if entry.serial > 0);
+            if let Some(peer) = peer.as_ref().filter(|_| is_queued && expires_at > now) {
+                if let Some(until) = self.order.spared_until.filter(|until| *until > now) {
+                    pending.due = expires_at.min(until);
+                    self.due = self.due.min(pending.due);
+                    continue;
+                }
+                self.order.spared_until.get_or_insert(now + 2.0 * peer.interval());
+            }
             if let Some(peer) = peer.filter(|_| pending.number > 0) {
                 peer.timed_out(pending.step.size(), now);
             }
@@ -726,7 +736,8 @@ impl<C> Client<C> {
                 let offsets = grant.offset..OFFSET_MAX.min(grant.offset + grant.count);
                 self.unused.handed_over.extend(offsets.map(|offset| offset..offset + 1));
             }
-            return self.hand_over(request, pending);
+            self.hand_over(request, pending);
+            return self.hand_over_token_requests();
         };
         let PendingRequest { epoch, stride, step: Step::Token(entries), .. } = pending else {
             unreachable!("`first_offset` has checked the step");
@@ -754,6 +765,18 @@ impl<C> Client<C> {
             self.requests_in_flight.insert(request, write);
             self.units[unit].waiting.push_back(request);
             self.send_writes(unit, now, out);
+        }
+    }
+
+    /// Hands over the token requests of the queue's entries. An earlier one was probably lost, and
+    /// the later ones cannot be used before it.
+    fn hand_over_token_requests(&mut self) {
+        let requests = self.requests_in_flight.iter().filter_map(|(request, pending)| {
+            matches!(&pending.step, Step::Token(entries) if entries[0].1.serial > 0)
+                .then_some(*request)
+        });
+        for request in requests.collect::<Vec<_>>() {
+            self.give_up(request);
         }
     }
 
@@ -1314,7 +1337,8 @@ mod tests {
             |writes: &[SentRequest]| writes.iter().map(|e| e.head.offset).collect::<Vec<_>>();
         assert_eq!(offsets(&writes), [0, 1]);
         world.take(&writes[0].written());
-        assert_eq!(offsets(&world.sent()), [2]);
+        // The reply has also widened the window.
+        assert_eq!(offsets(&world.sent()), [2, 3]);
         assert_eq!(world.appended(), [(0, "a".into())]);
     }
 
@@ -1349,8 +1373,10 @@ mod tests {
                 }
             } else {
                 assert!(!world.client.has_unsent());
-                world.now = world.client.deadline().unwrap();
-                world.client.tick(world.now);
+                for _ in &writes {
+                    world.now = world.client.deadline().unwrap();
+                    world.client.tick(world.now);
+                }
                 assert!(world.client.has_unsent());
                 world.client.release(world.now, &mut world.out);
             }
@@ -1374,7 +1400,7 @@ mod tests {
         assert!(!world.client.has_handed_over());
         world.client.tick(10.1);
         let requests = [&sent_requests[0], &write].map(|each| Some(each.head.request.sequence));
-        let expected = [(requests[0], false, "bc".into()), (requests[1], true, "a".into())];
+        let expected = [(requests[1], true, "a".into()), (requests[0], false, "bc".into())];
         assert_eq!(world.handed_over(), (expected.to_vec(), String::new()));
         assert_eq!((world.client.in_flight(), world.client.deadline()), ((0, 0), None));
         // Late replies now go to Python.
@@ -1394,8 +1420,11 @@ mod tests {
         world.take(&writes.iter().find(|each| each.head.offset == 0).unwrap().written());
         world.client.tick(world.now + 0.02);
         assert!(!world.client.has_handed_over());
+        // The second may only be waiting for the first, which is repeated alone.
         world.client.tick(world.now + 3.0);
-        assert_eq!(world.handed_over().0.len(), 2);
+        assert_eq!(world.handed_over().0, [(Some(3), true, "b".into())]);
+        world.client.tick(world.client.deadline().unwrap());
+        assert_eq!(world.handed_over().0, [(Some(4), true, "c".into())]);
     }
 
     #[test]
@@ -1468,7 +1497,8 @@ mod tests {
                 world.sent();
             }
             assert!(world.take(&sent_requests[1].grant(9)) && world.sent().is_empty());
-            assert_eq!(world.handed_over().0, [(Some(5), false, "d".into())]);
+            let callers: Vec<_> = world.handed_over().0.into_iter().map(|each| each.2).collect();
+            assert_eq!(callers, if is_reply_early { &["d", "abc"][..] } else { &["d"] });
         }
     }
 
@@ -1513,7 +1543,8 @@ mod tests {
         // Rule `token-in-its-epoch`: Python fills these offsets.
         world.take(&sent_requests[1].grant(3));
         assert!(world.sent().is_empty());
-        assert_eq!(world.handed_over().0, [(Some(5), false, "def".into())]);
+        let expected = [(Some(5), false, "def".into()), (Some(9), false, "gh".into())];
+        assert_eq!(world.handed_over().0, expected);
         assert_eq!(world.client.unused.handed_over, [3..4, 4..5, 5..6]);
         world.client.hand_over_entries();
         world.handed_over();

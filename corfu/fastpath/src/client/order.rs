@@ -18,6 +18,9 @@ pub struct Order {
     pub is_pipelined: bool,
     /// True if the only entry in flight was sent to the leader, so its offset is unknown.
     pub is_relaying: bool,
+    /// Set when a write times out, until an entry is appended. The units may only be waiting for
+    /// that entry, so the later ones do not time out before this time.
+    pub spared_until: Option<f64>,
     /// The number of entries in flight.
     pub in_flight: usize,
     /// The highest serial number and offset of an appended entry.
@@ -50,6 +53,7 @@ impl Order {
         let serial = self.take_serial();
         if self.in_flight == 0 {
             (self.next_to_place, self.predecessor, self.is_relaying) = (serial, None, false);
+            self.spared_until = None;
             (self.chain_offset, self.chain_bytes) = (self.chain_offset + 1, 0);
         }
         self.in_flight += 1;
@@ -85,6 +89,7 @@ impl Order {
     /// Records that an entry in flight was appended.
     pub fn on_appended(&mut self, serial: u64, offset: u64) {
         self.in_flight -= 1;
+        self.spared_until = None;
         self.appended = self.appended.max((serial, offset));
         self.predecessor.take_if(|(_, predecessor)| *predecessor == offset);
     }
