@@ -39,6 +39,7 @@ class SequencerTime:
         """The bounds on the offset that the measurements have established, and when."""
         self._offset_s = self._wall_offset_s()
         self._reported_s = 0.0
+        self._is_doubt_reported = False
 
     @property
     def is_measured(self) -> bool:
@@ -61,8 +62,22 @@ class SequencerTime:
         if bounds is not None:
             # The replica read its clock between the request and the reply.
             self._narrow(bounds.earliest_us / 1e6 - self._now(), bounds.latest_us / 1e6 - asked_at)
+        elif isinstance(reply, WallClockIs) and not self.is_measured:
+            self._compare_with_replica(reply.own_us / 1e6, asked_at)
         self._choose_offset()
         return bounds is not None
+
+    def _compare_with_replica(self, replica_s: float, asked_at: float) -> None:
+        """Warn once if a replica's clock differs. Either of the two may be the wrong one."""
+        own_s = self._wall_offset_s()
+        ahead_s = own_s - min(max(own_s, replica_s - self._now()), replica_s - asked_at)
+        if abs(ahead_s) > CLOCK_DIFFERENCE_S_MAX and not self._is_doubt_reported:
+            self._is_doubt_reported = True
+            LOG.warning(
+                "this machine's clock is %s a replica's, and timestamps and delays use it until "
+                "most replicas answer: synchronize the clocks, for example with NTP",
+                clock_difference_text(ahead_s),
+            )
 
     def _narrow(self, low_s: float, high_s: float) -> None:
         """Intersect new bounds with the old ones, so that a slow reply costs no precision."""

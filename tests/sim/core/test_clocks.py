@@ -132,6 +132,20 @@ async def test_client_uses_its_own_clock_until_the_replicas_are_upgraded(world):
     assert abs(error_of(world, log)) < TOLERANCE_S
 
 
+@cluster_test(replicas=3)
+async def test_client_warns_of_its_clock_while_most_replicas_are_down(world, caplog):
+    await world.log()
+    for host in world.replicas[1:]:
+        host.kill()
+    await asyncio.sleep(POLLS_S)
+    await open_with_error(world, 0)
+    await asyncio.sleep(POLLS_S)
+    assert "this machine's clock" not in caplog.text
+    await open_with_error(world, DAY_S + 1)
+    await asyncio.sleep(POLLS_S)
+    assert caplog.text.count("1 d 0 h ahead of a replica's") == 1
+
+
 async def check_abort_on_time(scenario, step):
     producer = await started(scenario, timeout_ms=40_000)
     await producer.write(0, b"unfinished")
