@@ -21,9 +21,10 @@ def test_replica_has_the_commands_of_a_promotion(tmp_path):
 def test_cluster_is_read_and_checked_across_its_skipped_offsets(tmp_path):
     script = (
         "echo newer | corfu append --stream m.a; corfu read --stream m.a; corfu layout show; "
-        "corfu chain check; corfu holes --from 0"
+        "corfu chain check; corfu holes --from 0; corfu entry 1000000000"
     )
     folder = on_free_ports(unpacked("promoted", tmp_path) / "log")
     output = run_dev(folder, "--", "sh", "-ec", script)
     assert "old\nnew\nnewer\n" in output
     assert "skipped by a restore or promotion" in output
+    assert "a restore or a promotion has skipped it" in output

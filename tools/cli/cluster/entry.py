@@ -307,6 +307,8 @@ def read_outcome_text(report: OffsetReport) -> str:
         return _archived_text(archived)
     if tail is not None and offset >= tail:
         return f"nothing yet: the tail is {tail:,}; followers wait for it"
+    if report.layout.segment_of(offset).is_skipped:
+        return "nothing: a restore or a promotion has skipped it"
     if not chain:
         return "an error: its chain was abandoned, so it is lost (--skip-lost)"
     states = [each.state for each in report.units]
