@@ -114,6 +114,7 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.GetStreamTokenIf: "appending",
     messages.LockRows: "locking rows",
     messages.EnableFeatures: "enabling features",
+    messages.CheckNotCopy: "appending",
     messages.ProtectCopies: "running a mirror",
     messages.ReleaseCopies: "promoting a mirror",
     messages.SkipOffsets: "promoting a mirror",

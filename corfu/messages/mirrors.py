@@ -1,4 +1,4 @@
-"""Requests of mirrors and promotions to the target's leader. They need `RELEASE_0_7`."""
+"""Requests about mirrors and promotions to the target's leader. They need `RELEASE_0_7`."""
 
 from __future__ import annotations
 
@@ -33,6 +33,13 @@ class SkipOffsets(SequencerMessage, frozen=True):
     """
 
     until: Offset
+
+
+@numbered(464, Role.WRITER)
+class CheckNotCopy(SequencerMessage, frozen=True):
+    """Refuse this request if `ProtectCopies` holds for the stream."""
+
+    stream: StreamId
 
 
 @numbered(463, reply=True)

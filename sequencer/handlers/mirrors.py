@@ -6,6 +6,7 @@ from corfu.cluster.features import ClusterFeature
 from corfu.cluster.skips import SKIP_END_MAX
 from corfu.messages import (
     COPIES_PER_MESSAGE_MAX,
+    CheckNotCopy,
     Message,
     MirrorUpdated,
     ProtectCopies,
@@ -14,10 +15,11 @@ from corfu.messages import (
     SkipOffsets,
     name_problem,
 )
+from corfu.refusals import copy_refusal
 from corfu.sequencer.events import PendingEffects, SkipRequested
 from corfu.sequencer.state.commands import has_skipped
 from corfu.sequencer.state.guarded_rows import internal_ids
-from corfu.sequencer.state.mirror_copies import ChangeCopies
+from corfu.sequencer.state.mirror_copies import ChangeCopies, is_copy, protected_copies
 from corfu.sequencer.state.model import ApplyResult
 from corfu.types import Address, StreamId
 
@@ -26,7 +28,7 @@ from .directory import DirectoryHandler
 
 
 class MirrorHandler:
-    """Handles `ProtectCopies`, `ReleaseCopies` and `SkipOffsets`."""
+    """Handles `ProtectCopies`, `ReleaseCopies`, `SkipOffsets` and `CheckNotCopy`."""
 
     def __init__(
         self, core: HandlerContext, outbox: PendingEffects, directory: DirectoryHandler
@@ -38,6 +40,7 @@ class MirrorHandler:
             ProtectCopies: self._on_protect,
             ReleaseCopies: self._on_release,
             SkipOffsets: self._on_skip,
+            CheckNotCopy: self._on_check,
         }
 
     def _admits(self, message: Message, sender: Address) -> bool:
@@ -89,3 +92,12 @@ class MirrorHandler:
         else:
             self._out.notify(SkipRequested(message.until))
             core.reject(message.request, sender, Rejection.BUSY, "it is creating an epoch")
+
+    def _on_check(self, message: CheckNotCopy, sender: Address, _now: float) -> None:
+        if not self._admits(message, sender):
+            return
+        directory, stream = self._core.directory, message.stream
+        if is_copy(directory, stream) and (copy := protected_copies(directory).get(stream)):
+            self._directory.refuse(message, sender, copy_refusal(copy.name, stream, copy.mirror))
+        else:
+            self._directory.send(sender, MirrorUpdated(message.request))

@@ -28,6 +28,11 @@ class ProtectedCopy(NamedTuple):
     table: StreamId
 
 
+def is_copy(directory: Directory, stream: StreamId) -> bool:
+    """Return True if a mirror that has not been promoted has protected a stream."""
+    return directory.number(Kind.COPY, _key(stream)) != _PROMOTED
+
+
 def protected_copies(directory: Directory) -> dict[StreamId, ProtectedCopy]:
     """Return the existing copies of all mirrors that have not been promoted."""
     tables = {

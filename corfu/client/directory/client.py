@@ -23,6 +23,7 @@ from corfu.messages import (
     STREAMS_MAX,
     Cell,
     CellsAre,
+    CheckNotCopy,
     DirectoryIs,
     EnableFeatures,
     FeaturesAre,
@@ -33,6 +34,7 @@ from corfu.messages import (
     GuardedInfo,
     ListStreams,
     Message,
+    MirrorUpdated,
     NamedStream,
     RaiseCell,
     Rejected,
@@ -256,6 +258,12 @@ class DirectoryClient:
         message = GetFeatures(self._cluster.endpoint.new_request())
         reply = await self.expect(FeaturesAre, message, deadline, "get the cluster's version")
         return bool(reply.features & FEATURE_RELEASE_0_7)
+
+    async def check_not_copy(self, stream: StreamId, deadline: float) -> None:
+        """Raise MirrorCopyError if only a mirror may write a stream, or an error of `ask`."""
+        if await self.is_upgraded(deadline):
+            message = CheckNotCopy(self._cluster.endpoint.new_request(), stream)
+            await self.expect(MirrorUpdated, message, deadline, "look up the stream's mirror")
 
     async def open_removal(self, deadline: float) -> None:
         """Enable `remove_streams`. Streams that were created before that are never removed."""

@@ -61,8 +61,10 @@ from corfu.gateway.kafka.state.partitions import NO_TIME, PartitionKey, sequence
 from corfu.gateway.kafka.state.topics import Topic
 from corfu.gateway.kafka.wire import produce_codec
 from corfu.text.display import clock_difference_text
+from corfu.types import StreamId
 
 from .coalescing import Coalescer
+from .copy_topics import CopyTopics
 from .guarded_topics import GuardedTopics
 from .produce_rights import authorize_batch
 from .produce_routes import BatchLimits, ProduceRoute, ProduceRoutes, violations
@@ -113,6 +115,10 @@ _Found = list[ProduceRoute | Code]
 """The partitions that a request lists, or their errors, in the order of the request."""
 
 
+def _streams_of(found: _Found) -> list[StreamId]:
+    return [each.led.topic.stream for each in found if isinstance(each, ProduceRoute)]
+
+
 class _Entry(Struct):
     """The items of the next entry, with all their batches."""
 
@@ -132,6 +138,7 @@ class ProduceHandler:
     def __init__(self, broker: Broker, cache: ReadCache) -> None:
         self._broker = broker
         self._guarded = GuardedTopics(broker.log)
+        self._copies = CopyTopics(broker.log)
         self._cache = cache
         self._loop = asyncio.get_running_loop()
         self._codec = produce_codec()
@@ -173,8 +180,13 @@ class ProduceHandler:
                 for topic in request.topic_data
                 for each in topic.partition_data
             ]
-            if Code not in map(type, found) and not self._topics_to_look_up(found):
-                queueing = budget.start_all(self._enqueue_request(request, context, pending, found))
+            if not (
+                Code in map(type, found)
+                or self._topics_to_look_up(found)
+                or (request.transactional_id and self._copies.unchecked(_streams_of(found)))
+            ):
+                steps = self._enqueue_request(request, context, pending, found, {})
+                queueing = budget.start_all(steps)
                 if queueing is None:
                     return pending.done
         own = self.delayed[context.session] = asyncio.Event()
@@ -314,7 +326,8 @@ class ProduceHandler:
         found = await context.budget.run(self._find_all(request, tenant, refusals))
         for topic in self._topics_to_look_up(found):
             await self._guarded.look_up(topic)
-        for steps in self._enqueue_request(request, context, pending, found):
+        copies = await self._copies.refusals(_streams_of(found)) if request.transactional_id else {}
+        for steps in self._enqueue_request(request, context, pending, found, copies):
             await context.budget.run_limited(steps)
 
     def _topics_to_look_up(self, found: _Found) -> list[Topic]:
@@ -332,8 +345,12 @@ class ProduceHandler:
         context: RequestContext,
         pending: PendingProduce,
         found: _Found,
+        copies: dict[StreamId, tuple[Code, str]],
     ) -> Iterator[Steps[None]]:
-        """Yield the computations that queue a request's batches. Run each before the next."""
+        """Yield the computations that queue a request's batches. Run each before the next.
+
+        `copies` is the result of `CopyTopics.refusals`.
+        """
         topics: list[ProduceResponse.Topic] = []
         pending.response.responses, routes = topics, iter(found)
         for topic in request.topic_data:
@@ -347,6 +364,9 @@ class ProduceHandler:
                     authorize_batch(
                         tenant.check, self._broker.state, request, topic.name, each.records
                     )
+                if copies and isinstance(route, ProduceRoute) and route.led.topic.stream in copies:
+                    response.error_code, response.error_message = copies[route.led.topic.stream]
+                    continue
                 if self._enqueue_on_fast_path(
                     route, each, response, context, pending, is_single=len(found) == 1
                 ):

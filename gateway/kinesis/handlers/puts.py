@@ -19,7 +19,7 @@ from corfu.gateway.kinesis.requests import PutRecordInput, PutRecordsInput, PutR
 from corfu.gateway.kinesis.service import KinesisService, KinesisStream
 from corfu.gateway.kinesis.shards import HASH_HEADER, HASH_KEYS, hash_key
 from corfu.messages import is_removable
-from corfu.refusals import GuardedStreamError
+from corfu.refusals import GuardedStreamError, MirrorCopyError
 from corfu.types import Position
 
 REQUEST_BYTES_MAX = 10 << 20
@@ -174,7 +174,7 @@ async def _append(
     for part in _split_into_entries(records):
         try:
             positions += await service.log.internals.backend.append(part, deadline)
-        except GuardedStreamError as error:
+        except (GuardedStreamError, MirrorCopyError) as error:
             raise invalid_argument(str(error)) from error
         except CorfuError as error:
             return positions, error

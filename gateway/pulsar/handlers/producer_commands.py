@@ -18,7 +18,7 @@ from corfu.gateway.pulsar.service import PulsarService
 from corfu.gateway.pulsar.session import Session, check_attachment
 from corfu.gateway.pulsar.topics.topic import LoadedTopic
 from corfu.messages import is_removable
-from corfu.refusals import GuardedStreamError
+from corfu.refusals import GuardedStreamError, MirrorCopyError
 
 from .creation import open_topic
 from .producers import Producer, ProducerPhase, TopicProducers
@@ -84,7 +84,7 @@ async def _create_subscription(
 
 
 async def _make_appendable(service: PulsarService, topic: LoadedTopic) -> None:
-    """Keep the stream from being removed with a Kafka topic. Refuse tables."""
+    """Keep the stream from being removed with a Kafka topic. Refuse tables and copies."""
     log, stream = service.log, topic.stream
     if (guarded := log.directory.guarded.get(stream.name)) and not is_removable(guarded):
         raise not_allowed(f"{topic.name} is a table, which Pulsar can only read")
@@ -92,7 +92,8 @@ async def _make_appendable(service: PulsarService, topic: LoadedTopic) -> None:
         (id_,) = await log.internals.backend.stream_ids(
             (stream.name,), log.internals.deadline(None), create=True
         )
-    except GuardedStreamError as error:
+        await log.directory.check_not_copy(id_, log.internals.deadline(None))
+    except (GuardedStreamError, MirrorCopyError) as error:
         raise not_allowed(str(error)) from error
     if id_ != stream.id:
         topic.close("its stream was removed")

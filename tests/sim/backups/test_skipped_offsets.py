@@ -12,14 +12,18 @@ from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker.monitor import group_statuses
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.kafka.state.errors import Code
+from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError
 from corfu.messages import GetGroup
 from corfu.sequencer.state.groups import highest_fence
+from corfu.tools.lab.sim.gateway.kafka_transactions import Producer
 from corfu.tools.mirror.history import Predecessor
 from corfu.tools.mirror.state import MirrorSpec
 from tests.sim.archived_topics import commit, consume, produce
 from tests.sim.backup import Restored, Source
 from tests.sim.kafka_partitions import broker_of
+from tests.sim.kafka_transactions import client
 from tests.sim.mirrors import catch_up, data_of, mirror_test, promote
+from tests.sim.pulsar_clients import Gateway
 
 pytestmark = pytest.mark.rule("skip-lost-numbers")
 
@@ -247,3 +251,44 @@ async def test_copy_refuses_other_writers_until_its_promotion(east, west):
         await write()
     await produce(west, (None, b"own", 1))
     assert await data_of(copy, "t") == [b"own", b"own"]
+
+
+@pytest.mark.rule("copy-has-one-writer")
+@mirror_test(gateways=(1, 1))
+async def test_copy_refuses_a_transactional_batch_before_its_commit(east, west):
+    await east.create("t")
+    await catch_up(east, west, MirrorSpec(("t",), (), ""))
+    producer = Producer(client(west), "a", 2, "t")
+    await producer.start()
+    id_, epoch = producer.by
+    batch = make_batch(
+        [(None, b"own", (), 1)], producer=id_, epoch=epoch, sequence=0, is_transactional=True
+    )
+    kind = m.ProduceRequest
+    for _ in range(2):
+        topics = [kind.Topic("t", [kind.Partition(0, memoryview(batch))])]
+        (topic,) = (await west.ask(kind("a", -1, 30_000, topics))).responses
+        assert topic.partition_responses[0].error_code == Code.POLICY_VIOLATION
+        assert "corfu mirror promote east" in topic.partition_responses[0].error_message
+    await promote(west)
+    await producer.write(0, b"own")
+    await producer.end(commits=True)
+    assert await data_of(await west.log(), "t") == [b"own"]
+
+
+@pytest.mark.rule("copy-has-one-writer")
+@mirror_test()
+async def test_pulsar_and_kinesis_producers_get_a_permanent_error_from_a_copy(east, west):
+    await (await east.log()).stream("t").append(b"copied")
+    await catch_up(east, west, MirrorSpec(("t",), (), ""))
+    pulsar, kinesis = Gateway(west), await west.kinesis("kinesis")
+    await pulsar.restart()
+    with pytest.raises(PulsarError, match="corfu mirror promote east") as refusal:
+        await pulsar.send(b"own")
+    assert refusal.value.code is ServerError.NOT_ALLOWED_ERROR
+    error = await kinesis.error("PutRecord", StreamName="t", PartitionKey="k", Data=b"own")
+    assert error == "InvalidArgumentException"
+    await promote(west)
+    await pulsar.restart()
+    await pulsar.send(b"own")
+    assert await data_of(await west.log(), "t") == [b"copied", b"own"]
