@@ -214,7 +214,7 @@ class Writer:
         before_send: Callable[[OutgoingEntry], None] = lambda _: None,
         needs_outcome: Callable[[OutgoingEntry], bool] = lambda _: False,
     ) -> None:
-        """`on_stalled` is called with an entry that is waiting for unresponsive units.
+        """`on_stalled` is called with an entry whose units are silent or keep refusing a fill.
 
         `before_send` removes abandoned calls. Only entries of several calls need it. An offset is
         settled even after its entry's deadline while `needs_outcome` returns True.
@@ -465,8 +465,10 @@ class Writer:
             # A timeout usually means that there is a new layout.
             await self._cluster.refresh()
         budget_s, is_silent = self._settings.unit_budget_s, False
+        stalled_at = self._endpoint.now() + budget_s
         while (left := self._settling_left_s(entry)) > 0:
-            if is_silent:
+            # A head that is cut off from the other servers answers, but settles nothing.
+            if is_silent or self._endpoint.now() >= stalled_at:
                 self._on_stalled(entry)
             fill = ask_fill(self._cluster, token.offset, min(left, budget_s))
             held = await self._unless_epoch_changes(

@@ -9,7 +9,16 @@ from corfu.client.appends import encoder, order
 from corfu.cluster.layout import Segment
 from corfu.errors import AppendError, AppendUnknownError, NotAppendedError
 from corfu.formats.entry_ids import predecessor_of
-from corfu.messages import FEATURE_FAN_OUT, Fill, GetFeatures, GetToken, Reason, Refused, Write
+from corfu.messages import (
+    FEATURE_FAN_OUT,
+    Fill,
+    GetFeatures,
+    GetToken,
+    Reason,
+    Refused,
+    Write,
+    WrongEpoch,
+)
 from corfu.sequencer.settings import SequencerSettings
 from corfu.types import Offset
 from tests.unit.corfu.client_world import (
@@ -276,7 +285,7 @@ def test_abandoned_part_of_a_large_append_fails_no_call_of_an_ordered_log(monkey
         await asyncio.sleep(deadline - 0.05 - cluster.now())
         await log.append(b"unrelated")
 
-    run(test, ordered=True, gather_s=0.1)
+    run(test, ordered=True, linger_s=0.1, gather_s=0.1)
 
 
 def test_entry_that_follows_another_is_not_fanned_out():
@@ -317,5 +326,27 @@ def test_fill_of_unused_offsets_is_repeated_until_a_probe_has_raised_the_window(
         await asyncio.gather(*begin(log, range(5)))
         await asyncio.sleep(1)
         assert sorted(cluster.held) == list(range(11))
+
+    run(test, entry_bytes_target=TARGET)
+
+
+@pytest.mark.rule("down-chain-is-passed")
+def test_later_entries_pass_one_whose_head_answers_but_stays_in_the_old_epoch():
+    async def test(cluster, log):
+        async def head_is_cut_off_from_the_servers(to, message):
+            if to not in map(address_of, CHAINS[1]):
+                return None
+            if isinstance(message, Fill) and message.epoch > 1:
+                return WrongEpoch(message.request, 1, message.offset)
+            return DROP
+
+        await begin_pipelining(cluster, log)
+        cluster.script = head_is_cut_off_from_the_servers
+        (stalled,) = begin(log, [0], timeout=10)
+        await asyncio.sleep(0.05)
+        close_second_chain(cluster)
+        await log.append(record(1), timeout=5)
+        with pytest.raises(AppendUnknownError):
+            await stalled
 
     run(test, entry_bytes_target=TARGET)
