@@ -35,8 +35,8 @@ BUGS = (
         "A request for several tokens names only the streams of its first entry.",
         TokenFetcher,
         "_ask_function",
-        "for entry in entries)",
-        "for entry in planted(entries[:1]))",
+        "for entry in entries])",
+        "for entry in planted(entries[:1])])",
     ),
     _bug(
         "grants-merged-across-streams",

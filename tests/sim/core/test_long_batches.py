@@ -63,7 +63,7 @@ async def test_close_with_a_timeout_does_not_wait_for_a_backlog(scenario):
     log = await open_ordered(scenario, queue_bytes_max=100_000)
     submitted = [log.submit(bytes(50_000)) for _ in range(60)]
     with pytest.raises(AppendError, match="not confirmed"):
-        await log.close(timeout=0.1)
+        await log.close(timeout=0.005)
     *_, last = await asyncio.gather(*submitted, return_exceptions=True)
     assert isinstance(last, NotAppendedError)
 

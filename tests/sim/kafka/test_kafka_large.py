@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from corfu.errors import UsageError
 from corfu.formats.batches import BATCH_BYTES_MAX, make_batch
+from corfu.formats import large
 from corfu.formats.entry import encode_entry
 from corfu.formats.labels import Label, encode_headers
 from corfu.formats.large import LARGE_BYTES_MAX, LargeAppend, is_main, parts_of
@@ -153,13 +154,15 @@ async def test_consumers_skip_a_batch_with_a_lost_part(scenario, caplog):
 
 
 @scenario_test(**SMALL)
-async def test_consumers_skip_native_entries_whose_contents_are_malformed(scenario):
+async def test_consumers_skip_native_entries_whose_contents_are_malformed(scenario, monkeypatch):
     await scenario.create("t")
     log, stream = await scenario.log(), broker_of(scenario).state.topic("t").stream
     headers = encode_headers([Label(stream, key=b"key")])
     without_parts = LargeAppend([b"x"], headers, 0).main_entry([10**6])
     for entry in (without_parts, encode_entry([b"cut short"], 0, headers)[:-1]):
         await log.append_entry(entry)
+    # A client lists the keys of a large append, and so would notice this fault itself.
+    monkeypatch.setattr(large, "_key_list", lambda *_: b"")
     await log.append_large([b"x"], headers.replace(b"\3key", b"\4key"), 0)
     await log.stream("t").append(b"after")
     await broker_of(scenario).catch_up()

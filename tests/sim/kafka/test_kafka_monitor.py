@@ -112,7 +112,9 @@ async def test_replay_stops_when_unwatched_and_unknown_values_are_omitted(scenar
 
 def test_very_many_partitions_are_reported_as_sums():
     seen = GatewaySnapshot(
-        topics=tuple(TopicStatus(f"t{n}", n, False, (1,) * 100, (1,) * 100, n) for n in range(300))
+        topics=tuple(
+            TopicStatus(f"t{n}", n, False, (1,) * 100, (1,) * 100, n, 100) for n in range(300)
+        )
     )
     assert len(metrics(seen)) == 3 + 2 * 300
     assert len(json.dumps(seen.as_json())) < 250_000

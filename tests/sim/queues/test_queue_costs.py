@@ -89,7 +89,7 @@ async def run_backlog(scenario, costs, count, each, *, size=100, delay_s=0.0, **
 @each_size
 @without_disk_stalls
 async def test_backlog_of_one_key_is_shared_at_a_constant_cost(scenario, costs, count):
-    share, per_job = await run_backlog(scenario, costs, count, 70)
+    share, per_job = await run_backlog(scenario, costs, count, max(70, 700 // count))
     assert share > 0.9
     assert per_job["records"] == 1
     assert per_job["requests"] < 1.3

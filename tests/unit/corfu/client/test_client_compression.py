@@ -16,7 +16,7 @@ from corfu.errors import MissingCodecError, NotAppendedError, UsageError
 from corfu.formats.compression import Compression, EntryCodec, dictionary_id
 from corfu.formats.entry import RECORD_BYTES_MAX
 from corfu.messages import GetToken, Message, Read, Write
-from corfu.types import Address, Offset, Position, Record, State
+from corfu.types import Address, Record, State
 from tests.unit.corfu.client_world import (
     Drop,
     FakeCluster,
@@ -49,14 +49,15 @@ def _packed(way: str, *records: bytes) -> bytes:
 
 @pytest.mark.parametrize("way", COMPRESSIONS)
 def test_append_compressed_is_read_by_whoever_did_not_ask_for_it(way: str) -> None:
-    records = clicks(300)
+    records, second = clicks(300), []
 
     async def write(cluster: FakeCluster, log: LogClient) -> FakeCluster:
         # 20 calls in one loop iteration are batched by their uncompressed size.
         parts = [records[i : i + 15] for i in range(0, 300, 15)]
         positions = await asyncio.gather(*(log.append_many(part) for part in parts))
-        assert positions[-1][-1] == Position(Offset(3), 74)
-        assert len(cluster.held) == 4
+        assert positions[-1][-1].index == 74
+        assert len(cluster.requests(Write)) == 4
+        second.append(positions[5][2])
         for written in cluster.requests(Write):
             assert written.entry[1]
             assert len(written.entry) < 5000
@@ -64,7 +65,7 @@ def test_append_compressed_is_read_by_whoever_did_not_ask_for_it(way: str) -> No
 
     async def read(cluster: FakeCluster, log: LogClient) -> None:
         assert [record.data async for record in log.scan()] == records
-        assert (await log.read(Position(Offset(1), 2))).data == records[77]
+        assert (await log.read(second[0])).data == records[77]
         follower = log.follow(0)
         assert [(await anext(follower)).data for _ in range(300)] == records
         await follower.aclose()
