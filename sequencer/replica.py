@@ -923,6 +923,7 @@ class ReplicaCore:
         def done(outcome: ApplyResult | None) -> None:
             if self._token_handler is handler:
                 accepted = outcome is not None and outcome.accepted
+                self._prober.announce_window(self.state)
                 self._answer(handler.reserved(until if accepted else None, now))
 
         self._paxos.propose(ReserveOffsets(epoch, ballot, until), done, now)

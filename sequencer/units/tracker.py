@@ -623,6 +623,17 @@ class Prober:
                 pending.again_at = now + max(now - pending.at, self._settings.heartbeat_s)
                 self._send(pending, state, now)
 
+    def announce_window(self, state: ReplicaState) -> None:
+        """Tell the heads of a new window, because a chain that gets only Fills sees no token.
+
+        A single chain learns it from the Writes. The replies are ignored.
+        """
+        chains = state.active.open_segment.chains
+        for chain in filter(None, chains if len(chains) > 1 else ()):
+            head = state.active.unit(chain[0])
+            probe = probe_of(head, state, self._new_request())
+            self._out.send(self._locator.probe_address(head), probe, ordered=False)
+
     def handle_reply(self, probed: Probed, now: float) -> None:
         """Handle a probe reply, whether it is on time or late."""
         key = (probed.unit, probed.incarnation)

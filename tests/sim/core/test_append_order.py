@@ -8,6 +8,8 @@ import pytest
 from corfu.client.appends.order import OVERTAKEN
 from corfu.errors import AppendError, NotAppendedError
 from corfu.fastpath import native
+from corfu.messages import Reason
+from corfu.storage_units.handlers.context import UnitContext
 from corfu.tools.lab.sim.checks.recovery import newest_state
 from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from corfu.tools.lab.sim.machine.network import NetworkSettings
@@ -190,3 +192,23 @@ def test_later_appends_pass_those_of_a_chain_that_is_down_and_keep_the_order(pat
         assert {(type(each), str(each)) for each in errors} == {(NotAppendedError, OVERTAKEN)}
 
     OrderScenario(path, chains=2).play(run)
+
+
+@pytest.mark.rule("one-chain-at-a-time")
+@each_path
+def test_heads_know_each_new_window_before_its_unused_offsets_are_filled(path, monkeypatch):
+    refusals, refuse = [], UnitContext.refuse
+
+    def counted(self, message, reason, to):
+        refusals.append(reason)
+        return refuse(self, message, reason, to)
+
+    async def test(scenario):
+        await scenario.connect("default")
+        window_end = newest_state(scenario).reserved_until
+        monkeypatch.setattr(UnitContext, "refuse", counted)
+        while await scenario.writer.tail() < 2 * window_end:
+            await asyncio.gather(*(scenario.writer.submit(bytes(900)) for _ in range(30)))
+        assert Reason.ABOVE_WINDOW not in refusals
+
+    OrderScenario(path, chains=2).play(test)
