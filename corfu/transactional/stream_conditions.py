@@ -101,6 +101,7 @@ async def append_if_unchanged(
             await _history_start(log, each, deadline)
     except UnavailableError as error:
         raise NotAppendedError(str(error)) from error
+    await backend.wait_for_queue(records, deadline)
     keyless = {each.stream for each in records if each.key is None}
     read = {each: None if each.name in keyless else keys[each.name] for each in streams}
     condition = checked_condition(

@@ -90,6 +90,8 @@ class Transaction:
         """The appends with `unchanged_since` that `_check_appends` has not seen yet."""
         self._failure: ChangedError | UnavailableError | None = None
         """Why a read has failed. The attempt is void then, even if the function caught that."""
+        self._must_wait_for_queue = False
+        """Whether appends that the program made before the transaction may still be unfinished."""
         self._has_ended = False
         self._locked_reads = 0
         self._rows_at_extension = 0
@@ -361,6 +363,9 @@ class Transaction:
             snapshot = await self._reads.check_log(Offset(0), Offset(0), deadline)
         except UnavailableError as error:
             raise NotAppendedError(str(error)) from error
+        if self._must_wait_for_queue and self._appends:
+            await backend.wait_for_queue(records, deadline)
+            self._must_wait_for_queue = False
         if any(name not in backend.guarded for name in tables):
             raise TableDroppedError("a table was dropped")
         streams = [backend.guarded[name] for name in tables]
@@ -416,6 +421,7 @@ class Transaction:
         log, lock, deadline = self._log, self._lock, self._deadline()
         self._end()
         tx = Transaction(log, self._fixed_deadline, lock, self._reads.scans)
+        tx._must_wait_for_queue = self._must_wait_for_queue
         if lock is not None:
             await lock.before_retry(self._condition(Offset(0)), deadline)
         if lock is None or lock.tail is None:
@@ -495,7 +501,7 @@ async def run_transaction(
     deadline, next_pause_s = await caller.in_loop(begin())
     lock = TransactionLock(log.locks)
     tx, attempts = Transaction(log, deadline, lock), 0
-    tx._reads.is_optimistic = True
+    tx._reads.is_optimistic = tx._must_wait_for_queue = True
     try:
         while True:
             attempts, result = attempts + 1, None

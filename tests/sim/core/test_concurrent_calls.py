@@ -343,3 +343,26 @@ async def test_conditional_append_and_transaction_follow_the_submitted_records(s
     await log.transact(lambda tx: tx.append(stream, b"transaction"))
     await asyncio.gather(*submitted)
     assert [each.data async for each in stream.scan()][-1] == b"transaction"
+
+
+@pytest.mark.rule("condition-follows-queue")
+@reliable_test
+async def test_transaction_commits_beside_a_busy_plain_writer_of_the_same_log(scenario):
+    log = await open_log(scenario)
+    stream, is_busy = log.stream("s"), True
+
+    async def append_without_gaps():
+        while is_busy:
+            await stream.append(b"plain", key="k")
+
+    async def read_and_append(tx):
+        await tx.scan(stream, key="k")
+        tx.append(stream, b"transaction", key="k")
+
+    await stream.append(b"first", key="k")
+    writer = asyncio.create_task(append_without_gaps())
+    for _ in range(3):
+        await log.transact(read_and_append, timeout=1.5)
+    is_busy = False
+    await writer
+    assert [each.data async for each in stream.scan()].count(b"transaction") == 3
