@@ -6,7 +6,8 @@ from collections.abc import Collection, Iterable
 from itertools import islice
 from typing import NamedTuple
 
-from corfu.errors import UsageError
+from corfu.client.appends.large_limits import check_large
+from corfu.errors import TooLargeError, UsageError
 from corfu.formats.labels import NewRecord
 from corfu.groups.dead_letters import dead_letter, dead_letter_without_contents
 from corfu.stream_records import StreamRecord
@@ -40,6 +41,10 @@ class DeadLetters:
         """Give up on a job."""
         copy = dead_letter(self._dead, self._queue, record, reason)
         self._letters[record.position] = _Letter(record, reason, copy)
+        try:
+            check_large([copy])
+        except TooLargeError as refusal:
+            self.omit_contents([record.position], refusal)
 
     def next_batch(self) -> list[Position]:
         """Return the positions of the oldest letters, as many as fit one write."""
