@@ -9,6 +9,7 @@ from pathlib import Path
 import pytest
 
 import corfu
+from corfu.refusals import MirrorCopyError
 from tests.integration.running import DEADLINE_S, background, command, json_of, small_cluster
 from tests.integration.running import corfu as run_corfu
 
@@ -84,4 +85,7 @@ def test_runbook_fails_over_and_back_and_resumes_after_a_restore(tmp_path):
         with small_cluster(tmp_path / "restored", "--restore", backup) as restored:
             append(restored, b"5")
             assert b"the source lacks 1 " in run_step(resume, restored, west)
+        with pytest.raises(MirrorCopyError, match="corfu mirror promote east3"):
+            append(west, b"6")
+        assert run_corfu("mirror", "promote", "east3", "--yes", cluster=west).returncode == 0
         assert append(west, b"6") == [b"%d" % n for n in range(1, 7)]
