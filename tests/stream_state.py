@@ -72,7 +72,7 @@ RECORDS = StateKind(
 )
 RECORD_METADATA = StateKind(
     "record metadata",
-    "column.SLOTS column.KEYS column.HEADERS column.TIMES column.ORIGINS",
+    "column.SLOTS column.SLOT_COUNTS column.KEYS column.HEADERS column.TIMES column.ORIGINS",
     backup=_COPIED,
     restore=_AS_OF_END,
     mirror=_COPIED,

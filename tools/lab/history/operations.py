@@ -74,15 +74,6 @@ class Append:
     stream_ordered: bool = False
 
 
-def _unpickle_append(call: Append, state: list[Any]) -> None:
-    """Set the fields of a pickled call. Those that its release lacked get their defaults."""
-    Append.__init__(call, *state)
-
-
-# Before Python 3.11.4, `dataclass` replaces this method if the class defines it.
-Append.__setstate__ = _unpickle_append  # type: ignore[attr-defined]
-
-
 @dataclass(frozen=True, slots=True)
 class Read:
     """One read of a whole entry, or of one record in it.
@@ -343,3 +334,14 @@ class Stamps:
         """Return `now`, or the next float after the last stamp if `now` is not above it."""
         self._last = now if now > self._last else math.nextafter(self._last, math.inf)
         return self._last
+
+
+def _unpickle(self: Append | FinalLog, state: list[object]) -> None:
+    """Load a pickle, which lacks the last fields if an earlier release has written it."""
+    defaults = [each.default for each in fields(self)[len(state) :]]
+    for each, value in zip(fields(self), [*state, *defaults], strict=True):
+        object.__setattr__(self, each.name, value)
+
+
+# `dataclass` replaces a method of this name in a frozen class with slots.
+Append.__setstate__ = FinalLog.__setstate__ = _unpickle  # type: ignore[attr-defined]

@@ -67,4 +67,7 @@ def test_fewer_copies_keep_the_chains_on_different_machines():
 
 def test_forced_recovery_adopts_more_copies_that_the_survivor_has_missed():
     state = replace(begun(((1, 2, 3),)), wanted_replicas=1)
-    assert ClusterView(state, ()).recovered(state.replicas[0], 1 << 32, 0).wanted_replicas == 3
+    assert (
+        ClusterView(state, ()).recovered(state.replicas[0], 1 << 32, 0, skips=False).wanted_replicas
+        == 3
+    )

@@ -118,7 +118,7 @@ def give_all(chain: Chain, message: Write, *, to: tuple[int, ...] = (1, 2, 3)) -
 
 def test_unit_reports_its_features_also_if_offers_are_disabled() -> None:
     query = GetFeatures(request())
-    features = 1 | 1 << 24
+    features = 1 | 1 << 24 | 1 << 31
     assert Bench.fresh(1).reply(query) == FeaturesAre(query.request, features)
     older = Bench.fresh(1, replace(SETTINGS, offers=False))
     older.epoch(THREE)
