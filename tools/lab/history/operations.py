@@ -336,12 +336,10 @@ class Stamps:
         return self._last
 
 
-def _unpickle(self: Append | FinalLog, state: list[object]) -> None:
-    """Load a pickle, which lacks the last fields if an earlier release has written it."""
-    defaults = [each.default for each in fields(self)[len(state) :]]
-    for each, value in zip(fields(self), [*state, *defaults], strict=True):
-        object.__setattr__(self, each.name, value)
+def _unpickle(value: Append | FinalLog, state: list[Any]) -> None:
+    """Set the fields of a pickled value. Those that its release lacked get their defaults."""
+    type(value).__init__(value, *state)  # type: ignore[arg-type]
 
 
-# `dataclass` replaces a method of this name in a frozen class with slots.
+# Before Python 3.11.4, `dataclass` replaces this method if the class defines it.
 Append.__setstate__ = FinalLog.__setstate__ = _unpickle  # type: ignore[attr-defined]
