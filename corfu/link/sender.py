@@ -267,6 +267,9 @@ class Sender:
     def on_read_delayed(self, notice: ReadDelayed, sender: Address, now: float) -> None:
         """See `Link.on_read_delayed`."""
         pending = self._pending.get(notice.request)
+        if pending is not None and pending.wire.kind == KIND_OF[Write]:
+            self._on_write_delayed(pending, notice, now)
+            return
         if (
             pending is None
             or pending.to != sender
@@ -284,6 +287,15 @@ class Sender:
         # the time until the reply is no sample of the round trip.
         pending.retries, pending.delayed = 0, True
         self.timers.set(pending, min(pending.expires, now + wait_s))
+
+    def _on_write_delayed(self, pending: PendingRequest, notice: ReadDelayed, now: float) -> None:
+        """Rule `waiting-write-is-reported`. Any unit of the chain may send the notice."""
+        if pending.queued or pending.transfer is not None:
+            return
+        peer = self.peer(pending.to, now)
+        peer.on_reply(pending.send_number, now)
+        pending.retries, pending.delayed = 0, True
+        self.timers.set(pending, min(pending.expires, now + notice.wait_ms / 1000))
 
     def on_ack(self, ack: FragmentAck, frame: Frame, sender: Address, now: float) -> None:
         """Handle a fragment ack. Late acks and acks of unknown transfers are ignored."""

@@ -404,6 +404,9 @@ class ReadDelayed(DataMessage, frozen=True):
 
     It does not complete the request. The client retransmits after `wait_ms`, and does not count
     the time until then towards its timeout.
+
+    A unit also sends it for a `Write` or `Forward` that waits for its predecessor. That postpones
+    only the retransmission.
     """
 
     wait_ms: Annotated[int, U32]

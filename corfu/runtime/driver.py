@@ -21,6 +21,7 @@ from corfu.cluster.addresses import is_loopback, is_name
 from corfu.codec import Encoded, encode
 from corfu.config import COMMIT_WAIT_COUNTER, RECEIVE_BUFFER_COUNTER
 from corfu.core.effects import Effect, Fetch, Notify, Persist, Send, SendEncoded
+from corfu.formats.entry_ids import predecessor_distance
 from corfu.link import Link, LinkCounters
 from corfu.link.access import ROLE_BY_FIELDS, Denial, KeyPolicy
 from corfu.link.foreign_clusters import ForeignPeer
@@ -30,6 +31,7 @@ from corfu.messages import (
     Count,
     CountsAre,
     Entries,
+    Forward,
     GetCounts,
     GetServer,
     GetSpace,
@@ -693,8 +695,20 @@ class Driver:
             self._transmit_parts(at, send, now)
         elif send.burst:
             self._transmit_reply(at, encode(send.message), now)
-        else:
+        elif not self._forwards_with_fast_path(at, send.message):
             self.link.send(at, send.message, now)
+
+    def _forwards_with_fast_path(self, at: Address, message: Message) -> bool:
+        """Queue the Forward of an entry with a predecessor among those of the fast path.
+
+        The link's datagrams leave last, so its successors would all have to wait at the next unit.
+        """
+        return (
+            type(message) is Forward
+            and self._fast_path is not None
+            and predecessor_distance(message.entry_id) > 0
+            and self._fast_path.send_request(at, encode(message))
+        )
 
     def _transmit_parts(self, at: Address, send: SendEncoded, now: float) -> None:
         if self._fast_path is not None and self._fast_path.send_parts(at, send.reply, now):

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from msgspec import Struct
 
-from corfu.core.effects import Effect
+from corfu.core.effects import Effect, Send
 from corfu.core.scheduler import Job
 from corfu.core.timers import Timers
-from corfu.messages import FillList, Forward, Reason, Write
+from corfu.messages import FillList, Forward, ReadDelayed, Reason, Write
 from corfu.types import Address, Offset, RequestId
 
 from .context import UnitContext
@@ -17,6 +17,9 @@ WAIT_S_MAX = 5.0
 
 WAITING_MAX = 4096
 """Most requests that wait. Their total size is limited by `backlog_bytes_max`."""
+
+_RETRANSMIT_AFTER_MS = 500
+"""Long enough for the client to repeat a lost predecessor several times."""
 
 _ROW_BYTES = 200
 """Approximate memory for each entry or range that a FillList names."""
@@ -68,7 +71,11 @@ class PredecessorWaits:
         self._bytes += size
         context.store.awaited.add(predecessor)
         self._timer.move()
-        return []
+        if isinstance(message, FillList):
+            return []
+        # Rule `waiting-write-is-reported`.
+        notice = ReadDelayed(request, message.epoch, message.offset, _RETRANSMIT_AFTER_MS)
+        return [Send(client, notice, ordered=False)]
 
     def resume_ready(self, now: float) -> list[Effect]:
         """Handle the requests whose predecessors have arrived, and then their successors."""

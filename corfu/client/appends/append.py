@@ -405,7 +405,7 @@ class Appender:
             self._start_entry(calls)
         pending.order.advance()
         if pending.fast_path is not None:
-            if pending.is_ahead or pending.order.is_busy:
+            if pending.is_ahead or pending.order.blocks_fast_path:
                 pending.sync_fast_path()
             pending.fast_path.pump()
 

@@ -32,7 +32,7 @@ from corfu.types import Offset, Token
 
 OVERTAKEN = "its offset was filled, and a later append of this log may be stored already"
 
-_CHAIN_BYTES_MAX = 128 << 20
+_CHAIN_BYTES_MAX = 512 << 20
 """After this many bytes, a client lets its entries finish, and continues on the next chain."""
 
 _SILENT_FACTOR = 4.0
@@ -87,19 +87,34 @@ class AppendOrder:
         """The highest offset of such an entry, or of a passed one."""
         self._is_draining = False
         """Whether no token is requested until the placed entries have finished."""
+        self._has_own_placed = False
+        """Whether an entry was placed here since `_placed` was last empty."""
         self._chain_bytes = 0
         self._progress_at = -math.inf
         """When an entry was last appended, or placed as the only one."""
         self._hold: asyncio.Future[None] | None = None
 
     @property
-    def is_busy(self) -> bool:
-        """Whether there are entries that the fast path's queue must wait for."""
-        return bool(self._waiting or self._placed)
+    def blocks_fast_path(self) -> bool:
+        """Whether the fast path must wait. It may follow only entries that it has placed itself."""
+        if self._waiting:
+            return True
+        return bool(self._placed) and (self._has_own_placed or not self._may_follow())
+
+    @property
+    def has_placed(self) -> bool:
+        """Whether an entry is being written."""
+        return bool(self._placed)
+
+    @property
+    def silent_s(self) -> float:
+        """The time without progress after which no entry follows: its chain may be down."""
+        usual_s = self._tokens.statistics.usual_s
+        return max(self._cluster.settings.write_look_s, _SILENT_FACTOR * usual_s)
 
     def has_room(self) -> bool:
         """Return True if another entry could be written soon."""
-        if not (self.is_busy or self._fast_path_progress().in_flight):
+        if not (self._waiting or self._placed or self._fast_path_progress().in_flight):
             return True
         chains = len(self._cluster.layout.open_segment.chains)
         return (
@@ -111,9 +126,18 @@ class AppendOrder:
     def add(self, entry: OutgoingEntry) -> None:
         """Add a new entry, or one that the fast path has handed over. Call `advance` next."""
         assert entry.serial
+        is_unsent = entry.granted is not None and entry.unsettled is None
+        if is_unsent and any(each.serial < entry.serial for each in self._waiting):
+            # Its predecessor has lost its offset.
+            assert entry.granted is not None
+            self._tokens.give_back(entry.granted)
+            entry.granted = None
         if entry.offered:
             self._placed[entry] = None
         elif entry.granted is not None:
+            if not self._placed:
+                self._has_own_placed = self._is_draining = False
+                self._progress_at = self._cluster.endpoint.now()
             self._placed[entry] = entry.granted.token
         elif (token := self._tokens.claim(entry)) is not None:
             self._enqueue(entry)
@@ -133,16 +157,14 @@ class AppendOrder:
         if (turn := self._turns.get(entry)) is not None and (error := await turn) is not None:
             raise error
 
-    async def retry(self, entry: OutgoingEntry) -> None:
-        """Like `wait`, for a placed entry whose offset is settled without it."""
+    def requeue(self, entry: OutgoingEntry) -> None:
+        """Let an entry wait again, after its offset is settled without it. Call `advance` next."""
         assert entry.unsettled is None
         assert entry.granted is None
         self._unplace(entry)
         self._enqueue(entry)
         self._drop_tokens()
         self._is_draining = True
-        self.advance()
-        await self.wait(entry)
 
     def remove(self, entry: OutgoingEntry, offset: Offset | None) -> None:
         """Remove a finished entry, which may be in the log at `offset`. Call `advance` next."""
@@ -212,10 +234,7 @@ class AppendOrder:
         """Return True if an entry may name the last placed one as its predecessor."""
         if not self._support.is_enabled or self._is_draining or None in self._placed.values():
             return False
-        # An entry that is written to a chain that is down must wait for its return.
-        usual_s, settings = self._tokens.statistics.usual_s, self._cluster.settings
-        silent_s = self._cluster.endpoint.now() - self._progress_at if self._placed else 0
-        return silent_s < max(settings.write_look_s, _SILENT_FACTOR * usual_s)
+        return not self._placed or self._cluster.endpoint.now() < self._progress_at + self.silent_s
 
     def _is_next(self, entry: OutgoingEntry) -> bool:
         """Rule `later-settled-first`. An entry that fails blocks the others until it is removed."""
@@ -273,7 +292,7 @@ class AppendOrder:
         else:
             self._chain_bytes, self._progress_at = 0, self._cluster.endpoint.now()
         del self._requested[entry]
-        self._placed[entry] = token
+        self._placed[entry], self._has_own_placed = token, True
         self._chain_bytes += len(entry.body)
         entry.granted = granted
         entry.set_predecessor(distance)

@@ -199,8 +199,12 @@ class PendingAppends:
         """Report to the fast path what is queued and in flight in Python."""
         fast_path = self.fast_path
         if fast_path is not None:
-            self.is_ahead = bool(self.queue or self.order.is_busy or self.barrier.is_closed)
-            fast_path.client.set_python_load(*self._active_load, self.is_ahead)
+            self.is_ahead = bool(
+                self.queue or self.order.blocks_fast_path or self.barrier.is_closed
+            )
+            fast_path.client.set_python_load(
+                *self._active_load, self.is_ahead, self.order.has_placed
+            )
             cluster = self._cluster
             fast_path.client.observe_tail(
                 cluster.tail, cluster.tail_seen_at, self._tail_age_s_max()

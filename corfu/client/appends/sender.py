@@ -46,6 +46,9 @@ _FILL_TRIES = 7
 Their backoff spans a probe interval, because a head without Writes learns the window from probes.
 """
 
+_TIMER_SLACK_S = 0.002
+"""A timer may fire a millisecond early."""
+
 _SLOW_S = 1.0
 """Appends that take at least this many seconds are logged as warnings."""
 
@@ -182,9 +185,13 @@ class EntrySender:
         entry.is_retry = True
         self._pending.unmark_stalled(entry)
         if entry.serial:
-            # An entry that was passed stops the fast path only now.
-            self._flush_in(0.0)
-            await self._order.retry(entry)
+            self._order.requeue(entry)
+            if self._pending.fast_path is not None:
+                # The later entries have lost their offsets too, and need not time out first.
+                self._pending.fast_path.hand_over_entries()
+            self._pending.sync_fast_path()
+            self._order.advance()
+            await self._order.wait(entry)
 
     async def _relay_retry(self, entry: OutgoingEntry) -> Offset | None:
         await self._wait_for_retry(entry)
@@ -310,6 +317,10 @@ class EntrySender:
                 entry.set_condition(condition)
             entries.append(entry)
         self._take_over_request(handover, entries)
+        if entries[0].serial and handover.granted is not None and not self._order.has_placed:
+            # The fast path continues meanwhile, but must stop if this write stays unanswered.
+            loop = asyncio.get_running_loop()
+            loop.call_later(self._order.silent_s + _TIMER_SLACK_S, pending.sync_fast_path)
         for entry in entries:
             entry.alone = pending.is_idle and len(entries) == 1
             self.start(entry)

@@ -16,9 +16,9 @@ use std::net::SocketAddr;
 use crate::client::order::Order;
 use crate::client::packing::{Call, Entry, Packed, Queue, Streams};
 use crate::client::relay::{PendingRelay, RelayProgress, RelayRoute};
-use crate::client::unused::UnusedOffsets;
+use crate::client::unused::{GATHER_S_MAX, Granted, UnusedOffsets};
 use crate::client::write_statistics::WriteStatistics;
-use crate::link::data_messages::{STORED, WRITE, WRITTEN};
+use crate::link::data_messages::{READ_DELAYED, STORED, WRITE, WRITTEN};
 use crate::link::frame::{Head, Request};
 use crate::link::gather::Piece;
 use crate::link::handler::{FastPathHandler, Message};
@@ -188,7 +188,26 @@ struct PendingRequest<C> {
     due: f64,
     /// The tokens requested for each entry: one of every chain, or just one.
     stride: u64,
+    /// Until when a unit has said that this write may wait for its predecessor; 0 if none has.
+    waits_until: f64,
+    /// True if an earlier entry was unfinished when this write was last delayed or due.
+    was_behind: bool,
     step: Step<C>,
+}
+
+impl<C> PendingRequest<C> {
+    fn new(epoch: u64, step: Step<C>, sent_at: f64, due: f64) -> Self {
+        Self {
+            epoch,
+            number: 0,
+            sent_at,
+            due,
+            stride: 1,
+            waits_until: 0.0,
+            was_behind: false,
+            step,
+        }
+    }
 }
 
 /// The head unit of one or more chains, and the writes that wait for room in its window.
@@ -206,8 +225,8 @@ struct Unit {
 pub struct Client<C> {
     /// Calls that are not in an entry yet.
     pub queue: Queue<C>,
-    /// True while Python has earlier calls, queued or in flight. No entry is created then, because
-    /// it could overtake them.
+    /// True while Python has earlier calls that were not placed here. No entry is created then,
+    /// because it could overtake them.
     pub is_behind: bool,
     /// The order of the entries from the queue.
     pub order: Order,
@@ -362,6 +381,7 @@ impl<C> Client<C> {
         let heads = |view: &Option<View>| view.as_ref().map(|view| view.heads.clone());
         // A head's address changes within an epoch if its host name gets a new one.
         if epoch(&view) != epoch(&self.view) || heads(&view) != heads(&self.view) {
+            self.unused.hand_over_gathered();
             for unit in 0..self.units.len() {
                 for request in std::mem::take(&mut self.units[unit].waiting) {
                     self.give_up(request);
@@ -468,10 +488,11 @@ impl<C> Client<C> {
         Some(entry)
     }
 
-    /// Returns true if `release` has something to send: token requests, or writes that were blocked
-    /// by writes that have since been handed over.
+    /// Returns true if `release` has something to send: token requests, Fills, or writes that were
+    /// blocked by writes that have since been handed over.
     pub fn has_unsent(&self) -> bool {
         !self.unsent.is_empty()
+            || self.unused.gathered.is_some()
             || self.freed && self.units.iter().any(|unit| !unit.waiting.is_empty())
     }
 
@@ -494,7 +515,7 @@ impl<C> Client<C> {
         }
         let mut relay_route = self.relay_route.take_if(|route| is_recent && route.is_usable(epoch));
         let is_stalling = relay_route.as_ref().is_some_and(|route| route.is_stalling);
-        let is_overlapping = self.order.in_flight > 1;
+        let is_overlapping = self.order.unfinished() > 1;
         let mut complete = std::mem::take(&mut self.complete)
             .into_iter()
             .map(|entry| {
@@ -545,9 +566,9 @@ impl<C> Client<C> {
             };
             let due = step.expires_at().min(now + self.leader.interval());
             self.due = self.due.min(due);
-            let stride = stride as u64;
+            let pending = PendingRequest::new(epoch, step, now, due);
             self.requests_in_flight
-                .insert(request, PendingRequest { epoch, number, sent_at: now, due, stride, step });
+                .insert(request, PendingRequest { number, stride: stride as u64, ..pending });
         }
         if relay_route.is_some() {
             self.relay_route = relay_route;
@@ -568,34 +589,33 @@ impl<C> Client<C> {
         }
         let mut due = Vec::new();
         self.due = self.unused.tick(now);
+        // Writes are numbered in the order of their entries, and Python's are usually earlier.
+        let mut follows_unfinished = self.order.is_python_writing;
         for (request, pending) in &mut self.requests_in_flight {
+            let may_wait = follows_unfinished || pending.was_behind;
+            let is_waiting = may_wait && pending.waits_until > now;
             if pending.due <= now {
                 let expires_at = pending.step.expires_at();
+                pending.was_behind = follows_unfinished;
                 match peer_of(&mut self.leader, &mut self.units, &pending.step) {
-                    Some(peer) if expires_at > now && peer.is_behind(pending.number, now) => {
+                    Some(peer)
+                        if expires_at > now
+                            && (is_waiting || peer.is_behind(pending.number, now)) =>
+                    {
                         pending.due = expires_at.min(now + peer.interval());
                     }
-                    _ => {
-                        due.push(*request);
-                        continue;
-                    }
+                    _ => due.push(*request),
                 }
             }
-            self.due = self.due.min(pending.due);
+            if due.last() != Some(request) {
+                self.due = self.due.min(pending.due);
+            }
+            follows_unfinished |=
+                matches!(&pending.step, Step::Write { entry, .. } if entry.serial > 0);
         }
         for request in due {
-            let pending = self.requests_in_flight.get_mut(&request).expect("it is due");
+            let pending = &self.requests_in_flight[&request];
             let peer = peer_of(&mut self.leader, &mut self.units, &pending.step);
-            let expires_at = pending.step.expires_at();
-            let is_queued = matches!(&pending.step, Step::Write { entry, .. } if entry.serial > 0);
-            if let Some(peer) = peer.as_ref().filter(|_| is_queued && expires_at > now) {
-                if let Some(until) = self.order.spared_until.filter(|until| *until > now) {
-                    pending.due = expires_at.min(until);
-                    self.due = self.due.min(pending.due);
-                    continue;
-                }
-                self.order.spared_until.get_or_insert(now + 2.0 * peer.interval());
-            }
             if let Some(peer) = peer.filter(|_| pending.number > 0) {
                 peer.timed_out(pending.step.size(), now);
             }
@@ -746,11 +766,12 @@ impl<C> Client<C> {
         self.leader.answered(pending.number, 0, pending.sent_at, now);
         self.observe_tail(end, pending.sent_at);
         self.write_times = (grant.write_p99_us, grant.lost_permille);
-        for start in (grant.offset..grant.offset + stride).filter(|start| *start != first) {
-            let due = now + self.units[self.head_of(first)].peer.interval();
-            let head = self.units[self.head_of(start)].address;
-            self.unused.fill((self.session, epoch), head, start..end, due, out);
-            self.due = self.due.min(due);
+        if stride > 1 {
+            let range = grant.offset..end;
+            let until = now + self.leader.round_trip_s().unwrap_or_default().min(GATHER_S_MAX);
+            let granted = Granted { range, used: first, chains: stride, until };
+            let earlier = self.unused.gather(granted);
+            self.fill_unused(earlier, now, out);
         }
         for (offset, (request, mut entry)) in (first..end).step_by(stride as usize).zip(entries) {
             if entry.serial > 0 {
@@ -761,11 +782,33 @@ impl<C> Client<C> {
             let step = Step::Write { to: self.units[unit].address, token, granted_at: now, entry };
             let due = step.expires_at();
             self.due = self.due.min(due);
-            let write = PendingRequest { epoch, number: 0, sent_at: now, due, stride: 1, step };
-            self.requests_in_flight.insert(request, write);
+            self.requests_in_flight.insert(request, PendingRequest::new(epoch, step, now, due));
             self.units[unit].waiting.push_back(request);
             self.send_writes(unit, now, out);
         }
+        self.fill_gathered(now, out);
+    }
+
+    /// Fills the gathered unused offsets, unless they can wait for a further grant.
+    fn fill_gathered(&mut self, now: f64, out: &mut Outbox) {
+        let Some(due) = self.unused.gathered.as_ref().map(Granted::due) else { return };
+        if due > now && self.oldest().is_some() {
+            self.due = self.due.min(due);
+        } else {
+            let gathered = self.unused.gathered.take();
+            self.fill_unused(gathered, now, out);
+        }
+    }
+
+    fn fill_unused(&mut self, granted: Option<Granted>, now: f64, out: &mut Outbox) {
+        let (Some(granted), Some(view)) = (granted, &self.view) else { return };
+        let (epoch, due) =
+            (view.epoch, now + self.units[self.head_of(granted.used)].peer.interval());
+        for range in granted.unused() {
+            let head = self.units[self.head_of(range.start)].address;
+            self.unused.fill((self.session, epoch), head, range, due, out);
+        }
+        self.due = self.due.min(due);
     }
 
     /// Hands over the token requests of the queue's entries. An earlier one was probably lost, and
@@ -849,11 +892,24 @@ impl<C> Client<C> {
                 0 => entry.size(),
                 mean => (7 * mean + entry.size()) / 8,
             };
-            peer.answered(pending.number, entry.size(), pending.sent_at, now);
+            if pending.waits_until > 0.0 {
+                peer.answered_late(pending.number, entry.size(), now);
+            } else {
+                peer.answered(pending.number, entry.size(), pending.sent_at, now);
+            }
             self.send_writes(unit, now, out);
         }
         self.statistics.add(now - granted_at);
         self.mark_appended(token.offset, entry);
+    }
+
+    /// Records that a write waits for its predecessor at a unit: rule `waiting-write-is-reported`.
+    fn on_delayed(&mut self, request: u64, wait_s: f64, now: f64) {
+        let Some(pending) = self.requests_in_flight.get_mut(&request) else { return };
+        (pending.waits_until, pending.was_behind) = (now + wait_s, true);
+        if let Some(peer) = peer_of(&mut self.leader, &mut self.units, &pending.step) {
+            peer.on_arrived(pending.number);
+        }
     }
 
     fn mark_appended(&mut self, offset: u64, entry: Entry<C>) {
@@ -974,12 +1030,13 @@ impl<C> Client<C> {
     }
 
     /// Hands over all entries in flight.
-    fn hand_over_entries(&mut self) {
+    pub fn hand_over_entries(&mut self) {
         for (request, pending) in std::mem::take(&mut self.requests_in_flight) {
             self.hand_over(request, pending);
         }
         self.hand_over_complete();
         self.unsent.clear();
+        self.unused.hand_over_gathered();
         self.due = self.unused.tick(f64::INFINITY);
     }
 
@@ -1022,6 +1079,12 @@ impl<C> FastPathHandler for Client<C> {
                 } else {
                     self.give_up(request);
                 }
+            }
+            (Step::Write { .. }, READ_DELAYED) => {
+                let Ok(wait_ms) = message.body.try_into().map(u32::from_be_bytes) else {
+                    return false;
+                };
+                self.on_delayed(request, f64::from(wait_ms) / 1000.0, now);
             }
             (Step::Relay(_), _) => self.on_relay_reply(message, now),
             _ => self.give_up(request),
@@ -1070,6 +1133,7 @@ impl<C> FastPathHandler for Client<C> {
             }
         }
         self.send_all_writes(now, out);
+        self.fill_gathered(now, out);
     }
 }
 
@@ -1373,10 +1437,8 @@ mod tests {
                 }
             } else {
                 assert!(!world.client.has_unsent());
-                for _ in &writes {
-                    world.now = world.client.deadline().unwrap();
-                    world.client.tick(world.now);
-                }
+                world.now = world.client.deadline().unwrap();
+                world.client.tick(world.now);
                 assert!(world.client.has_unsent());
                 world.client.release(world.now, &mut world.out);
             }
@@ -1420,11 +1482,28 @@ mod tests {
         world.take(&writes.iter().find(|each| each.head.offset == 0).unwrap().written());
         world.client.tick(world.now + 0.02);
         assert!(!world.client.has_handed_over());
-        // The second may only be waiting for the first, which is repeated alone.
         world.client.tick(world.now + 3.0);
-        assert_eq!(world.handed_over().0, [(Some(3), true, "b".into())]);
-        world.client.tick(world.client.deadline().unwrap());
-        assert_eq!(world.handed_over().0, [(Some(4), true, "c".into())]);
+        assert_eq!(world.handed_over().0.len(), 2);
+    }
+
+    #[test]
+    fn write_that_waits_for_its_predecessor_times_out_only_after_that() {
+        let mut world = World::new(SETTINGS);
+        world.put('a', 900);
+        world.put('b', 900);
+        let sent_requests = world.pump();
+        world.take(&sent_requests[0].grant(0));
+        let writes = world.sent();
+        assert!(world.take(&writes[1].answer(READ_DELAYED, 1, 5000_u32.to_be_bytes().to_vec())));
+        let next_timeout = |world: &mut World| {
+            world.client.tick(world.client.deadline().unwrap());
+            world.handed_over().0.into_iter().map(|each| each.2).collect::<String>()
+        };
+        assert_eq!(next_timeout(&mut world), "a");
+        world.client.order.is_python_writing = true;
+        assert_eq!([(); 3].map(|()| next_timeout(&mut world)), ["", "", ""]);
+        world.client.order.is_python_writing = false;
+        assert_eq!([(); 2].map(|()| next_timeout(&mut world)), ["", "b"]);
     }
 
     #[test]
@@ -1522,6 +1601,30 @@ mod tests {
         world.client.tick(20.0);
         assert_eq!(world.client.unused.handed_over.pop(), Some(32..36));
         assert!(world.client.unused.handed_over.is_empty());
+    }
+
+    #[test]
+    fn consecutive_grants_share_a_fill_for_a_short_time() {
+        for is_second_late in [false, true] {
+            let mut world = World::new(SETTINGS);
+            let heads = vec![address(10), address(11)];
+            world.client.update_cluster(Some(View { heads, ..view(1) }));
+            for caller in 'a'..='d' {
+                world.put(caller, 900);
+            }
+            let sent_requests = world.pump();
+            world.now += 0.01;
+            world.take(&sent_requests[0].grant(0));
+            if is_second_late {
+                world.now = world.client.deadline().unwrap();
+                world.client.tick(world.now);
+                world.client.release(world.now, &mut world.out);
+            }
+            world.take(&sent_requests[1].grant(6));
+            let fills = world.sent().into_iter().filter(|each| each.head.kind == FILL);
+            let fills: Vec<_> = fills.map(|each| (each.head.offset, each.body[7])).collect();
+            assert_eq!(fills, if is_second_late { &[(0, 6), (6, 8)][..] } else { &[(0, 8)] });
+        }
     }
 
     #[test]

@@ -2,14 +2,15 @@
 //! `corfu/client/appends/order.py`.
 //!
 //! Entries are placed at ascending offsets of one chain, and each names its predecessor. Whatever
-//! does not fit this pattern is handed over. Python then waits until no such entry is left here,
-//! and none is added until Python has finished its own.
+//! does not fit this pattern is handed over. While Python merely repeats a write, further entries
+//! follow it. Before it places an entry, it waits until none is left here, and none is added until
+//! it has finished its own.
 
 use crate::client::packing::Entry;
 use crate::entry_ids::name_predecessor;
 
 /// After this many bytes, a client lets its entries finish, and continues on the next chain.
-const CHAIN_BYTES_MAX: usize = 128 << 20;
+const CHAIN_BYTES_MAX: usize = 512 << 20;
 
 /// The state of the entries that have a serial number.
 #[derive(Debug, Default)]
@@ -18,9 +19,8 @@ pub struct Order {
     pub is_pipelined: bool,
     /// True if the only entry in flight was sent to the leader, so its offset is unknown.
     pub is_relaying: bool,
-    /// Set when a write times out, until an entry is appended. The units may only be waiting for
-    /// that entry, so the later ones do not time out before this time.
-    pub spared_until: Option<f64>,
+    /// True while Python has placed entries.
+    pub is_python_writing: bool,
     /// The number of entries in flight.
     pub in_flight: usize,
     /// The highest serial number and offset of an appended entry.
@@ -42,18 +42,22 @@ impl Order {
         self.last_serial
     }
 
+    /// Returns the number of entries in flight. All of Python's count as one.
+    pub fn unfinished(&self) -> usize {
+        self.in_flight + usize::from(self.is_python_writing)
+    }
+
     /// Returns true if another entry may be created.
     pub fn has_room(&self, chains: usize) -> bool {
         let may_stay = chains == 1 || self.chain_bytes < CHAIN_BYTES_MAX;
-        self.in_flight == 0 || self.is_pipelined && !self.is_relaying && may_stay
+        self.unfinished() == 0 || self.is_pipelined && !self.is_relaying && may_stay
     }
 
-    /// Counts a new entry, and returns its serial number. Python must have no earlier one.
+    /// Counts a new entry, and returns its serial number.
     pub fn add(&mut self) -> u64 {
         let serial = self.take_serial();
-        if self.in_flight == 0 {
+        if self.unfinished() == 0 {
             (self.next_to_place, self.predecessor, self.is_relaying) = (serial, None, false);
-            self.spared_until = None;
             (self.chain_offset, self.chain_bytes) = (self.chain_offset + 1, 0);
         }
         self.in_flight += 1;
@@ -89,7 +93,6 @@ impl Order {
     /// Records that an entry in flight was appended.
     pub fn on_appended(&mut self, serial: u64, offset: u64) {
         self.in_flight -= 1;
-        self.spared_until = None;
         self.appended = self.appended.max((serial, offset));
         self.predecessor.take_if(|(_, predecessor)| *predecessor == offset);
     }

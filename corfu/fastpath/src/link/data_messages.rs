@@ -49,6 +49,9 @@ pub const FILL_LIST: u8 = 6;
 /// Message kind of `Filled`.
 pub const FILLED: u8 = 7;
 
+/// Unit to client: the request has arrived, but its reply will be late.
+pub const READ_DELAYED: u8 = 22;
+
 /// Message kind of `Entries`.
 pub const ENTRIES: u8 = 11;
 

@@ -140,8 +140,18 @@ impl Peer {
     /// Records the reply to the request with send number `number`, which was sent only once.
     pub fn answered(&mut self, number: u64, size: usize, sent_at: f64, now: f64) {
         self.sample(now - sent_at, now);
+        self.answered_late(number, size, now);
+    }
+
+    /// Like `answered`, for a reply whose delay is no sample of the round trip.
+    pub fn answered_late(&mut self, number: u64, size: usize, now: f64) {
         self.on_acked(size, size > BURST_BYTES_MAX);
         self.answered_at = now;
+        self.on_arrived(number);
+    }
+
+    /// Records that a request has arrived, so that the earlier ones are not merely queued.
+    pub fn on_arrived(&mut self, number: u64) {
         self.answered = self.answered.max(number);
     }
 

@@ -441,9 +441,18 @@ impl Client {
     }
 
     /// Sets the entries and bytes that Python has in flight. `ahead` is true if Python has calls
-    /// that precede the queue.
-    fn set_python_load(&self, entries: usize, size: usize, ahead: bool) -> PyResult<()> {
-        self.with(|appender| (appender.python_load, appender.is_behind) = ((entries, size), ahead))
+    /// that precede the queue, and `is_writing` if it has placed entries.
+    fn set_python_load(
+        &self,
+        entries: usize,
+        size: usize,
+        ahead: bool,
+        is_writing: bool,
+    ) -> PyResult<()> {
+        self.with(|appender| {
+            (appender.python_load, appender.is_behind) = ((entries, size), ahead);
+            appender.order.is_python_writing = is_writing;
+        })
     }
 
     /// Sets whether several entries from the queue may be in flight.
@@ -556,6 +565,11 @@ impl Client {
     /// Hands over all queued calls.
     fn hand_over_calls(&self) -> PyResult<()> {
         self.with(append::Client::hand_over_calls)
+    }
+
+    /// Hands over all entries in flight.
+    fn hand_over_entries(&self) -> PyResult<()> {
+        self.with(append::Client::hand_over_entries)
     }
 
     /// Hands over everything that is queued or in flight.

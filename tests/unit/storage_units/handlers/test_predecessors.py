@@ -3,7 +3,7 @@
 import pytest
 from msgspec.structs import replace
 
-from corfu.messages import FanOutWrite, Offer, Reason, WrongEpoch
+from corfu.messages import FanOutWrite, Offer, ReadDelayed, Reason, WrongEpoch
 from corfu.storage_units.handlers import predecessor_waits
 from corfu.types import Range, State
 from tests.unit.storage_units.unit_bench import (
@@ -31,7 +31,9 @@ ALONE = layout(1, [1])
 
 
 def sent(bench, message, sender=CLIENT):
-    return [send.message for send in bench.give(message, sender)]
+    """Return the messages that a unit sends, except the notices that a request waits."""
+    messages = (send.message for send in bench.give(message, sender))
+    return [each for each in messages if not isinstance(each, ReadDelayed)]
 
 
 def fan_out(kind, message):
@@ -46,6 +48,14 @@ def test_long_run_of_writes_in_reverse_order_is_stored_in_order():
     assert unit.unit.store.local_tail == 0
     assert sent(unit, first) == [written(message) for message in (first, *later)]
     assert unit.unit.store.awaited == set()
+
+
+@pytest.mark.rule("waiting-write-is-reported")
+def test_client_learns_that_its_entry_waits(head, tail):
+    second = successor(1, 0)
+    for unit, message, sender in ((head, second, CLIENT), (tail, forward(second), MIDDLE)):
+        (send,) = unit.give(message, sender)
+        assert (send.to, send.message) == (CLIENT, ReadDelayed(second.request, 1, 1, 500))
 
 
 def test_retransmission_replaces_the_waiting_write():
@@ -153,6 +163,6 @@ def test_request_beyond_the_limit_is_refused_as_busy(limit, monkeypatch):
     unit = Bench.serving(2, THREE, settings)
     messages = [successor(offset, offset - 1, entry=bytes(100)) for offset in (1, 2, 3)]
     for message in messages[:2] * 2:
-        assert unit.give(forward(message), HEAD) == []
+        assert sent(unit, forward(message), HEAD) == []
     (send,) = unit.give(forward(messages[2]), HEAD)
     assert (send.to, send.message) == (CLIENT, refused(messages[2], Reason.BUSY))
