@@ -42,8 +42,9 @@ async def increment(log, _data):
 @pytest.mark.parametrize(
     ("write", "tasks"), [(append, 1), (append_1_kb, 30), (put, 1), (put, 12), (increment, 1)]
 )
-@stalls_test(window_offsets_min=4)
+@stalls_test(window_offsets_min=4, entry_bytes_target=ClientSettings().entry_bytes_target)
 async def test_readers_stop_waiting_within_a_second(world, write, tasks):
+    """One entry is relayed at a time, so it must have the default size to take all calls."""
     await world.start_writer(write, tasks)
     world.stall()
     await asyncio.sleep(1)
@@ -229,7 +230,8 @@ def test_bulk_producer_keeps_writing_directly(relays):
         await world.start_writer(lambda log, _: log.append(bytes(40_000)), 6)
         world.stall(0.02)
         await asyncio.sleep(1)
-        assert 0 < len(relays) < 15
+        assert world.writer.internals.backend.appender._sender.stalls.relays
+        assert len(relays) < 15
 
     Stalls(native_share=0.0).play(steps)
 
