@@ -90,9 +90,7 @@ class Site:
     async def _run(self, key, started):
         log = await self.scenario.gateway_log(key).open()
         authenticator = TokenAuthenticator(log, has_key=key is not None)
-        self.service = await PulsarService.open(
-            log, GatewayUrls("pulsar://gateway:6650"), 1, lambda: int(log.internals.now() * 1000)
-        )
+        self.service = await PulsarService.open(log, GatewayUrls("pulsar://gateway:6650"), 1)
         await self.service.catalog.set_namespace("shop/eu", NamespaceRow())
         self.app = AdminApp(self.service, authenticator.authenticate)
         self.all = PulsarConnections(CommandDispatcher(self.service, authenticator))

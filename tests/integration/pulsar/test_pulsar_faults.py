@@ -102,7 +102,7 @@ async def run_faults(folder):
         local_cluster(folder, **shape, failover=True) as cluster,
         corfu.connect(cluster.cluster) as log,
     ):
-        service = await PulsarService.open(log, GatewayUrls("pulsar://unused:1"), 1, int)
+        service = await PulsarService.open(log, GatewayUrls("pulsar://unused:1"), 1)
         await service.catalog.create(parse_topic(TOPIC), 2)
         await service.catalog.set_deduplication(parse_topic(TOPIC), True)
         clients = await asyncio.to_thread(Clients, cluster.pulsar)

@@ -86,7 +86,7 @@ async def test_gateway_and_log_retention_exclude_each_other_without_the_archive(
     log = await scenario.log()
     await log.directory.set_retention(60, 0, scenario.deadline())
     with pytest.raises(UsageError, match=r"state of Pulsar gateways.*corfu retention off"):
-        await PulsarService.open(log, GatewayUrls("pulsar://gateway:6650"), 1, int)
+        await PulsarService.open(log, GatewayUrls("pulsar://gateway:6650"), 1)
     await log.directory.set_retention(0, 0, scenario.deadline())
     await Site.open(scenario)
     with pytest.raises(UsageError, match=r"state of Pulsar gateways.*corfu archive on"):

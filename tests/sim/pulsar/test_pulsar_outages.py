@@ -58,7 +58,7 @@ class Site:
     async def _start(self, scenario, key):
         log = await scenario.gateway_log(key).open()
         urls, logins = GatewayUrls("pulsar://gateway:6650"), TokenAuthenticator(log, has_key=True)
-        self.service = await PulsarService.open(log, urls, 1, lambda: int(self.loop.now * 1000))
+        self.service = await PulsarService.open(log, urls, 1)
         self.connections = PulsarConnections(CommandDispatcher(self.service, logins))
         self.app = AdminApp(self.service, logins.authenticate)
         self.task = asyncio.create_task(run_until_first(self.service.run(), logins.access.run()))
