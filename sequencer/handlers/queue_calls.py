@@ -62,6 +62,8 @@ class _Queue:
         callers: The workers, in the order of their latest messages.
         unreceived: The pending calls that the dispatcher has not confirmed.
         poll_number: The number of the dispatcher's latest poll, or None before its first.
+        resignation: The worker and poll number of the latest resignation. A delayed earlier poll
+            must not make that worker the dispatcher again.
         open_poll: The poll that waits for a call.
         is_loaded: Whether the dispatcher has sent a status, and so has loaded the queue's table.
         expires_at: The time from which another worker may replace the dispatcher.
@@ -72,6 +74,7 @@ class _Queue:
     unreceived: dict[MemberId, CallBody] = field(default_factory=dict)
     dispatcher: MemberId = NO_MEMBER
     poll_number: int | None = None
+    resignation: tuple[MemberId, int] = (NO_MEMBER, 0)
     open_poll: tuple[RequestId, Address] | None = None
     is_loaded: bool = False
     status: bytes = b""
@@ -169,6 +172,9 @@ class QueueCallHandler:
         is_current = poll.worker == queue.dispatcher
         if is_current and poll.number < (queue.poll_number or 0):
             return
+        resigned, last_number = queue.resignation
+        if poll.worker == resigned and poll.number < last_number:
+            return
         # The replies of a replaced dispatcher are valid too.
         for reply in poll.replies:
             self._answer(queue, reply)
@@ -180,6 +186,7 @@ class QueueCallHandler:
             return
         self._send(sender, CallsAre(poll.request, False, bool(queue.callers), ()))
         if is_current:
+            queue.resignation = poll.worker, poll.number
             queue.dispatcher, queue.expires_at = NO_MEMBER, -math.inf
             queue.poll_number, queue.open_poll, queue.is_loaded = None, None, False
             self._appoint_successor(queue, now)

@@ -90,6 +90,17 @@ def test_loading_dispatcher_stays_while_it_polls_and_yields_only_to_a_loaded_one
     assert not leader.poll(1).is_dispatcher
 
 
+@pytest.mark.rule("queue-dispatcher-is-replaced")
+def test_poll_that_arrives_after_its_workers_resignation_does_not_displace_the_successor():
+    leader = Leader()
+    leader.poll(1)
+    leader.call(2)
+    leader.handle(1, PollCalls(None, "q", 1, 3, False, 0, b"status", (), ()))
+    assert leader.take_appointed() == [2]
+    assert leader.poll(1) is None
+    assert leader.poll(2).is_dispatcher
+
+
 def test_former_leader_appoints_nobody():
     leader = Leader()
     leader.poll(1)
