@@ -62,8 +62,7 @@ BUGS = (
         "mirror-cursors-ahead-of-outputs",
         "A mirror stores a group's cursors before it has copied the records below the tail.",
         *(Mirror, "_step", "began, tail = "),
-        "await put(partial(self._store_groups, planted(self._source_groups)))\n"
-        "    began, tail = ",
+        "await put(partial(self._store_groups, planted(self._source_groups)))\n    began, tail = ",
     ),
     _bug(
         "promotion-rounds-up",

@@ -6,8 +6,8 @@ import pytest
 from msgspec.structs import replace
 
 from corfu.errors import UsageError
-from corfu.formats.batches import BATCH_BYTES_MAX, make_batch
 from corfu.formats import large
+from corfu.formats.batches import BATCH_BYTES_MAX, make_batch
 from corfu.formats.entry import encode_entry
 from corfu.formats.labels import Label, encode_headers
 from corfu.formats.large import LARGE_BYTES_MAX, LargeAppend, is_main, parts_of
