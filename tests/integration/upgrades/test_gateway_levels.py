@@ -38,6 +38,15 @@ sys.stdout.buffer.write(msgpack.encode(states))
 """
 
 
+def without_fields_of_level_4(checkpoint):
+    """The last release ignores these fields, so below level 4 they must have their defaults."""
+    fields = msgpack.decode(checkpoint)
+    assert fields.pop("restored_floor") == 0
+    for topic in (*fields["topics"].values(), *fields["unnamed"].values()):
+        assert topic.pop("skipped") == {}
+    return msgpack.encode(fields)
+
+
 def test_last_release_writes_the_same_checkpoints_for_random_logs(tmp_path):
     last = old_environment()
     rng, steps, expected = random.Random(1), [], []
@@ -50,7 +59,7 @@ def test_last_release_writes_the_same_checkpoints_for_random_logs(tmp_path):
                 entries.append(random_entry(state, rng, 0.1 * (run % 2)))
                 value = data_value(state.at, entries[-1], CODEC)
                 apply_entry(state, state.parse_entry(value, CODEC))
-            expected.append(state.pack())
+            expected.append(without_fields_of_level_4(state.pack()))
     output = subprocess.check_output(
         [sys.executable, "-c", REPLAY], input=msgpack.encode(steps), env=last, timeout=DEADLINE_S
     )
