@@ -39,7 +39,7 @@ async def test_stream_trim_keeps_the_other_records_at_their_positions(place, log
                 await log.read(position)
         assert (await log.read(corfu.Position(mixed, 1))).key == b"k0"
         assert await log.stream("a").last(key="k0") is None
-        assert (await log.trim(0), await log.seek(1.0)) == (0, first)
+        assert (await log.trim(0), await log.seek(0.0)) == (0, first)
         await log.purge("a")
         log = await place.log()
     assert b"only-a00001" not in stored(place)

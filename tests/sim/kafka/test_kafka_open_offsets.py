@@ -128,8 +128,9 @@ async def longest_delays(scenario, fault):
     await scenario.create("t")
     await scenario.create("slow", 10)
     log, broker, requests = await scenario.log(), broker_of(scenario), await requests_of(scenario)
-    # A writer that has stalled may switch to relayed appends, so each is used once.
-    writers = [await Writer.open(scenario, "slow") for _ in range(14)]
+    # A writer that has stalled may switch to relayed appends, so each is used once. Together they
+    # outlast a checkpoint, which may wait for its poll and then for two hole timeouts.
+    writers = [await Writer.open(scenario, "slow") for _ in range(20)]
     await broker.catch_up()
     first, delays, parts = broker.state.pack(), defaultdict(float), set()
     checkpoints = [host.gateway.broker._replayer.checkpoints for host in scenario.gateways]
