@@ -197,7 +197,9 @@ def merged(segments: tuple[Segment, ...]) -> tuple[Segment, ...]:
     for segment in segments:
         if segment.end is not None and segment.end == segment.start:
             continue
-        if result and result[-1].chains == segment.chains:
+        # An open segment without chains only refuses appends, so it is not part of a skip.
+        is_equal = bool(result) and result[-1].chains == segment.chains
+        if is_equal and result[-1].is_skipped == segment.is_skipped:
             result[-1] = Segment(result[-1].start, segment.end, segment.chains)
         else:
             result.append(segment)

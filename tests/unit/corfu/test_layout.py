@@ -31,6 +31,12 @@ def test_merged_empty_segment_is_left_out() -> None:
     ) == (segment(0, 5, TWO_CHAINS), segment(5, None, TWO_CHAINS[:1]))
 
 
+def test_skipped_range_is_not_merged_into_an_open_segment_without_chains() -> None:
+    skips = (segment(0, 5, TWO_CHAINS), segment(5, 9, ()), segment(9, 20, ()))
+    refusing = segment(20, None, ())
+    assert merged((*skips, refusing)) == (skips[0], segment(5, 20, ()), refusing)
+
+
 def test_chain_of_offset_in_segment_without_chains_is_empty() -> None:
     assert layout(segment(0, 7, TWO_CHAINS), segment(7, None, ())).chain_of(Offset(7)) == ()
 
