@@ -24,11 +24,11 @@ from corfu.formats.conditions import Condition
 from corfu.formats.labels import NewRecord, new_record
 from corfu.messages import MIRROR_REGISTRY, GuardedInfo, GuardedKind, is_droppable
 from corfu.places import OnLost, checked_timeout
-from corfu.refusals import NameTakenError
+from corfu.refusals import MirrorCopyError, NameTakenError
 from corfu.runtime.event_loop import cancel_and_wait, wait_until_done
 from corfu.scans.iterators import ResumableIterator
 from corfu.stream_records import StreamRecord
-from corfu.streams import checked_bytes
+from corfu.streams import Stream, checked_bytes
 from corfu.transactional.contention import TransactionLock
 from corfu.transactional.guarded import check_one_append, open_guarded
 from corfu.transactional.table_reader import (
@@ -178,12 +178,13 @@ class Table:
         """Delete a row, and remove all its earlier values from the log. See `Stream.erase_key`.
 
         Returns the offset of the row's tombstone, which keeps the key until compaction drops it.
-        If the erasure fails, the row may already be deleted.
+        If the erasure fails, the row may already be deleted. In a mirror's copy, the mirror must
+        have deleted the row.
         """
         backend, checked = self._log.backend, checked_key(key)
         deadline = self._log.deadline(timeout, writes=True)
         await backend.stream_ids((self._name,), deadline, create=False)
-        until = (await self._write(checked, None, timeout)).offset
+        until = await delete_for_erasure(self._log, self._name, checked, timeout)
         await backend.erase_key(self._name, checked, until, deadline, purges=purge)
         return until
 
@@ -413,3 +414,27 @@ def _row_bytes(given: bytes | str | None, what: str, advice_for_none: str = "") 
     if not isinstance(given, bytes | str | bytearray | memoryview):
         raise UsageError(f"{what} must be bytes or str, not {type(given).__name__}")
     return checked_bytes(given, what) or b""
+
+
+async def delete_for_erasure(
+    log: LogInternals, name: str, key: bytes, timeout: float | None
+) -> Offset:
+    """Delete a row, and return an offset above all its values. Its tombstone is not below that.
+
+    Only a mirror writes to its copy, so there the tombstone must be one that it has copied.
+    """
+    try:
+        return (await Table(log, name, "raise").delete(key, timeout=timeout)).offset
+    except MirrorCopyError as refusal:
+        stream, tail = Stream(log, name), (await log.backend.edges(log.deadline(timeout))).tail
+        if (last := await stream.last(key=key, on_lost="skip", timeout=timeout)) is None:
+            return tail
+        until = last.position.offset
+        # A mirror may copy a value and its tombstone in one entry.
+        records = stream.scan(until, until + 1, key=key, timeout=timeout)
+        if any([record.data is not None async for record in records]):
+            raise MirrorCopyError(
+                f"{name} is a mirror's copy, and the last entry of the key still has a value: "
+                "delete the row in the original, let the mirror catch up, and repeat the erasure"
+            ) from refusal
+        return until

@@ -14,6 +14,7 @@ from corfu.formats.batches import Codec
 from corfu.keys import Role
 from corfu.link.access import role_needed
 from corfu.messages import ERASURES_MAX, ErasedKey, Erasure, LeaseArchiveFiles, PurgeStage, Scrub
+from corfu.refusals import MirrorCopyError
 from corfu.sequencer.state.directory import Kind
 from corfu.storage_units.storage.purge import JournalPurge
 from corfu.tools.lab.sim.archive.archivers import archiver_host
@@ -266,6 +267,25 @@ async def test_mirror_keeps_what_it_has_copied_until_that_is_erased_too(east, we
     await log.table("users").put("bob", "later")
     await catch_up(east, west)
     assert await data_of(copy, "a") == [b"kept", b"kept", b"later"]
+    assert not holders(west)
+
+
+@more
+@mirror_test(archivers=1)
+async def test_erasure_in_a_copied_table_needs_a_tombstone_after_the_values(east, west):
+    users, copy = (await east.log()).table("users"), await west.archive_on()
+    await users.put("bob", SECRET)
+    await users.put("ann", SECRET)
+    await users.delete("ann")
+    await catch_up(east, west, MirrorSpec(("users",), (), ""))
+    for key in ("ann", "bob"):
+        with pytest.raises(MirrorCopyError, match="delete the row in the original"):
+            await copy.table("users").erase_key(key)
+        await users.delete(key)
+    await catch_up(east, west)
+    for key in ("ann", "bob", "absent"):
+        await copy.table("users").erase_key(key, purge=True)
+    assert await data_of(copy, "users") == [None, None]
     assert not holders(west)
 
 

@@ -24,6 +24,7 @@ from corfu.tools.cli.lifecycle.erasure_progress import (
     warn_of_skipped_archivers,
     wiped_option,
 )
+from corfu.transactional.tables import delete_for_erasure
 from corfu.types import Offset
 
 
@@ -109,5 +110,5 @@ async def _ends(log: LogClient, name: str, keys: list[bytes]) -> dict[bytes, Off
     """Return the offset below which each key is erased. The rows of a table are deleted first."""
     guarded = log.directory.guarded.get(name)
     if guarded is not None and guarded.kind is GuardedKind.TABLE:
-        return {key: (await log.table(name).delete(key)).offset for key in keys}
+        return {key: await delete_for_erasure(log.internals, name, key, None) for key in keys}
     return dict.fromkeys(keys, await log.tail())
