@@ -74,6 +74,10 @@ class Scrubber:
         self._passes = 0
         self._bytes_done = 0
         self._blocks_done = 0
+        self._journal_end = (0, 0)
+        """Serial and position of the journal's end when the pass began."""
+        self._junk_commit = -1
+        """The commit after which all junk below that end is on disk."""
         self._blocks: deque[int] = deque()
         self._next_offset = 0
         self._indexes: deque[int] = deque()
@@ -159,8 +163,10 @@ class Scrubber:
         return max(self._bytes_done, files * self._context.settings.journal_file_bytes)
 
     def _begin(self, *, requested: bool) -> None:
-        files = self._context.store.files
+        files, tail = self._context.store.files, self._context.store.journal.tail
         self._running, self._requested = True, requested
+        self._journal_end = tail.serial, tail.end
+        self._junk_commit = self._context.store.other_commit
         self._bytes_done = self._blocks_done = self._next_offset = 0
         self._blocks = deque(self._context.store.index.numbers())
         self._indexes = deque(sorted(files.indexed))
@@ -182,6 +188,9 @@ class Scrubber:
             serial = self._indexes.popleft()
             if serial in self._context.store.files.indexed:
                 return self._read_index(serial)
+        if self._context.store.journal.commits_done <= self._junk_commit:
+            self._schedule_next_step(0, _STEP_RECORDS, now)
+            return []
         first_block = self._context.unit_state.trim_mark // INDEX_BLOCK_OFFSETS
         while self._blocks and self._blocks[0] < first_block:
             self._blocks.popleft()
@@ -269,7 +278,9 @@ class Scrubber:
         # A unit serves no offsets outside its chains, and a rebuild verifies them before reuse.
         if store.unit_state.is_lost(offset) or store.unit_state.chain_position_of(offset) is None:
             return False
-        return store.others_durable if state == State.JUNK else not store.memory.pending(offset)
+        if state == State.JUNK:
+            return store.others_durable or cell_location(cell)[:2] < self._journal_end
+        return not store.memory.pending(offset)
 
     def _read_records(self, offsets: list[Offset]) -> list[Effect]:
         index = self._context.store.index

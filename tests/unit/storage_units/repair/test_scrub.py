@@ -288,6 +288,19 @@ def test_damaged_record_of_junk_is_written_again_for_all_its_offsets() -> None:
     assert {bench.unit.store.state(Offset(o)) for o in range(20, 50)} == {State.JUNK}
 
 
+def test_junk_is_checked_while_later_junk_waits_for_its_commit() -> None:
+    bench = single_unit(20)
+    bench.give(fill(20, 50))
+    line = flip(bench, 25, at=20)
+    bench.effects(fill(50))
+    bench.run(bench.effects(scrub(bench), LEADER))
+    for offset in range(51, 60):
+        bench.effects(fill(offset))
+        assert not bench.unit.store.others_durable
+        bench.run(tick(bench))
+    assert any(line in alarm and "junk" in alarm for alarm in bench.alarms)
+
+
 @pytest.mark.rule("healed-not-reported")
 def test_trimmed_and_lost_offsets_are_not_checked() -> None:
     bench = single_unit()
