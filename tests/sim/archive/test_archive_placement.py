@@ -394,4 +394,6 @@ async def test_commit_with_too_few_copies_is_reported_and_not_evicted(
     assert any("lacks 1 file" in each for each in (await health_of(scenario, log)).problems)
     monkeypatch.undo()
     assert await log.archive.wait_for(lambda s: s.trim_mark > last, scenario.deadline())
-    assert copy_counts(shares(scenario)) == {2}
+    # A file that was cut again may not be deleted yet.
+    listed = copies_of(scenario.archivers[0]).local.listed
+    assert copy_counts(filter(listed, share) for share in shares(scenario)) == {2}
