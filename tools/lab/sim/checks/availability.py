@@ -16,11 +16,14 @@ from contextlib import AbstractAsyncContextManager, contextmanager
 from dataclasses import replace
 from itertools import pairwise
 
+from msgspec import structs
+
 from corfu.client.log_client import LogClient
 from corfu.client.settings import ClientSettings
 from corfu.cluster.layout import Layout
 from corfu.sequencer.process import ReplicaProcess
 from corfu.sequencer.settings import SequencerSettings
+from corfu.storage_units.process import UnitProcess
 from corfu.storage_units.settings import UnitSettings
 from corfu.tools.lab.history.operations import Append, Operation, Outcome
 from corfu.tools.lab.sim.fault.base import Faults, restart_if_running
@@ -106,6 +109,25 @@ def _set_options(world: World, options: Options) -> None:
     world.options = options
     for host in world.hosts:
         host.set_disk_latency(options.latency)
+
+
+@contextmanager
+def _with_default_fills(world: World) -> Iterator[None]:
+    """Let the units fill as many offsets at once as they do by default.
+
+    After an epoch change, a relayed append fills the rest of the old window, on the old chains.
+    With a seed's limit of a few offsets, that takes hundreds of round trips through a lossy unit.
+    """
+    processes = (host.process for host in world.units)
+    contexts = [each.core._context for each in processes if isinstance(each, UnitProcess)]
+
+    def set_limit(offsets: int) -> None:
+        for context in contexts:
+            context.settings = structs.replace(context.settings, fill_offsets_max=offsets)
+
+    set_limit(UnitSettings().fill_offsets_max)
+    yield
+    set_limit(world.options.unit.fill_offsets_max)
 
 
 def _has_slow_units(world: World) -> bool:
@@ -260,9 +282,10 @@ class _LastingFaults(Faults):
             is_leader = any(host in self._world.machine(number) for host in self._world.leaders())
             return not is_leader and all(number not in chain for chain in chains)
 
-        async with self._client.within(_REROUTE_S, f"appends did not avoid machine {number}"):
-            await self._client.append_until(is_avoided)
-        await self._client.expect_appends(self._resume_s, self._steady_s)
+        with _with_default_fills(self._world):
+            async with self._client.within(_REROUTE_S, f"appends did not avoid machine {number}"):
+                await self._client.append_until(is_avoided)
+            await self._client.expect_appends(self._resume_s, self._steady_s)
 
     async def small_mtu(self, rng: random.Random) -> None:
         """Drop the large datagrams of a machine. Large records must be appended and read."""
