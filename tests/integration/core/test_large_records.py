@@ -33,7 +33,8 @@ def test_commands_append_and_read_a_long_line_only_in_a_stream(cluster):
     assert told("read --stream lines") == told(f"read --from {start}") == lines
     assert told("read --last 2") == lines[6:]
     main = told("read --stream lines --last 2 -n 1 -f %o").decode()
-    assert told(f"read --raw --from {main} -n 1 -f %S") == b"0"
+    # The main entry has only its list of keys.
+    assert told(f"read --raw --from {main} -n 1 -f %S") == b"1"
     assert b"main entry of a large append" in told(f"entry {main}")
 
 
@@ -44,4 +45,4 @@ def test_blocking_api_appends_and_reads_the_largest_record(cluster):
         assert log.read(position).data == data
         assert [(each.key, each.data) for each in log.stream("scans").scan()] == [(b"k", data)]
         assert [each.data for each in log.scan(position)] == [data]
-        assert next(log.follow(position, raw=True)).data == b""
+        assert len(next(log.follow(position, raw=True)).data) == 6

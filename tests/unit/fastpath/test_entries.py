@@ -14,7 +14,7 @@ from corfu import codec
 from corfu.errors import WireError
 from corfu.formats.compression import Compression, EntryCodec
 from corfu.formats.entry import encode_entry, head_of
-from corfu.formats.value import data_value, head_value
+from corfu.formats.value import Value, data_value, head_value
 from corfu.messages import Entries, Entry, Message
 from corfu.types import (
     OFFSET_MAX,
@@ -142,9 +142,14 @@ def test_values_are_decoded_like_the_fallback_or_left_to_it(fast_path):
         each.offset: data_value(each.offset, each.entry, EntryCodec(Compression())) for each in good
     }
     assert fast_path.decode_values(good, 3, 6) == (values, sum(map(len, data)))
-    assert fast_path.decode_values(good, 4, 6) is fast_path.decode_values(good, 3, 5) is None
     junk = Entry(4, State.JUNK, bytes(16), 0, b"")
-    for other in (junk, good[1]._replace(digest=1), listed(4, data[0][:-1])):
+    assert fast_path.decode_values((junk,), 3, 6) == ({4: Value(4, State.JUNK)}, 0)
+    assert fast_path.decode_values(good, 4, 6) is fast_path.decode_values(good, 3, 5) is None
+    for other in (
+        junk._replace(state=State.LOST),
+        good[1]._replace(digest=1),
+        listed(4, data[0][:-1]),
+    ):
         assert fast_path.decode_values((good[0], other), 3, 6) is None
 
 

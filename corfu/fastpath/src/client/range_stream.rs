@@ -53,6 +53,8 @@ pub struct RangeStream<V> {
     epoch: u64,
     tails: Vec<SocketAddr>,
     limits: Limits,
+    /// The mean size of each chain's values. A chain that a producer does not use has only junk.
+    offset_bytes: Vec<usize>,
     next_request: Request,
     /// The offsets that are not ready yet.
     remaining: Range<u64>,
@@ -85,6 +87,7 @@ impl<V: StreamedValue> RangeStream<V> {
             is_stopped: false,
             epoch,
             unrequested: range.clone().take(tails.len()).map(|start| (start, range.end)).collect(),
+            offset_bytes: vec![limits.offset_bytes; tails.len()],
             tails,
             limits,
             next_request: first,
@@ -99,7 +102,8 @@ impl<V: StreamedValue> RangeStream<V> {
 
     /// Returns true if a whole window of values is ready, or the stream has stopped.
     pub fn is_ready(&self) -> bool {
-        let is_full = self.ready_bytes + self.limits.offset_bytes > self.limits.window_bytes;
+        let offset_bytes = self.offset_bytes.iter().max().expect("there is a chain");
+        let is_full = self.ready_bytes + offset_bytes > self.limits.window_bytes;
         self.is_stopped || is_full && !self.ready.is_empty()
     }
 
@@ -129,7 +133,8 @@ impl<V: StreamedValue> RangeStream<V> {
         while let Some((&start, &end)) = self.unrequested.first_key_value()
             && self.may_request(start)
         {
-            let Limits { reply_bytes, offset_bytes, .. } = self.limits;
+            let chain = (start % self.stride()) as usize;
+            let (reply_bytes, offset_bytes) = (self.limits.reply_bytes, self.offset_bytes[chain]);
             let count = (reply_bytes / offset_bytes).clamp(1, LISTED_MAX);
             let stop = end.min(start + count as u64 * self.stride());
             self.unrequested.remove(&start);
@@ -138,7 +143,7 @@ impl<V: StreamedValue> RangeStream<V> {
             }
             let (request, epoch, bytes_max) = (self.next_request, self.epoch, reply_bytes as u32);
             self.next_request.sequence += 1;
-            let tail = self.tails[(start % self.stride()) as usize];
+            let tail = self.tails[chain];
             Read { request, epoch, offset: start, end: stop, bytes_max, wait_ms: 0 }
                 .send(tail, out);
             let (range, expected_bytes) = (start..stop, count * offset_bytes);
@@ -174,7 +179,8 @@ impl<V: StreamedValue> RangeStream<V> {
             self.reads.insert(head.request, read);
         } else {
             let mean = read.received_bytes / read.received as usize;
-            self.limits.offset_bytes = (3 * self.limits.offset_bytes + mean).div_ceil(4);
+            let estimate = &mut self.offset_bytes[(start % stride) as usize];
+            *estimate = (3 * *estimate + mean).div_ceil(4);
         }
     }
 

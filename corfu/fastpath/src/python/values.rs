@@ -9,7 +9,7 @@ use super::entries::{Entry, EntryList, states};
 use super::entry_bytes::EntryBytes;
 use super::objects::call;
 use super::records::Records;
-use crate::unit::index::DATA;
+use crate::unit::index::{DATA, JUNK};
 use crate::{entry, partial};
 
 static VALUE: PyOnceLock<Py<PyType>> = PyOnceLock::new();
@@ -45,7 +45,7 @@ fn sized_partial_value<'py>(
 }
 
 /// Returns the `Value` of each `Entry` by offset, and their total size. Returns None unless all are
-/// valid entries in `[start, end)` that match their digests, and are uncompressed or partial.
+/// junk or valid entries in `[start, end)` that match their digests, and are uncompressed or partial.
 /// With `accepts_heads` they may also lack their records, as in `head_value`.
 #[pyfunction]
 #[pyo3(signature = (entries, start, end, accepts_partial = false, accepts_heads = false))]
@@ -66,7 +66,13 @@ pub fn decode_values<'py>(
     let (values, missing, mut total) = (PyDict::new(py), py.None().into_bound(py), 0);
     for listed in entries {
         let bytes = listed.entry.as_bytes(py);
-        let is_wanted = u64::from(listed.state) == DATA && (start..end).contains(&listed.offset);
+        let is_in_range = (start..end).contains(&listed.offset);
+        if is_in_range && u64::from(listed.state) == JUNK && bytes.is_empty() {
+            let junk = states(py)?[JUNK as usize].bind(py);
+            values.set_item(listed.offset, class.call1((listed.offset, junk))?)?;
+            continue;
+        }
+        let is_wanted = u64::from(listed.state) == DATA && is_in_range;
         let whole = entry::records(bytes);
         let is_partial = accepts_partial && bytes.first() == Some(&partial::MARKER);
         let head = if accepts_heads { entry::stripped(bytes) } else { None };
