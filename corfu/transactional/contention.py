@@ -153,9 +153,11 @@ class TransactionLock:
         tail: With a lease, other clients' writes to the rows are below this offset.
         committed: The condition of the last commit.
         turn_ends_at: Until when a member intends to handle records with the lock, if it is known.
+        was_refused: Whether the last commit has needed a new lock because of refusals.
     """
 
     function_s = 0.0
+    was_refused = False
     pending_reads = 0
     tail: Offset | None = None
     committed: Condition | None = None
@@ -192,7 +194,7 @@ class TransactionLock:
 
     async def after_refusals(self, condition: Condition, deadline: float) -> None:
         """Lock the hashes of a refused condition, and check the log up to the lease's tail."""
-        self._is_unused = False
+        self._is_unused, self.was_refused = False, True
         await self._lock_with_lease(condition, deadline, needs_all=True)
         self._commit_began = math.inf
         if self._locks.log.now() >= deadline:
@@ -359,6 +361,11 @@ async def append_with_locks(
             return await append_with_locks(locks, append, condition, deadline, own, snapshot_at)
     is_protected = lock is not None and lock.protects(condition)
     condition.checks_left = _LOCKED_CHECKS if is_protected else _UNLOCKED_CHECKS
+    if lock is not None and lock.was_refused:
+        lock.was_refused = False
+        if not is_protected:
+            # The log would grow during a check without a lock, which has just failed to help.
+            condition.checks_left = 0
     if snapshot_at is not None and not is_protected:
         condition.check_timeout = partial(_unlocked_check_timeout, locks.log, snapshot_at)
     with suppress(RefusalLimitError):

@@ -72,6 +72,7 @@ class TurnPolicy:
             lock.function_s, lock.committed = last.function_s, last.committed
             if self._turns_left and lock.committed is not None:
                 self._turns_left -= 1
+                lock.was_refused = last.was_refused
                 # The last commit's rows predict which ones the members share.
                 locking = lock.before_retry(lock.committed, log.deadline(None))
                 if not await self._wait(locking, is_interrupted):
