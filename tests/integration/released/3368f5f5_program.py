@@ -409,6 +409,12 @@ def write_kafka(log, n):
     wait_for(lambda: (len(data_of(log, "orders")), len(data_of(log, "scans"))), (2 * n + 2, n + 1))
 
 
+def first_kafka_offset(n, per_round):
+    """Return where a round begins in a partition. After a restore, round 2 follows a gap."""
+    floor = int(os.environ.get("KAFKA_OFFSET_FLOOR", "0"))
+    return floor if n == 2 and floor else per_round * n
+
+
 def check_kafka(log, rounds):
     from confluent_kafka import TopicPartition
     from confluent_kafka.admin import AdminClient, ConfigResource
@@ -420,9 +426,9 @@ def check_kafka(log, rounds):
     configs = admin.describe_configs([orders])[orders].result(WAIT_S)
     expect(configs["retention.ms"].value, str(CENTURY_S * 1000))
     # A round takes five offsets: x, a marker, a, b and a marker.
-    offsets = [5 * n + index for n in rounds for index in (2, 3)]
+    offsets = [first_kafka_offset(n, 5) + index for n in rounds for index in (2, 3)]
     expect(read_partition("orders", 1), list(zip(offsets, named("a b", *rounds))))
-    expect(read_partition("scans", 0), [(2 * n, video(n)) for n in rounds])
+    expect(read_partition("scans", 0), [(first_kafka_offset(n, 2), video(n)) for n in rounds])
     with kafka_consumer("audit") as consumer:
         expect(consumer.committed([TopicPartition("orders", 1)], WAIT_S)[0].offset, offsets[-1])
     found = [(each.data, each.key, each.headers) for each in log.stream("orders").scan()]

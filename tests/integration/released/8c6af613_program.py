@@ -148,7 +148,8 @@ def check_topics(log, rounds):
         error = admin.list_topics(name, base.WAIT_S).topics[name].error
         expect(error and error.code(), KafkaError.UNKNOWN_TOPIC_OR_PART)
     quiet = named("quiet", *rounds)
-    expect(base.read_partition("events", 0), list(enumerate(quiet)))
+    offsets = [base.first_kafka_offset(n, 1) for n in rounds]
+    expect(base.read_partition("events", 0), list(zip(offsets, quiet)))
     expect([(at, data.strip()) for at, data in base.read_partition("events", 1)], [(1, b"new")])
     records = list(log.stream("events").scan())
     expect([each.data.strip() for each in records], [quiet[0], b"new", *quiet[1:]])

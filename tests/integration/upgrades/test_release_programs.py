@@ -5,8 +5,9 @@ import sys
 
 import pytest
 
+from corfu.cluster.skips import first_number
 from tests.integration.releases import LAST_RELEASE, RELEASED, RELEASES, unpacked
-from tests.integration.running import free_shape, json_of, output_of, run_dev
+from tests.integration.running import environment, free_shape, json_of, output_of, run_dev
 from tests.integration.upgrades.programs import clusters, features_of, run_step
 
 pytest.importorskip("pulsar")
@@ -39,7 +40,9 @@ def test_restored_backup_is_intact_and_continues(release, tmp_path):
         cluster.as_admin("archive on")  # a restore pauses the policies
         features = [each for each in features_of(release) if not each.startswith(NOT_IN_BACKUPS)]
         run_step(release, folder, "check", *features)
-        run_step(release, folder, "resume", *features)
+        (skipped,) = (e for e in cluster.as_admin("layout show")["segments"] if not e["chains"])
+        env = environment(None) | {"KAFKA_OFFSET_FLOOR": str(first_number(skipped["end"]))}
+        run_step(release, folder, "resume", *features, env=env)
         run_step(release, folder, "promote")
 
 
