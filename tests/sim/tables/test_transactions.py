@@ -262,7 +262,7 @@ async def test_failed_and_oversized_results_become_dead_letters_without_their_wr
     await fill_carts(log, 12)
 
     def sell(tx, record):
-        for _ in range(30 if record.data == b"7" else 1):
+        for _ in range(420 if record.data == b"7" else 1):
             tx.append("sold", record.data, headers={"h": bytes(40_000 * (int(record.data) > 5))})
         if record.data == b"3":
             raise KeyError("sold out")
