@@ -4,15 +4,24 @@ import shutil
 import signal
 import threading
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import ExitStack, closing
+from contextlib import ExitStack, closing, contextmanager
 from pathlib import Path
 
 import pytest
 from confluent_kafka import Consumer, Producer
 
 from tests.integration.gateways import create_topic, gateway
-from tests.integration.releases import old_environment
-from tests.integration.running import background, environment, eventually, small_cluster
+from tests.integration.releases import old_environment, on_free_ports
+from tests.integration.running import (
+    background,
+    dev,
+    environment,
+    eventually,
+    free_shape,
+    remove_journals,
+    require_no_traceback,
+    wait_until_gone,
+)
 from tests.kafka import downloads
 from tests.size import sized
 
@@ -87,6 +96,20 @@ class Pipeline:
         eventually(self._consume, lambda counts: set(counts) == {self.sent}, WAIT_S_MAX)
 
 
+@contextmanager
+def upgraded_servers(folder):
+    """Run a cluster of the last release with this one, before `corfu sequencer upgrade`."""
+    with dev(folder, *free_shape(), env=old_environment()) as old:
+        assert old.stop() == 0
+    wait_until_gone(old.pids)
+    with dev(on_free_ports(folder)) as running:
+        yield running.cluster
+        assert running.stop() == 0
+    wait_until_gone(running.pids)
+    remove_journals(folder)
+    require_no_traceback(folder)
+
+
 @pytest.mark.parametrize("protocol", ["classic", "consumer"])
 def test_every_record_arrives_once_and_in_order(protocol, tmp_path):
     old = old_environment()
@@ -95,14 +118,14 @@ def test_every_record_arrives_once_and_in_order(protocol, tmp_path):
 
     def start(node, release):
         options = "--node", node, "--listen", addresses[node], "--cluster", cluster
-        # `small_cluster` searches the logs in its folder for exceptions.
+        # `upgraded_servers` searches the logs in its folder for exceptions.
         log = stack.enter_context((tmp_path / "data" / f"gateway-{node}.log").open("a"))
         running = gateway(None, "kafka", *options, env=releases[release], stderr=log)
         processes[node], addresses[node] = stack.enter_context(running)
         assert addresses[node], f"see {log.name}"
 
     with ExitStack() as stack, ExitStack() as clients:
-        cluster = stack.enter_context(small_cluster(tmp_path / "data")).cluster
+        cluster = stack.enter_context(upgraded_servers(tmp_path / "data"))
         for node in NODES:
             start(node, "old")
         pipeline = Pipeline(",".join(addresses.values()), protocol, tmp_path, clients)
