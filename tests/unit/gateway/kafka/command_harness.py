@@ -9,6 +9,7 @@ from corfu.formats.value import data_value
 from corfu.gateway.kafka.state.commands import (
     CreateTopic,
     RegisterNode,
+    SkipKafkaOffsets,
     apply_entry,
     encode_command,
 )
@@ -25,8 +26,10 @@ def apply(state, entry, codec=CODEC):
     parsed = state.parse_entry(data_value(state.at, entry, codec), codec)
     limit = state.highest + parsed.offsets
     applied = apply_entry(state, parsed)
+    # A restore or a promotion raises the pointer's floor itself, before it appends this command.
+    floors = [each.floor for each in applied.commands if isinstance(each, SkipKafkaOffsets)]
     ends = [each.end for topic in state.topics.values() for each in topic.partitions]
-    assert max(ends, default=0) <= state.highest <= limit
+    assert max(ends, default=0) <= state.highest <= max([limit, *floors])
     return applied
 
 
