@@ -35,6 +35,7 @@ async def archived_cluster(
     gateways: int = 0,
     store: str = "",
     failover: bool = False,
+    upgraded: bool = True,
     options: tuple[str, ...] = ("--cut-every", "1s", "--file-bytes", "8M"),
     prepare: Callable[[LocalCluster], None] = lambda _: None,
 ) -> AsyncIterator[LocalCluster]:
@@ -47,6 +48,8 @@ async def archived_cluster(
         journal_mb=JOURNAL_MB,
     )
     settings = (*replica_settings(sequencers, failover=failover), "sample_s=0.5")
+    if not upgraded:
+        settings += ("enable_all_features=false",)
     cluster = open_cluster(folder, lambda _: shape, settings)
     try:
         cluster.add_gateways(gateways)

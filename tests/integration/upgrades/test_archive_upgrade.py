@@ -23,7 +23,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.timeout(400)]
 async def test_tasks_run_beside_an_archiver_of_the_last_release(tmp_path):
     old = await asyncio.to_thread(old_prefix)
     async with (
-        archived_cluster(tmp_path / "log", archivers=2) as cluster,
+        archived_cluster(tmp_path / "log", archivers=2, upgraded=False) as cluster,
         corfu.connect(cluster.cluster) as log,
     ):
         serve = "archive", "serve", "--data", str(tmp_path / "a"), "--listen", "127.0.0.1:0"
