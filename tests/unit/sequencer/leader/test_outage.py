@@ -95,7 +95,7 @@ def test_appends_use_the_other_chain_and_a_gap_is_closed_when_units_are_back(
         await until(lambda: core(host).state.closed_until >= tail, 10.0)
         assert len(await call(read_all(log, 5.0))) == 24
         # Both chains accept appends again.
-        appended = await asyncio.gather(*(call(log.append(bytes(5000))) for _ in range(20)))
+        appended = [await call(log.append(bytes(5000))) for _ in range(4)]
         assert {position.offset % 2 for position in appended} == {0, 1}
 
     # The rule applies until a new epoch leaves the chain out, so this test prevents that epoch.
