@@ -120,6 +120,7 @@ class Load:
 
     def __init__(self, site, stack):
         self.site, self.stack, self.processes = site, stack, {}
+        self.mirror = None
         native, kafka = f"python {OLD_CLIENTS}", f"{sys.executable} {OLD_CLIENTS}"
         follow = "corfu read --follow --from 0"
         append = "corfu append --stream lines > /dev/null"
@@ -320,17 +321,25 @@ def add_mirror(site, load):
     start = int(site.old("corfu tail"))
     options = "--from $CORFU_CLUSTER --from-key viewer.key --streams native,kafka --groups billing"
     argv, env = site.invocation(site.servers[1], f"corfu mirror start east {options}", "shop")
-    with background(argv, site.folder / "mirror.log", env=env) as mirror:
-        written = {name: load.output(name).decode() for name in ("producer", "kafka-producer")}
-        eventually(
-            lambda: site.admin("corfu mirror show -o json"),
-            re.compile("following").search,
-            STEP_S_MAX,
-        )
-        assert "group east.billing is ready" in site.admin("corfu mirror promote east")
-        assert mirror.wait(STEP_S_MAX) == 1
+    load.mirror = load.stack.enter_context(background(argv, site.folder / "mirror.log", env=env))
+    written = {name: load.output(name).decode() for name in ("producer", "kafka-producer")}
+    eventually(
+        lambda: site.admin("corfu mirror show -o json"), re.compile("following").search, STEP_S_MAX
+    )
     for stream, records in zip(("native", "kafka"), written.values(), strict=True):
         assert site.old(f"corfu read --stream east.{stream} --from {start}").startswith(records)
+
+
+def promote_mirror(site, load):
+    """Old clients cannot read across the offsets that this skips, so their load must have ended."""
+    copies = site.old("corfu read --stream east.native")
+    assert "group east.billing is ready" in site.admin("corfu mirror promote east")
+    assert load.mirror.wait(STEP_S_MAX) == 1
+    append = "echo promoted | corfu append --stream east.native"
+    assert old_read_of(site, "east.native", lambda: site.old(append)) == "promoted\n"
+    records = site.admin("corfu read --stream east.native")
+    assert records.startswith(copies)
+    assert records.endswith("promoted\n")
 
 
 def add_tenant(site, load):
@@ -388,5 +397,6 @@ def test_upgrade_and_new_features_keep_the_old_clients_working(tmp_path):
         site.healthy()
         check_old_commands(site)
         load.finish()
+        promote_mirror(site, load)
     for log in tmp_path.glob("machine-*/log/*.log"):
         assert "Traceback" not in log.read_text(), log
