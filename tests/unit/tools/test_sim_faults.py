@@ -99,7 +99,8 @@ def test_skewed_clock_stays_until_all_is_healed() -> None:
 
 @pytest.mark.more
 def test_crash_in_send_kills_between_datagrams_and_the_process_comes_back() -> None:
-    world, _ = _seen("crash_in_send", tries=6)
+    # Idle processes send little, so each one is picked several times, whichever replica leads.
+    world, _ = _seen("crash_in_send", tries=30)
     assert [line for line in world.events if "crashes while it sends" in line]
     assert all(host.running for host in world.hosts)
     world.loop.close()
