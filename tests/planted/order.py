@@ -71,7 +71,7 @@ BUGS = (
         edits=(
             edit(
                 AppendOrder,
-                "retry",
+                "requeue",
                 ("self._enqueue(entry)", "entry.set_predecessor(0)\n    return planted(None)"),
             ),
         ),
