@@ -301,7 +301,7 @@ def writer(
                     return True
                 return False
 
-        ways = SimpleNamespace(should_fan_out=lambda *_: True)
+        ways = SimpleNamespace(has_distant_unit=True, should_fan_out=lambda *_: True)
         try:
             writer = Watched(_cluster(world), cast("Any", tokens), _make_no_room, cast("Any", ways))
             offset = await writer.append(entry)
