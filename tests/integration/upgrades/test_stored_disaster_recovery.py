@@ -10,11 +10,14 @@ import contextlib
 import pytest
 from confluent_kafka import KafkaError
 from confluent_kafka.admin import AdminClient
+from msgspec.structs import replace
 
 import corfu.sync
 from corfu.client.archive.empty_ranges import empty_ranges
+from corfu.cluster.skips import skip_end
 from corfu.runtime.disk import FileDisk
 from corfu.sequencer.handlers.maintenance import MaintenanceWindows
+from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.cli.deployment.deploy_restore import restore_in, restore_with
 from tests.integration.gateways import kafka_login
 from tests.integration.releases import on_free_ports, unpacked
@@ -107,7 +110,9 @@ def test_stored_bootstrap_opens_its_backup_without_keys(tmp_path, monkeypatch):
     async def work(restorer):
         ends.append(restorer.plan.end)
 
-    restore_with(source, work, is_open=True)
+    with pytest.raises(CommandError, match="run corfu deploy init again"):
+        restore_with(source, work, is_open=True)
+    restore_with(replace(source, first_offset=skip_end(source.end, 0.0)), work, is_open=True)
     # Only the version that wrote the digest must build an archive that matches it.
     assert (ends, source.archive_digest) == ([2051], "d229a25dcc47a161")
 

@@ -6,10 +6,13 @@
 import contextlib
 
 import pytest
+from msgspec.structs import replace
 
 import corfu.sync
+from corfu.cluster.skips import skip_end
 from corfu.runtime.disk import FileDisk
 from corfu.sequencer.handlers.maintenance import MaintenanceWindows
+from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.cli.deployment.deploy_restore import restore_in, restore_with
 from tests.integration.releases import on_free_ports, read_replica, unpacked
 from tests.integration.running import DEADLINE_S, dev, eventually, json_of
@@ -89,7 +92,9 @@ def test_backup_has_its_gap_and_opens_from_the_bootstrap(stored, monkeypatch):
     async def work(restorer):
         ends.append(restorer.plan.end)
 
-    restore_with(source, work, is_open=True)
+    with pytest.raises(CommandError, match="run corfu deploy init again"):
+        restore_with(source, work, is_open=True)
+    restore_with(replace(source, first_offset=skip_end(source.end, 0.0)), work, is_open=True)
     assert ends == [source.end]
 
 
