@@ -34,7 +34,7 @@ from corfu.types import SyncMode
 CHAINS_MAX = 32
 
 _INFLIGHT = 16_384
-"""Records in flight. The producer awaits them in order, so fewer leave some of eight links idle."""
+"""Records in flight, of all producers together."""
 
 EPILOG = f"""\
 \b
@@ -43,8 +43,9 @@ Examples:
   corfu bench scale --chains 1,2 --link 10 -o json
 
 Runs each storage unit in its own network namespace, with a link that is limited in both directions.
-The sequencer and one client have no limit. The client appends, and then reads a backlog. `linear`
-is the throughput per chain, relative to the first number of chains.
+The sequencer and one client process have no limit. It appends, and then reads a backlog. A log
+object writes to one chain at a time, so the process opens one for each chain of the largest
+cluster. `linear` is the throughput per chain, relative to the first number of chains.
 
 The kernel limits the links (tc tbf). Where it cannot, the network emulator does. Requires root,
 iproute2 and /dev/net/tun. All hosts share this machine's CPUs, so keep --link low.
@@ -98,7 +99,9 @@ def scale(chains: str, emulate: bool, data: Path | None, output: str, **settings
         )
         for count in counts
     )
-    job = PeerJob(warm_s=settings["warmup"], inflight=_INFLIGHT, counts_whole_run=True)
+    job = PeerJob(
+        warm_s=settings["warmup"], inflight=_INFLIGHT, producers=max(counts), counts_whole_run=True
+    )
     results = ComparisonResults()
     plan = ComparisonPlan(sides=sides, job=job, rounds=settings["rounds"], folder=data)
     run_comparison(plan, results, lambda: _print(settings, results, output))

@@ -97,6 +97,9 @@ class PeerJob(Struct, frozen=True, kw_only=True):
     inflight: int | None = None
     """Number of records in flight, or None for the value at which the contender performs best."""
 
+    producers: int = 1
+    """Number of log objects that share those records in corfu-log's `producer`."""
+
     counts_whole_run: bool = False
     """Whether `producer` and `backlog` are timed from their first request to their last reply.
 

@@ -31,7 +31,6 @@ from corfu.types import Address, Position
 
 from .base import (
     PARALLEL_CLIENTS,
-    PARALLEL_WORKLOADS,
     TIMEOUT_S,
     Host,
     PeerClient,
@@ -136,13 +135,16 @@ class CorfuClient(PeerClient):
     """Client with the default settings, which appends one record per call."""
 
     async def connect(self, stack: AsyncExitStack) -> None:
-        """Open the log."""
+        """Open a log object for each producer. The other workloads use the first."""
         self._cluster = self.job.target["cluster"]
-        ordered = self.job.work in PARALLEL_WORKLOADS
-        opening = corfu.connect(self._cluster, timeout=TIMEOUT_S, ordered=ordered)
-        self._log = await stack.enter_async_context(opening)
+        self._logs = [
+            await stack.enter_async_context(corfu.connect(self._cluster, timeout=TIMEOUT_S))
+            for _ in range(self.job.producers)
+        ]
+        self._log = self._logs[0]
         self._group = self.job.group_records(_GROUP)
-        self._groups_max = max(1, (self.job.inflight or INFLIGHT_DEFAULT) // self._group)
+        inflight = (self.job.inflight or INFLIGHT_DEFAULT) // self.job.producers
+        self._groups_max = max(1, inflight // self._group)
         self._sent: list[Submitted] = []
 
     async def append(self, record: bytes) -> None:
@@ -151,7 +153,10 @@ class CorfuClient(PeerClient):
 
     async def produce(self, records: RecordPool, meter: PeerMeter) -> None:
         """Submit one record per call, and await the results in order."""
-        submit, drain, now = self._log.submit, self._log.drain, meter.now
+        await asyncio.gather(*(self._produce(log, records, meter) for log in self._logs))
+
+    async def _produce(self, log: corfu.Log, records: RecordPool, meter: PeerMeter) -> None:
+        submit, drain, now = log.submit, log.drain, meter.now
         window: deque[tuple[int, list[Submitted]]] = deque()
         while window or not meter.is_done():
             # On a slow link, `drain` can keep the window from filling for the whole measurement.
@@ -182,7 +187,7 @@ class CorfuClient(PeerClient):
         self._sent.append(self._log.submit(record))
 
     async def send_keyed(self, pairs: Sequence[tuple[bytes, bytes]]) -> None:
-        """Submit to a stream. Only the last result is kept: it fails if an earlier one does."""
+        """Submit to a stream. Only the last result is kept: `close` raises the others' errors."""
         submit = self._log.stream(self.job.target["stream"]).submit
         self._sent += [submit(record, key=key) for record, key in pairs][-1:]
         await self._log.drain()
@@ -220,7 +225,7 @@ class CorfuClient(PeerClient):
 
     def produce_events(self, events: RecordPool, meter: PeerMeter) -> None:
         """Submit to a stream through `corfu.sync`, and wait for the results in order."""
-        with corfu.sync.connect(self._cluster, ordered=True, compression="zstd") as log:
+        with corfu.sync.connect(self._cluster, compression="zstd") as log:
             submit = log.stream(self.job.target["stream"]).submit
             window: deque[tuple[int, list[Future[Position]]]] = deque()
             while not (is_done := meter.is_done()) or window:
