@@ -90,7 +90,7 @@ class Transaction:
         """The appends with `unchanged_since` that `_check_appends` has not seen yet."""
         self._failure: ChangedError | UnavailableError | None = None
         """Why a read has failed. The attempt is void then, even if the function caught that."""
-        self._must_wait_for_queue = False
+        self._must_wait_for_queue = True
         """Whether appends that the program made before the transaction may still be unfinished."""
         self._has_ended = False
         self._locked_reads = 0
@@ -501,7 +501,7 @@ async def run_transaction(
     deadline, next_pause_s = await caller.in_loop(begin())
     lock = TransactionLock(log.locks)
     tx, attempts = Transaction(log, deadline, lock), 0
-    tx._reads.is_optimistic = tx._must_wait_for_queue = True
+    tx._reads.is_optimistic = True
     try:
         while True:
             attempts, result = attempts + 1, None

@@ -347,6 +347,26 @@ async def test_conditional_append_and_transaction_follow_the_submitted_records(s
 
 @pytest.mark.rule("condition-follows-queue")
 @reliable_test
+async def test_output_of_process_follows_the_submitted_records(scenario):
+    log = await open_log(scenario, entry_bytes_target=1024, entries_in_flight_max=1)
+    stream = log.stream("s")
+    await stream.create()
+    await log.stream("in").append(b"output")
+
+    def copy(tx, record):
+        assert not submitted[-1].done()
+        tx.append(stream, record.data)
+        member.stop()
+
+    async with log.group("g", streams=["in"]) as member:
+        submitted = [stream.submit(bytes(900)) for _ in range(200)]
+        await member.process(copy)
+    await asyncio.gather(*submitted)
+    assert [each.data async for each in stream.scan()].index(b"output") == 200
+
+
+@pytest.mark.rule("condition-follows-queue")
+@reliable_test
 async def test_transaction_commits_beside_a_busy_plain_writer_of_the_same_log(scenario):
     log = await open_log(scenario)
     stream, is_busy = log.stream("s"), True
