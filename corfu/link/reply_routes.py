@@ -10,10 +10,12 @@ from __future__ import annotations
 import zlib
 from collections.abc import Callable
 
-from corfu.messages import AlreadyWritten, Filled, Refused, Stored, Written, WrongEpoch
+from corfu.messages import AlreadyWritten, Filled, ReadDelayed, Refused, Stored, Written, WrongEpoch
 from corfu.types import Address, Incarnation, Offset
 
-ROUTED_REPLIES = frozenset({Written, Stored, Filled, AlreadyWritten, Refused, WrongEpoch})
+ROUTED_REPLIES = frozenset(
+    {Written, Stored, Filled, AlreadyWritten, ReadDelayed, Refused, WrongEpoch}
+)
 """The replies that a unit may send for a request that another server has forwarded."""
 
 ROUTES_MAX = 65_536

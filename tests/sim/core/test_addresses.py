@@ -8,7 +8,7 @@ import pytest
 from corfu.cluster.address_map import AddressMap
 from corfu.errors import AppendUnknownError, UnavailableError
 from corfu.keys import Role
-from corfu.messages import Fill, Filled, LookUp
+from corfu.messages import Fill, Filled, LookUp, ReadDelayed
 from corfu.ports import UnansweredError
 from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.cli.reports.client_path import path_problems
@@ -62,6 +62,23 @@ def test_client_behind_nat_appends_as_fast_as_a_direct_one(variant, spread_share
         assert isinstance(await driver.ask(world.units[0].address, fill, 1), Filled)
 
     ClusterScenario(units_per_chain=3, spread_share=spread_share, **variant).play(steps)
+
+
+@pytest.mark.rule("reply-by-route", "waiting-write-is-reported")
+@every_variant
+def test_client_behind_nat_learns_that_its_entry_waits_at_the_tail_unit(variant, monkeypatch):
+    async def steps(world):
+        log, driver = await client_behind_nat(world)
+        offset, received = (await log.append(b"x")).offset, []
+        await asyncio.sleep(1)
+        monkeypatch.setattr(driver.link, "on_read_delayed", lambda each, *_: received.append(each))
+        notice = ReadDelayed(driver.new_request(), log.epoch, offset, 500)
+        seen_by_head = routes(world)[0][notice.request.client]
+        world.units[-1].process.driver.send(seen_by_head, notice)
+        await asyncio.sleep(0.1)
+        assert received == [notice]
+
+    ClusterScenario(units_per_chain=2, **variant).play(steps)
 
 
 @every_variant
