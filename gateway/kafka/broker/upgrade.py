@@ -16,7 +16,7 @@ from corfu.types import Offset
 from .checkpoints import REQUEST_TIMEOUT_S, CheckpointStore, request_deadline, target_level
 
 
-async def raise_level(log: LogClient, time_us: int) -> int | None:
+async def raise_level(log: LogClient) -> int | None:
     """Raise the gateway level to `target_level`. No gateway needs to be running.
 
     The call is idempotent, so it can be repeated after any error.
@@ -37,7 +37,7 @@ async def raise_level(log: LogClient, time_us: int) -> int | None:
     if before.level >= (target := await target_level(log)):
         return before.level
     for level in range(before.level + 1, target + 1):
-        await append_command(log, RaiseLevel(level), time_us)
+        await append_command(log, RaiseLevel(level), log.clock.unix_us())
     # The pointer changes last: it permits large appends, which must follow the command in the log.
     await store.update(lambda pointer: pointer._replace(level=max(pointer.level, target)))
     return before.level

@@ -55,6 +55,18 @@ async def test_upgrade_raises_the_level_of_running_gateways(scenario):
     assert len(await consume((await scenario.leader("t")).connect())) == COUNT
 
 
+@pytest.mark.rule("one-clock-measures")
+@archive_test(gateways=1, archivers=0, **NOT_UPGRADED)
+async def test_command_of_the_upgrade_has_the_sequencer_time(scenario):
+    log = await scenario.log()
+    await scenario.create("t")
+    start, began = await log.tail(), scenario.loop.now
+    await enable_features(log)
+    times = [each.time async for each in log.scan(start, raw=True)]
+    assert times
+    assert all(began - 1 < each < scenario.loop.now + 1 for each in times)
+
+
 @archive_test(gateways=1, archivers=0, **NOT_UPGRADED)
 async def test_upgrade_is_refused_while_an_old_gateway_runs(scenario, monkeypatch):
     log = await scenario.log()

@@ -175,7 +175,7 @@ async def test_large_append_before_the_upgrade_is_never_counted(scenario, monkey
     monkeypatch.setattr(partitions, "PAGE_EXTENTS_MAX", 3)
     log = await scenario.log()
     assert len(await main_entries(log)) == 1
-    await raise_level(log, 0)
+    await raise_level(log)
     stream = await log.directory.find_stream("t", scenario.deadline())
     await append_large(log, Label(stream), data=b"y" * 3000)
     await log.stream("t").append(b"last")

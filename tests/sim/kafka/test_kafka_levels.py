@@ -58,7 +58,7 @@ def test_member_label_keeps_the_level_whatever_the_name(name):
 def test_cluster_without_gateways_needs_no_upgrade():
     async def main():
         log = await world.log()
-        assert await raise_level(log, 0) is None
+        assert await raise_level(log) is None
         await check_large_allowed(log.directory, request_deadline(log))
         assert not await log.directory.has_gateways(request_deadline(log))
 
@@ -84,7 +84,7 @@ def test_gateways_that_start_together_raise_the_level_before_they_register(name,
         )
         assert await produce((await scenario.leader("t")).connect(), batch("a")) == [0]
         tail = await log.tail()
-        assert (await raise_level(log, 0), await log.tail()) == (COMPATIBLE_LEVEL, tail)
+        assert (await raise_level(log), await log.tail()) == (COMPATIBLE_LEVEL, tail)
 
     run()
 
@@ -95,7 +95,7 @@ def test_command_raises_the_level_without_a_gateway(name, level):
     @stored_test(name)
     async def run(scenario):
         log = await scenario.log()
-        assert await raise_level(log, 0) == level
+        assert await raise_level(log) == level
         await check_large_allowed(log.directory, request_deadline(log))
         assert await levels(scenario, log) == [COMPATIBLE_LEVEL, level]
         tail = await log.tail()

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import json
-import time
 
 import click
 
@@ -237,5 +236,5 @@ async def enable_features(log: LogClient) -> int:
             raise CommandError(f"first upgrade {names}", Status.NO)
     version = await directory.enable_features(request_deadline(log))
     if version >= NEWEST_VERSION:
-        await raise_level(log, time.time_ns() // 1000)
+        await raise_level(log)
     return version

@@ -235,7 +235,7 @@ def upgrade(opts: CommonOptions) -> None:
     from corfu.gateway.kafka.broker.upgrade import raise_level
 
     async def run(log: LogClient) -> tuple[int | None, int | None]:
-        before = await raise_level(log, log.clock.unix_us())
+        before = await raise_level(log)
         return before, gateway_level((await log.directory.cells(request_deadline(log))).values())
 
     before, level = opts.run(run)
