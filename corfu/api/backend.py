@@ -15,6 +15,7 @@ from corfu.client.reads.cache import ValueCache
 from corfu.formats.compression import EntryCodec
 from corfu.formats.conditions import Condition, RowHashes
 from corfu.formats.filters import Filter
+from corfu.formats.labels import NewRecord
 from corfu.formats.partial import IndexRange
 from corfu.formats.value import Value
 from corfu.messages import (
@@ -287,7 +288,7 @@ class Backend(abc.ABC):
     def is_appendable(self, name: str) -> bool:
         """Return True if a plain stream's id is known, and may be used in appends."""
 
-    async def wait_for_queue(self, records: Sequence[AnyRecord], deadline: float) -> None:
+    async def wait_for_queue(self, records: Sequence[NewRecord], deadline: float) -> None:
         """Wait until `append_if` would put `records` after the appends that are unfinished now.
 
         Call it once for all attempts, before taking a lock: a lock pauses plain appends, so its
