@@ -169,7 +169,11 @@ def _split_into_entries(records: list[NewRecord]) -> Iterator[tuple[NewRecord, .
 async def _append(
     service: KinesisService, records: list[NewRecord], deadline: float
 ) -> tuple[list[Position], CorfuError | None]:
-    """Append entry by entry, until one fails. Only a record that needs it is a large append."""
+    """Append entry by entry, until one fails. Only a record that needs it is a large append.
+
+    One large append would delay all other puts of this gateway, and has lower limits until the
+    cluster's upgrade is complete.
+    """
     positions: list[Position] = []
     for part in _split_into_entries(records):
         try:
