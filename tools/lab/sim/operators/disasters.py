@@ -192,6 +192,8 @@ class Disasters:
         old = list(world.replicas)
         survivor = await self._stop_replicas()
         old.remove(survivor)
+        # Rule `one-clock-measures` needs a majority of right clocks, and the survivor is alone.
+        world.clock_errors.pop(survivor.address, None)
         # The status needs a replica that runs, and the recovery needs it stopped.
         survivor.start()
         await wait_for_advice(world, "recover replicas", lambda: True)
