@@ -28,6 +28,12 @@ def at_exit(handler: Callable[[], None]) -> None:
     _handlers.append(handler)
 
 
+def is_exiting() -> bool:
+    """Return True in an exit handler of the main thread."""
+    main = threading.main_thread()
+    return threading.current_thread() is main and not main.is_alive()
+
+
 def fail_exit() -> None:
     """Make the process end with status 1. Call this from an exit handler.
 

@@ -13,6 +13,7 @@ from contextlib import contextmanager
 from dataclasses import dataclass
 
 from corfu.errors import AppendError, AppendUnknownError, CorfuError, NotAppendedError
+from corfu.runtime.exit_handlers import is_exiting
 from corfu.runtime.loggers import warn_always
 from corfu.runtime.threads import new_reentrant_lock
 from corfu.types import Position
@@ -100,6 +101,9 @@ class UnobservedFailures:
             raise
         if leaving is not None:
             self._report_beside(leaving)
+        elif is_exiting():
+            # Python ignores the exception of an exit handler, and would exit with status 0.
+            self.report()
         elif (error := self._take_error()) is not None:
             raise error
 

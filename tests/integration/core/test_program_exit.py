@@ -264,8 +264,9 @@ def test_records_that_are_not_confirmed_at_the_end_fail_the_program(running, end
         ("submit(corfu.sync.connect())\nfor each in kept: each.exception()", 0),
         ("try: blocking(lambda: 1 / 0)\nexcept ZeroDivisionError: pass", 1),
         ("blocking(lambda: sys.exit(3))", 3),
+        ("log = corfu.sync.connect()\natexit.register(log.close)\nsubmit(log)", 1),
     ],
-    ids=["caught", "checked", "other-error", "own-status"],
+    ids=["caught", "checked", "other-error", "own-status", "closed-at-exit"],
 )
 def test_exit_status_is_replaced_only_for_unobserved_failures(running, end, status):
     with paused_unit(running):
