@@ -288,13 +288,13 @@ class Backend(abc.ABC):
     def is_appendable(self, name: str) -> bool:
         """Return True if a plain stream's id is known, and may be used in appends."""
 
+    @abc.abstractmethod
     async def wait_for_queue(self, records: Sequence[NewRecord], deadline: float) -> None:
         """Wait until `append_if` would put `records` after the appends that are unfinished now.
 
         Call it once for all attempts, before taking a lock: a lock pauses plain appends, so its
         holder would wait until they invalidate its reads. Raises NotAppendedError at the deadline.
         """
-        return
 
     @abc.abstractmethod
     async def append_if(

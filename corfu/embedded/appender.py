@@ -65,6 +65,13 @@ class LocalAppender:
 
         return background_task(self._loop, acquire())
 
+    async def wait_for_queue(self, deadline: float) -> None:
+        """Wait for the queued calls, which a conditional append would overtake."""
+        if queued := [call.future for call in self._queue]:
+            _, unfinished = await asyncio.wait(queued, timeout=deadline - self._loop.time())
+            if unfinished:
+                raise NotAppendedError("not written in time: earlier appends were still queued")
+
     async def append_if(
         self, records: tuple[AnyRecord, ...], condition: Condition, deadline: float
     ) -> tuple[Position, ...]:

@@ -28,6 +28,7 @@ from corfu.embedded.stream_changes import StreamChanges
 from corfu.errors import UnavailableError, UnwrittenError, UsageError
 from corfu.formats.conditions import Condition, RowHashes
 from corfu.formats.filters import Filter
+from corfu.formats.labels import NewRecord
 from corfu.formats.value import Value
 from corfu.messages import (
     DONE_PREFIX,
@@ -204,6 +205,11 @@ class LocalBackend(Backend):
     ) -> asyncio.Future[Offset | None] | None:
         """See `Backend`."""
         return self._appender.lock_rows(rows, released)
+
+    async def wait_for_queue(self, records: Sequence[NewRecord], deadline: float) -> None:
+        """See `Backend`."""
+        if any(self.is_appendable(each.stream) for each in records):
+            await self._appender.wait_for_queue(deadline)
 
     async def append_if(
         self,

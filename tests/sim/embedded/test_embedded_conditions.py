@@ -1,11 +1,11 @@
-"""Changes that leave no record, and must still end an embedded log's conditional appends."""
+"""Changes that have left no record, and must still end an embedded log's conditional appends."""
 
 import asyncio
 import contextvars
 
 import pytest
 
-from corfu.errors import UsageError
+from corfu.errors import ChangedError, UsageError
 from corfu.transactional.dead_letter_commit import FailedRecord, commit_dead_letter
 from tests.sim.embedded.logs import embedded_test
 
@@ -31,6 +31,24 @@ async def test_transaction_that_has_read_a_dropped_table_runs_again(folder, new_
     resume.set()
     await task
     assert await copies.get("alice") == (new_value or b"missing")
+
+
+@pytest.mark.rule("condition-follows-queue")
+@pytest.mark.parametrize("size", [1, 2 << 20])
+@embedded_test()
+async def test_conditional_append_and_transaction_follow_the_submitted_records(folder, size):
+    log = await folder.log()
+    stream = log.stream("s")
+    await stream.append("first", key="a", unchanged_since=await log.tail())
+    tail = await log.tail()
+    stream.submit(bytes(size), key="a")
+    with pytest.raises(ChangedError):
+        await stream.append("outdated", key="a", unchanged_since=tail)
+    stream.submit(bytes(size), key="b")
+    await stream.append("conditional", key="c", unchanged_since=tail)
+    stream.submit(bytes(size), key="d")
+    await log.transact(lambda tx: tx.append(stream, "transaction", key="e"))
+    assert b"".join([each.key async for each in stream.scan()]) == b"aabcde"
 
 
 @pytest.mark.rule("purge-fences-letters")
