@@ -685,15 +685,9 @@ def chunks(records: tuple[R, ...], bytes_max: int) -> list[tuple[R, ...]]:
     if _fits(whole.packed, whole.label_bytes, whole.columns, whole.count, whole.runs, bytes_max):
         return [records] if records else []
     result: list[tuple[R, ...]] = []
-    start, size, sizes = 0, ENTRY_HEAD_BYTES, EntrySize()
+    start, sizes = 0, EntrySize()
     for index, record in enumerate(records):
-        if whole.columns or not isinstance(record, bytes):
-            fits = sizes.add(record, bytes_max if index else None)
-        else:
-            size += _LENGTH_BYTES + len(record)
-            fits = size <= bytes_max or not index
-        if not fits:
+        if not sizes.add(record, bytes_max if index else None):
             result.append(records[start:index])
             start, sizes = index, EntrySize((record,))
-            size = sizes.entry_bytes
     return [*result, records[start:]]
