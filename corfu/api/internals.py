@@ -24,6 +24,7 @@ if TYPE_CHECKING:
     from corfu.transactional.contention import ClientLocks
     from corfu.transactional.histories import HistoryReader
     from corfu.transactional.row_cache import RowCache
+    from corfu.transactional.row_order import RowOrder
     from corfu.transactional.table_cache import TableCache
     from corfu.transactional.table_follower import TableFollower
 
@@ -97,6 +98,13 @@ class LogInternals(LogContext):
         from corfu.transactional.contention import ClientLocks
 
         return self._keep_first("locks", ClientLocks(self))
+
+    @cached_property
+    def row_order(self) -> RowOrder:
+        """The unfinished puts and deletes."""
+        from corfu.transactional.row_order import RowOrder
+
+        return self._keep_first("row_order", RowOrder(self.now))
 
     @cached_property
     def counter(self) -> RecordCounter:

@@ -259,9 +259,13 @@ class Table:
         return await self._open(deadline)
 
     async def _write(self, key: bytes, value: bytes | None, timeout: float | None) -> Position:
-        log, record, open_table = self._log, self._record(key, value), self._open
-        deadline = log.deadline(timeout, writes=True)
+        record, deadline = self._record(key, value), self._log.deadline(timeout, writes=True)
         check_one_append((record,))
+        async with self._log.row_order.turn(self._name, key, deadline):
+            return await self._append(key, record, deadline)
+
+    async def _append(self, key: bytes, record: NewRecord, deadline: float) -> Position:
+        log, value, open_table = self._log, record.data, self._open
         while True:
             try:
                 stream = (await open_table(deadline)).stream
