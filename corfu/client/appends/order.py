@@ -33,7 +33,7 @@ from corfu.types import Offset, Token
 OVERTAKEN = "its offset was filled, and a later append of this log may be stored already"
 
 _CHAIN_BYTES_MAX = 512 << 20
-"""After this many bytes, a client lets its entries finish, and continues on the next chain."""
+"""After this many bytes, a client lets its entries finish, and the leader chooses a chain again."""
 
 _SILENT_FACTOR = 4.0
 """Multiples of the median write latency without progress, after which no further entry follows."""
@@ -47,6 +47,8 @@ class FastPathProgress(NamedTuple):
     in_flight: int
     appended_serial: int
     appended_offset: int
+    chain_offset: int
+    """An offset of the chain that the entries use."""
 
 
 class AppendOrder:

@@ -31,7 +31,7 @@ Further entries would hold their tokens for so long on a slow link that their of
 """
 
 _NO_LOAD = PendingLoad(0, 0, 0)
-_NO_PROGRESS = FastPathProgress(0, 0, 0)
+_NO_PROGRESS = FastPathProgress(0, 0, 0, 0)
 
 
 class PendingAppends:

@@ -345,7 +345,7 @@ class EntrySender:
             entries[0].take_over(granted, request)
         elif request is not None and layout is not None:
             asked = TokenRequest(request, layout, len(entries) * stride, stride)
-            self.tokens.take_over(entries, asked)
+            self.tokens.take_over(entries, asked, self._pending.fast_path_progress().chain_offset)
 
     def _update_fast_path_relay(self) -> None:
         """Let the fast path relay small entries while a unit is distant, or the client stalls."""

@@ -1,6 +1,7 @@
 """A client with many entries in flight keeps their order through faults, and no append fails."""
 
 import asyncio
+import itertools
 from dataclasses import replace
 
 import pytest
@@ -12,7 +13,7 @@ from corfu.messages import Reason
 from corfu.storage_units.handlers.context import UnitContext
 from corfu.tools.lab.sim.checks.recovery import newest_state
 from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
-from corfu.tools.lab.sim.machine.network import NetworkSettings
+from corfu.tools.lab.sim.machine.network import NetworkSettings, SimNetwork
 from tests.sim.cluster import ClusterScenario
 
 pytestmark = pytest.mark.more
@@ -169,6 +170,33 @@ def test_cancellation_during_a_failover_fails_no_other_append(path, mode, chains
     OrderScenario(path, chains).play(run)
 
 
+@pytest.mark.rule("row-writes-in-order")
+@each_path
+@each_shape
+def test_writes_of_a_row_keep_their_order_through_loss_and_a_failover(path, chains):
+    async def run(world):
+        await world.connect("default")
+        table = world.writer.table("t")
+        world.network.settings = replace(NETWORK, loss=0.02)
+        puts = [asyncio.create_task(table.put("k", b"%d" % number)) for number in range(60)]
+        hurried = asyncio.create_task(table.put("k", b"hurried", timeout=0.01))
+        cancelled = asyncio.create_task(table.put("k", b"cancelled"))
+        deletion = asyncio.create_task(table.delete("k"))
+        await table.put("other", b"x")
+        await puts[20]
+        assert not puts[-1].done()
+        cancelled.cancel()
+        world.leader.kill()
+        positions = await asyncio.gather(*puts, deletion)
+        assert positions == sorted(positions)
+        assert isinstance(hurried.exception(), NotAppendedError)
+        values = [each.data async for each in world.writer.stream("t").scan(key="k")]
+        assert values == [*(b"%d" % number for number in range(60)), None]
+        assert not world.writer.internals.row_order._writes
+
+    OrderScenario(path, chains, replicas=3).play(run)
+
+
 @each_path
 def test_later_appends_pass_those_of_a_chain_that_is_down_and_keep_the_order(path):
     async def run(world):
@@ -192,6 +220,27 @@ def test_later_appends_pass_those_of_a_chain_that_is_down_and_keep_the_order(pat
         assert {(type(each), str(each)) for each in errors} == {(NotAppendedError, OVERTAKEN)}
 
     OrderScenario(path, chains=2).play(run)
+
+
+@pytest.mark.rule("one-chain-at-a-time")
+@each_path
+def test_producers_that_start_together_use_different_chains(path, monkeypatch):
+    delays, inject = itertools.count(0.001, 1e-7), SimNetwork.inject
+
+    def inject_in_order(network, *datagram):
+        delay_s = next(delays)
+        network.settings = NetworkSettings(delay_s_min=delay_s, delay_s_max=delay_s)
+        inject(network, *datagram)
+
+    async def run(world):
+        logs = [await world.client()[0].open(timeout=20) for _ in range(3)]
+        await asyncio.sleep(1)
+        monkeypatch.setattr(SimNetwork, "inject", inject_in_order)
+        bursts = [[log.submit(bytes(RECORD_BYTES)) for _ in range(60)] for log in logs]
+        chains = [sorted({(await each).offset % 3 for each in burst}) for burst in bursts]
+        assert sorted(chains) == [[0], [1], [2]]
+
+    OrderScenario(path, chains=3).play(run)
 
 
 @pytest.mark.rule("one-chain-at-a-time")

@@ -526,10 +526,13 @@ impl<C> Client<C> {
             .peekable();
         while let Some((is_relayed, first)) = complete.next() {
             let condition = first.condition.clone();
-            let is_shared = condition.is_none() && !is_relayed;
             let is_queued = first.serial > 0;
             // Rule `one-chain-at-a-time`.
-            let stride = if is_queued && is_overlapping { self.chains() } else { 1 };
+            let chooses_chain =
+                is_queued && first.serial == self.order.first_serial && self.chains() > 1;
+            let is_shared = condition.is_none() && !is_relayed && !chooses_chain;
+            let stride =
+                if is_queued && is_overlapping && !chooses_chain { self.chains() } else { 1 };
             let entries_max =
                 self.settings.tokens_per_request_max.min(TOKENS_PER_REQUEST_MAX as usize / stride);
             self.order.is_relaying |= is_queued && is_relayed;

@@ -9,7 +9,7 @@
 use crate::client::packing::Entry;
 use crate::entry_ids::name_predecessor;
 
-/// After this many bytes, a client lets its entries finish, and continues on the next chain.
+/// After this many bytes, a client lets its entries finish, and the leader chooses a chain again.
 const CHAIN_BYTES_MAX: usize = 512 << 20;
 
 /// The state of the entries that have a serial number.
@@ -25,12 +25,14 @@ pub struct Order {
     pub in_flight: usize,
     /// The highest serial number and offset of an appended entry.
     pub appended: (u64, u64),
+    /// The entry that was added while no other was unfinished. Its token determines the chain.
+    pub first_serial: u64,
+    /// An offset of the chain that the next entries use.
+    pub chain_offset: u64,
     last_serial: u64,
     next_to_place: u64,
     /// The epoch and offset of the last placed entry, unless it is known to be appended.
     predecessor: Option<(u64, u64)>,
-    /// An offset of the chain that the next entries use.
-    chain_offset: u64,
     /// The bytes that were placed since nothing was last in flight.
     chain_bytes: usize,
 }
@@ -58,7 +60,7 @@ impl Order {
         let serial = self.take_serial();
         if self.unfinished() == 0 {
             (self.next_to_place, self.predecessor, self.is_relaying) = (serial, None, false);
-            (self.chain_offset, self.chain_bytes) = (self.chain_offset + 1, 0);
+            (self.first_serial, self.chain_bytes) = (serial, 0);
         }
         self.in_flight += 1;
         serial

@@ -466,11 +466,13 @@ impl Client {
     }
 
     /// Returns the number of entries from the queue that Python has not taken over and that are
-    /// not appended yet, and the highest serial number and offset of an appended one.
-    fn order(&self) -> PyResult<(usize, u64, u64)> {
+    /// not appended yet, the highest serial number and offset of an appended one, and an offset of
+    /// the chain that they use.
+    fn order(&self) -> PyResult<(usize, u64, u64, u64)> {
         self.with(|appender| {
             let (serial, offset) = appender.order.appended;
-            (appender.order.in_flight + appender.queued_handovers(), serial, offset)
+            let in_flight = appender.order.in_flight + appender.queued_handovers();
+            (in_flight, serial, offset, appender.order.chain_offset)
         })
     }
 
