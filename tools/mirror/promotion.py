@@ -105,9 +105,17 @@ class Promotion:
 
 async def _skip_kafka_offsets(mirror: PromotedMirror, first_offset: Offset) -> None:
     if mirror.earlier_results("offsets", "") is None:
-        log, names = mirror.log, map(mirror.spec.target_name, mirror.spec.streams)
-        ids = [await log.directory.find_stream(e, log.internals.deadline(None)) for e in names]
-        await skip_kafka_offsets(log, first_number(first_offset), [*filter(None, ids)])
+        log, spec, floor = mirror.log, mirror.spec, first_number(first_offset)
+        if spec.prefix:
+            names = map(spec.target_name, spec.streams)
+            found = [
+                await log.directory.find_stream(e, log.internals.deadline(None)) for e in names
+            ]
+            if ids := [*filter(None, found)]:
+                await skip_kafka_offsets(log, floor, ids)
+        else:
+            # A standby takes over the source's names, also those of topics that were not copied.
+            await skip_kafka_offsets(log, floor, ())
         await mirror.complete("offsets", "", [])
 
 

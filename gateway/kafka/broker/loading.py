@@ -106,7 +106,9 @@ class LoadingReplayer(RecoveringReplayer):
     async def _rebuild(self, draft: GatewayState, pointer: CheckpointPointer) -> None:
         """Let a cluster's first gateway checkpoint the empty state, if replay can then skip."""
         start = self.trim_mark
-        if not pointer.era and await self._find_range(start):
+        # Only a rebuild raises the Kafka offsets at a range that a restore or promotion skipped.
+        is_plain = not pointer.era and not self.log.connection.layout.skipped
+        if is_plain and await self._find_range(start):
             await self.log.directory.refresh_shapes(request_deadline(self.log))
             # Only a rebuild infers topics from shapes, such as those that a mirror has set.
             if not self.log.directory.shapes:

@@ -32,9 +32,10 @@ def skip_entry(
 async def skip_kafka_offsets(log: LogClient, floor: int, streams: Sequence[StreamId]) -> None:
     """Make the topics of some streams continue at `floor`, if the cluster has had a gateway.
 
-    The call can be repeated after any error.
+    Without streams, it applies to all topics, including later ones. The call can be repeated after
+    any error.
     """
-    if not streams or not await log.directory.has_gateways(request_deadline(log)):
+    if not await log.directory.has_gateways(request_deadline(log)):
         return
     store = CheckpointStore(log)
     if (await store.refresh()).era:

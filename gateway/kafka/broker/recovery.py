@@ -22,6 +22,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from corfu.client.log_client import LogClient
+from corfu.cluster.skips import first_number
 from corfu.errors import UnavailableError
 from corfu.formats.compression import dictionary_id
 from corfu.formats.disk_reserve import Reserve
@@ -36,6 +37,7 @@ from corfu.gateway.kafka.state.commands import (
     AppliedEntry,
     DeleteRecords,
     RequestRebuild,
+    SkipKafkaOffsets,
     apply_entry,
     encode_command,
 )
@@ -441,6 +443,8 @@ class _StateRebuild:
         self._has_missed = True
         self._lacks_checkpoint = pointer.era > 0 and not draft.at
         self._inferred: set[int] = set()
+        self._skipped = [] if pointer.era else [*replayer.log.connection.layout.skipped]
+        """The ranges ahead that were skipped before the first gateway, and so have no command."""
 
     async def advance(self) -> None:
         log, draft = self._replayer.log, self._draft
@@ -467,6 +471,10 @@ class _StateRebuild:
         self._draft.first_offset = 0
 
     def _apply(self, value: Value) -> None:
+        while self._skipped and self._skipped[0].end <= value.offset:
+            # Rule `skip-lost-numbers`: the old cluster may have had gateways.
+            floor = first_number(self._skipped.pop(0).end)
+            SkipKafkaOffsets(floor, ()).apply(self._draft, self._context())
         self._has_missed |= value.state is not State.DATA
         parsed = self._draft.parse_entry(value, self._replayer._codec)
         if value.headers:

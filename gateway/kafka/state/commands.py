@@ -629,8 +629,8 @@ class DeleteRecords(GatewayCommand[Code], frozen=True):
 class SkipKafkaOffsets(GatewayCommand[None], frozen=True):
     """Makes topics continue at `floor`, above the offsets that another cluster has given out.
 
-    A promotion lists the streams of its copies. A restore lists none, which stands for all topics,
-    including those that are created later.
+    The promotion of a mirror with a prefix lists the streams of its copies. Any other promotion and
+    a restore list none, which stands for all topics, including those that are created later.
     """
 
     floor: int

@@ -148,8 +148,8 @@ class GatewayState(Struct, kw_only=True, dict=True):
         work: Grows with each entry by roughly the cost of replaying it.
         highest: The highest end offset that any partition has had.
         first_offset: The first offset of new topics: 0, or the floor during a rebuild.
-        restored_floor: The start of new partitions after a restore. The old cluster may have had
-            topics of the same names.
+        restored_floor: The start of new partitions after a restore or a standby's promotion. The
+            old cluster may have had topics of the same names.
         dictionaries: The ids of the zstd dictionaries that any gateway was started with. All
             gateways skip entries that need another dictionary.
         fences: The fencing token of the newest claim, by hash slot.

@@ -9,6 +9,7 @@ from corfu.archiver.worker import native_offsets
 from corfu.archiver.worker.checkpointer import Checkpointer
 from corfu.client.directory.trim_holds import release_trim_limit
 from corfu.cluster.archive_counts import COUNTS_CELL, missing_offsets_warning
+from corfu.cluster.skips import first_number
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker import checkpoints
 from corfu.gateway.kafka.broker.commit_copier import CommitCopier
@@ -36,13 +37,16 @@ async def partitions(scenario, topic="a"):
     return [await consume(scenario, topic=topic, partition=number) for number in range(4)]
 
 
-async def check_complete(scenario, log, *, is_dense=True):
+async def check_complete(scenario, log, *, is_dense=True, floor=0):
     """Check that consumers get what native readers get, also after a restart and an eviction."""
     await fill(log, rounds=1)
     found = await partitions(scenario)
     records = [repr((record.key, record.data)) for record in await read(log, "a")]
     assert sorted(repr(each) for own in found for each in own.values()) == sorted(records)
-    assert not is_dense or all(list(each) == list(range(len(each))) for each in found)
+    for own in found if is_dense else ():
+        below = sum(offset < floor for offset in own)
+        assert list(own) == [*range(below), *range(floor, floor + len(own) - below)]
+    assert max(offset for own in found for offset in own) >= floor
     scenario.gateways[0].kill()
     await scenario.run_archive(log)
     await start_gateway(scenario)
@@ -151,7 +155,8 @@ def test_first_gateway_of_a_restored_cluster_serves_all_records(between):
     async def check(restored):
         assert restored.plan.rebuilds_archive
         await start_gateway(restored)
-        await check_complete(restored, await restored.log())
+        floor = first_number(restored.first_offset)
+        await check_complete(restored, await restored.log(), floor=floor)
 
     source = Source(archiver={"cut_s": 3600})
     Restored(source, offset=source.play(write)).play(check)
@@ -338,3 +343,26 @@ async def test_pulsar_gateway_may_start_late_and_stop(scenario):
     await log.stream("scratch").append(b"secret")
     await log.stream("scratch").delete(timeout=20)
     assert not await log.directory.has_gateways(scenario.deadline())
+
+
+@pytest.mark.rule("skip-lost-numbers")
+def test_first_gateway_of_a_restored_cluster_continues_above_the_old_ones():
+    async def write(source):
+        await (await source.archive_on(hot_s=3600)).stream("t").append(b"old", key="k")
+        await source.back_up()
+
+    source = Source()
+    source.play(write)
+
+    async def check(restored):
+        log, floor = await restored.log(), first_number(restored.first_offset)
+        await log.stream("t").append(b"native", key="k")
+        await start_gateway(restored)
+        await restored.create("later")
+        await produce(restored, (None, b"new", 1), topic="later")
+        for _ in range(2):
+            assert await consume(restored) == {0: (b"k", b"old"), floor: (b"k", b"native")}
+            assert await consume(restored, floor, topic="later") == {floor: (None, b"new")}
+            await restored.run_archive(log)
+
+    Restored(source, archiver={"cut_s": 3600}).play(check)

@@ -18,6 +18,7 @@ from corfu.sequencer.state.groups import highest_fence
 from corfu.tools.lab.sim.gateway.kafka_transactions import Producer
 from corfu.tools.mirror.history import Predecessor
 from corfu.tools.mirror.state import MirrorSpec
+from corfu.tools.mirror.status import mirror_states
 from tests.sim.archived_topics import commit, consume, produce
 from tests.sim.backup import Restored, Source
 from tests.sim.kafka_partitions import broker_of
@@ -179,7 +180,6 @@ def test_kafka_offsets_continue_above_the_lost_ones_and_commits_stay_valid(evict
 @mirror_test(gateways=(1, 1), chains=2)
 async def test_promotion_and_failback_continue_above_the_source(east, west):
     await east.create("t")
-    await west.create("local")
     last, offset, fence, expected = None, 0, 0, []
     for source, target, name in ((east, west, "east"), (west, east, "west")):
         log, copy = await source.log(), await target.log()
@@ -208,8 +208,23 @@ async def test_promotion_and_failback_continue_above_the_source(east, west):
         assert await data_of(copy, "t") == expected
         await asyncio.sleep(10)
         assert target.leaders()[0].process.core.state.closed_until > new.offset
-    await produce(west, (None, b"own", 1), topic="local")
-    assert list(await consume(west, topic="local")) == [0]
+
+
+@pytest.mark.parametrize("prefix", ["", "east."])
+@mirror_test(gateways=(1, 1))
+async def test_only_the_promotion_of_a_standby_skips_in_topics_that_are_no_copies(
+    east, west, prefix
+):
+    await east.create("t")
+    await west.create("earlier")
+    await catch_up(east, west, MirrorSpec(("t",), (), prefix))
+    await promote(west)
+    floor = first_number((await mirror_states(await west.log()))["east"].first_offset)
+    await west.create("later")
+    others = 0 if prefix else floor
+    for topic, first in ((prefix + "t", floor), ("earlier", others), ("later", others)):
+        await produce(west, (None, b"new", 1), topic=topic)
+        assert await consume(west, first, topic=topic) == {first: (None, b"new")}
 
 
 @pytest.mark.rule("copy-has-one-writer")
