@@ -1,4 +1,4 @@
-"""Copies which dead letters of a queue were replayed, if its dead-letter stream is mirrored."""
+"""Copies which dead letters of a queue were replayed, and finds the letters that are not copied."""
 
 from __future__ import annotations
 
@@ -8,6 +8,7 @@ from msgspec import msgpack
 
 from corfu.backlog.queue_lookup import queue_info_of_group
 from corfu.client.log_client import LogClient
+from corfu.groups.dead_letters import default_dead_stream
 from corfu.queues.letter_rows import Origin, dead_stream_row, origins_row, range_row
 from corfu.queues.position_ranges import merge_ranges
 from corfu.transactional.table_reader import Rows
@@ -17,14 +18,23 @@ from .promoted import PromotedMirror
 from .state import BEGINNING, LETTERS_PREFIX, REPLAYED_PREFIX, row_key, rows_under
 
 
-async def read_letter_rows(log: LogClient, group: str, mirrored: Collection[str]) -> Rows:
-    """Return the rows for the mirror's table.
+async def default_letter_streams(log: LogClient, group: str, inputs: Collection[str]) -> list[str]:
+    """Return a group's default dead-letter stream, if it exists. A group records no other one."""
+    name = default_dead_stream(group, inputs)
+    is_found = await log.directory.find_stream(name, log.internals.deadline(None)) is not None
+    return [name] if is_found else []
+
+
+async def read_letters(
+    log: LogClient, group: str, mirrored: Collection[str]
+) -> tuple[list[str], Rows]:
+    """Return a queue's dead-letter streams, and the rows for the mirror's table.
 
     Read them before the queue's jobs and store them afterwards, so that no letter counts as
     replayed while its job is missing.
     """
     if (queue := await queue_info_of_group(log.internals, group)) is None:
-        return {}
+        return [], {}
     letters, rows = queue.letters(await queue.table.view()), {}
     for stream in (each for each in letters.streams if each in mirrored):
         rows[row_key(LETTERS_PREFIX, group, stream)] = msgpack.encode([*letters.origins.items()])
@@ -32,7 +42,7 @@ async def read_letter_rows(log: LogClient, group: str, mirrored: Collection[str]
         earlier = BEGINNING, queue.letters_start(letters)
         for start, end in merge_ranges([earlier, *letters.replayed(stream)]):
             rows[row_key(REPLAYED_PREFIX, group, stream, start)] = msgpack.encode(end)
-    return rows
+    return letters.streams, rows
 
 
 async def promoted_letter_rows(mirror: PromotedMirror, group: str) -> Rows:

@@ -169,6 +169,11 @@ class SettingsCopier:
             f"group {name} is not copied: it is not among the mirror's --groups"
             for name in snapshot.other_groups
         ]
+        found += [
+            f"the dead letters of group {name} are not copied: {dead} is not among the mirror's "
+            "--streams"
+            for name, dead in snapshot.other_letters
+        ]
         if snapshot.kafka_problem:
             found.append(
                 f"Kafka groups and configs are not copied: in the source, {snapshot.kafka_problem}"

@@ -24,7 +24,7 @@ from corfu.transactional.table_reader import Rows
 from corfu.types import Offset, StreamId
 
 from .catalogs import CatalogReader, Catalogs
-from .dead_letters import read_letter_rows
+from .dead_letters import default_letter_streams, read_letters
 from .groups import groups_reading, read_groups
 from .kafka_groups import KafkaGroupReader, KafkaPositions, groups_of
 from .queues import NO_TOPIC, MirroredQueue, QueueName, read_queue
@@ -43,6 +43,7 @@ class SourceSnapshot(NamedTuple):
         pulsar_rows: The other state rows of Pulsar topics.
         unknown_pulsar_keys: See `PulsarState.unknown_keys`.
         letter_rows: The rows about the queues' dead letters.
+        other_letters: The dead-letter streams that are not mirrored, each after its mirrored group.
         kafka: The positions of Kafka groups and partitions; None if the stored ones must stay.
         kafka_groups: The names of the Kafka groups of the streams.
         kafka_problem: Why the state of the Kafka gateways is unknown, or "".
@@ -57,6 +58,7 @@ class SourceSnapshot(NamedTuple):
     pulsar_rows: Rows
     unknown_pulsar_keys: dict[str, list[bytes]]
     letter_rows: Rows
+    other_letters: list[tuple[str, str]]
     kafka: KafkaPositions | None
     kafka_groups: list[str]
     kafka_problem: str
@@ -122,10 +124,15 @@ class SourceReader:
         groups = await read_groups(log, spec)
         queues, pulsar_rows, unknown_pulsar_keys = await self._subscriptions.read(self._ids)
         letter_rows: Rows = {}
+        other_letters: list[tuple[str, str]] = []
         for name, group in groups.items():
             if name.endswith(QUEUE_GROUP_SUFFIX):
-                letter_rows |= await read_letter_rows(log, name, spec.streams)
+                dead, rows = await read_letters(log, name, spec.streams)
+                letter_rows |= rows
                 queues[NO_TOPIC, name.encode()] = await read_queue(log, name, group)
+            else:
+                dead = await default_letter_streams(log, name, group.streams)
+            other_letters += [(name, each) for each in dead if each not in spec.streams]
         states = await self._read_states()
         readers = [each.name for each in await groups_reading(log, spec.streams)]
         return SourceSnapshot(
@@ -135,6 +142,7 @@ class SourceReader:
             pulsar_rows,
             unknown_pulsar_keys,
             letter_rows,
+            other_letters,
             await self._kafka_groups.read(with_groups=options.kafka_groups),
             groups_of(self.kafka.state, spec.streams),
             self.kafka.problem,

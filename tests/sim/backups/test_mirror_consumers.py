@@ -38,6 +38,26 @@ async def fail_back(east, west):
     await promote(east, "west")
 
 
+@pytest.mark.parametrize("is_mirrored", [False, True])
+@mirror_test()
+async def test_dead_letters_are_copied_or_named(east, west, is_mirrored):
+    def fail(_record):
+        raise ValueError("a bad record")
+
+    log, dead = await with_jobs(east, 1), ("g.dead", "q.dead")
+    async with worker(log) as queue:
+        async for job in queue:
+            job.reject("a bad job")
+    async with log.group("g", streams=["jobs"], idle_timeout=1) as member:
+        await member.run(fail, tries=1)
+    spec = MirrorSpec(("jobs", *dead * is_mirrored), ("g", "q.queue"), "")
+    differences = await catch_up(east, west, spec)
+    await promote(west)
+    assert await (await west.log()).replay_dead_letters("q") == is_mirrored
+    text = "the dead letters of group {} are not copied: {} is not among the mirror's --streams"
+    assert differences == ([] if is_mirrored else [*map(text.format, spec.groups, dead)])
+
+
 @mirror_test()
 async def test_delayed_and_retried_jobs_keep_their_times_and_tries(east, west):
     log = await with_jobs(east, 900, delay=40)
