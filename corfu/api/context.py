@@ -52,6 +52,8 @@ class LogContext:
         self.is_closed = False
         self.fatal_error: CorfuError | None = None
         """The error that every call raises after the log has ended other than by `Log.close`."""
+        self.identity: object = object()
+        """Equal for the log objects of this process that write to the same log."""
         self._own_pid = self.pid()
 
     @property
@@ -94,13 +96,13 @@ class LogContext:
         if not (is_usable and self.in_own_loop()):
             self.enter()
         if writes and FUNCTION_CALLS.get():
-            check_outside_function(self)
+            check_outside_function(self.identity)
         return self.now() + (self.timeout_s if timeout is None else self.timeout_seconds(timeout))
 
     def check_write(self) -> None:
         """Raise UsageError if the caller is in the function of a transaction of this log."""
         if FUNCTION_CALLS.get():
-            check_outside_function(self)
+            check_outside_function(self.identity)
 
     async def ask_until_available(
         self, ask: Callable[[float], Awaitable[T]], timeout_s: float, *, waits: bool

@@ -22,7 +22,7 @@ class FunctionCall:
 
     def __init__(self, log: object) -> None:
         self.log: object | None = log
-        """The `LogContext` of the transaction, or None once the call has ended."""
+        """The `LogContext.identity` of the transaction's log, or None once the call has ended."""
 
     def __enter__(self) -> None:
         if (module := native()) is not None:
@@ -38,9 +38,12 @@ class FunctionCall:
 
 
 def check_outside_function(log: object) -> None:
-    """Raise WriteInTransactionError if the caller is in a running function of this log."""
+    """Raise WriteInTransactionError if the caller is in a running function of this log.
+
+    `log` is a `LogContext.identity`.
+    """
     calls = FUNCTION_CALLS.get()
-    if any(call.log is log for call in calls):
+    if any(call.log == log for call in calls):
         raise WriteInTransactionError(
             "a transaction's function must write only through its `tx`, because it may be called "
             "again or not be committed: use tx.append, tx.put or tx.delete, or make this call "

@@ -193,6 +193,7 @@ class ClusterLogOpener(LogOpener[LogClient]):
         except BaseException:
             await log.close(timeout=0)
             raise
+        log.internals.identity = log.cluster
         return log
 
 

@@ -349,7 +349,7 @@ class Processor:
                     break
                 self._reached, savepoint = count + 1, tx._savepoint()
                 try:
-                    with FunctionCall(self._log):
+                    with FunctionCall(self._log.identity):
                         work = call(options.handle, tx, record)
                         if (rest := start_in_context(copy_context(), work)) is not None:
                             await rest

@@ -507,7 +507,7 @@ async def run_transaction(
             attempts, result = attempts + 1, None
             try:
                 with tx._running():
-                    with FunctionCall(log):
+                    with FunctionCall(log.identity):
                         result = await caller.call(function, tx, *args)
                     if tx._unchecked:
                         await caller.in_loop(tx._check_appends())
