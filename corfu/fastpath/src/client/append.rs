@@ -1591,15 +1591,18 @@ mod tests {
         world.client.update_cluster(Some(View { heads, ..view(1) }));
         world.put('a', 900);
         world.put('b', 900);
+        world.put('c', 900);
         let sent_requests = world.pump();
-        world.take(&sent_requests[0].grant(30));
+        world.take(&sent_requests[0].grant(28));
+        world.take(&sent_requests[1].grant(30));
         let sent = world.sent();
         let mut found: Vec<_> = sent.iter().map(|e| (e.head.offset, e.to, e.head.kind)).collect();
         found.sort();
-        assert_eq!(found, [(30, 10, FILL), (31, 11, WRITE), (32, 12, FILL), (34, 11, WRITE)]);
+        let writes = [28, 31, 34].map(|offset| (offset, 11, WRITE));
+        assert_eq!(found, [writes[0], (30, 10, FILL), writes[1], (32, 12, FILL), writes[2]]);
         let at = |offset| sent.iter().find(|each| each.head.offset == offset).unwrap();
         let named = |offset| predecessor_of(at(offset).body[..16].try_into().unwrap(), offset);
-        assert_eq!([named(31), named(34)], [None, Some(31)]);
+        assert_eq!([28, 31, 34].map(named), [None, Some(28), Some(31)]);
         assert!(world.take(&at(30).answer(FILLED, 30, Vec::new())));
         world.client.tick(20.0);
         assert_eq!(world.client.unused.handed_over.pop(), Some(32..36));
@@ -1612,21 +1615,22 @@ mod tests {
             let mut world = World::new(SETTINGS);
             let heads = vec![address(10), address(11)];
             world.client.update_cluster(Some(View { heads, ..view(1) }));
-            for caller in 'a'..='d' {
+            for caller in 'a'..='e' {
                 world.put(caller, 900);
             }
             let sent_requests = world.pump();
             world.now += 0.01;
-            world.take(&sent_requests[0].grant(0));
+            world.take(&sent_requests[0].grant(1));
+            world.take(&sent_requests[1].grant(2));
             if is_second_late {
                 world.now = world.client.deadline().unwrap();
                 world.client.tick(world.now);
                 world.client.release(world.now, &mut world.out);
             }
-            world.take(&sent_requests[1].grant(6));
+            world.take(&sent_requests[2].grant(8));
             let fills = world.sent().into_iter().filter(|each| each.head.kind == FILL);
             let fills: Vec<_> = fills.map(|each| (each.head.offset, each.body[7])).collect();
-            assert_eq!(fills, if is_second_late { &[(0, 6), (6, 8)][..] } else { &[(0, 8)] });
+            assert_eq!(fills, if is_second_late { &[(2, 8), (8, 10)][..] } else { &[(2, 10)] });
         }
     }
 

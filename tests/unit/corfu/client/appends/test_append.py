@@ -102,7 +102,7 @@ def test_append_full_entries_share_token_request() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         await begin_pipelining(cluster, log)
         await asyncio.gather(*(log.append(bytes(1000)) for _ in range(20)))
-        assert [m.count for m in cluster.requests(GetToken)] == [7 * len(CHAINS)]
+        assert [m.count for m in cluster.requests(GetToken)] == [1, 6 * len(CHAINS)]
         assert len(cluster.requests(Write)) == 7
 
     run(test, entry_bytes_target=3100)
@@ -135,7 +135,7 @@ def test_append_takes_no_tokens_beyond_twice_the_windows() -> None:
         await begin_pipelining(cluster, log)
         await asyncio.gather(*(log.append(bytes(59_000)) for _ in range(40)))
         # A head's window of 512 KiB admits 1 MiB, which the 18th entry exceeds.
-        assert cluster.requests(GetToken)[0].count == 18 * len(CHAINS)
+        assert [m.count for m in cluster.requests(GetToken)[:2]] == [1, 17 * len(CHAINS)]
 
     run(test)
 
@@ -144,7 +144,9 @@ def test_append_in_flight_entries_are_bounded() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         await begin_pipelining(cluster, log)
         await asyncio.gather(*(log.append(bytes(3000)) for _ in range(20)))
-        assert max(message.count for message in cluster.requests(GetToken)) == 4 * len(CHAINS)
+        counts = [message.count for message in cluster.requests(GetToken)]
+        assert counts[:2] == [1, 3 * len(CHAINS)]
+        assert max(counts) <= 4 * len(CHAINS)
 
     run(test, entry_bytes_target=3100, entries_in_flight_max=4)
 

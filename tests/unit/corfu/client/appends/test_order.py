@@ -82,7 +82,7 @@ def test_entries_in_flight_use_one_chain_and_the_other_offsets_are_filled():
         named = [predecessor_of(each.entry_id, each.offset) for each in cluster.requests(Write)]
         assert named == [None, *offsets[:-1]]
         assert len(cluster.requests(Fill)) == 1
-        assert sorted(cluster.held) == list(range(11))
+        assert sorted(cluster.held) == list(range(10))
 
     run(test, entry_bytes_target=TARGET)
 
@@ -97,7 +97,7 @@ def test_lost_fill_of_unused_offsets_is_repeated():
         cluster.script = lose_first_fill
         await asyncio.gather(*begin(log, range(5)))
         await asyncio.sleep(1)
-        assert sorted(cluster.held) == list(range(11))
+        assert sorted(cluster.held) == list(range(10))
 
     run(test, entry_bytes_target=TARGET)
 
@@ -130,7 +130,7 @@ def test_entry_that_loses_its_offset_is_written_again_with_all_later_ones(ordere
         positions = await asyncio.gather(*begin(log, range(8)))
         assert positions == sorted(positions)
         assert stored(cluster) == list(range(8))
-        assert len(cluster.requests(GetToken)) <= 3
+        assert len(cluster.requests(GetToken)) <= 4
 
     run(test, entry_bytes_target=TARGET, ordered=ordered)
 
@@ -325,7 +325,7 @@ def test_fill_of_unused_offsets_is_repeated_until_a_probe_has_raised_the_window(
         cluster.script, probed_at = refuse_fills, cluster.now() + SequencerSettings().probe_s
         await asyncio.gather(*begin(log, range(5)))
         await asyncio.sleep(1)
-        assert sorted(cluster.held) == list(range(11))
+        assert sorted(cluster.held) == list(range(10))
 
     run(test, entry_bytes_target=TARGET)
 
