@@ -204,6 +204,9 @@ class _Call(Generic[T]):
             self._result = await self._work
         except asyncio.CancelledError:
             self._error = concurrent.futures.CancelledError()
+            if self._task is not None and self._task.cancelling():
+                # The loop ends after all appends, so this call was waiting for a lock or a pause.
+                self._error = UsageError("the log is closed")
         except BaseException as error:  # noqa: BLE001 - the waiting thread raises it
             self._error = error
         self._finish()

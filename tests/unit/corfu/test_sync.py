@@ -2,11 +2,13 @@
 
 from __future__ import annotations
 
+import asyncio
 import inspect
 import os
 import signal
 import threading
 import time
+from concurrent.futures import ThreadPoolExecutor
 from pathlib import Path
 
 import pytest
@@ -14,6 +16,7 @@ import pytest
 import corfu
 import corfu.sync
 from corfu.errors import UnavailableError, UnwrittenError, UsageError
+from corfu.sync.thread import LogThread
 from corfu.types import Position
 
 
@@ -133,3 +136,18 @@ def test_sync_stream_has_each_method_of_the_async_one(tmp_path: Path) -> None:
         first = next(a.follow(submitted.result()))
         assert (first.key, first.headers, first.time) == (b"k", (("h", b"1"),), 5)
         assert [each.data for each in log.scan(streams=["a", "b"])] == [b"1", None, b"2", b"3"]
+
+
+def test_call_that_still_waits_when_the_log_closes_raises_a_usage_error():
+    thread, is_waiting = LogThread(), threading.Event()
+
+    async def wait_for_a_lock():
+        is_waiting.set()
+        await asyncio.Event().wait()
+
+    with ThreadPoolExecutor(1) as pool:
+        call = pool.submit(thread.call, wait_for_a_lock())
+        assert is_waiting.wait(10)
+        thread.stop()
+        with pytest.raises(UsageError, match="the log is closed"):
+            call.result()
