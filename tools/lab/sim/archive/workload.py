@@ -71,6 +71,12 @@ RULES = {
 _POLL_S = 0.25
 _CLEANUP_S = 30.0
 
+_SLOW_STORE_S = 30.0
+"""How long an object store stays slow after the faults.
+
+With the lowest limit on concurrent reads, a slow store serves fewer reads than the clients make.
+"""
+
 
 class SimulatedArchive:
     """Runs the archivers and their clients, and provides the archive's faults."""
@@ -79,6 +85,7 @@ class SimulatedArchive:
         self._world = world
         options = world.options
         store = SimObjectStore(world) if options.object_store or options.archive_moves else None
+        self._object_store = store
         stores = {} if store is None else {STORE_URL: store}
         world.archiver_hosts += [
             archiver_host(world, number + 1, options.archiver, stores)
@@ -179,6 +186,8 @@ class SimulatedArchive:
         self._admin.ends = True
         for writer in self._writers:
             writer.ends = True
+        if (store := self._object_store) is not None:
+            self._world.loop.call_later(_SLOW_STORE_S, store.recover)
 
     async def end_work(self) -> None:
         """After `stop_writing`, wait for the admin and the writers, and end all retention."""

@@ -14,6 +14,7 @@ from .randomness import generator
 STORE_URL = "s3://simulated/archive"
 
 _LATE_S_MAX = 6.0
+_LATENCIES_S_MAX = (0.002, 0.02, 0.06)
 
 
 class SimObjectStore:
@@ -32,11 +33,15 @@ class SimObjectStore:
     def __init__(self, world: World) -> None:
         self._world = world
         self._rng = generator("object-store", world.seed)
-        self._latency_s_max = self._rng.choice((0.002, 0.02, 0.06))
+        self._latency_s_max = self._rng.choice(_LATENCIES_S_MAX)
         self.objects: dict[str, bytes] = {}
         self.error_share = 0.0
         self.outages = 0
         self.writes_pending = 0
+
+    def recover(self) -> None:
+        """Answer with the lowest latency from now on."""
+        self._latency_s_max = min(_LATENCIES_S_MAX)
 
     async def put(self, name: str, data: bytes, *, frees_space: bool = False) -> None:
         """See `ArchiveStore`."""
