@@ -103,7 +103,10 @@ class UnobservedFailures:
             self._report_beside(leaving)
         elif is_exiting():
             # Python ignores the exception of an exit handler, and would exit with status 0.
+            # The failures therefore remain unobserved.
             self.report()
+            if (error := self.error()) is not None:
+                raise error
         elif (error := self._take_error()) is not None:
             raise error
 

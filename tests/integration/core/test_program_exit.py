@@ -274,6 +274,17 @@ def test_exit_status_is_replaced_only_for_unobserved_failures(running, end, stat
     assert (found, "not confirmed" in said) == (status, status != 0), said
 
 
+def test_close_in_an_exit_handler_raises_and_fails_the_exit_status(running):
+    end = (
+        "log = corfu.sync.connect()\n@atexit.register\ndef close():\n"
+        "    try: log.close()\n    except corfu.AppendError: print('raised', file=sys.stderr)\n"
+        "submit(log)"
+    )
+    with paused_unit(running):
+        found, said = _program(ENDINGS.format(timeout=0.5, interrupts=False) + end, running.cluster)
+    assert (found, "raised\n" in said) == (1, True), said
+
+
 def test_interrupted_append_command_counts_its_unconfirmed_records(running):
     pipes = {"stdin": subprocess.PIPE, "stderr": subprocess.PIPE, "bufsize": 0}
     with subprocess.Popen(command("append"), env=environment(running.cluster), **pipes) as client:
