@@ -903,6 +903,7 @@ class Log(abc.ABC):
         try:
             # Workers append their last outcomes, so the log must still be open.
             await self._leave(internals.workers, leave_until)
+            await internals.finish_row_writes(until)
         except asyncio.CancelledError:
             until = internals.now()
             raise

@@ -125,6 +125,11 @@ class LogInternals(LogContext):
         first: T = vars(self).setdefault(name, created)
         return first
 
+    async def finish_row_writes(self, deadline: float) -> None:
+        """Wait for the puts and deletes, which the backend does not know until their turn."""
+        if "row_order" in vars(self):
+            await self.row_order.finish(deadline)
+
     def free_caches(self) -> None:
         """Free the caches of a closed log, which reference cycles would keep."""
         assert self.is_closed

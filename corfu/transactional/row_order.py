@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 from collections import deque
 from collections.abc import AsyncIterator, Callable
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 
 from corfu.errors import NotAppendedError
 from corfu.runtime.event_loop import wait_until_done
@@ -42,3 +42,10 @@ class RowOrder:
                 del self._writes[table, key]
             elif was_first:
                 writes[0].set_result(None)
+
+    async def finish(self, deadline: float) -> None:
+        """Wait until the present writes have ended, or until the deadline."""
+        with suppress(NotAppendedError):
+            for table, key in list(self._writes):
+                async with self.turn(table, key, deadline):
+                    pass

@@ -13,6 +13,8 @@ from collections.abc import Callable, Coroutine
 from typing import TypeVar
 
 from corfu.api.internals import LogInternals
+from corfu.formats.conditions import Condition
+from corfu.formats.labels import NewRecord
 from corfu.runtime.event_loop import wait_until_done
 from corfu.transactional.contention import TransactionLock
 from corfu.transactional.row_cache import CachedTable
@@ -63,6 +65,8 @@ class TurnPolicy:
         """When the present attempt began, and when the last wait for a lock ended."""
         self._scanned: list[CachedTable] = []
         """The tables whose rows the last turn had to scan, because others had changed them."""
+        self._beside_reads: list[NewRecord] = []
+        """The last commit's appends, if it has also read streams, whose appends a lock pauses."""
 
     async def begin(self, is_interrupted: Callable[[], bool]) -> Transaction | None:
         """Return the first attempt for a batch, or None if its wait is interrupted."""
@@ -74,13 +78,20 @@ class TurnPolicy:
                 self._turns_left -= 1
                 lock.was_refused = last.was_refused
                 # The last commit's rows predict which ones the members share.
-                locking = lock.before_retry(lock.committed, log.deadline(None))
-                if not await self._wait(locking, is_interrupted):
+                if not await self._wait(self._lock_first(lock.committed), is_interrupted):
                     return None
         self._began_at = log.now()
+        tx = Transaction(log, None, self._lock, BATCH_SCANS)
         if self._lock.is_held:
             self._lock.limit_hold()
-        return Transaction(log, None, self._lock, BATCH_SCANS)
+            tx._must_wait_for_queue = not self._beside_reads
+        return tx
+
+    async def _lock_first(self, condition: Condition) -> None:
+        """Lock the rows of a condition. Rule `condition-follows-queue`: appends end before that."""
+        log = self._log
+        await log.backend.wait_for_queue(self._beside_reads, log.deadline(None))
+        await self._lock.before_retry(condition, log.deadline(None))
 
     async def retry(
         self, tx: Transaction, pause_s: float, is_interrupted: Callable[[], bool]
@@ -110,6 +121,7 @@ class TurnPolicy:
         was_locked = lock.is_held
         await tx._commit(large=large)
         now = self._log.now()
+        self._beside_reads = tx._appends if tx._reads.streams else []
         if lock.is_held and not was_locked and now - handled_at > handled_at - self._began_at:
             # After refusals, checking the log has taken longer than running with the lock would.
             self._begin_turns()

@@ -386,3 +386,48 @@ async def test_transaction_commits_beside_a_busy_plain_writer_of_the_same_log(sc
     is_busy = False
     await writer
     assert [each.data async for each in stream.scan()].count(b"transaction") == 3
+
+
+@pytest.mark.rule("condition-follows-queue")
+@reliable_test
+async def test_batch_with_a_lock_does_not_wait_for_the_appends_that_it_pauses(scenario):
+    log = await open_log(scenario)
+    stream, is_busy, calls = log.stream("s"), True, []
+
+    async def append_without_gaps():
+        while is_busy:
+            await stream.append(b"plain", key="k")
+
+    async def read_and_append(tx, record):
+        calls.append(record.data)
+        await tx.scan(stream, key="k")
+        tx.append(stream, record.data, key="k")
+
+    await stream.append(b"first", key="k")
+    await log.stream("in").create()
+    writer = asyncio.create_task(append_without_gaps())
+    async with log.group("g", streams=["in"]) as member:
+        processing = asyncio.create_task(member.process(read_and_append))
+        for number in range(4):
+            await log.stream("in").append(b"%d" % number)
+            await anext(each async for each in stream.follow(0) if each.data == b"%d" % number)
+        member.stop()
+        await processing
+    is_busy = False
+    await writer
+    assert calls.count(b"0") > 1
+    assert [each for each in calls if each != b"0"] == [b"1", b"2", b"3"]
+
+
+@pytest.mark.rule("row-writes-in-order")
+@reliable_test
+async def test_close_waits_for_all_writes_of_a_row(scenario):
+    log = await open_log(scenario)
+    table = log.table("t")
+    await table.put("k", b"first")
+    puts = [asyncio.create_task(table.put(key, b"%d" % n)) for n in range(3) for key in "kl"]
+    await asyncio.sleep(0)
+    await log.close()
+    await asyncio.gather(*puts)
+    table = (await open_log(scenario)).table("t")
+    assert [await table.get(key) for key in "kl"] == [b"2", b"2"]
