@@ -74,6 +74,8 @@ def test_services_run_both_releases_with_unchanged_files(tmp_path):
         shutil.copytree(tmp_path / "shop" / HOST, machines / HOST / "corfu")
         subprocess.run([ssh, HOST, f"CORFU={installed} sh corfu/install.sh"], check=True)
         eventually(lambda: corfu("stream", "create", "orders", cluster=CLUSTER).returncode == 0)
+        # A new mirror exits if its stream does not exist yet.
+        subprocess.run([ssh, HOST, "systemctl restart corfu-mirror@mirror-east"], check=True)
         append_and_require_copies(records := [], "installed")
         assert old_services(machines) == SERVICES
         for prefix, expected in (((), set()), (old_prefix(), SERVICES)):
