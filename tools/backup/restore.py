@@ -185,7 +185,7 @@ class Restorer:
         if self._tail > self.first_offset:
             stream = (await read_image(self._source, plan.point.image)).stream_id(COMMANDS_STREAM)
             assert stream is not None
-            floor, time_us = first_number(self.first_offset), 1000 * plan.point.time_ms
+            floor, time_us = first_number(self.first_offset), 1000 * max(0, plan.point.time_ms)
             yield EntryRow(self.first_offset, skip_entry(stream, floor, (), time_us))
 
     async def format_replicas(

@@ -177,6 +177,20 @@ def test_kafka_offsets_continue_above_the_lost_ones_and_commits_stay_valid(evict
     Restored(source, 1, **options).play(check)
 
 
+def test_point_of_a_clock_before_1970_is_restored():
+    async def write(source):
+        await source.create("t", 1)
+        await produce(source, (None, b"old", 1))
+        assert (await source.back_up(skew_s=-86400)).time_ms < 0
+
+    async def check(restored):
+        assert await consume(restored, 0) == {0: (None, b"old")}
+
+    source = Source(1)
+    source.play(write)
+    Restored(source, 1).play(check)
+
+
 @mirror_test(gateways=(1, 1), chains=2)
 async def test_promotion_and_failback_continue_above_the_source(east, west):
     await east.create("t")
