@@ -93,6 +93,7 @@ class _Verification(Struct):
     headers_only: bool
     records: list[tuple[Offset, int, int, int]]
     entries: dict[Offset, StoredEntry] = field(default_factory=dict)
+    waits_for_index: bool = False
 
 
 class RecordLoader:
@@ -266,7 +267,15 @@ class RecordLoader:
         self, work: Suspended, load: _Verification, data: list[bytes | None], now: float
     ) -> list[Effect]:
         """Verify the next records of a load, and continue its request after the last one."""
-        self._store.pages.require(record[0] for record in load.records[:_STEP_RECORDS])
+        if load.waits_for_index:
+            work, load.waits_for_index = self._scheduler.suspend(), False
+        try:
+            self._store.pages.require(record[0] for record in load.records[:_STEP_RECORDS])
+        except PagedOutError:
+            # The read of the pages replaces this load among the reads in progress.
+            self._scheduler.release(work)
+            load.waits_for_index = True
+            raise
         step, load.records = load.records[:_STEP_RECORDS], load.records[_STEP_RECORDS:]
         self._scheduler.charge(_VERIFY_US * len(step))
         parse = self._parse_header if load.headers_only else self._parse

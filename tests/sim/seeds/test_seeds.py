@@ -152,6 +152,12 @@ def test_delayed_control_request_moves_the_timer_of_the_gap_search() -> None:
 
 
 @pytest.mark.more
+def test_load_that_waits_for_index_pages_is_counted_once():
+    choices = SeedChoices("both", (), mixed=True)
+    assert simulate(9110222, choices.options(9110222)).problem is None
+
+
+@pytest.mark.more
 def test_spare_with_tentative_entries_of_its_former_chain_counts_as_recovered() -> None:
     """An old copy of its folder lacks the confirmations, and a spare cannot receive any."""
     choices = SeedChoices("safety", (*UNSTRESSED, "keys=off", "seconds=2"))
