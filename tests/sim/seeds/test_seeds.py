@@ -158,6 +158,12 @@ def test_load_that_waits_for_index_pages_is_counted_once():
 
 
 @pytest.mark.more
+def test_final_log_passes_a_skipped_range_that_the_units_have_evicted():
+    choices = SeedChoices("both", (), mixed=True)
+    assert simulate(9110295, choices.options(9110295)).problem is None
+
+
+@pytest.mark.more
 def test_spare_with_tentative_entries_of_its_former_chain_counts_as_recovered() -> None:
     """An old copy of its folder lacks the confirmations, and a spare cannot receive any."""
     choices = SeedChoices("safety", (*UNSTRESSED, "keys=off", "seconds=2"))

@@ -3,9 +3,11 @@
 from __future__ import annotations
 
 from contextlib import aclosing
+from itertools import pairwise
 
 from corfu.api.backend import KEPT
 from corfu.cluster.layout import Layout, without_ranges
+from corfu.cluster.skips import SKIPPED_MIN
 from corfu.errors import LostError, TrimmedError
 from corfu.formats.entry_ids import predecessor_of
 from corfu.log import Log
@@ -57,7 +59,11 @@ async def read_final_log(log: Log, start: Offset = _BEGIN) -> FinalLog:
         break
     lost_offsets = {offset for start, end in lost for offset in range(start, end)}
     scanned = Range(max(start, trim_mark), tail)
-    parts = log.internals.backend.unskipped(*scanned)
+    # The layout forgets a skipped range once the units have evicted it.
+    used = sorted({scanned.start - 1, *entries, *lost_offsets, tail})
+    gaps = [Range(Offset(a + 1), Offset(b)) for a, b in pairwise(used) if b - a > SKIPPED_MIN]
+    unskipped = log.internals.backend.unskipped(*scanned)
+    parts = [part for each in unskipped for part in without_ranges(each, gaps)]
     junk = frozenset(
         offset
         for part in parts
