@@ -65,8 +65,8 @@ class TurnPolicy:
         """When the present attempt began, and when the last wait for a lock ended."""
         self._scanned: list[CachedTable] = []
         """The tables whose rows the last turn had to scan, because others had changed them."""
-        self._beside_reads: list[NewRecord] = []
-        """The last commit's appends, if it has also read streams, whose appends a lock pauses."""
+        self._pausable_appends: list[NewRecord] = []
+        """The last commit's appends, if it has read streams: only then does a lock pause any."""
 
     async def begin(self, is_interrupted: Callable[[], bool]) -> Transaction | None:
         """Return the first attempt for a batch, or None if its wait is interrupted."""
@@ -84,13 +84,13 @@ class TurnPolicy:
         tx = Transaction(log, None, self._lock, BATCH_SCANS)
         if self._lock.is_held:
             self._lock.limit_hold()
-            tx._must_wait_for_queue = not self._beside_reads
+            tx._must_wait_for_queue = not self._pausable_appends
         return tx
 
     async def _lock_first(self, condition: Condition) -> None:
-        """Lock the rows of a condition. Rule `condition-follows-queue`: appends end before that."""
+        """Wait for queued appends (rule `condition-follows-queue`), and then lock the rows."""
         log = self._log
-        await log.backend.wait_for_queue(self._beside_reads, log.deadline(None))
+        await log.backend.wait_for_queue(self._pausable_appends, log.deadline(None))
         await self._lock.before_retry(condition, log.deadline(None))
 
     async def retry(
@@ -121,7 +121,7 @@ class TurnPolicy:
         was_locked = lock.is_held
         await tx._commit(large=large)
         now = self._log.now()
-        self._beside_reads = tx._appends if tx._reads.streams else []
+        self._pausable_appends = tx._appends if tx._reads.streams else []
         if lock.is_held and not was_locked and now - handled_at > handled_at - self._began_at:
             # After refusals, checking the log has taken longer than running with the lock would.
             self._begin_turns()
