@@ -1,0 +1,1 @@
+"""Administrative operations, which the API, commands, console, gateways and mirrors share."""
