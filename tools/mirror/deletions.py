@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import aclosing
 
-from corfu.client.archive.stream_policies import store_deletion
+from corfu.admin.stream_policies import store_deletion
 from corfu.errors import UsageError
 from corfu.gateway.kafka.broker.checkpoints import request_deadline
 from corfu.gateway.kafka.broker.state_reader import KafkaState

@@ -13,8 +13,8 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from corfu.admin.stream_policies import discard_idle_policy
 from corfu.api.policy_arguments import TOMBSTONES_S
-from corfu.client.archive.stream_policies import discard_idle_policy
 from corfu.client.log_client import LogClient
 from corfu.errors import NotMarkedError
 from corfu.gateway.core.catalog_entries import Interface

@@ -13,7 +13,7 @@ from confluent_kafka.admin import AdminClient
 from msgspec.structs import replace
 
 import corfu.sync
-from corfu.client.archive.empty_ranges import empty_ranges
+from corfu.admin.empty_ranges import empty_ranges
 from corfu.cluster.skips import skip_end
 from corfu.runtime.disk import FileDisk
 from corfu.sequencer.handlers.maintenance import MaintenanceWindows

@@ -1,6 +1,6 @@
 """Writes a value that tests erase, and purges it."""
 
-from corfu.client.archive.erasures import ErasureClient, Waiter
+from corfu.admin.erasures import ErasureClient, Waiter
 
 SECRET = b"personal-data"
 

@@ -5,7 +5,7 @@ from functools import partial
 
 from msgspec.structs import replace
 
-from corfu.client.archive.placement import (
+from corfu.admin.placement import (
     start_placement,
     wait_until_placed,
 )

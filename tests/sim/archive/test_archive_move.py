@@ -5,10 +5,10 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
+from corfu.admin.move import report_move, set_move, wait_until_moved
+from corfu.admin.placement import set_retiring, start_placement
 from corfu.archiver.stores.store import StoreError
 from corfu.archiver.worker import mover
-from corfu.client.archive.move import report_move, set_move, wait_until_moved
-from corfu.client.archive.placement import set_retiring, start_placement
 from corfu.errors import UnavailableError, UsageError
 from corfu.messages import ArchiverHeartbeat, CommitArchiveMove, CommitManifest, ManifestCommit
 from corfu.tools.cli.common.failure import CommandError

@@ -5,16 +5,16 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from corfu.archiver.copies.copies import Copies
-from corfu.archiver.files.placement import FilePlacement
-from corfu.archiver.rebuild import ManifestRebuild
-from corfu.archiver.stores.store import BadFileError
-from corfu.client.archive.placement import (
+from corfu.admin.placement import (
     retire_archivers,
     set_retiring,
     start_placement,
     wait_until_placed,
 )
+from corfu.archiver.copies.copies import Copies
+from corfu.archiver.files.placement import FilePlacement
+from corfu.archiver.rebuild import ManifestRebuild
+from corfu.archiver.stores.store import BadFileError
 from corfu.cluster.goals import GoalKind
 from corfu.errors import UnavailableError, UsageError
 from corfu.messages import DEFAULT_ARCHIVE

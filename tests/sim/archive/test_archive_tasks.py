@@ -7,6 +7,7 @@ from collections import defaultdict
 import pytest
 from msgspec import msgpack
 
+from corfu.admin.placement import start_placement, wait_until_placed
 from corfu.archiver.copies.key_indexer import KeyIndexer
 from corfu.archiver.files.manifest import key_index_name
 from corfu.archiver.stores.store import FileError, StoreError
@@ -27,7 +28,6 @@ from corfu.archiver.worker.tasks import (
     TaskRequest,
     decode_task_result,
 )
-from corfu.client.archive.placement import start_placement, wait_until_placed
 from corfu.formats.archive_results import FileChunk
 from corfu.messages import ArchiveConfig
 from corfu.messages.overloads import RunTaskStep

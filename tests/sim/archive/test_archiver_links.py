@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from corfu.client.archive.placement import retire_archivers
+from corfu.admin.placement import retire_archivers
 from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.cli.reports.polling import take_snapshot
 from tests.sim.archive.cluster import read

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from corfu.client.archive.placement import start_placement
+from corfu.admin.placement import start_placement
 from tests.sim.archive.cluster import archive_test
 from tests.sim.shared_disks import Machine
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from corfu.client.archive.stream_policies import delete_below
+from corfu.admin.stream_policies import delete_below
 from corfu.errors import TrimmedError
 from corfu.gateway.kafka import messages as m
 from corfu.tools.lab.sim.gateway.kafka_transactions import TOPIC

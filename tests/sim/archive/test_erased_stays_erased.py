@@ -6,10 +6,10 @@ from copy import deepcopy
 import pytest
 from click.testing import CliRunner
 
+from corfu.admin.erasures import ErasureClient, Waiter
+from corfu.admin.move import report_move, set_move
 from corfu.archiver.rebuild import ManifestRebuild
 from corfu.archiver.worker import maintenance
-from corfu.client.archive.erasures import ErasureClient, Waiter
-from corfu.client.archive.move import report_move, set_move
 from corfu.errors import ConflictError, TrimmedError, UnavailableError
 from corfu.messages import Scrub
 from corfu.storage_units.storage.identity import read_identity

@@ -5,10 +5,10 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
+from corfu.admin.placement import start_placement
 from corfu.archiver.worker.erased_records import ErasedRecords
 from corfu.archiver.worker.eraser import Eraser
 from corfu.archiver.worker.rewriter import Rewriter
-from corfu.client.archive.placement import start_placement
 from corfu.errors import AccessError, ConflictError, TrimmedError, UnavailableError, UsageError
 from corfu.formats.batches import Codec
 from corfu.keys import Role

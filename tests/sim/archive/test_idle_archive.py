@@ -5,7 +5,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from corfu.client.archive.stream_policies import set_gateway_policy
+from corfu.admin.stream_policies import set_gateway_policy
 from corfu.client.directory.keys import KeyAdmin
 from corfu.cluster.trim_holds import TOPICS_CELL
 from corfu.errors import AccessError, UnknownStreamError, UsageError

@@ -5,10 +5,10 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
+from corfu.admin.erasures import ErasureClient, Waiter
+from corfu.admin.placement import absent_folder_warnings, retire_archivers, set_retiring
 from corfu.archiver.rebuild import ManifestRebuild
 from corfu.archiver.stores.store import StoreError
-from corfu.client.archive.erasures import ErasureClient, Waiter
-from corfu.client.archive.placement import absent_folder_warnings, retire_archivers, set_retiring
 from corfu.errors import UnavailableError
 from corfu.tools.cli.lifecycle.archive_members import retirement_warnings, unconfirmed_warnings
 from corfu.tools.cli.lifecycle.erasure_progress import warn_of_skipped_archivers

@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
+from corfu.admin.placement import start_placement, wait_until_placed
 from corfu.archiver.copies import verification
 from corfu.archiver.files import file_tree
 from corfu.archiver.stores.store import StoreError
-from corfu.client.archive.placement import start_placement, wait_until_placed
 from corfu.errors import UnavailableError
 from corfu.formats.archive_results import VerifiedRange
 from corfu.sequencer.leader.archive import ArchiveManager

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from corfu.client.archive.placement import former_members
+from corfu.admin.placement import former_members
 from corfu.cluster.goals import GoalKind
 from corfu.sequencer.state.commands import apply_command
 from corfu.sequencer.state.directory import Directory

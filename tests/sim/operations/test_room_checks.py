@@ -7,8 +7,8 @@ from types import SimpleNamespace
 
 import pytest
 
+from corfu.admin.placement import start_placement
 from corfu.archiver.stores.store import DiskFullError
-from corfu.client.archive.placement import start_placement
 from corfu.cluster.goals import GoalKind
 from corfu.storage_units.storage.identity import read_identity
 from corfu.storage_units.storage.offline import OfflineStore

@@ -6,8 +6,8 @@ from types import SimpleNamespace
 import pytest
 from msgspec.structs import replace
 
+from corfu.admin.placement import with_retired
 from corfu.archiver.stores.store import DiskFullError
-from corfu.client.archive.placement import with_retired
 from corfu.errors import UsageError
 from corfu.messages import (
     ArchiveIs,

@@ -7,7 +7,7 @@ import json
 import click
 from msgspec.structs import replace
 
-from corfu.client.archive.move import wait_until_moved
+from corfu.admin.move import wait_until_moved
 from corfu.client.directory.client import checked_name
 from corfu.client.log_client import LogClient
 from corfu.keys import Role

@@ -4,13 +4,13 @@ from __future__ import annotations
 
 import click
 
+from corfu.admin.placement import absent_folder_warnings
 from corfu.archiver.copies.copies import copies_at, read_file
 from corfu.archiver.copies.damaged_copies import assemble_file
 from corfu.archiver.files.manifest import DataFile, Manifest
 from corfu.archiver.files.manifest_loader import read_manifest
 from corfu.archiver.stores.store import BadFileError, StoreError
 from corfu.client.archive.client import NO_ARCHIVER
-from corfu.client.archive.placement import absent_folder_warnings
 from corfu.client.log_client import LogClient
 from corfu.keys import Role
 from corfu.messages import StoredFile

@@ -7,7 +7,7 @@ from contextlib import contextmanager
 
 import click
 
-from corfu.client.archive.placement import (
+from corfu.admin.placement import (
     MoveProgress,
     OnProgress,
     former_members,

@@ -6,9 +6,9 @@ from collections.abc import Iterator
 
 import click
 
+from corfu.admin.placement import absent_folder_warnings
 from corfu.archiver.rebuild import ManifestRebuild, RebuildPlan, Source
 from corfu.archiver.stores.store import ArchiveStore
-from corfu.client.archive.placement import absent_folder_warnings
 from corfu.client.log_client import LogClient
 from corfu.errors import UsageError
 from corfu.keys import Role

@@ -8,7 +8,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from corfu.client.archive.erasures import ErasureClient, Waiter
+from corfu.admin.erasures import ErasureClient, Waiter
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError
 from corfu.tools.cli.common.common_options import request_deadline

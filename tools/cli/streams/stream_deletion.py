@@ -8,8 +8,8 @@ from dataclasses import dataclass
 import click
 from msgspec.structs import replace
 
-from corfu.client.archive.empty_ranges import record_empty_range
-from corfu.client.archive.stream_policies import store_deletion
+from corfu.admin.empty_ranges import record_empty_range
+from corfu.admin.stream_policies import store_deletion
 from corfu.client.directory.client import checked_name
 from corfu.client.log_client import LogClient
 from corfu.keys import Role

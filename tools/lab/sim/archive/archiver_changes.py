@@ -10,8 +10,8 @@ from functools import partial
 
 from msgspec import structs
 
+from corfu.admin.placement import retire_archivers, set_retiring, start_placement
 from corfu.archiver.files.manifest import DATA
-from corfu.client.archive.placement import retire_archivers, set_retiring, start_placement
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError, UsageError
 from corfu.tools.lab.sim.checks.invariants import RuleBroken

@@ -8,10 +8,10 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from corfu.admin.placement import retire_archivers
 from corfu.archiver.files.manifest import DataFile
 from corfu.archiver.rebuild import ManifestRebuild
 from corfu.archiver.stores.store import StoreError
-from corfu.client.archive.placement import retire_archivers
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError
 from corfu.messages import StoredFile

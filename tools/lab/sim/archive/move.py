@@ -7,7 +7,7 @@ from collections.abc import Awaitable
 from contextlib import suppress
 from dataclasses import replace
 
-from corfu.client.archive.move import set_move, wait_until_moved
+from corfu.admin.move import set_move, wait_until_moved
 from corfu.errors import UnavailableError, UsageError
 from corfu.tools.lab.sim.fault.client_processes import open_log
 from corfu.tools.lab.sim.machine.object_store import STORE_URL

@@ -9,8 +9,8 @@ from __future__ import annotations
 import math
 from collections.abc import Callable
 
+from corfu.admin.placement import PATIENCE_S_MIN
 from corfu.client.archive.client import archivers_problem
-from corfu.client.archive.placement import PATIENCE_S_MIN
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError, UsageError
 from corfu.messages import (
