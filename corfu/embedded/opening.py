@@ -27,6 +27,7 @@ from corfu.runtime.disk_worker import ThreadDiskWorker
 from corfu.runtime.event_loop import EventLoopCheck, until_loop_ends
 from corfu.runtime.loggers import log_opened
 from corfu.runtime.portability import sync_folder
+from corfu.runtime.private_files import open_private
 from corfu.runtime.program import UnclosedLogGuard, process_id
 from corfu.runtime.threads import in_background_thread, new_lock
 from corfu.storage_units.storage.index import FILE_BYTES_MAX
@@ -158,7 +159,7 @@ def _open_folder(path: Path, settings: JournalSettings) -> tuple[int, FileDisk, 
     """Lock and recover the folder. Return the lock's descriptor, the disk and the store."""
     try:
         _make_folder(path)
-        lock = os.open(path / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
+        lock = open_private(path / LOCK_NAME, os.O_RDWR | os.O_CREAT)
     except OSError as error:
         raise UnavailableError(f"{path}: {error.strerror}") from error
     try:

@@ -12,6 +12,7 @@ from typing import TypeVar
 
 from corfu.fastpath import native
 from corfu.runtime.portability import sync_data, sync_file
+from corfu.runtime.private_files import open_private
 from corfu.runtime.threads import new_reentrant_lock
 
 _ZEROS = bytes(64 * 1024)
@@ -183,8 +184,7 @@ class FileDisk:
         return file
 
     def _open_descriptor(self, name: str, flags: int) -> int:
-        flags |= os.O_CLOEXEC
-        return self._open_with_eviction(lambda: os.open(name, flags, 0o640, dir_fd=self._folder))
+        return self._open_with_eviction(lambda: open_private(name, flags, dir_fd=self._folder))
 
     def _open_with_eviction(self, open_descriptor: Callable[[], T]) -> T:
         """Call `open_descriptor`, evicting cached files while no descriptor is available."""

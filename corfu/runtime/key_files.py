@@ -11,6 +11,7 @@ from pathlib import Path
 from corfu.errors import UsageError
 from corfu.keys import TEXT_PREFIX, AccessKey, ClusterKey, native_key, parse_key, parse_keys
 from corfu.runtime.portability import sync_file, sync_folder
+from corfu.runtime.private_files import open_private
 
 KEY_VARIABLE = "CORFU_KEY"
 CREDENTIALS_VARIABLE = "CREDENTIALS_DIRECTORY"
@@ -69,7 +70,7 @@ def write_key_file(path: KeyFile, *keys: AccessKey | ClusterKey, append: bool = 
         OSError: Writing failed, or the new file already exists. Nothing was changed.
     """
     flags = os.O_APPEND if append else os.O_CREAT | os.O_EXCL
-    with open(os.open(path, os.O_RDWR | flags, 0o600), "r+b", buffering=0) as file:
+    with open(open_private(path, os.O_RDWR | flags), "r+b", buffering=0) as file:
         before = file.readall()
         rest = b"\n" if before and not before.endswith(b"\n") else b""
         rest += "".join(f"{key.text()}\n" for key in keys).encode()

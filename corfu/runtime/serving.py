@@ -21,6 +21,7 @@ from corfu.fastpath import native
 from corfu.runtime.disk import FileDisk
 from corfu.runtime.disk_worker import ThreadDiskWorker
 from corfu.runtime.event_loop import wait_until_set
+from corfu.runtime.private_files import open_private
 from corfu.runtime.server_command import STATUS_DISK_FAILED, STATUS_REFUSED, ExitError
 from corfu.runtime.server_log import ServerLog
 from corfu.runtime.sockets import overflows
@@ -41,7 +42,7 @@ def locked(folder: Path, in_use: Exception) -> Iterator[None]:
 
     This is a kernel file lock, so it is released however the process ends.
     """
-    descriptor = os.open(folder / LOCK_NAME, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, 0o640)
+    descriptor = open_private(folder / LOCK_NAME, os.O_RDWR | os.O_CREAT)
     try:
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)

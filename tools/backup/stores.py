@@ -21,6 +21,7 @@ from corfu.archiver.stores.store import (
 from corfu.cluster.capacity import missing_for_copy
 from corfu.errors import UsageError
 from corfu.runtime.portability import sync_file, sync_folder
+from corfu.runtime.private_files import make_private, open_private
 from corfu.text.display import size_text
 
 _TEMPORARY = ".tmp"
@@ -73,6 +74,11 @@ class SharedFolder:
                 if file.name.startswith(prefix) and file.name.endswith(_TEMPORARY):
                     Path(file).unlink()
 
+    def make_files_private(self, prefix: str) -> int:
+        """Remove other users' access to the files. Return how many they can still access."""
+        with os.scandir(self._folder) as files:
+            return sum(not make_private(file) for file in files if file.name.startswith(prefix))
+
     async def put(self, name: str, data: bytes, *, frees_space: bool = False) -> None:
         """See `ArchiveStore`."""
         try:
@@ -86,7 +92,7 @@ class SharedFolder:
             require_room_for_copy(str(path), len(data), disk.free, disk.total)
         temporary = path.with_name(path.name + _TEMPORARY)
         try:
-            with temporary.open("wb") as file:
+            with open(temporary, "wb", opener=open_private) as file:
                 file.write(data)
                 file.flush()
                 sync_file(file.fileno())

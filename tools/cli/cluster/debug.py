@@ -17,6 +17,7 @@ import click
 
 from corfu.fastpath import native
 from corfu.keys import TEXT_PREFIX
+from corfu.runtime.private_files import open_private
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import cluster_option, json_option
 from corfu.tools.cli.common.runner import run
@@ -89,7 +90,10 @@ def bundle(output: Path | None, logs: tuple[Path, ...], as_json: bool, cluster: 
         parts[f"logs/{number}-{log.name}"] = _log_tail(log)
     parts |= run(_command_outputs(cluster))
     folder = target.name.removesuffix(".tar.gz")
-    with tarfile.open(target, "x:gz") as archive:
+    with (
+        open(target, "xb", opener=open_private) as file,
+        tarfile.open(fileobj=file, mode="w:gz") as archive,
+    ):
         for name, content in parts.items():
             entry = tarfile.TarInfo(f"{folder}/{name}")
             entry.size, entry.mtime = len(content), int(time.time())

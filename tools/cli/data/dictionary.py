@@ -23,6 +23,7 @@ from corfu.formats.compression import (
     dictionary_id,
 )
 from corfu.runtime.portability import sync_file
+from corfu.runtime.private_files import open_private
 from corfu.tools.cli.common.arguments import PLACE, InputFile, PlaceArgument, range_options
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import CommandError, Status
@@ -211,7 +212,7 @@ async def _first(batches: AsyncGenerator[Iterable[corfu.Record], None], count: i
 def _write(target: Path, dictionary: bytes) -> None:
     """Write a new file and sync it: entries compressed with it are unreadable without it."""
     try:
-        with target.open("xb") as file:
+        with open(target, "xb", opener=open_private) as file:
             file.write(dictionary)
             file.flush()
             sync_file(file.fileno())

@@ -19,6 +19,7 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from corfu.runtime.private_files import open_private
 from corfu.scans.arrow import load_pyarrow, schema
 from corfu.text.display import size_text
 from corfu.tools.cli.common.output import Output
@@ -156,7 +157,7 @@ def _opened(path: Path | None) -> Iterator[int]:
         yield sys.stdout.fileno()
     elif path.exists() and not path.is_file():
         # Renaming would replace the pipe or device itself.
-        with path.open("wb") as file:
+        with open(path, "wb", opener=open_private) as file:
             yield file.fileno()
     else:
         with _replacing(path) as descriptor:
@@ -169,9 +170,7 @@ def _replacing(path: Path) -> Iterator[int]:
     # Dataset readers ignore hidden files, which matters if this process is killed.
     partial = final.with_name(f".{final.name}.{os.urandom(4).hex()}.partial")
     try:
-        with partial.open("xb") as file:
-            if final.exists():
-                partial.chmod(final.stat().st_mode)
+        with open(partial, "xb", opener=open_private) as file:
             yield file.fileno()
             os.fsync(file.fileno())
         partial.replace(final)

@@ -26,7 +26,7 @@ from corfu.tools.backup.writer import BackupSettings, BackupWriter
 from corfu.tools.cli.common.arguments import TIME
 from corfu.tools.cli.common.common_options import CommonOptions, common_options
 from corfu.tools.cli.common.failure import CommandError, SilentExit, Status
-from corfu.tools.cli.common.options import output_option, require_role
+from corfu.tools.cli.common.options import output_option, require_role, warn
 from corfu.tools.cli.common.progress import progress_line
 from corfu.tools.cli.common.runner import run
 from corfu.tools.cli.common.tables import counted, offset_range_text
@@ -118,6 +118,11 @@ def writable_store(url: str, *, leaves_room: bool = True) -> Iterator[ArchiveSto
     with locked(folder, CommandError(f"another backup is writing to {folder}", Status.LOCAL)):
         store = SharedFolder(folder, leaves_room=leaves_room)
         store.remove_temporary_files(PREFIX)
+        if exposed := store.make_files_private(PREFIX):
+            warn(
+                f"other users have access to {counted(exposed, 'file')} in {folder}, whose mode "
+                "cannot be changed: run chmod 700 on the folder, or restrict its mount"
+            )
         yield store
 
 

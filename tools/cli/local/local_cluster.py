@@ -35,6 +35,7 @@ from corfu.config import parse_settings
 from corfu.errors import UnavailableError
 from corfu.keys import ClusterKey
 from corfu.messages import ARCHIVERS_MAX
+from corfu.runtime.private_files import open_private, write_private
 from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units.settings import JOURNAL_MB
 from corfu.tools.cli.common.failure import CommandError, Status
@@ -488,7 +489,7 @@ def open_cluster(
             raise CommandError(
                 f"{folder} is not empty and holds no development cluster", Status.LOCAL
             )
-        lock = (folder / "lock").open("w")
+        lock = open(folder / "lock", "w", opener=open_private)  # noqa: SIM115 - closed below
     except OSError as error:
         raise CommandError(f"cannot use {folder}: {error.strerror}", Status.LOCAL) from error
     try:
@@ -599,7 +600,7 @@ def _gateway_address(port: int, option: str) -> Address:
 def _write_json(path: Path, value: object) -> None:
     """Replace `path` atomically, so that readers never see a partial file."""
     new = path.with_name(path.name + ".new")
-    new.write_text(json.dumps(value, indent=2) + "\n")
+    write_private(new, json.dumps(value, indent=2) + "\n")
     os.replace(new, path)
 
 

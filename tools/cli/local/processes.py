@@ -20,6 +20,7 @@ from pathlib import Path
 from typing import Literal
 
 from corfu.runtime.key_files import KEY_VARIABLE
+from corfu.runtime.private_files import open_private
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.types import Address
 
@@ -61,7 +62,7 @@ class Process:
         self.log_path = log_path
         self._log_start = log_path.stat().st_size if log_path.exists() else 0
         self.death_reported = False
-        with log_path.open("ab") as log:
+        with open(log_path, "ab", opener=open_private) as log:
             self._popen = subprocess.Popen(  # noqa: S603 - our own command line
                 program.argv,
                 stdin=subprocess.DEVNULL,
