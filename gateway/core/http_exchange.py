@@ -3,10 +3,16 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Awaitable, Callable, Mapping
+from collections.abc import Awaitable, Callable, Collection, Mapping
 from http import HTTPStatus
 from typing import Any, NamedTuple, TypeVar
 
+from corfu.cluster.browser_requests import (
+    CROSS_SITE_TEXT,
+    SAFE_METHODS,
+    is_cross_site,
+    is_foreign_host,
+)
 from corfu.errors import PortableError
 
 from .memory import STALLED_S, share_bytes
@@ -44,6 +50,18 @@ class HttpError(PortableError):
     def __init__(self, status: HTTPStatus, message: str) -> None:
         super().__init__(message)
         self.status = status
+
+
+def refuse_web_pages(head: HttpHead, hosts: Collection[str] | None) -> None:
+    """Raise HttpError if another site may have sent a request through a browser.
+
+    `hosts` are the names that a request may use besides loopback. None allows all.
+    """
+    if hosts is not None and is_foreign_host(head.headers, hosts):
+        text = "a gateway without a key answers only at 127.0.0.1 and at its advertised address"
+        raise HttpError(HTTPStatus.MISDIRECTED_REQUEST, text)
+    if head.method not in SAFE_METHODS and is_cross_site(head.headers):
+        raise HttpError(HTTPStatus.FORBIDDEN, CROSS_SITE_TEXT)
 
 
 class ClientGoneError(Exception):

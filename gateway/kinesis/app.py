@@ -16,6 +16,7 @@ from corfu.gateway.core.http_exchange import (
     HttpExchange,
     Receive,
     Send,
+    refuse_web_pages,
 )
 from corfu.gateway.core.reports import key_counters
 from corfu.gateway.core.tasks import LOG, run_until_first
@@ -39,6 +40,8 @@ _FAILURE_LOG_S = 1.0
 _BYTES_PER_US = 100
 """Estimated speed of decoding and handling a request's body."""
 _ERROR_TYPES = {
+    HTTPStatus.FORBIDDEN: ErrorType.ACCESS_DENIED,
+    HTTPStatus.MISDIRECTED_REQUEST: ErrorType.ACCESS_DENIED,
     HTTPStatus.REQUEST_ENTITY_TOO_LARGE: ErrorType.VALIDATION,
     HTTPStatus.REQUEST_TIMEOUT: ErrorType.REQUEST_TIMEOUT,
     HTTPStatus.SERVICE_UNAVAILABLE: ErrorType.THROUGHPUT_EXCEEDED,
@@ -114,6 +117,8 @@ class KinesisApp:
             text = f"the content type must be {' or '.join(map(bytes.decode, ENCODINGS))}"
             raise KinesisError(ErrorType.SERIALIZATION, text)
         if authenticator is None:
+            # Browsers send Origin with every POST, and programs may use any name of the gateway.
+            refuse_web_pages(head, () if "origin" in head.headers else None)
             body, caller = await exchange.read_body(route.body_bytes_max), _ANYONE
         else:
             signature = RequestSignature.parse(head, service.wall_ms())

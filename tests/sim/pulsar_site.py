@@ -107,13 +107,13 @@ class Site:
         assert (await client.login(token)).protocol_version == 21
         return client
 
-    async def rest(self, token, method, target, body=None):
+    async def rest(self, token, method, target, body=None, headers=()):
         """Return the status and the decoded body of the response to an admin request."""
         path, _, query = f"/{target}".encode().partition(b"?")
         scope = {"type": "http", "http_version": "1.1", "method": method, "raw_path": path}
         scope |= {
             "query_string": query,
-            "headers": [(b"authorization", f"Bearer {token}".encode())],
+            "headers": [(b"authorization", f"Bearer {token}".encode()), *headers],
         }
         sent, done = [], self.scenario.loop.create_future()
         incoming = asyncio.Queue()

@@ -3,13 +3,17 @@
 from __future__ import annotations
 
 import hmac
-from urllib.parse import urlsplit
 
 from starlette.requests import Request
 from starlette.responses import PlainTextResponse, Response
 from starlette.types import ASGIApp, Message, Receive, Scope, Send
 
-from corfu.cluster.addresses import LOOPBACK_HOSTS
+from corfu.cluster.browser_requests import (
+    CROSS_SITE_TEXT,
+    SAFE_METHODS,
+    is_cross_site,
+    is_foreign_host,
+)
 
 PUBLIC_PATHS = ("/livez", "/readyz", "/console.css")
 
@@ -22,16 +26,11 @@ _HEADERS = {
     "referrer-policy": "no-referrer",
     "cache-control": "no-store",
 }
-_SAFE_METHODS = ("GET", "HEAD")
 _PROBLEM_PLACEHOLDER = b"<!-- problem -->"
 
 
 class AccessMiddleware:
-    """ASGI middleware that requires the token or, if there is none, a loopback host name.
-
-    The host name check prevents DNS rebinding: another site can resolve its own name to 127.0.0.1
-    and would then read everything served there without authentication.
-    """
+    """ASGI middleware that requires the token or, if there is none, a loopback host name."""
 
     def __init__(self, app: ASGIApp, token: str | None, login_page: bytes) -> None:
         """Wrap `app`. `login_page` is the HTML page that asks for the token."""
@@ -46,7 +45,7 @@ class AccessMiddleware:
             return
         request = Request(scope)
         refused = self._check_token(request)
-        if refused is None and request.method not in _SAFE_METHODS:
+        if refused is None and request.method not in SAFE_METHODS:
             refused = _check_same_origin(request)
         await (refused or self._app)(scope, receive, _with_headers(send))
 
@@ -54,7 +53,7 @@ class AccessMiddleware:
         if request.url.path in PUBLIC_PATHS:
             return None
         if self._token is None:
-            if request.url.hostname in LOOPBACK_HOSTS:
+            if not is_foreign_host(request.headers):
                 return None
             return PlainTextResponse(
                 "open the console at 127.0.0.1, or start it with --token\n", 421
@@ -88,23 +87,14 @@ class AccessMiddleware:
 
 
 def _check_same_origin(request: Request) -> Response | None:
-    """Reject cross-site requests, which a browser would send with the console's cookie.
-
-    Another port of the same host counts as another site, although cookies ignore the port.
-    """
+    """Reject cross-site requests, which a browser would send with the console's cookie."""
     kind = request.headers.get("content-type", "").partition(";")[0].strip().lower()
     if kind != "application/json":
         # Forms cannot send this type, and a cross-site script needs a CORS preflight, which the
         # console never grants.
         return PlainTextResponse("the content type must be application/json\n", 415)
-    fetch_site, origin = request.headers.get("sec-fetch-site"), request.headers.get("origin")
-    if fetch_site is not None:
-        is_same_origin = fetch_site == "same-origin"
-    else:
-        is_same_origin = origin is None or urlsplit(origin).netloc == request.headers.get("host")
-    return (
-        None if is_same_origin else PlainTextResponse("cross-site requests are not allowed\n", 403)
-    )
+    is_refused = is_cross_site(request.headers)
+    return PlainTextResponse(f"{CROSS_SITE_TEXT}\n", 403) if is_refused else None
 
 
 def _with_headers(send: Send) -> Send:

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Collection
 from contextlib import suppress
 from http import HTTPStatus
 from urllib.parse import parse_qsl
@@ -21,6 +21,7 @@ from corfu.gateway.core.http_exchange import (
     HttpHead,
     Receive,
     Send,
+    refuse_web_pages,
 )
 from corfu.gateway.core.identities import PeerCertificate
 from corfu.gateway.pulsar.authentication import PulsarCaller
@@ -60,8 +61,19 @@ class AdminApp:
         self,
         service: PulsarService,
         authenticate: Callable[[str | None, PeerCertificate | None], Awaitable[PulsarCaller]],
+        hosts: Collection[str] | None = None,
+        *,
+        is_local: bool = False,
     ) -> None:
-        """`authenticate` takes a bearer token and a certificate, and may raise PulsarError."""
+        """Serve the requests that `authenticate` accepts.
+
+        Args:
+            service: The gateway.
+            authenticate: Takes a bearer token and a certificate, and may raise PulsarError.
+            hosts: The gateway's own names, if it needs no login. Browsers must use one of them.
+            is_local: Whether it listens only on loopback, so that all clients must.
+        """
+        self._hosts, self._is_local = hosts, is_local
         self._service = service
         self._authenticate = authenticate
         self._budgets = BufferBudget(BUFFER_BYTES_MAX), BufferBudget(BUFFER_BYTES_MAX)
@@ -86,6 +98,8 @@ class AdminApp:
         self, exchange: HttpExchange, certificate: PeerCertificate | None
     ) -> AdminResponse:
         head, service = exchange.head, self._service
+        # On a network, programs also use names that the gateway cannot know. They send no Origin.
+        refuse_web_pages(head, self._hosts if self._is_local or "origin" in head.headers else None)
         if (found := find_route(head.method, head.path)) is None:
             text = f"this gateway does not implement {head.method} {head.path[:500]}"
             raise HttpError(HTTPStatus.NOT_IMPLEMENTED, text)
