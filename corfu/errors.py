@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from typing import Literal
 
+from corfu.text.commands import command_text
 from corfu.types import Offset
 
 Outcome = Literal["not_applied", "unknown"]
@@ -80,7 +81,7 @@ class UnknownStreamError(UsageError):
     """The stream `name` does not exist. `nearest` is the most similar name, or None."""
 
     def __init__(self, name: str, nearest: str | None) -> None:
-        hint = f"append to it first, or run: corfu stream create {name}"
+        hint = f"append to it first, or run: {command_text('corfu stream create', name)}"
         if nearest is not None:
             hint = f"did you mean {nearest!r}?"
         super().__init__(f"there is no stream {name!r}: {hint}")

@@ -32,6 +32,7 @@ from corfu.messages import (
     TABLE_WAS_DROPPED,
     Rejected,
 )
+from corfu.text.commands import command_text
 from corfu.types import StreamId
 
 
@@ -127,7 +128,7 @@ def copy_refusal(name: str, stream: StreamId, mirror: str) -> str:
     return with_code(
         MirrorCopyError,
         f"{name} (id {stream}) is a copy that only the mirror {mirror} writes: write to the "
-        f"original, or fail over with corfu mirror promote {mirror}",
+        f"original, or fail over with {command_text('corfu mirror promote', mirror)}",
     )
 
 
@@ -135,9 +136,10 @@ def reader_refusal(group: str, kind: str) -> str:
     """Return why a stream or table that a group reads cannot be deleted."""
     name = group.removesuffix(QUEUE_GROUP_SUFFIX)
     noun, members = ("group", "members") if name == group else ("queue", "workers")
+    drop = command_text(f"corfu {noun} drop", name)
     return (
         f"the {noun} {name} reads the {kind}: restart its {members} without this {kind}, or remove "
-        f"the {noun} if it is no longer needed (drop_{noun}, or corfu {noun} drop {name})"
+        f"the {noun} if it is no longer needed (drop_{noun}, or {drop})"
     )
 
 

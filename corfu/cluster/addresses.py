@@ -17,6 +17,7 @@ GivenAddresses = str | Sequence[str | tuple[str, int]]
 """Addresses as callers pass them: "HOST:PORT,...", or a list of "HOST:PORT" or (host, port)."""
 
 _LABEL = re.compile(r"[a-z0-9_]([a-z0-9_-]{0,61}[a-z0-9_])?")
+_INTERFACE = re.compile(r"[A-Za-z0-9_.-]{1,15}")
 _NAME_CHARACTERS_MAX = 253
 
 
@@ -42,6 +43,9 @@ def parse_address(text: str, *, port_min: int = 1) -> Address:
         if not _is_host_name(host):
             raise UsageError(f"{text!r}: {host!r} is not a host name or IP address") from None
         return Address(host.lower(), int(port))
+    # `ipaddress` accepts any text as a scope, and addresses are written into service files.
+    if "%" in host and not _INTERFACE.fullmatch(str(parsed).partition("%")[2]):
+        raise UsageError(f"{text!r}: the scope after % must be the name or number of an interface")
     if (parsed.version == 6) is not bracketed:
         raise UsageError(f"{text!r}: use brackets around an IPv6 address, and only there")
     return Address(str(parsed), int(port))

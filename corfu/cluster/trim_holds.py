@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from corfu.errors import WireError
 from corfu.formats import schema
 from corfu.messages import QUEUE_PREFIX, Cell, GuardedInfo, GuardedKind, Retention
+from corfu.text.commands import command_text
 from corfu.text.display import duration_text, retention_text, size_text
 from corfu.types import Offset
 
@@ -238,7 +239,8 @@ def jobs_hold_text(queue: str, offset: Offset, mark: Offset, reason: str) -> str
     """Return the refusal of a trim that has stopped at a queue's oldest unfinished job."""
     return (
         f"{HELD_BACK} {offset:,}, short of {mark:,}: it would delete unfinished jobs of queue "
-        f"{queue}, because {reason}. Let a worker finish them (see corfu queue show {queue}). To "
+        f"{queue}, because {reason}. Let a worker finish them "
+        f"(see {command_text('corfu queue show', queue)}). To "
         "delete them too, use `corfu trim --force`, or force=True"
     )
 

@@ -16,6 +16,7 @@ from corfu.places import OnLost
 from corfu.runtime.event_loop import ThreadSafeEvent, cancel_and_wait
 from corfu.runtime.loggers import LOG
 from corfu.stream_records import StreamBatch
+from corfu.text.commands import command_text
 from corfu.types import Position
 
 
@@ -76,7 +77,7 @@ class GroupReaders:
                     continue
                 remedy = (
                     'pass on_trimmed="skip" or, unless the group uses `process`, run '
-                    f"`corfu group reset {group} --to beginning`"
+                    f"`{command_text('corfu group reset', group, options='--to beginning')}`"
                 )
                 error.args = (f"group {group} has fallen behind: {error}; to continue, {remedy}",)
                 self._assignment.fail(feed, reading, error)

@@ -33,6 +33,16 @@ def escape_bytes(data: bytes, encoding: str = "utf-8") -> bytes:
     return escape_text(data.decode(encoding, "backslashreplace")).encode(encoding)
 
 
+def escape_value(data: bytes, encoding: str = "utf-8") -> bytes:
+    """Like `escape_bytes`, but also replace newlines, so that a value cannot start another row."""
+    return escape_bytes(data, encoding).replace(b"\n", rb"\x0a")
+
+
+def escape_key(data: bytes, encoding: str = "utf-8") -> bytes:
+    """Like `escape_value`, but also replace tabs, so that a key cannot start another column."""
+    return escape_name(data.decode(encoding, "backslashreplace")).encode(encoding)
+
+
 def escape_label(value: str) -> str:
     """Return a label's value as it is written between quotes in Prometheus's text format.
 

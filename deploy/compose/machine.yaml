@@ -18,7 +18,7 @@
 name: corfu
 
 x-server: &server
-  image: $image
+  image: "$image"
   network_mode: host
   depends_on:
     owner: {condition: service_completed_successfully}
@@ -40,7 +40,7 @@ x-server: &server
 
 # Formats a data folder on the server's first start, and later only checks that the folder is still there.
 x-format: &format
-  image: $image
+  image: "$image"
   user: "0:0"
   restart: "no"
   network_mode: host
@@ -52,7 +52,7 @@ secrets: $secrets
 services:
   # Changes the owner of the folders and the keys to the user that the servers run as.
   owner:
-    image: $image
+    image: "$image"
     command: [chown, -R, "10001:10001", /owned]
     user: "0:0"
     restart: "no"
@@ -61,7 +61,7 @@ services:
     volumes: $owned
 
   client:
-    image: $image
+    image: "$image"
     profiles: [client]
     entrypoint: [corfu]
     network_mode: host

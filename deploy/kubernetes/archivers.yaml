@@ -4,8 +4,8 @@ apiVersion: v1
 kind: Service
 metadata:
   name: $name-archiver
-  namespace: $namespace
-  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
+  namespace: "$namespace"
+  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: "$name"}
 spec:
 $ip_family  clusterIP: None
   publishNotReadyAddresses: true
@@ -17,8 +17,8 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: $name-archiver
-  namespace: $namespace
-  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
+  namespace: "$namespace"
+  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: "$name"}
 spec:
   maxUnavailable: 1
   selector:
@@ -30,8 +30,8 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: $name-archiver
-  namespace: $namespace
-  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
+  namespace: "$namespace"
+  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: "$name"}
 spec:
   serviceName: $name-archiver
   replicas: $count
@@ -45,7 +45,7 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: corfu-log
-        app.kubernetes.io/instance: $name
+        app.kubernetes.io/instance: "$name"
         app.kubernetes.io/component: archiver
         corfu-log/set: $name-archiver
     spec:
@@ -67,7 +67,7 @@ $apart          preferredDuringSchedulingIgnoredDuringExecution:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: server
-          image: $image
+          image: "$image"
           command: [corfu, archive, start, --data, /data/archive, --listen, "$wildcard:$port",
                     --advertise, "$$(POD).$name-archiver.$namespace.svc:$port"$machine_option]
           env:

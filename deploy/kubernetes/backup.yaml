@@ -4,8 +4,8 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: $name-backup
-  namespace: $namespace
-  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
+  namespace: "$namespace"
+  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: "$name"}
 spec:
   replicas: 1
   # Only one process may write to a backup at a time.
@@ -16,7 +16,7 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: corfu-log
-        app.kubernetes.io/instance: $name
+        app.kubernetes.io/instance: "$name"
         app.kubernetes.io/component: backup
         corfu-log/set: $name-backup
     spec:
@@ -29,7 +29,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: server
-          image: $image
+          image: "$image"
           command: $command
           env:
             - {name: CORFU_CLUSTER, value: "$cluster"}

@@ -4,8 +4,8 @@ apiVersion: v1
 kind: Service
 metadata:
   name: $name-gateway
-  namespace: $namespace
-  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
+  namespace: "$namespace"
+  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: "$name"}
 spec:
 $ip_family  clusterIP: None
   # A gateway is assigned partitions before its readiness probe has run, so its name must already resolve.
@@ -18,8 +18,8 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: $name-gateway
-  namespace: $namespace
-  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
+  namespace: "$namespace"
+  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: "$name"}
 spec:
   maxUnavailable: 1
   selector:
@@ -30,8 +30,8 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: $name-gateway
-  namespace: $namespace
-  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
+  namespace: "$namespace"
+  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: "$name"}
 spec:
   serviceName: $name-gateway
   replicas: $count
@@ -43,7 +43,7 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: corfu-log
-        app.kubernetes.io/instance: $name
+        app.kubernetes.io/instance: "$name"
         app.kubernetes.io/component: gateway
         corfu-log/set: $name-gateway
     spec:
@@ -67,7 +67,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: server
-          image: $image
+          image: "$image"
           command: [corfu, gateway, kafka, --listen, "$wildcard:$port",
                     --advertise, "$$(POD).$name-gateway.$namespace.svc:$port"$options]
           env:

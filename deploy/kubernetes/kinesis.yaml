@@ -4,8 +4,8 @@ apiVersion: v1
 kind: Service
 metadata:
   name: $name-kinesis
-  namespace: $namespace
-  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
+  namespace: "$namespace"
+  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: "$name"}
 spec:
 $ip_family  selector: {corfu-log/set: $name-kinesis}
   ports:
@@ -15,8 +15,8 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: $name-kinesis
-  namespace: $namespace
-  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
+  namespace: "$namespace"
+  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: "$name"}
 spec:
   maxUnavailable: 1
   selector:
@@ -27,8 +27,8 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: $name-kinesis
-  namespace: $namespace
-  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
+  namespace: "$namespace"
+  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: "$name"}
 spec:
   replicas: $count
   selector:
@@ -37,7 +37,7 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: corfu-log
-        app.kubernetes.io/instance: $name
+        app.kubernetes.io/instance: "$name"
         app.kubernetes.io/component: kinesis
         corfu-log/set: $name-kinesis
     spec:
@@ -61,7 +61,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: server
-          image: $image
+          image: "$image"
           command: [corfu, gateway, kinesis, --listen, "$wildcard:$port"]
           env:
             - {name: CORFU_CLUSTER, value: "$cluster"}

@@ -4,8 +4,8 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: $name-$server
-  namespace: $namespace
-  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
+  namespace: "$namespace"
+  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: "$name"}
 spec:
   replicas: 1
   selector:
@@ -14,7 +14,7 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: corfu-log
-        app.kubernetes.io/instance: $name
+        app.kubernetes.io/instance: "$name"
         app.kubernetes.io/component: mirror
         corfu-log/set: $name-$server
     spec:
@@ -27,7 +27,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: server
-          image: $image
+          image: "$image"
           command: $command
           env:
             - {name: CORFU_CLUSTER, value: "$cluster"}

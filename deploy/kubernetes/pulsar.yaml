@@ -4,8 +4,8 @@ apiVersion: v1
 kind: Service
 metadata:
   name: $name-pulsar
-  namespace: $namespace
-  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
+  namespace: "$namespace"
+  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: "$name"}
 spec:
 $ip_family  clusterIP: None
   # A gateway is assigned topics before its readiness probe has run, so its name must already resolve.
@@ -19,8 +19,8 @@ apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
   name: $name-pulsar
-  namespace: $namespace
-  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
+  namespace: "$namespace"
+  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: "$name"}
 spec:
   maxUnavailable: 1
   selector:
@@ -31,8 +31,8 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: $name-pulsar
-  namespace: $namespace
-  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
+  namespace: "$namespace"
+  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: "$name"}
 spec:
   serviceName: $name-pulsar
   replicas: $count
@@ -44,7 +44,7 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: corfu-log
-        app.kubernetes.io/instance: $name
+        app.kubernetes.io/instance: "$name"
         app.kubernetes.io/component: pulsar
         corfu-log/set: $name-pulsar
     spec:
@@ -68,7 +68,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: server
-          image: $image
+          image: "$image"
           command: [corfu, gateway, pulsar, --listen, "$wildcard:$port", --http-listen, "$wildcard:$http_port",
                     --advertise, "$$(POD).$name-pulsar.$namespace.svc:$port"$options]
           env:

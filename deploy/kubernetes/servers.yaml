@@ -4,10 +4,10 @@ apiVersion: apps/v1
 kind: StatefulSet
 metadata:
   name: $stateful_set
-  namespace: $namespace
-  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
+  namespace: "$namespace"
+  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: "$name"}
 spec:
-  serviceName: $name
+  serviceName: "$name"
   replicas: $count
   # A pod's ordinal is the id of its server.
   ordinals: {start: $first}
@@ -22,7 +22,7 @@ spec:
     metadata:
       labels:
         app.kubernetes.io/name: corfu-log
-        app.kubernetes.io/instance: $name
+        app.kubernetes.io/instance: "$name"
         app.kubernetes.io/component: $role
         corfu-log/server: "yes"
         corfu-log/set: $set
@@ -37,7 +37,7 @@ $apart          preferredDuringSchedulingIgnoredDuringExecution:
               podAffinityTerm:
                 topologyKey: kubernetes.io/hostname
                 labelSelector:
-                  matchLabels: {app.kubernetes.io/instance: $name, app.kubernetes.io/component: $role}
+                  matchLabels: {app.kubernetes.io/instance: "$name", app.kubernetes.io/component: $role}
       securityContext:
         runAsNonRoot: true
         runAsUser: 10001
@@ -49,7 +49,7 @@ $apart          preferredDuringSchedulingIgnoredDuringExecution:
         # Does nothing if the folder is already formatted. After the cluster's first start, an empty
         # volume replaces a lost one: a unit becomes a spare, and a replica needs a majority of the others.
         - name: format
-          image: $image
+          image: "$image"
           command: [corfu, deploy, format, $keys_flag/etc/corfu/bootstrap.json, "$role-$$(ID)", /data/server,
                     --replace, --journal-mb, "$journal_mb"]
           env: &environment
@@ -73,7 +73,7 @@ $restore_env          volumeMounts:
             capabilities: {drop: [ALL]}
       containers:
         - name: server
-          image: $image
+          image: "$image"
           command:
 $command
           env: *environment

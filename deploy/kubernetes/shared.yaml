@@ -8,13 +8,13 @@
 apiVersion: v1
 kind: Service
 metadata:
-  name: $name
-  namespace: $namespace
-  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
+  name: "$name"
+  namespace: "$namespace"
+  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: "$name"}
 spec:
 $ip_family  clusterIP: None
   publishNotReadyAddresses: true
-  selector: {app.kubernetes.io/instance: $name, corfu-log/server: "yes"}
+  selector: {app.kubernetes.io/instance: "$name", corfu-log/server: "yes"}
   ports:
     - {name: sequencer, protocol: UDP, port: $replica_port}
     - {name: storage, protocol: UDP, port: $unit_port}
@@ -24,8 +24,8 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: $name-bootstrap
-  namespace: $namespace
-  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
+  namespace: "$namespace"
+  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: "$name"}
 immutable: true
 data:
   bootstrap.json: |
@@ -37,8 +37,8 @@ apiVersion: v1
 kind: ConfigMap
 metadata:
   name: $name-first-start
-  namespace: $namespace
-  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
+  namespace: "$namespace"
+  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: "$name"}
 data:
   until: "$first_start_until"
 ---
@@ -47,33 +47,33 @@ data:
 apiVersion: policy/v1
 kind: PodDisruptionBudget
 metadata:
-  name: $name
-  namespace: $namespace
-  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
+  name: "$name"
+  namespace: "$namespace"
+  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: "$name"}
 spec:
   maxUnavailable: 1
   selector:
-    matchLabels: {app.kubernetes.io/instance: $name, corfu-log/server: "yes"}
+    matchLabels: {app.kubernetes.io/instance: "$name", corfu-log/server: "yes"}
 ---
 apiVersion: v1
 kind: Secret
 metadata:
   name: $name-console
-  namespace: $namespace
-  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
+  namespace: "$namespace"
+  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: "$name"}
 stringData:
-  token: $token
+  token: "$token"
 ---
 apiVersion: v1
 kind: Service
 metadata:
   name: $name-console
-  namespace: $namespace
-  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
+  namespace: "$namespace"
+  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: "$name"}
 spec:
 $ip_family  # /metrics must stay reachable while the cluster has no leader.
   publishNotReadyAddresses: true
-  selector: {app.kubernetes.io/instance: $name, corfu-log/server: "no"}
+  selector: {app.kubernetes.io/instance: "$name", corfu-log/server: "no"}
   ports:
     - {name: http, port: $console_port}
 ---
@@ -81,17 +81,17 @@ apiVersion: apps/v1
 kind: Deployment
 metadata:
   name: $name-console
-  namespace: $namespace
-  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: $name}
+  namespace: "$namespace"
+  labels: {app.kubernetes.io/name: corfu-log, app.kubernetes.io/instance: "$name"}
 spec:
   replicas: 1
   selector:
-    matchLabels: {app.kubernetes.io/instance: $name, corfu-log/server: "no"}
+    matchLabels: {app.kubernetes.io/instance: "$name", corfu-log/server: "no"}
   template:
     metadata:
       labels:
         app.kubernetes.io/name: corfu-log
-        app.kubernetes.io/instance: $name
+        app.kubernetes.io/instance: "$name"
         corfu-log/server: "no"
     spec:
       automountServiceAccountToken: false
@@ -103,7 +103,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
         - name: console
-          image: $image
+          image: "$image"
           command: [corfu, console, --listen, "$wildcard:$console_port"$console_options]
           env:
             - {name: CORFU_CLUSTER, value: "$cluster"}

@@ -37,6 +37,7 @@ from corfu.sequencer.state.tenants import (
     rights_revision,
     settings_of,
 )
+from corfu.text.commands import command_text
 from corfu.types import Address, RequestId
 
 from .context import Handler, HandlerContext
@@ -110,7 +111,9 @@ class TenantHandler:
             else:
                 name = self.key_of_request(message.request)
                 label = name and label_of(self._core.directory, name)
-                advice = f"an admin can run `corfu key gateway add {label or 'NAME'}`"
+                advice = (
+                    f"an admin can run `{command_text('corfu key gateway add', label or 'NAME')}`"
+                )
                 text = f"{action_of(type(message))} {NOT_MARKED}: {advice}"
                 self._directory.refuse(message, sender, text)
 

@@ -108,6 +108,7 @@ from corfu.sequencer.state.tenants import (
     settings_of,
 )
 from corfu.sequencer.units.tracker import known_units
+from corfu.text.commands import command_text
 from corfu.types import Address, Incarnation, Offset, RequestId
 
 from .context import TermContext
@@ -256,7 +257,7 @@ class KeyHandler:
         # Rule `signing-needs-mark`: unlike a verifier, the result lets its holder act as the key.
         if not is_marked(directory, requester):
             label = (requester and label_of(directory, requester)) or "NAME"
-            advice = f"an admin can run `corfu key gateway add {label}`"
+            advice = f"an admin can run `{command_text('corfu key gateway add', label)}`"
             text = f"a Kinesis gateway {NOT_MARKED}: {advice}"
             epoch = self._context.state.active.epoch
             return Rejected(message.request, epoch, Rejection.MALFORMED, text)

@@ -17,6 +17,7 @@ from corfu.errors import LostError, MissedTombstoneError, TrimmedError
 from corfu.messages import GuardedInfo
 from corfu.runtime.event_loop import background_task, retrieve_error
 from corfu.stream_records import StreamRecord
+from corfu.text.commands import command_text
 from corfu.tools.cli.clients.table_client import find_table
 from corfu.transactional.table_reader import GAP_ERRORS, TableReader, explain_loss
 
@@ -95,9 +96,8 @@ class _TableCopy:
             self._rows = {}
             if isinstance(error, TrimmedError | LostError):
                 name = self.table.name
-                explain_loss(
-                    error, name, f"see the remaining ones with corfu table get {name} --skip-lost"
-                )
+                command = command_text("corfu table get", name, options="--skip-lost")
+                explain_loss(error, name, f"see the remaining ones with {command}")
             raise
 
     def _apply(self, records: list[StreamRecord]) -> None:
@@ -112,7 +112,8 @@ class _TableCopy:
             self._rows = {}
             raise ValueError(
                 f"the table needs more than the {self._bytes_max >> 20} MiB that the "
-                f"console allows: look up an exact key, or use corfu table get {self.table.name}"
+                "console allows: look up an exact key, or use "
+                + command_text("corfu table get", self.table.name)
             )
 
     def page(self, text: str, skip: int, count: int) -> dict[str, object]:

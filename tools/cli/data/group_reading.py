@@ -14,6 +14,7 @@ import corfu
 from corfu.client.log_client import LogClient
 from corfu.messages import GroupSummary
 from corfu.places import Edge, OnLost, Place
+from corfu.text.commands import command_text
 from corfu.tools.cli.clients.group_client import GroupClient
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.types import Offset
@@ -113,7 +114,7 @@ class GroupReader:
             elif now() - progress_at > patience_s:
                 raise CommandError(
                     f"group {name} has stayed at {cursor} for {patience_s:.0f} s, before the tail "
-                    f"{tail}: see corfu group show {name}, and corfu status",
+                    f"{tail}: see {command_text('corfu group show', name)}, and corfu status",
                     Status.UNAVAILABLE,
                 )
             await asyncio.sleep(pause_s)

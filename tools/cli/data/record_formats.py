@@ -11,7 +11,7 @@ from typing import cast
 
 from corfu.errors import UsageError
 from corfu.streams import StreamRecord
-from corfu.text.escaping import escape_bytes
+from corfu.text.escaping import escape_key, escape_value
 from corfu.tools.cli.common.position_json import time_text
 from corfu.types import Record
 
@@ -98,31 +98,41 @@ def key_separator_of(key_sep: str | None, *, has_stream: bool) -> bytes | None:
     return unescape(key_sep)
 
 
-def template(text: str, *, of_streams: bool = False, escape: Escape | None = None) -> RecordEncoder:
-    r"""Return an encoder for a template such as `%o %t %s\n`.
+def template(
+    text: str, *, of_streams: bool = False, terminal_encoding: str | None = None
+) -> RecordEncoder:
+    r"""Return an encoder for a template such as `%o %t %s\n`. See `record_format`.
 
     Raises:
         UsageError: The template contains an unknown field or escape.
     """
     parts: list[RecordEncoder] = []
+    of_key, of_value = _escapes(terminal_encoding)
     for part in re.findall(r"%.?|[^%]+", text, re.DOTALL):
         if part[0] != "%":
             fixed = unescape(part)
             parts.append(lambda _, __, fixed=fixed: fixed)  # type: ignore[misc]
         elif part[1:] in _FIELDS:
-            parts.append(_escaped(_FIELDS[part[1:]], escape))
+            parts.append(_escaped(_FIELDS[part[1:]], of_value))
         elif part[1:] in _STREAM_FIELDS:
             if not of_streams:
                 raise UsageError(f"only the records of a stream have {part}: add --stream")
-            parts.append(_escaped(cast("RecordEncoder", _STREAM_FIELDS[part[1:]]), escape))
+            parts.append(_escaped(cast("RecordEncoder", _STREAM_FIELDS[part[1:]]), of_key))
         else:
             names = " ".join(f"%{name}" for name in (*_FIELDS, *_STREAM_FIELDS))
             raise UsageError(f"unknown field {part}: use one of {names}")
     return lambda record, time: b"".join([write(record, time) for write in parts])
 
 
-def _escaped(encode: RecordEncoder, escape: Escape | None) -> RecordEncoder:
-    return encode if escape is None else lambda record, time: escape(encode(record, time))
+def _escapes(encoding: str | None) -> tuple[Escape, Escape]:
+    """Return the escapes of keys and of values for a terminal. Without one, they change nothing."""
+    if encoding is None:
+        return bytes, bytes
+    return partial(escape_key, encoding=encoding), partial(escape_value, encoding=encoding)
+
+
+def _escaped(encode: RecordEncoder, escape: Escape) -> RecordEncoder:
+    return encode if escape is bytes else lambda record, time: escape(encode(record, time))
 
 
 def _each(encode: RecordEncoder) -> RecordFormat:
@@ -136,12 +146,17 @@ def frame(record: AnyRecord, _time: float) -> bytes:
 
 
 def _line(
-    key_separator: bytes | None, end: bytes, escape: Escape, record: AnyRecord, _time: float
+    key_separator: bytes | None,
+    end: bytes,
+    of_key: Escape,
+    of_value: Escape,
+    record: AnyRecord,
+    _time: float,
 ) -> bytes:
-    line = escape(record.data or b"") + end
+    line = of_value(record.data or b"") + end
     if key_separator is None or not isinstance(record, StreamRecord) or record.key is None:
         return line
-    return escape(record.key) + key_separator + line
+    return of_key(record.key) + key_separator + line
 
 
 def record_format(
@@ -161,15 +176,13 @@ def record_format(
     Raises:
         UsageError: The options conflict or are invalid.
     """
-    escape = (
-        None if terminal_encoding is None else partial(escape_bytes, encoding=terminal_encoding)
-    )
+    of_key, of_value = _escapes(terminal_encoding)
     if key_separator is not None:
         if text is not None or output != "text":
             raise UsageError("--key-sep applies only to text lines: omit it, or omit -o and -f")
-        return _each(partial(_line, key_separator, unescape(delimiter), escape or bytes))
+        return _each(partial(_line, key_separator, unescape(delimiter), of_key, of_value))
     if text is not None:
-        return _each(template(text, of_streams=of_streams, escape=escape))
+        return _each(template(text, of_streams=of_streams, terminal_encoding=terminal_encoding))
     match output:
         case "json":
             return RecordFormat(
@@ -180,9 +193,9 @@ def record_format(
                 lambda records: json_objects(records, b"\n") + b"\n", mark_rows=mark_as_rows
             )
         case "frames":
-            return _each(_escaped(frame, escape))
-        case _ if escape is not None:
-            return _each(partial(_line, None, unescape(delimiter), escape))
+            return _each(_escaped(frame, of_value))
+        case _ if terminal_encoding is not None:
+            return _each(partial(_line, None, unescape(delimiter), of_key, of_value))
         case _:
             end = unescape(delimiter)
             return RecordFormat(

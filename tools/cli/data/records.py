@@ -69,7 +69,7 @@ Fields (-f): %s data  %S its length  %p position  %o offset  %i index in the ent
              with --stream: %n its name  %k key  %K its length  %h headers, as a=1,b=2
              a null value prints as nothing, and its length as -1
 
-On a terminal, control characters other than tab and newline are printed as escapes such as \\x1b.
+On a terminal, control characters, except the tabs in values, are printed as escapes such as \\x0a.
 A pipe or file gets the exact bytes. Only --raw prints the internal records of queues, groups,
 mirrors and gateways.
 

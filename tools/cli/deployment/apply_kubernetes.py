@@ -48,11 +48,11 @@ _ADDED_UNIT_ID_MIN = 1001
 """Leaves room for the ids of spares that an operator adds by scaling their StatefulSet."""
 _ON_DELETE = "  updateStrategy: {type: OnDelete, rollingUpdate: null}\n"
 _FIXED = {
-    "namespace": r"^  namespace: (\S+)",
+    "namespace": r'^  namespace: "?([^\s"]+)',
     "ipv6": r'--listen"?[,\s-]+"(\S+):\d+"',
     "{}_port": r"containerPort: (\d+)",
     "disk or archiver_disk": r"\{storage: (\w\S*?)\}",
-    "storage_class": r"storageClassName: (\S+)",
+    "storage_class": r'storageClassName: "?([^\s"]+)',
     "journal_mb": r'--journal-mb, "(\d+)"',
 }
 """The settings that an existing workload keeps, and where its manifest has them."""
@@ -273,7 +273,7 @@ class KubernetesDeployment:
 def _documents(text: str) -> _Documents:
     found: _Documents = {}
     for number, each in enumerate(re.split(r"^---\n", text, flags=re.MULTILINE)):
-        named = re.search(r"^kind: (\w+)\nmetadata:\n  name: (\S+)", each, re.MULTILINE)
+        named = re.search(r'^kind: (\w+)\nmetadata:\n  name: "?([^\s"]+)', each, re.MULTILINE)
         found[(named[1], named[2]) if named else ("", str(number))] = each.rstrip("\n") + "\n"
     return found
 

@@ -17,6 +17,7 @@ from typing import ClassVar
 from msgspec.structs import replace
 
 from corfu.errors import UsageError
+from corfu.runtime.private_files import write_private
 from corfu.sequencer.state.model import decode_bootstrap
 from corfu.tools.cli.common.options import warn
 from corfu.tools.cli.local.formatting import CLUSTER_KEY_FILE
@@ -278,7 +279,7 @@ class _MachineDeployment(abc.ABC):
             if text:
                 path.write_text(text)
             elif not path.exists():
-                path.touch(0o600)
+                write_private(path, "")
         # A new server is not in the bootstrap, so each format gives it a new incarnation. Writing
         # its marker again after an interruption is therefore safe.
         markers = {f"{FIRST_START_FOLDER}/{e.name}": "" for e in new if e.role in MEMBER_ROLES}

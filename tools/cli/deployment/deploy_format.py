@@ -22,6 +22,7 @@ from corfu.ports import DeniedError
 from corfu.runtime.disk import FileDisk
 from corfu.runtime.key_files import find_cluster_keys
 from corfu.runtime.portability import sync_file, sync_folder
+from corfu.runtime.private_files import open_private
 from corfu.runtime.server_command import ExitError
 from corfu.runtime.serving import LOCK_NAME, formatting, locked
 from corfu.sequencer.paxos import storage as replica_storage
@@ -155,11 +156,9 @@ def remove_durably(file: Path) -> None:
 
 
 def write_atomically(file: Path, text: str) -> None:
-    """Replace a file durably, and keep its mode. An interruption leaves the old or the new text."""
+    """Replace a file durably by a private one. An interruption leaves the old or the new text."""
     new = file.with_name(f"{file.name}.new")
-    with new.open("w") as stream:
-        if file.exists():
-            new.chmod(file.stat().st_mode)
+    with open(new, "w", opener=open_private) as stream:
         stream.write(text)
         stream.flush()
         sync_file(stream.fileno())

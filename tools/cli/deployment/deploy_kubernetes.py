@@ -13,6 +13,7 @@ from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
 from corfu.errors import UsageError
+from corfu.runtime.private_files import write_private
 from corfu.sequencer.state.model import encode_bootstrap
 from corfu.types import Address, ClusterId
 
@@ -155,7 +156,7 @@ def write_for_kubernetes(
     _, bootstrap = create_cluster(plan, placement, folder)
     sets = _stateful_sets(plan, folder.name)
     text = manifests(plan, placement, folder.name, sets, encode_bootstrap(bootstrap), source)
-    (folder / "kubernetes.yaml").write_text(text)
+    write_private(folder / "kubernetes.yaml", text)
     return bootstrap.cluster
 
 
@@ -297,7 +298,7 @@ def _archiver_values(plan: ClusterPlan, placement: Placement, name: str) -> dict
 
 def _storage_class(plan: ClusterPlan) -> str:
     name = plan.kubernetes.storage_class
-    return f"        storageClassName: {name}\n" if name else ""
+    return f'        storageClassName: "{name}"\n' if name else ""
 
 
 def _stateful_sets(plan: ClusterPlan, name: str) -> Iterator[StatefulSet]:

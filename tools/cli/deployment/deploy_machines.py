@@ -19,6 +19,7 @@ from corfu.cluster.addresses import is_name, parse_reachable
 from corfu.errors import UsageError
 from corfu.keys import ClusterKey
 from corfu.runtime.key_files import write_key_file
+from corfu.runtime.private_files import write_private
 from corfu.sequencer.state.model import Bootstrap, encode_bootstrap
 from corfu.tools.cli.local.formatting import CLUSTER_KEY_FILE, new_bootstrap, write_first_keys
 from corfu.types import Address, ClusterId
@@ -199,9 +200,10 @@ def write_compose_machine(
     for mirror in plan.machines[machine.name].mirrors:
         secrets |= {name: name for name in (MIRROR_KEY_FILE, source_key_file(mirror))}
     for name in secrets.values():
-        (machine / name).touch(0o600)
+        if not (machine / name).exists():
+            write_private(machine / name, "")
     if source or any(server.role in ("archiver", "backup") for server in servers):
-        (machine / S3_ENVIRONMENT_FILE).touch(0o600)
+        write_private(machine / S3_ENVIRONMENT_FILE, "")
     stateful = [server for server in servers if server.has_folder]
     owned = [f"./{name}:/owned/{name}" for name in secrets.values()]
     owned += [f"{server.folder('./data')}:/owned/{server.name}" for server in stateful]
@@ -228,12 +230,12 @@ def template(name: str) -> Template:
 
 def with_image(text: str, image: str) -> str:
     """Return generated YAML with another image. Those of added containers are kept."""
-    return text.replace(f" image: {image_in(text)}\n", f" image: {image}\n")
+    return re.sub(f' image: "?{re.escape(image_in(text))}"?\n', f' image: "{image}"\n', text)
 
 
 def image_in(text: str) -> str:
     """Return the image of the servers in generated YAML."""
-    names: list[str] = re.findall(r"^ +image: (\S+)$", text, re.MULTILINE)
+    names: list[str] = re.findall(r'^ +image: "?([^\s"]+)"?$', text, re.MULTILINE)
     if not names:
         raise UsageError("the deployment file has no line 'image: NAME': change the image yourself")
     return max(names, key=names.count)
@@ -330,8 +332,7 @@ def _write_machines(
             continue
         machine.mkdir()
         if plan.machines[host].console:
-            (machine / CONSOLE_TOKEN_FILE).touch(0o600)
-            (machine / CONSOLE_TOKEN_FILE).write_text(f"CORFU_CONSOLE_TOKEN={token}\n")
+            write_private(machine / CONSOLE_TOKEN_FILE, f"CORFU_CONSOLE_TOKEN={token}\n")
         # A machine with only clients of the log gets neither the bootstrap nor the cluster key.
         if formatted := stateful + (archivers if source and source.fills_archivers else []):
             (machine / "bootstrap.json").write_text(f"{text}\n")

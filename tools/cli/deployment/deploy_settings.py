@@ -21,6 +21,8 @@ from corfu.types import SyncMode
 from .deploy_logins import JWKS_FILE
 from .deploy_toml import MACHINE_EXAMPLE, KeyPath, PlanError
 
+IMAGE_PATTERN = r"(?a)\w([\w.:/@-]*\w)?"
+"""The characters of an image's name. None of them needs an escape in a quoted YAML string."""
 PORT_MAX = 65535
 _PORT_MIN = 1024
 """The servers run without the privilege to bind lower ports."""
@@ -109,7 +111,7 @@ _CLUSTER = {
     "sync": _one_of(*(mode.value for mode in SyncMode)),
     "journal_mb": _one_of(*JOURNAL_MB),
     "together": _BOOLEAN,
-    "image": _text(r"\S+", 'the name of a container image, such as "corfu-log:1"'),
+    "image": _text(IMAGE_PATTERN, 'the name of a container image, such as "corfu-log:1"'),
     "archive": _BOOLEAN,
     "archive_store": _Rule(_is_store, 'a URL without credentials, such as "s3://bucket/prefix"'),
     "backup_store": _Rule(

@@ -6,6 +6,7 @@ import shlex
 from collections.abc import Iterable
 from pathlib import Path
 
+from corfu.text.commands import command_text
 from corfu.tools.cli.local.formatting import ADMIN_KEY_FILE, CLUSTER_KEY_FILE
 
 from .deploy_kubernetes import FIRST_START_HOURS
@@ -231,12 +232,12 @@ def _machine_steps(plan: ClusterPlan, placement: Placement, how: str, folder: Pa
         unless = " (except in a folder where Compose runs)" if how == "compose" else ""
         lines += [
             f"once corfu status exits with 0, delete your copies of the cluster key{unless}:",
-            f"  rm {shlex.join(keys)}",
+            f"  {command_text('rm', *keys)}",
         ]
     return [
         *lines,
         _FORBID_FIRST_START,
-        f"  rm -r {shlex.quote(str(folder))}/*/{FIRST_START_FOLDER}",
+        f"  {command_text('rm -r', str(folder))}/*/{FIRST_START_FOLDER}",
         f"keep the rest of {folder}: you need it to replace a machine",
     ]
 

@@ -18,6 +18,7 @@ from corfu.tools.cli.common.runner import exit_on_sigterm
 from corfu.tools.cli.common.tables import counted
 
 from .deploy_file import PLATFORMS, load_cluster_file, platform_option
+from .deploy_settings import IMAGE_PATTERN
 from .restart_kubernetes import KubernetesPlatform
 from .restart_machines import ComposePlatform, SystemdPlatform, parse_wheel
 from .rolling_restart import Platform, RollingRestart
@@ -157,5 +158,5 @@ def _check_options(how: str, wheel: str | None, image: str | None) -> None:
         raise click.UsageError("use --wheel with systemd, and --image with the other platforms")
     if wheel is not None:
         parse_wheel(wheel)
-    if image is not None and not re.fullmatch(r"\w[\w.:/@-]*\w", image):
+    if image is not None and not re.fullmatch(IMAGE_PATTERN, image):
         raise click.UsageError(f"{image!r} is not the name of an image, such as corfu-log:2")

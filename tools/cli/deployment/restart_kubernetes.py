@@ -12,6 +12,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
+from corfu.runtime.private_files import write_private
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import warn
 
@@ -74,7 +75,7 @@ class KubernetesPlatform:
             elif not workload["spec"]["replicas"]:
                 self._patch(reference, change)
         if self._manifests.exists():
-            self._manifests.write_text(with_image(self._manifests.read_text(), release))
+            write_private(self._manifests, with_image(self._manifests.read_text(), release))
         else:
             warn(f"{self._manifests} does not exist: name {release} in your copy of it")
 

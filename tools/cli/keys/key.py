@@ -5,7 +5,6 @@ from __future__ import annotations
 import json
 import os
 import shlex
-import stat
 import sys
 from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
@@ -21,6 +20,8 @@ from corfu.errors import AccessError, UnavailableError
 from corfu.keys import CLUSTER_KEYS_MAX, ClusterKey, Role, parse_key, role_of, show_key_name
 from corfu.messages import KeysAre, KeysChanged
 from corfu.runtime.key_files import find_cluster_keys, write_key_file
+from corfu.runtime.private_files import make_private
+from corfu.text.commands import command_text
 from corfu.tools.cli.clients.admin_client import connect_admin_with_key
 from corfu.tools.cli.common.common_options import (
     CommonOptions,
@@ -271,7 +272,7 @@ def create(
         plan = replace(plan, steps=(*plan.steps, *owned.steps()))
         opts.report(_as_json(plan, opts), plan_text(plan.steps, plan.warnings))
         return
-    again = f"corfu key revoke {name}, and create it again"
+    again = f"{command_text('corfu key revoke', name)}, and create it again"
     done = apply_as_admin(opts, change, f"if corfu key ls shows the key: {again}")
     made, done = parse_key(done.key), replace(done, steps=(*done.steps, *owned.steps()))
     report = {**_as_json(done, opts), "name": name, "role": role, "id": show_key_name(made.name)}
@@ -294,7 +295,8 @@ def create(
 
 def _allow_new_tenant(opts: CommonOptions, owned: RightsChange) -> None:
     """Store the rules of `--own`. The key is saved first, because it is issued only once."""
-    advice = f"the key is valid, but may lack its rules: run corfu key allow {owned.label} --own"
+    allow = command_text("corfu key allow", owned.label, options="--own PATTERN")
+    advice = f"the key is valid, but may lack its rules: run {allow}"
     try:
         apply_as_admin(
             opts, lambda admin, deadline: admin.tenants.change_in_parts(owned, deadline), advice
@@ -308,11 +310,8 @@ def _allow_new_tenant(opts: CommonOptions, owned: RightsChange) -> None:
 
 def _print_secret(text: str) -> None:
     """Print a secret. If stdout is a file, restrict its permissions first: the shell does not."""
-    if stat.S_ISREG(os.fstat(sys.stdout.fileno()).st_mode):
-        try:
-            os.fchmod(sys.stdout.fileno(), 0o600)
-        except OSError as error:
-            warn(f"others may be able to read the key's file: chmod failed: {error.strerror}")
+    if not make_private(sys.stdout.fileno()):
+        warn("other users have access to the key's file: move it to a file of your own")
     click.echo(text)
 
 

@@ -29,6 +29,7 @@ from corfu.messages import (
     StreamPolicy,
     StreamState,
 )
+from corfu.text.commands import command_text
 from corfu.text.display import retention_text, size_text
 from corfu.tools.cli.clients.room_checks import check_deletion_room
 from corfu.tools.cli.clients.stream_policy import (
@@ -220,7 +221,8 @@ def _print_stream(plan: StreamPlan, output: str, *, dry_run: bool) -> None:
     for reader, offset in plan.holds.items():
         notes.append(f"finished records from offset {offset:,} on are kept for {reader}")
     if plan.new.owner is PolicyOwner.UNADOPTED:
-        notes.append(f"these configs delete nothing until you run corfu archive adopt {plan.name}")
+        adopt = command_text("corfu archive adopt", plan.name)
+        notes.append(f"these configs delete nothing until you run {adopt}")
     if plan.old.owner in (PolicyOwner.TOPIC, PolicyOwner.UNADOPTED) and plan.new != plan.old:
         notes.append("this overrides the configs of the Kafka topic")
     for note in notes:

@@ -10,6 +10,7 @@ from corfu.messages import (
     ConsumerHoldsAre,
     GetConsumerHolds,
 )
+from corfu.text.commands import command_text
 from corfu.text.display import duration_text
 from corfu.tools.cli.clients.admin_client import SERVER_TIMEOUT_S, AdminClient, Counts, leader_with
 from corfu.tools.cli.common.tables import counted
@@ -41,5 +42,5 @@ def hold_text(hold: ConsumerHold) -> str:
     return (
         f"{kind} {name} holds back the retention of {held} from offset {hold.offset:,} on: its "
         f"oldest unfinished {item} is {duration_text(hold.age_s)} old{idle} "
-        f"(see corfu {kind} show {name})"
+        f"(see {command_text(f'corfu {kind} show', name)})"
     )

@@ -9,6 +9,7 @@ from corfu.errors import CorfuError
 from corfu.gateway.core.pulsar_rows import parse_queue_name
 from corfu.queues.ranges import parked_records, stored_ranges
 from corfu.queues.table import QueueTable
+from corfu.text.commands import command_text
 from corfu.text.escaping import escape_name
 from corfu.tools.cli.clients.group_listing import GroupListing, list_groups
 from corfu.tools.cli.clients.queue_client import queue_of_group
@@ -38,7 +39,7 @@ async def deletion_warnings(log: LogClient, name: str, start: Offset, *, hides: 
         if hides:
             raise CommandError(
                 f"the {reader} {own} reads stream {name}: remove it first "
-                f"(corfu {reader} drop {own})",
+                f"({command_text(f'corfu {reader} drop', own)})",
                 Status.USAGE,
             )
         if group.cursor.offset < start:

@@ -6,6 +6,7 @@ import json
 from collections.abc import AsyncGenerator, Mapping, Sequence
 from contextlib import aclosing
 from dataclasses import replace
+from functools import partial
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -13,6 +14,7 @@ import click
 from corfu.backlog.statistics import RecordLag
 from corfu.client.log_client import LogClient
 from corfu.messages import GROUP_SLOTS, GroupIs, GroupSummary, MemberId, SlotMapping
+from corfu.text.commands import command_text
 from corfu.text.display import duration_text
 from corfu.text.escaping import escape_name
 from corfu.tools.cli.clients.group_client import GroupClient
@@ -86,17 +88,18 @@ def group() -> None:
 def _warn_if_trimmed(
     summary: GroupSummary, trim_mark: Offset, passed: Mapping[str, PassedStart]
 ) -> None:
+    reset = partial(command_text, "corfu group reset", summary.name)
     if summary.cursor.offset < trim_mark:
         click.echo(
             f"group {summary.name} is at {summary.cursor}, but the log is trimmed below "
-            f"{trim_mark}; to continue from there: corfu group reset {summary.name} --to beginning"
+            f"{trim_mark}; to continue from there: {reset(options='--to beginning')}"
         )
     elif (found := passed.get(summary.name)) is not None:
         # A reset accepts the present starts, so it need not move the cursor.
         click.echo(
             f"group {summary.name} is at {summary.cursor}, but stream {found.stream} is trimmed "
-            f"below {found.start}; to skip the deleted records: corfu group reset {summary.name} "
-            f"--to {summary.cursor}"
+            f"below {found.start}; to skip the deleted records: "
+            + reset(options=f"--to {summary.cursor}")
         )
 
 

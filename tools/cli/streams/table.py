@@ -14,13 +14,13 @@ import click
 from corfu.client.log_client import LogClient
 from corfu.errors import TableDroppedError
 from corfu.formats.large import LARGE_BYTES_MAX
-from corfu.text.escaping import escape_bytes
+from corfu.text.escaping import escape_bytes, escape_key, escape_value
 from corfu.tools.cli.clients.table_client import find_table, table_names
 from corfu.tools.cli.common.common_options import CommonOptions, change_options, common_options
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.position_json import position_fields
-from corfu.transactional.tables import Change, Table
+from corfu.transactional.tables import Table
 from corfu.types import Position
 
 from .group_options import execute_change
@@ -90,8 +90,10 @@ def get(name: str, row: str | None, prefix: str, skip_lost: bool, opts: CommonOp
     if opts.as_json:
         objects = [_row_json(*each) for each in found]
         click.echo(json.dumps(objects if row is None else objects[0]))
+    elif row is None:
+        _print_rows(found)
     else:
-        _print_lines(b"\t".join(each) if row is None else each[1] for each in found)
+        _print_lines(escape_bytes(value) if sys.stdout.isatty() else value for _, value in found)
 
 
 @table.command(
@@ -140,17 +142,15 @@ def watch(name: str, prefix: str, skip_lost: bool, opts: CommonOptions) -> None:
     status is 1.
     """
 
-    def line(change: Change) -> bytes:
-        if opts.as_json:
-            return json.dumps(_row_json(*change)).encode()
-        return change.key if change.value is None else change.key + b"\t" + change.value
-
     async def follow(log: LogClient) -> None:
         found = await _existing(log, name, skip_lost=skip_lost)
         async with aclosing(found.watch(os.fsencode(prefix))) as changes:
             try:
                 async for change in changes:
-                    _print_lines([line(change)])
+                    if opts.as_json:
+                        _print_lines([json.dumps(_row_json(*change)).encode()])
+                    else:
+                        _print_rows([change])
             except TableDroppedError as error:
                 raise CommandError(str(error), Status.NO) from error
 
@@ -196,8 +196,13 @@ def _row_json(key: bytes, value: bytes | None) -> dict[str, str | None]:
     return fields
 
 
+def _print_rows(rows: Iterable[tuple[bytes, bytes | None]]) -> None:
+    """Write a line for each row. Control characters are escaped only on a terminal."""
+    if sys.stdout.isatty():
+        rows = ((escape_key(key), value and escape_value(value)) for key, value in rows)
+    _print_lines(key if value is None else key + b"\t" + value for key, value in rows)
+
+
 def _print_lines(lines: Iterable[bytes]) -> None:
-    """Write lines. Control characters are escaped on a terminal, and a pipe gets exact bytes."""
-    out, is_terminal = sys.stdout.buffer, sys.stdout.isatty()
-    out.writelines((escape_bytes(line) if is_terminal else line) + b"\n" for line in lines)
-    out.flush()
+    sys.stdout.buffer.writelines(line + b"\n" for line in lines)
+    sys.stdout.buffer.flush()

@@ -7,17 +7,21 @@ import itertools
 import os
 import pty
 import re
+import shlex
 import sys
 import unicodedata
 from pathlib import Path
+from types import SimpleNamespace
 
 import click
 import pytest
 from rich.text import Text
 
 from corfu.runtime.standard_streams import TerminalWriter
+from corfu.text.commands import command_text
 from corfu.text.escaping import escape_bytes, escape_label, escape_name, escape_text
 from corfu.tools.cli.common.tables import name_cell, new_console, plain_table
+from corfu.tools.cli.streams.table import _print_rows
 
 BIDI = {"LRE", "RLE", "LRO", "RLO", "PDF", "LRI", "RLI", "FSI", "PDI"}
 
@@ -76,3 +80,22 @@ def test_all_consoles_come_from_new_console():
     """`TerminalWriter` would escape the colors and cursor movements of any other console."""
     sources = (Path(__file__).parents[5] / "tools").rglob("*.py")
     assert [path.name for path in sources if re.search(r"\bConsole\(", path.read_text())] == []
+
+
+@pytest.mark.parametrize(
+    ("is_terminal", "printed"),
+    [(True, b"a\\x0ab\\x09c\td\\x0ae\tf\ngone\n"), (False, b"a\nb\tc\td\ne\tf\ngone\n")],
+)
+def test_row_of_a_table_is_one_line_only_on_a_terminal(is_terminal, printed, monkeypatch):
+    out = SimpleNamespace(buffer=io.BytesIO(), isatty=lambda: is_terminal)
+    monkeypatch.setattr(sys, "stdout", out)
+    _print_rows([(b"a\nb\tc", b"d\ne\tf"), (b"gone", None)])
+    assert out.buffer.getvalue() == printed
+
+
+@pytest.mark.parametrize("name", ["orders", "--force", "-h", "a b; $(c)'"])
+def test_advised_command_passes_any_name_as_its_argument(name):
+    words = shlex.split(command_text("corfu group reset", name, options="--to beginning"))
+    command = click.Command("reset", params=[click.Argument(["name"]), click.Option(["--to"])])
+    assert command.make_context("reset", words[3:]).params == {"name": name, "to": "beginning"}
+    assert ("--" in words) == name.startswith("-")

@@ -180,3 +180,16 @@ def test_terminal_gets_escaped_records_and_the_exact_separators(options, printed
         *given, of_streams=True, key_separator=separator, terminal_encoding="utf-8"
     )
     assert form.write([record]) == printed
+
+
+@pytest.mark.parametrize(("text", "separator"), [(None, None), (None, b" "), (r"%k %h %s\n", None)])
+def test_record_is_one_line_on_a_terminal_and_exact_in_a_pipe(text, separator) -> None:
+    record = StreamRecord("s", RECORD.position, b"a\nb", b"c\nd", (("e\nf", b"g\nh"),))
+    shown, piped = (
+        record_format(
+            "text", text, r"\n", of_streams=True, key_separator=separator, terminal_encoding=each
+        ).write([record])
+        for each in ("utf-8", None)
+    )
+    assert shown.count(b"\n") == 1
+    assert shown.replace(rb"\x0a", b"\n") == piped

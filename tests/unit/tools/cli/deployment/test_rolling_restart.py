@@ -183,7 +183,8 @@ def test_maintenance_with_an_unknown_result_stops_and_names_the_remedy(platform)
 
 def test_new_image_leaves_that_of_an_added_container():
     text = "  image: a:1-proxy\n  image: a:1\n    image: a:1\n"
-    assert with_image(text, "b") == "  image: a:1-proxy\n  image: b\n    image: b\n"
+    assert with_image(text, "b") == '  image: a:1-proxy\n  image: "b"\n    image: "b"\n'
+    assert with_image(with_image(text, "b"), "c") == with_image(text, "c")
 
 
 @pytest.mark.parametrize(
