@@ -20,6 +20,7 @@ from corfu.archiver.copies.peers import CHUNK_BYTES
 from corfu.archiver.copies.purge import confirm_deleted
 from corfu.archiver.copies.verification import RangeVerification
 from corfu.archiver.files.catalog import Caches, Catalog
+from corfu.archiver.files.erasure_list import last_number, read_erasure_files
 from corfu.archiver.files.file_readers import BackgroundReader, QueryReader
 from corfu.archiver.files.file_tree import FileTree
 from corfu.archiver.files.follower import StateFollower, request_deadline
@@ -49,7 +50,13 @@ from corfu.archiver.worker.task_runner import TaskRunner
 from corfu.client.directory.deleted_streams import REMOVAL_DELAY_S, remove_deleted_streams
 from corfu.client.log_client import LogClient
 from corfu.errors import ConflictError, CorfuError, UnavailableError
-from corfu.formats.archive_results import ArchiveResult, Completed, FileChunk, PartitionEnds
+from corfu.formats.archive_results import (
+    ArchiveResult,
+    Completed,
+    FileChunk,
+    ListedErasures,
+    PartitionEnds,
+)
 from corfu.formats.compression import EntryCodec
 from corfu.messages import (
     DELETED_STREAMS_KEPT,
@@ -60,6 +67,7 @@ from corfu.messages import (
     ListArchiveFiles,
     ReadArchive,
     ReadArchiveFile,
+    ReadErasures,
     ReadPartition,
     ReadPartitions,
     SeekArchive,
@@ -276,8 +284,19 @@ class Archive:
                 return await PartitionReader(catalog, codec, view).answer(query, page_bytes)
             case GetArchiveUsage():
                 return await self._usage(view, query)
+            case ReadErasures():
+                return await self._erasures(view, query.after)
             case _:
                 raise StoreError(f"this archiver does not know {type(query).__name__}")
+
+    async def _erasures(self, view: ArchiveView, after: int) -> ListedErasures:
+        """Return all rows of the next manifest that has added any, and the rest of their file."""
+        numbers = [n for n in map(last_number, view.manifest.erasures) if n > after]
+        number = min(numbers, default=after)
+        files = (file for file in view.manifest.erasures if last_number(file) == number)
+        lists = read_erasure_files(files, self.copies.read_whole, after)
+        erasures = [each async for rows in lists for each in rows]
+        return ListedErasures(erasures, number, number == max(numbers, default=after))
 
     async def _usage(self, view: ArchiveView, query: GetArchiveUsage) -> ArchiveResult:
         ages = await self._log.archive.ages(request_deadline(self._log))
@@ -466,6 +485,7 @@ class Archive:
         checkpoints = self.tasks.checkpoints
         maintenance = Maintenance(
             log, self._codec, self._follower, self.indexer, self.publisher, checkpoints, settings,
+            key_indexes=KeyIndexReader(self._background_reader, self.key_cache, warn),
             tasks=MaintenanceTasks(self._scheduler, self._holders, warn),
             warn=warn, is_disk_full=is_disk_full,
         )  # fmt: skip

@@ -27,6 +27,7 @@ from corfu.archiver.stores.store import (
     check_store,
 )
 from corfu.archiver.worker.checkpointer import Checkpointer
+from corfu.archiver.worker.purger import Purger
 from corfu.client.log_client import LogClient
 from corfu.core.effects import Effect, Notify
 from corfu.errors import UnavailableError, UsageError
@@ -303,6 +304,8 @@ class ArchiverProcess:
                 self._worker_tasks.append(self._spawn_work(self.archive.renew_tasks()))
                 work = self.archive.cut(), self.archive.maintain(self._is_disk_full)
                 self._worker_tasks += map(self._spawn_work, work)
+                purger = Purger(self.log, self._problems.warn)
+                self._worker_tasks.append(self._spawn_work(purger.run()))
                 self._worker_tasks.append(self._spawn_work(self.archive.remove_deleted_streams()))
         self._follow_move(self.archive, self._follower.members.moves_to)
 

@@ -18,6 +18,7 @@ from xxhash import xxh3_64_intdigest
 
 from corfu.archiver.copies.remote_files import RemoteFiles
 from corfu.archiver.files.catalog import REQUESTS_IN_FLIGHT_MAX, FileReader
+from corfu.archiver.files.erasure_list import without_replaced_files
 from corfu.archiver.files.file_selection import (
     Candidate,
     describe_file,
@@ -29,6 +30,7 @@ from corfu.archiver.files.file_tree import FileTree
 from corfu.archiver.files.follower import request_deadline
 from corfu.archiver.files.manifest import (
     DATA,
+    ERASURES,
     MANIFEST,
     CompactionProgress,
     DataFile,
@@ -152,7 +154,7 @@ class ManifestRebuild:
             manifest, pages = await self._read_manifest(current, data)
         except BadFileError:
             return None
-        absent = self._absent(manifest.files)
+        absent = self._absent(manifest.files, manifest.erasures)
         needed = self._absent(file for file in manifest.files if not is_on_units(status, file))
         return RebuildPlan(
             status=status,
@@ -178,8 +180,27 @@ class ManifestRebuild:
 
         return await read_manifest(root, read), absent
 
-    def _absent(self, files: Iterable[DataFile]) -> list[StoredFile]:
-        return [file.stored for file in files if not _has(self._archivers, file.stored)]
+    def _absent(
+        self, files: Iterable[DataFile], erasures: Iterable[StoredFile] = ()
+    ) -> list[StoredFile]:
+        stored = *(file.stored for file in files), *erasures
+        return [file for file in stored if not _has(self._archivers, file)]
+
+    async def _erasure_files(self, number_max: int) -> tuple[StoredFile, ...]:
+        """Return the list of erasures that the intact files of all sources form."""
+        sources = [*self._archivers, *self._backups]
+        found = {
+            StoredFile(name, source.sizes[name], digest_in(name))
+            for source in sources
+            for name in self._names(source, ERASURES, number_max)
+        }
+
+        async def read(file: StoredFile) -> bytes:
+            if (data := await _read_any(sources, file)) is None:
+                raise UsageError(f"{file.name} is damaged. Restore it or move it away, and retry")
+            return data
+
+        return await without_replaced_files(found, read)
 
     async def _from_files(
         self, status: ArchiveStatus, current: StoredFile, *, assumes_complete: bool
@@ -188,6 +209,7 @@ class ManifestRebuild:
         base, fingerprint = await self._backup_manifest(status.number), Fingerprint.of(current)
         if starts := await self._partition_starts(current):
             base = replace(base, partition_starts=starts)
+        base = replace(base, erasures=await self._erasure_files(status.number))
         has_deleted = bool(status.log_start) or any(state.start for state in states)
         view = ArchiveView(status, base, {state.stream: state for state in states}, revision)
         files, is_verified = await self._select(view, fingerprint)
@@ -204,13 +226,14 @@ class ManifestRebuild:
             name for each in self._archivers for name in self._names(each, DATA, status.number)
         }
         unlisted = sorted(names - {file.name for file in files})
+        copied = self._absent(files, base.erasures)
         if is_verified and (root := await _read_any([*self._archivers, *self._backups], current)):
             # Only pages are lost, and they hold nothing but the list of files.
             fields = ManifestRoot.decode(current, root).fields
-            manifest = replace(fields, number=status.number + 1, files=FileTree(files))
-            return RebuildPlan(
-                status=status, manifest=manifest, copied=self._absent(files), unlisted=unlisted
+            manifest = replace(
+                fields, number=status.number + 1, files=FileTree(files), erasures=base.erasures
             )
+            return RebuildPlan(status=status, manifest=manifest, copied=copied, unlisted=unlisted)
         has_cutoffs = fingerprint is not None and fingerprint.has_cutoffs
         guarded = {e.id for e in await self._log.guarded.list_all(request_deadline(self._log))}
         revived = _revived(view, files, is_verified=is_verified, has_cutoffs=has_cutoffs)
@@ -218,7 +241,7 @@ class ManifestRebuild:
         return RebuildPlan(
             status=status,
             manifest=_next_manifest(view, files, guarded),
-            copied=self._absent(files),
+            copied=copied,
             unlisted=unlisted,
             is_verified=is_verified,
             lost=_nonempty(in_doubt, status.trim_mark),

@@ -29,6 +29,7 @@ from corfu.journal.planner import Journal
 from corfu.messages import (
     ANNOUNCES_PURGES_COUNTER,
     CONSUMER_HOLDS_COUNTER,
+    ERASURES_COUNTER,
     FEATURE_RELAY,
     FEATURE_RELAY_IF,
     FEATURE_RELEASE_0_7,
@@ -166,6 +167,7 @@ from .settings import SequencerSettings
 from .state.closing import unclosed_chains
 from .state.directory import Directory
 from .state.dropped_tables import dropped_tables
+from .state.erasures import has_erasures
 from .state.guarded_rows import has_mirrors
 from .state.marks import log_start_of
 from .state.membership import find_replica
@@ -439,6 +441,7 @@ class ReplicaCore:
         usage = limit_usage(
             self.state, self.directory, archivers=archivers, kinesis=kinesis, pulsar=pulsar
         )
+        is_upgraded = self.directory.is_enabled(ClusterFeature.RELEASE_0_7)
         return {
             **usage_counters(usage if self.leads else {}),
             "reads_queued": self._scheduler.queued,
@@ -451,7 +454,7 @@ class ReplicaCore:
             **self._gateway_reports.logins.counts(now),
             **self._server_ids.counts(),
             **self.clock_counts,
-            "can_upgrade": int(not self.directory.is_enabled(ClusterFeature.RELEASE_0_7)),
+            "can_upgrade": int(not is_upgraded),
             "has_archive": int(self.directory.has_archive),
             "archive_idle": int(self.directory.has_idle_archive),
             MOVING_COUNTER: int(is_moving(self.directory)),
@@ -462,6 +465,7 @@ class ReplicaCore:
             "trim_held": int(bool(holds.descriptions(retention))),
             CONSUMER_HOLDS_COUNTER: self.group_handler.holds.count if self.leads else 0,
             ANNOUNCES_PURGES_COUNTER: 1,
+            ERASURES_COUNTER: int(has_erasures(self.directory) and is_upgraded),
             SLOW_CLIENTS_COUNTER: self.slow_clients.count(now),
             "tokens_issued": issued,
             "write_p50_us": self._median_latency.usual_us(now),

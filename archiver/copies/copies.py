@@ -51,8 +51,8 @@ _DELETIONS_IN_FLIGHT_MAX = 32
 
 def files_of(view: ArchiveView) -> list[StoredFile]:
     """Return the manifest's root and pages, and the files that it lists."""
-    own, files = view.status.manifest, view.manifest.files
-    return [] if own is None else [own, *files.pages(), *(file.stored for file in files)]
+    own, manifest = view.status.manifest, view.manifest
+    return [] if own is None else [own, *manifest.pages(), *(e.stored for e in manifest.files)]
 
 
 class Copies:
@@ -262,7 +262,7 @@ class Copies:
         return await self._manifests.load(file, read)
 
     async def read_whole(self, file: StoredFile, source: Address | None = None) -> bytes:
-        """Return the root or a page of a manifest, which is copied from a peer if necessary."""
+        """Return a manifest's root or one of its `pages`, copied from a peer if necessary."""
         for is_last in (self.is_shared, True):
             if not self.is_shared:
                 others = [each for each in self.peers() if each != source]

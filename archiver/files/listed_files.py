@@ -9,7 +9,7 @@ from .view import ArchiveView
 
 
 class ListedFiles:
-    """Follows the manifests. `files` has the last one's root, pages and data files, by name."""
+    """Follows the manifests. `files` has the last one's root and the files that it names."""
 
     def __init__(self) -> None:
         self.files: dict[str, StoredFile] = {}
@@ -23,6 +23,7 @@ class ListedFiles:
     def update(self, view: ArchiveView) -> Changes[StoredFile]:
         """Change to any other view, and return the difference."""
         tree, roots = view.manifest.files, [view.status.manifest] if view.status.manifest else []
+        roots += view.manifest.erasures
         data, pages = tree.changes_since(self._tree), tree.pages_since(self._tree)
         changes = Changes.between(
             [*self._roots, *pages.removed, *(file.stored for file in data.removed)],

@@ -29,15 +29,18 @@ from .file_tree import FileTree, Node
 PartitionKey = tuple[int, int]
 """A Kafka topic's generation, and a partition number."""
 
-DATA, MANIFEST, PAGE, KEY_INDEX = "data", "manifest", "page", "keys"
+DATA, MANIFEST, PAGE, KEY_INDEX, ERASURES = "data", "manifest", "page", "keys", "erasures"
 
 _HEAD = struct.Struct("<8sH")
 _MAGIC, _PAGE_MAGIC = b"CORFUMAN", b"CORFUPAG"
-_VERSION, _VERSION_WITH_PAGES = 1, 2
+_VERSION, _VERSION_WITH_PAGES, _VERSION_WITH_ERASURES = 1, 2, 3
+"""Older programs would drop the erasure files from the next manifest, and from a backup."""
 _ORIGINAL_FIELDS = 6
 """Later fields of a manifest are stored only if they are set, so old manifests keep their bytes."""
 
-_NAME = re.compile(r"([0-9a-f]{16})-([0-9]{12})-[0-9a-f]{16}\.(?:data|manifest|page|keys|starts)")
+_NAME = re.compile(
+    r"([0-9a-f]{16})-([0-9]{12})-[0-9a-f]{16}\.(?:data|manifest|page|keys|starts|erasures)"
+)
 
 
 class CompactionProgress(Struct, frozen=True, gc=False):
@@ -84,6 +87,7 @@ class Manifest(Struct, frozen=True):
         compactions: The progress of each stream that was ever compacted.
         partition_cutoffs: The cutoffs that are above the start of their topic's stream.
         partition_ends: The next Kafka offset of each partition, until the first gateway starts.
+        erasures: The files of the list of erasures, oldest first; see `erasure_list.py`.
     """
 
     number: int = 0
@@ -93,6 +97,11 @@ class Manifest(Struct, frozen=True):
     compactions: dict[StreamId, CompactionProgress] = field(default_factory=dict)
     partition_cutoffs: dict[PartitionKey, PartitionCutoff] = field(default_factory=dict)
     partition_ends: dict[PartitionKey, int] = field(default_factory=dict)
+    erasures: tuple[StoredFile, ...] = ()
+
+    def pages(self) -> list[StoredFile]:
+        """Return the files that every archiver has beside the root: pages and erasure files."""
+        return [*self.files.pages(), *self.erasures]
 
     def encode(self, previous: ManifestRoot | None = None) -> bytes:
         """Return the bytes of the manifest's file. It lists all files unless they have pages.
@@ -112,9 +121,11 @@ class Manifest(Struct, frozen=True):
             *others, last = last.children
             levels.append([node.page for node in others])
         if levels and all(map(all, levels)):
-            fields |= {"files": last.files, "pages": levels}
-            return _HEAD.pack(_MAGIC, _VERSION_WITH_PAGES) + msgpack.encode(fields)
-        return _HEAD.pack(_MAGIC, _VERSION) + msgpack.encode(fields | {"files": list(self.files)})
+            version, fields = _VERSION_WITH_PAGES, fields | {"files": last.files, "pages": levels}
+        else:
+            version, fields = _VERSION, fields | {"files": list(self.files)}
+        head = _HEAD.pack(_MAGIC, _VERSION_WITH_ERASURES if self.erasures else version)
+        return head + msgpack.encode(fields)
 
     def with_pages(self, cluster: ClusterId) -> tuple[Manifest, dict[StoredFile, bytes]]:
         """Return the manifest with a page for each node outside its root, and the new pages."""
@@ -189,7 +200,7 @@ class ManifestRoot(NamedTuple):
 
         The result shares its unchanged fields with a `previous` root.
         """
-        with _decoding(file, data, _VERSION_WITH_PAGES) as body:
+        with _decoding(file, data, _VERSION_WITH_ERASURES) as body:
             stored = msgpack.decode(body, type=dict[str, Raw])
             lists = {name: stored.pop(name) for name in ("files", "pages") if name in stored}
             listed = msgpack.decode(msgpack.encode(lists), type=_RootFiles)

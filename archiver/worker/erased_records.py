@@ -1,8 +1,8 @@
-"""Selects the records that erasures remove from archived rows. No I/O."""
+"""Selects the records and dead letters that erasures remove from archived rows. No I/O."""
 
 from __future__ import annotations
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import suppress
 
 from xxhash import xxh3_64_intdigest
@@ -22,6 +22,7 @@ from corfu.errors import WireError
 from corfu.formats.archived_entry import Row
 from corfu.formats.compression import EntryCodec, MissingCodec
 from corfu.formats.labels import BATCH_COPY, has_batch_column, summary_of, unlisted_runs
+from corfu.formats.letter_origins import is_letter_below
 from corfu.messages import UNKNOWN_STREAM, ErasedKey, Erasure
 from corfu.types import Offset, StreamId
 
@@ -31,17 +32,29 @@ class ErasedRecords:
 
     Attributes:
         streams: The streams of the erasures.
+        letter_streams: The streams in which it has found dead letters of erased records.
         blocked: For each key that may be in a row that cannot be decoded, its offset and the error.
     """
 
-    def __init__(self, view: ArchiveView, codec: EntryCodec, erasures: Sequence[Erasure]) -> None:
+    def __init__(
+        self,
+        view: ArchiveView,
+        codec: EntryCodec,
+        erasures: Sequence[Erasure],
+        names: Mapping[StreamId, str],
+    ) -> None:
+        """`names` has those of the erasures' streams, by which dead letters name their origin."""
         self._view = view
         self._codec = codec
-        self._erasures = {each.key: each for each in erasures}
-        self._hashes = {each.key.fast_hash for each in erasures}
+        self._names = names
+        self._erasures = {each.key: each for each in sorted(erasures, key=lambda e: e.until)}
+        self._by_hash: dict[int, list[Erasure]] = {}
+        for key, erasure in self._erasures.items():
+            self._by_hash.setdefault(key.fast_hash, []).append(erasure)
         self._later_batches: dict[tuple[ErasedKey, PartitionKey], int] = {}
         """The Kafka offset of a key's first batch after its erasure, in each partition."""
         self.streams = {each.key.stream for each in erasures}
+        self.letter_streams: set[StreamId] = set()
         self.blocked: dict[ErasedKey, tuple[Offset, str]] = {}
 
     def remove_from(self, row: Row) -> Row | None:
@@ -65,8 +78,8 @@ class ErasedRecords:
         if not has_batch_column(headers):
             # If the keys are unknown, the row counts for every key of its streams.
             with suppress(UnreadableError):
-                found = keys_by_stream(row, self._codec).items()
-                return [each for pair in found for each in self._matches(*pair) if each]
+                found = keys_by_stream(row, self._codec).values()
+                return [each for keys in found for key in keys for each in self._matches(key)]
         streams = {stream for stream, _ in describe(row, self._codec)[0]}
         if UNKNOWN_STREAM in streams and self._has_unlisted_streams(headers):
             streams = self.streams
@@ -81,19 +94,32 @@ class ErasedRecords:
         except WireError:
             return False
 
-    def _matches(self, stream: StreamId, keys: Iterable[bytes | None]) -> list[Erasure | None]:
-        return [
-            self._erasures.get(ErasedKey.of(stream, key))
-            if key is not None and xxh3_64_intdigest(key) in self._hashes
-            else None
-            for key in keys
-        ]
+    def _matches(self, key: bytes | None) -> list[Erasure]:
+        """Return the erasures of a key, in any stream."""
+        if key is None:
+            return []
+        found = self._by_hash.get(xxh3_64_intdigest(key), ())
+        return [each for each in found if each.key == ErasedKey.of(each.key.stream, key)]
 
     def _kept(self, group: RecordGroup) -> Sequence[int]:
-        if group.stream not in self.streams:
+        if group.stream not in self.streams and isinstance(group, BatchGroup):
             return range(len(group.indexes))
-        matches = enumerate(self._matches(group.stream, group.keys))
-        return [n for n, erasure in matches if erasure is None or self._is_later(group, erasure)]
+        return [
+            number
+            for number, key in enumerate(group.keys)
+            if not any(self._removes(each, group, number) for each in self._matches(key))
+        ]
+
+    def _removes(self, erasure: Erasure, group: RecordGroup, number: int) -> bool:
+        """Return True if an erasure removes a record that has its key."""
+        if erasure.key.stream == group.stream and not self._is_later(group, erasure):
+            return True
+        if isinstance(group, BatchGroup) or (name := self._names.get(erasure.key.stream)) is None:
+            return False
+        headers = group.entry.columns.headers[group.indexes[number]]
+        if is_letter := is_letter_below(headers, group.entry.row.offset, name, erasure.until):
+            self.letter_streams.add(group.stream)
+        return is_letter
 
     def _is_later(self, group: RecordGroup, erasure: Erasure) -> bool:
         """Return True if records were written after an erasure (rule `erasure-covers-copies`)."""

@@ -1,20 +1,22 @@
-"""Erasures: the worker removes the records of some keys from every file."""
+"""Erasures: the worker removes the records of keys, and their dead letters, from every file."""
 
 from __future__ import annotations
 
 import asyncio
 from array import array
 from bisect import bisect_left
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from contextlib import aclosing
 from functools import partial
 
 from msgspec.structs import replace
 
-from corfu.archiver.files.catalog import Catalog
+from corfu.archiver.files.catalog import Catalog, RowSelection
 from corfu.archiver.files.data_file import Contents
 from corfu.archiver.files.follower import StateFollower, request_deadline
-from corfu.archiver.files.manifest import CompactionProgress, DataFile
+from corfu.archiver.files.key_index_file import stream_key_hashes
+from corfu.archiver.files.key_indexes import KeyIndexReader
+from corfu.archiver.files.manifest import CompactionProgress, DataFile, is_placeholder
 from corfu.archiver.files.view import ArchiveView
 from corfu.archiver.stores.settings import REQUEST_TIMEOUT_S, ArchiverSettings
 from corfu.archiver.stores.store import FileError
@@ -28,6 +30,9 @@ from .erased_records import ErasedRecords
 from .publisher import ManifestEdit, Publisher
 from .rewriter import Rewriter
 
+_LOOKUPS_MAX = 50_000
+"""Reading a file takes less time than looking up more keys than this in its index."""
+
 _OnFailure = Callable[[ArchiveView, FileError], object]
 
 
@@ -40,6 +45,7 @@ class Eraser:
         codec: EntryCodec,
         follower: StateFollower,
         catalog: Catalog,
+        key_indexes: KeyIndexReader,
         publisher: Publisher,
         settings: ArchiverSettings,
         *,
@@ -49,11 +55,14 @@ class Eraser:
         self._codec = codec
         self._follower = follower
         self._catalog = catalog
+        self._key_indexes = key_indexes
         self._publisher = publisher
         self._warn = warn
         self._rewriter = Rewriter(catalog, codec, settings)
         self._ends: dict[Erasure, Offset] = {}
-        """The offset below which an erasure's records are, including transactions' copies."""
+        """The offset below which an erasure's records and their dead letters are."""
+        self._with_copies: set[Erasure] = set()
+        """The erasures whose end also covers the copies of transactions."""
         self._blocked: dict[Erasure, Offset] = {}
         """The start of its stream at which an erasure was last found to be blocked."""
 
@@ -61,6 +70,7 @@ class Eraser:
         """Finish the erasures whose offsets are evicted. Each file is rewritten only once."""
         pending = (await self._log.archive.erasures(request_deadline(self._log))).pending
         self._ends = {each: self._ends[each] for each in pending if each in self._ends}
+        self._with_copies.intersection_update(pending)
         self._blocked = {each: self._blocked[each] for each in pending if each in self._blocked}
         if not pending:
             return
@@ -86,54 +96,59 @@ class Eraser:
 
     async def _evicted(self, view: ArchiveView, erasures: Sequence[Erasure]) -> list[Erasure]:
         """Return the erasures of whose records the units serve none, and have the rest evicted."""
-        status = view.status
-        begun = [each for each in erasures if each.tail <= status.trim_mark]
-        if new := [each for each in begun if each not in self._ends]:
-            # The trim mark passes a transaction's batch only after its copy is written.
-            tail = await self._log.tail(timeout=REQUEST_TIMEOUT_S) if status.has_gateways else 0
+        status, archive = view.status, self._log.archive
+        if new := [each for each in erasures if each not in self._ends]:
+            # Rule `erasure-covers-letters`: no letter of these records follows the next tail.
+            await archive.announce_purge(request_deadline(self._log))
+        # The trim mark passes a transaction's batch only after its copy is written.
+        copied = {e for e in erasures if status.has_gateways and e.tail <= status.trim_mark}
+        if new := [*new, *(copied - self._with_copies)]:
+            tail = await self._log.tail(timeout=REQUEST_TIMEOUT_S)
             self._ends |= {each: Offset(max(each.tail, tail)) for each in new}
-        if (end := max(map(self._ends.__getitem__, begun), default=Offset(0))) > status.trim_mark:
-            await self._log.archive.request_eviction(end, request_deadline(self._log))
-        return [each for each in begun if self._ends[each] <= status.trim_mark]
+            self._with_copies |= copied
+        if (end := max(map(self._ends.__getitem__, erasures), default=0)) > status.trim_mark:
+            await archive.request_eviction(Offset(end), request_deadline(self._log))
+        return [each for each in erasures if self._ends[each] <= status.trim_mark]
 
     async def _erase(
         self, view: ArchiveView, erasures: Mapping[StreamId, list[Erasure]], on_failure: _OnFailure
     ) -> dict[StreamId, ErasedRecords]:
         """Replace each file of a view that has erased records (rule `erased-from-every-file`).
 
-        Returns the streams for which that has succeeded. A bad file delays only its own streams.
+        Returns the streams for which that has succeeded. A bad file delays only the erasures that
+        may have records or dead letters in it.
         """
-        records = {each: ErasedRecords(view, self._codec, own) for each, own in erasures.items()}
-        rewrites: dict[DataFile, dict[StreamId, CompactionProgress]] = {}
+        if not erasures:
+            return {}
+        names = await self._log.internals.backend.list_streams(request_deadline(self._log))
+        records = {s: ErasedRecords(view, self._codec, own, names) for s, own in erasures.items()}
+        rewrites: dict[DataFile, dict[StreamId, Offset]] = {}
         failed: set[StreamId] = set()
         for stream, own in erasures.items():
             end = max(map(self._ends.__getitem__, own))
-            before = view.manifest.compactions.get(stream, CompactionProgress())
             try:
-                for file in await self._files_with(view, records[stream], stream, end):
-                    # As after a compaction, a reader of an older snapshot must reach the tombstone.
-                    rewrites.setdefault(file, {})[stream] = replace(before, passed=end)
+                for file in await self._files_with(view, records[stream], own, end):
+                    rewrites.setdefault(file, {})[stream] = end
             except FileError as error:
                 on_failure(view, error)
                 failed.add(stream)
         # In log order, so that an interrupted erasure has removed a key's oldest records.
         for file in sorted(rewrites, key=lambda each: each.start):
-            progress = {each: own for each, own in rewrites[file].items() if each not in failed}
-            remove = partial(_without_erased, [records[each] for each in progress])
+            ends = {each: end for each, end in rewrites[file].items() if each not in failed}
+            remove = partial(_without_erased, [records[each] for each in ends])
             try:
-                if progress and (edit := await self._rewriter.rewrite(view, [file], remove)):
+                if ends and (edit := await self._rewriter.rewrite(view, [file], remove)):
+                    progress = _progress(view, [(records[s], end) for s, end in ends.items()])
                     await self._publisher.publish(replace(edit, compactions=progress))
             except FileError as error:
                 on_failure(view, error)
-                failed.update(progress)
+                failed.update(ends)
         return {stream: own for stream, own in records.items() if stream not in failed}
 
     async def _finish(
         self, view: ArchiveView, erasures: list[Erasure], records: Mapping[StreamId, ErasedRecords]
     ) -> None:
         """Report erasures whose files are rewritten as finished, or as blocked."""
-        # This turns the files of unfinished steps, which may have the records, into garbage.
-        await self._publisher.publish(ManifestEdit())
         results = []
         for erasure in erasures:
             stream = erasure.key.stream
@@ -142,23 +157,77 @@ class Eraser:
             if offset is not None:
                 self._blocked[results[-1]] = view.start_of(stream)
                 self._warn(f"an erasure in stream {stream} is blocked: {why}")
+        has_list = await self._log.archive.has_erasure_list(request_deadline(self._log))
+        listed = [each for each in results if has_list and each.blocked_at is None]
+        # Rule `erasures-are-listed`. Even without any, this turns the files of unfinished steps,
+        # which may have the records, into garbage.
+        await self._publisher.publish(ManifestEdit(erasures=listed))
         await self._publisher.finish_erasures(results)
 
     async def _files_with(
-        self, view: ArchiveView, records: ErasedRecords, stream: StreamId, end: Offset
+        self, view: ArchiveView, records: ErasedRecords, erasures: list[Erasure], end: Offset
     ) -> list[DataFile]:
-        """Return the files whose range has an erased record, also one that is already deleted."""
+        """Return the files whose range has an erased record or letter, even a deleted one.
+
+        `erasures` are those of one stream. That is read, and the others only as the indexes allow.
+        """
 
         def wants(contents: Contents) -> bool:
             return stream in contents.streams or UNKNOWN_STREAM in contents.streams
 
-        files, found = list(self._catalog.files_of(view.manifest, (stream,))), array("Q")
-        async with aclosing(self._catalog.runs(files, wants, end=end)) as runs:
+        stream, hashes = erasures[0].key.stream, [each.key.fast_hash for each in erasures]
+        own = self._catalog.files_of(view.manifest, (stream,))
+        found = await self._search(records, own, wants, end)
+        for file in view.manifest.files.overlapping(Offset(0), end):
+            if file not in found and not is_placeholder(file.stored):
+                rows = await self._rows_with_keys(file, stream, hashes)
+                if rows is None or rows:
+                    selections = None if rows is None else {file.name: rows}
+                    found |= await self._search(records, [file], lambda _: True, end, selections)
+        return sorted(found, key=lambda each: each.name)
+
+    async def _search(
+        self,
+        records: ErasedRecords,
+        files: Iterable[DataFile],
+        wants: Callable[[Contents], bool],
+        end: Offset,
+        selections: Mapping[str, RowSelection] | None = None,
+    ) -> set[DataFile]:
+        """Return those of some files whose range has a wanted row that the erasures change."""
+        files, found = list(files), array("Q")
+        runs = self._catalog.runs(files, wants, end=end, selections=selections)
+        async with aclosing(runs):
             async for run in runs:
                 # All rows of a run are in one file, so one offset is enough.
                 found.extend([r.offset for r in run.rows() if records.remove_from(r) is not r][:1])
                 await asyncio.sleep(0)
-        return [f for f in files if bisect_left(found, f.start) < bisect_left(found, f.end)]
+        return {f for f in files if bisect_left(found, f.start) < bisect_left(found, f.end)}
+
+    async def _rows_with_keys(
+        self, file: DataFile, stream: StreamId, key_hashes: list[int]
+    ) -> RowSelection | None:
+        """Return a file's rows in which other streams may have some keys; None for all rows."""
+        others = [s for s in (await self._catalog.outline(file)).stream_ids() if s != stream]
+        if len(others) * len(key_hashes) > _LOOKUPS_MAX:
+            return None
+        hashes = [each for other in others for each in stream_key_hashes(other, key_hashes)]
+        await asyncio.sleep(0)
+        if not hashes or self._key_indexes.cache.excludes(file, hashes):
+            return {}
+        found = await self._key_indexes.find(file, hashes, file.start, file.end)
+        return None if found is None or found.end < file.end else found.rows
+
+
+def _progress(
+    view: ArchiveView, ends: Iterable[tuple[ErasedRecords, Offset]]
+) -> dict[StreamId, CompactionProgress]:
+    """As after a compaction, a reader of an older snapshot must reach the erasure's end."""
+    return {
+        stream: replace(view.manifest.compactions.get(stream, CompactionProgress()), passed=end)
+        for records, end in sorted(ends, key=lambda each: each[1])
+        for stream in sorted(records.streams | records.letter_streams)
+    }
 
 
 def _without_erased(streams: Sequence[ErasedRecords], row: Row) -> Row | None:

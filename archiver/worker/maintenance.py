@@ -9,6 +9,7 @@ from functools import partial
 from corfu.archiver.files.ages import older_than
 from corfu.archiver.files.data_file import Contents
 from corfu.archiver.files.follower import StateFollower, request_deadline
+from corfu.archiver.files.key_indexes import KeyIndexReader
 from corfu.archiver.files.manifest import DataFile, Fingerprint, PartitionCutoff, PartitionKey
 from corfu.archiver.files.stream_index import Indexer
 from corfu.archiver.files.tail_samples import TailSamples
@@ -74,6 +75,7 @@ class Maintenance:
         checkpoints: CheckpointReader,
         settings: ArchiverSettings,
         *,
+        key_indexes: KeyIndexReader,
         tasks: MaintenanceTasks,
         warn: Callable[[str], None],
         is_disk_full: Callable[[], bool],
@@ -89,7 +91,9 @@ class Maintenance:
         self._tasks = tasks
         self._is_disk_full = is_disk_full
         self._rewriter = Rewriter(indexer.catalog, codec, settings)
-        self._eraser = Eraser(log, codec, follower, indexer.catalog, publisher, settings, warn=warn)
+        self._eraser = Eraser(
+            log, codec, follower, indexer.catalog, key_indexes, publisher, settings, warn=warn
+        )
         self._merges = MergePlanner(settings.file_bytes, settings.merge_files)
         self._deleted = DeletedRecords()
         self._planner = DeletionPlanner()

@@ -113,7 +113,7 @@ class ArchiveMover:
         await self._copy_all(self._lacking(view))
         if self._lacking(view):
             raise OutdatedError("another worker has replaced a file")
-        pages = {page: await self._source.read_whole(page) for page in view.manifest.files.pages()}
+        pages = {page: await self._source.read_whole(page) for page in view.manifest.pages()}
         await self._target.put_pages(pages, frees_space=False)
 
     async def _copy_all(self, files: list[DataFile]) -> None:

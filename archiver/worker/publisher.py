@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from corfu.archiver.copies.copies import Copies
 from corfu.archiver.files.data_file import NewFile
+from corfu.archiver.files.erasure_list import append_erasures
 from corfu.archiver.files.follower import StateFollower, request_deadline
 from corfu.archiver.files.manifest import (
     CompactionProgress,
@@ -75,6 +76,7 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
         abandoned: The abandoned files that this step deals with.
         outlines: Outlines for the files that have none, by name.
         defers_index: Whether the key indexes of the new files are left to the background.
+        erasures: The erasures to add to the list.
     """
 
     added: Sequence[NewFile] = ()
@@ -95,6 +97,7 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
     abandoned: tuple[str, ...] = ()
     outlines: Mapping[str, Outline] = field(default_factory=dict)
     defers_index: bool = False
+    erasures: Sequence[Erasure] = ()
 
     def merged(self, later: ManifestEdit) -> ManifestEdit | None:
         """Return one edit for two rewrites or two adjacent cuts; None if they do not fit together.
@@ -170,7 +173,8 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
                 del compactions[stream]
             cutoffs = {k: c for k, c in cutoffs.items() if c.offset > start_of(stream_of(k[0]))}
         end = old.end if self.cut is None else self.cut[1]
-        return Manifest(old.number + 1, end, files, starts, compactions, cutoffs, ends)
+        erasures = tuple(file for file in old.erasures if file.name not in self.abandoned)
+        return Manifest(old.number + 1, end, files, starts, compactions, cutoffs, ends, erasures)
 
 
 def _deleted_compactions(
@@ -268,6 +272,12 @@ class Publisher:
         """Store and commit the manifest after that of `view`. The `added` files are stored."""
         copies, frees_space = self._copies, edit.frees_space
         manifest = edit.apply(view, added)
+        erasures, new = await append_erasures(
+            manifest.erasures, edit.erasures, copies.read_whole, copies.cluster, manifest.number
+        )
+        for file, data in new.items():
+            await copies.store_new(file, data, view.status.copies_min, frees_space=True)
+        manifest = replace(manifest, erasures=erasures)
         own = await _store_manifest(copies, manifest, frees_space=frees_space)
         await copies.replicate([own], view.status.copies_min, frees_space=frees_space)
         if edit.partition_ends is not None:

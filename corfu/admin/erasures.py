@@ -12,13 +12,11 @@ from corfu.errors import ConflictError, UnavailableError, UsageError
 from corfu.formats.archive_results import ArchiveProblem, Completed
 from corfu.messages import (
     ANNOUNCES_PURGES_COUNTER,
-    AnnouncePurge,
     ArchiveIs,
     ArchiveQuery,
     ErasedKey,
     Erasure,
     GetStatus,
-    PurgeAnnounced,
     PurgeStage,
     ScrubIs,
     StatusIs,
@@ -65,11 +63,18 @@ class ErasureClient:
         Raises:
             ConflictError: An entry that may have one of the keys cannot be decoded.
         """
+        await self.erase_digests({ErasedKey.of(stream, key): at for key, at in ends.items()})
+
+    async def erase_digests(self, ends: Mapping[ErasedKey, Offset]) -> None:
+        """Like `erase`, for at most `ERASURES_MAX` keys of a list of erasures."""
+        await self.store_erasures(ends)
+        await self._wait_until_erased(lambda each: each.key in ends)
+
+    async def store_erasures(self, ends: Mapping[ErasedKey, Offset]) -> None:
+        """Like `erase_digests`, but return once the archivers are certain to do the work."""
         tail = await self._tail()
-        own = {ErasedKey.of(stream, key): until for key, until in ends.items()}
-        erasures = tuple(Erasure(key, until, tail) for key, until in own.items())
+        erasures = tuple(Erasure(key, until, tail) for key, until in ends.items())
         await self._archive.add_erasures(erasures, self._deadline())
-        await self._wait_until_erased(lambda each: each.key in own)
 
     async def purge_deleted(self, stream: StreamId | None) -> None:
         """Apply all policies, and return once no folder has what a stream, or any, has deleted."""
@@ -105,12 +110,14 @@ class ErasureClient:
         Afterwards no group or queue delivers those records either.
         """
         with _unfinished("readers no longer get the records, but files may still hold them"):
+            before = await self._archive.purge_status(self._deadline())
             number = (await self._archive.status(self._deadline())).number
             await self._purge_units(wiped)
             await self._purge_archivers(number, wiped)
         await self._declare_wiped(wiped)
         with _unfinished("no file holds the records, but running consumers may still get them"):
             await self._purge_consumers()
+        await self._archive.report_purge(before, "", self._deadline())
 
     async def wiped_warnings(self, wiped: Collection[str]) -> list[str]:
         """Return a warning for each name in `wiped` that is not that of an absent server."""
@@ -200,21 +207,12 @@ class ErasureClient:
         endpoint = self._cluster.endpoint
         if not await self._archive.leader_counter(ANNOUNCES_PURGES_COUNTER, self._deadline()):
             return
-        if wait_s := await self._announce_purge():
+        if wait_s := await self._archive.announce_purge(self._deadline()):
             until = endpoint.now() + wait_s
             while endpoint.now() < until:
                 await self._pause("waiting for the leases of groups and queues", "")
             # Rule `purge-fences-letters`: members may have begun dead letters under those leases.
-            await self._announce_purge()
-
-    async def _announce_purge(self) -> float:
-        """Return the seconds until all earlier leases have ended."""
-        while True:
-            request = AnnouncePurge(self._cluster.endpoint.new_request())
-            reply = await self._cluster.ask_leader(request, self._deadline(), "announce the purge")
-            if isinstance(reply, PurgeAnnounced):
-                return reply.wait_ms / 1e3
-            await self._pause("announcing the purge", "")
+            await self._archive.announce_purge(self._deadline())
 
     async def _leader_status(self) -> StatusIs:
         while True:

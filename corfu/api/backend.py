@@ -20,6 +20,7 @@ from corfu.formats.partial import IndexRange
 from corfu.formats.value import Value
 from corfu.messages import (
     ErasedKey,
+    ErasureStatus,
     GuardedInfo,
     GuardedKind,
     HistoryBounds,
@@ -407,6 +408,10 @@ class Backend(abc.ABC):
         self, stream: str, start: Offset, deadline: float, *, hides: bool
     ) -> Offset:
         """Delete a stream's records below `start`, which is at most the tail. Return its start."""
+
+    @abc.abstractmethod
+    async def erasures(self, deadline: float) -> ErasureStatus:
+        """Return the erasures that the writer of a dead letter must check."""
 
     @abc.abstractmethod
     async def erase_key(

@@ -32,6 +32,7 @@ from corfu.formats.labels import NewRecord
 from corfu.formats.value import Value
 from corfu.messages import (
     DONE_PREFIX,
+    ErasureStatus,
     GuardedInfo,
     GuardedKind,
     HistoryBounds,
@@ -330,6 +331,10 @@ class LocalBackend(Backend):
         # A stream that was created again after the loss of the names file has earlier records.
         created = min(created, catalog.start_of(stream))
         return HistoryBounds(created, catalog.manifest.state_of(stream).deleted_at)
+
+    async def erasures(self, deadline: float) -> ErasureStatus:
+        """See `Backend`. There are none, because an erasure waits for the members instead."""
+        return ErasureStatus()
 
     async def key_removals(self, stream: StreamId, deadline: float) -> KeyRemovals:
         """See `Backend`. Readers apply an erasure at once, so none is pending."""

@@ -9,6 +9,7 @@ from msgspec import DecodeError, Struct, msgpack
 from xxhash import xxh3_64_digest
 
 from corfu.errors import WireError
+from corfu.messages import Erasure
 from corfu.types import Offset, StreamId
 
 RESULT_BYTES_MAX = 128 << 20
@@ -190,6 +191,14 @@ class VerifiedRange(_Result, frozen=True, tag=21):
     unverified: dict[str, Offset]
 
 
+class ListedErasures(_Result, frozen=True, tag=23):
+    """The result of a `ReadErasures`: the rows up to manifest `number`, which may be all."""
+
+    erasures: list[Erasure]
+    number: int
+    is_last: bool
+
+
 ArchiveResult = (
     ArchiveProblem
     | EntryPage
@@ -203,6 +212,7 @@ ArchiveResult = (
     | Completed
     | FileList
     | VerifiedRange
+    | ListedErasures
 )
 
 _ENCODER = msgpack.Encoder()

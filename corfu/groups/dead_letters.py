@@ -6,16 +6,18 @@ from collections.abc import Awaitable, Callable, Container
 from contextlib import aclosing, suppress
 from itertools import count
 
-from corfu.api.backend import KEPT
+from corfu.api.backend import KEPT, Backend
 from corfu.client.appends.large_limits import check_large
 from corfu.errors import TrimmedError, UsageError
 from corfu.formats.labels import Headers, NewRecord, new_record
+from corfu.formats.letter_origins import POSITION_HEADER, STREAM_HEADER, is_letter_below
 from corfu.groups.assignment import position_after
 from corfu.groups.handler_calls import error_text
-from corfu.messages import NAME_LENGTH_MAX
+from corfu.messages import NAME_LENGTH_MAX, ErasedKey, ErasureStatus
 from corfu.runtime.loggers import LOG
 from corfu.scans.scanner import Scanner
 from corfu.stream_records import TIME_RANGE_US, StreamRecord
+from corfu.types import OFFSET_MAX
 
 _ERROR_BYTES_MAX = 1000
 
@@ -51,6 +53,21 @@ async def is_deleted(scanner: Scanner, group: str, record: StreamRecord) -> bool
                     return False
     LOG.warning("group %s: record %s was deleted, and gets no dead letter", group, at)
     return True
+
+
+async def is_being_erased(
+    backend: Backend, erasures: ErasureStatus, letter: NewRecord, deadline: float
+) -> bool:
+    """Return True if an unfinished erasure covers a dead letter (`erasure-covers-letters`)."""
+    if (key := letter.key) is None:
+        return False
+    own = [each for each in erasures.pending if each.key == ErasedKey.of(each.key.stream, key)]
+    names = await backend.list_streams(deadline) if own else {}
+    return any(
+        is_letter_below(letter.headers, OFFSET_MAX, names[each.key.stream], each.until)
+        for each in own
+        if each.key.stream in names
+    )
 
 
 async def append_dead_letter(
@@ -103,8 +120,8 @@ def _origin(group: str, record: StreamRecord, reason: str) -> Headers:
     text = reason.encode(errors="replace")[:_ERROR_BYTES_MAX]
     return (
         ("corfu.group", group.encode()),
-        ("corfu.stream", record.stream.encode()),
-        ("corfu.position", str(record.position).encode()),
+        (STREAM_HEADER, record.stream.encode()),
+        (POSITION_HEADER, str(record.position).encode()),
         ("corfu.error", text.decode(errors="ignore").encode()),
     )
 

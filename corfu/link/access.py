@@ -153,6 +153,7 @@ _ACTIONS: dict[type[messages.Message], str] = {
     overloads.EraseKeys: "erasing a record key",
     overloads.PurgeJournal: "purging erased records",
     overloads.ConfirmFilesDeleted: "purging erased records",
+    messages.ReportPurge: "purging erased records",
     messages.AbandonArchiveFile: "abandoning an archive file",
     messages.ChooseArchiveCopies: "configuring the archive",
     messages.MoveArchive: "configuring the archive",

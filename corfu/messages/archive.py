@@ -607,6 +607,44 @@ class RunArchive(SequencerMessage, frozen=True):
     erasures: tuple[Erasure, ...] = ()
 
 
+@numbered(503, Role.READER)
+class GetPurge(SequencerMessage, frozen=True):
+    """Client to leader: report which erasures are purged. It needs `ClusterFeature.RELEASE_0_7`."""
+
+
+@numbered(504, reply=True)
+class PurgeIs(SequencerMessage, frozen=True):
+    """Reply to `GetPurge`. Times are those of the cluster clock.
+
+    Attributes:
+        finished: The number of finished erasures.
+        purged: How many of them a purge has followed.
+        age_ms: The time since the oldest request that is unfinished or not purged; 0 without one.
+        later_ms: No erasure that finishes from now on was requested before this time.
+        blocked_at: An entry that blocks an unfinished erasure, if any.
+        problem: Why the last purge has failed, if this leader has heard of that.
+    """
+
+    finished: int
+    purged: int
+    age_ms: int
+    later_ms: int
+    blocked_at: Offset | None
+    problem: str
+
+
+@numbered(505, Role.ADMIN)
+class ReportPurge(SequencerMessage, frozen=True):
+    """Worker or tool to leader: a purge has succeeded, or has failed with a `problem`.
+
+    The other fields are those of a `PurgeIs` from before the purge. The reply is an `ArchiveIs`.
+    """
+
+    finished: int
+    later_ms: int
+    problem: str
+
+
 @numbered(223, Role.ADMIN)
 class AbandonArchiveFile(SequencerMessage, frozen=True):
     """Tool to leader: declare a file's records lost. The reply is an `ArchiveIs`."""
@@ -834,6 +872,16 @@ class GetArchiveUsage(ArchiveQuery, frozen=True):
 
     trial: StreamState | None = None
     trial_retention: Retention | None = None
+
+
+@numbered(502, Role.READER)
+class ReadErasures(ArchiveQuery, frozen=True):
+    """Client to archiver: return the next erasures that were listed `after` that manifest.
+
+    It needs `ClusterFeature.RELEASE_0_7`.
+    """
+
+    after: int
 
 
 @numbered(237, Role.ADMIN)

@@ -11,7 +11,13 @@ from xxhash import xxh3_64_intdigest
 from corfu.types import Address, Offset, StreamId
 
 ERASURES_MAX = 500
-"""The maximum number of unfinished erasures. A finished one leaves no row."""
+"""The maximum number of unfinished erasures. Finished ones are listed in the archive."""
+
+ERASURES_COUNTER = "has_erasures"
+"""A replica's counter that is 1 if `GetPurge` has something to report."""
+
+PURGE_S_MAX = 3600
+"""An erasure is overdue if it is not purged this long after its request."""
 
 
 class ErasedKey(Struct, frozen=True):

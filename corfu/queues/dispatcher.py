@@ -17,6 +17,7 @@ from msgspec.structs import replace
 
 from corfu.api.internals import LogInternals
 from corfu.errors import ChangedError, CorfuError, UsageError
+from corfu.groups.dead_letters import is_being_erased
 from corfu.groups.group_connection import GroupConnection
 from corfu.groups.reader_state import ORIGIN
 from corfu.messages import RangeCursor
@@ -123,7 +124,7 @@ class QueueDispatcher:
         self._isolating: dict[int, float] = {}
         self._dead_streams: set[str] = set()
         self._erased: set[Position] = set()
-        """The rejected jobs that a purge has erased since their workers last checked them."""
+        """The rejected jobs that were erased since their workers last checked them."""
         self._written_until = Offset(0)
         self._written_at = -math.inf
         self._busy_since = self._probing_since = self._next_due = math.inf
@@ -348,20 +349,30 @@ class QueueDispatcher:
             self._answer(request, self._write_reply(result))
 
     async def _check_letters(self, requests: list[WriteRequest]) -> None:
-        """Raise ChangedError if a purge has erased a job whose dead letter is being committed."""
+        """Raise ChangedError if a job is erased whose dead letter is being committed."""
+        backend, deadline = self._log.backend, self._log.deadline(None)
+        erasures = await backend.erasures(deadline)
+        erased = [
+            position
+            for each in requests
+            for position, letter in zip(each.report.rejected, each.letters, strict=False)
+            if await is_being_erased(backend, erasures, letter, deadline)
+        ]
         has_lease_under = self._context.membership.has_lease_under
         outdated = {
             position
             for each in requests
-            if each.letters and not has_lease_under(each.purge_version)
+            if each.letters
             for position in each.report.rejected
+            if position.offset < erasures.finished_until or not has_lease_under(each.purge_version)
         }
         if jobs := sorted(outdated - self._erased):
             self._reader.letter_rows = dict(self._table.view.letter_rows)
             found = await self._reader.fetch(jobs)
-            if erased := [each for each in jobs if each not in found]:
-                self._erased.update(erased)
-                raise ChangedError("a rejected job was erased")
+            erased += [each for each in jobs if each not in found]
+        if not self._erased.issuperset(erased):
+            self._erased.update(erased)
+            raise ChangedError("a rejected job was erased")
 
     def _write_reply(self, result: WriteResult) -> DispatcherReply:
         return DispatcherReply(self.status, result, dict(self._table.view.letter_rows))

@@ -1,7 +1,7 @@
-"""Commits the dead letter of a group's record, unless a purge has erased that record first.
+"""Commits the dead letter of a group's record, unless that record is erased first.
 
-The letter's condition reads `PURGE_FENCE`. The leader therefore refuses it after a purge, however
-long it was in flight, and the member checks the record again (rule `purge-fences-letters`).
+The letter's condition reads `PURGE_FENCE`. The leader therefore refuses it after an erasure or a
+purge, however long it was in flight, and the member checks again (rule `purge-fences-letters`).
 """
 
 from __future__ import annotations
@@ -14,7 +14,7 @@ from corfu.api.internals import LogInternals
 from corfu.errors import ChangedError
 from corfu.formats.conditions import PURGE_FENCE, ReadKeys
 from corfu.formats.labels import NewRecord
-from corfu.groups.dead_letters import append_dead_letter, is_deleted
+from corfu.groups.dead_letters import append_dead_letter, is_being_erased, is_deleted
 from corfu.stream_records import StreamRecord
 from corfu.transactional.manual_transaction import ManualTransaction
 from corfu.transactional.transaction_reads import TRANSACTION_SCANS, TransactionReads
@@ -42,9 +42,10 @@ class _RecordDeletedError(ChangedError):
 class _LetterReads(TransactionReads):
     """The reads of a transaction that also depends on the existence of a failed record."""
 
-    def __init__(self, log: LogInternals, failed: FailedRecord) -> None:
+    def __init__(self, log: LogInternals, failed: FailedRecord, letter: NewRecord) -> None:
         super().__init__(log, TRANSACTION_SCANS)
         self._failed = failed
+        self._letter = letter
 
     def by_stream(self) -> dict[StreamId, ReadKeys]:
         return super().by_stream() | {PURGE_FENCE: None}
@@ -54,7 +55,11 @@ class _LetterReads(TransactionReads):
         snapshot = await super().check_log(start, max(until, known), deadline)
         # This check must follow the choice of the snapshot, so that a later purge is above it.
         group, record, _, may_be_erased = self._failed
-        if may_be_erased() and await is_deleted(self._log.scanner, group, record):
+        erasures = await self._log.backend.erasures(deadline)
+        is_in_doubt = may_be_erased() or record.position.offset < erasures.finished_until
+        if await is_being_erased(self._log.backend, erasures, self._letter, deadline) or (
+            is_in_doubt and await is_deleted(self._log.scanner, group, record)
+        ):
             raise _RecordDeletedError(f"record {record.position} was deleted")
         return snapshot
 
@@ -73,7 +78,7 @@ async def commit_dead_letter(
 
     async def commit(letter: NewRecord) -> None:
         with ManualTransaction(log) as tx:
-            tx._reads = _LetterReads(log, failed)
+            tx._reads = _LetterReads(log, failed, letter)
             if mark_done is None or await mark_done(tx):
                 tx.append_records([letter])
                 with suppress(_RecordDeletedError):

@@ -41,11 +41,13 @@ from corfu.messages import (
     GetAges,
     GetArchive,
     GetArchiveMove,
+    GetPurge,
     GetStreamStates,
     Message,
     MoveArchive,
     ReleaseName,
     RemoveDeletedStreams,
+    ReportPurge,
     RunArchive,
     SetArchive,
     SetGatewayPolicy,
@@ -89,7 +91,14 @@ from corfu.sequencer.state.archive_placement import (
 from corfu.sequencer.state.credentials import revision_of
 from corfu.sequencer.state.deleted_streams import PurgeStreams, RenameDeleted, deleted_state
 from corfu.sequencer.state.directory import STREAMS_REVISION, DirectoryCommand, Kind
-from corfu.sequencer.state.erasures import AddErasures, FinishErasures, erasures_reply
+from corfu.sequencer.state.erasures import (
+    AddErasures,
+    AddErasuresAt,
+    FinishErasures,
+    RecordPurge,
+    erasures_reply,
+    purge_reply,
+)
 from corfu.sequencer.state.groups import accepted_revision
 from corfu.sequencer.state.idle_archive import idle_config_of
 from corfu.sequencer.state.machine import losses_of
@@ -161,6 +170,7 @@ class ArchiveHandler:
         self.reports: dict[Incarnation, ArchiverReport] = {}
         """The reports in those heartbeats. An archiver's first heartbeat has none."""
         self._changing: set[RequestId] = set()
+        self._purge_problem = ""
         self.requested_eviction = Offset(0)
         """The highest offset below which an `EvictOffsets` has asked this replica to evict."""
         self.handlers: dict[type[Message], Handler] = {
@@ -190,6 +200,8 @@ class ArchiveHandler:
             EvictOffsets: self._on_evict,
             EraseKeys: self._on_erasures,
             ReportErasures: self._on_erasures,
+            GetPurge: self._on_get_purge,
+            ReportPurge: self._on_report_purge,
             AbandonArchiveFile: self._on_abandon,
             ChooseArchiveCopies: self._on_choose_copies,
             DeclareWiped: self._on_declare_wiped,
@@ -488,7 +500,13 @@ class ArchiveHandler:
         self, message: EraseKeys | ReportErasures, sender: Address, now: float
     ) -> None:
         erasures = message.erasures
-        command = (AddErasures if isinstance(message, EraseKeys) else FinishErasures)(erasures)
+        command: DirectoryCommand
+        if isinstance(message, ReportErasures):
+            command = FinishErasures(erasures)
+        elif self._core.directory.is_enabled(ClusterFeature.RELEASE_0_7):
+            command = AddErasuresAt(erasures, self._core.ages_at(now).now_ms)
+        else:
+            command = AddErasures(erasures)
         if not erasures:
             self._directory.refuse(message, sender, "the request names no erasure")
         elif any(each.until > each.tail for each in erasures):
@@ -497,6 +515,21 @@ class ArchiveHandler:
             self._directory.refuse(message, sender, f"more than {ERASURES_MAX} erasures")
         elif self._is_granted(message, sender, max(each.tail for each in erasures)):
             self._change(command, message, sender, now)
+
+    def _on_get_purge(self, message: GetPurge, sender: Address, now: float) -> None:
+        def answer() -> Message:
+            now_ms = self._core.ages_at(now).now_ms
+            return purge_reply(self._core.directory, message.request, now_ms, self._purge_problem)
+
+        self._directory.confirm_and_reply(message, sender, answer, now)
+
+    def _on_report_purge(self, message: ReportPurge, sender: Address, now: float) -> None:
+        if self._core.leads and not self._core.directory.is_enabled(ClusterFeature.RELEASE_0_7):
+            self._directory.refuse(message, sender, "run corfu sequencer upgrade first")
+        else:
+            self._purge_problem = message.problem[:ARCHIVE_TEXT_MAX]
+            purged = 0 if message.problem else message.finished
+            self._change(RecordPurge(purged, message.later_ms), message, sender, now)
 
     def _on_abandon(self, message: AbandonArchiveFile, sender: Address, now: float) -> None:
         self._change(AbandonFile(message.name), message, sender, now)

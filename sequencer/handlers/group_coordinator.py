@@ -38,7 +38,7 @@ from corfu.messages import (
 )
 from corfu.messages.overloads import knows_purge_versions
 from corfu.sequencer.settings import SequencerSettings
-from corfu.sequencer.state.erasures import has_finished_erasure
+from corfu.sequencer.state.erasures import finished_erasures, has_erasures
 from corfu.sequencer.state.groups import (
     PACKED_RANGE,
     ChangeRanges,
@@ -450,10 +450,10 @@ class GroupCoordinator:
             group.crashes.suspects(owned),
             group.gaps.trimmed_without(owned, group.uses_stored_slots),
         )
-        if not has_finished_erasure(self._core.directory):
+        if not (finished := finished_erasures(self._core.directory)):
             return GroupHeartbeatReply(*fields)
         # The count is not replicated, so a new leader must assume that a member has missed one.
-        version = xxh3_64_intdigest(b"%d %d %d" % (*self._ballot, self._purges)) | 1
+        version = xxh3_64_intdigest(b"%d %d %d %d" % (*self._ballot, self._purges, finished)) | 1
         return PurgeHeartbeatReply(*fields, version)
 
     def announce_purge(self, request: RequestId) -> float | None:
@@ -463,7 +463,7 @@ class GroupCoordinator:
         Returns None if the request must be repeated.
         """
         directory = self._core.directory
-        if not (has_finished_erasure(directory) and any(consumer_groups(directory))):
+        if not (has_erasures(directory) and any(consumer_groups(directory))):
             return 0.0
         if not self._core.raise_purge_fence(request, self.now):
             return None

@@ -60,7 +60,7 @@ from .directory import (
     OpenKeys,
 )
 from .dropped_tables import OpenDrops, RemoveTable
-from .erasures import AddErasures, FinishErasures
+from .erasures import AddErasures, AddErasuresAt, FinishErasures, RecordPurge
 from .gateways import ChangeCell, ChangeShapes, OpenGateways
 from .groups import (
     ChangeInputs,
@@ -649,6 +649,8 @@ KINDS: dict[int, type[Command]] = {
     113: ProposeWithSkip,
     114: ChangeCopies,
     120: RenameDeleted,
+    126: AddErasuresAt,
+    127: RecordPurge,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}
 

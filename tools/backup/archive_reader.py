@@ -3,17 +3,19 @@
 from __future__ import annotations
 
 import heapq
-from collections.abc import AsyncGenerator, Iterator
+from collections.abc import AsyncGenerator, AsyncIterator, Iterator
 from itertools import count
 from operator import attrgetter
 
 from msgspec.structs import replace
 
 from corfu.archiver.files.data_file import BlockRows, DataBlock, decode_footer
+from corfu.archiver.files.erasure_list import read_erasure_files
 from corfu.archiver.files.manifest import DataFile, Manifest
 from corfu.archiver.files.manifest_loader import read_manifest
 from corfu.archiver.stores.store import ArchiveStore
 from corfu.formats.archived_entry import Row, decode_rows
+from corfu.messages import Erasure
 from corfu.types import Offset
 
 from .files import RestorePoint, copy_of, read_checked
@@ -35,6 +37,11 @@ class ArchiveReader:
             file, lambda each: read_checked(store, each if each == file else copy_of(each))
         )
         return ArchiveReader(store, manifest)
+
+    def erasures(self, after: int = 0) -> AsyncIterator[list[Erasure]]:
+        """Yield the erasures that were listed after a manifest, one file at a time."""
+        files = self.manifest.erasures
+        return read_erasure_files(files, lambda e: read_checked(self._store, copy_of(e)), after)
 
     def files(self, start: Offset, end: Offset) -> list[DataFile]:
         """Return the files that overlap `[start, end)`, sorted by their start."""

@@ -39,7 +39,8 @@ _ROW = struct.Struct("<QI")
 _LOST = 2**32 - 1
 _INDEX_NAME = re.compile(PREFIX + r"([0-9a-f]{16})-([0-9]{8})-([0-9]{8})-([0-9a-f]{16})\.index")
 _OTHER_NAME = re.compile(
-    PREFIX + r"[0-9a-f]{16}(-[0-9]+)?-[0-9a-f]{16}\.(entries|image|data|manifest|page|list)"
+    PREFIX
+    + r"[0-9a-f]{16}(-[0-9]+)?-[0-9a-f]{16}\.(entries|image|data|manifest|page|list|erasures)"
 )
 
 

@@ -297,12 +297,12 @@ class Restorer:
         for target in targets:
             if isinstance(target, SharedFolder):
                 require_room_to_restore("an archiver", size, target.free_bytes())
-        for file in manifest.files:
+        for stored in [*(file.stored for file in manifest.files), *manifest.erasures]:
             self._progress(f"restoring the archive: {size_text(done)} of {total}")
-            new = _renamed(file.stored, cluster)
+            new = _renamed(stored, cluster)
             owners = [each for each in present if owns(each[0], new.name)]
             if lacking := [target for target, sizes in owners if sizes.get(new.name) != new.size]:
-                data = await read_checked(self._source, copy_of(file.stored))
+                data = await read_checked(self._source, copy_of(stored))
                 for target in lacking:
                     await target.put(new.name, data)
             done += new.size
@@ -336,5 +336,6 @@ def _renamed_manifest(manifest: Manifest, cluster: ClusterId) -> tuple[StoredFil
     files = FileTree(
         replace(file, stored=_renamed(file.stored, cluster)) for file in manifest.files
     )
-    data = replace(manifest, files=files).encode()
+    erasures = tuple(_renamed(file, cluster) for file in manifest.erasures)
+    data = replace(manifest, files=files, erasures=erasures).encode()
     return stored_file(cluster, manifest.number, MANIFEST, data), data

@@ -29,6 +29,7 @@ from corfu.errors import UnavailableError, UsageError
 from corfu.messages import ReportBackup, StoredFile
 from corfu.ports import UnansweredError
 from corfu.sequencer.state.archive import progress_of
+from corfu.sequencer.state.erasures import erasures_of
 from corfu.sequencer.state.machine import join_ranges
 from corfu.sequencer.state.marks import log_start_of
 from corfu.text.display import size_text
@@ -53,6 +54,7 @@ from .files import (
     encode_entries,
     encode_image,
     read_checked,
+    read_image,
 )
 from .gaps import stream_gaps
 from .lease import ArchiveLease
@@ -480,13 +482,15 @@ class BackupWriter:
 
         The previous point's serves until the units evict beyond it. A restored worker can archive
         the rest again only while the gateways' checkpoint has its Kafka offsets, which is from the
-        trim mark on.
+        trim mark on. It also serves only until an erasure finishes, because it has those records.
         """
         if (current := progress_of(snapshot.directory).manifest) is None:
             return None
         own = None if self._last is None else self._last.manifest
         if own is not None and (usable := await self._usable(own, snapshot.state.trim_mark)):
-            return usable
+            finished = erasures_of(snapshot.directory).finished
+            if not finished or finished == await self._last_finished_erasures():
+                return usable
         data = await self._read_archive_file(current, current)
 
         async def read(file: StoredFile) -> bytes:
@@ -499,6 +503,13 @@ class BackupWriter:
 
         return _ChosenManifest(current, data, await self._manifests.load(current, read))
 
+    async def _last_finished_erasures(self) -> int | None:
+        """Return how many erasures had finished at the previous point; None if that is unknown."""
+        assert self._last is not None
+        with suppress(BackupFileError):
+            return erasures_of(await read_image(self._store, self._last.image)).finished
+        return None
+
     async def _look_up(self, file: StoredFile) -> None:
         """Add a file to the listing if an interrupted backup has copied it."""
         if not (self._is_listed or self._has(file)):
@@ -508,7 +519,7 @@ class BackupWriter:
     async def _copy_archive(self, chosen: _ChosenManifest) -> None:
         """Copy a manifest, its pages and its data files, unless the store has them."""
         data_files = {file.stored: file for file in chosen.manifest.files}
-        files = [*data_files, *chosen.manifest.files.pages()]
+        files = [*data_files, *chosen.manifest.pages()]
         for file in () if self._is_listed else files:
             await self._look_up(copy_of(file))
         missing = [file for file in files if not self._has(copy_of(file))]
@@ -547,7 +558,7 @@ class BackupWriter:
             manifest = await self._manifests.load(own, read)
         except BackupFileError:
             return None
-        files = chain(manifest.files.pages(), (file.stored for file in manifest.files))
+        files = chain(manifest.pages(), (file.stored for file in manifest.files))
         if manifest.end < trim_mark or not all(self._has(copy_of(file)) for file in files):
             return None
         return _ChosenManifest(replace(own, name=own.name.removeprefix(PREFIX)), data, manifest)

@@ -40,9 +40,12 @@ class FoundArchive:
     @property
     def names(self) -> set[str]:
         """The names of the manifest, its pages and its data files."""
-        files = self.manifest.files
         own = () if self.file is None else (self.file.name,)
-        return {*own, *(e.name for e in files.pages()), *(e.name for e in files)}
+        return {
+            *own,
+            *(e.name for e in self.manifest.pages()),
+            *(e.name for e in self.manifest.files),
+        }
 
     async def streams_of(self, file: DataFile) -> set[StreamId]:
         """Return the streams that have records in a data file. Raises StoreError."""

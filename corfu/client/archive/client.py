@@ -17,10 +17,12 @@ from corfu.errors import ArchiveFileError, UnavailableError, UsageError
 from corfu.formats.archive_results import ArchiveProblem, ArchiveResult, ArchiveUsage
 from corfu.messages import (
     ARCHIVE_IS_OFF,
+    ARCHIVE_TEXT_MAX,
     REQUIRED_COPIES_COUNTER,
     STATES_PER_MESSAGE_MAX,
     AbandonArchiveFile,
     AgesAre,
+    AnnouncePurge,
     ArchiveConfig,
     ArchiveIs,
     ArchiverInfo,
@@ -36,8 +38,12 @@ from corfu.messages import (
     GetArchive,
     GetArchiveUsage,
     GetCounts,
+    GetPurge,
     GetStreamStates,
     Message,
+    PurgeAnnounced,
+    PurgeIs,
+    ReportPurge,
     Retention,
     RunArchive,
     SetArchive,
@@ -332,6 +338,30 @@ class ArchiveClient:
         """Return the state of the erasures."""
         status = (await self._report_as(GetErasures, deadline)).status
         return status.erasures[0] if status and status.erasures else ErasureStatus()
+
+    async def has_erasure_list(self, deadline: float) -> bool:
+        """Return True if the cluster lists its erasures, and records their purges."""
+        return await self._directory.is_upgraded(deadline)
+
+    async def purge_status(self, deadline: float) -> PurgeIs | None:
+        """Return which erasures are purged; None unless the cluster records that."""
+        if not await self.has_erasure_list(deadline):
+            return None
+        message = GetPurge(self._endpoint.new_request())
+        return await self._directory.expect(PurgeIs, message, deadline, "get the purge's state")
+
+    async def report_purge(self, before: PurgeIs | None, problem: str, deadline: float) -> None:
+        """Record the result of a purge, given the `purge_status` at its beginning."""
+        if before is not None and before.purged < before.finished:
+            request, text = self._endpoint.new_request(), problem[:ARCHIVE_TEXT_MAX]
+            message = ReportPurge(request, before.finished, before.later_ms, text)
+            await self.expect_report(message, deadline, "record the purge")
+
+    async def announce_purge(self, deadline: float) -> float:
+        """Send an `AnnouncePurge`. Return the seconds until all earlier leases have ended."""
+        message = AnnouncePurge(self._endpoint.new_request())
+        reply = await self._directory.expect(PurgeAnnounced, message, deadline, "announce a purge")
+        return reply.wait_ms / 1e3
 
     async def removed_archivers(self, deadline: float) -> list[Address]:
         """Return the stopped archivers that are permanently gone. Purges skip them."""

@@ -5,6 +5,16 @@ from corfu.admin.erasures import ErasureClient, Waiter
 SECRET = b"personal-data"
 
 
+def holders(scenario):
+    """Return the servers that have `SECRET` in a file."""
+    return {
+        host.name
+        for host in (*scenario.units, *scenario.archivers, *scenario.replicas)
+        for name in host.disk.names()
+        if SECRET in host.disk.read(name, 0, host.disk.size(name))
+    }
+
+
 async def write_both(log):
     stream = log.stream("a")
     await stream.append_many([stream.record(SECRET, key="ann"), stream.record(b"kept", key="bob")])

@@ -23,7 +23,7 @@ from corfu.tools.lab.sim.options import Options
 from corfu.tools.mirror.state import MirrorSpec
 from tests.planted.archive import archive_options
 from tests.sim.archive.cluster import SETTINGS, archive_test, dictionary_client, fill, read
-from tests.sim.archive.erasure import SECRET, purge, write_both
+from tests.sim.archive.erasure import SECRET, holders, purge, write_both
 from tests.sim.archive_store import bucket_test
 from tests.sim.archived_topics import consume, produce
 from tests.sim.backup import Restored, Source
@@ -32,16 +32,6 @@ from tests.sim.kafka_transactions import started
 from tests.sim.mirrors import catch_up, data_of, mirror_test
 
 more = pytest.mark.more
-
-
-def holders(scenario):
-    """Return the servers that have `SECRET` in a file."""
-    return {
-        host.name
-        for host in (*scenario.units, *scenario.archivers, *scenario.replicas)
-        for name in host.disk.names()
-        if SECRET in host.disk.read(name, 0, host.disk.size(name))
-    }
 
 
 @pytest.mark.more
@@ -329,7 +319,7 @@ async def test_streams_share_a_rewrite_and_wait_only_for_their_own_files(world, 
         rewritten.extend(files if transform else ())
         return await rewrite(self, view, files, transform)
 
-    await log.stream("missing").append(SECRET, key="ann")
+    await log.stream("missing").append(SECRET, key="eve")
     await world.run_archive(log)
     world.bucket.remove(".data")
     await world.restart_archivers()
@@ -337,9 +327,9 @@ async def test_streams_share_a_rewrite_and_wait_only_for_their_own_files(world, 
     await log.append_many([b"kept", *(each.record(SECRET, key="ann") for each in streams)])
     with monkeypatch.context() as paused:
         paused.setattr(Eraser, "run_once", lambda *_: asyncio.sleep(0))
-        for stream in (log.stream("missing"), *streams):
+        for stream, key in ((log.stream("missing"), "eve"), *((each, "ann") for each in streams)):
             with pytest.raises(UnavailableError, match="the erasure is stored"):
-                await stream.erase_key("ann", timeout=2)
+                await stream.erase_key(key, timeout=2)
     monkeypatch.setattr(Rewriter, "rewrite", record_rewrite)
     await world.restart_archivers()
     await asyncio.sleep(10)

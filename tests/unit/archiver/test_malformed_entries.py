@@ -60,7 +60,7 @@ async def archive(entries):
     writer, thinned = FileWriter(4000, partial(partition_sizes, codec=CODEC)), 0
     view = ArchiveView(SimpleNamespace(log_start=0), Manifest(), {}, 0)
     erasures = [Erasure(ErasedKey.of(stream, b"k0"), 10**6, 10**6) for stream in (1, 5)]
-    erased = ErasedRecords(view, CODEC, erasures)
+    erased = ErasedRecords(view, CODEC, erasures, {})
     for offset, entry in enumerate(entries):
         row = Row(offset, NO_DETAILS, entry)
         row = with_counts(row, await (await count_rows([row], CODEC)).offsets({}))

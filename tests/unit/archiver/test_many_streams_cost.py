@@ -139,7 +139,7 @@ class Worker:
         indexer = Indexer(self.catalog, settings.summary_bytes)
         self.maintenance = Maintenance(
             log, CODEC, leader, indexer, publisher, self, settings,
-            tasks=MaintenanceTasks(scheduler, lambda _: (), pytest.fail),
+            key_indexes=None, tasks=MaintenanceTasks(scheduler, lambda _: (), pytest.fail),
             warn=pytest.fail, is_disk_full=lambda: False,
         )  # fmt: skip
 

@@ -18,8 +18,10 @@ from corfu.formats.archive_results import ArchiveProblem, ArchiveResult, Archive
 from corfu.formats.archived_entry import Row, decode_rows
 from corfu.health.summary import Health, lost_texts
 from corfu.messages import (
+    ERASURES_COUNTER,
     EVERY_START,
     MOVING_COUNTER,
+    PURGE_S_MAX,
     REQUIRED_COPIES_COUNTER,
     UNKNOWN_STREAM,
     ArchiveIs,
@@ -33,8 +35,10 @@ from corfu.messages import (
     GetArchiveMove,
     GetArchiveUsage,
     GetCells,
+    GetPurge,
     GuardedAre,
     Message,
+    PurgeIs,
     ReadArchive,
 )
 from corfu.messages.overloads import GetArchiveMembers, GetErasures
@@ -79,6 +83,7 @@ class ArchiveReport:
         kafka_warning: Names the archived records that Kafka's consumers may miss, if there are any.
         required_copies: See `REQUIRED_COPIES_COUNTER`.
         departed: See `ErasureStatus.departed_archivers`. They are read only while a repair fails.
+        purge: Which erasures are purged, if the leader reports that the cluster has had any.
         probes: The results of `probe_archivers`, if the caller has probed the live archivers.
     """
 
@@ -90,6 +95,7 @@ class ArchiveReport:
     required_copies: int = 0
     departed: tuple[Address, ...] = ()
     probes: dict[Address, int | None] = field(default_factory=dict)
+    purge: PurgeIs | None = None
 
     @property
     def copies(self) -> int | None:
@@ -212,7 +218,30 @@ async def read_archive(client: AdminClient, health: Health, counts: Counts) -> A
         kafka_warning=warning,
         required_copies=counts[asked].get(REQUIRED_COPIES_COUNTER, 0),
         departed=await _departed(client, asked, reply),
+        purge=await _purge(client, asked) if counts[asked].get(ERASURES_COUNTER) else None,
     )
+
+
+async def _purge(client: AdminClient, leader: Address) -> PurgeIs | None:
+    reply = await client.ask(leader, GetPurge(client.new_request()), SERVER_TIMEOUT_S)
+    return reply if isinstance(reply, PurgeIs) else None
+
+
+def erasure_problems(purge: PurgeIs | None) -> Iterator[str]:
+    """Yield a problem if an erasure is blocked, and one if it is not purged in time."""
+    if purge is None:
+        return
+    if purge.blocked_at is not None:
+        yield (
+            f"an erasure is unfinished, because the archivers cannot decode the entry at offset "
+            f"{purge.blocked_at}: their log has the reason"
+        )
+    if purge.age_ms > 1000 * PURGE_S_MAX:
+        why = escape_name(purge.problem) or "the archivers have not finished the work"
+        yield (
+            f"erased records may still be in files, {duration_text(purge.age_ms / 1000)} after the "
+            f"request: {why}. Then run corfu archive run --purge"
+        )
 
 
 async def _departed(
@@ -418,7 +447,7 @@ def with_archive(health: Health, archive: ArchiveReport | None) -> Health:
     if archive.kafka_warning is not None:
         remarks += (archive.kafka_warning,)
     lost = _lost_texts(health, archive)
-    problems = (*health.missing, *_problems(archive), *lost)
+    problems = (*health.missing, *_problems(archive), *erasure_problems(archive.purge), *lost)
     return replace(health, problems=problems, remarks=remarks, lost=lost)
 
 

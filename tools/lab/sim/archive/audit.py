@@ -340,7 +340,7 @@ class ArchiveAuditor:
         self.number, self.files = number, [own]
         manifest = Manifest.decode(own, self._read(own), self._read)
         written = [file for file in manifest.files if not is_placeholder(file.stored)]
-        self.files += [*manifest.files.pages(), *(file.stored for file in written)]
+        self.files += [*manifest.pages(), *(file.stored for file in written)]
         self.check_copies()
         if pages := manifest.files.pages():
             self._check_whole(own, pages)
