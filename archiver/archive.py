@@ -35,7 +35,7 @@ from corfu.archiver.reads.row_reducer import RowReducer
 from corfu.archiver.stores.problems import Problems
 from corfu.archiver.stores.settings import ArchiverSettings
 from corfu.archiver.stores.store import BadFileError, FileError, StoreError
-from corfu.archiver.worker.consumers import read_consumer_cursors
+from corfu.archiver.worker.consumers import read_finished
 from corfu.archiver.worker.cut_pipeline import CutPipeline
 from corfu.archiver.worker.inventory import Inventory
 from corfu.archiver.worker.maintenance import Maintenance, pending_run
@@ -43,7 +43,7 @@ from corfu.archiver.worker.maintenance_tasks import MaintenanceTasks
 from corfu.archiver.worker.mover import ArchiveMover
 from corfu.archiver.worker.native_offsets import partition_ends
 from corfu.archiver.worker.publisher import OutdatedError, Publisher
-from corfu.archiver.worker.reader_holds import ReaderHolds
+from corfu.archiver.worker.reader_progress import ProgressReader
 from corfu.archiver.worker.recut import Recutter
 from corfu.archiver.worker.scheduler import TaskScheduler
 from corfu.archiver.worker.task_runner import TaskRunner
@@ -306,10 +306,10 @@ class Archive:
             states = view.states.updated([own])
             view = ArchiveView(view.status, view.manifest, states, view.revision)
         inventory = await Inventory.of(self.indexer, self._codec, view, {})
-        readers = ReaderHolds(self._log, self.tasks.checkpoints)
-        consumers = await read_consumer_cursors(self._log, view, ages, readers)
+        readers = ProgressReader(self._log, self.tasks.checkpoints)
+        finished = await read_finished(self._log, view, ages, readers)
         cutoffs = await inventory.cutoffs(
-            ages, view.status.archived, self.tasks.checkpoints, consumers, of_all_streams=True
+            ages, view.status.archived, self.tasks.checkpoints, finished, of_all_streams=True
         )
         if trial is not None and trial.stream in cutoffs.streams:
             cutoffs.streams[trial.stream] = max(cutoffs.streams[trial.stream], trial.start)

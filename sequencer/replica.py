@@ -28,11 +28,11 @@ from corfu.health.network import fault_counters
 from corfu.journal.planner import Journal
 from corfu.messages import (
     ANNOUNCES_PURGES_COUNTER,
-    CONSUMER_HOLDS_COUNTER,
     ERASURES_COUNTER,
     FEATURE_RELAY,
     FEATURE_RELAY_IF,
     FEATURE_RELEASE_0_7,
+    HOLDS_COUNTER,
     MOVING_COUNTER,
     REPLICA_LAG_COUNTER,
     REQUIRED_COPIES_COUNTER,
@@ -144,6 +144,7 @@ from .handlers.grants import GrantTimes, MedianWriteLatency, WriteReports
 from .handlers.groups import ConsumerGroupHandler
 from .handlers.guarded import GuardedHandler
 from .handlers.history_bounds import HistoryBoundsHandler
+from .handlers.holds import HoldHandler
 from .handlers.limits import limit_usage
 from .handlers.maintenance import MaintenanceHandler
 from .handlers.mirrors import MirrorHandler
@@ -364,6 +365,7 @@ class ReplicaCore:
             **QueueCallHandler(self.directory_handler, self.timers, lambda: self.leads).handlers,
             **self.archive_handler.handlers,
             **self.tenant_handler.handlers,
+            **HoldHandler(self, self.directory_handler, self.group_handler.holds).handlers,
             **MirrorHandler(self, self._out, self.directory_handler).handlers,
             **self._gateway_reports.handlers,
             **self._server_ids.handlers,
@@ -463,7 +465,7 @@ class ReplicaCore:
             "retention_s": retention.time_s,
             "retention_bytes": retention.size_bytes,
             "trim_held": int(bool(holds.descriptions(retention))),
-            CONSUMER_HOLDS_COUNTER: self.group_handler.holds.count if self.leads else 0,
+            HOLDS_COUNTER: self.group_handler.holds.count if self.leads else 0,
             ANNOUNCES_PURGES_COUNTER: 1,
             ERASURES_COUNTER: int(has_erasures(self.directory) and is_upgraded),
             SLOW_CLIENTS_COUNTER: self.slow_clients.count(now),

@@ -225,6 +225,15 @@ MIRROR_CURSORS = StateKind(
     promotion=Treatment(StateAction.KEPT, "for a failback"),
     deletion=_KEPT,
 )
+HOLDS = StateKind(
+    "holds of mirrors and subscriptions",
+    "directory.MIRROR_HOLD directory.SUBSCRIPTION_HOLD",
+    backup=_COPIED,
+    restore=Treatment(StateAction.DELETED, "and then derived from the subscriptions"),
+    mirror=_OMITTED,
+    promotion=Treatment(StateAction.TRANSLATED, "for subscriptions"),
+    deletion=Treatment(StateAction.REFUSED, "unless it is forced"),
+)
 RIGHTS = StateKind(
     "rights and quotas",
     "directory.RULE directory.KEY_SETTINGS",
@@ -239,7 +248,7 @@ STATE_KINDS = (
     *(RECORDS, RECORD_METADATA, POLICY, OWNER, START, ERASURES),
     *(SHAPE, SCHEMAS, PROTOCOL_SETTINGS, TABLES),
     *(KAFKA_OFFSETS, GROUP_CURSORS, QUEUE_JOBS, KAFKA_GROUPS, PULSAR_SUBSCRIPTIONS),
-    *(KINESIS_CONSUMERS, MIRROR_CURSORS, RIGHTS),
+    *(KINESIS_CONSUMERS, MIRROR_CURSORS, HOLDS, RIGHTS),
 )
 
 CLUSTER_STATE = """

@@ -35,7 +35,6 @@ from corfu.formats.stream_totals import ESTIMATED
 from corfu.messages import UNKNOWN_STREAM, AgesAre, PolicyOwner
 from corfu.types import OFFSET_MAX, Offset, Range, StreamId
 
-from .consumers import ConsumerCursors
 from .kafka_offsets import CheckpointReader
 from .native_search import NativeSearch, Scope
 from .partition_retention import PartitionRetention, limits_partitions
@@ -353,7 +352,7 @@ class Inventory:
         ages: AgesAre,
         limit: Offset,
         checkpoints: CheckpointReader,
-        consumers: ConsumerCursors,
+        finished: Mapping[StreamId, Offset],
         *,
         of_all_streams: bool = False,
     ) -> Cutoffs:
@@ -380,15 +379,14 @@ class Inventory:
                     by_size, own = await self._partitions.cutoffs(
                         state, checkpoint, by_total=by_size, limit=bound
                     )
-                    partitions[state.stream] = consumers.limit_cutoffs(view, state.stream, own)
+                    partitions[state.stream] = own
                     if self.failure_of(state.stream):
                         # The unreadable file may have the only records of a quiet partition.
                         by_size = Offset(0)
                 cutoff = max(cutoff, by_size)
             if policy.deletes_finished:
-                finished = consumers.of_all.get(state.stream, Offset(0))
                 due = max(older_than(ages, _FINISHED_AGE_S_MIN), view.status.trim_mark)
-                cutoff = max(cutoff, min(finished, due))
+                cutoff = max(cutoff, min(finished.get(state.stream, Offset(0)), due))
             if state.owner is PolicyOwner.UNADOPTED:
                 cutoff = min(cutoff, shared)
             if state.stream not in view.states:

@@ -16,6 +16,7 @@ from corfu.archiver.files.tail_samples import TailSamples
 from corfu.archiver.files.view import ArchiveView
 from corfu.archiver.stores.settings import REQUEST_TIMEOUT_S, ArchiverSettings
 from corfu.archiver.stores.store import FileError
+from corfu.client.directory.holds import limit_retention
 from corfu.client.log_client import LogClient
 from corfu.cluster.archive_room import fitting_file_bytes
 from corfu.formats.compression import EntryCodec
@@ -32,7 +33,7 @@ from corfu.messages import (
 from corfu.types import Offset, StreamId
 
 from .compaction import due_streams
-from .consumers import ConsumerCursors, read_consumer_cursors
+from .consumers import find_subscriptions, read_finished
 from .deleted_records import DeletedRecords
 from .deletion_planner import DeletionPlanner
 from .eraser import Eraser
@@ -42,7 +43,7 @@ from .kafka_offsets import CheckpointReader
 from .maintenance_tasks import MaintenanceTasks
 from .merges import MergePlanner
 from .publisher import ManifestEdit, OutdatedError, Publisher
-from .reader_holds import ReaderHolds
+from .reader_progress import ProgressReader
 from .rewriter import Rewriter
 from .uncompacted_streams import UncompactedStreams
 
@@ -87,8 +88,9 @@ class Maintenance:
         self._catalog = indexer.catalog
         self._publisher = publisher
         self._checkpoints = checkpoints
-        self._readers = ReaderHolds(log, self._checkpoints)
+        self._readers = ProgressReader(log, self._checkpoints)
         self._tasks = tasks
+        self._warn = warn
         self._is_disk_full = is_disk_full
         self._rewriter = Rewriter(indexer.catalog, codec, settings)
         self._eraser = Eraser(
@@ -117,6 +119,7 @@ class Maintenance:
             view = await self._publisher.publish(edit, placeholders=on_units)
         run, is_paused = pending_run(view.status), view.status.config.is_paused
         ages = await self._ages()
+        await find_subscriptions(self._log, self._warn)
         if not is_paused:
             await self._raise_starts(await self._inventory(), ages)
         await self._assign_revisions()
@@ -160,33 +163,31 @@ class Maintenance:
     # Retention only raises starts. Rewrites then remove what is below them.
 
     async def _evicted_cutoffs(
-        self, inventory: Inventory, ages: AgesAre, consumers: ConsumerCursors
+        self, inventory: Inventory, ages: AgesAre, finished: Mapping[StreamId, Offset]
     ) -> Cutoffs:
         """Return the cutoffs up to the trim mark, and have the other due records evicted."""
         status = inventory.view.status
-        due = await inventory.cutoffs(ages, status.archived, self._checkpoints, consumers)
+        due = await inventory.cutoffs(ages, status.archived, self._checkpoints, finished)
         if (target := await eviction_target(inventory, due, ages)) <= status.trim_mark:
             streams = {stream: min(at, status.trim_mark) for stream, at in due.streams.items()}
             return Cutoffs(streams, due.partitions)
         await self._log.archive.request_eviction(target, request_deadline(self._log))
-        return await inventory.cutoffs(ages, status.trim_mark, self._checkpoints, consumers)
+        return await inventory.cutoffs(ages, status.trim_mark, self._checkpoints, finished)
 
     async def _raise_starts(self, inventory: Inventory, ages: AgesAre) -> None:
         view = inventory.view
         topics = await self._topics_with_deleted_records(inventory)
         deleted = await self._deleted.cutoffs(inventory, topics)
-        consumers = await read_consumer_cursors(
-            self._log, view, ages, self._readers, is_needed=bool(deleted.partitions)
-        )
-        cutoffs, partitions = await self._evicted_cutoffs(inventory, ages, consumers)
+        finished = await read_finished(self._log, view, ages, self._readers)
+        cutoffs, partitions = await self._evicted_cutoffs(inventory, ages, finished)
         cutoffs |= {s: max(at, cutoffs.get(s, at)) for s, at in deleted.streams.items()}
         for stream, new in deleted.partitions.items():
             own = partitions.setdefault(stream, {})
-            for key, at in consumers.limit_cutoffs(view, stream, new).items():
+            for key, at in new.items():
                 own[key] = max(at, own.get(key, at))
         self._planner.begin_pass()
         raised = await self._delete_below(inventory, ages.retention.revision, cutoffs)
-        for stream, own in partitions.items():
+        for stream, own in (await self._limit_cutoffs(view, partitions)).items():
             if above_start := {key: at for key, at in own.items() if at > cutoffs[stream]}:
                 planned = await self._planner.cutoffs(inventory, stream, above_start)
                 merged = raised.setdefault(stream, {})
@@ -215,16 +216,38 @@ class Maintenance:
             await self._publisher.update_streams(StreamUpdates(based_on, part))
         if starts == ends:
             return {}
-        # The leader may have kept a start below an unfinished job.
+        # The leader may have kept a start below a hold.
         view = await self._follower.current()
-        return {
-            stream: {
-                key: PartitionCutoff(end, revision=0)
-                for key in sorted(inventory.partitions_of(stream))
-                if view.cutoff_of(key) < end
-            }
+        rest = {
+            stream: dict.fromkeys(sorted(inventory.partitions_of(stream)), end)
             for stream, end in ends.items()
             if view.start_of(stream) >= starts[stream]
+        }
+        return {
+            stream: {key: PartitionCutoff(at, revision=0) for key, at in own.items()}
+            for stream, own in (await self._limit_cutoffs(view, rest)).items()
+        }
+
+    async def _limit_cutoffs(
+        self, view: ArchiveView, wanted: Mapping[StreamId, Mapping[PartitionKey, Offset]]
+    ) -> dict[StreamId, dict[PartitionKey, Offset]]:
+        """Return the cutoffs that can rise, lowered to their streams' holds.
+
+        They are in the manifest, where the leader cannot limit them.
+        """
+        ends = {
+            stream: max(rising)
+            for stream, own in wanted.items()
+            if (rising := [at for key, at in own.items() if at > view.cutoff_of(key)])
+        }
+        allowed = await limit_retention(self._log, ends, request_deadline(self._log))
+        return {
+            stream: {
+                key: min(at, limit)
+                for key, at in wanted[stream].items()
+                if min(at, limit) > view.cutoff_of(key)
+            }
+            for stream, limit in allowed.items()
         }
 
     async def _raise_cutoffs(

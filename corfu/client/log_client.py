@@ -118,7 +118,7 @@ class LogClient(Log):
         """
         self.settings = settings
         self._heartbeat_runner = heartbeat_runner or HeartbeatRunner(endpoint.now)
-        self._entropy = entropy
+        self.entropy = entropy
         self._endpoint = endpoint
         native = None if compiled is None else compiled.native
         self.clock = SequencerTime(self._heartbeat_runner.now, wall or endpoint.now)
@@ -249,7 +249,7 @@ class LogClient(Log):
         return self._group_connection(label)
 
     def _group_connection(self, label: str | None) -> ClusterGroupConnection:
-        id_ = MemberId(int.from_bytes(self._entropy(8)) or 1)
+        id_ = MemberId(int.from_bytes(self.entropy(8)) or 1)
         return self._backend.group_connection(self._heartbeat_runner, id_, label)
 
     def _end(self, why: UsageError) -> None:

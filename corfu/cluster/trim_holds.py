@@ -1,4 +1,4 @@
-"""What holds back trims and retention: tables, unfinished jobs, and the Kafka gateways.
+"""What the Kafka gateways need of the log, and what their topics are configured to keep.
 
 The gateways publish their trim limit and the retention of their topics in directory cells. The
 sequencer leader enforces them, so they apply to every client and whether or not a gateway runs
@@ -15,8 +15,7 @@ from msgspec.structs import replace
 
 from corfu.errors import WireError
 from corfu.formats import schema
-from corfu.messages import QUEUE_PREFIX, Cell, GuardedInfo, GuardedKind, Retention
-from corfu.text.commands import command_text
+from corfu.messages import QUEUE_PREFIX, Cell, GuardedKind, Retention
 from corfu.text.display import duration_text, retention_text, size_text
 from corfu.types import Offset
 
@@ -45,6 +44,8 @@ UNLIMITED = 2**63 - 1
 
 LISTED_MAX = 6
 """The topics listed for each of time and size. Twice as many of the longest names fit a cell."""
+
+_UNKNOWN_TOPIC = "an unknown topic"
 
 _POINTER_AT = slice(18, 26)
 """The position of `CheckpointPointer.at` in its cell."""
@@ -136,12 +137,18 @@ class TopicRetentions(Struct, frozen=True):
         try:
             return schema.unpack(TopicRetentions, cell.value)
         except WireError:
-            return TopicRetentions((TopicRetention("an unknown topic", UNLIMITED, UNLIMITED),), 1)
+            return TopicRetentions((TopicRetention(_UNKNOWN_TOPIC, UNLIMITED, UNLIMITED),), 1)
 
     @property
     def longest_s(self) -> int:
         """The longest retention.ms in seconds. The log's size limit deletes no younger entry."""
         return -(-max((each.time_ms for each in self.topics), default=0) // 1000)
+
+    def unlimited_names(self) -> list[str] | None:
+        """Return the topics without a time limit; None if the summary may omit some."""
+        names = [each.name for each in self.topics if each.time_ms == UNLIMITED]
+        may_omit = self.total > len(self.topics) and len(names) >= LISTED_MAX
+        return None if may_omit or _UNKNOWN_TOPIC in names else names
 
     def exceeding(self, retention: Retention) -> list[TopicRetention]:
         """Return the listed topics that keep more than a retention of the log would."""
@@ -214,35 +221,6 @@ def needs_all_rows(name: str, kind: GuardedKind) -> bool:
     A queue's rows describe only earlier records, so they may be deleted together with those.
     """
     return kind is GuardedKind.TABLE and not name.startswith(QUEUE_PREFIX)
-
-
-def tables_below(streams: Iterable[GuardedInfo], mark: Offset) -> list[str]:
-    """Return the sorted names of the tables that need all rows, and may have some below `mark`."""
-    return sorted(s.name for s in streams if needs_all_rows(s.name, s.kind) and s.start < mark)
-
-
-def tables_hold_text(
-    streams: Iterable[GuardedInfo], log_start: Offset, mark: Offset, reason: str
-) -> str | None:
-    """Return the refusal of a trim that cannot keep the tables; None if it affects none."""
-    if mark <= log_start or not (names := tables_below(streams, mark)):
-        return None
-    more = f" and {len(names) - LISTED_MAX:,} more" if len(names) > LISTED_MAX else ""
-    return (
-        f"{HELD_BACK} {log_start:,}, short of {mark:,}: it would delete rows of tables "
-        f"({', '.join(names[:LISTED_MAX])}{more}), because {reason}. To delete the rows "
-        "too, use `corfu trim --force`, or force=True"
-    )
-
-
-def jobs_hold_text(queue: str, offset: Offset, mark: Offset, reason: str) -> str:
-    """Return the refusal of a trim that has stopped at a queue's oldest unfinished job."""
-    return (
-        f"{HELD_BACK} {offset:,}, short of {mark:,}: it would delete unfinished jobs of queue "
-        f"{queue}, because {reason}. Let a worker finish them "
-        f"(see {command_text('corfu queue show', queue)}). To "
-        "delete them too, use `corfu trim --force`, or force=True"
-    )
 
 
 class TrimHolds(Struct, frozen=True):

@@ -231,6 +231,13 @@ class LocalCoordinator:
     def lowest_cursors(self, *, only_queues: bool) -> dict[str, Offset]:
         """Return the offset below which each stream's consumers have durably finished it."""
         found: dict[str, Offset] = {}
+        for _, stream, offset in self.held_offsets(only_queues=only_queues):
+            found[stream] = min(found.get(stream, OFFSET_MAX), offset)
+        return found
+
+    def held_offsets(self, *, only_queues: bool) -> list[tuple[str, str, Offset]]:
+        """Return each group with each of its streams, and how far it has durably finished it."""
+        found = []
         for name, group in self._groups.items():
             if name.endswith(QUEUE_GROUP_SUFFIX) or not only_queues:
                 present = group.stored
@@ -238,7 +245,7 @@ class LocalCoordinator:
                 cursor, streams = lowest(runs), group.streams
                 if only_queues and group.letters is not None and cursor <= group.letters.last:
                     streams += group.letters.streams
-                found |= {each: min(found.get(each, OFFSET_MAX), cursor.offset) for each in streams}
+                found += [(name, each, cursor.offset) for each in streams]
         return found
 
     async def hold_letters(self, name: str, hold: LetterHold) -> None:

@@ -9,6 +9,7 @@ from collections.abc import Iterable
 
 from msgspec.structs import replace
 
+from corfu.cluster.holds import held_text, policy_hold
 from corfu.cluster.trim_holds import needs_all_rows
 from corfu.embedded.cleaner import TABLE_POLICY
 from corfu.embedded.context import LocalContext
@@ -17,11 +18,11 @@ from corfu.embedded.journal_writer import JournalWriter
 from corfu.embedded.manifest import LocalManifest, PendingErasure, key_digest
 from corfu.embedded.row_reader import RowReader
 from corfu.embedded.rows import stream_sizes
-from corfu.errors import UsageError
+from corfu.errors import TrimHeldError, UsageError
 from corfu.formats.filters import Filter
 from corfu.formats.labels import NO_STREAM
 from corfu.formats.record_keys import key_hash
-from corfu.messages import StreamPolicy
+from corfu.messages import QUEUE_GROUP_SUFFIX, Hold, HoldKind, StreamPolicy
 from corfu.refusals import reader_refusal
 from corfu.types import Offset, StreamId
 
@@ -40,6 +41,25 @@ class StreamChanges:
 
     def _is_table(self, stream: StreamId) -> bool:
         return any(each.id == stream for each in self._names.tables)
+
+    def _holds(self, end: Offset) -> list[Hold]:
+        """Return the holds below `end`, the lowest offset first (rule `holds-limit-deletions`)."""
+        catalog, ids, tables = self._catalog, self._names.known, self._names.tables
+        holds = [
+            Hold(each.start, HoldKind.TABLE, each.id, stream_name=each.name)
+            for each in tables
+            if needs_all_rows(each.name, each.kind)
+        ]
+        for name, stream in ids.items():
+            if kind := policy_hold(catalog.manifest.state_of(stream).policy):
+                holds.append(Hold(Offset(0), kind, stream, stream_name=name))
+        for group, name, offset in self._context.coordinator.held_offsets(only_queues=True):
+            if name in ids:
+                queue = group.removesuffix(QUEUE_GROUP_SUFFIX)
+                holds.append(Hold(offset, HoldKind.QUEUE, ids[name], queue, stream_name=name))
+        # Nothing holds the records that are already deleted.
+        holds = [replace(e, offset=max(e.offset, catalog.start_of(e.stream))) for e in holds]
+        return sorted((each for each in holds if each.offset < end), key=lambda each: each.offset)
 
     async def set_policy(self, stream: StreamId, policy: StreamPolicy) -> None:
         """See `Backend`."""
@@ -66,26 +86,29 @@ class StreamChanges:
 
         await self._catalog.commit(edit)
 
-    async def trim_stream(self, stream: StreamId, start: Offset) -> None:
-        """Delete a stream's records below `start`."""
+    async def trim_stream(self, stream: StreamId, start: Offset, *, force: bool = False) -> None:
+        """Delete a stream's records below `start`. Unless forced, a hold raises TrimHeldError."""
         assert start <= self._context.tail, (start, self._context.tail)
         if self._is_table(stream):
             raise UsageError(_IS_TABLE)
         await self.reveal_written([stream], start)
         await prepare_trim(self._context, self._reader, start, stream)
-        await self._catalog.commit(lambda manifest: manifest.raise_starts([stream], start))
+
+        def edit(manifest: LocalManifest) -> None:
+            if not force and (own := [e for e in self._holds(start) if e.stream == stream]):
+                old = self._catalog.start_of(stream)
+                raise TrimHeldError(f"the trim is {held_text(own[0], old, start)}", old)
+            manifest.raise_starts([stream], start)
+
+        await self._catalog.commit(edit)
 
     async def trim_log(self, end: Offset, *, force: bool) -> None:
-        """Delete the records below `end`. Rows and unfinished jobs stay, unless `force` is set."""
+        """Delete the records below `end`. Held records stay, unless `force` is set."""
         assert end <= self._context.tail, (end, self._context.tail)
         catalog = self._catalog
         await self.reveal_written(catalog.deleted_streams(), end)
         await prepare_trim(self._context, self._reader, end)
-        log_start = end
-        if not force:
-            jobs = self._writer.cleaner.holds(only_queues=True)
-            tables = [each for each in self._names.tables if needs_all_rows(each.name, each.kind)]
-            log_start = min([end, *jobs.values(), *(each.start for each in tables)])
+        log_start = end if force else min((e.offset for e in self._holds(end)), default=end)
         if log_start > catalog.journal_start:
             # This works on a full disk, and older programs understand it.
             await self._writer.trim_journal(log_start)
@@ -93,15 +116,15 @@ class StreamChanges:
             await self._commit_trim(log_start, end)
 
     async def _commit_trim(self, log_start: Offset, end: Offset) -> None:
-        """Delete all records below `log_start`, and all but rows and jobs below `end`."""
+        """Delete all records below `log_start`, and all but the held ones below `end`."""
         tables = {each.id for each in self._names.tables}
         others = [each for each in (NO_STREAM, *self._names.known.values()) if each not in tables]
 
         def edit(manifest: LocalManifest) -> None:
             manifest.raise_log_start(log_start)
-            jobs = self._writer.cleaner.holds(only_queues=True)
+            held = {each.stream: each.offset for each in reversed(self._holds(end))}
             for stream in others if end > log_start else ():
-                manifest.raise_starts([stream], min(end, jobs.get(stream, end)))
+                manifest.raise_starts([stream], held.get(stream, end))
 
         await self._catalog.commit(edit)
 

@@ -118,6 +118,8 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.ProtectCopies: "running a mirror",
     messages.ReleaseCopies: "promoting a mirror",
     messages.SkipOffsets: "promoting a mirror",
+    messages.HoldForSubscriptions: "running a gateway",
+    messages.ReleaseHold: "releasing a hold",
     messages.DropTable: "dropping a table",
     messages.AllowMixedWriters: "appending",
     messages.KeepHistory: "keeping a history",

@@ -22,6 +22,7 @@ request id, and a reply has the id of its request. This package re-exports its m
 - `open_tokens`: the streams of tokens.
 - `slow_clients`: the clients that hold offsets longest.
 - `recovery`: disaster recovery.
+- `holds`: what holds back trims and retention.
 - `mirrors`: the protection of a mirror's copies, and its promotion.
 - `tenants`: rights, quotas and gateway marks.
 - `kinesis`: signing keys and heartbeats of Kinesis gateways.
@@ -40,6 +41,7 @@ from corfu.messages.erasures import *
 from corfu.messages.gateway_reports import *
 from corfu.messages.gateways import *
 from corfu.messages.groups import *
+from corfu.messages.holds import *
 from corfu.messages.keys import *
 from corfu.messages.kinds import EXTENDED_KINDS, EXTENDED_MESSAGE_MIN, NUMBERED, ROLES
 from corfu.messages.kinds import REPLIES as REPLIES

@@ -328,37 +328,8 @@ class RemoveGroup(GroupMessage, frozen=True):
     group: GroupId
 
 
-CONSUMER_HOLDS_COUNTER = "consumer_holds"
-
 MIRROR_GROUP_SUFFIX = ".mirror"
-"""A group with which a mirror delays the deletion of finished records in its source."""
-
-
-class ConsumerHold(NamedTuple):
-    """A group whose oldest unfinished record keeps retention from deleting.
-
-    `stream` is empty if it holds back the whole log.
-    """
-
-    group: str
-    stream: str
-    offset: Offset
-    age_s: int
-    has_members: bool
-
-
-@numbered(260, Role.READER)
-class GetConsumerHolds(GroupMessage, frozen=True):
-    """Tool to a leader with `CONSUMER_HOLDS_COUNTER`: return the groups that hold back space."""
-
-
-@numbered(261, reply=True)
-class ConsumerHoldsAre(Message, frozen=True):
-    """Reply to `GetConsumerHolds`: the oldest holds, and the number of all."""
-
-    holds: tuple[ConsumerHold, ...]
-    total: int
-
+"""A group with which a mirror of release 0.6 delays the deletion of finished records."""
 
 CursorRuns = tuple[tuple[int, Position], ...]
 """A cursor for every hash slot, as the length and the cursor of each run of slots."""

@@ -206,7 +206,7 @@ class Trim(SequencerMessage, frozen=True):
 
     @property
     def is_forced(self) -> bool:
-        """Whether the rows of tables are deleted too."""
+        """Whether the trim ignores the list of holds."""
         return TrimOption.FORCE in self.options
 
 
@@ -215,7 +215,7 @@ class TrimReached(SequencerMessage, frozen=True):
     """Reply to `Trim`: every unit of the active layout has stored this trim mark durably.
 
     Attributes:
-        mark: The log start. If it is below the requested mark, only tables have records between.
+        mark: The log start. If it is below the requested mark, only held records lie between.
         mark_before: The trim mark when the leader received the request.
         freed_files: The number of journal files that the units have freed since then.
         freed_bytes: The total size of those files.

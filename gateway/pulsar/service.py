@@ -4,7 +4,8 @@ from __future__ import annotations
 
 import asyncio
 from collections import Counter
-from contextlib import suppress
+from collections.abc import AsyncGenerator
+from contextlib import asynccontextmanager, suppress
 from itertools import count
 from typing import Self
 from weakref import WeakValueDictionary
@@ -12,19 +13,22 @@ from weakref import WeakValueDictionary
 from msgspec import Struct
 from msgspec.structs import replace
 
+from corfu.client.directory.holds import hold_for_subscriptions
 from corfu.client.log_client import LogClient
-from corfu.errors import LogStateError, MissedTombstoneError
+from corfu.errors import CorfuError, LogStateError, MissedTombstoneError
+from corfu.gateway.core.pulsar_holds import hold_stored_subscriptions
 from corfu.gateway.core.pulsar_rows import TopicRow, state_table
 from corfu.gateway.core.reachability import ReachabilityMonitor
 from corfu.gateway.core.tasks import run_periodically, run_until_first
 from corfu.gateway.core.turn_budget import TurnBudget
-from corfu.messages import PULSAR_CATALOG, GuardedKind, PulsarCounters
+from corfu.messages import PULSAR_CATALOG, GuardedKind, PulsarCounters, SubscriptionHold
 from corfu.places import OnLost
 from corfu.transactional.guarded import open_guarded
 from corfu.transactional.table_reader import TableSource
 from corfu.types import Offset
 
 from .delivery.subscriptions import TopicSubscriptions
+from .delivery.topic_hold import report_holds
 from .protocol.errors import PulsarError, ServerError, not_allowed, not_ready
 from .protocol.names import TopicName
 from .topics.batch_cache import BatchCache
@@ -223,11 +227,26 @@ class PulsarService:
             # The row goes last: once it is written, the name may belong to a new topic.
             registry, deadline = self.catalog.registry, self.log.internals.deadline(None)
             actor = registry.actor(is_admin=is_admin)
-            await registry.delete_records(name.stream, actor, fence.offset, deadline)
+            async with self._without_hold(name.stream, fence):
+                await registry.delete_records(name.stream, actor, fence.offset, deadline)
             await self.schemas.delete(name.stream, restart_numbers=True)
             await self.catalog.change_fenced(
                 name.stream, fence.number, lambda row: deleted_row(row, fence.offset)
             )
+
+    @asynccontextmanager
+    async def _without_hold(self, name: str, fence: Fence) -> AsyncGenerator[None, None]:
+        """End the hold of a topic's own subscriptions, and restore it if the block fails."""
+        log, deadline = self.log, self.log.internals.deadline(None)
+        if (stream := await log.directory.find_stream(name, deadline)) is None:
+            yield
+            return
+        await hold_for_subscriptions(log, [SubscriptionHold(stream, (fence.offset, 0))], deadline)
+        try:
+            yield
+        except (CorfuError, PulsarError):
+            await hold_stored_subscriptions(log, {name: stream}, (fence.offset, 1))
+            raise
 
     async def refresh(self) -> None:
         """Apply the catalog's current policies to the loaded topics, and close the fenced ones."""
@@ -342,3 +361,5 @@ class PulsarService:
             is_unused = not topic.is_open or self._idle_rounds[stream] > _IDLE_ROUNDS_MAX
             if is_unused and self._topics.get(stream) is topic:
                 await self._unload(stream, "it is idle")
+        topics = [each for each in self.loaded_topics() if each.is_open]
+        await report_holds(self.log, [self.subscriptions(each).hold for each in topics])

@@ -17,16 +17,15 @@ from corfu.messages import (
     GATEWAYS_GROUP,
     GROUP_SLOTS,
     GROUP_STREAMS_MAX,
+    HOLDS_PER_MESSAGE_MAX,
     QUEUE_GROUP_SUFFIX,
     QUEUE_PREFIX,
     STANDBY_SUFFIX,
     AnnouncePurge,
     ChangeGroupInputs,
-    ConsumerHold,
-    ConsumerHoldsAre,
-    GetConsumerHolds,
     GetGroup,
     GetGroupMapping,
+    GetHolds,
     GroupDone,
     GroupHeartbeat,
     GroupId,
@@ -38,7 +37,9 @@ from corfu.messages import (
     GroupRefused,
     GroupsAre,
     GroupSummary,
+    HoldKind,
     HoldLetters,
+    HoldsAre,
     IsolatedHeartbeat,
     ListGroups,
     MemberStatus,
@@ -75,10 +76,10 @@ from corfu.sequencer.state.guarded_rows import all_guarded, find_guarded, readab
 from corfu.sequencer.state.model import ApplyResult
 from corfu.types import Address, Offset, Position, RequestId, StreamId
 
-from .consumer_holds import ConsumerHolds
 from .context import Handler
 from .group_coordinator import GroupCoordinator, GroupHandlerContext
 from .group_sessions import GroupSessions
+from .hold_list import HoldList
 from .target_assignment import NO_SLOTS
 
 _LISTED_MAX = 200
@@ -89,11 +90,10 @@ REPORT_WAIT_S = 0.2
 
 _REPORT_POLL_S = 0.005
 _REPORTS_MAX = 16
-_HOLDS_LISTED_MAX = 5
 
 
 class _WaitingReport(NamedTuple):
-    """A `ListGroups` or `GetGroup` that waits for a scan of `groups` up to `tail`."""
+    """A request that waits for a scan of `groups` up to `tail`."""
 
     message: Message
     sender: Address
@@ -125,7 +125,7 @@ class ConsumerGroupHandler:
         self._report_timer = core.timers.add(self._send_reports)
         self._reports: dict[RequestId, _WaitingReport] = {}
         self._current_coordinator: GroupCoordinator | None = None
-        self.holds = ConsumerHolds(core, self.sessions)
+        self.holds = HoldList(core, self.sessions)
         self._stream_names: dict[int, str] = {}
         self._requests: dict[type[Message], Callable[[Any, Address], None]] = {
             OpenGroup: self._open,
@@ -134,7 +134,7 @@ class ConsumerGroupHandler:
             ListGroups: self._list,
             GetGroup: self._show,
             GetGroupMapping: self._show_mapping,
-            GetConsumerHolds: self._show_holds,
+            GetHolds: self._show_holds,
             ChangeGroupInputs: self._change_inputs,
             HoldLetters: self._hold_letters,
             AnnouncePurge: self._announce_purge,
@@ -462,18 +462,25 @@ class ConsumerGroupHandler:
             mapping = mapping_of(self._core.directory, found[0])
             self._directory_handler.send(sender, GroupMappingIs(message.request, mapping))
 
-    def _show_holds(self, message: GetConsumerHolds, sender: Address) -> None:
-        held, holds = self.holds.refresh(), []
-        for name, group, id_ in nsmallest(_HOLDS_LISTED_MAX, held, key=lambda e: e[1].frontier):
-            offset, stream = self.holds.held_from(group), self._names([id_])[0] if id_ else ""
-            age_s = int(self._core.ages.age_s(offset))
-            holds.append(ConsumerHold(name, stream, offset, age_s, group.has_owners))
-        reply = ConsumerHoldsAre(message.request, tuple(holds), len(held))
-        self._directory_handler.send(sender, reply)
+    def _show_holds(self, message: GetHolds, sender: Address) -> None:
+        def reply(_tail: Offset) -> Message:
+            if message.end is None:
+                found = self.holds.refresh()
+            elif message.stream is None:
+                found = self.holds.of_log(message.end)
+            else:
+                found = self.holds.of_streams({message.stream: message.end})
+            kinds = message.kinds or tuple(HoldKind)
+            found = [e for e in found if e.kind in kinds and message.holder in ("", e.holder)]
+            listed = self.holds.describe(found[:HOLDS_PER_MESSAGE_MAX])
+            return HoldsAre(message.request, listed, len(found))
+
+        self._report(message, sender, self.holds.queue_groups(), reply)
 
     def _summarize(self, name: str, group: GroupSessions, tail: Offset) -> GroupSummary:
         cursor, members = min(slots.cursor for slots in group.table.ranges), self._members(group)
-        cursor = max(cursor, Position(self.holds.held_from(group), 0))
+        _, first_pending = group.hold(self._core.directory, self._core.log_start)
+        cursor = max(cursor, Position(first_pending, 0))
         longest_ms = max((held.for_ms for each in members for held in each.in_progress), default=0)
         return GroupSummary(
             name, group.id, self._names(sorted(group.streams)), len(members),

@@ -319,7 +319,7 @@ def _order_text(order: Message) -> str | None:
     """Return a description of an order for the log; None for a dry run."""
     match order:
         case Trim():
-            return f"trim below {order.mark}{', including tables' if order.is_forced else ''}"
+            return f"trim below {order.mark}{', despite all holds' if order.is_forced else ''}"
         case SetGoal(dry_run=False):
             return f"{'lift the ' if order.undo else ''}{order.goal}"
         case SetMaintenance(dry_run=False):

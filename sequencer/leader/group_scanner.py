@@ -18,7 +18,7 @@ from corfu.cluster.chain_span import ChainSpan, spans_of
 from corfu.config import PART_BYTES_MAX
 from corfu.formats.filters import ALL_SLOTS, Filter, streams_in
 from corfu.formats.stop_entry import stop_mark
-from corfu.messages import FILTER_STREAMS_MAX, Entries, ReadFiltered
+from corfu.messages import FILTER_STREAMS_MAX, QUEUE_GROUP_SUFFIX, Entries, HoldKind, ReadFiltered
 from corfu.sequencer.handlers.group_gaps import SLOT_BITS, each_bit
 from corfu.sequencer.handlers.group_sessions import GroupSessions
 from corfu.sequencer.handlers.groups import REPORT_WAIT_S
@@ -113,10 +113,19 @@ async def prepare_trim(context: TermContext, mark: Offset) -> None:
 
 
 async def prepare_job_holds(context: TermContext, mark: Offset) -> None:
-    """Like `prepare_trim`, for a deletion that `ConsumerHolds.jobs_below` then limits."""
+    """Like `prepare_trim`, for a deletion that the list of holds then limits."""
     if mark > context.state.trim_mark:
         context.core.group_handler.holds.skip_trimmed()
     await prepare_trim(context, mark)
+
+
+async def scan_for_jobs(context: TermContext, stream: StreamId, end: Offset) -> None:
+    """Find the first unfinished job below `end` of each queue that holds a stream."""
+    holds, backoff = context.core.group_handler.holds, RetryBackoff(context)
+    queues = [each for each in holds.of_streams({stream: end}) if each.kind is HoldKind.QUEUE]
+    for batch in _batches(context, [each.holder + QUEUE_GROUP_SUFFIX for each in queues]):
+        while not await _scan_forward(context, batch, end):
+            await backoff.wait()
 
 
 async def _scan_for_trim(context: TermContext, mark: Offset) -> bool:

@@ -126,7 +126,7 @@ class RetentionManager:
             await wait_until_set(self._wake, sample_s)
 
     async def _update_holds(self) -> None:
-        """Find the groups that hold back the deletion of finished records."""
+        """Forget the deletions that are no longer held, and find the groups that lag."""
         core = self._context.core
         core.group_handler.holds.refresh()
         for name in consumer_groups(core.directory) if core.directory.has_archive else ():
@@ -148,13 +148,6 @@ class RetentionManager:
 
     async def _trim(self) -> None:
         context, retention = self._context, self._enforced
-        directory = context.core.directory
-        if directory.has_idle_archive and retention_problem(directory, retention):
-            # A restore has added the table whose creation activated the original's archive.
-            return
-        if directory.has_idle_archive and retention.trims and kept_streams_problem(directory):
-            # `ArchiveActivator` is about to hand the retention to the archive.
-            return
         by_size, checked = Offset(0), (retention, context.state.closed_until)
         if retention.size_bytes and checked != self._settled:
             measurement = SizeMeasurement(context, self._sizes)

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Callable
 
 from corfu.cluster.generations import generation_of
+from corfu.cluster.holds import PERMANENT_KINDS
 from corfu.cluster.layout import Layout, Unit
 from corfu.cluster.maintenance import attached_units
 from corfu.messages import (
@@ -32,15 +33,7 @@ from corfu.types import OFFSET_MAX, Offset, UnitId
 from .archive_activation import ArchiveActivator
 from .context import RetryBackoff, TermContext
 from .group_scanner import prepare_job_holds, prepare_trim
-from .table_trim import (
-    archive_problem,
-    completed_mark,
-    jobs_rejection,
-    log_start_max,
-    refusal_for_tables,
-    trim_streams,
-    wait_for_eviction,
-)
+from .holds import archive_problem, completed_mark, hold_rejection, trim_streams, wait_for_eviction
 from .trim_limit import current_holds, limit_rejection, wait_for_limit
 
 # Closing: the leader settles all old offsets with range fills, and then raises closed_until.
@@ -201,25 +194,26 @@ class TrimOperation:
         Args:
             context: The context of the leader's term.
             closer: Returns the `OffsetCloser` of the current epoch; None if none is served yet.
-            activator: Activates an idle archive, if tables or unfinished jobs need it.
+            activator: Activates an idle archive, if it must keep held records.
         """
         self._context = context
         self._closer = closer
         self._activator = activator
+        self._holds = context.core.group_handler.holds
         self._before: dict[Unit, Trimmed] = {}
         self._after: dict[Unit, Trimmed] = {}
         self._streams_start = Offset(0)
-        """The start that this trim has given to the streams without rows or unfinished jobs."""
-        self._jobs_problem: str | None = None
-        """Why the archive cannot keep the unfinished jobs, if this trim has stopped at one."""
+        """The start that this trim has given to the streams without holds."""
+        self._problem: str | None = None
+        """Why the archive cannot keep the held records, if this trim has stopped at one."""
 
     async def run(self, request: Trim) -> TrimReached | Rejected:
         """Trim, and return the reply once every unit of the active layout has stored the mark.
 
         A trim beyond the trim limit is rejected, but still deletes everything below the limit. On a
         full disk, the gateways may need that space to raise it. Unless it is forced, a trim that
-        needs the archive and cannot use it is rejected too: at once for a table, and for an
-        unfinished job after it has deleted everything below that.
+        needs the archive and cannot use it is rejected too: at once for a table or a policy, and
+        for any other hold after it has deleted everything below that.
         """
         context = self._context
         mark_before, tail = completed_mark(context), context.core.tail
@@ -238,8 +232,10 @@ class TrimOperation:
         mark = context.core.log_start
         if mark < target:
             if self._streams_start < target:
-                for_jobs = jobs_rejection(context, request.request, target, self._jobs_problem)
-                return for_jobs or limit_rejection(context, request.request, target)
+                if self._problem and (holds := self._holds.of_log(target)):
+                    span = mark, target
+                    return hold_rejection(context, request.request, holds, span, self._problem)
+                return limit_rejection(context, request.request, target)
             if delay := await wait_for_eviction(context, target):
                 return Rejected(request.request, context.state.active.epoch, Rejection.BUSY, delay)
         # Once every unit of the active layout has the mark durably, none returns a trimmed value
@@ -256,9 +252,13 @@ class TrimOperation:
         context = self._context
         if request.is_forced:
             return None
-        if (text := await refusal_for_tables(context, self._activator, mark)) is None:
+        if not (holds := [e for e in self._holds.of_log(mark) if e.kind in PERMANENT_KINDS]):
             return None
-        return Rejected(request.request, context.state.active.epoch, Rejection.MALFORMED, text)
+        if (problem := await archive_problem(context, self._activator, mark)) is None:
+            return None
+        self._holds.record_trim(mark)
+        span = context.core.log_start, mark
+        return hold_rejection(context, request.request, holds, span, problem)
 
     async def _choose(self, request: Trim, target: Offset) -> Rejected | None:
         """Close the offsets below `target`, and have Paxos choose the new trim mark."""
@@ -290,11 +290,13 @@ class TrimOperation:
         if request.is_forced:
             await self._raise_log_start(mark)
             return None
-        if self._jobs_problem is None and context.core.group_handler.holds.jobs_below(mark):
-            self._jobs_problem = await archive_problem(context, self._activator, mark)
-        log_start = log_start_max(context, mark)
+        if self._problem is None and self._holds.of_log(mark):
+            self._holds.record_trim(mark)
+            self._problem = await archive_problem(context, self._activator, mark)
+        # Nothing waits between this list and the proposal, so a new hold is applied after it.
+        log_start = min((each.offset for each in self._holds.of_log(mark)), default=mark)
         await self._raise_log_start(log_start)
-        if log_start < mark and self._jobs_problem is None:
+        if log_start < mark and self._problem is None:
             self._streams_start = await trim_streams(context, mark)
         return None
 

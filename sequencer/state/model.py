@@ -73,6 +73,7 @@ from .groups import (
 )
 from .guarded import AddGuarded, OpenGuarded
 from .history_bounds import CreateStreamsAt, RecordHistoryGap
+from .holds import ChangeMirrorHold, ChangeSubscriptionHolds, RemoveHold
 from .idle_archive import ActivateArchive, ConfigureIdleArchive, OpenIdleArchive, OpenNewCluster
 from .mirror_copies import ChangeCopies
 from .mixed_writers import RecordPlainWriters
@@ -649,6 +650,9 @@ KINDS: dict[int, type[Command]] = {
     113: ProposeWithSkip,
     114: ChangeCopies,
     120: RenameDeleted,
+    123: ChangeMirrorHold,
+    124: ChangeSubscriptionHolds,
+    125: RemoveHold,
     126: AddErasuresAt,
     127: RecordPurge,
 }

@@ -228,6 +228,7 @@ def expire_stream(directory: Directory, stream: StreamId) -> None:
     state = state_of(directory, stream)
     directory.remove(Kind.PLAIN_WRITERS, _key(stream))
     directory.remove(Kind.GATEWAY_STREAM, _key(stream))
+    directory.remove(Kind.SUBSCRIPTION_HOLD, _key(stream))
     if directory.has_policies and not _has_many_removed(directory):
         # The worker forgets a state like that of a deleted topic.
         new = replace(state, owner=PolicyOwner.TOPIC, policy=KEEP_NOTHING, is_hidden=False)
@@ -241,6 +242,7 @@ def forget_removed(directory: Directory, stream: StreamId) -> None:
     """Remove the rows of a removed stream that no worker would remove."""
     directory.remove(Kind.NEW_TOPIC, _key(stream))
     directory.remove(Kind.DELETED_TOPIC, _key(stream))
+    directory.remove(Kind.SUBSCRIPTION_HOLD, _key(stream))
     directory.remove(Kind.HISTORY, _key(stream))
     if _has_many_removed(directory):
         _forget(directory, state_of(directory, stream))

@@ -55,6 +55,7 @@ from corfu.sequencer.state.groups import (
 from corfu.sequencer.state.guarded import group_of_done_table
 from corfu.sequencer.state.guarded_rows import all_guarded, find_guarded, readable_id, store_guarded
 from corfu.sequencer.state.history_bounds import bounds_of, limit_bounds, raise_bounds
+from corfu.sequencer.state.holds import forget_holds
 from corfu.sequencer.state.idle_archive import (
     ActivateArchive,
     ConfigureIdleArchive,
@@ -315,6 +316,9 @@ def adapt_to_new_cluster(directory: Directory, end: Offset, first_offset: Offset
     _raise_floor(directory, floor.to_bytes(8))
     limit_samples(directory, end)
     limit_bounds(directory, end)
+    # No mirror continues from a restored cluster.
+    forget_holds(directory, Kind.MIRROR_HOLD)
+    forget_holds(directory, Kind.SUBSCRIPTION_HOLD)
     restore_erasures(directory, end)
     pause_idle_archive(directory)
     forget_move(directory)

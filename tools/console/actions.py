@@ -188,7 +188,7 @@ class ActionRunner:
                 prefix = await log.prefix(Offset(offset))
                 if prefix.start == prefix.end:
                     raise CommandError(plan_sentence(prefix.start, prefix.end), Status.NO)
-                return prefix_sentence(prefix), *await trim_warnings(log, prefix.end, TIMEOUT_S)
+                return prefix_sentence(prefix), *await trim_warnings(log, prefix.end)
             case _:
                 assert_never(request)
 

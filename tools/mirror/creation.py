@@ -13,6 +13,7 @@ from corfu.client.log_client import LogClient
 from corfu.errors import ChangedError, UsageError
 from corfu.gateway.kafka.broker.checkpoints import request_deadline
 from corfu.gateway.kafka.broker.state_reader import KafkaState
+from corfu.keys import SECRET_BYTES
 from corfu.messages import MIRROR_REGISTRY, GuardedKind
 from corfu.queues.rows import Row
 from corfu.transactional.guarded import open_guarded
@@ -24,9 +25,11 @@ from .history import EarlierMirror, Predecessor
 from .kafka_groups import groups_of
 from .positions import CommitPositions
 from .records import CopyTransaction
+from .source_hold import SourceHold
 from .state import (
     BEGINNING,
     OPTIONS_KEY,
+    SECRET_KEY,
     STATE_KEY,
     STREAM_PREFIX,
     MirroredStream,
@@ -37,6 +40,7 @@ from .state import (
     decode_options,
     decode_state,
     decode_stream,
+    holder_name,
     in_commits,
     internal_table,
     may_lack_rows,
@@ -232,6 +236,10 @@ class MirrorCreator:
     ) -> tuple[MirrorState, MirrorOptions]:
         """Store what the clusters share, and return the state and options that go with it."""
         spec, old = state.spec, await earlier.rows()
+        if earlier.is_failback and SECRET_KEY in old:
+            # The earlier mirror's source was probably down during its promotion.
+            name, streams = holder_name(earlier.name, self._source), earlier.state.spec.streams
+            await SourceHold(self._target, name, old[SECRET_KEY], streams, self._warn).release()
         history, cursor, uncopied = await earlier.compare(spec, until)
         async for listed in earlier.shared_positions(history):
             await self._prepare([], listed)
@@ -284,6 +292,8 @@ class MirrorCreator:
         options: MirrorOptions,
         choices: Mapping[str, bool],
     ) -> None:
+        if await tx.get(self._table, SECRET_KEY) is None:
+            tx.put(self._table, SECRET_KEY, self._target.entropy(SECRET_BYTES))
         if (row := await tx.get(self._table, STATE_KEY)) is not None:
             self._check_spec(stored := decode_state(row), state.spec)
             old = await tx.get(self._table, OPTIONS_KEY)

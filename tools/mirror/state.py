@@ -12,6 +12,7 @@ from typing import TypeVar
 
 from msgspec import Struct, msgpack
 
+from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError, LostError, TrimmedError, UsageError
 from corfu.log import Log
 from corfu.messages import MIRROR_PREFIX, PolicyOwner, StreamPolicy, name_problem
@@ -22,6 +23,8 @@ from corfu.types import Offset, Position, StreamId
 
 STATE_KEY, GROUP_PREFIX = b"state", b"group:"
 OPTIONS_KEY, DIFFERENCES_KEY, OFFSETS_KEY = b"options", b"differences", b"offsets"
+SECRET_KEY = b"hold"
+"""The row with the random bytes that identify the mirror's hold in its source."""
 
 # `row_key` completes these prefixes.
 STREAM_PREFIX, CATALOG_PREFIX = b"stream:", b"catalog:"
@@ -192,6 +195,11 @@ class MirroredGroup(Struct, frozen=True):
     is_translated: bool = False
     is_changing: bool = False
     omitted: tuple[str, ...] = ()
+
+
+def holder_name(name: str, target: LogClient) -> str:
+    """Return the name under which a source lists the hold of a mirror."""
+    return f"{name}.{target.cluster[:8]}"
 
 
 def checked_mirror_name(name: str) -> str:

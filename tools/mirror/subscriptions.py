@@ -9,6 +9,7 @@ from typing import NamedTuple, assert_never
 from msgspec.json import encode
 
 from corfu.client.log_client import LogClient
+from corfu.gateway.core.pulsar_holds import hold_stored_subscriptions
 from corfu.gateway.core.pulsar_rows import (
     StateRange,
     StateRowKind,
@@ -139,7 +140,11 @@ async def promote_subscriptions(
     (id_,) = await log.directory.stream_ids([own], request_deadline(log), create=False)
     table = internal_table(log, state_table(id_))
     write = FencedWrite((catalog, fence_key(own)), take_fence, table, lambda _: rows)
-    return await mirror.complete("pulsar", stream, results, write)
+    # This version is above those of the topic's earlier owners, and below those of later ones.
+    version = Offset(await log.tail() + 1), 0
+    promoted = await mirror.complete("pulsar", stream, results, write)
+    await hold_stored_subscriptions(log, {own: id_}, version)
+    return promoted
 
 
 def _subscription_of(queue: bytes) -> str:

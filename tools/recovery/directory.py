@@ -60,6 +60,7 @@ from corfu.sequencer.state.erasures import erasures_of, record_finished_erasure
 from corfu.sequencer.state.gateways import ChangeCell, ChangeShapes, cell_of
 from corfu.sequencer.state.groups import add_group, highest_fence, restart_groups
 from corfu.sequencer.state.guarded_rows import all_guarded, readable_id, store_guarded
+from corfu.sequencer.state.holds import forget_holds
 from corfu.sequencer.state.idle_archive import pause_idle_archive
 from corfu.sequencer.state.marks import ARCHIVED, LOG_START, log_start_of, mark_of, raise_mark
 from corfu.sequencer.state.mixed_writers import RecordPlainWriters
@@ -147,6 +148,7 @@ class DirectoryUpdate:
         # Rule `plain-writers-recorded`: running clients may rely on a row that was lost.
         for stream in all_guarded(directory):
             self._execute(RecordPlainWriters(stream.name))
+        forget_holds(directory, Kind.SUBSCRIPTION_HOLD)
         fence = max([highest_fence(directory), *(() if topics is None else topics.fences)])
         restart_groups(
             directory, Position(self._log.end, 0), fence + generations * _NUMBERS_SKIPPED

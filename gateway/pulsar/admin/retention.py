@@ -40,7 +40,7 @@ async def get_retention(call: AdminCall) -> _Retention | None:
 
 
 async def set_retention(call: AdminCall) -> None:
-    """Set the limits of a topic's stream. They also delete unacknowledged messages."""
+    """Set the limits of a topic's stream. They delete only acknowledged messages."""
     wanted = call.json(_Retention)
     if not (wanted.minutes and wanted.size_mib):
         raise precondition_failed(

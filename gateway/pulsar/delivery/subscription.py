@@ -36,6 +36,7 @@ from .dispatchers import (
 )
 from .reloader import READ_AHEAD_S, BatchReloader
 from .stored_queue import StoredQueue
+from .topic_hold import TopicHold
 
 SEEK_RECONNECT_S = 60.0
 """How long a reader's position is kept for the reconnection that follows its seek."""
@@ -94,6 +95,7 @@ class PulsarSubscription:
         reader: BatchReader,
         name: str,
         queue: QueueState | StoredQueue,
+        hold: TopicHold,
         on_removed: Callable[[PulsarSubscription], None],
     ) -> None:
         self.name, self.reader = name, reader
@@ -102,7 +104,7 @@ class PulsarSubscription:
         self.owner = None if self.stored is None else self.stored.owner
         self.consumers: list[AttachedConsumer] = []
         self.dispatcher: Dispatcher | None = None
-        self._topic, self._on_removed = topic, on_removed
+        self._topic, self._hold, self._on_removed = topic, hold, on_removed
         self._loop = asyncio.get_running_loop()
         self._is_closed = self._is_awake = self._has_read_failed = False
         self._chunk: BatchChunk | None = None
@@ -276,6 +278,7 @@ class PulsarSubscription:
         try:
             if self.stored is not None:
                 await self.stored.wait_until_stored()
+                await self._hold.require(position.offset)
         finally:
             for consumer in consumers:
                 consumer.send_close()
@@ -309,6 +312,7 @@ class PulsarSubscription:
         if self.stored is not None:
             self.queue.remove()
             await self.stored.wait_until_stored()
+            await self._hold.update()
 
     def close(self) -> None:
         """Disconnect the consumers, and stop reading."""

@@ -31,6 +31,7 @@ from corfu.types import Offset, Position
 from .dispatchers import KeySharedDispatcher, SingleActiveDispatcher
 from .stored_queue import StoredQueue
 from .subscription import PulsarSubscription
+from .topic_hold import TopicHold
 
 SUBSCRIPTIONS_MAX = 20_000
 """The limit on the subscriptions and readers of a topic. Each partition has its own."""
@@ -48,6 +49,7 @@ class TopicSubscriptions:
         """It includes the removed queues that still have rows."""
         self._views: WeakValueDictionary[int, CompactedView] = WeakValueDictionary()
         self._view_lock = asyncio.Lock()
+        self.hold = TopicHold(topic, self._durable)
         for key, state in load_queues(topic.rows.items()).items():
             stored = self._stored[key] = StoredQueue(topic, key, state, self._stored.__delitem__)
             stored.request_store()
@@ -110,6 +112,7 @@ class TopicSubscriptions:
                 each.set_owner(owner)
         if subscription.stored is not None:
             await subscription.stored.wait_until_stored()
+            await self.hold.require(subscription.queue.first_unfinished.offset)
         return subscription
 
     async def add_partitions(
@@ -204,6 +207,12 @@ class TopicSubscriptions:
                 self._views[partition] = view
         return view
 
+    def _durable(self) -> Iterator[tuple[Offset, str, bool]]:
+        """See `oldest_hold`."""
+        for each in self._subscriptions.values():
+            if each.stored is not None:
+                yield each.queue.first_unfinished.offset, each.name, bool(each.consumers)
+
     def _named(self, name: str) -> Iterator[PulsarSubscription]:
         """Yield the subscription of this name of each partition that has one."""
         for partition in self._readers:
@@ -240,7 +249,7 @@ class TopicSubscriptions:
 
     def _add(self, partition: int, name: str, queue: QueueState | StoredQueue) -> None:
         subscription = PulsarSubscription(
-            self._topic, self._reader(partition), name, queue, self._forget
+            self._topic, self._reader(partition), name, queue, self.hold, self._forget
         )
         self._subscriptions[partition, name] = subscription
 

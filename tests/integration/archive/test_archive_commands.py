@@ -137,7 +137,7 @@ async def test_streams_expire_and_are_trimmed_and_deleted_only_when_confirmed(tm
         assert not any(b"secret-1234" in file.read_bytes() for file in files)
         whole = "trim", str(await log.tail())
         warning = (await answer(cluster, b"n", *whole))[1]
-        assert "ignores the policies of streams (orders)" in warning
+        assert "the trim keeps held records: stream orders is kept forever" in warning
 
 
 async def test_lost_file_is_named_by_reads_and_can_be_abandoned(tmp_path):

@@ -305,7 +305,7 @@ def test_folders_with_guarded_streams_open_with_their_tables_and_mirror(tmp_path
     output = run_dev(folder / "cluster", "--", "sh", "-c", script, sys.executable, WITH_TABLES)
     assert output.startswith(expected)
     assert "group east.seller is ready" in output
-    assert "a forced trim cuts tables" in output
+    assert "--force deletes held records: table" in output
 
 
 def test_folder_with_a_tenant_opens_with_its_rules_quotas_and_marks(tmp_path):

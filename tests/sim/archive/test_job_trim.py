@@ -77,7 +77,7 @@ async def test_finished_jobs_cause_no_warning_and_leave_the_archive_idle(scenari
     await append(log, 0)
     await finish_all(log)
     tail = await log.tail()
-    assert await trim_warnings(log, tail, 10, force=True) == []
+    assert await trim_warnings(log, tail, force=True) == []
     await log.trim(tail)
     assert not await log.archive.is_on()
 
@@ -87,11 +87,11 @@ async def test_plan_of_a_trim_names_the_queues_with_unfinished_jobs(place, log):
     await append(log, 0, 1, 2, delayed=1)
     await finish_all(log)
     tail = await log.tail()
-    forced, unforced = [await trim_warnings(log, tail, 10, force=each) for each in (True, False)]
-    assert "a forced trim may delete unfinished jobs of queues (q)" in forced
-    is_stopped = any("queues (q), so the trim stops" in each for each in unforced)
+    forced, unforced = [await trim_warnings(log, tail, force=each) for each in (True, False)]
+    assert forced[0].startswith("--force deletes held records: queue q holds stream jobs")
+    is_stopped = any("so the trim fails: queue q" in each for each in unforced)
     assert is_stopped != bool(place.archivers)
-    assert not any("jobs" in each for each in await trim_warnings(log, 0, 10, force=True))
+    assert not any("jobs" in each for each in await trim_warnings(log, 0, force=True))
 
 
 @in_places("archive", *WITHOUT_ARCHIVER)
@@ -106,7 +106,7 @@ async def test_plan_of_a_retention_names_the_queues_with_unfinished_jobs(place, 
     assert await notes() == ""
     await append(log, 1, 2, 3)
     await asyncio.sleep(20)
-    assert "oldest unfinished job of queues (q)" in await notes()
+    assert "queue q holds stream jobs" in await notes()
 
 
 @archive_test()
@@ -165,7 +165,7 @@ async def test_archiver_keeps_a_job_at_the_first_offset(scenario):
 async def test_trim_without_an_archiver_stops_at_a_delayed_job(place, log):
     positions = await append(log, 0, 1, 2, delayed=1)
     assert await finish_all(log) == [0, 2]
-    with pytest.raises(corfu.TrimHeldError, match=r"jobs of queue q.*corfu archive.*--force") as e:
+    with pytest.raises(corfu.TrimHeldError, match=r"queue q holds.*corfu archive.*--force") as e:
         await log.trim(corfu.LATEST)
     assert e.value.trim_mark == positions[1].offset
     assert await kept(place) == [[1, 2], [1, 2]]

@@ -5,13 +5,13 @@ import asyncio
 import pytest
 
 import corfu
-from corfu.archiver.worker import reader_holds
-from corfu.messages import GetConsumerHolds
+from corfu.archiver.worker import reader_progress
+from corfu.cluster.holds import hold_text
+from corfu.messages import GetHolds
 from corfu.queues.parked_jobs import ParkedJobs
 from corfu.queues.ranges import UNSET
 from corfu.sequencer.settings import SequencerSettings
 from corfu.tools.cli.lifecycle.retention_archived import plan_stream
-from corfu.tools.cli.reports.status_consumers import hold_text
 from corfu.tools.mirror.state import MirrorSpec
 from tests.sim.archive.cluster import archive_test, read
 from tests.sim.archived_topics import commit, produce
@@ -34,7 +34,7 @@ async def kept(place):
 
 
 async def holds(log):
-    message = GetConsumerHolds(log.endpoint.new_request())
+    message = GetHolds(log.endpoint.new_request())
     reply = await log.directory.ask(message, log.internals.deadline(None), "")
     return "; ".join(map(hold_text, reply.holds))
 
@@ -54,7 +54,7 @@ async def check_delayed_job_survives(place, log, retain, *, is_live, wait_s=14):
     await asyncio.sleep(wait_s * (not is_live))
     assert await kept(place) == [2, 3, 4, 5]
     is_cluster, log = not isinstance(place, Folder), await place.log()
-    assert not is_cluster or "queue q holds back the retention" in await holds(log)
+    assert not is_cluster or "queue q holds stream jobs" in await holds(log)
     await asyncio.sleep(8)
     async with worker(log) as queue:
         job = await anext(aiter(queue))
@@ -173,7 +173,7 @@ async def test_finished_records_are_deleted_up_to_the_slowest_consumer(place, lo
     assert await kept(place) == [2, 3]
     log = await place.log()
     if not isinstance(place, Folder):
-        assert "group g holds back the retention of stream jobs" in await holds(log)
+        assert "group g holds stream jobs" in await holds(log)
     async with log.group("g", streams=["jobs"], idle_timeout=2) as member:
         assert [each.data async for each in member] == [b"2", b"3"]
     await asyncio.sleep(50)
@@ -248,9 +248,10 @@ async def test_finished_records_wait_for_kafka_groups_and_pulsar_subscriptions(s
     assert await kept_after_policy(scenario, log) == [1, 2]
     state = await log.archive.state_of(log.directory.known["jobs"], scenario.deadline())
     plan = await plan_stream(log, "jobs", state, state.owner, state.policy)
-    assert sorted(plan.holds) == ["the Kafka group g", "the Pulsar subscription s"]
+    assert "are kept for the Kafka group g" in plan.kept_for[0]
     await commit(scenario, {0: 3}, "jobs")
     assert await kept_after_policy(scenario, log) == [2]
+    assert "the Pulsar subscription s holds stream jobs" in await holds(log)
 
 
 @pytest.mark.more
@@ -279,7 +280,7 @@ async def test_finished_records_of_a_kinesis_stream_are_kept_for_a_day(east, wes
     await (await east.kinesis()).create(name="jobs")
     await finish_new_jobs(log, 0)
     assert await kept_after_policy(east, log) == [0]
-    monkeypatch.setattr(reader_holds, "_KINESIS_S", 1)
+    monkeypatch.setattr(reader_progress, "_KINESIS_S", 1)
     await east.run_archive(log)
     assert await kept(east) == []
 
@@ -291,7 +292,7 @@ def test_finished_records_wait_for_a_recent_backup(monkeypatch):
         await source.back_up()
         await finish_new_jobs(log, 1)
         assert await kept_after_policy(source, log) == [1]
-        monkeypatch.setattr(reader_holds, "_BACKUP_AGE_S_MAX", 10)
+        monkeypatch.setattr(reader_progress, "_BACKUP_AGE_S_MAX", 10)
         await source.run_archive(log)
         assert await kept(source) == []
 

@@ -6,7 +6,7 @@ import pytest
 
 import corfu
 from corfu.messages import Trim
-from corfu.sequencer.leader import table_trim
+from corfu.sequencer.leader import holds
 from corfu.sequencer.state.table_trim import TrimStreams
 from corfu.tools.lab.sim.archive.table import TrimmedTable
 from corfu.tools.lab.sim.machine.network import PathFault
@@ -86,7 +86,7 @@ async def test_reply_does_not_make_an_older_client_skip_the_rows(scenario):
 async def check_refusal(scenario, remedy):
     log, tail = await with_table(scenario)
     before = await whole(log)
-    with pytest.raises(corfu.TrimHeldError, match=rf"tables \(users\).*{remedy}.*--force"):
+    with pytest.raises(corfu.TrimHeldError, match=rf"table users.*{remedy}.*--force"):
         await log.trim(tail)
     assert (await rows(scenario), await whole(await scenario.log())) == (ROWS, before)
     return log, tail
@@ -128,7 +128,7 @@ async def test_trim_that_times_out_finishes_when_the_archiver_returns(scenario):
 
 @archive_test(replicas=3)
 async def test_next_leader_finishes_a_trim_of_many_streams(scenario, monkeypatch):
-    monkeypatch.setattr(table_trim, "STATES_PER_MESSAGE_MAX", 1)
+    monkeypatch.setattr(holds, "STATES_PER_MESSAGE_MAX", 1)
     await scenario.archive_on(hot_s=3600)
     log, tail = await with_table(scenario)
     is_applied, apply = asyncio.Event(), TrimStreams.apply

@@ -7,9 +7,11 @@ import json
 import click
 
 import corfu
+from corfu.admin.holds import release_holds
 from corfu.api.policy_arguments import checked_policy
 from corfu.client.directory.trim_holds import read_trim_holds
 from corfu.client.log_client import LogClient
+from corfu.cluster.holds import CONSUMER_KINDS
 from corfu.errors import UnavailableError
 from corfu.messages import Retention, RetentionIs
 from corfu.text.display import duration_text, retention_text, size_text
@@ -24,7 +26,7 @@ from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.prompts import confirm_or_fail
 from corfu.tools.cli.common.tables import offset_range_text
 from corfu.tools.cli.completion import complete_stream
-from corfu.tools.cli.reports.trim_text import job_notes
+from corfu.tools.cli.reports.trim_text import hold_notes
 
 from .retention_archived import LogPlan, change_stream, plan_log, show_stream
 
@@ -44,8 +46,9 @@ Examples:
 def retention() -> None:
     """Delete old entries automatically, by age and by size.
 
-    Retention keeps the unfinished jobs of queues, but does not wait for consumer groups. Each
-    stream can have its own policy, and the log's retention covers all other streams together.
+    Retention keeps unfinished jobs, unacknowledged Pulsar messages and what a mirror has not
+    copied, but does not wait for consumer groups. Each stream can have its own policy, and the
+    log's retention covers all other streams together.
     Policies need a running archiver (see corfu archive). So does the log's retention if there are
     tables, or Kafka topics that keep their records longer.
     """
@@ -204,6 +207,39 @@ def off(stream: str | None, opts: CommonOptions) -> None:
         _change(Retention(0, 0, 0), opts)
 
 
+@retention.command(
+    epilog="""\
+\b
+Examples:
+  corfu retention release --mirror east.1a2b3c4d
+  corfu retention release --stream orders
+
+`corfu status` names the holders. A mirror holds its streams again when it next runs, and a Pulsar
+topic when a gateway next loads it. To end a queue's hold, use `corfu queue drop`.
+"""
+)
+@click.option("--mirror", metavar="NAME", help="Release the hold of this mirror, in its source.")
+@click.option(
+    "--stream",
+    metavar="NAME",
+    shell_complete=complete_stream,
+    help="Release the hold of this stream's Pulsar subscriptions.",
+)
+@yes_option
+@common_options
+def release(mirror: str | None, stream: str | None, opts: CommonOptions) -> None:
+    """Let trims and retention delete what an abandoned mirror or Pulsar subscription holds."""
+    if (mirror is None) == (stream is None):
+        raise click.UsageError("give either --mirror or --stream")
+    holder = f"the mirror {mirror}" if stream is None else f"the Pulsar topic {stream}"
+    if opts.must_confirm:
+        question = f"The records that {holder} still needs may then be deleted.\nRelease them?"
+        confirm_or_fail(question, "nothing was released")
+    if not opts.run(lambda log: release_holds(log, mirror, stream)):
+        raise CommandError(f"{holder} has no hold: see corfu status", Status.NO)
+    opts.report({"mirror": mirror, "stream": stream}, f"released the hold of {holder}")
+
+
 _TrimPlan = tuple[RetentionIs, list[str]]
 """The effect of a retention in a cluster without an archive, and what holds it back."""
 
@@ -244,8 +280,8 @@ async def _measure(log: LogClient, trial: Retention | None) -> _TrimPlan | LogPl
         timeout_s = log.settings.timeout_s
         why = f"the log was not measured in {timeout_s:g} s: the leader continues, so try again"
         raise CommandError(why, Status.UNAVAILABLE) from error
-    jobs = await job_notes(log, plan.mark) if plan.mark > plan.trim_mark else []
-    return plan, holds.descriptions(plan.retention) + jobs
+    held = await hold_notes(log, plan.mark, kinds=CONSUMER_KINDS)
+    return plan, holds.descriptions(plan.retention) + held
 
 
 def _change(wanted: Retention, opts: CommonOptions) -> None:

@@ -11,10 +11,11 @@ import click
 from msgspec.structs import replace
 
 from corfu.archiver.worker.kafka_offsets import CheckpointReader
-from corfu.archiver.worker.reader_holds import ReaderHolds
+from corfu.archiver.worker.reader_progress import ProgressReader
 from corfu.client.directory.client import checked_name
 from corfu.client.directory.trim_holds import read_trim_holds
 from corfu.client.log_client import LogClient
+from corfu.cluster.holds import CONSUMER_KINDS
 from corfu.gateway.core.catalog_entries import Interface
 from corfu.gateway.core.stream_registry import StreamRegistry
 from corfu.messages import (
@@ -47,8 +48,8 @@ from corfu.tools.cli.common.common_options import CommonOptions, request_deadlin
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.prompts import confirm_or_fail
 from corfu.tools.cli.common.tables import counted
-from corfu.tools.cli.reports.trim_text import job_notes
-from corfu.types import Offset, StreamId
+from corfu.tools.cli.reports.trim_text import hold_notes
+from corfu.types import StreamId
 
 
 def _archive_notes(status: ArchiveStatus) -> list[str]:
@@ -73,7 +74,7 @@ class StreamPlan:
     size: StreamBytes
     log_retention: Retention
     status: ArchiveStatus
-    holds: dict[str, Offset] = dataclasses.field(default_factory=dict)
+    kept_for: list[str] = dataclasses.field(default_factory=list)
 
     @property
     def starts_compaction(self) -> bool:
@@ -121,17 +122,20 @@ async def plan_stream(
     size = StreamBytes.of(await measure(log, new), old.stream)
     retention = (await log.directory.retention(request_deadline(log))).retention
     status = await log.archive.planned_status(request_deadline(log))
-    holds = await _reader_holds(log, name, old.stream) if policy.deletes_finished else {}
-    return StreamPlan(name, old, new, size, retention, status, holds)
+    kept_for = await _reader_notes(log, name, old.stream) if policy.deletes_finished else []
+    if size.due:
+        kept_for += await hold_notes(log, status.archived, old.stream, CONSUMER_KINDS)
+    return StreamPlan(name, old, new, size, retention, status, kept_for)
 
 
-async def _reader_holds(log: LogClient, name: str, stream: StreamId) -> dict[str, Offset]:
-    """Return the lowest offset of each reader that is not a native group."""
+async def _reader_notes(log: LogClient, name: str, stream: StreamId) -> list[str]:
+    """Describe how far the readers without a hold have got."""
     checkpoints = CheckpointReader(log, log.internals.backend.codec, partial(click.echo, err=True))
     message = GetAges(log.endpoint.new_request())
     ages = await log.directory.expect(AgesAre, message, request_deadline(log), "read the ages")
-    holds = await ReaderHolds(log, checkpoints).read({name: stream}, ages)
-    return {each.reader: each.offset for each in sorted(holds, reverse=True)}
+    progress = await ProgressReader(log, checkpoints).read({name: stream}, ages)
+    lowest = {each.reader: each.offset for each in sorted(progress, reverse=True)}
+    return [f"finished records from offset {at:,} on are kept for {e}" for e, at in lowest.items()]
 
 
 async def apply_stream_plan(log: LogClient, plan: StreamPlan) -> None:
@@ -217,9 +221,7 @@ def _print_stream(plan: StreamPlan, output: str, *, dry_run: bool) -> None:
     click.echo(
         f"{'would delete' if dry_run else 'deletes'} from the archive: {plan.deletes_text()}"
     )
-    notes = _archive_notes(plan.status)
-    for reader, offset in plan.holds.items():
-        notes.append(f"finished records from offset {offset:,} on are kept for {reader}")
+    notes = _archive_notes(plan.status) + plan.kept_for
     if plan.new.owner is PolicyOwner.UNADOPTED:
         adopt = command_text("corfu archive adopt", plan.name)
         notes.append(f"these configs delete nothing until you run {adopt}")
@@ -304,5 +306,5 @@ async def plan_log(log: LogClient, trial: Retention | None) -> LogPlan:
         covered = [each for each in usage.streams if each.stream not in own]
         size = StreamBytes(sum(e.kept_bytes for e in covered), sum(e.due_bytes for e in covered))
     status = await log.archive.status(request_deadline(log))
-    jobs = await job_notes(log, status.archived) if size.due else []
-    return LogPlan(report, size, len(own), holds.descriptions(report.retention) + jobs, status)
+    held = await hold_notes(log, status.archived, kinds=CONSUMER_KINDS) if size.due else []
+    return LogPlan(report, size, len(own), holds.descriptions(report.retention) + held, status)

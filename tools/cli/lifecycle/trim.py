@@ -17,6 +17,7 @@ from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import warn
 from corfu.tools.cli.common.prompts import confirm_or_fail
 from corfu.tools.cli.reports.trim_text import (
+    hold_notes,
     plan_sentence,
     prefix_sentence,
     reached_sentence,
@@ -34,7 +35,7 @@ Examples:
   corfu trim 1000 --yes            do not ask for confirmation
   corfu trim 1000 --dry-run        show the effect without applying it
   corfu trim $(corfu tail) --yes   delete everything in the log now
-  corfu trim 1000 --force          delete rows of tables and unfinished jobs too
+  corfu trim 1000 --force          delete held records too
   corfu trim 1000 -o json
 
 Units free a journal file (32 MiB) only when all its entries are trimmed, so a small trim may free
@@ -43,24 +44,24 @@ nothing. The result says "at least" if a unit is still freeing files or did not 
 Kafka gateways store their state in the log, so a trim stops at their newest checkpoint and at open
 transactions, with exit status 1. A running gateway writes a checkpoint when a trim needs one.
 
-Tables keep their rows, and a queue's streams keep everything from its oldest unfinished job on.
-That needs a running archiver. Without one, a trim beside a table is refused, and a trim that
-reaches an unfinished job stops there, both with exit status 1. If it times out while those records
-are being archived, it continues in the background.
+Held records stay: those of tables and of streams that are compacted or kept forever, unfinished
+jobs, unacknowledged Pulsar messages, and what a mirror has not copied. Skipping them needs a
+running archiver. Without one, the trim goes no further than the oldest hold, and exits with status
+1. If it times out while those records are being archived, it continues in the background.
 
-A trim also deletes archived entries, whatever the policies of their streams say. The archivers free
-that space afterwards. `corfu stream trim` deletes from one stream only.
+A trim also deletes archived entries, and ignores the limits by time and size of their streams. The
+archivers free that space afterwards. `corfu stream trim` deletes from one stream only.
 """,
 )
 @click.argument("offset", type=OFFSET)
 @click.option(
     "--force",
     is_flag=True,
-    help="Also delete unfinished jobs, and rows of tables, which then fail to load.",
+    help="Also delete held records. Tables then fail to load.",
 )
 @change_options
 def trim(offset: Offset, force: bool, opts: CommonOptions) -> None:
-    """Permanently delete the records below OFFSET, except table rows and unfinished jobs.
+    """Permanently delete the records below OFFSET, except those that are held.
 
     An OFFSET above the tail is rejected. An OFFSET that is already trimmed changes nothing.
     """
@@ -81,12 +82,14 @@ def trim(offset: Offset, force: bool, opts: CommonOptions) -> None:
                 held = {"dry_run": False, "mark": error.trim_mark, "held_back": str(error)}
                 click.echo(json.dumps(held))
             raise CommandError(str(error), Status.NO) from error
-        result, sentence = as_json(reached), reached_sentence(reached)
+        kept = [] if force else opts.run(lambda log: hold_notes(log, offset))
+        result = as_json(reached) | {"kept": kept}
+        sentence = "\n".join([reached_sentence(reached), *(f"kept: {each}" for each in kept)])
     opts.report(result, sentence)
 
 
 def _warn(offset: Offset, opts: CommonOptions, *, force: bool) -> None:
-    for warning in opts.run(lambda log: trim_warnings(log, offset, opts.timeout, force=force)):
+    for warning in opts.run(lambda log: trim_warnings(log, offset, force=force)):
         warn(warning)
 
 

@@ -71,7 +71,7 @@ from corfu.tools.cli.reports.status_archive import (
     with_archive,
     with_idle_archive,
 )
-from corfu.tools.cli.reports.status_consumers import read_consumer_holds
+from corfu.tools.cli.reports.status_holds import read_hold_remarks
 from corfu.tools.cli.reports.status_reports import read_kinesis_gateways, read_pulsar_gateways
 from corfu.tools.cli.reports.unit_status import DepartedUnit, missing_units
 from corfu.types import Address, ClusterId, Offset, Range
@@ -189,7 +189,7 @@ class ClusterSnapshot:
         lacks_gateway: True if the leader says that a Kafka gateway has run, and none runs now.
         cells: The gateways' directory cells; None if no gateway has run or no leader replied.
         idle_archivers: The live archivers of an idle archive; None unless the archive is idle.
-        consumer_holds: Descriptions of the queues and groups that hold back retention.
+        holds: Descriptions of the holds that have stopped a trim or a retention.
     """
 
     at: float
@@ -209,7 +209,7 @@ class ClusterSnapshot:
     lacks_gateway: bool = False
     cells: tuple[Cell, ...] | None = None
     idle_archivers: tuple[ArchiverInfo, ...] | None = None
-    consumer_holds: tuple[str, ...] = ()
+    holds: tuple[str, ...] = ()
 
     @property
     def counts(self) -> Counts:
@@ -303,7 +303,7 @@ _CHECKS: tuple[Callable[[Health, ClusterSnapshot], Health], ...] = (
     lambda health, of: with_trim_holds(health, of.counts, of.cells),
     lambda health, of: with_archive(health, of.archive),
     lambda health, of: with_idle_archive(health, of.idle_archivers, of.counts),
-    lambda health, of: replace(health, remarks=(*health.remarks, *of.consumer_holds)),
+    lambda health, of: replace(health, remarks=(*health.remarks, *of.holds)),
     lambda health, of: with_upgrade_note(health, of.counts),
 )
 """Each check adds its problems and remarks, in the order in which they are shown. None does I/O."""
@@ -531,7 +531,7 @@ async def _ask_leader(client: AdminClient, snapshot: ClusterSnapshot) -> Cluster
             read_pulsar_gateways(client, health, counts),
         ),
         read_idle_archivers(client, health, counts),
-        read_consumer_holds(client, health, counts),
+        read_hold_remarks(client, health, counts),
         read_slow_clients(client, leader, snapshot.leader_counts, SERVER_TIMEOUT_S),
     )
     return replace(
@@ -542,7 +542,7 @@ async def _ask_leader(client: AdminClient, snapshot: ClusterSnapshot) -> Cluster
         kinesis=kinesis,
         pulsar=pulsar,
         idle_archivers=idle_archivers,
-        consumer_holds=holds,
+        holds=holds,
         slow_clients=slow or (),
     )
 

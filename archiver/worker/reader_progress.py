@@ -1,4 +1,4 @@
-"""The gateways' consumers and the backup, which delay the deletion of finished records."""
+"""The readers for which a record must be finished too: Kafka's, Kinesis's and the backup."""
 
 from __future__ import annotations
 
@@ -10,11 +10,8 @@ from corfu.archiver.files.follower import request_deadline
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError
 from corfu.gateway.core.catalog_entries import CATALOGS, Interface, catalog_entry
-from corfu.gateway.core.pulsar_rows import parse_queue_name
-from corfu.gateway.core.pulsar_tables import StateTableReader
 from corfu.gateway.kafka.broker.state_reader import KafkaState
 from corfu.messages import AgesAre, CountsAre, GetCounts
-from corfu.queues.rows import load_queues
 from corfu.text.escaping import escape_name
 from corfu.transactional.tables import read_rows
 from corfu.types import Offset, StreamId
@@ -28,7 +25,7 @@ _BACKUP_AGE_S_MAX = 2 * 24 * 3600
 """An older backup counts as abandoned. Otherwise a single one would keep all later records."""
 
 
-class ReaderHold(NamedTuple):
+class ReaderProgress(NamedTuple):
     """A reader that may still need a stream from an offset on. `reader` is a description."""
 
     offset: Offset
@@ -36,38 +33,36 @@ class ReaderHold(NamedTuple):
     reader: str
 
 
-class ReaderHolds:
-    """Finds the holds of the readers that are not native groups. Calls must not overlap."""
+class ProgressReader:
+    """Finds how far the readers without a hold have got. Calls must not overlap."""
 
     def __init__(self, log: LogClient, checkpoints: CheckpointReader) -> None:
         self._log = log
         self._checkpoints = checkpoints
-        self._pulsar = StateTableReader(log)
 
-    async def read(self, streams: Mapping[str, StreamId], ages: AgesAre) -> list[ReaderHold]:
-        """Return the holds on some streams. After an error, those cover all their records."""
+    async def read(self, streams: Mapping[str, StreamId], ages: AgesAre) -> list[ReaderProgress]:
+        """Return the progress in some streams. After an error, no record counts as finished."""
         kinds = (
             self._of_backup(streams),
             self._of_kafka(streams),
-            self._of_pulsar(streams),
             self._of_kinesis(streams, ages),
         )
         try:
-            return [hold for kind in kinds async for hold in kind]
+            return [each for kind in kinds async for each in kind]
         except CorfuError as error:
             # The limits by time and size must still be applied.
             reader = f"readers whose progress is unknown ({error})"
-            return [ReaderHold(Offset(0), stream, reader) for stream in streams.values()]
+            return [ReaderProgress(Offset(0), stream, reader) for stream in streams.values()]
 
-    async def _of_backup(self, streams: Mapping[str, StreamId]) -> AsyncIterator[ReaderHold]:
+    async def _of_backup(self, streams: Mapping[str, StreamId]) -> AsyncIterator[ReaderProgress]:
         log, message = self._log, GetCounts(self._log.endpoint.new_request())
         reply = await log.directory.expect(CountsAre, message, request_deadline(log), "find backup")
         counts = {each.name: each.value for each in reply.counts}
         if counts.get("backup_age_s", _BACKUP_AGE_S_MAX) < _BACKUP_AGE_S_MAX:
             for stream in streams.values():
-                yield ReaderHold(Offset(counts["backup_offset"]), stream, "the next backup")
+                yield ReaderProgress(Offset(counts["backup_offset"]), stream, "the next backup")
 
-    async def _of_kafka(self, streams: Mapping[str, StreamId]) -> AsyncIterator[ReaderHold]:
+    async def _of_kafka(self, streams: Mapping[str, StreamId]) -> AsyncIterator[ReaderProgress]:
         kafka = KafkaState(self._log)
         if not await self._log.directory.has_gateways(request_deadline(self._log)):
             return
@@ -82,21 +77,15 @@ class ReaderHolds:
                     for name, own in groups.items()
                 )
                 at = await kafka.position_of(topic, number, max(offset, partition.start))
-                yield ReaderHold(at.offset, topic.stream, f"the Kafka group {escape_name(group)}")
-
-    async def _of_pulsar(self, streams: Mapping[str, StreamId]) -> AsyncIterator[ReaderHold]:
-        for name, rows in (await self._pulsar.read(streams)).items():
-            for queue, state in load_queues(rows.items()).items():
-                if not state.is_removed:
-                    first = min([state.read_position, *dict(state.unfinished())])
-                    reader = f"the Pulsar subscription {escape_name(parse_queue_name(queue)[1])}"
-                    yield ReaderHold(first.offset, streams[name], reader)
+                yield ReaderProgress(
+                    at.offset, topic.stream, f"the Kafka group {escape_name(group)}"
+                )
 
     async def _of_kinesis(
         self, streams: Mapping[str, StreamId], ages: AgesAre
-    ) -> AsyncIterator[ReaderHold]:
+    ) -> AsyncIterator[ReaderProgress]:
         log, kinesis = self._log, Interface.KINESIS
         rows = await read_rows(log.internals, CATALOGS[kinesis], "skip", request_deadline(log))
         for name, stream in streams.items():
             if (entry := catalog_entry(kinesis, rows, name)) and not entry.is_deleted:
-                yield ReaderHold(older_than(ages, _KINESIS_S), stream, "Kinesis's consumers")
+                yield ReaderProgress(older_than(ages, _KINESIS_S), stream, "Kinesis's consumers")
