@@ -60,6 +60,10 @@ class RightsChangedError(UsageError):
     """A change of rights was based on an outdated revision."""
 
 
+class PlanOutdatedError(CorfuError):
+    """An admin change was refused because its subject has changed since it was planned."""
+
+
 class TrimLimitError(UsageError):
     """A trim would exceed the gateways' trim limit."""
 

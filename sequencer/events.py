@@ -6,20 +6,15 @@ or timer. The driver then carries them out in that order.
 
 from __future__ import annotations
 
+from collections.abc import Callable
+
 from msgspec import Struct
 
 from corfu.cluster.layout import Replica
 from corfu.core.effects import Effect, Notify, Persist, Send
 from corfu.messages import (
-    AnnounceStop,
-    GetMaintenance,
-    GetRetention,
     GetWallClock,
     Message,
-    SetGoal,
-    SetMaintenance,
-    SetRetention,
-    Trim,
 )
 from corfu.types import Address, Ballot, Offset
 
@@ -42,43 +37,15 @@ class UnitsChanged(Struct, frozen=True):
     """The health of a storage unit has changed."""
 
 
-class TrimRequested(Struct, frozen=True):
-    """A client requests a trim. Emitted only while this replica grants tokens."""
+class RequestReceived(Struct, frozen=True):
+    """A request needs a task of the term. Call `done` with its result, and then resume the core."""
 
-    request: Trim
-    sender: Address
-
-
-class GoalRequested(Struct, frozen=True):
-    """An operator submits or cancels a goal. Emitted only while this replica leads."""
-
-    request: SetGoal
-    sender: Address
-
-
-class MaintenanceRequested(Struct, frozen=True):
-    """A request about maintenance has arrived. Emitted only while this replica leads."""
-
-    request: AnnounceStop | SetMaintenance | GetMaintenance
-    sender: Address
+    request: Message
+    done: Callable[[Message | Exception], None]
 
 
 class MaintenanceChanged(Struct, frozen=True):
     """The maintenance windows have changed, and should be stored."""
-
-
-class RetentionRequested(Struct, frozen=True):
-    """An operator reads or sets the retention policy. Emitted only while this replica leads."""
-
-    request: GetRetention | SetRetention
-    sender: Address
-
-
-class ArchiveRequested(Struct, frozen=True):
-    """A request configures the archive, or must activate it. Only a leader emits this."""
-
-    request: Message
-    sender: Address
 
 
 class SkipRequested(Struct, frozen=True):
@@ -112,7 +79,7 @@ class WallClockRequested(Struct, frozen=True):
 
 
 class KeysRequested(Struct, frozen=True):
-    """A request about keys has arrived."""
+    """A request about keys that every replica answers has arrived."""
 
     request: Message
     sender: Address
@@ -152,12 +119,7 @@ class Alarm(Struct, frozen=True):
 TermEvent = (
     StateChanged
     | UnitsChanged
-    | TrimRequested
-    | GoalRequested
-    | MaintenanceRequested
     | MaintenanceChanged
-    | RetentionRequested
-    | ArchiveRequested
     | UpgradeRequested
     | SkipRequested
     | GroupScanRequested
@@ -168,6 +130,7 @@ ReplicaEvent = (
     TermStarted
     | TermEnded
     | TermEvent
+    | RequestReceived
     | ReplicaMoveReported
     | KeysRequested
     | WallClockRequested

@@ -29,31 +29,28 @@ from .clock_monitor import ClockMonitor
 from .disk_check import CHECK_OPERATIONS
 from .events import (
     Alarm,
-    ArchiveRequested,
     BackupChanged,
     DiskCheckDue,
     FolderOutdated,
-    GoalRequested,
     GroupScanRequested,
     KeysRequested,
     MaintenanceChanged,
-    MaintenanceRequested,
     OrderReceived,
     ReplicaEvent,
     ReplicaMoveReported,
     ReplicaRemoved,
-    RetentionRequested,
+    RequestReceived,
     SkipRequested,
     StateChanged,
     TermEnded,
     TermStarted,
-    TrimRequested,
     UnitsChanged,
     UpgradeRequested,
     WallClockRequested,
 )
+from .handlers.requests import BusyError, RejectedError
 from .leader.context import TermContext
-from .leader.credentials import ORDERS, KeyHandler
+from .leader.credentials import ORDERS, KeyHandler, LeaderKeyRequest
 from .leader.features import enable_features
 from .leader.term import LeaderTerm
 from .paxos.acceptor import AcceptorDoubt
@@ -248,6 +245,7 @@ class ReplicaProcess:
         self._key_manager: KeyManager | None = None
         self._key_handler: KeyHandler | None = None
         self._tasks: dict[asyncio.Task[None], None] = {}
+        self._request_tasks: dict[asyncio.Task[None], None] = {}
         self._term: LeaderTerm | None = None
         self._term_task: asyncio.Task[None] | None = None
         self._core: ReplicaCore | None = None
@@ -414,6 +412,8 @@ class ReplicaProcess:
             case TermEnded():
                 self._log("leads no more")
                 self._key_handler.end_term()
+                for task in self._request_tasks:
+                    task.cancel()
                 if self._term is not None:
                     self._term.end()
                 if self._term_task is not None:
@@ -424,12 +424,7 @@ class ReplicaProcess:
                 | UnitsChanged()
                 | UpgradeRequested()
                 | SkipRequested()
-                | TrimRequested()
-                | GoalRequested()
-                | MaintenanceRequested()
                 | MaintenanceChanged()
-                | RetentionRequested()
-                | ArchiveRequested()
                 | GroupScanRequested()
             ):
                 if isinstance(event, StateChanged):
@@ -439,6 +434,10 @@ class ReplicaProcess:
                     self._maintenance_changed.set()
                 if self._term is not None:
                     self._term.handle_event(event)
+            case RequestReceived():
+                task = self._spawn(self._answer(event), type(event.request).__name__)
+                self._request_tasks[task] = None
+                task.add_done_callback(self._request_tasks.pop)
             case ReplicaMoveReported(member):
                 assert self._address_updater is not None
                 self._spawn(
@@ -470,6 +469,22 @@ class ReplicaProcess:
         self._term = LeaderTerm(context, self._key_handler.begin_term())
         self._term.handle_event(StateChanged())
         await self._term.run()
+
+    async def _answer(self, event: RequestReceived) -> None:
+        """Pass the term's result for a request back to the core."""
+        assert self._key_handler is not None
+        assert self._driver is not None
+        request = event.request
+        try:
+            if self._term is None:
+                event.done(BusyError("the leader has just been elected"))
+            elif isinstance(request, LeaderKeyRequest):
+                event.done(await self._key_handler.answer(request))
+            else:
+                event.done(await self._term.answer(request))
+        except RejectedError as refusal:
+            event.done(refusal)
+        self._driver.run(self.core.resume_requests(self._driver.now()))
 
     def _note_applied(self) -> None:
         # A snapshot may be due.

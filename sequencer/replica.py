@@ -49,6 +49,7 @@ from corfu.messages import (
     GetKeyUses,
     GetLayout,
     GetLogBounds,
+    GetMaintenance,
     GetReasons,
     GetSlowClients,
     GetState,
@@ -84,6 +85,7 @@ from corfu.messages import (
     ReportLatency,
     SetGoal,
     SetKeyRules,
+    SetMaintenance,
     SlowClientsAre,
     StateIs,
     TailHistoryIs,
@@ -120,7 +122,6 @@ from .events import (
     Alarm,
     DiskCheckDue,
     FolderOutdated,
-    GoalRequested,
     KeysRequested,
     OrderReceived,
     PendingEffects,
@@ -128,7 +129,6 @@ from .events import (
     ReplicaRemoved,
     StateChanged,
     TermEnded,
-    TrimRequested,
     UnitsChanged,
     WallClockRequested,
 )
@@ -136,6 +136,7 @@ from .handlers import grants as fallback
 from .handlers.archive import ArchiveHandler
 from .handlers.backup import BackupHandler
 from .handlers.capacity import CapacityReport, FullChain
+from .handlers.changes import AdminChanges
 from .handlers.context import Handler
 from .handlers.directory import DirectoryHandler
 from .handlers.features import FeatureHandler
@@ -153,6 +154,7 @@ from .handlers.open_tokens import OpenGrant
 from .handlers.outdated_state import OutdatedStateGuard, is_from_later_layout
 from .handlers.queue_calls import QueueCallHandler
 from .handlers.relay import RelayHandler
+from .handlers.requests import LeaderRequests, RejectedError, RequestHandler
 from .handlers.server_ids import ServerIdHandler
 from .handlers.slow_clients import SlowClients
 from .handlers.status import EpochTimes, history_of, layout_is, registered, status_of
@@ -287,29 +289,27 @@ class ReplicaCore:
         )
         self._registration_prober = RegistrationProber(self._out, self._paxos.new_request)
         self.feature_handler = FeatureHandler(self, self._out, self._on_paxos)
-        self.directory_handler = DirectoryHandler(
-            self, self._out, self.feature_handler, settings.waiting_max
-        )
         self.ages = OffsetAges(self.directory, now)
         self._add_timers()
         self._add_handlers()
 
     def _add_handlers(self) -> None:
+        leader = self.requests = LeaderRequests(
+            self, self._out, self.timers, self._settings.waiting_max
+        )
+        self.admin_changes = AdminChanges(self, leader, self._dispatch)
         self.network_handler = NetworkHandler(
             self.identity.incarnation, self._out, self._paxos.new_request, self.timers
         )
         self.group_handler = ConsumerGroupHandler(self, self._out, self._settings)
         self.archive_handler = ArchiveHandler(
-            self,
-            self._out,
-            self.directory_handler,
-            accepts_few_archivers=self._settings.accept_few_archivers,
+            self, leader, accepts_few_archivers=self._settings.accept_few_archivers
         )
         self.backup_handler = BackupHandler(self._out)
-        self.maintenance_handler = MaintenanceHandler(self, self._out, self.tracker)
-        self.tenant_handler = TenantHandler(self, self._out, self.directory_handler)
-        self._server_ids = ServerIdHandler(self, self.directory_handler)
-        self._gateway_reports = GatewayReportHandler(self.directory_handler)
+        self.maintenance_handler = MaintenanceHandler(self, self._out, leader, self.tracker)
+        self.tenant_handler = TenantHandler(self, self._out, leader)
+        self._server_ids = ServerIdHandler(self, leader, self.feature_handler)
+        self._gateway_reports = GatewayReportHandler(leader)
         self._handlers = self._table()
         directory_table = self._directory_table()
         for kind in MARKED_REQUESTS:
@@ -319,7 +319,12 @@ class ReplicaCore:
             self._handlers[kind] = self.feature_handler.after_enabling(guard.guarding(handle))
 
     def _table(self) -> dict[type[Message], Handler]:
+        wrap, in_term = self.admin_changes.wrap, self.requests.in_term
+        in_epoch = wrap({Transfer: self._on_transfer, Trim: in_term})
         return {
+            **{kind: self._while_granting(handle) for kind, handle in in_epoch.items()},
+            **wrap({SetMaintenance: in_term, GetMaintenance: in_term}),
+            **self.admin_changes.handlers,
             GetToken: self._on_get_token,
             GetTokenIf: self._on_get_token,
             GetStreamToken: self._on_get_token,
@@ -336,10 +341,8 @@ class ReplicaCore:
             GetHoles: self._on_get_holes,
             GetSlowClients: self._on_get_slow_clients,
             ReportClient: self.slow_clients.on_report,
-            Transfer: self._on_transfer,
             Register: self._on_register,
             Moved: self._on_moved,
-            Trim: self._on_trim,
             ReportLatency: self._on_report_latency,
             ReportBackup: self.backup_handler.on_report,
             GetWallClock: self._on_get_wall_clock,
@@ -357,25 +360,43 @@ class ReplicaCore:
 
     def _directory_table(self) -> dict[type[Message], Handler]:
         """Return the handlers that rely on the initial features (rule `features-come-first`)."""
-        return {
-            SetGoal: self._on_set_goal,
-            DeclareLoss: self._on_declare_loss,
-            **self.directory_handler.handlers,
-            **self.group_handler.handlers,
-            **QueueCallHandler(self.directory_handler, self.timers, lambda: self.leads).handlers,
-            **self.archive_handler.handlers,
-            **self.tenant_handler.handlers,
-            **HoldHandler(self, self.directory_handler, self.group_handler.holds).handlers,
-            **MirrorHandler(self, self._out, self.directory_handler).handlers,
-            **self._gateway_reports.handlers,
-            **self._server_ids.handlers,
-            **HistoryBoundsHandler(
-                self, self.directory_handler, self.archive_handler.archivers
-            ).handlers,
-            **GuardedHandler(
-                self, self.directory_handler, self.group_handler.is_remapping, lambda: self.tail
-            ).handlers,
+        leader, groups = self.requests, self.group_handler
+        guarded = GuardedHandler(self, leader, groups.is_remapping, lambda: self.tail)
+        requests: dict[type[Message], RequestHandler] = {
+            # Accept goals even while no tokens can be granted, since a goal may be the remedy.
+            SetGoal: leader.in_term,
+            **DirectoryHandler(self, leader, self.feature_handler).requests,
+            **groups.requests,
+            **self.archive_handler.requests,
+            **self.tenant_handler.requests,
+            **HoldHandler(self, leader, groups.holds).requests,
+            **MirrorHandler(self, self._out, leader).requests,
+            **self._gateway_reports.requests,
+            **self._server_ids.requests,
+            **HistoryBoundsHandler(self, leader, self.archive_handler.archivers).requests,
+            **guarded.requests,
         }
+        return {
+            **self.admin_changes.wrap(requests),
+            DeclareLoss: self._on_declare_loss,
+            **groups.handlers,
+            **QueueCallHandler(leader, self.timers, lambda: self.leads).handlers,
+            **self.archive_handler.handlers,
+            **self._gateway_reports.handlers,
+            **guarded.handlers,
+        }
+
+    def _while_granting(self, handle: Handler) -> Handler:
+        def check_and_handle(message: Message, sender: Address, now: float) -> None:
+            if self._token_handler is None:
+                self.not_leader(message.request, sender)
+            else:
+                handle(message, sender, now)
+
+        return check_and_handle
+
+    def _dispatch(self, message: Message, sender: Address, now: float) -> None:
+        self._handlers[type(message)](message, sender, now)
 
     def report_orders(self, order: type[Message]) -> None:
         """Emit `OrderReceived` for every message of this type from now on, before handling it."""
@@ -578,6 +599,11 @@ class ReplicaCore:
         self.paxos_changed()
         return self._out.drain()
 
+    def resume_requests(self, now: float) -> list[Effect]:
+        """Continue the requests for which a task of the term has returned a result."""
+        self.requests.resume(now)
+        return self._out.drain()
+
     def begin_granting(self, now: float) -> list[Effect]:
         """Start granting tokens in the active epoch, which this term must have activated."""
         active = self.state.active
@@ -649,7 +675,7 @@ class ReplicaCore:
     def on_deposed(self) -> None:
         """Stop granting tokens, and redirect all waiting requests."""
         self._out.notify(TermEnded())
-        self.directory_handler.on_deposed()
+        self.requests.on_deposed()
         self.group_handler.on_deposed()
         if self._token_handler is not None:
             for request, sender in self._token_handler.waiting():
@@ -684,11 +710,12 @@ class ReplicaCore:
             # Closed offsets need no seal, so a new epoch may be possible now.
             self._update_outage(now)
         self._out.notify(StateChanged())
+        self.requests.resume(now)
 
     def on_confirmed(self, now: float) -> None:
         """Answer the requests that waited for a majority to confirm this leader."""
         self.group_handler.mark_leading(now)
-        self.directory_handler.on_confirmed(now)
+        self.requests.on_confirmed(now)
         if self._token_handler is None:
             return
         for waiting in self._tails.confirmed(self._paxos.confirmed_round):
@@ -1014,12 +1041,6 @@ class ReplicaCore:
     def _on_report_latency(self, message: ReportLatency, _sender: Address, now: float) -> None:
         self._median_latency.add(message.write_p50_us, now)
 
-    def _on_trim(self, message: Trim, sender: Address, _now: float) -> None:
-        if self._token_handler is None:
-            self.not_leader(message.request, sender)
-        else:
-            self._out.notify(TrimRequested(message, sender))
-
     def _on_query(self, message: _Query, sender: Address, now: float) -> None:
         self._out.send(sender, self._query_reply(message, now), ordered=False)
 
@@ -1052,31 +1073,20 @@ class ReplicaCore:
                 slot, state = self._paxos.catchup.offer(Slot(0), now)
                 return StateIs(message.request, self.state.cluster, slot, state)
 
-    def _on_transfer(self, message: Transfer, sender: Address, now: float) -> None:
-        if self._token_handler is None:
-            self.not_leader(message.request, sender)
-            return
+    async def _on_transfer(self, message: Transfer) -> Message:
         if message.to not in {replica.id for replica in self.state.replicas}:
-            text = f"replica {message.to} is no member"
-            self.reject(message.request, sender, Rejection.MALFORMED, text)
-            return
-        self._paxos.hand_over(message.to, now)
-        epoch = self.state.active.epoch
-        reply = Transferring(message.request, epoch, message.to)
-        self._out.send(sender, reply, ordered=False)
+            raise RejectedError(f"replica {message.to} is no member")
+        # Only this term can store the reply, without which a duplicate would hand over again.
+        self.requests.after_reply(
+            message, lambda: self._paxos.hand_over(message.to, self.requests.now)
+        )
+        return Transferring(message.request, self.state.active.epoch, message.to)
 
     def _on_get_wall_clock(self, message: GetWallClock, sender: Address, _now: float) -> None:
         self._out.notify(WallClockRequested(message, sender))
 
     def _on_keys(self, message: Message, sender: Address, _now: float) -> None:
         self._out.notify(KeysRequested(message, sender))
-
-    def _on_set_goal(self, message: SetGoal, sender: Address, _now: float) -> None:
-        # Accept goals even while no tokens can be granted, since a goal may be the remedy.
-        if self._paxos.leads:
-            self._out.notify(GoalRequested(message, sender))
-        else:
-            self.not_leader(message.request, sender)
 
     def _send_log_bounds(self, message: Message, sender: Address, _now: float) -> None:
         state, handler = self.state, self._token_handler

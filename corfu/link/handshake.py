@@ -18,6 +18,7 @@ from typing import TYPE_CHECKING
 from msgspec import Struct, field, structs
 
 from corfu import codec
+from corfu.admin_changes import change_of
 from corfu.cluster.addresses import is_name, is_unspecified
 from corfu.codec import NO_CLUSTER, Frame
 from corfu.errors import AccessError
@@ -33,7 +34,7 @@ from corfu.link.control import (
     FragmentProbe,
     encode_probe,
 )
-from corfu.messages import KIND_OF, KINDS, REPLY_KINDS, ROLE_OF_KIND, Fill, Message
+from corfu.messages import KIND_OF, KINDS, REPLY_KINDS, ROLE_OF_KIND, AdminChange, Fill, Message
 from corfu.types import Address, Epoch, Incarnation, Offset, RequestId
 
 if TYPE_CHECKING:
@@ -193,7 +194,8 @@ class Handshaker:
     def check(self, message: Message) -> None:
         """Raise AccessError if this client's role does not allow the message."""
         if self.policy is None and (needed := role_needed(message)) > self._names[0][4]:
-            raise AccessError(role_text(type(message), needed, role_of(self._names[0])))
+            named = change_of(message) if isinstance(message, AdminChange) else message
+            raise AccessError(role_text(type(named), needed, role_of(self._names[0])))
 
     def admit(self, message: Message, sender: Address) -> Message | None:
         """Check a message whose required role depends on its fields.

@@ -6,6 +6,7 @@ request id, and a reply has the id of its request. This package re-exports its m
 - `data`: reads and writes between clients and storage units.
 - `units`: control of the storage units by the sequencer and tools.
 - `sequencer`: requests to the sequencer.
+- `changes`: the revision of admin changes.
 - `names`: lookup of servers' host names.
 - `clocks`: the replicas' wall clocks.
 - `network`: measurement of the links between servers.
@@ -34,6 +35,7 @@ request id, and a reply has the id of its request. This package re-exports its m
 from corfu.messages import overloads as overloads
 from corfu.messages.archive import *
 from corfu.messages.archive_members import *
+from corfu.messages.changes import *
 from corfu.messages.clocks import *
 from corfu.messages.data import *
 from corfu.messages.directory import *

@@ -19,7 +19,6 @@ from corfu.messages import (
     ARCHIVE_TEXT_MAX,
     ARCHIVERS_MAX,
     ERASURES_MAX,
-    NAMES_PER_MESSAGE_MAX,
     STATES_PER_MESSAGE_MAX,
     AbandonArchiveFile,
     AgesAre,
@@ -55,7 +54,6 @@ from corfu.messages import (
     SetTopicPolicies,
     StreamStatesAre,
     UpdateStreams,
-    name_problem,
 )
 from corfu.messages.overloads import (
     ActivateArchiveAsAdmin,
@@ -70,7 +68,6 @@ from corfu.messages.overloads import (
     SetIdleArchive,
     with_reports_accepted,
 )
-from corfu.sequencer.events import ArchiveRequested, PendingEffects
 from corfu.sequencer.state.archive import (
     AbandonFile,
     CommitCut,
@@ -103,7 +100,6 @@ from corfu.sequencer.state.groups import accepted_revision
 from corfu.sequencer.state.idle_archive import idle_config_of
 from corfu.sequencer.state.machine import losses_of
 from corfu.sequencer.state.marks import ARCHIVED, UNCOUNTED_UNTIL, log_start_of, mark_of
-from corfu.sequencer.state.model import ApplyResult
 from corfu.sequencer.state.policies import (
     AddGatewayStream,
     ChangeGatewayStream,
@@ -120,8 +116,8 @@ from corfu.types import Address, Incarnation, Offset, RequestId, StreamId
 from corfu.version import is_previous_release, is_too_old
 
 from .context import Handler, HandlerContext
-from .directory import DirectoryHandler
 from .groups import ConsumerGroupHandler
+from .requests import LeaderRequests, RejectedError, RequestHandler, check_count, check_names
 from .wiped_servers import forget_command
 
 ARCHIVER_DEAD_S = 5.0
@@ -156,20 +152,17 @@ class ArchiveHandler:
     def __init__(
         self,
         core: ArchiveContext,
-        outbox: PendingEffects,
-        directory: DirectoryHandler,
+        leader: LeaderRequests,
         *,
         accepts_few_archivers: bool,
     ) -> None:
         self._core = core
         self._accepts_few_archivers = accepts_few_archivers
-        self._out = outbox
-        self._directory = directory
+        self._leader = leader
         self._heard: dict[Incarnation, tuple[ArchiverInfo, float]] = {}
         """The archivers' last heartbeats, the longest-lived archiver first."""
         self.reports: dict[Incarnation, ArchiverReport] = {}
         """The reports in those heartbeats. An archiver's first heartbeat has none."""
-        self._changing: set[RequestId] = set()
         self._purge_problem = ""
         self.requested_eviction = Offset(0)
         """The highest offset below which an `EvictOffsets` has asked this replica to evict."""
@@ -180,6 +173,8 @@ class ArchiveHandler:
             GetArchiveMembers: self._on_get_archive,
             GetArchiveMove: self._on_get_archive,
             ArchiverHeartbeat: self._on_heartbeat,
+        }
+        self.requests: dict[type[Message], RequestHandler] = {
             SetArchive: self._on_set_archive,
             SetIdleArchive: self._on_set_archive,
             SetArchivePlacement: self._on_set_placement,
@@ -299,9 +294,9 @@ class ArchiveHandler:
                     assert_never(message)
 
         if message.confirmed:
-            self._directory.confirm_and_reply(message, sender, answer, now)
+            self._leader.confirm_and_reply(lambda _: answer(), message, sender, now)
         else:
-            self._directory.send(sender, answer())
+            self._leader.send(sender, answer())
 
     def _on_heartbeat(self, message: ArchiverHeartbeat, sender: Address, now: float) -> None:
         info = message.archiver
@@ -314,28 +309,26 @@ class ArchiveHandler:
         if not self._core.leads:
             self._core.not_leader(message.request, sender)
         elif sum(map(len, texts)) > 2 * ARCHIVE_TEXT_MAX:
-            self._directory.refuse(message, sender, "the heartbeat is too long")
+            self._leader.refuse(message, sender, "the heartbeat is too long")
         elif is_too_old(info.version):
             # Rule `one-release-apart`. It could verify no file, and would not notice a move.
-            self._directory.refuse(message, sender, skew_text([f"the archiver at {info.address}"]))
+            self._leader.refuse(message, sender, skew_text([f"the archiver at {info.address}"]))
         elif is_previous_release(info.version) and self._core.directory.is_enabled(
             ClusterFeature.RELEASE_0_7
         ):
             # Rule `extended-after-upgrade`. It would archive a main entry without its parts.
             text = f"the cluster has enabled {ClusterFeature.RELEASE_0_7.title}"
-            self._directory.refuse(message, sender, f"{text}: upgrade corfu-log on this archiver")
+            self._leader.refuse(message, sender, f"{text}: upgrade corfu-log on this archiver")
         elif not self._make_room(info, now):
-            self._directory.refuse(
-                message, sender, f"a cluster has at most {ARCHIVERS_MAX} archivers"
-            )
+            self._leader.refuse(message, sender, f"a cluster has at most {ARCHIVERS_MAX} archivers")
         else:
             self._heard[info.id] = info, now
             self.reports.pop(info.id, None)
             self.reports.update((info.id, each) for each in message.report)
             if message.confirmed:
-                self._directory.confirm_and_reply(message, sender, answer, now)
+                self._leader.confirm_and_reply(lambda _: answer(), message, sender, now)
             else:
-                self._directory.send(sender, answer())
+                self._leader.send(sender, answer())
 
     def _make_room(self, info: ArchiverInfo, now: float) -> bool:
         """Return True if the list has this archiver or room for it.
@@ -347,17 +340,15 @@ class ArchiveHandler:
         self._heard = {k: v for k, v in self._heard.items() if v[0].address != info.address}
         return len(self._heard) < ARCHIVERS_MAX
 
-    def _on_get_states(self, message: GetStreamStates, sender: Address, now: float) -> None:
-        def answer() -> Message:
-            if message.streams:
-                return self._states(message, message.streams)
-            directory = self._core.directory
-            states = states_after(directory, message.after, STATES_PER_MESSAGE_MAX)
-            revision = directory.number(Kind.ARCHIVE, STREAMS_REVISION)
-            return StreamStatesAre(message.request, revision, states)
-
-        if self._fits(message, sender, message.streams):
-            self._directory.confirm_and_reply(message, sender, answer, now)
+    async def _on_get_states(self, message: GetStreamStates) -> Message:
+        _check_streams(message.streams)
+        await self._leader.confirm()
+        if message.streams:
+            return self._states(message, message.streams)
+        directory = self._core.directory
+        states = states_after(directory, message.after, STATES_PER_MESSAGE_MAX)
+        revision = directory.number(Kind.ARCHIVE, STREAMS_REVISION)
+        return StreamStatesAre(message.request, revision, states)
 
     def _states(self, message: Message, streams: Sequence[StreamId]) -> StreamStatesAre:
         directory = self._core.directory
@@ -365,248 +356,175 @@ class ArchiveHandler:
         states = tuple(state_of(directory, stream) for stream in streams)
         return StreamStatesAre(message.request, revision, states)
 
-    def _on_get_ages(self, message: GetAges, sender: Address, now: float) -> None:
-        def answer() -> Message:
-            directory, ages = self._core.directory, self._core.ages_at(now)
-            topics = trim_holds_of(directory, self._core.state.trim_mark).topics
-            retention, samples = topics.extend(retention_of(directory)), samples_of(directory)
-            return AgesAre(
-                message.request, ages.now_ms, tuple(samples), retention, topics.longest_s
-            )
+    async def _on_get_ages(self, message: GetAges) -> Message:
+        await self._leader.confirm()
+        directory, ages = self._core.directory, self._core.ages_at(self._leader.now)
+        topics = trim_holds_of(directory, self._core.state.trim_mark).topics
+        retention, samples = topics.extend(retention_of(directory)), samples_of(directory)
+        return AgesAre(message.request, ages.now_ms, tuple(samples), retention, topics.longest_s)
 
-        self._directory.confirm_and_reply(message, sender, answer, now)
+    # Changes. `in_term` configures the archive, or activates it and asks the sender to retry.
 
-    # Changes.
-
-    def _on_set_archive(
-        self, message: SetArchive | SetIdleArchive, sender: Address, _now: float
-    ) -> None:
+    async def _on_set_archive(self, message: SetArchive | SetIdleArchive) -> Message:
         if isinstance(message, SetIdleArchive) and not message.config.is_idle:
-            self._directory.refuse(
-                message, sender, "the settings of an idle archive have revision 0"
-            )
-        elif self._directory.admits(message, sender):
-            self._out.notify(ArchiveRequested(message, sender))
+            raise RejectedError("the settings of an idle archive have revision 0")
+        return await self._leader.in_term(message)
 
-    def _on_set_placement(self, message: SetArchivePlacement, sender: Address, now: float) -> None:
+    async def _on_set_placement(self, message: SetArchivePlacement) -> Message:
         least = message.config.copies
         new = replace(message.placement, copies=max(least, self._core.state.wanted_replicas))
-        self._change(ReplacePlacement(new, least), message, sender, now)
+        return await self._change(ReplacePlacement(new, least), message)
 
-    def _on_activate(self, message: ActivateArchiveAsAdmin, sender: Address, now: float) -> None:
+    async def _on_activate(self, message: ActivateArchiveAsAdmin) -> Message:
         if self._core.directory.has_idle_archive:
-            self._directory.activate_archive(message, sender)
-        elif self._directory.admits(message, sender):
-            self._directory.send(sender, self.report(message.request, now))
+            return await self._leader.in_term(message)
+        return self.report(message.request, self._leader.now)
 
-    def _on_activate_as_gateway(
-        self, message: ActivateArchiveAsGateway, sender: Address, _now: float
-    ) -> None:
-        if not self._directory.admits(message, sender):
-            return
+    async def _on_activate_as_gateway(self, message: ActivateArchiveAsGateway) -> Message:
         if self._core.directory.has_idle_archive:
-            self._directory.activate_archive(message, sender)
-        elif self._core.directory.has_archive:
-            self._directory.send(sender, self._states(message, ()))
-        else:
-            self._directory.refuse(message, sender, ARCHIVE_IS_OFF)
+            return await self._leader.in_term(message)
+        if not self._core.directory.has_archive:
+            raise RejectedError(ARCHIVE_IS_OFF)
+        return self._states(message, ())
 
-    def _on_set_policy(self, message: SetStreamPolicy, sender: Address, now: float) -> None:
+    async def _on_set_policy(self, message: SetStreamPolicy) -> Message:
         change = message.change
-        if self._is_granted(message, sender, change.start):
-            self._change(ChangeStream(change), message, sender, now, [change.stream])
+        self._check_granted(change.start)
+        return await self._change(ChangeStream(change), message, [change.stream])
 
-    def _on_create_gateway_stream(
-        self, message: CreateGatewayStream, sender: Address, now: float
-    ) -> None:
-        if problem := name_problem(message.name):
-            self._directory.refuse(message, sender, problem)
-        else:
-            self._change(AddGatewayStream(message.name), message, sender, now, [])
+    async def _on_create_gateway_stream(self, message: CreateGatewayStream) -> Message:
+        check_names([message.name])
+        return await self._change(AddGatewayStream(message.name), message, [])
 
-    def _on_set_gateway_policy(
-        self, message: SetGatewayPolicy, sender: Address, now: float
-    ) -> None:
+    async def _on_set_gateway_policy(self, message: SetGatewayPolicy) -> Message:
         change = message.change
-        if self._is_granted(message, sender, change.start):
-            self._change(ChangeGatewayStream(change), message, sender, now, [change.stream])
+        self._check_granted(change.start)
+        return await self._change(ChangeGatewayStream(change), message, [change.stream])
 
-    def _on_remove_deleted(
-        self, message: RemoveDeletedStreams, sender: Address, now: float
-    ) -> None:
-        names = [each.name for each in message.streams]
-        if len(names) > NAMES_PER_MESSAGE_MAX:
-            self._directory.refuse(message, sender, f"more than {NAMES_PER_MESSAGE_MAX} names")
-        elif problem := next(filter(None, map(name_problem, names)), None):
-            self._directory.refuse(message, sender, problem)
-        else:
-            self._change(PurgeStreams(message.streams), message, sender, now, [])
+    async def _on_remove_deleted(self, message: RemoveDeletedStreams) -> Message:
+        check_names([each.name for each in message.streams])
+        return await self._change(PurgeStreams(message.streams), message, [])
 
-    def _on_find_deleted(self, message: FindDeletedStream, sender: Address, now: float) -> None:
-        def answer() -> Message:
-            state = deleted_state(self._core.directory, message.name)
-            return self._states(message, [] if state is None else [state.stream])
+    async def _on_find_deleted(self, message: FindDeletedStream) -> Message:
+        await self._leader.confirm()
+        state = deleted_state(self._core.directory, message.name)
+        return self._states(message, [] if state is None else [state.stream])
 
-        self._directory.confirm_and_reply(message, sender, answer, now)
+    async def _on_release_name(self, message: ReleaseName) -> Message:
+        check_names([message.stream.name])
+        return await self._change(RenameDeleted(message.stream), message, [])
 
-    def _on_release_name(self, message: ReleaseName, sender: Address, now: float) -> None:
-        if problem := name_problem(message.stream.name):
-            self._directory.refuse(message, sender, problem)
-        else:
-            self._change(RenameDeleted(message.stream), message, sender, now, [])
-
-    def _on_set_topic_policies(
-        self, message: SetTopicPolicies, sender: Address, now: float
-    ) -> None:
+    async def _on_set_topic_policies(self, message: SetTopicPolicies) -> Message:
         streams = [topic.stream for topic in message.topics]
-        start = max(topic.start for topic in message.topics)
-        if self._fits(message, sender, streams) and self._is_granted(message, sender, start):
-            self._change(ChangeTopicPolicies(message.topics), message, sender, now, streams)
+        _check_streams(streams)
+        self._check_granted(max(topic.start for topic in message.topics))
+        return await self._change(ChangeTopicPolicies(message.topics), message, streams)
 
-    def _on_commit(self, message: CommitManifest, sender: Address, now: float) -> None:
-        commit = message.commit
-        if self._core.leads and commit.archived > self._core.state.closed_until:
-            self._directory.refuse(
-                message, sender, "the manifest covers offsets that are not closed"
-            )
-        elif self._fits(message, sender, commit.based_on.streams):
-            losses = message.losses
-            command = ReplaceManifest(commit) if losses is None else CommitCut(commit, losses)
-            self._change(command, message, sender, now)
+    async def _on_commit(self, message: CommitManifest) -> Message:
+        commit, losses = message.commit, message.losses
+        if commit.archived > self._core.state.closed_until:
+            raise RejectedError("the manifest covers offsets that are not closed")
+        _check_streams(commit.based_on.streams)
+        command = ReplaceManifest(commit) if losses is None else CommitCut(commit, losses)
+        return await self._change(command, message)
 
-    def _on_update_streams(self, message: UpdateStreams, sender: Address, now: float) -> None:
+    async def _on_update_streams(self, message: UpdateStreams) -> Message:
         updates = message.updates
-        if self._fits(message, sender, (*updates.starts, *updates.written, *updates.empty)):
-            if self._core.leads and updates.starts:
-                groups = self._core.group_handler
-                groups.mark_leading(now)
-                updates = replace(updates, starts=groups.holds.allowed_starts(updates.starts))
-            self._change(ChangeStarts(updates), message, sender, now)
+        _check_streams((*updates.starts, *updates.written, *updates.empty))
+        if updates.starts:
+            groups = self._core.group_handler
+            groups.mark_leading(self._leader.now)
+            updates = replace(updates, starts=groups.holds.allowed_starts(updates.starts))
+        return await self._change(ChangeStarts(updates), message)
 
-    def _on_run(self, message: RunArchive, sender: Address, now: float) -> None:
-        if self._is_granted(message, sender, message.run.until):
-            self._change(RequestRun(message.run), message, sender, now)
+    async def _on_run(self, message: RunArchive) -> Message:
+        self._check_granted(message.run.until)
+        return await self._change(RequestRun(message.run), message)
 
-    def _on_evict(self, message: EvictOffsets, sender: Address, now: float) -> None:
-        if not self._is_granted(message, sender, message.until):
-            return
+    async def _on_evict(self, message: EvictOffsets) -> Message:
+        self._check_granted(message.until)
         if self._core.directory.has_idle_archive:
-            self._directory.activate_archive(message, sender)
-        elif self._directory.admits(message, sender):
-            self.requested_eviction = max(self.requested_eviction, message.until)
-            self._directory.send(sender, self.report(message.request, now))
+            return await self._leader.in_term(message)
+        self.requested_eviction = max(self.requested_eviction, message.until)
+        return self.report(message.request, self._leader.now)
 
-    def _on_erasures(
-        self, message: EraseKeys | ReportErasures, sender: Address, now: float
-    ) -> None:
+    async def _on_erasures(self, message: EraseKeys | ReportErasures) -> Message:
         erasures = message.erasures
+        if not erasures:
+            raise RejectedError("the request names no erasure")
+        if any(each.until > each.tail for each in erasures):
+            raise RejectedError("an erasure must end at or below its tail")
+        check_count(erasures, ERASURES_MAX, "erasures")
+        self._check_granted(max(each.tail for each in erasures))
         command: DirectoryCommand
         if isinstance(message, ReportErasures):
             command = FinishErasures(erasures)
         elif self._core.directory.is_enabled(ClusterFeature.RELEASE_0_7):
-            command = AddErasuresAt(erasures, self._core.ages_at(now).now_ms)
+            command = AddErasuresAt(erasures, self._core.ages_at(self._leader.now).now_ms)
         else:
             command = AddErasures(erasures)
-        if not erasures:
-            self._directory.refuse(message, sender, "the request names no erasure")
-        elif any(each.until > each.tail for each in erasures):
-            self._directory.refuse(message, sender, "an erasure must end at or below its tail")
-        elif len(erasures) > ERASURES_MAX:
-            self._directory.refuse(message, sender, f"more than {ERASURES_MAX} erasures")
-        elif self._is_granted(message, sender, max(each.tail for each in erasures)):
-            self._change(command, message, sender, now)
+        return await self._change(command, message)
 
-    def _on_get_purge(self, message: GetPurge, sender: Address, now: float) -> None:
-        def answer() -> Message:
-            now_ms = self._core.ages_at(now).now_ms
-            return purge_reply(self._core.directory, message.request, now_ms, self._purge_problem)
+    async def _on_get_purge(self, message: GetPurge) -> Message:
+        await self._leader.confirm()
+        now_ms = self._core.ages_at(self._leader.now).now_ms
+        return purge_reply(self._core.directory, message.request, now_ms, self._purge_problem)
 
-        self._directory.confirm_and_reply(message, sender, answer, now)
+    async def _on_report_purge(self, message: ReportPurge) -> Message:
+        self._leader.require_upgrade()
+        self._purge_problem = message.problem[:ARCHIVE_TEXT_MAX]
+        purged = 0 if message.problem else message.finished
+        return await self._change(RecordPurge(purged, message.later_ms), message)
 
-    def _on_report_purge(self, message: ReportPurge, sender: Address, now: float) -> None:
-        if self._core.leads and not self._core.directory.is_enabled(ClusterFeature.RELEASE_0_7):
-            self._directory.refuse(message, sender, "run corfu sequencer upgrade first")
-        else:
-            self._purge_problem = message.problem[:ARCHIVE_TEXT_MAX]
-            purged = 0 if message.problem else message.finished
-            self._change(RecordPurge(purged, message.later_ms), message, sender, now)
+    async def _on_abandon(self, message: AbandonArchiveFile) -> Message:
+        return await self._change(AbandonFile(message.name), message)
 
-    def _on_abandon(self, message: AbandonArchiveFile, sender: Address, now: float) -> None:
-        self._change(AbandonFile(message.name), message, sender, now)
+    async def _on_choose_copies(self, message: ChooseArchiveCopies) -> Message:
+        # Accepting the copies of the chains must not also accept them once the chains grow.
+        is_fewer = message.copies < self._core.state.wanted_replicas
+        return await self._change(AcceptCopies(message.copies if is_fewer else 0), message)
 
-    def _on_choose_copies(self, message: ChooseArchiveCopies, sender: Address, now: float) -> None:
-        if self._directory.admits(message, sender):
-            # Accepting the copies of the chains must not also accept them once the chains grow.
-            is_fewer = message.copies < self._core.state.wanted_replicas
-            self._change(AcceptCopies(message.copies if is_fewer else 0), message, sender, now)
+    async def _on_declare_wiped(self, message: DeclareWiped) -> Message:
+        _check_streams(message.units)
+        core, now = self._core, self._leader.now
+        is_dead, live = partial(core.is_dead, now=now), {each.id for each in self.archivers(now)}
+        command = forget_command(message, core.state, core.directory, is_dead, live)
+        return await self._change(command, message)
 
-    def _on_declare_wiped(self, message: DeclareWiped, sender: Address, now: float) -> None:
-        core, live = self._core, {each.id for each in self.archivers(now)}
-        if self._fits(message, sender, message.units) and self._directory.admits(message, sender):
-            is_dead = partial(core.is_dead, now=now)
-            command = forget_command(message, core.state, core.directory, is_dead, live)
-            self._change(command, message, sender, now)
+    async def _on_move(self, message: MoveArchive) -> Message:
+        return await self._change(StartArchiveMove(message.revision, message.store), message)
 
-    def _on_move(self, message: MoveArchive, sender: Address, now: float) -> None:
-        self._change(StartArchiveMove(message.revision, message.store), message, sender, now)
-
-    def _on_commit_move(self, message: CommitArchiveMove, sender: Address, now: float) -> None:
-        live = tuple(ArchiveMember(e.id, 0, e.address, "", "") for e in self.archivers(now))
-        if not self._directory.admits(message, sender):
-            return
+    async def _on_commit_move(self, message: CommitArchiveMove) -> Message:
+        archivers = self.archivers(self._leader.now)
+        live = tuple(ArchiveMember(each.id, 0, each.address, "", "") for each in archivers)
         config = config_of(directory := self._core.directory)
         # Without a placement, nothing records the folder of an archiver that is down.
         if config and not (config.store or placement_of(directory)) and len(live) < config.copies:
-            text = (
+            raise RejectedError(
                 f"only {len(live)} of {config.copies} archivers run: start them, or lower --copies"
             )
-            self._directory.refuse(message, sender, text)
-        else:
-            command = FinishArchiveMove(message.commit, message.store, live)
-            self._change(command, message, sender, now)
+        return await self._change(FinishArchiveMove(message.commit, message.store, live), message)
 
-    def _fits(self, message: Message, sender: Address, streams: Sequence[object]) -> bool:
-        if len(streams) > STATES_PER_MESSAGE_MAX:
-            self._directory.refuse(message, sender, f"more than {STATES_PER_MESSAGE_MAX} streams")
-        return len(streams) <= STATES_PER_MESSAGE_MAX
-
-    def _is_granted(self, message: Message, sender: Address, offset: Offset) -> bool:
+    def _check_granted(self, offset: Offset) -> None:
         """Refuse an offset beyond all grants, which would delete future records."""
-        is_beyond = self._core.leads and offset > self._core.state.reserved_until
-        if is_beyond:
-            self._directory.refuse(message, sender, f"offset {offset} is above the tail")
-        return not is_beyond
+        if offset > self._core.state.reserved_until:
+            raise RejectedError(f"offset {offset} is above the tail")
 
-    def _change(
-        self,
-        command: DirectoryCommand,
-        message: Message,
-        sender: Address,
-        now: float,
-        streams: Sequence[StreamId] | None = None,
-    ) -> None:
-        """Propose a command. Reply with the states of `streams`, or else with the archive's."""
-
-        def done(outcome: ApplyResult | None) -> None:
-            self._changing.discard(message.request)
-            if outcome is None:
-                self._directory.ask_to_retry(message, sender)
-            elif not outcome.accepted:
-                self._directory.refuse(message, sender, outcome.reason)
-            elif streams is None:
-                self._directory.send(sender, self.report(message.request, now))
-            else:
-                self._directory.send(sender, self._states(message, streams))
-
-        if not self._directory.admits(message, sender):
-            return
+    async def _change(
+        self, command: DirectoryCommand, message: Message, streams: Sequence[StreamId] | None = None
+    ) -> Message:
+        """Propose a command. Return the states of `streams`, or else the archive's."""
         directory = self._core.directory
         is_topics = isinstance(command, ChangeTopicPolicies) and directory.has_policies
-        is_allowed = is_topics or isinstance(command, _WITHOUT_ARCHIVE)
         if directory.has_idle_archive and isinstance(command, ChangeStream | RequestRun):
-            self._directory.activate_archive(message, sender)
-        elif not (directory.has_archive or is_allowed):
-            self._directory.refuse(message, sender, ARCHIVE_IS_OFF)
-        elif message.request not in self._changing:
-            self._changing.add(message.request)
-            self._directory.propose(command, done, now)
+            return await self._leader.in_term(message)
+        if not (directory.has_archive or is_topics or isinstance(command, _WITHOUT_ARCHIVE)):
+            raise RejectedError(ARCHIVE_IS_OFF)
+        await self._leader.decide(command)
+        if streams is None:
+            return self.report(message.request, self._leader.now)
+        return self._states(message, streams)
+
+
+def _check_streams(streams: Sequence[object]) -> None:
+    check_count(streams, STATES_PER_MESSAGE_MAX, "streams")

@@ -19,6 +19,7 @@ from corfu.sequencer.state.model import ApplyResult, enabling_command
 from corfu.types import Address, Incarnation, RequestId
 
 from .context import Handler, HandlerContext
+from .requests import BusyError
 
 INITIAL_FEATURES = (
     ClusterFeature.DIRECTORY,
@@ -58,7 +59,7 @@ class FeatureHandler:
         self.upgrade_obstacle = ""
         """Why the last attempt has not enabled the features of this release."""
         self.handlers: dict[type[Message], Handler] = {
-            GetDirectory: self.send_version,
+            GetDirectory: self._on_get_directory,
             DirectoryIs: self._on_directory_is,
             Catchup: self._on_catchup,
         }
@@ -82,16 +83,11 @@ class FeatureHandler:
 
         return check_and_handle
 
-    def require(
-        self, feature: ClusterFeature, message: Message, sender: Address, now: float
-    ) -> bool:
-        """Return True if a feature is enabled; otherwise start enabling it, and ask to retry."""
-        core = self._core
-        if core.directory.is_enabled(feature):
-            return True
-        self.enable(feature, now)
-        core.reject(message.request, sender, Rejection.BUSY, f"it is enabling {feature.title}")
-        return False
+    def require(self, feature: ClusterFeature, now: float) -> None:
+        """Unless a feature is enabled, start enabling it, and raise BusyError."""
+        if not self._core.directory.is_enabled(feature):
+            self.enable(feature, now)
+            raise BusyError(f"it is enabling {feature.title}")
 
     def enable(self, feature: ClusterFeature, now: float) -> None:
         """Propose a feature that waits for its first use. Repeat the call until it is enabled."""
@@ -109,21 +105,22 @@ class FeatureHandler:
         # Callers retry, whatever the result is.
         self._proposed.remove(feature)
 
-    def upgrade(self, message: Message, sender: Address, now: float) -> None:
+    async def upgrade(self, message: Message) -> Message:
         """Answer an EnableFeatures at the leader. Until they are enabled, the sender retries."""
         if self._core.directory.is_enabled(ClusterFeature.RELEASE_0_7):
-            self.send_version(message, sender, now)
-            return
+            return self.version(message.request)
         self._out.notify(UpgradeRequested())
-        why = self.upgrade_obstacle or "it is asking the replicas for their versions"
-        self._core.reject(message.request, sender, Rejection.BUSY, why)
+        raise BusyError(self.upgrade_obstacle or "it is asking the replicas for their versions")
 
-    def send_version(self, message: Message, sender: Address, _now: float) -> None:
-        """Answer a request with this replica's version."""
+    def version(self, request: RequestId) -> DirectoryIs:
+        """Return the reply with this replica's version."""
         core = self._core
-        own = core.identity.incarnation
-        reply = DirectoryIs(message.request, own, NEWEST_VERSION, core.directory.is_open)
-        self._out.send(sender, reply, ordered=False)
+        return DirectoryIs(
+            request, core.identity.incarnation, NEWEST_VERSION, core.directory.is_open
+        )
+
+    def _on_get_directory(self, message: GetDirectory, sender: Address, _now: float) -> None:
+        self._out.send(sender, self.version(message.request), ordered=False)
 
     def _on_catchup(self, message: Catchup, sender: Address, now: float) -> None:
         """Ask for the version of a replica that has not applied the enabling commands.

@@ -29,7 +29,7 @@ from corfu.messages import (
 from corfu.types import Address, RequestId
 
 from .context import Handler
-from .directory import DirectoryHandler
+from .requests import LeaderRequests, RejectedError, RequestHandler
 
 T = TypeVar("T")
 S = TypeVar("S", KinesisGatewayStatus, PulsarGatewayStatus)
@@ -39,9 +39,9 @@ class _GatewayList(Generic[S]):
     """The latest report of each gateway of one protocol."""
 
     def __init__(
-        self, directory: DirectoryHandler, reply: Callable[[RequestId, tuple[S, ...]], Message]
+        self, leader: LeaderRequests, reply: Callable[[RequestId, tuple[S, ...]], Message]
     ) -> None:
-        self._directory = directory
+        self._leader = leader
         self._reply: Callable[[RequestId, tuple[S, ...]], Message] = reply
         self._reports: dict[str, tuple[float, S]] = {}
 
@@ -51,37 +51,27 @@ class _GatewayList(Generic[S]):
         self._reports = {url: each for url, each in self._reports.items() if each[0] > oldest}
         return tuple(self._reports[url][1] for url in sorted(self._reports))
 
-    def on_report(
-        self,
-        message: ReportKinesisGateway | ReportPulsarGateway,
-        status: S,
-        sender: Address,
-        now: float,
-    ) -> None:
-        if not self._directory.admits(message, sender):
-            return
+    async def on_report(
+        self, message: ReportKinesisGateway | ReportPulsarGateway, status: S
+    ) -> Message:
+        now = self._leader.now
         if not _is_valid_text(status.url + status.version):
             why = f"a gateway's URL and version are at most {REPORT_TEXT_BYTES_MAX} bytes of text"
-            self._directory.refuse(message, sender, why)
-            return
+            raise RejectedError(why)
         self._reports.pop(status.url, None)
-        if not message.is_stopping and len(self.live(now)) >= REPORTS_MAX:
-            why = f"the leader lists at most {REPORTS_MAX} gateways of one protocol"
-            self._directory.refuse(message, sender, why)
-            return
         if not message.is_stopping:
+            if len(self.live(now)) >= REPORTS_MAX:
+                raise RejectedError(
+                    f"the leader lists at most {REPORTS_MAX} gateways of one protocol"
+                )
             self._reports[status.url] = now, status
-        self._directory.send(sender, self._reply(message.request, ()))
+        return self._reply(message.request, ())
 
-    def on_get(
-        self, message: GetKinesisGateways | GetPulsarGateways, sender: Address, now: float
-    ) -> None:
-        if self._directory.admits(message, sender):
-            if message.url:
-                found = tuple(each for each in self.live(now) if each.url == message.url)
-            else:
-                found = tuple(replace(each, keys=()) for each in self.live(now))
-            self._directory.send(sender, self._reply(message.request, found))
+    async def on_get(self, message: GetKinesisGateways | GetPulsarGateways) -> Message:
+        live = self.live(self._leader.now)
+        if message.url:
+            return self._reply(message.request, tuple(e for e in live if e.url == message.url))
+        return self._reply(message.request, tuple(replace(each, keys=()) for each in live))
 
 
 class CertificateList:
@@ -137,18 +127,18 @@ def _recent(reports: dict[str, tuple[T, float]], now: float) -> dict[str, tuple[
 class GatewayReportHandler:
     """Handles the reports of gateways, and the requests that list them."""
 
-    def __init__(self, directory: DirectoryHandler) -> None:
-        kinesis = self.kinesis = _GatewayList[KinesisGatewayStatus](directory, KinesisGatewaysAre)
-        pulsar = self.pulsar = _GatewayList[PulsarGatewayStatus](directory, PulsarGatewaysAre)
+    def __init__(self, leader: LeaderRequests) -> None:
+        kinesis = self.kinesis = _GatewayList[KinesisGatewayStatus](leader, KinesisGatewaysAre)
+        pulsar = self.pulsar = _GatewayList[PulsarGatewayStatus](leader, PulsarGatewaysAre)
         self.certificates = CertificateList()
         self.logins = LoginCounterList()
         self.handlers: dict[type[Message], Handler] = {
             ReportCertificate: self.certificates.on_report,
             ReportLogins: self.logins.on_report,
-            ReportKinesisGateway: lambda m, sender, now: kinesis.on_report(
-                m, m.status, sender, now
-            ),
-            ReportPulsarGateway: lambda m, sender, now: pulsar.on_report(m, m.status, sender, now),
+        }
+        self.requests: dict[type[Message], RequestHandler] = {
+            ReportKinesisGateway: lambda message: kinesis.on_report(message, message.status),
+            ReportPulsarGateway: lambda message: pulsar.on_report(message, message.status),
             GetKinesisGateways: kinesis.on_get,
             GetPulsarGateways: pulsar.on_get,
         }

@@ -60,8 +60,9 @@ from corfu.sequencer.state.retention import OffsetAges
 from corfu.types import Address, Offset, Position, RequestId
 
 from .context import HandlerContext
-from .directory import DirectoryHandler
+from .features import FeatureHandler
 from .group_sessions import GroupSessions, MemberSession
+from .requests import LeaderRequests
 
 COMMAND_BYTES_MAX = 16_000
 CURSORS_EVERY_S = 0.25
@@ -104,7 +105,8 @@ _BARRIER_HEARTBEAT_SHARE = 0.25
 class GroupHandlerContext(HandlerContext, Protocol):
     """The replica as the consumer group handlers see it."""
 
-    directory_handler: DirectoryHandler
+    requests: LeaderRequests
+    feature_handler: FeatureHandler
     timers: Timers
     ages: OffsetAges
 
@@ -162,7 +164,7 @@ class GroupCoordinator:
     ) -> None:
         """Start a term. `timer` must call `tick`."""
         self._core = core
-        self._directory_handler = core.directory_handler
+        self._leader = core.requests
         self._ballot = core.ballot
         self._settings = settings
         self._timer = timer
@@ -362,7 +364,7 @@ class GroupCoordinator:
             for member, heartbeat in waiting.items():
                 self._on_round(member, heartbeat, leads=leads)
 
-        self._directory_handler.confirm(on_round, self.now)
+        self._leader.confirm_then(on_round, self.now)
 
     def _no_room(
         self, group: GroupSessions, heartbeat: GroupHeartbeat
@@ -406,7 +408,7 @@ class GroupCoordinator:
             self._answer(member)
         else:
             member.waits = False
-            self._directory_handler.ask_to_retry(*member.last)
+            self._leader.ask_to_retry(*member.last)
 
     def _answer(self, member: MemberSession) -> None:
         """Reply to a confirmed heartbeat, unless a command will change the member's slots."""
@@ -420,9 +422,9 @@ class GroupCoordinator:
         member.waits, member.was_answered = False, True
         if group is None or not group.has_same_streams(heartbeat):
             refusal = _removed(heartbeat) if group is None else _other_streams(heartbeat)
-            self._directory_handler.send(sender, GroupRefused(heartbeat.request, *refusal))
+            self._leader.send(sender, GroupRefused(heartbeat.request, *refusal))
             return
-        self._directory_handler.send(sender, self._reply(group, heartbeat))
+        self._leader.send(sender, self._reply(group, heartbeat))
 
     def _is_switching(self, group: GroupSessions) -> bool:
         """Return True if a group's slots will be assigned as soon as its mapping has changed."""
@@ -486,7 +488,7 @@ class GroupCoordinator:
         if member is None or member.last is None or not member.was_answered:
             return
         heartbeat, sender = member.last
-        self._directory_handler.send(sender, GroupHeartbeatWanted(heartbeat.request))
+        self._leader.send(sender, GroupHeartbeatWanted(heartbeat.request))
         if times > 1:
             if not self._prompts:
                 self._prompt_at = self.now + _PROMPT_INTERVAL_S
@@ -499,7 +501,7 @@ class GroupCoordinator:
         self._timer.set(None)
         for member in (*self._confirmed, *self._unconfirmed):
             if member.last is not None:
-                self._directory_handler.ask_to_retry(*member.last)
+                self._leader.ask_to_retry(*member.last)
 
     # Commands, one at a time.
 
@@ -512,7 +514,7 @@ class GroupCoordinator:
         elif self.now < self._again_at:
             return
         self._again_at = math.inf
-        self._directory_handler.propose(self._command, self._on_outcome, self.now)
+        self._leader.propose_then(self._command, self._on_outcome, self.now)
 
     def cursor_advances(self, ids: Iterable[GroupId]) -> Iterator[ChangeRanges]:
         """Yield commands that raise the cursors of groups to their first pending record."""
@@ -562,7 +564,7 @@ class GroupCoordinator:
         pauses = group.is_switch_due(has_gateways=directory.has_gateways)
         if pauses and not directory.has_removal:
             # Each heartbeat of a paused group repeats this, and the new version ends the wait.
-            self._directory_handler.features.enable(ClusterFeature.REMOVAL, self.now)
+            self._core.feature_handler.enable(ClusterFeature.REMOVAL, self.now)
         elif pauses and not group.has_owners:
             self._switching[group.id] = None
         if pauses and not group.is_paused:

@@ -7,9 +7,8 @@ No I/O. The handler is part of `ReplicaCore`. It forwards member heartbeats to t
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from heapq import nsmallest
-from typing import Any, NamedTuple
 
 from corfu.messages import (
     CUT_OFF_SUFFIX,
@@ -73,13 +72,13 @@ from corfu.sequencer.state.groups import (
     refusal_of,
 )
 from corfu.sequencer.state.guarded_rows import all_guarded, find_guarded, readable_id
-from corfu.sequencer.state.model import ApplyResult
-from corfu.types import Address, Offset, Position, RequestId, StreamId
+from corfu.types import Address, Offset, Position, StreamId
 
 from .context import Handler
 from .group_coordinator import GroupCoordinator, GroupHandlerContext
 from .group_sessions import GroupSessions
 from .hold_list import HoldList
+from .requests import BusyError, RequestHandler
 from .target_assignment import NO_SLOTS
 
 _LISTED_MAX = 200
@@ -92,21 +91,22 @@ _REPORT_POLL_S = 0.005
 _REPORTS_MAX = 16
 
 
-class _WaitingReport(NamedTuple):
-    """A request that waits for a scan of `groups` up to `tail`."""
-
-    message: Message
-    sender: Address
-    groups: tuple[str, ...]
-    tail: Offset
-    reply: Callable[[Offset], Message]
-    until: float
+class _GroupRefusedError(Exception):
+    """Ends a request with a `GroupRefused`. The arguments are its reason and text."""
 
 
 def _stream_count_problem(count: int) -> str:
     return f"a group reads 1 to {GROUP_STREAMS_MAX} streams, not {count}"
 
 
+def _name_refusal(message: Message) -> tuple[GroupRefusal, str] | None:
+    name = getattr(message, "name", "any")
+    of_gateways = name in GATEWAY_GROUPS and isinstance(message, GroupHeartbeat | GetGroup)
+    problem = None if of_gateways else name_problem(name, "group")
+    return (GroupRefusal.MALFORMED, problem) if problem else None
+
+
+_NO_GROUP = GroupRefusal.NO_GROUP, GroupProblem.NO_GROUP
 _NO_SUCH_GROUP = GroupRefusal.MALFORMED, _stream_count_problem(0)
 """The released refusal of `GetGroupInputs` and `HoldJobs` for an unknown group or queue."""
 
@@ -119,15 +119,14 @@ class ConsumerGroupHandler:
     ) -> None:
         self._out = outbox
         self._core = core
-        self._directory_handler = core.directory_handler
+        self._leader = core.requests
         self._settings = settings
         self._timer = core.timers.add(self._tick)
-        self._report_timer = core.timers.add(self._send_reports)
-        self._reports: dict[RequestId, _WaitingReport] = {}
+        self._waiting_reports = 0
         self._current_coordinator: GroupCoordinator | None = None
         self.holds = HoldList(core, self.sessions)
         self._stream_names: dict[int, str] = {}
-        self._requests: dict[type[Message], Callable[[Any, Address], None]] = {
+        self._requests: dict[type[Message], RequestHandler] = {
             OpenGroup: self._open,
             GetGroupInputs: self._show_inputs,
             HoldJobs: self._hold_jobs,
@@ -141,8 +140,11 @@ class ConsumerGroupHandler:
             ResetGroup: self._reset,
             RemoveGroup: self._remove,
         }
+        self.requests: dict[type[Message], RequestHandler] = dict.fromkeys(
+            self._requests, self._on_request
+        )
         self.handlers: dict[type[Message], Handler] = dict.fromkeys(
-            (GroupHeartbeat, IsolatedHeartbeat, *self._requests), self._on_request
+            (GroupHeartbeat, IsolatedHeartbeat), self._on_heartbeat
         )
 
     # Events from the replica core.
@@ -160,8 +162,6 @@ class ConsumerGroupHandler:
         if self._current_coordinator is not None:
             self._current_coordinator.end()
             self._current_coordinator = None
-        while self._reports:
-            self._directory_handler.ask_to_retry(*self._reports.popitem()[1][:2])
 
     def has_last_gateway_failed(self) -> bool:
         """Return True if no Kafka gateway runs, and the last one timed out in this term."""
@@ -196,45 +196,27 @@ class ConsumerGroupHandler:
 
     # Requests.
 
-    def _on_request(self, message: Message, sender: Address, now: float) -> None:
-        if not self._directory_handler.admits(message, sender):
+    def _on_heartbeat(self, message: GroupHeartbeat, sender: Address, now: float) -> None:
+        if not self._leader.admits(message, sender):
             return
         self.mark_leading(now)
-        refusal = None
-        name = getattr(message, "name", "any")
-        of_gateways = name in GATEWAY_GROUPS and isinstance(message, GroupHeartbeat | GetGroup)
-        if not of_gateways and (problem := name_problem(name, "group")):
-            refusal = GroupRefusal.MALFORMED, problem
-        elif isinstance(message, GroupHeartbeat) and not (
-            refusal := self._coordinator.handle_heartbeat(message, sender)
-        ):
-            return
+        if refusal := _name_refusal(message) or self._coordinator.handle_heartbeat(message, sender):
+            reply = GroupRefused(message.request, *refusal)
+            self._leader.confirm_and_reply(lambda _: reply, message, sender, now)
 
-        def confirmed(leads: bool) -> None:
-            if not leads:
-                self._directory_handler.ask_to_retry(message, sender)
-            elif refusal is not None:
-                self._refuse(message, sender, *refusal)
-            else:
-                self._requests[type(message)](message, sender)
+    async def _on_request(self, message: Message) -> Message:
+        self.mark_leading(self._leader.now)
+        await self._leader.confirm()
+        if refusal := _name_refusal(message):
+            return GroupRefused(message.request, *refusal)
+        try:
+            return await self._requests[type(message)](message)
+        except _GroupRefusedError as error:
+            return GroupRefused(message.request, *error.args)
 
-        self._directory_handler.confirm(confirmed, now)
-
-    def _refuse(self, message: Message, sender: Address, reason: GroupRefusal, text: str) -> None:
-        self._directory_handler.send(sender, GroupRefused(message.request, reason, text))
-
-    def _decide(
-        self, command: DirectoryCommand, message: Message, sender: Address, then: Callable[[], None]
-    ) -> None:
-        def done(outcome: ApplyResult | None) -> None:
-            if outcome is None:
-                self._directory_handler.ask_to_retry(message, sender)
-            elif outcome.accepted:
-                then()
-            else:
-                self._refuse(message, sender, refusal_of(outcome.reason), outcome.reason)
-
-        self._directory_handler.propose(command, done, self._coordinator.now)
+    async def _decide(self, command: DirectoryCommand) -> None:
+        if not (result := await self._leader.propose(command)).accepted:
+            raise _GroupRefusedError(refusal_of(result.reason), result.reason)
 
     def is_remapping(self, id_: GroupId, now: float) -> bool:
         """Return True if a group's slot mapping is about to change. Only a leader may call this."""
@@ -242,15 +224,16 @@ class ConsumerGroupHandler:
         group, has_gateways = self._coordinator.group(id_), self._core.directory.has_gateways
         return group is not None and group.is_switch_due(has_gateways=has_gateways)
 
-    def _open(self, message: OpenGroup, sender: Address) -> None:
-        directory, names = self._core.directory, tuple(sorted(set(message.streams)))
+    async def _open(self, message: OpenGroup) -> Message:
+        names = tuple(sorted(set(message.streams)))
         problem = next(filter(None, map(name_problem, names)), None)
         if problem or len(names) > GROUP_STREAMS_MAX:
             text = problem or _stream_count_problem(len(names))
-            self._refuse(message, sender, GroupRefusal.MALFORMED, text)
-        elif (found := find_group(directory, message.name)) is None:
-            self._create(message, sender, names)
-        elif (own := self._names(found[1])) != names or inputs_of(directory, found[0]):
+            raise _GroupRefusedError(GroupRefusal.MALFORMED, text)
+        # Another client may create the group first, with other streams.
+        while (found := find_group(self._core.directory, message.name)) is None:
+            await self._create(message, names)
+        if (own := self._names(found[1])) != names or inputs_of(self._core.directory, found[0]):
             what = (
                 "has had other streams" if own == names else f"reads {list(own)}, not {list(names)}"
             )
@@ -258,97 +241,79 @@ class ConsumerGroupHandler:
                 f"group {message.name!r} {what}, and this client does not support "
                 "changes of a group's streams: upgrade corfu-log"
             )
-            self._refuse(message, sender, GroupRefusal.OTHER_STREAMS, text)
-        else:
-            self._directory_handler.send(sender, GroupDone(message.request, found[0]))
+            raise _GroupRefusedError(GroupRefusal.OTHER_STREAMS, text)
+        return GroupDone(message.request, found[0])
 
-    def _create(self, message: OpenGroup, sender: Address, names: tuple[str, ...]) -> None:
+    async def _create(self, message: OpenGroup, names: tuple[str, ...]) -> None:
         ids = [readable_id(self._core.directory, name) for name in names]
         if None in ids:
             text = f"there is no stream {names[ids.index(None)]!r}"
-            self._refuse(message, sender, GroupRefusal.NO_STREAM, text)
-            return
+            raise _GroupRefusedError(GroupRefusal.NO_STREAM, text)
         start = message.start or Position(self._core.log_start, 0)
-        command = CreateGroup(message.name, tuple(filter(None, ids)), start)
-        # Check again afterwards: another client may create the group first, with other streams.
-        self._decide(command, message, sender, lambda: self._open(message, sender))
+        await self._decide(CreateGroup(message.name, tuple(filter(None, ids)), start))
 
     def _inputs(self, group: GroupSessions) -> GroupInputs:
         names = self._names(sorted(group.streams))
         return inputs_of(self._core.directory, group.id) or GroupInputs(names, names)
 
-    def _show_inputs(self, message: GetGroupInputs, sender: Address) -> None:
+    async def _show_inputs(self, message: GetGroupInputs) -> Message:
         if (group := self.sessions(message.name)) is None:
-            self._refuse(message, sender, *_NO_SUCH_GROUP)
-        else:
-            reply = GroupInputsAre(message.request, group.id, self._inputs(group))
-            self._directory_handler.send(sender, reply)
+            raise _GroupRefusedError(*_NO_SUCH_GROUP)
+        return GroupInputsAre(message.request, group.id, self._inputs(group))
 
-    def _change_inputs(self, message: ChangeGroupInputs, sender: Address) -> None:
-        handler = self._directory_handler
+    async def _change_inputs(self, message: ChangeGroupInputs) -> Message:
         if (group := self.sessions(message.name)) is None:
-            self._refuse(message, sender, GroupRefusal.NO_GROUP, GroupProblem.NO_GROUP)
-        elif group.targets or group.has_owners:
-            self._refuse(message, sender, GroupRefusal.HAS_MEMBERS, GroupProblem.HAS_MEMBERS)
-        else:
-            streams, start = self._inputs(group).streams, self._core.log_start
-            command = ChangeInputs(message.name, message.group, streams, message.change, start)
-            done = GroupDone(message.request, group.id)
-            self._decide(command, message, sender, lambda: handler.send(sender, done))
+            raise _GroupRefusedError(*_NO_GROUP)
+        if group.targets or group.has_owners:
+            raise _GroupRefusedError(GroupRefusal.HAS_MEMBERS, GroupProblem.HAS_MEMBERS)
+        streams, start = self._inputs(group).streams, self._core.log_start
+        await self._decide(
+            ChangeInputs(message.name, message.group, streams, message.change, start)
+        )
+        return GroupDone(message.request, group.id)
 
     def _is_queue(self, group: str) -> bool:
         name = group.removesuffix(QUEUE_GROUP_SUFFIX)
         return name != group and find_guarded(self._core.directory, QUEUE_PREFIX + name) is not None
 
-    def _hold_jobs(self, message: HoldJobs, sender: Address) -> None:
+    async def _hold_jobs(self, message: HoldJobs) -> Message:
         if not self._is_queue(message.name):
-            self._refuse(message, sender, *_NO_SUCH_GROUP)
-        elif (group := self.sessions(message.name)) is None:
-            self._refuse(message, sender, GroupRefusal.NO_GROUP, GroupProblem.NO_GROUP)
-        elif any(slots.cursor <= message.start for slots in group.table.ranges):
-            self._directory_handler.send(sender, GroupDone(message.request, group.id))
-        else:
+            raise _GroupRefusedError(*_NO_SUCH_GROUP)
+        while (group := self.sessions(message.name)) is not None:
+            if any(slots.cursor <= message.start for slots in group.table.ranges):
+                return GroupDone(message.request, group.id)
             to = RangeCursor(0, GROUP_SLOTS, group.table.fence, message.start)
-            command = ResetRanges(group.id, to, False, to.fence + 1)
-            self._decide(command, message, sender, lambda: self._hold_jobs(message, sender))
+            await self._decide(ResetRanges(group.id, to, False, to.fence + 1))
+        raise _GroupRefusedError(*_NO_GROUP)
 
-    def _hold_letters(self, message: HoldLetters, sender: Address) -> None:
+    async def _hold_letters(self, message: HoldLetters) -> Message:
         if not self._is_queue(message.name) or (group := self.sessions(message.name)) is None:
-            self._refuse(message, sender, GroupRefusal.NO_GROUP, GroupProblem.NO_GROUP)
-        else:
-            command, send = ExtendLetterHold(group.id, message.hold), self._directory_handler.send
-            done = GroupDone(message.request, group.id)
-            self._decide(command, message, sender, lambda: send(sender, done))
+            raise _GroupRefusedError(*_NO_GROUP)
+        await self._decide(ExtendLetterHold(group.id, message.hold))
+        return GroupDone(message.request, group.id)
 
-    def _announce_purge(self, message: AnnouncePurge, sender: Address) -> None:
+    async def _announce_purge(self, message: AnnouncePurge) -> Message:
         if (wait_s := self._coordinator.announce_purge(message.request)) is None:
-            self._directory_handler.ask_to_retry(message, sender)
-        else:
-            wait_ms = math.ceil(1000 * wait_s)
-            self._directory_handler.send(sender, PurgeAnnounced(message.request, wait_ms))
+            raise BusyError("its epoch has not begun")
+        return PurgeAnnounced(message.request, math.ceil(1000 * wait_s))
 
-    def _reset(self, message: ResetGroup, sender: Address) -> None:
-        def then() -> None:
-            self._directory_handler.send(sender, GroupDone(message.request, message.group))
-            if (group := self._coordinator.group(message.group)) is not None:
-                reset = (
-                    slots.member for slots in group.table.ranges if slots.fence > message.to.fence
-                )
-                for owner in dict.fromkeys(reset):
-                    self._coordinator.request_heartbeat(group.members.get(owner))
-
+    async def _reset(self, message: ResetGroup) -> Message:
         if (group := self._coordinator.group(message.group)) is None:
-            self._refuse(message, sender, GroupRefusal.NO_GROUP, GroupProblem.NO_GROUP)
-            return
+            raise _GroupRefusedError(*_NO_GROUP)
         if message.forward_only and self._may_name_wrong_slot(group, message):
             text = (
                 f"group {message.name!r} maps records to slots by key, and this skip was computed "
                 "from the stored slot: upgrade the corfu command and try again"
             )
-            self._refuse(message, sender, GroupRefusal.MALFORMED, text)
-            return
-        command = ResetRanges(message.group, message.to, message.forward_only, message.nonce)
-        self._decide(command, message, sender, then)
+            raise _GroupRefusedError(GroupRefusal.MALFORMED, text)
+        await self._decide(
+            ResetRanges(message.group, message.to, message.forward_only, message.nonce)
+        )
+        if (group := self._coordinator.group(message.group)) is not None:
+            reset = (slots.member for slots in group.table.ranges if slots.fence > message.to.fence)
+            for owner in dict.fromkeys(reset):
+                self._coordinator.request_heartbeat(group.members.get(owner))
+        return GroupDone(message.request, message.group)
 
     def _may_name_wrong_slot(self, group: GroupSessions, skip: ResetGroup) -> bool:
         """Return True if an older tool's skip could pass over the records of other keys."""
@@ -361,22 +326,17 @@ class ConsumerGroupHandler:
         _, streams = find_group(directory, skip.name) or (None, ())
         return any(shape_of(directory, name) for name in self._names(streams))
 
-    def _remove(self, message: RemoveGroup, sender: Address) -> None:
-        def then() -> None:
+    async def _remove(self, message: RemoveGroup) -> Message:
+        if (group := self._coordinator.group(message.group)) is not None:
+            if any(owner not in group.members for owner in filter(None, group.owned)):
+                raise BusyError("the slots of a dead member are being reassigned")
+            await self._decide(DeleteGroup(message.name, message.group))
             self._coordinator.group(message.group)  # evicts the removed group
-            self._directory_handler.send(sender, GroupDone(message.request, message.group))
-
-        if (group := self._coordinator.group(message.group)) is None:
-            then()
-        elif any(owner not in group.members for owner in filter(None, group.owned)):
-            # The slots of a dead member are still being reassigned.
-            self._directory_handler.ask_to_retry(message, sender)
-        else:
-            self._decide(DeleteGroup(message.name, message.group), message, sender, then)
+        return GroupDone(message.request, message.group)
 
     # Reports for operators.
 
-    def _list(self, message: ListGroups, sender: Address) -> None:
+    async def _list(self, message: ListGroups) -> Message:
         directory = self._core.directory
         later = [name for name in consumer_groups(directory) if name > message.after]
         page: list[str] = []
@@ -386,57 +346,45 @@ class ConsumerGroupHandler:
             named += 1 + len((find_group(directory, name) or (None, ()))[1])
             if named >= _LISTED_MAX:
                 break
+        tail = await self._scanned_tail(page)
+        found = [(name, self.sessions(name)) for name in page]
+        summaries = tuple(self._summarize(name, group, tail) for name, group in found if group)
+        return GroupsAre(message.request, summaries, len(page) < len(later), self._core.log_start)
 
-        def reply(tail: Offset) -> Message:
-            found = [(name, self.sessions(name)) for name in page]
-            summaries = tuple(self._summarize(name, group, tail) for name, group in found if group)
-            more, trim_mark = len(page) < len(later), self._core.log_start
-            return GroupsAre(message.request, summaries, more, trim_mark)
+    async def _show(self, message: GetGroup) -> Message:
+        tail = await self._scanned_tail([message.name])
+        if (group := self.sessions(message.name)) is None:
+            raise _GroupRefusedError(GroupRefusal.NO_GROUP, f"there is no group {message.name!r}")
+        summary = self._summarize(message.name, group, tail)
+        return GroupIs(
+            message.request,
+            summary,
+            group.table.fence,
+            tuple(
+                RangeStatus(
+                    r.to_message(), r.member, *self._lag(max(r.cursor, summary.cursor), tail)
+                )
+                for r in group.table.ranges
+            ),
+            tuple(sorted(self._members(group), key=lambda each: each.target)),
+            self._core.log_start,
+            self._coordinator.tail,
+        )
 
-        self._report(message, sender, page, reply)
-
-    def _show(self, message: GetGroup, sender: Address) -> None:
-        def reply(tail: Offset) -> Message:
-            if (group := self.sessions(message.name)) is None:
-                text = f"there is no group {message.name!r}"
-                return GroupRefused(message.request, GroupRefusal.NO_GROUP, text)
-            summary = self._summarize(message.name, group, tail)
-            return GroupIs(
-                message.request,
-                summary,
-                group.table.fence,
-                tuple(
-                    RangeStatus(
-                        r.to_message(), r.member, *self._lag(max(r.cursor, summary.cursor), tail)
-                    )
-                    for r in group.table.ranges
-                ),
-                tuple(sorted(self._members(group), key=lambda each: each.target)),
-                self._core.log_start,
-                self._coordinator.tail,
-            )
-
-        self._report(message, sender, [message.name], reply)
-
-    def _report(
-        self,
-        message: Message,
-        sender: Address,
-        names: list[str],
-        reply: Callable[[Offset], Message],
-    ) -> None:
-        """Reply once a scan has found each group's first pending record, or has taken too long."""
-        if message.request in self._reports:
-            return
-        tail, now = self._coordinator.tail, self._coordinator.now
+    async def _scanned_tail(self, names: list[str]) -> Offset:
+        """Return the tail once a scan has found each group's first pending record, or is late."""
+        tail, until = self._coordinator.tail, self._leader.now + REPORT_WAIT_S
         unknown = self._needing_scan(names, tail)
-        if not unknown or len(self._reports) >= _REPORTS_MAX:
-            self._directory_handler.send(sender, reply(tail))
-            return
-        report = _WaitingReport(message, sender, unknown, tail, reply, now + REPORT_WAIT_S)
-        self._reports[message.request] = report
-        self._report_timer.set(min(self._report_timer.at, now + _REPORT_POLL_S))
+        if not unknown or self._waiting_reports >= _REPORTS_MAX:
+            return tail
         self._out.notify(GroupScanRequested(unknown, tail))
+        self._waiting_reports += 1
+        try:
+            while self._leader.now < until and self._needing_scan(unknown, tail):
+                await self._leader.sleep(_REPORT_POLL_S)
+        finally:
+            self._waiting_reports -= 1
+        return tail
 
     def _needing_scan(self, names: Iterable[str], tail: Offset) -> tuple[str, ...]:
         """Return the groups that may seem to lag only because other streams were written."""
@@ -448,34 +396,23 @@ class ConsumerGroupHandler:
             and group.frontier.needs_scan(self._core.state.trim_mark, tail)
         )
 
-    def _send_reports(self, now: float) -> None:
-        for request, report in list(self._reports.items()):
-            if now >= report.until or not self._needing_scan(report.groups, report.tail):
-                del self._reports[request]
-                self._directory_handler.send(report.sender, report.reply(report.tail))
-        self._report_timer.set(now + _REPORT_POLL_S if self._reports else None)
-
-    def _show_mapping(self, message: GetGroupMapping, sender: Address) -> None:
+    async def _show_mapping(self, message: GetGroupMapping) -> Message:
         if (found := find_group(self._core.directory, message.name)) is None:
-            self._refuse(message, sender, GroupRefusal.NO_GROUP, GroupProblem.NO_GROUP)
+            raise _GroupRefusedError(*_NO_GROUP)
+        return GroupMappingIs(message.request, mapping_of(self._core.directory, found[0]))
+
+    async def _show_holds(self, message: GetHolds) -> Message:
+        await self._scanned_tail(self.holds.queue_groups())
+        if message.end is None:
+            found = self.holds.refresh()
+        elif message.stream is None:
+            found = self.holds.of_log(message.end)
         else:
-            mapping = mapping_of(self._core.directory, found[0])
-            self._directory_handler.send(sender, GroupMappingIs(message.request, mapping))
-
-    def _show_holds(self, message: GetHolds, sender: Address) -> None:
-        def reply(_tail: Offset) -> Message:
-            if message.end is None:
-                found = self.holds.refresh()
-            elif message.stream is None:
-                found = self.holds.of_log(message.end)
-            else:
-                found = self.holds.of_streams({message.stream: message.end})
-            kinds = message.kinds or tuple(HoldKind)
-            found = [e for e in found if e.kind in kinds and message.holder in ("", e.holder)]
-            listed = self.holds.describe(found[:HOLDS_PER_MESSAGE_MAX])
-            return HoldsAre(message.request, listed, len(found))
-
-        self._report(message, sender, self.holds.queue_groups(), reply)
+            found = self.holds.of_streams({message.stream: message.end})
+        kinds = message.kinds or tuple(HoldKind)
+        found = [e for e in found if e.kind in kinds and message.holder in ("", e.holder)]
+        listed = self.holds.describe(found[:HOLDS_PER_MESSAGE_MAX])
+        return HoldsAre(message.request, listed, len(found))
 
     def _summarize(self, name: str, group: GroupSessions, tail: Offset) -> GroupSummary:
         cursor, members = min(slots.cursor for slots in group.table.ranges), self._members(group)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import hashlib
 
-from corfu.cluster.features import ClusterFeature
 from corfu.messages import (
     HOLDER_LENGTH_MAX,
     HOLDS_PER_MESSAGE_MAX,
@@ -17,12 +16,10 @@ from corfu.messages import (
     name_problem,
 )
 from corfu.sequencer.state.holds import ChangeMirrorHold, ChangeSubscriptionHolds, RemoveHold
-from corfu.sequencer.state.model import ApplyResult
-from corfu.types import Address
 
-from .context import Handler, HandlerContext
-from .directory import DirectoryHandler
+from .context import HandlerContext
 from .hold_list import HoldList, oldest_by_stream
+from .requests import LeaderRequests, RejectedError, RequestHandler
 
 _TOO_LARGE = (
     f"a request has at most {HOLDS_PER_MESSAGE_MAX} streams, and a holder's name at most "
@@ -33,84 +30,62 @@ _TOO_LARGE = (
 class HoldHandler:
     """Handles the requests of `corfu.messages.holds`, except `GetHolds`, which waits for scans."""
 
-    def __init__(self, core: HandlerContext, directory: DirectoryHandler, holds: HoldList) -> None:
+    def __init__(self, core: HandlerContext, leader: LeaderRequests, holds: HoldList) -> None:
         self._core = core
-        self._directory = directory
+        self._leader = leader
         self._holds = holds
-        self.handlers: dict[type[Message], Handler] = {
+        self.requests: dict[type[Message], RequestHandler] = {
             LimitRetention: self._on_limit,
             HoldForMirror: self._on_mirror,
             HoldForSubscriptions: self._on_subscriptions,
             ReleaseHold: self._on_release,
         }
 
-    def _on_limit(self, message: LimitRetention, sender: Address, now: float) -> None:
-        def answer() -> Message:
-            oldest = oldest_by_stream(self._holds.on_retention(dict(message.ends)))
-            return HoldsAre(message.request, tuple(oldest.values()), len(oldest))
-
+    async def _on_limit(self, message: LimitRetention) -> Message:
         if len(message.ends) > HOLDS_PER_MESSAGE_MAX:
-            self._directory.refuse(message, sender, _TOO_LARGE)
-        else:
-            self._directory.confirm_and_reply(message, sender, answer, now)
+            raise RejectedError(_TOO_LARGE)
+        await self._leader.confirm()
+        oldest = oldest_by_stream(self._holds.on_retention(dict(message.ends)))
+        return HoldsAre(message.request, tuple(oldest.values()), len(oldest))
 
-    def _on_mirror(self, message: HoldForMirror, sender: Address, now: float) -> None:
+    async def _on_mirror(self, message: HoldForMirror) -> Message:
         name, streams = message.mirror, message.streams
-        digest = hashlib.sha256(message.secret).digest()
-        command = ChangeMirrorHold(digest, name, streams, message.offset)
         if len(streams) > HOLDS_PER_MESSAGE_MAX or len(name) > HOLDER_LENGTH_MAX:
-            self._directory.refuse(message, sender, _TOO_LARGE)
-        elif problem := next(filter(None, map(name_problem, (name, *streams))), None):
-            self._directory.refuse(message, sender, problem)
-        elif self._admits(message, sender):
-            self._holds.record_mirror(digest)
-            if command.changes(self._core.directory):
-                self._change(command, message, sender, now)
-            else:
-                reply = self._reply(message)
-                self._directory.confirm_and_reply(message, sender, lambda: reply, now)
+            raise RejectedError(_TOO_LARGE)
+        if problem := next(filter(None, map(name_problem, (name, *streams))), None):
+            raise RejectedError(problem)
+        self._leader.require_upgrade()
+        digest = hashlib.sha256(message.secret).digest()
+        self._holds.record_mirror(digest)
+        command = ChangeMirrorHold(digest, name, streams, message.offset)
+        if command.changes(self._core.directory):
+            return await self._change(command, message)
+        reply = self._reply(message)
+        await self._leader.confirm()
+        return reply
 
-    def _on_subscriptions(self, message: HoldForSubscriptions, sender: Address, now: float) -> None:
+    async def _on_subscriptions(self, message: HoldForSubscriptions) -> Message:
         topics = message.topics
         longest = max((len(each.subscription) for each in topics), default=0)
         if len(topics) > HOLDS_PER_MESSAGE_MAX or longest > HOLDER_LENGTH_MAX:
-            self._directory.refuse(message, sender, _TOO_LARGE)
-        elif self._admits(message, sender):
-            self._change(ChangeSubscriptionHolds(topics), message, sender, now)
+            raise RejectedError(_TOO_LARGE)
+        self._leader.require_upgrade()
+        return await self._change(ChangeSubscriptionHolds(topics), message)
 
-    def _on_release(self, message: ReleaseHold, sender: Address, now: float) -> None:
-        if self._admits(message, sender):
-            self._change(RemoveHold(message.revision), message, sender, now)
+    async def _on_release(self, message: ReleaseHold) -> Message:
+        self._leader.require_upgrade()
+        await self._leader.decide(RemoveHold(message.revision))
+        return self._reply(message)
 
     def _reply(self, message: Message) -> HoldsAre:
         return HoldsAre(message.request, wanted=self._holds.wanted)
 
-    def _admits(self, message: Message, sender: Address) -> bool:
-        if not self._directory.admits(message, sender):
-            return False
-        if not (is_enabled := self._core.directory.is_enabled(ClusterFeature.RELEASE_0_7)):
-            self._directory.refuse(message, sender, "first run corfu sequencer upgrade")
-        return is_enabled
-
-    def _change(
-        self,
-        command: ChangeMirrorHold | ChangeSubscriptionHolds | RemoveHold,
-        message: Message,
-        sender: Address,
-        now: float,
-    ) -> None:
-        proposed = self._holds.proposed
-
-        def done(outcome: ApplyResult | None) -> None:
-            proposed.pop(message.request, None)
-            if outcome is None:
-                self._directory.ask_to_retry(message, sender)
-            elif outcome.accepted:
-                self._directory.send(sender, self._reply(message))
-            else:
-                self._directory.refuse(message, sender, outcome.reason)
-
-        if message.request not in proposed:
-            if not isinstance(command, RemoveHold):
-                proposed[message.request] = command
-            self._directory.propose(command, done, now)
+    async def _change(
+        self, command: ChangeMirrorHold | ChangeSubscriptionHolds, message: Message
+    ) -> Message:
+        self._holds.proposed[message.request] = command
+        try:
+            await self._leader.decide(command)
+        finally:
+            self._holds.proposed.pop(message.request, None)
+        return self._reply(message)

@@ -18,20 +18,19 @@ from corfu.formats.schema import INTEGER_MAX
 from corfu.journal.planner import replace_file
 from corfu.messages import (
     AnnounceStop,
-    GetMaintenance,
     MaintenanceShared,
     MaintenanceTable,
     MaintenanceWindow,
     Message,
-    SetMaintenance,
     ShareMaintenance,
 )
 from corfu.ports import Disk, DiskOperation
-from corfu.sequencer.events import MaintenanceChanged, MaintenanceRequested, PendingEffects
+from corfu.sequencer.events import MaintenanceChanged, PendingEffects
 from corfu.sequencer.units.tracker import UnitTracker, known_units
 from corfu.types import Address, Epoch, Incarnation, UnitId
 
 from .context import Handler, HandlerContext
+from .requests import LeaderRequests
 
 WINDOWS_NAME = "maintenance"
 
@@ -110,7 +109,14 @@ def left_ms(expiry: float, now: float) -> int:
 class MaintenanceHandler:
     """Records windows and stops at every replica, and passes requests to the leader's term."""
 
-    def __init__(self, core: HandlerContext, outbox: PendingEffects, tracker: UnitTracker) -> None:
+    def __init__(
+        self,
+        core: HandlerContext,
+        outbox: PendingEffects,
+        leader: LeaderRequests,
+        tracker: UnitTracker,
+    ) -> None:
+        self._leader = leader
         self._core = core
         self._out = outbox
         self._tracker = tracker
@@ -121,8 +127,6 @@ class MaintenanceHandler:
         self.handlers: dict[type[Message], Handler] = {
             AnnounceStop: self._on_announce_stop,
             ShareMaintenance: self._on_share,
-            SetMaintenance: self._on_request,
-            GetMaintenance: self._on_request,
         }
 
     def record_released(self, units: Iterable[UnitId], now: float) -> None:
@@ -150,15 +154,7 @@ class MaintenanceHandler:
         # Followers record it too, because the leader may be stopping on the same machine.
         if any(unit.id == message.unit for unit in known_units(self._core.state)):
             self._stops[message.unit] = message.incarnation, message.session
-        self._on_request(message, sender, now)
-
-    def _on_request(
-        self, message: AnnounceStop | SetMaintenance | GetMaintenance, sender: Address, _now: float
-    ) -> None:
-        if self._core.leads:
-            self._out.notify(MaintenanceRequested(message, sender))
-        else:
-            self._core.not_leader(message.request, sender)
+        self._leader.start(self._leader.in_term, message, sender, now)
 
     def _on_share(self, message: ShareMaintenance, sender: Address, now: float) -> None:
         if self.windows.adopt(message.table, now):

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from corfu.cluster.features import ClusterFeature
 from corfu.cluster.skips import SKIP_END_MAX
 from corfu.messages import (
     COPIES_PER_MESSAGE_MAX,
@@ -10,94 +9,74 @@ from corfu.messages import (
     Message,
     MirrorUpdated,
     ProtectCopies,
-    Rejection,
     ReleaseCopies,
     SkipOffsets,
-    name_problem,
 )
 from corfu.refusals import copy_refusal
 from corfu.sequencer.events import PendingEffects, SkipRequested
 from corfu.sequencer.state.commands import has_skipped
 from corfu.sequencer.state.guarded_rows import internal_ids
 from corfu.sequencer.state.mirror_copies import ChangeCopies, is_copy, protected_copies
-from corfu.sequencer.state.model import ApplyResult
-from corfu.types import Address, StreamId
+from corfu.types import StreamId
 
-from .context import Handler, HandlerContext
-from .directory import DirectoryHandler
+from .context import HandlerContext
+from .requests import (
+    BusyError,
+    LeaderRequests,
+    RejectedError,
+    RequestHandler,
+    check_count,
+    check_names,
+)
 
 
 class MirrorHandler:
     """Handles `ProtectCopies`, `ReleaseCopies`, `SkipOffsets` and `CheckNotCopy`."""
 
     def __init__(
-        self, core: HandlerContext, outbox: PendingEffects, directory: DirectoryHandler
+        self, core: HandlerContext, outbox: PendingEffects, leader: LeaderRequests
     ) -> None:
         self._core = core
         self._out = outbox
-        self._directory = directory
-        self.handlers: dict[type[Message], Handler] = {
+        self._leader = leader
+        self.requests: dict[type[Message], RequestHandler] = {
             ProtectCopies: self._on_protect,
             ReleaseCopies: self._on_release,
             SkipOffsets: self._on_skip,
             CheckNotCopy: self._on_check,
         }
 
-    def _admits(self, message: Message, sender: Address) -> bool:
-        if not self._directory.admits(message, sender):
-            return False
-        if not (is_enabled := self._core.directory.is_enabled(ClusterFeature.RELEASE_0_7)):
-            self._directory.refuse(message, sender, "first run corfu sequencer upgrade")
-        return is_enabled
-
-    def _on_protect(self, message: ProtectCopies, sender: Address, now: float) -> None:
-        if not self._admits(message, sender):
-            return
+    async def _on_protect(self, message: ProtectCopies) -> Message:
+        self._leader.require_upgrade()
         directory, streams = self._core.directory, message.streams
         internal = set(internal_ids(directory, StreamId(0)))
-        if len(streams) > COPIES_PER_MESSAGE_MAX:
-            self._directory.refuse(message, sender, f"more than {COPIES_PER_MESSAGE_MAX} streams")
-        elif wrong := [e for e in streams if e in internal or not 0 < e <= directory.last_id]:
-            self._directory.refuse(message, sender, f"{wrong[0]} is not the id of a user's stream")
-        else:
-            self._change(ChangeCopies(message.mirror, streams, False), message, sender, now)
+        check_count(streams, COPIES_PER_MESSAGE_MAX, "streams")
+        if wrong := [e for e in streams if e in internal or not 0 < e <= directory.last_id]:
+            raise RejectedError(f"{wrong[0]} is not the id of a user's stream")
+        check_names([message.mirror])
+        await self._leader.decide(ChangeCopies(message.mirror, streams, False))
+        return MirrorUpdated(message.request)
 
-    def _on_release(self, message: ReleaseCopies, sender: Address, now: float) -> None:
-        if self._admits(message, sender):
-            self._change(ChangeCopies(message.mirror, (), True), message, sender, now)
+    async def _on_release(self, message: ReleaseCopies) -> Message:
+        self._leader.require_upgrade()
+        check_names([message.mirror])
+        await self._leader.decide(ChangeCopies(message.mirror, (), True))
+        return MirrorUpdated(message.request)
 
-    def _change(self, command: ChangeCopies, message: Message, sender: Address, now: float) -> None:
-        def done(outcome: ApplyResult | None) -> None:
-            if outcome is None:
-                self._directory.ask_to_retry(message, sender)
-            elif outcome.accepted:
-                self._directory.send(sender, MirrorUpdated(message.request))
-            else:
-                self._directory.refuse(message, sender, outcome.reason)
-
-        if problem := name_problem(command.mirror):
-            self._directory.refuse(message, sender, problem)
-        else:
-            self._directory.propose(command, done, now)
-
-    def _on_skip(self, message: SkipOffsets, sender: Address, _now: float) -> None:
-        core = self._core
-        if not self._admits(message, sender):
-            return
+    async def _on_skip(self, message: SkipOffsets) -> Message:
+        self._leader.require_upgrade()
         if message.until > SKIP_END_MAX:
-            text = f"the log cannot skip to {message.until}: the limit is {SKIP_END_MAX}"
-            self._directory.refuse(message, sender, text)
-        elif has_skipped(core.state, core.directory, message.until):
-            self._directory.send(sender, MirrorUpdated(message.request))
-        else:
+            raise RejectedError(
+                f"the log cannot skip to {message.until}: the limit is {SKIP_END_MAX}"
+            )
+        if not has_skipped(self._core.state, self._core.directory, message.until):
             self._out.notify(SkipRequested(message.until))
-            core.reject(message.request, sender, Rejection.BUSY, "it is creating an epoch")
+            raise BusyError("it is creating an epoch")
+        return MirrorUpdated(message.request)
 
-    def _on_check(self, message: CheckNotCopy, sender: Address, _now: float) -> None:
-        if not self._admits(message, sender):
-            return
+    async def _on_check(self, message: CheckNotCopy) -> Message:
+        self._leader.require_upgrade()
         directory, stream = self._core.directory, message.stream
         if is_copy(directory, stream) and (copy := protected_copies(directory).get(stream)):
-            self._directory.refuse(message, sender, copy_refusal(copy.name, stream, copy.mirror))
-        else:
-            self._directory.send(sender, MirrorUpdated(message.request))
+            raise RejectedError(copy_refusal(copy.name, stream, copy.mirror))
+        return MirrorUpdated(message.request)

@@ -28,7 +28,7 @@ from corfu.messages import (
 from corfu.types import Address, RequestId
 
 from .context import Handler
-from .directory import DirectoryHandler
+from .requests import LeaderRequests
 
 _START_S, _TIMEOUT_S_MAX = 0.5, 8.0
 """The bounds of a new dispatcher's timeout, which is twice that of a predecessor that was loading.
@@ -85,12 +85,10 @@ class _Queue:
 class QueueCallHandler:
     """Relays calls, and appoints dispatchers (rule `queue-dispatcher-is-replaced`)."""
 
-    def __init__(
-        self, directory_handler: DirectoryHandler, timers: Timers, leads: Callable[[], bool]
-    ) -> None:
+    def __init__(self, leader: LeaderRequests, timers: Timers, leads: Callable[[], bool]) -> None:
         self._leads = leads
-        self._directory_handler = directory_handler
-        self._send = directory_handler.send
+        self._leader = leader
+        self._send = leader.send
         self._timer = timers.add(self._on_timer)
         self._queues: dict[str, _Queue] = {}
         self._bytes = 0
@@ -103,7 +101,7 @@ class QueueCallHandler:
         self, message: CallDispatcher | PollCalls, sender: Address, now: float
     ) -> _Queue | None:
         """Return the queue of a request, or None after refusing the request."""
-        handler = self._directory_handler
+        handler = self._leader
         if not handler.admits(message, sender):
             return None
         if (queue := self._queues.get(message.queue)) is None:
@@ -165,7 +163,7 @@ class QueueCallHandler:
     def _on_poll(self, poll: PollCalls, sender: Address, now: float) -> None:
         if len(poll.status) > _STATUS_BYTES_MAX:
             text = f"a status may have {_STATUS_BYTES_MAX:,} bytes, not {len(poll.status):,}"
-            self._directory_handler.refuse(poll, sender, text)
+            self._leader.refuse(poll, sender, text)
             return
         if (queue := self._queue(poll, sender, now)) is None:
             return

@@ -4,21 +4,28 @@ from __future__ import annotations
 
 from corfu.messages import LAST_ID_COUNTERS, RESERVED_IDS_MAX, Message, ReserveServerIds
 from corfu.sequencer.state.membership import joining_replicas
-from corfu.sequencer.state.model import ApplyResult, ReplicaState
+from corfu.sequencer.state.model import ReplicaState
 from corfu.sequencer.state.server_ids import IDS_TAKEN, ReserveIds, reserved_ids
-from corfu.types import Address
 
-from .context import Handler, HandlerContext
-from .directory import DirectoryHandler
+from .context import HandlerContext
+from .features import FeatureHandler
+from .requests import (
+    LeaderRequests,
+    RejectedError,
+    RequestHandler,
+)
 
 
 class ServerIdHandler:
     """Handles `ReserveServerIds`."""
 
-    def __init__(self, core: HandlerContext, directory: DirectoryHandler) -> None:
+    def __init__(
+        self, core: HandlerContext, leader: LeaderRequests, features: FeatureHandler
+    ) -> None:
         self._core = core
-        self._directory = directory
-        self.handlers: dict[type[Message], Handler] = {ReserveServerIds: self._on_reserve}
+        self._leader = leader
+        self._features = features
+        self.requests: dict[type[Message], RequestHandler] = {ReserveServerIds: self._on_reserve}
 
     def counts(self) -> dict[str, int]:
         """Return the `LAST_ID_COUNTERS`."""
@@ -29,26 +36,14 @@ class ServerIdHandler:
             LAST_ID_COUNTERS["storage"]: max(unit, reserved.unit),
         }
 
-    def _on_reserve(self, message: ReserveServerIds, sender: Address, now: float) -> None:
-        handler = self._directory
+    async def _on_reserve(self, message: ReserveServerIds) -> Message:
         command = ReserveIds(message.request.client, message.replicas, message.units)
-
-        def done(outcome: ApplyResult | None) -> None:
-            if outcome is None:
-                handler.ask_to_retry(message, sender)
-            elif outcome.accepted:
-                handler.features.send_version(message, sender, now)
-            else:
-                handler.refuse(message, sender, outcome.reason)
-
-        if not handler.admits(message, sender):
-            return
         if not 1 <= len(message.replicas) + len(message.units) <= RESERVED_IDS_MAX:
-            handler.refuse(message, sender, f"a reservation has 1 to {RESERVED_IDS_MAX:,} ids")
-        elif not command.is_above(*_last_used_ids(self._core.state)):
-            handler.refuse(message, sender, IDS_TAKEN)
-        else:
-            handler.propose(command, done, now)
+            raise RejectedError(f"a reservation has 1 to {RESERVED_IDS_MAX:,} ids")
+        if not command.is_above(*_last_used_ids(self._core.state)):
+            raise RejectedError(IDS_TAKEN)
+        await self._leader.decide(command)
+        return self._features.version(message.request)
 
 
 def _last_used_ids(state: ReplicaState) -> tuple[int, int]:

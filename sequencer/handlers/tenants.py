@@ -27,7 +27,6 @@ from corfu.messages.overloads import ActivateArchiveAsGateway, EnableTenants
 from corfu.sequencer.events import OrderReceived, PendingEffects
 from corfu.sequencer.state.credentials import has_tenants, label_of, rules_of, valid_roles
 from corfu.sequencer.state.directory import Directory
-from corfu.sequencer.state.model import ApplyResult
 from corfu.sequencer.state.policies import state_of
 from corfu.sequencer.state.tenants import (
     ChangeKeyRights,
@@ -41,7 +40,11 @@ from corfu.text.commands import command_text
 from corfu.types import Address, RequestId
 
 from .context import Handler, HandlerContext
-from .directory import DirectoryHandler
+from .requests import (
+    LeaderRequests,
+    RejectedError,
+    RequestHandler,
+)
 
 MARKED_REQUESTS: tuple[type[Message], ...] = (
     ListRights,
@@ -80,15 +83,14 @@ class TenantHandler:
     """Handles `GetRightsStatus`, `ListRights`, `ChangeRights` and `MarkGateway`."""
 
     def __init__(
-        self, core: HandlerContext, outbox: PendingEffects, directory: DirectoryHandler
+        self, core: HandlerContext, outbox: PendingEffects, leader: LeaderRequests
     ) -> None:
         self._core = core
         self._out = outbox
-        self._directory = directory
-        self._changing: set[RequestId] = set()
+        self._leader = leader
         self.key_of_request: Callable[[RequestId], KeyName | None] = lambda _: None
         """Returns the key that authenticated a request. The process sets it."""
-        self.handlers: dict[type[Message], Handler] = {
+        self.requests: dict[type[Message], RequestHandler] = {
             GetRightsStatus: self._on_get_status,
             ListRights: self._on_list,
             ChangeRights: self._on_change,
@@ -115,7 +117,7 @@ class TenantHandler:
                     f"an admin can run `{command_text('corfu key gateway add', label or 'NAME')}`"
                 )
                 text = f"{action_of(type(message))} {NOT_MARKED}: {advice}"
-                self._directory.refuse(message, sender, text)
+                self._leader.refuse(message, sender, text)
 
         return check_and_handle
 
@@ -141,62 +143,40 @@ class TenantHandler:
             is_open=True,
         )
 
-    def _on_get_status(self, message: GetRightsStatus, sender: Address, now: float) -> None:
-        self._directory.confirm_and_reply(
-            message, sender, lambda: self._status(message.request), now
-        )
+    async def _on_get_status(self, message: GetRightsStatus) -> Message:
+        await self._leader.confirm()
+        return self._status(message.request)
 
-    def _on_list(self, message: ListRights, sender: Address, now: float) -> None:
-        def answer() -> RightsAre:
-            directory = self._core.directory
-            keys, more = rights_page(directory, message.label, message.skip)
-            revision = rights_revision(directory)
-            if message.label is not None:
-                # Changes for other keys must not make a gateway read a tenant's pages again.
-                revision = settings_of(directory, message.label).rules_revision
-            return RightsAre(message.request, revision, keys, more)
+    async def _on_list(self, message: ListRights) -> Message:
+        await self._leader.confirm()
+        directory = self._core.directory
+        keys, more = rights_page(directory, message.label, message.skip)
+        revision = rights_revision(directory)
+        if message.label is not None:
+            # Changes for other keys must not make a gateway read a tenant's pages again.
+            revision = settings_of(directory, message.label).rules_revision
+        return RightsAre(message.request, revision, keys, more)
 
-        self._directory.confirm_and_reply(message, sender, answer, now)
-
-    def _on_change(
-        self, message: ChangeRights | EnableTenants, sender: Address, now: float
-    ) -> None:
+    async def _on_change(self, message: ChangeRights | EnableTenants) -> Message:
         name, directory = self.key_of_request(message.request), self._core.directory
         is_gateway = name is not None and role_of(name) < Role.ADMIN
         if (is_gateway or message.admin) and Role.ADMIN not in valid_roles(
             directory, message.admin
         ):
             text = "a gateway changes rights and quotas only for an admin who has logged in"
-            self._directory.refuse(message, sender, text)
-        elif isinstance(message, EnableTenants):
-            self._directory.send(sender, self._status(message.request))
-        else:
-            self._change(ChangeKeyRights(message.based_on, message.changes), message, sender, now)
+            raise RejectedError(text)
+        if isinstance(message, EnableTenants):
+            return self._status(message.request)
+        return await self._change(ChangeKeyRights(message.based_on, message.changes), message)
 
-    def _on_mark(self, message: MarkGateway, sender: Address, now: float) -> None:
+    async def _on_mark(self, message: MarkGateway) -> Message:
         command = ChangeMark(message.based_on, message.label, message.marked)
-        self._change(command, message, sender, now)
+        return await self._change(command, message)
 
-    def _change(
-        self, command: ChangeKeyRights | ChangeMark, message: Message, sender: Address, now: float
-    ) -> None:
-        def done(outcome: ApplyResult | None) -> None:
-            self._changing.discard(message.request)
-            if outcome is None:
-                self._directory.ask_to_retry(message, sender)
-            elif outcome.accepted:
-                self._out.notify(OrderReceived(message, sender))
-                self._directory.send(sender, self._status(message.request))
-            else:
-                self._directory.refuse(message, sender, outcome.reason)
-
+    async def _change(self, command: ChangeKeyRights | ChangeMark, message: Message) -> Message:
         directory = self._core.directory
-        if message.request in self._changing:
-            return
-        if not self._directory.admits(message, sender):
-            return
         if problem := _NO_KEYS if rules_of(directory) is None else command.problem(directory):
-            self._directory.refuse(message, sender, problem)
-        else:
-            self._changing.add(message.request)
-            self._directory.propose(command, done, now)
+            raise RejectedError(problem)
+        await self._leader.decide(command)
+        self._out.notify(OrderReceived(message, self._leader.sender_of(message)))
+        return self._status(message.request)

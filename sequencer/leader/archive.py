@@ -15,20 +15,19 @@ from corfu.messages import (
     ArchiveUsed,
     CreateGuarded,
     Message,
-    Rejected,
-    Rejection,
     SetArchive,
     UseArchive,
 )
 from corfu.messages.overloads import SetIdleArchive
 from corfu.runtime.event_loop import wait_until_set
+from corfu.sequencer.handlers.requests import BusyError, RejectedError
 from corfu.sequencer.state.archive import ConfigureArchive, config_of, eviction_target, progress_of
 from corfu.sequencer.state.archive_placement import placement_of
 from corfu.sequencer.state.guarded import retention_refusal
 from corfu.sequencer.state.idle_archive import ConfigureIdleArchive
 from corfu.sequencer.state.marks import ARCHIVED, EVICT_UNTIL, LOG_START, mark_of
 from corfu.sequencer.state.model import RaiseTrimMark
-from corfu.types import OFFSET_MAX, Address, Incarnation, Offset, Range, RequestId
+from corfu.types import OFFSET_MAX, Incarnation, Offset, Range
 
 from .archive_activation import ArchiveActivator
 from .archive_members import ArchiveMembers
@@ -47,7 +46,6 @@ _VERIFIED_S = 5.0
 """A verification is repeated if the scan for consumer groups delays its eviction by this long."""
 
 _CHECK_TRIES = 3
-_REQUESTS_MAX = 16
 
 _FREE_BYTES_MIN = 1 << 30
 """If a unit has less free space, all archived offsets are evicted from the units."""
@@ -75,7 +73,7 @@ class ArchiveManager:
         self.members = ArchiveMembers(context)
         self._verifier = EvictionVerifier(context, self.members, self._urgent_mark)
         self._measured: tuple[object, ...] = ()
-        self._tasks: dict[RequestId | None, asyncio.Task[None]] = {}
+        self._evicting: asyncio.Task[None] | None = None
         self.activator = ArchiveActivator(context, self._units_problem, self._lacks_space)
         self._watching: asyncio.Task[None] | None = None
         self.may_evict: Callable[[], bool] = lambda: False
@@ -88,8 +86,8 @@ class ArchiveManager:
             self._watching = self._context.spawn(self.activator.run(), "activate the archive")
         if not directory.has_archive:
             return
-        if None not in self._tasks:
-            self._tasks[None] = self._context.spawn(self._run(), "evict")
+        if self._evicting is None:
+            self._evicting = self._context.spawn(self._run(), "evict")
         seen = (
             mark_of(directory, ARCHIVED),
             mark_of(directory, EVICT_UNTIL),
@@ -102,45 +100,29 @@ class ArchiveManager:
 
     def close(self) -> None:
         """Cancel all tasks, at the end of the term."""
-        for task in filter(None, (self._watching, *self._tasks.values())):
+        for task in filter(None, (self._watching, self._evicting)):
             task.cancel()
 
-    def handle(self, request: Message, sender: Address) -> None:
-        """Handle a request in the background. If too many are in progress, the client retries."""
-
-        async def answer() -> None:
-            is_idle = self._context.core.directory.has_idle_archive
-            if isinstance(request, SetIdleArchive) and is_idle:
-                reply = await self._configure_idle(request)
-            elif isinstance(request, SetArchive | SetIdleArchive):
-                reply = await self._answer(request)
-            else:
-                reply = await self._activate_for(request)
-            self._context.driver.send(sender, reply)
-            del self._tasks[request.request]
-
-        if request.request not in self._tasks and len(self._tasks) <= _REQUESTS_MAX:
-            self._tasks[request.request] = self._context.spawn(answer(), "set the archive")
-
-    async def _activate_for(self, request: Message) -> Message:
+    async def answer(self, request: Message) -> Message:
+        """Configure the archive. Any other request activates it, and raises RejectedError."""
+        if isinstance(request, SetIdleArchive) and self._context.core.directory.has_idle_archive:
+            return await self._configure_idle(request)
+        if isinstance(request, SetArchive | SetIdleArchive):
+            return await self._configure(request)
         table = request.name if isinstance(request, CreateGuarded) else None
         reason = f"the table {table} under the log's retention" if table else "a policy or deletion"
-        problem = await self.activator.activate(reason)
-        epoch = self._context.state.active.epoch
-        if problem is None:
-            return Rejected(request.request, epoch, Rejection.BUSY, "it has activated the archive")
-        refusal = retention_refusal(table, problem) if table else problem
-        return Rejected(request.request, epoch, Rejection.MALFORMED, refusal)
+        if (problem := await self.activator.activate(reason)) is None:
+            raise BusyError("it has activated the archive")
+        raise RejectedError(retention_refusal(table, problem) if table else problem)
 
     async def _configure_idle(self, request: SetIdleArchive) -> Message:
         context = self._context
         if not (outcome := await context.decide(ConfigureIdleArchive(request.config))).accepted:
-            epoch = context.state.active.epoch
-            return Rejected(request.request, epoch, Rejection.MALFORMED, outcome.reason)
+            raise RejectedError(outcome.reason)
         context.log("an operator has configured the archive")
         return context.core.archive_handler.report(request.request, context.now())
 
-    async def _answer(self, request: SetArchive | SetIdleArchive) -> Message:
+    async def _configure(self, request: SetArchive | SetIdleArchive) -> Message:
         context, command = self._context, ConfigureArchive(request.config)
         was_on, old = context.core.directory.has_archive, config_of(context.core.directory)
         refusal = command.problem(context.core.directory)
@@ -149,8 +131,7 @@ class ArchiveManager:
         if refusal is None and not (outcome := await context.decide(command)).accepted:
             refusal = outcome.reason
         if refusal is not None:
-            epoch = context.state.active.epoch
-            return Rejected(request.request, epoch, Rejection.MALFORMED, refusal)
+            raise RejectedError(refusal)
         context.log(f"an operator has {'configured' if was_on else 'turned on'} the archive")
         if old is not None and request.config.copies < old.copies:
             self.members.on_fewer_expected()

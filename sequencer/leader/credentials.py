@@ -9,8 +9,8 @@ from __future__ import annotations
 
 import asyncio
 import re
-from collections.abc import Awaitable, Callable, Hashable
-from functools import lru_cache, partial
+from collections.abc import Callable, Hashable
+from functools import lru_cache
 
 from msgspec import Struct
 
@@ -56,8 +56,6 @@ from corfu.messages import (
     Message,
     MoveArchive,
     Presence,
-    Rejected,
-    Rejection,
     RemoveGroup,
     RequireKeys,
     ReserveServerIds,
@@ -84,6 +82,7 @@ from corfu.messages.overloads import (
     SetIdleArchive,
 )
 from corfu.runtime.key_manager import OPEN, REQUIRED, KeyManager
+from corfu.sequencer.handlers.requests import RejectedError
 from corfu.sequencer.paxos.proposer import majority
 from corfu.sequencer.state.archive_placement import placement_of
 from corfu.sequencer.state.credentials import (
@@ -130,12 +129,13 @@ _POLL_S = 1.0
 _RESEND_S = 30.0
 """How often the rules are resent, since a replica's restart on a new or old folder is invisible."""
 
-_REQUESTS_MAX = 32
+_REQUESTS_MAX = 16
 _LOGGED_MAX = 256
 _STEPS_LOGGED_MAX = 20
 _USES_MAX = 4096
 
 Server = Replica | Unit
+LeaderKeyRequest = KeyOrder | ListAllKeys | FindLogins | GetSigningKeys
 
 
 def _named(server: Server) -> str:
@@ -193,20 +193,31 @@ class KeyHandler:
             self._key_manager.apply_rules(rules)
 
     def handle(self, message: Message, sender: Address) -> None:
-        """Handle a request about keys, in the background if it takes time."""
-        term = self._term
+        """Handle a request that every replica answers, in the background if it takes time."""
         if isinstance(message, SetKeyRules | GetKeyUses):
             self._key_manager.handle(message, sender)
-        elif isinstance(message, GetKeyStatus | ListAllKeys):
-            self._answer(message, sender, partial(self._status, message))
-        elif isinstance(message, FindLogins):
-            self._context.driver.send(sender, self._find_logins(message))
-        elif isinstance(message, GetSigningKeys):
-            self._context.driver.send(sender, self._signing_keys(message))
-        elif isinstance(message, KeyOrder) and term is not None:
-            requester = self._requester(message.request)
-            if task := self._answer(message, sender, partial(term.execute, message, requester)):
-                term.track_task(task)
+        elif (
+            isinstance(message, GetKeyStatus)
+            and message.request not in self._requests
+            and len(self._requests) < _REQUESTS_MAX
+        ):
+            self._requests.add(message.request)
+            self._context.spawn(self._send_status(message, sender), "asked about keys")
+
+    async def _send_status(self, message: GetKeyStatus, sender: Address) -> None:
+        self._context.driver.send(sender, await self._status(message))
+        self._requests.remove(message.request)
+
+    async def answer(self, message: LeaderKeyRequest) -> Message:
+        """Return the leader's reply to a request about keys."""
+        if isinstance(message, ListAllKeys):
+            return await self._status(message)
+        if isinstance(message, FindLogins):
+            return self._find_logins(message)
+        if isinstance(message, GetSigningKeys):
+            return self._signing_keys(message)
+        assert self._term is not None
+        return await self._term.execute(message, self._requester(message.request))
 
     def log_order(self, order: Message, sender: Address) -> None:
         """Log an order with its sender and key, once however often it is retransmitted."""
@@ -221,21 +232,6 @@ class KeyHandler:
         name = self._requester(order.request)
         key = "no key" if name is None else describe(self._context.core.directory, name)
         self._context.log(f"order from {sender} with {key}: {what}")
-
-    def _answer(
-        self, message: Message, sender: Address, work: Callable[[], Awaitable[Message]]
-    ) -> asyncio.Task[None] | None:
-        async def answer() -> None:
-            self._context.driver.send(sender, await work())
-
-        # Readers must not use up the capacity that an admin needs to revoke their key.
-        most = _REQUESTS_MAX // 2 if isinstance(message, GetKeyStatus) else _REQUESTS_MAX
-        if message.request in self._requests or len(self._requests) >= most:
-            return None
-        self._requests.add(message.request)
-        task = self._context.spawn(answer(), "asked about keys")
-        task.add_done_callback(lambda _: self._requests.discard(message.request))
-        return task
 
     def _find_logins(self, message: FindLogins) -> LoginsFound:
         directory, name = self._context.core.directory, message.name
@@ -252,15 +248,13 @@ class KeyHandler:
         rules_revision = settings_of(directory, label).rules_revision
         return LoginsFound(message.request, revision, label, salt, logins, quotas, rules_revision)
 
-    def _signing_keys(self, message: GetSigningKeys) -> SigningKeysAre | Rejected:
+    def _signing_keys(self, message: GetSigningKeys) -> SigningKeysAre:
         directory, requester = self._context.core.directory, self._requester(message.request)
         # Rule `signing-needs-mark`: unlike a verifier, the result lets its holder act as the key.
         if not is_marked(directory, requester):
             label = (requester and label_of(directory, requester)) or "NAME"
             advice = f"an admin can run `{command_text('corfu key gateway add', label)}`"
-            text = f"a Kinesis gateway {NOT_MARKED}: {advice}"
-            epoch = self._context.state.active.epoch
-            return Rejected(message.request, epoch, Rejection.MALFORMED, text)
+            raise RejectedError(f"a Kinesis gateway {NOT_MARKED}: {advice}")
         keys = tuple(
             SigningKey(key.name, signing_key(key.text(), message.date, message.region))
             for key in self._valid_keys(message, message.label)
@@ -494,10 +488,9 @@ class KeyDistributor:
         """Rules that a server has but the directory lacks, after a restore from backup."""
         self._logged: set[str] = set()
         if key_manager.keys:
-            self.track_task(context.spawn(self._run(), "keys"))
+            self._track_task(context.spawn(self._run(), "keys"))
 
-    def track_task(self, task: asyncio.Task[None]) -> None:
-        """Register a task to be cancelled when the term ends."""
+    def _track_task(self, task: asyncio.Task[None]) -> None:
         self._tasks[task] = None
         task.add_done_callback(self._tasks.pop)
 
@@ -546,7 +539,7 @@ class KeyDistributor:
             delivery_key = server.incarnation, rules.revision
             if delivery_key not in self._in_flight and self._is_due(server):
                 self._in_flight.add(delivery_key)
-                self.track_task(context.spawn(self._deliver(server, rules), "tell key rules"))
+                self._track_task(context.spawn(self._deliver(server, rules), "tell key rules"))
 
     def _session(self, server: Server) -> Incarnation | None:
         seen = self._context.core.tracker.last_reply(server) if isinstance(server, Unit) else None

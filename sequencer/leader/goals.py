@@ -5,16 +5,14 @@ Asynchronous, using only the ports. What differs between the kinds of goal is in
 
 from __future__ import annotations
 
-import asyncio
 from collections.abc import Callable
 
 from corfu.cluster.goals import REPLICA_GOAL_KINDS, Goal, GoalKind, GoalRecord, GoalStatus
 from corfu.messages import (
     GoalIs,
-    Rejected,
-    Rejection,
     SetGoal,
 )
+from corfu.sequencer.handlers.requests import BusyError
 from corfu.sequencer.state.machine import (
     active_goals,
     cancel_problem,
@@ -25,7 +23,6 @@ from corfu.sequencer.state.machine import (
 from corfu.sequencer.state.model import AddGoal, EndGoal
 from corfu.sequencer.state.retirement import retirement_of
 from corfu.sequencer.units.planner import GoalPreview, UnitSurvey
-from corfu.types import Address, RequestId
 
 from .context import TermContext
 from .credentials import KeyDistributor
@@ -53,23 +50,11 @@ class GoalHandler:
             GoalKind.RETIRE_CHAIN: RetirementDriver(context, survey),
             **dict.fromkeys(REPLICA_GOAL_KINDS, MembershipDriver(context, keys)),
         }
-        self._requests: dict[RequestId, asyncio.Task[None]] = {}
 
-    def close(self) -> None:
-        """Cancel the requests in progress; their senders retry at the next leader."""
-        for task in self._requests.values():
-            task.cancel()
-
-    def handle(self, request: SetGoal, sender: Address) -> None:
-        """Handle a request in the background, ignoring retransmissions while it is in progress."""
-        context = self._context
-        if request.request in self._requests:
-            return
-        if len(self._requests) >= context.settings.waiting_max:
-            context.driver.send(sender, self._busy(request, "too many wait"))
-            return
-        task = context.spawn(self._answer(request, sender), "goal")
-        self._requests[request.request] = task
+    async def answer(self, request: SetGoal) -> GoalIs:
+        """Submit or cancel a goal, or plan either. Raises BusyError."""
+        await self._wait_for_views()
+        return await (self._cancel(request) if request.undo else self._submit(request))
 
     async def advance(self) -> None:
         """Advance every active goal: complete it if reached, or cancel it if it is invalid."""
@@ -84,14 +69,6 @@ class GoalHandler:
                 if outcome.accepted:
                     context.log(f"the {goal} is done")
 
-    async def _answer(self, request: SetGoal, sender: Address) -> None:
-        try:
-            await self._wait_for_views()
-            reply = await (self._cancel(request) if request.undo else self._submit(request))
-            self._context.driver.send(sender, reply)
-        finally:
-            del self._requests[request.request]
-
     async def _wait_for_views(self) -> None:
         """Wait until every unit has replied to this leader, or has had enough time to."""
         context = self._context
@@ -104,7 +81,7 @@ class GoalHandler:
                 return
             await context.driver.sleep(_POLL_S)
 
-    async def _submit(self, request: SetGoal) -> GoalIs | Rejected:
+    async def _submit(self, request: SetGoal) -> GoalIs:
         """Submit a goal, or report the progress of an equal one that was submitted earlier."""
         context, goal = self._context, request.goal
         known = self._known(goal)
@@ -113,7 +90,7 @@ class GoalHandler:
             return GoalIs(request.request, True, "", left, known)
         preview = await self._drivers[goal.kind].preview_goal(goal)
         if preview.refusal is not None and preview.is_retriable:
-            return self._busy(request, preview.refusal)
+            raise BusyError(preview.refusal)
         if preview.refusal is not None or request.dry_run:
             return self._preview_reply(request, preview)
         outcome = await context.decide(AddGoal(goal))
@@ -122,10 +99,6 @@ class GoalHandler:
         context.log(f"an operator asks for the {goal}")
         record = goal_record(context.state, goal.id)
         return GoalIs(request.request, True, "", preview.steps, record)
-
-    def _busy(self, request: SetGoal, detail: str) -> Rejected:
-        """Return the reply after which a client retries until its timeout."""
-        return Rejected(request.request, self._context.state.active.epoch, Rejection.BUSY, detail)
 
     def _preview_reply(self, request: SetGoal, preview: GoalPreview) -> GoalIs:
         accepted = preview.refusal is None
@@ -153,6 +126,11 @@ class GoalHandler:
         records = [self._to_cancel(goal)]
         if goal.kind is GoalKind.RETIRE_CHAIN:
             records = [retirement_of(self._context.state, id_) for id_ in goal.units]
+        if self._context.core.admin_changes.is_repeated(request.request) and not any(records):
+            # The previous leader has cancelled the goal, but has not stored its reply.
+            ended = (each for each in reversed(self._context.state.goals) if _undoes(goal, each))
+            if (last := next(ended, None)) is not None:
+                return GoalIs(request.request, True, "", (f"the {last.goal} is lifted",), last)
         reply = GoalIs(request.request, False, f"there is no {goal}", (), None)
         steps: tuple[str, ...] = ()
         for record in dict.fromkeys(filter(None, records)):
@@ -180,13 +158,14 @@ class GoalHandler:
         )  # fmt: skip
 
     def _to_cancel(self, goal: Goal) -> GoalRecord | None:
-        state = self._context.state
-        for record in reversed(state.goals):
-            other = record.goal
-            if record.status is GoalStatus.CANCELLED:
-                continue
-            # To cancel a drain or replacement, naming the outgoing unit is enough.
-            both_drain = goal.kind in _DRAINS and other.kind in _DRAINS
-            if other.same_request(goal) or (both_drain and goal.units[:1] == other.units[:1]):
-                return record
-        return None
+        records = reversed(self._context.state.goals)
+        standing = (each for each in records if each.status is not GoalStatus.CANCELLED)
+        return next((each for each in standing if _undoes(goal, each)), None)
+
+
+def _undoes(goal: Goal, record: GoalRecord) -> bool:
+    """Return True if the cancellation of `goal` refers to a record."""
+    other = record.goal
+    # To cancel a drain or replacement, naming the outgoing unit is enough.
+    both_drain = goal.kind in _DRAINS and other.kind in _DRAINS
+    return other.same_request(goal) or (both_drain and goal.units[:1] == other.units[:1])

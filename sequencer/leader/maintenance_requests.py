@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 import asyncio
-from collections import deque
 from collections.abc import Callable
 
 from msgspec.structs import replace
@@ -18,8 +17,6 @@ from corfu.messages import (
     MaintenanceIs,
     MaintenanceShared,
     Message,
-    Rejected,
-    Rejection,
     SetMaintenance,
     ShareMaintenance,
     StopAnnounced,
@@ -27,19 +24,17 @@ from corfu.messages import (
 )
 from corfu.sequencer.events import MaintenanceChanged
 from corfu.sequencer.handlers.maintenance import left_ms
+from corfu.sequencer.handlers.requests import BusyError, RejectedError
 from corfu.sequencer.state.membership import find_replica
 from corfu.sequencer.state.model import ReplicaState
 from corfu.sequencer.units.planner import UnitSurvey
 from corfu.sequencer.units.read_only import joining_units
 from corfu.sequencer.units.tracker import known_units
 from corfu.text.display import duration_text
-from corfu.types import Address, ReplicaId, RequestId, UnitId
+from corfu.types import ReplicaId, UnitId
 
 from .context import RetryBackoff, TermContext
 from .maintenance import MaintenancePolicy, open_chains, with_leaving
-
-_APPLIED_MAX = 256
-"""Number of request ids that are kept, so that a late duplicate does not undo a newer change."""
 
 
 class MaintenanceRequests:
@@ -52,7 +47,6 @@ class MaintenanceRequests:
         self._policy = policy
         self._survey = survey
         self._windows = context.core.maintenance_handler.windows
-        self._applied: deque[RequestId] = deque(maxlen=_APPLIED_MAX)
         self._sharing: list[asyncio.Task[None]] = []
 
     def close(self) -> None:
@@ -60,21 +54,16 @@ class MaintenanceRequests:
         for task in self._sharing:
             task.cancel()
 
-    def handle(
-        self, request: AnnounceStop | SetMaintenance | GetMaintenance, sender: Address
-    ) -> None:
-        """Reply to a request at once. Its sender polls until the change has taken effect."""
-        reply: Message
+    def answer(self, request: AnnounceStop | SetMaintenance | GetMaintenance) -> Message:
+        """Return the reply to a request. Its sender polls until the change has taken effect."""
         if isinstance(request, AnnounceStop):
             refusal = self._policy.refuse_stop(request.unit, request.session)
-            reply = StopAnnounced(request.request, self._may_stop(request.unit), refusal)
-        elif not self._policy.is_settled:
-            reply = self._rejection(request, Rejection.BUSY, "the leader has just been elected")
-        elif isinstance(request, GetMaintenance) or request.request in self._applied:
-            reply = self._report(request, self._survey())
-        else:
-            reply = self._set(request)
-        self._context.driver.send(sender, reply)
+            return StopAnnounced(request.request, self._may_stop(request.unit), refusal)
+        if not self._policy.is_settled:
+            raise BusyError("the leader has just been elected")
+        if isinstance(request, GetMaintenance):
+            return self._report(request, self._survey())
+        return self._set(request)
 
     def _set(self, request: SetMaintenance) -> Message:
         context, survey = self._context, self._survey()
@@ -83,21 +72,17 @@ class MaintenanceRequests:
         if refusal is None and starts:
             survey, refusal = _preview_start(context.state, survey, request.units)
         if refusal is not None:
-            return self._rejection(request, Rejection.MALFORMED, refusal)
+            raise RejectedError(refusal)
         if request.dry_run:
             return self._report(request, survey)
         duration_s = request.duration_ms / 1000 if starts else 0.0
         expiries = {u: at for u, at in self._windows.expiries.items() if u not in request.units}
         if request.action is not MaintenanceAction.END:
             expiries |= dict.fromkeys(request.units, context.now() + duration_s)
-        self._applied.append(request.request)
         self._policy.publish(expiries)
         change = f"starts {duration_text(duration_s)} of" if starts else "ends the"
         context.log(f"an operator {change} maintenance for units {sorted(request.units)}")
         return self._report(request, self._survey())
-
-    def _rejection(self, request: Message, reason: Rejection, text: str) -> Rejected:
-        return Rejected(request.request, self._context.state.active.epoch, reason, text)
 
     def _may_stop(self, id_: UnitId) -> bool:
         state = self._context.state

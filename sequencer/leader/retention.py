@@ -19,26 +19,23 @@ from corfu.messages import (
     Measure,
     Measured,
     Message,
-    Rejected,
-    Rejection,
     Retention,
     RetentionIs,
     SetRetention,
 )
 from corfu.runtime.event_loop import wait_until_set
+from corfu.sequencer.handlers.requests import RejectedError
 from corfu.sequencer.state.directory import Kind
 from corfu.sequencer.state.groups import consumer_groups
 from corfu.sequencer.state.kept_streams import kept_streams_problem
 from corfu.sequencer.state.model import RaiseTrimMark
 from corfu.sequencer.state.retention import ChangeRetention, retention_of, retention_problem
 from corfu.text.display import retention_text
-from corfu.types import Address, Offset, Range, RequestId, UnitId
+from corfu.types import Offset, Range, RequestId, UnitId
 
 from .context import TermContext
 from .group_scanner import prepare_job_holds
 from .trim_limit import current_holds, record_size_hold, request_limit
-
-_REQUESTS_MAX = 16
 
 _BLOCKS_PER_TURN = 256
 """Blocks to sum before yielding to the event loop, so that token requests are served."""
@@ -77,31 +74,21 @@ class RetentionManager:
         """Serialises policy changes and trims, so that no trim is proposed behind a change."""
         self._settled: tuple[Retention, Offset] | None = None
         """The policy and closed_until for which the size limit has already been enforced."""
-        self._tasks: dict[RequestId | None, asyncio.Task[None]] = {}
+        self._task: asyncio.Task[None] | None = None
 
     def start_if_ready(self) -> None:
         """Start the background task, once the directory is open."""
-        if None not in self._tasks and self._context.core.directory.is_open:
-            self._tasks[None] = self._context.spawn(self._run(), "retention")
+        if self._task is None and self._context.core.directory.is_open:
+            self._task = self._context.spawn(self._run(), "retention")
 
     def wake(self) -> None:
         """Record a tail sample and enforce the policy now."""
         self._wake.set()
 
     def close(self) -> None:
-        """Cancel all tasks, at the end of the term."""
-        for task in self._tasks.values():
-            task.cancel()
-
-    def handle(self, request: GetRetention | SetRetention, sender: Address) -> None:
-        """Handle a request in the background. If too many are in progress, the client retries."""
-
-        async def answer() -> None:
-            self._context.driver.send(sender, await self._answer(request))
-            del self._tasks[request.request]
-
-        if request.request not in self._tasks and len(self._tasks) <= _REQUESTS_MAX:
-            self._tasks[request.request] = self._context.spawn(answer(), "asked of retention")
+        """Cancel the background task, at the end of the term."""
+        if self._task is not None:
+            self._task.cancel()
 
     @property
     def _retention(self) -> Retention:
@@ -176,21 +163,20 @@ class RetentionManager:
         by_time = ages.older_than(retention.time_s) if retention.time_s else Offset(0)
         return max(by_time, by_size, context.core.log_start)
 
-    async def _answer(self, request: GetRetention | SetRetention) -> Message:
+    async def answer(self, request: GetRetention | SetRetention) -> Message:
+        """Report, plan or change the retention. Raises RejectedError."""
         context = self._context
         if isinstance(request, GetRetention):
             if request.trial is not None:
                 if refusal := await self._prepare(request.trial, dry_run=True):
-                    epoch = context.state.active.epoch
-                    return Rejected(request.request, epoch, Rejection.MALFORMED, refusal)
+                    raise RejectedError(refusal)
                 return await self._plan(request.request, request.trial, measure=request.measure)
             retention = self._retention
             plan = await self._plan(request.request, self._enforced, measure=request.measure)
             return replace(plan, retention=retention)
         wanted = request.retention
         if (refusal := await self._change(wanted)) is not None:
-            epoch = context.state.active.epoch
-            return Rejected(request.request, epoch, Rejection.MALFORMED, refusal)
+            raise RejectedError(refusal)
         context.log(
             f"an operator sets the log to keep {retention_text(wanted.time_s, wanted.size_bytes)}"
         )

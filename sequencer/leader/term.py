@@ -8,7 +8,6 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections import OrderedDict
 from collections.abc import Coroutine, Mapping
 from typing import Any
 
@@ -17,22 +16,23 @@ from corfu.cluster.layout import Layout, Unit
 from corfu.cluster.maintenance import attached_units
 from corfu.cluster.retirement import moving_units
 from corfu.messages import (
+    AnnounceStop,
+    GetMaintenance,
+    GetRetention,
+    Message,
     Sealed,
+    SetGoal,
+    SetMaintenance,
+    SetRetention,
     Trim,
-    TrimReached,
 )
 from corfu.runtime.event_loop import wait_until_set
 from corfu.sequencer.events import (
-    ArchiveRequested,
-    GoalRequested,
     GroupScanRequested,
     MaintenanceChanged,
-    MaintenanceRequested,
-    RetentionRequested,
     SkipRequested,
     StateChanged,
     TermEvent,
-    TrimRequested,
     UnitsChanged,
     UpgradeRequested,
 )
@@ -50,7 +50,7 @@ from corfu.sequencer.units.planner import (
     rebuilds,
 )
 from corfu.sequencer.units.tracker import ProbeReply, UnitKey
-from corfu.types import Address, RequestId, UnitId
+from corfu.types import UnitId
 
 from .archive import ArchiveManager
 from .context import RetryBackoff, TermContext
@@ -85,9 +85,6 @@ _IDLE_POLL_S = 1.0
 
 _STEP_GAP_S = 0.15
 """Minimum age of an epoch before a step of a maintenance, so that no append waits for two."""
-
-_TRIMMED_MAX = 256
-"""Number of trim replies that are cached for retransmitted requests."""
 
 
 class EpochRunner:
@@ -359,8 +356,6 @@ class LeaderTerm:
         self._wakeup = asyncio.Event()
         self._plan_inputs = self._current_plan_inputs()
         self._runner: EpochRunner | None = None
-        self._trims: dict[RequestId, asyncio.Task[None]] = {}
-        self._trimmed: OrderedDict[RequestId, TrimReached] = OrderedDict()
         placement = PlacementRepair(context, self._wakeup.set)
         archive = self._archive = ArchiveManager(context, self._wake_retention)
         self._retention_manager = RetentionManager(context, archive.activator)
@@ -422,9 +417,6 @@ class LeaderTerm:
                 backoffs[reason] = (backoff, context.now())
                 await backoff.wait()
         finally:
-            for task in self._trims.values():
-                task.cancel()
-            self._goals.close()
             for task in monitors:
                 task.cancel()
 
@@ -439,7 +431,7 @@ class LeaderTerm:
             self._upgrade.cancel()
         self._context.core.placement_bytes_needed = {}
 
-    def handle_event(self, event: TermEvent) -> None:  # noqa: C901 - one case each
+    def handle_event(self, event: TermEvent) -> None:
         """Handle an event from the replica core."""
         match event:
             case UnitsChanged():
@@ -457,20 +449,9 @@ class LeaderTerm:
                     # The next layout depends on these, so plan again.
                     self._plan_inputs = plan_inputs
                     self._wakeup.set()
-            case TrimRequested(request, sender):
-                self._begin_trim(request, sender)
-            case GoalRequested(request, sender):
-                self._goals.handle(request, sender)
-            case MaintenanceRequested(request, sender):
-                self._maintenance.handle(request, sender)
-                self._wakeup.set()
             case MaintenanceChanged():
                 self._maintenance.share_windows()
                 self._wakeup.set()
-            case RetentionRequested(request, sender):
-                self._retention_manager.handle(request, sender)
-            case ArchiveRequested(request, sender):
-                self._archive.handle(request, sender)
             case UpgradeRequested():
                 self._begin_upgrade()
             case SkipRequested(until):
@@ -478,6 +459,22 @@ class LeaderTerm:
                 self._wakeup.set()
             case GroupScanRequested(groups, tail):
                 self._group_scanner.scan_for_report(groups, tail)
+
+    async def answer(self, request: Message) -> Message:
+        """Return the reply to a request that the core has passed on. Raises RejectedError."""
+        match request:
+            case Trim():
+                trim = TrimOperation(self._context, self._closer, self._archive.activator)
+                return await trim.run(request)
+            case SetGoal():
+                return await self._goals.answer(request)
+            case AnnounceStop() | SetMaintenance() | GetMaintenance():
+                self._wakeup.set()
+                return self._maintenance.answer(request)
+            case GetRetention() | SetRetention():
+                return await self._retention_manager.answer(request)
+            case _:
+                return await self._archive.answer(request)
 
     def _begin_upgrade(self) -> None:
         if self._upgrade is None or self._upgrade.done():
@@ -517,32 +514,6 @@ class LeaderTerm:
     def _current_plan_inputs(self) -> tuple[object, ...]:
         state, has_archive = self._context.state, self._context.core.directory.has_archive
         return state.registered, state.rebuilt, state.goals, state.drained, has_archive
-
-    def _begin_trim(self, request: Trim, sender: Address) -> None:
-        """Start a client's trim in the background. A retransmitted request starts nothing."""
-        if request.request in self._trims:
-            return
-        if request.request in self._trimmed:
-            # The reply was lost. Repeating the trim would report nothing freed, so resend the
-            # reply.
-            self._context.driver.send(sender, self._trimmed[request.request])
-            return
-        if len(self._trims) >= self._context.settings.waiting_max:
-            return
-        task = self._context.spawn(self._trim(request, sender), "trim")
-        self._trims[request.request] = task
-
-    async def _trim(self, request: Trim, sender: Address) -> None:
-        try:
-            trim = TrimOperation(self._context, self._closer, self._archive.activator)
-            reached = await trim.run(request)
-            if isinstance(reached, TrimReached):
-                self._trimmed[request.request] = reached
-            if len(self._trimmed) > _TRIMMED_MAX:
-                self._trimmed.popitem(last=False)
-            self._context.driver.send(sender, reached)
-        finally:
-            del self._trims[request.request]
 
     def _closer(self) -> OffsetCloser | None:
         return None if self._runner is None else self._runner.closer

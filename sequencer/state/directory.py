@@ -68,6 +68,8 @@ class Kind(enum.IntEnum):
     REMOVED_INTERNAL = 40
     DELETED_TOPIC = 41
     COPY = 45
+    CHANGE_OUTCOME = 50
+    CHANGE_SUBJECT = 51
     MIRROR_HOLD = 55
     SUBSCRIPTION_HOLD = 56
 

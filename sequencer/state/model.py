@@ -49,6 +49,7 @@ from .archive import (
 )
 from .archive_move import FinishArchiveMove, StartArchiveMove
 from .archive_placement import AcceptCopies, ReplacePlacement
+from .changes import RecordChange
 from .credentials import ChangeKeys
 from .deleted_streams import PurgeStreams, RenameDeleted
 from .directory import (
@@ -655,6 +656,7 @@ KINDS: dict[int, type[Command]] = {
     125: RemoveHold,
     126: AddErasuresAt,
     127: RecordPurge,
+    132: RecordChange,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}
 

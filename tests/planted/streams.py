@@ -71,7 +71,7 @@ BUGS = (
             edit(
                 GroupCoordinator,
                 "_confirm_leadership",
-                ("self._directory_handler.confirm(", "(lambda done, _: done(planted()))("),
+                ("self._leader.confirm_then(", "(lambda done, _: done(planted()))("),
             ),
         ),
         options=group_options("member_with_stale_leader", fault_gap_s=1.5, seconds=3.0),

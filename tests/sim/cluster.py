@@ -43,7 +43,7 @@ def report_version(host, version):
 
     def reply(message, sender, _now):
         fields = core.identity.incarnation, version, core.directory.is_open
-        core.directory_handler.send(sender, DirectoryIs(message.request, *fields))
+        core.requests.send(sender, DirectoryIs(message.request, *fields))
 
     core._handlers[GetDirectory] = reply
 

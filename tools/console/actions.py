@@ -16,6 +16,7 @@ from typing import Annotated, Any, assert_never
 
 from msgspec import Meta, Struct
 
+from corfu.client.revisions import PlanRevisions, planning
 from corfu.cluster.addresses import parse_addresses
 from corfu.cluster.goals import Goal, GoalKind, GoalStatus
 from corfu.errors import CorfuError
@@ -50,6 +51,7 @@ from .monitor import ClusterMonitor
 _ACTIONS_MAX = 20
 """Number of recent actions that the page lists."""
 
+_PLANS_MAX = 1024
 _SCRUB_POLL_S = 0.5
 
 Id = Annotated[int, Meta(ge=0, lt=1 << 32)]
@@ -128,6 +130,7 @@ class ActionRunner:
         """Act on the cluster of `monitor`. `report` receives lines for the console's log."""
         self._monitor = monitor
         self._write_log = report
+        self._plans: dict[tuple[str, ActionRequest], PlanRevisions] = {}
         self._numbers = itertools.count(1)
         self._actions: deque[Action] = deque(maxlen=_ACTIONS_MAX)
         self._tasks: set[asyncio.Task[None]] = set()
@@ -145,13 +148,22 @@ class ActionRunner:
             for each in reversed(self._actions)
         ]
 
-    async def plan(self, request: ActionRequest) -> tuple[str, ...]:
+    async def plan(self, request: ActionRequest, who: str) -> tuple[str, ...]:
         """Return the steps that an action would take, without changing anything.
 
         Raises:
             CommandError: The action is rejected, or the cluster does not respond.
             CorfuError: The log client failed for one of the same reasons.
         """
+        revisions: PlanRevisions = {}
+        with planning(revisions):
+            steps = await self._steps(request)
+        self._plans[who, request] = revisions
+        if len(self._plans) > _PLANS_MAX:
+            del self._plans[next(iter(self._plans))]
+        return steps
+
+    async def _steps(self, request: ActionRequest) -> tuple[str, ...]:
         match request:
             case Drain() | Undrain() | Replace():
                 goal, undo = _goal(request)
@@ -193,11 +205,12 @@ class ActionRunner:
                 assert_never(request)
 
     def begin(self, request: ActionRequest, who: str) -> Action:
-        """Start an action in the background and return it."""
+        """Start an action in the background, based on the last plan that `who` has seen."""
         action = Action(next(self._numbers), _name(request), time.time())
         self._actions.append(action)
         self._log(f"{who} asks for: {action.description}")
-        task = asyncio.create_task(self._run(request, action))
+        with planning(self._plans.pop((who, request), {})):
+            task = asyncio.create_task(self._run(request, action))
         self._tasks.add(task)
         task.add_done_callback(self._tasks.discard)
         return action

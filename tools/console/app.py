@@ -206,13 +206,17 @@ def _queue_route(monitor: ClusterMonitor) -> Route:
 
 
 def _admin_routes(actions: ActionRunner) -> list[Route]:
+    def who(request: Request) -> str:
+        return "somebody" if request.client is None else request.client.host
+
     async def plan(request: Request) -> Response:
-        return _JsonResponse({"steps": await actions.plan(await _parse_action(request))})
+        return _JsonResponse(
+            {"steps": await actions.plan(await _parse_action(request), who(request))}
+        )
 
     async def begin(request: Request) -> Response:
-        who = "somebody" if request.client is None else request.client.host
         return _JsonResponse(
-            {"number": actions.begin(await _parse_action(request), who).number}, 202
+            {"number": actions.begin(await _parse_action(request), who(request)).number}, 202
         )
 
     return [

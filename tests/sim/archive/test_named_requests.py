@@ -4,8 +4,9 @@ import asyncio
 
 import pytest
 
+from corfu.admin_changes import change_of
 from corfu.errors import UsageError
-from corfu.messages import ArchiveIs
+from corfu.messages import AdminChange, ArchiveIs
 from corfu.messages.overloads import (
     EraseKeys,
     FindLastArchived,
@@ -34,6 +35,9 @@ class Servers:
                 if self.is_silent or self.version.startswith("0.6"):
                     return
                 self.numbered.add(type(message).__name__)
+            elif isinstance(message, AdminChange):
+                # Only an upgraded cluster, whose replicas know all numbers, gets this envelope.
+                assert named_request(inner := change_of(message)) is inner
             elif (named := named_request(message)) is not message:
                 self.special.add(type(named).__name__)
             deliver(driver, message, sender, now)
@@ -66,7 +70,7 @@ async def test_each_release_gets_only_its_own_form(scenario, servers, version):
         used, unused = unused, used
     assert not unused
     assert used >= {
-        *("GetErasures", "GetArchiveMembers", "EraseKeys", "ReportErasures", "LookUpShapes"),
+        *("GetErasures", "GetArchiveMembers", "ReportErasures", "LookUpShapes"),
         *("PurgeJournal", "ConfirmFilesDeleted", "FindLastArchived", "RunTaskStep"),
     }
 

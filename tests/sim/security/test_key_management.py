@@ -195,7 +195,7 @@ async def test_refused_order_stays_refused_at_the_next_leader(world):
     shop = await world.create("shop")
     await world.order("revoke", "shop")
     await world.restart(world.leader, world.first)
-    assert "at first" in (await tool.ask_leader(restore, world.within(), "")).refusal
+    assert "there is no key" in (await tool.ask_leader(restore, world.within(), "")).refusal
     assert await world.let_in(shop) == 0
 
 

@@ -3,12 +3,16 @@
 from __future__ import annotations
 
 import asyncio
+from contextlib import suppress
 from dataclasses import dataclass
 
 from corfu.cluster.addresses import parse_addresses
+from corfu.errors import UnavailableError
 from corfu.health.summary import Health, leader_of
-from corfu.messages import ReplicaRole, ReplicaStatus, StatusIs, Transfer
-from corfu.tools.cli.clients.admin_client import connect_admin
+from corfu.messages import GetFeatures, ReplicaRole, ReplicaStatus, StatusIs, Transfer
+from corfu.tools.cli.clients.admin_client import connect_admin, statuses
+from corfu.tools.cli.clients.goal_client import open_leader_client
+from corfu.tools.cli.common.common_options import CommonOptions
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import STATUS_TIMEOUT_S
 from corfu.types import Epoch, ReplicaId, Slot
@@ -83,19 +87,26 @@ async def transfer_leadership(
             )
         if line.answer is None or not line.answer.votes:
             raise CommandError(f"replica {to} does not answer, or does not vote", Status.NO)
+    async with open_leader_client(CommonOptions(cluster, timeout_s)) as connected:
+        deadline = connected.endpoint.now() + until - loop.time()
         if dry_run:
+            # A plan gets its revision with its first request to the leader.
+            await connected.ask_leader(
+                GetFeatures(connected.endpoint.new_request()), deadline, "transfer"
+            )
             return before, leader.layout.epoch
-        # The cluster string may not list a replacement replica.
-        members = tuple({*parse_addresses(cluster), *(each.address for each in health.replicas)})
         while loop.time() < until:
             # Ask each leader in turn, because another replica may win an election first.
             if leader is not None and leader.replica == to:
                 return before, leader.layout.epoch
             if leader is not None:
-                at = leader.layout.replica(leader.replica).address
-                await client.ask(at, Transfer(client.new_request(), to), _TRANSFER_ASK_S)
+                request = Transfer(connected.endpoint.new_request(), to)
+                with suppress(UnavailableError):
+                    await connected.ask_leader(request, deadline, "transfer", _TRANSFER_ASK_S)
             await asyncio.sleep(_TRANSFER_POLL_S)
-            leader = leader_of(await client.statuses(members, _TRANSFER_ASK_S))
+            leader = leader_of(
+                await statuses(connected.endpoint, connected.replicas, _TRANSFER_ASK_S)
+            )
     raise CommandError(f"replica {to} does not lead after {timeout_s:g} s", Status.UNKNOWN)
 
 

@@ -11,6 +11,7 @@ from typing import TYPE_CHECKING, Any
 import click
 
 import corfu
+from corfu.client.revisions import planning
 
 from .options import STATUS_TIMEOUT_S, TIMEOUT_S, cluster_option, output_option, timeout_option
 from .prompts import on_terminal
@@ -77,7 +78,12 @@ def common_options(command: Callable[..., None]) -> Callable[..., None]:
     def collect(**given: Any) -> None:
         names = [each.name for each in fields(CommonOptions) if each.name in given]
         opts = CommonOptions(**{name: given.pop(name) for name in names})
-        command(opts=opts, **given)
+        if "dry_run" in names or "yes" in names:
+            # What the command shows and asks is based on the state at its first request.
+            with planning({}):
+                command(opts=opts, **given)
+        else:
+            command(opts=opts, **given)
 
     return cluster_option(timeout_option(output_option(collect)))
 

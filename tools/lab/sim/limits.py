@@ -126,9 +126,9 @@ LIMITS: dict[str, tuple[int, ...]] = {
     "capacity.SEGMENTS_MAX": (6, 16),
     "sequencer.rebuild_bytes_s": (0, 1_000_000),  # 0 is no limit.
     "messages.directory.NAMES_PER_MESSAGE_MAX": (4, 8),
-    "sequencer.handlers.directory.PROPOSALS_MAX": (1, 2),
     "sequencer.handlers.open_tokens.WEIGHT_MAX": (2, 16),
     "sequencer.handlers.relay.UNANSWERED_MAX": (1, 2),
+    "sequencer.handlers.requests.PROPOSALS_MAX": (1, 2),
     "sequencer.handlers.row_locks.ENDED_MAX": (1, 4),
     "sequencer.handlers.tokens.RANGES_MAX": (1, 2),
     "sequencer.leader.group_scanner.GROUPS_PER_SCAN_MAX": (1,),

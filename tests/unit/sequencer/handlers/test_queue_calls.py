@@ -12,7 +12,7 @@ PENDING, ANSWERED, APPOINTED = CallState
 
 
 class Leader:
-    """Stands for the directory handler. A worker's address is its id."""
+    """Stands for `LeaderRequests`. A worker's address is its id."""
 
     def __init__(self):
         self.now, self.timers, self.last, self._numbers = 0.0, Timers(), {}, count(1)

@@ -1,0 +1,138 @@
+"""Executes each admin change once, and only if its plan is current. No I/O.
+
+Rule `changes-name-revision`. A change begins with a `RecordChange`, which checks its revision, and
+ends with another, which stores its reply before that is sent. If the term ends in between, the next
+leader runs the handler again, so every handler is idempotent.
+"""
+
+from __future__ import annotations
+
+from functools import partial
+
+from msgspec.structs import replace
+
+from corfu.admin_changes import change_of, is_admin_change, pack_message, unpack_message
+from corfu.cluster.features import ClusterFeature
+from corfu.errors import WireError
+from corfu.messages import (
+    AdminChange,
+    ChangeBasis,
+    GetRevision,
+    KeysChanged,
+    Message,
+    Rejected,
+    Rejection,
+    RevisionIs,
+)
+from corfu.messages.overloads import named_request
+from corfu.sequencer.state.changes import RecordChange, admin_revision, outcome_of
+from corfu.sequencer.state.directory import Directory
+from corfu.types import Address, RequestId
+
+from .context import Handler, HandlerContext
+from .requests import BusyError, LeaderRequests, RequestHandler
+from .subjects import subjects_of
+
+_CONFLICT_POLL_S = 0.005
+
+
+class AdminChanges:
+    """Starts the leader's requests, and records those that are admin changes."""
+
+    def __init__(self, core: HandlerContext, leader: LeaderRequests, dispatch: Handler) -> None:
+        """`dispatch` passes a request to its handler, as if it had just arrived."""
+        self._core = core
+        self._leader = leader
+        self._dispatch = dispatch
+        self._basis: ChangeBasis | None = None
+        """The basis of the request that is being dispatched."""
+        self._changing: set[str] = set()
+        self._repeated: set[RequestId] = set()
+        self._unreplicated = Directory()
+        """The record until the cluster is upgraded. Other replicas do not learn it."""
+        self.handlers: dict[type[Message], Handler] = {
+            AdminChange: self._on_envelope,
+            GetRevision: partial(leader.start, self._on_get_revision),
+        }
+
+    def wrap(self, requests: dict[type[Message], RequestHandler]) -> dict[type[Message], Handler]:
+        """Return the handlers that start these coroutines."""
+        return {kind: partial(self._start, handler) for kind, handler in requests.items()}
+
+    def is_repeated(self, request: RequestId) -> bool:
+        """Return True if an earlier leader may have applied the change that is now running."""
+        return request in self._repeated
+
+    async def _on_get_revision(self, message: GetRevision) -> Message:
+        await self._leader.confirm()
+        return RevisionIs(message.request, admin_revision(self._core.directory))
+
+    def _on_envelope(self, envelope: AdminChange, sender: Address, now: float) -> None:
+        try:
+            message = named_request(change_of(envelope))
+        except WireError as error:
+            self._leader.refuse(envelope, sender, str(error))
+            return
+        self._basis = envelope.basis
+        try:
+            self._dispatch(message, sender, now)
+        finally:
+            self._basis = None
+
+    def _start(
+        self, handler: RequestHandler, message: Message, sender: Address, now: float
+    ) -> None:
+        if is_admin_change(message):
+            handler = partial(self._execute, handler, self._basis)
+        self._leader.start(handler, message, sender, now)
+
+    @property
+    def _directory(self) -> Directory:
+        directory = self._core.directory
+        return directory if directory.is_enabled(ClusterFeature.RELEASE_0_7) else self._unreplicated
+
+    async def _execute(
+        self, handler: RequestHandler, basis: ChangeBasis | None, message: Message
+    ) -> Message:
+        subjects = subjects_of(message, self._core.directory)
+        while not self._changing.isdisjoint(subjects):
+            await self._leader.sleep(_CONFLICT_POLL_S)
+        # A request without an envelope has no plan. Only its duplicates are recognized.
+        revision, request = admin_revision(self._directory), message.request
+        begin = RecordChange(request, basis or ChangeBasis(request, revision, revision), subjects)
+        if (reply := self._earlier_reply(begin)) is not None:
+            return reply
+        if (earlier := outcome_of(self._directory, request)) and earlier.reply is None:
+            self._repeated.add(request)
+        self._changing.update(subjects)
+        try:
+            if not await self._record(begin):
+                if (conflict := begin.conflict(self._directory)) is None:
+                    raise BusyError("the change names a revision that had not been reached")
+                return conflict
+            reply = await self._leader.reply_of(handler, message)
+            # Backups contain the directory. The handler can derive a new key again.
+            has_key = isinstance(reply, KeysChanged) and reply.key
+            stored = None if has_key else pack_message(reply)
+            await self._record(replace(begin, has_ended=True, reply=stored))
+            return reply
+        finally:
+            self._changing.difference_update(subjects)
+            self._repeated.discard(request)
+
+    def _earlier_reply(self, change: RecordChange) -> Message | None:
+        """Return the reply to a duplicate. Only a later attempt may follow one that was BUSY."""
+        if (earlier := outcome_of(self._directory, change.request)) is None:
+            return None
+        reply = None if earlier.reply is None else unpack_message(earlier.reply, change.request)
+        is_busy = isinstance(reply, Rejected) and reply.reason is Rejection.BUSY
+        if is_busy and change.basis.sent_at > earlier.basis.sent_at:
+            return None
+        if reply is None and change.basis.sent_at < earlier.basis.sent_at:
+            raise BusyError("a later attempt has begun")
+        return reply
+
+    async def _record(self, command: RecordChange) -> bool:
+        if self._directory is self._unreplicated:
+            return command.apply(self._unreplicated) is None
+        return (await self._leader.propose_patiently(command)).accepted
