@@ -284,6 +284,15 @@ class SubmittedFuture(Future[Position]):
         self._batch.observe(self._index)
         return failure
 
+    def _get_snapshot(self) -> tuple[bool, bool, Position | None, BaseException | None]:
+        """Return the outcome for `asyncio.wrap_future`, which calls only this in Python 3.15."""
+        if not self.done():
+            return False, False, None, None
+        if self.cancelled():
+            return True, True, None, None
+        failure = self.exception()
+        return True, False, self.result() if failure is None else None, failure
+
     def cancel(self) -> bool:
         """Withdraw the record and return True, or return False if it may be appended."""
         if self.done():
