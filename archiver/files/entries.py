@@ -14,7 +14,7 @@ from itertools import islice
 from msgspec.structs import replace
 
 from corfu.config import ENTRY_BYTES_MAX
-from corfu.core.steps import finish
+from corfu.core.steps import Steps, finish
 from corfu.errors import ConflictError, CorfuError, MissingCodecError, WireError
 from corfu.formats import batches
 from corfu.formats.archived_entry import (
@@ -69,6 +69,9 @@ from .data_file import StreamSizes
 
 _CACHED_HEADERS_BYTES = 32
 """Labels this short have no keys, so many entries have the same."""
+
+_EXPANDED_BYTES_PER_US = 256
+"""Estimated speed of decompressing a Kafka batch, and handling its records."""
 
 _REWRITTEN_RECORDS_MAX = 1 << 22
 """Bounds the memory of a rewrite. The labels of one entry can claim a billion records."""
@@ -150,14 +153,22 @@ def _weights(row: Row, headers: bytes, codec: EntryCodec) -> dict[StreamId, int]
     return weights
 
 
-def keys_by_stream(row: Row, codec: EntryCodec) -> dict[StreamId, set[bytes]]:
-    """Return the keys of the records that native readers get. Raises UnreadableError."""
+def keys_by_stream(
+    row: Row, codec: EntryCodec, on_expanded: Callable[[int], None] | None = None
+) -> dict[StreamId, set[bytes]]:
+    """Return the keys of the records that native readers get.
+
+    `on_expanded` receives the decompressed size of each Kafka batch.
+
+    Raises:
+        UnreadableError: The entry cannot be decoded, or its batches expand too far to hold at once.
+    """
     headers = _stored_head(row)[1]
     if headers is None or is_main(headers):
         raise UnreadableError(f"the keys of offset {row.offset} are unknown")
     found: dict[StreamId, set[bytes]] = {}
     try:
-        for stream, keys in _key_runs(row, headers, codec) if headers else ():
+        for stream, keys in _key_runs(row, headers, codec, on_expanded) if headers else ():
             found.setdefault(stream, set()).update([key for key in keys if key is not None])
     except WireError as error:
         raise UnreadableError(f"offset {row.offset} holds unreadable labels: {error}") from error
@@ -165,17 +176,24 @@ def keys_by_stream(row: Row, codec: EntryCodec) -> dict[StreamId, set[bytes]]:
 
 
 def _key_runs(
-    row: Row, headers: bytes, codec: EntryCodec
-) -> list[tuple[StreamId, Sequence[bytes | None]]]:
+    row: Row, headers: bytes, codec: EntryCodec, on_expanded: Callable[[int], None] | None
+) -> Iterator[tuple[StreamId, Sequence[bytes | None]]]:
     summary, packed = summary_of(headers), codec.columns(headers)
     if summary.runs is None or isinstance(packed, MissingCodec) or batch_labels(headers):
-        return [
-            (each.stream, each.keys) for each in OpenEntry(row, codec).groups() if each.is_native
-        ]
+        entry = OpenEntry(row, codec)
+        for group in entry.groups():
+            if group.is_native:
+                if (before := entry.expanded_bytes) > batches.ENTRY_EXPANDED_BYTES_MAX:
+                    raise UnreadableError(f"offset {row.offset} expands too far to list its keys")
+                yield group.stream, group.keys
+                if on_expanded is not None:
+                    on_expanded(entry.expanded_bytes - before)
+        return
     # The labels of native records suffice, so their data is not decompressed.
     records = joined_head(row.entry)[1] if row.details.is_joined else record_count_of(row.entry)
     keys, end = decode_columns(summary, packed, records).keys, 0
-    return [(stream, keys[end : (end := end + count)]) for stream, count in summary.runs]
+    for stream, count in summary.runs:
+        yield stream, keys[end : (end := end + count)]
 
 
 def _decoded(row: Row, codec: EntryCodec) -> Value:
@@ -317,7 +335,9 @@ class BatchGroup(RecordGroup):
         """Provide the decompressed batch, and turn decoding errors into UnreadableError."""
         value = self.entry.value
         try:
-            yield expand_counted(value, value.records[self.number], len(self.indexes))
+            expanded = expand_counted(value, value.records[self.number], len(self.indexes))
+            self.entry.expanded_bytes += len(expanded.data)
+            yield expanded
         except (WireError, ConflictError, MissingCodecError) as error:
             raise UnreadableError(
                 f"offset {value.offset} has an unreadable batch: {error}"
@@ -376,11 +396,16 @@ Keep = Callable[[RecordGroup], Sequence[int]]
 
 
 class OpenEntry:
-    """A decoded row. Every call may raise UnreadableError."""
+    """A decoded row. Every call may raise UnreadableError.
+
+    Attributes:
+        expanded_bytes: The total size of the Kafka batches that were decompressed so far.
+    """
 
     def __init__(self, row: Row, codec: EntryCodec) -> None:
         self.row = row
         self.value = _decoded(row, codec)
+        self.expanded_bytes = self._charged_bytes = 0
         self._codec = codec
         self._slices: dict[StreamId, dict[int, NativeSlice]] = {}
         try:
@@ -410,6 +435,11 @@ class OpenEntry:
         except WireError as error:
             text = f"offset {self.row.offset} holds unreadable labels: {error}"
             raise UnreadableError(text) from error
+
+    def take_cost_us(self) -> int:
+        """Return the estimated cost of the batches that were decompressed since the last call."""
+        size, self._charged_bytes = self.expanded_bytes - self._charged_bytes, self.expanded_bytes
+        return size // _EXPANDED_BYTES_PER_US
 
     def original_index(self, index: int) -> int:
         """Return the index that a record had when it was appended."""
@@ -450,11 +480,17 @@ class OpenEntry:
 
     def with_only(self, keep: Keep) -> Row | None:
         """Return the row with only the records to keep: the same object if that is all of them."""
+        return finish(self.with_only_steps(keep))
+
+    def with_only_steps(self, keep: Keep) -> Steps[Row | None]:
+        """Like `with_only`, but with a step for each Kafka batch. Use it if `keep` reads records."""
         offset = self.row.offset
         if (count := sum(label.count for label in self._labels)) > _REWRITTEN_RECORDS_MAX:
             raise UnreadableError(f"offset {offset} has too many records to rewrite: {count:,}")
         try:
-            return self._only_batches(keep) if self._labels else self._only_native(keep)
+            return (
+                (yield from self._only_batches(keep)) if self._labels else self._only_native(keep)
+            )
         except WireError as error:
             # For example, the timestamps that stay in a batch may be too far apart for its format.
             raise UnreadableError(f"offset {offset} cannot be encoded again: {error}") from error
@@ -492,7 +528,7 @@ class OpenEntry:
             raise AssertionError(f"the entry at offset {row.offset} was rewritten wrongly")
         return row
 
-    def _only_batches(self, keep: Keep) -> Row | None:
+    def _only_batches(self, keep: Keep) -> Steps[Row | None]:
         kept: list[tuple[bytes, BatchLabel]] = []
         numbers: list[int] = []
         indexes: list[int] = []
@@ -506,6 +542,7 @@ class OpenEntry:
                 numbers.append(group.number)
                 indexes += map(group.indexes.__getitem__, wanted)
                 deltas += map(group.deltas.__getitem__, wanted)
+            yield self.take_cost_us()
         if len(indexes) in (0, sum(label.count for label in self._labels)):
             return self.row if kept else None
         records, labels = zip(*kept, strict=True)
@@ -556,6 +593,10 @@ class KafkaEntry:
         """See `OpenEntry`."""
         self._open = self._open or OpenEntry(self.row, self._codec)
         return self._open.group_of(span)
+
+    def take_cost_us(self) -> int:
+        """See `OpenEntry`."""
+        return 0 if self._open is None else self._open.take_cost_us()
 
     def batch_of(self, span: KafkaSpan) -> tuple[int, int, bytes]:
         """Return the first Kafka offset, the end, and the `kafka_batch` of a span's records."""

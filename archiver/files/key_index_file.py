@@ -109,7 +109,7 @@ class KeyIndex:
         pages: The numbers of its pages.
         page_digests: The digest of each page.
         bloom_range: The position and length of its Bloom filter.
-        unindexed_blocks: The blocks that may have any key, because a row is lost or unreadable.
+        unindexed_blocks: The blocks that may have any key, because a row's keys are unknown.
     """
 
     def __init__(self, file: DataFile, head: bytes, directory: bytes) -> None:
@@ -215,13 +215,14 @@ class _IndexWriter:
     async def add(self, number: int, block: BlockRows) -> None:
         if UNKNOWN_STREAM in block.contents.streams or not await self._add_rows(number, block):
             self._unindexed.append(number)
+            await asyncio.sleep(0)
 
     async def _add_rows(self, number: int, block: BlockRows) -> bool:
         """Add the keys of a block's rows. Return False if some may be missing."""
         buckets, start = self._buckets, self._file.start
         for row in decode_rows(block.data):
             try:
-                streams = keys_by_stream(row, self._codec)
+                streams = keys_by_stream(row, self._codec, self._pacer.add)
             except UnreadableError:
                 return False
             place, before = len(self._places) << _HASH_BITS, self._count

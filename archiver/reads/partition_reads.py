@@ -320,6 +320,8 @@ class PartitionReader:
                         growth += cursor.add(entry, span)
                     except UnreadableError as error:
                         cursor.fail(error)
+                    if cost_us := entry.take_cost_us():
+                        await self._pace(cost_us)
             if growth:
                 self._on_growth(growth)
             if self._pacer.is_due(len(row.entry), len(row.details.spans)):

@@ -4,7 +4,7 @@ A record can be part of two *views*. Native readers get a stream's records, incl
 committed transactions. Kafka's consumers get a partition's records, including the originals. A
 record is removed only if every view that has it also has a later record of its key (rule
 `compaction-keeps-views`). A tombstone is removed some time after the last earlier record of its key
-(rule `tombstone-goes-last`).
+(rule `tombstone-goes-last`), unless it is the last record of a Kafka partition.
 """
 
 from __future__ import annotations
@@ -26,6 +26,7 @@ from corfu.archiver.files.manifest import CompactionProgress, DataFile, Partitio
 from corfu.archiver.files.outline import Outline
 from corfu.archiver.files.view import ArchiveView
 from corfu.archiver.stores.pacer import Pacer
+from corfu.core.steps import Steps
 from corfu.formats.archived_entry import Row, TransactionSpan
 from corfu.formats.compression import EntryCodec
 from corfu.messages import (
@@ -136,6 +137,9 @@ class Compaction:
         self._earlier: dict[tuple[Scope, bytes | None], bool] = {}
         """The keys with a record before their last tombstone; True if such a record stays."""
         self._markers = MarkerCompaction()
+        self._partition_ends: dict[PartitionKey, int] = {}
+        """The Kafka offset after each partition's last record in `files`."""
+        self._pacer = Pacer()
         self._unreadable_at = dict.fromkeys(limits, OFFSET_MAX)
         self._due_ms: dict[StreamId, int] = {}
         self.dropped: dict[StreamId, Offset] = {}
@@ -227,7 +231,8 @@ class Compaction:
                     if self._key_count >= keys_max and self._has_new:
                         self._end_at(row.offset)
                         break
-                    self._note_keys(row, has_room=2 * self._key_count < keys_max)
+                    has_room = 2 * self._key_count < keys_max
+                    await self._pacer.run(self._note_keys(row, has_room=has_room))
                 if self._key_count >= keys_max and row.offset >= max(self._limits.values()):
                     break
                 await asyncio.sleep(0)
@@ -240,7 +245,7 @@ class Compaction:
             s: min(limit, max(offset, done[s].until)) for s, limit in self._limits.items()
         }
 
-    def _note_keys(self, row: Row, *, has_room: bool) -> None:
+    def _note_keys(self, row: Row, *, has_room: bool) -> Steps[None]:
         """Record a row's keys. Old tombstones get half of the room, so that a pass advances."""
         streams = [stream for stream, _ in describe(row, self._codec)[0]]
         if streams == [UNKNOWN_STREAM]:
@@ -256,6 +261,7 @@ class Compaction:
             for group in OpenEntry(row, self._codec).groups():
                 if group.stream in covered and not self._view.is_deleted(group):
                     self._note_group(group, only_tombstones=group.stream not in new)
+                    yield group.entry.take_cost_us()
         except UnreadableError as error:
             self._hold_tombstones(row, covered, str(error))
 
@@ -279,14 +285,16 @@ class Compaction:
 
     async def _find_files(self, own_files: FileTree) -> bool:
         """Set `files`. Return True if going through them visits each stream in log order."""
-        catalog, limits, pacer = self._catalog, self._limits, Pacer()
+        catalog, limits, pacer = self._catalog, self._limits, self._pacer
         end, lasts, is_in_order = max(limits.values()), dict[StreamId, Offset](), True
         for file in own_files:
-            if pacer.is_due(0, len(limits)):
+            if pacer.is_due(0, len(limits) + len(self._partition_ends)):
                 await asyncio.sleep(0)
             is_needed = file.start < end and self._needs(file, await catalog.outline(file))
             if is_needed and self._covers(summary := await catalog.summary(file)):
                 self.files.append(file)
+                for key, found in summary.partitions.items():
+                    self._partition_ends[key] = max(found.end, self._partition_ends.get(key, 0))
                 for stream in summary.streams.keys() & limits.keys():
                     is_in_order &= lasts.get(stream, -1) < summary.streams[stream].first
                     lasts[stream] = summary.streams[stream].last
@@ -298,20 +306,20 @@ class Compaction:
         async with aclosing(self._catalog.runs(self.files, self._covers)) as runs:
             async for run in runs:
                 for row in run.rows():
-                    self.compact(row)
+                    await self._pacer.run(self.compact(row))
                 await asyncio.sleep(0)
         self._markers.end_trial()
         self._due_ms.clear()
 
     # The second phase removes records.
 
-    def compact(self, row: Row) -> Row | None:
+    def compact(self, row: Row) -> Steps[Row | None]:
         """Return what stays of a row: the same object if it is unchanged."""
         streams = [s for s, _ in describe(row, self._codec)[0] if self._is_covered(s, row.offset)]
         if not streams:
             return row
         old = dict(row.details.tombstones)
-        stamps: defaultdict[StreamId, list[int]] = defaultdict(list)
+        stamps: defaultdict[StreamId, list[int | None]] = defaultdict(list)
 
         def keep(group: RecordGroup) -> Sequence[int]:
             if group.stream not in streams or self._view.is_deleted(group):
@@ -323,15 +331,18 @@ class Compaction:
             return numbers
 
         try:
-            kept = OpenEntry(row, self._codec).with_only(keep)
+            kept = yield from OpenEntry(row, self._codec).with_only_steps(keep)
         except UnreadableError as error:
             self._hold_tombstones(row, streams, str(error))
             return row
         new = {stream: since_ms for stream, since_ms in old.items() if stream not in streams}
         for stream, found in stamps.items():
-            if found:
-                new[stream] = max(found) if all(found) else 0
+            if waiting := [each for each in found if each is not None]:
+                new[stream] = max(waiting) if all(waiting) else 0
                 self._schedule(stream, new[stream])
+            elif found:
+                # No pass is due until the partition has a later record.
+                new[stream] = old[stream]
         if kept is None or new == old:
             return kept
         return kept._replace(details=replace(kept.details, tombstones=tuple(sorted(new.items()))))
@@ -341,8 +352,11 @@ class Compaction:
             due_ms = since_ms + 1000 * self._view.state_of(stream).policy.tombstones_s
             self._due_ms[stream] = min(due_ms, self._due_ms.get(stream, due_ms))
 
-    def _kept(self, group: RecordGroup, since_ms: int, stamps: list[int]) -> list[int]:
-        """Return the records of a group that stay, and add the stamps of their tombstones."""
+    def _kept(self, group: RecordGroup, since_ms: int, stamps: list[int | None]) -> list[int]:
+        """Return the records of a group that stay, and add the stamps of their tombstones.
+
+        The stamp is None for a tombstone that stays only because it ends its partition.
+        """
         scopes = self._scopes(group)
         if not scopes:
             # An aborted or rejected batch replaces no record, and is always removed.
@@ -359,13 +373,23 @@ class Compaction:
         for number in group.nulls:
             if stays[number] and keys[number] is not None:
                 stamp = self._stamp(group, scopes, keys[number], places[number], since_ms)
-                stays[number] = stamp is not None
-                if stamp is not None:
+                stays[number] = stamp is not None or self._ends_partition(group, number)
+                if stays[number]:
                     stamps.append(stamp)
                 else:
                     until = Offset(group.entry.row.offset + 1)
                     self.dropped[group.stream] = max(until, self.dropped.get(group.stream, until))
         return [number for number, is_kept in enumerate(stays) if is_kept]
+
+    def _ends_partition(self, group: RecordGroup, number: int) -> bool:
+        """Return True if a record may be the last of its Kafka partition.
+
+        Stream processors restore their state by reading until the record before the end offset.
+        """
+        if (span := group.span) is None or not self._view.status.has_gateways:
+            return False
+        end = self._partition_ends.get((span.generation, span.partition), 0)
+        return number == len(group.indexes) - 1 and span.offset + group.deltas[number] + 1 >= end
 
     def _stamp(
         self, group: RecordGroup, scopes: list[Scope], key: bytes | None, place: int, since_ms: int

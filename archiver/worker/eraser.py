@@ -18,9 +18,11 @@ from corfu.archiver.files.key_index_file import stream_key_hashes
 from corfu.archiver.files.key_indexes import KeyIndexReader
 from corfu.archiver.files.manifest import CompactionProgress, DataFile, is_placeholder
 from corfu.archiver.files.view import ArchiveView
+from corfu.archiver.stores.pacer import Pacer
 from corfu.archiver.stores.settings import REQUEST_TIMEOUT_S, ArchiverSettings
 from corfu.archiver.stores.store import FileError
 from corfu.client.log_client import LogClient
+from corfu.core.steps import Steps
 from corfu.formats.archived_entry import Row
 from corfu.formats.compression import EntryCodec
 from corfu.messages import UNKNOWN_STREAM, Erasure
@@ -195,12 +197,13 @@ class Eraser:
         selections: Mapping[str, RowSelection] | None = None,
     ) -> set[DataFile]:
         """Return those of some files whose range has a wanted row that the erasures change."""
-        files, found = list(files), array("Q")
+        files, found, pacer = list(files), array("Q"), Pacer()
         runs = self._catalog.runs(files, wants, end=end, selections=selections)
         async with aclosing(runs):
             async for run in runs:
                 # All rows of a run are in one file, so one offset is enough.
-                found.extend([r.offset for r in run.rows() if records.remove_from(r) is not r][:1])
+                own = [r for r in run.rows() if await pacer.run(records.remove_steps(r)) is not r]
+                found.extend([row.offset for row in own[:1]])
                 await asyncio.sleep(0)
         return {f for f in files if bisect_left(found, f.start) < bisect_left(found, f.end)}
 
@@ -230,10 +233,10 @@ def _progress(
     }
 
 
-def _without_erased(streams: Sequence[ErasedRecords], row: Row) -> Row | None:
+def _without_erased(streams: Sequence[ErasedRecords], row: Row) -> Steps[Row | None]:
     """Apply the erasures of several streams to a row. See `ErasedRecords.remove_from`."""
     for records in streams:
-        if (rest := records.remove_from(row)) is None:
+        if (rest := (yield from records.remove_steps(row))) is None:
             return None
         row = rest
     return row

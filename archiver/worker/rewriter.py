@@ -13,8 +13,10 @@ from corfu.archiver.files.entries import describe
 from corfu.archiver.files.manifest import DataFile, PartitionKey
 from corfu.archiver.files.view import ArchiveView
 from corfu.archiver.reads.partition_sizes import measure_for
+from corfu.archiver.stores.pacer import Pacer
 from corfu.archiver.stores.settings import ArchiverSettings
 from corfu.archiver.stores.store import FileError
+from corfu.core.steps import Steps
 from corfu.formats.archived_entry import ROW_HEAD, EntryDetails, Row
 from corfu.formats.compression import EntryCodec
 from corfu.messages import UNKNOWN_STREAM
@@ -23,7 +25,7 @@ from corfu.types import Offset, Range, StreamId
 from .inventory import Inventory
 from .publisher import ManifestEdit
 
-Transform = Callable[[Row], Row | None]
+Transform = Callable[[Row], Steps[Row | None]]
 """Returns what stays of a row: the same object if it is unchanged."""
 
 
@@ -84,13 +86,14 @@ class Rewriter:
             codec=self._codec,
         )
         starts: dict[PartitionKey, int] = {}
-        has_changed = len(files) > 1
+        has_changed, pacer = len(files) > 1, Pacer()
         async with aclosing(self._catalog.runs(files, lambda _: True)) as runs:
             async for run in runs:
                 has_deleted = view.has_deleted(run.block.contents)
                 for old in run.rows():
                     row = without_deleted(view, old, self._codec, starts) if has_deleted else old
-                    row = transform(row) if row is not None and transform is not None else row
+                    if row is not None and transform is not None:
+                        row = await pacer.run(transform(row))
                     has_changed |= row is not old
                     if row is not None:
                         writer.add(row, *describe(row, self._codec))

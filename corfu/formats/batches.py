@@ -58,6 +58,13 @@ BATCH_BYTES_MAX = 1_048_000
 EXPANDED_BYTES_MAX = 64 << 20
 """The maximum decompressed size of the records of one batch."""
 
+ENTRY_EXPANDED_BYTES_MAX = LARGE_BYTES_MAX
+"""The maximum decompressed size of the batches that a gateway puts into one entry together.
+
+Stored entries may exceed it thousands of times, so readers hold one batch at a time, and pause
+between batches (rule `expanded-bytes-count`).
+"""
+
 _HEADERS_MAX = 1 << 22
 """The maximum headers in a batch. Empty ones compress to nothing, but cost a reader 64 bytes."""
 
@@ -256,19 +263,34 @@ def _check_record_sizes(expanded: ExpandedBatch, bytes_max: int) -> Steps[None]:
         )
 
 
-def expand_batch(batch: bytes) -> ExpandedBatch:
+def expand_batch(batch: bytes, bytes_max: int | None = None) -> ExpandedBatch:
     """Decompress a batch's records. The CRC is not checked, because entries have digests.
 
     Raises:
-        BadBatchError: The batch is malformed, or expands beyond the limit.
+        BadBatchError: The batch is malformed, or expands beyond `bytes_max` or the format's limit.
         ImportError: The codec's library is not installed.
     """
-    return finish(expand_steps(batch))
+    return finish(_expand(batch, _head_of(batch), bytes_max=bytes_max))
 
 
 def expand_steps(batch: bytes) -> Steps[ExpandedBatch]:
     """Like `expand_batch`, but in steps."""
     return _expand(batch, _head_of(batch))
+
+
+def count_sharing_entry(batches: Sequence[bytes]) -> Steps[int]:
+    """Return how many of the first batches may share an entry, by their decompressed size."""
+    if len(batches) > 1 and any(len(e) > BATCH_HEAD_BYTES and is_compressed(e) for e in batches):
+        size = 0
+        for number, batch in enumerate(batches):
+            try:
+                size += len((yield from expand_steps(batch)).data)
+            except BadBatchError:
+                # Readers report a malformed batch. It may expand to the limit before they notice.
+                size += EXPANDED_BYTES_MAX
+            if size > ENTRY_EXPANDED_BYTES_MAX:
+                return max(1, number)
+    return len(batches)
 
 
 def open_batch(batch: bytes) -> list[BatchRecord]:
@@ -436,7 +458,10 @@ def _head_of(batch: bytes) -> _Head:
 
 
 def _expand(
-    batch: bytes, head: _Head, on_expanded: Callable[[int], None] | None = None
+    batch: bytes,
+    head: _Head,
+    on_expanded: Callable[[int], None] | None = None,
+    bytes_max: int | None = None,
 ) -> Steps[ExpandedBatch]:
     if not 0 < head.count == head.last + 1:
         raise BadBatchError(f"a batch of {head.count} records and {head.last + 1} offsets")
@@ -448,13 +473,13 @@ def _expand(
         return ExpandedBatch(batch, BATCH_HEAD_BYTES, head.count, head.first_ms, stamp_ms)
     if codec not in _DECOMPRESSORS:
         raise BadBatchError(f"a batch of the unknown codec {codec}")
-    chunks, size = [], 0
+    chunks, size, bytes_max = [], 0, bytes_max or EXPANDED_BYTES_MAX
     for chunk in _DECOMPRESSORS[codec](batch[BATCH_HEAD_BYTES:]):
         size += len(chunk)
         if on_expanded is not None:
             on_expanded(size)
-        if size > EXPANDED_BYTES_MAX:
-            raise _too_large(EXPANDED_BYTES_MAX, "bytes")
+        if size > bytes_max:
+            raise _too_large(bytes_max, "bytes")
         chunks.append(chunk)
         yield 2 + len(chunk) // _BYTES_PER_US
     return ExpandedBatch(b"".join(chunks), 0, head.count, head.first_ms, stamp_ms)

@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from corfu.archiver.worker.compaction import Compaction
 from corfu.errors import UsageError
 from corfu.formats.batches import Codec
 from corfu.gateway.kafka import messages as m
@@ -110,6 +111,27 @@ async def test_compacted_topic_keeps_its_offsets_beside_a_topic_that_expires(sce
     assert await consume(scenario) == {at: r for at, r in compacted.items() if r[0] != b"k2"}
     assert await consume(scenario, topic="events") == Code.OFFSET_OUT_OF_RANGE
     assert await list_offset(scenario, EARLIEST, "events") == 90
+
+
+@pytest.mark.more
+@pytest.mark.rule("tombstone-goes-last")
+@archive_test(gateways=1)
+async def test_tombstone_that_ends_a_partition_stays_until_a_later_record(scenario, monkeypatch):
+    log = await scenario.archive_on()
+    await scenario.create("t", configs=COMPACTED)
+    await produce(scenario, (b"a", b"1", 0), (b"b", b"2", 0), (b"c", b"3", 0))
+    await produce(scenario, (b"a", None, 0), (b"b", None, 0))
+    await scenario.run_archive(log)
+    await asyncio.sleep(300)
+    assert await consume(scenario) == {2: (b"c", b"3"), 4: (b"b", None)}
+    with monkeypatch.context() as patch:
+        passes = []
+        patch.setattr(Compaction, "find_latest", lambda *_: asyncio.sleep(0, passes.append(1)))
+        await asyncio.sleep(300)
+    assert not passes
+    await produce(scenario, (b"c", b"4", 0))
+    await scenario.run_archive(log)
+    assert await consume(scenario) == {5: (b"c", b"4")}
 
 
 @pytest.mark.more
