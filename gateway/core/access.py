@@ -18,7 +18,7 @@ from corfu.errors import NotMarkedError, UnavailableError
 from corfu.gateway.core.usage import KeyUsage
 from corfu.keys import KeyName, Role, ScramHash, role_of
 
-from .quotas import EXPANSION_MAX, REQUEST_BYTES_MIN, TokenBucket
+from .quotas import REQUEST_BYTES_MIN, TokenBucket
 from .tasks import LOG, run_until_first
 
 POLL_EVERY_S = 1.0
@@ -118,17 +118,6 @@ class Principal:
         """Count bytes sent to a reader, and take those beyond `paid` from the fetch quota."""
         self._usage.fetched_bytes += size
         self.fetch.charge(max(size - paid, 0))
-
-    def expansion_meter(self, paid: int) -> Callable[[int], None]:
-        """Return a callback that takes the size to which a batch of `paid` bytes has expanded."""
-
-        def on_expanded(size: int) -> None:
-            nonlocal paid
-            if (more := size // EXPANSION_MAX - paid) > 0:
-                paid += more
-                self.produce.charge(more)
-
-        return on_expanded
 
     def take_usage(self) -> KeyUsage:
         """Return the counters, and reset them."""

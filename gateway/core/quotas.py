@@ -12,9 +12,6 @@ from collections.abc import Callable
 REQUEST_BYTES_MIN = 1024
 """The lowest charge for a request, so that a flood of empty ones is throttled too."""
 
-EXPANSION_MAX = 16
-"""A batch is charged at least its decompressed size divided by this."""
-
 _BURST_S = 1.0
 """The capacity of a bucket, in seconds at its rate."""
 

@@ -11,7 +11,7 @@ from collections.abc import Callable
 from typing import cast
 
 from corfu.gateway.core.connections import CONNECTIONS_MAX, SMALL_BYTES_MAX, ConnectionSet
-from corfu.gateway.core.quotas import EXPANSION_MAX, TokenBucket
+from corfu.gateway.core.quotas import TokenBucket
 from corfu.gateway.core.reports import key_counters
 from corfu.gateway.core.usage import KeyUsage
 from corfu.messages import PulsarGatewayStatus
@@ -275,11 +275,9 @@ class PulsarConnection(asyncio.BufferedProtocol):
         self._turn_cost += _COMMAND_COST
         self._shared.dispatcher.dispatch(self.session, type_, request, body)
         if is_send:
-            expanded = self._held_bytes - held_before
             if (metered := self.session.metered) is not None:
                 metered.charge_produce(len(body))
-                metered.produce.charge(max(expanded // EXPANSION_MAX - len(body), 0))
-            if not expanded:
+            if self._held_bytes == held_before:
                 # A refused send may have been decompressed, which nothing has accounted for.
                 self._turn_cost = _TURN_COST_MAX
         return True

@@ -15,7 +15,7 @@ from itertools import cycle
 from msgspec.structs import replace
 
 from corfu.errors import ConflictError
-from corfu.formats.batches import fit_entry
+from corfu.formats.batches import count_sharing_entry, fit_entry
 from corfu.formats.labels import BATCH_COPY, BatchLabel, batch_labels
 from corfu.formats.large import LARGE_BYTES_MAX
 from corfu.gateway.core.tasks import LOG, retry_until_available
@@ -156,6 +156,8 @@ class CommitCopier:
                 copies.append((label, records[index]))
             else:
                 unreadable.append((key, batch.offset))
+        # The other batches are selected again for the next entry.
+        del copies[await self._budget.run(count_sharing_entry([data for _, data in copies])) :]
         # Use the fences from before the reads, so that nothing is sent after a leader change.
         if Code.KAFKA_STORAGE_ERROR in await broker.writer.append(copies):
             await broker.log.endpoint.sleep(_FULL_DISK_S)

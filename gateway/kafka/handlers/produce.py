@@ -31,6 +31,7 @@ from corfu.formats.batch_search import find_invalid_records
 from corfu.formats.batches import (
     BATCH_BYTES_MAX,
     BATCH_HEAD_BYTES,
+    ENTRY_EXPANDED_BYTES_MAX,
     BadBatchError,
     BatchInfo,
     Codec,
@@ -107,6 +108,11 @@ CHECKED_BYTES_PER_US = 3072
 _WRITE_FAILURES = (Code.NOT_LEADER_OR_FOLLOWER, Code.REQUEST_TIMED_OUT, Code.KAFKA_STORAGE_ERROR)
 """The results of an append after which producers send the batch again."""
 
+_EXPANDED_TEXT = (
+    f"the request's earlier batches expand to over {ProduceRequest.bytes_max:,} bytes: "
+    "send this batch again"
+)
+
 _ZSTD_SINCE = 7
 """The Produce version that introduced zstd."""
 
@@ -125,11 +131,13 @@ class _Entry(Struct):
     items: list[QueuedItem] = field(default_factory=list)
     batches: list[LabelledBatch] = field(default_factory=list)
     size: int = 0
+    expanded_bytes: int = 0
 
     def add(self, item: QueuedItem) -> None:
         self.items.append(item)
         self.batches += item.batches
         self.size += item.size
+        self.expanded_bytes += item.expanded_bytes or item.size
 
 
 class ProduceHandler:
@@ -396,11 +404,16 @@ class ProduceHandler:
             return
         led, limits = route.led, route.limits
         response.log_start_offset = self._cache.start(led)
-        now_ms = self._broker.wall_ms()
+        if pending.expanded_bytes >= ProduceRequest.bytes_max:
+            # The batch is not at fault, so its producer must send it again in another request.
+            response.error_code, response.error_message = Code.REQUEST_TIMED_OUT, _EXPANDED_TEXT
+            return
+        now_ms, before = self._broker.wall_ms(), pending.expanded_bytes
+        meter = _expansion_meter(len(batch), context.session.principal, pending)
         try:
             self._guarded.check(led.topic)
             _check_size(len(batch), limits)
-            checked = yield from _validate_batch(batch, limits, context, now_ms)
+            checked = yield from _validate_batch(batch, limits, context, now_ms, meter)
         except RefusedError as error:
             pending.refuse(response, error, self._refused.record(led, batch, error.code))
             return
@@ -408,7 +421,8 @@ class ProduceHandler:
             batch, checked = stamped(bytes(batch), now_ms), replace(checked, newest_ms=now_ms)
             response.log_append_time_ms = now_ms
         label = route.label_of(checked, len(batch), context.version)
-        self._put(led.key, QueuedBatch(label, batch, response, pending))
+        expanded_bytes = pending.expanded_bytes - before
+        self._put(led.key, QueuedBatch(label, batch, response, pending, expanded_bytes))
 
     def _put(self, key: PartitionKey, batch: QueuedBatch) -> None:
         self._queue_of(key).append(batch)
@@ -535,6 +549,8 @@ class ProduceHandler:
 
     def _fits(self, item: QueuedItem, entry: _Entry) -> bool:
         count = len(entry.batches) + len(item.batches)
+        if entry.expanded_bytes + (item.expanded_bytes or item.size) > ENTRY_EXPANDED_BYTES_MAX:
+            return False
         return self._broker.writer.fits_entry(count, entry.size + item.size)
 
     def _drain_partition(self, key: PartitionKey, entry: _Entry) -> None:
@@ -650,13 +666,33 @@ def _check_size(size: int, limits: BatchLimits) -> None:
         raise RefusedError(Code.MESSAGE_TOO_LARGE, text)
 
 
+def _expansion_meter(
+    paid: int, principal: Principal | None, pending: PendingProduce
+) -> Callable[[int], None]:
+    """Return a callback that charges a batch's growing size to its request and its key's quota.
+
+    The quota was already charged `paid` bytes, which is the batch's compressed size.
+    """
+    before = pending.expanded_bytes
+
+    def on_expanded(size: int) -> None:
+        nonlocal paid
+        pending.expanded_bytes = before + size
+        if principal is not None and size > paid:
+            principal.produce.charge(size - paid)
+            paid = size
+
+    return on_expanded
+
+
 def _validate_batch(
-    batch: bytes | memoryview, limits: BatchLimits, context: RequestContext, now_ms: int
+    batch: bytes | memoryview,
+    limits: BatchLimits,
+    context: RequestContext,
+    now_ms: int,
+    meter: Callable[[int], None],
 ) -> Steps[BatchInfo]:
     """Validate a batch and return its summary. Raise RefusedError if the topic rejects it."""
-    principal, meter = context.session.principal, None
-    if principal is not None and principal.produce.rate is not None:
-        meter = principal.expansion_meter(len(batch))
     try:
         checked = yield from check_batch_steps(batch, meter, limits.record_bytes_max)
     except BadBatchError as error:

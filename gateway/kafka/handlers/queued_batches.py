@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Sequence
-from typing import TYPE_CHECKING
+from typing import TYPE_CHECKING, ClassVar
 
 from msgspec import Struct
 
@@ -36,12 +36,14 @@ class PendingProduce(Struct):
     """A Produce request in progress.
 
     `left` counts its batches that have no result yet, plus one until all have been queued.
+    `expanded_bytes` is what its compressed batches have expanded to so far, valid or not.
     """
 
     done: asyncio.Future[ProduceResponse]
     response: ProduceResponse
     left: int = 1
     record_errors_left: int = RECORD_ERRORS_MAX
+    expanded_bytes: int = 0
 
     def count_down(self) -> None:
         """Subtract one from `left`, and respond if nothing is left."""
@@ -81,6 +83,8 @@ class QueuedBatch(Struct):
     """The only copy or a view of the request, so that it needs only the memory that is reserved."""
     response: ProduceResponse.Partition
     pending: PendingProduce
+    expanded_bytes: int = 0
+    """The decompressed size of a compressed batch, or else 0."""
     is_caught_up: bool = False
 
     @property
@@ -117,6 +121,8 @@ class QueuedRun(Struct):
     requests: PlainRequests
     log_start_offset: int
     done: asyncio.Future[EncodedResponses]
+    expanded_bytes: ClassVar[int] = 0
+    """See `QueuedBatch`. Plain requests are not compressed."""
 
     def complete(self, offsets: Sequence[int]) -> None:
         """Answer all requests with the first offsets of their batches."""

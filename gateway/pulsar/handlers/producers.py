@@ -295,8 +295,10 @@ class TopicProducers:
         if not self.topic.is_open:
             return
         ids = producer, request.sequence_id, request.highest_sequence_id
+        metered = producer.session.metered
+        on_expansion = None if metered is None else metered.produce.charge
         try:
-            sent = unpack_send(body, producer.session.message_bytes_max)
+            sent = unpack_send(body, producer.session.message_bytes_max, on_expansion)
             send = self._to_send(producer, sent)
             if not send.fits(allows_large=producer.large_refusal is None):
                 send = self._to_send(producer, sent := unpack_opaque(body))

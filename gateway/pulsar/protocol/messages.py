@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import binascii
 from base64 import b64decode, b64encode
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import suppress
 from typing import NamedTuple, cast
 
@@ -173,11 +173,16 @@ def decode_metadata(data: bytes) -> BatchMetadata:
 # From Pulsar to records
 
 
-def unpack_send(body: Buffer, bytes_max: int = MESSAGE_BYTES_DEFAULT) -> SentBatch:
+def unpack_send(
+    body: Buffer,
+    bytes_max: int = MESSAGE_BYTES_DEFAULT,
+    on_expansion: Callable[[int], None] | None = None,
+) -> SentBatch:
     """Convert the body of a Send frame to records.
 
     Records are delivered uncompressed, and clients refuse a frame beyond the advertised size
     `bytes_max`. A payload that expands beyond it is therefore stored unopened.
+    `on_expansion` receives the bytes by which a payload expands, even if it is invalid or unopened.
 
     Raises:
         PulsarError: The checksum or the payload is invalid. Answer with a SendError.
@@ -185,6 +190,10 @@ def unpack_send(body: Buffer, bytes_max: int = MESSAGE_BYTES_DEFAULT) -> SentBat
     """
     outer, payload = _decode_send(body)
     size = outer.uncompressed_size if outer.compression else len(payload)
+    # Each chunk of a message declares the decompressed size of the whole message.
+    growth = size // max(1, outer.num_chunks_from_msg) - len(payload)
+    if on_expansion is not None and growth > 0:
+        on_expansion(growth)
     is_readable = outer.num_chunks_from_msg <= 1 and not outer.encryption_keys
     if is_readable and outer.num_messages_in_batch <= _MESSAGES_MAX and size <= bytes_max:
         data = decompress(outer.compression, payload, size) if outer.compression else bytes(payload)

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from corfu.cluster.rights import CLUSTER_NAME, Quotas, Rule
 from corfu.cluster.rights import Operation as Op
 from corfu.formats.batches import Codec
-from corfu.gateway.core.quotas import EXPANSION_MAX, REQUEST_BYTES_MIN
+from corfu.gateway.core.quotas import REQUEST_BYTES_MIN
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker.usage_report import REPORT_EVERY_S
 from corfu.gateway.kafka.state.errors import Code
@@ -123,7 +123,7 @@ async def test_small_requests_and_highly_compressed_batches_are_charged_for_thei
         (responses,) = await repeat([await site.log_in("shop")], request, 2)
         assert len(responses) == pytest.approx(3 * rate, abs=2)
     await asyncio.sleep(2)
-    bomb = r.produce("shop.t", bytes(3 * RATE * EXPANSION_MAX), codec=Codec.GZIP)
+    bomb = r.produce("shop.t", bytes(3 * RATE), codec=Codec.GZIP)
     assert (await shop.ask(bomb)).throttle_time_ms == pytest.approx(2000, rel=0.05)
     await asyncio.sleep(4)
     plain = r.produce("shop.t", os.urandom(RATE // 2), codec=Codec.GZIP)
