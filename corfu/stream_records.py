@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Container, Iterable, Iterator
+from collections.abc import Collection, Container, Iterator
 from itertools import chain, repeat
 from operator import attrgetter
 from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
@@ -10,7 +10,13 @@ from typing import TYPE_CHECKING, Any, NamedTuple, TypeAlias
 from msgspec import Struct
 
 from corfu.errors import ConflictError, MissingCodecError, WireError
-from corfu.formats.batches import ExpandedBatch, Fields, expand_batch, fields_of
+from corfu.formats.batches import (
+    ENTRY_EXPANDED_BYTES_MAX,
+    ExpandedBatch,
+    Fields,
+    expand_batch,
+    fields_of,
+)
 from corfu.formats.compression import EntryCodec, MissingCodec
 from corfu.formats.labels import (
     SLOTS,
@@ -152,6 +158,15 @@ class RecordSelector:
         """True if `batch` would return records."""
         return bool(self._found)
 
+    @property
+    def expanded_bytes(self) -> int:
+        """The size of the Kafka batches that were decompressed since the last call of `batch`."""
+        return self._expanded_bytes
+
+    def skip_batches_below(self, position: Position) -> None:
+        """Skip the Kafka batches that lie wholly below a position in the next value."""
+        self._next, self._next_index = position
+
     def take(self, value: Value) -> bool:
         """Select the records of the next value. Return False if the output buffer is full.
 
@@ -265,18 +280,21 @@ class RecordSelector:
 
 
 def keys_in(value: Value, codec: EntryCodec) -> list[bytes] | None:
-    """Return the distinct keys of an entry's records, or None if it cannot be decoded alone."""
+    """Return the distinct keys of an entry's records, or None if they are hard to decode."""
     try:
         summary = summary_of(value.headers)
         columns = value.missing or codec.columns(value.headers)
         if isinstance(columns, MissingCodec):
             return None
-        keys: Iterable[bytes | None] | None = decode_runs_and_keys(summary, columns)[1]
-        if keys is None:
-            batches = batches_in(value, batch_labels(value.headers))
-            fields = (expand_fields(value, batch, label.count)[0] for batch, label, _ in batches)
-            keys = chain.from_iterable(each[0] for each in fields)
-        return [key for key in dict.fromkeys(keys) if key is not None]
+        keys, expanded_bytes = decode_runs_and_keys(summary, columns)[1], 0
+        found = dict.fromkeys(keys or ())
+        batches = batches_in(value, batch_labels(value.headers)) if keys is None else ()
+        for batch, label, _ in batches:
+            fields, size = expand_fields(value, batch, label.count)
+            if (expanded_bytes := expanded_bytes + size) > ENTRY_EXPANDED_BYTES_MAX:
+                return None
+            found |= dict.fromkeys(fields[0])
+        return [key for key in found if key is not None]
     except (WireError, ConflictError, MissingCodecError):
         # `RecordSelector` reports the error to the readers that need the entry.
         return None
@@ -288,6 +306,14 @@ def _narrowed_slots(slots: bytes, keys: Collection[bytes]) -> bytes:
     for slot in map(slot_of, keys):
         narrowed[slot] = slots[slot]
     return bytes(narrowed)
+
+
+def payload_bytes(record: StreamRecord) -> int:
+    """Return the size of a record's data, key and headers. In a Kafka batch, each can be large."""
+    size = len(record.data or b"") + len(record.key or b"")
+    for name, value in record.headers:
+        size += len(name) + len(value or b"")
+    return size
 
 
 def _data_bytes(records: list[StreamRecord]) -> int:

@@ -483,7 +483,7 @@ class OpenEntry:
         return finish(self.with_only_steps(keep))
 
     def with_only_steps(self, keep: Keep) -> Steps[Row | None]:
-        """Like `with_only`, but with a step for each Kafka batch. Use it if `keep` reads records."""
+        """Like `with_only`, but with a step for each Kafka batch, which `keep` may expand."""
         offset = self.row.offset
         if (count := sum(label.count for label in self._labels)) > _REWRITTEN_RECORDS_MAX:
             raise UnreadableError(f"offset {offset} has too many records to rewrite: {count:,}")

@@ -14,7 +14,7 @@ from corfu.formats.due_times import due_time
 from corfu.queues.selection import PARKED_MAX
 from corfu.queues.view import QueueView
 from corfu.queues.window import RecordWindow
-from corfu.stream_records import StreamRecord
+from corfu.stream_records import StreamRecord, payload_bytes
 from corfu.types import Position
 
 _RUN_RECORDS, _DELAYED_SHARE_MIN = 500, 0.9
@@ -60,7 +60,7 @@ class Lookahead:
         """Add the next records. Return True if one of them is due at the Unix time `now`."""
         due = [each for each in records if due_time(each.headers) <= now]
         self.records += due
-        self._bytes += sum(len(each.data or b"") for each in due)
+        self._bytes += sum(map(payload_bytes, due))
         self.reached = max(self.reached, reached)
         return bool(due)
 

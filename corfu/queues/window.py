@@ -9,7 +9,7 @@ from operator import attrgetter
 
 from corfu.queues.position_ranges import position_after
 from corfu.queues.ranges import UNSET
-from corfu.stream_records import StreamRecord
+from corfu.stream_records import StreamRecord, payload_bytes
 from corfu.types import Position
 
 _RECORDS_MAX, _BYTES_MAX = 16_000, 8 << 20
@@ -21,7 +21,7 @@ _KEPT_S = 10.0
 _FAR_OFFSETS = 1000
 """A reader that is this far behind the first unclaimed job starts again from there."""
 
-_POSITION, _DATA = attrgetter("position"), attrgetter("data")
+_POSITION = attrgetter("position")
 
 
 class RecordWindow:
@@ -51,7 +51,7 @@ class RecordWindow:
     def add(self, records: Sequence[StreamRecord], reached: Position, now: float) -> None:
         """Add the next records. The streams have no others below `reached`."""
         if records:
-            size = 1 + sum(map(len, filter(None, map(_DATA, records)))) // len(records)
+            size = 1 + sum(map(payload_bytes, records)) // len(records)
             self._capacity = min(max(2, _BYTES_MAX // size), _RECORDS_MAX)
             self.records += records
             self.positions += map(_POSITION, records)

@@ -7,6 +7,7 @@ the range. The least size of a range doubles each time, which bounds the cost of
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing
 from typing import NamedTuple, Protocol
@@ -116,7 +117,7 @@ class LastRecordSearch:
         start, unread_from, value = suffix
         if value is not None and is_main(value.headers):
             return await self._scan(start, stop)
-        return await self._scan(unread_from, stop) or self._last_of([value] if value else [])
+        return await self._scan(unread_from, stop) or await self._last_of([value] if value else [])
 
     async def _scan(self, start: Offset, stop: Offset) -> StreamRecord | CorfuError | None:
         if start >= stop:
@@ -125,7 +126,7 @@ class LastRecordSearch:
         lists = self._source.joined_scan(start, stop, self._time_left(), self._only, self._rules)
         async with aclosing(lists):
             async for values in lists:
-                result = self._last_of(values) or result
+                result = await self._last_of(values) or result
                 if values and values[-1].offset + 1 < stop:
                     self._time_left()
         return result
@@ -139,7 +140,7 @@ class LastRecordSearch:
             raise UnavailableError(f"the last record of {self._query.name!r} was not found in time")
         return left
 
-    def _last_of(self, values: list[Value]) -> StreamRecord | CorfuError | None:
+    async def _last_of(self, values: list[Value]) -> StreamRecord | CorfuError | None:
         """Return the last record, or the error of an unreadable offset that follows it.
 
         The error is not raised yet, because a later record makes it irrelevant.
@@ -150,7 +151,7 @@ class LastRecordSearch:
                 if value.state is State.DATA:
                     if self._query.on_entry is not None:
                         self._query.on_entry(value)
-                    if value.headers and (record := self._last_in(value)) is not None:
+                    if value.headers and (record := await self._last_in(value)) is not None:
                         return record
                 elif value.state not in skipped:
                     self._source.require_data(value)
@@ -158,7 +159,7 @@ class LastRecordSearch:
             return error
         return None
 
-    def _last_in(self, value: Value) -> StreamRecord | None:
+    async def _last_in(self, value: Value) -> StreamRecord | None:
         log, names = self._log, {self._query.stream: self._query.name}
         selector = RecordSelector(names, None, 0, None, log.backend.codec, keys=self._keys)
         record, is_done = None, False
@@ -166,4 +167,6 @@ class LastRecordSearch:
             is_done = selector.take(value)
             if parts := selector.batch(log.reads, log.now()).parts:
                 record = parts[-1][len(parts[-1]) - 1]
+            if not is_done:
+                await asyncio.sleep(0)
         return record

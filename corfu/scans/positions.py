@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterable
 
 from corfu.api.backend import Backend
+from corfu.formats.batches import ENTRY_EXPANDED_BYTES_MAX
 from corfu.formats.large import is_main
 from corfu.formats.partial import STORED_RECORDS, ranges_of, reader_flags
 from corfu.formats.value import Value
@@ -42,6 +43,7 @@ async def read_positions(
     values = await log.backend.read_ranges(ranges := ranges_of(asked), flags, deadline)
     selector = RecordSelector(wanted, None, 0, None, log.backend.codec, mapping)
     found: list[StreamRecord] = []
+    expanded_bytes = 0
     for offset in dict.fromkeys([each[0] for each in ranges]):
         if (value := values.get(offset)) is not None and is_main(value.headers):
             indexes = [each.index for each in asked if each.offset == offset]
@@ -49,7 +51,11 @@ async def read_positions(
         if value is not None:
             is_done = False
             while not is_done:
+                if expanded_bytes > ENTRY_EXPANDED_BYTES_MAX:
+                    # A scan skips the earlier Kafka batches, and pauses between the others.
+                    return found
                 is_done = selector.take(value)
+                expanded_bytes += selector.expanded_bytes
                 records = selector.batch(log.reads, log.now()).records
                 found += [each for each in records if each.position in asked]
     return found

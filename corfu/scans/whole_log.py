@@ -27,6 +27,9 @@ class BatchBuilder:
 
     Unless `raw` is set, a Kafka batch is replaced by the records inside it. The batches of
     transactions are skipped, because gateways append a copy of each one that is committed.
+
+    Attributes:
+        expanded_bytes: The size of the Kafka batches that were decompressed. The caller resets it.
     """
 
     def __init__(self, start: Position | None, codec: EntryCodec, *, raw: bool) -> None:
@@ -35,7 +38,7 @@ class BatchBuilder:
         self._raw = raw
         self._pool: object = None
         self._slices: list[EntrySlice] = []
-        self._bytes = 0
+        self._bytes = self.expanded_bytes = 0
 
     def add(self, value: Value) -> Iterator[Batch]:
         """Add the records of an entry. Yield a batch whenever one is full.
@@ -85,6 +88,7 @@ class BatchBuilder:
                     )
                 )
                 self._bytes += size
+                self.expanded_bytes += size
         except WireError as error:
             raise ConflictError(
                 f"offset {value.offset} holds unreadable labels: {error}"

@@ -2,7 +2,8 @@
 
 from __future__ import annotations
 
-from bisect import bisect_right, insort
+import asyncio
+from bisect import bisect_left, bisect_right, insort
 from collections import deque
 from collections.abc import AsyncGenerator, Callable, Hashable, Iterable
 from contextlib import aclosing
@@ -15,8 +16,8 @@ from corfu.client.log_client import LogClient
 from corfu.errors import TrimmedError
 from corfu.formats.filters import Filter
 from corfu.formats.value import Value
-from corfu.places import time_us
-from corfu.types import Offset, State, StreamId
+from corfu.places import end_of, time_us
+from corfu.types import Offset, Position, State, StreamId
 
 from .tasks import LOG
 
@@ -25,16 +26,22 @@ CACHE_S = 10.0
 """A chunk is dropped after this time, because retention or compaction may delete its records."""
 
 CHUNK_BYTES = 4 << 20
-"""A chunk ends with the entry that takes it beyond this size."""
+"""A chunk ends with the entry or the Kafka batch that takes it beyond this size."""
+
+_LARGE_CHUNK_BYTES, _PAUSE_S = 16 << 20, 0.005
+"""After a chunk of this size, nothing is decoded for this time."""
 
 _START = attrgetter("start")
 
 
 class ChunkBounds(Protocol):
-    """All entries of one stream at the offsets `[start, end)`, and their size in memory."""
+    """All records of one stream at the positions `[start, end)`, and their size in memory.
 
-    start: Offset
-    end: Offset
+    Only an entry of Kafka batches is divided among chunks, because it can expand to gigabytes.
+    """
+
+    start: Position
+    end: Position
     size_bytes: int
 
 
@@ -56,19 +63,31 @@ class ChunkStore(Generic[C]):
         self._by_key: dict[Hashable, list[C]] = {}
         """Sorted by start. Chunks may overlap."""
         self._by_age: deque[tuple[float, Hashable, C]] = deque()
+        self._decoding = asyncio.Lock()
 
-    def find(self, key: Hashable, offset: Offset) -> C | None:
-        """Return a cached chunk that includes an offset, or None."""
+    async def decode(self, fill: Callable[[], C]) -> C:
+        """Return the chunk that `fill` decodes, when it is the caller's turn.
+
+        The pause after a large chunk lets its readers deliver it, so that few exist at once.
+        """
+        async with self._decoding:
+            chunk = fill()
+            if chunk.size_bytes >= _LARGE_CHUNK_BYTES:
+                await asyncio.sleep(_PAUSE_S)
+        return chunk
+
+    def find(self, key: Hashable, position: Position) -> C | None:
+        """Return a cached chunk that includes a position, or None."""
         self.evict()
         chunks = self._by_key.get(key, [])
-        after = bisect_right(chunks, offset, key=_START)
-        return chunks[after - 1] if after and offset < chunks[after - 1].end else None
+        after = bisect_right(chunks, position, key=_START)
+        return chunks[after - 1] if after and position < chunks[after - 1].end else None
 
-    def gap_end(self, key: Hashable, offset: Offset, end: Offset) -> Offset:
-        """Return the start of the next cached chunk above an offset, but at most `end`."""
+    def gap_end(self, key: Hashable, position: Position, end: Offset) -> Offset:
+        """Return the offset up to which to read for the next cached chunk, but at most `end`."""
         chunks = self._by_key.get(key, [])
-        after = bisect_right(chunks, offset, key=_START)
-        return min(end, chunks[after].start) if after < len(chunks) else end
+        after = bisect_right(chunks, position, key=_START)
+        return min(end, end_of(chunks[after].start)) if after < len(chunks) else end
 
     def add(self, key: Hashable, chunk: C) -> None:
         """Cache a chunk, whose size must not change afterwards."""
@@ -78,12 +97,17 @@ class ChunkStore(Generic[C]):
         self.evict()
 
     def evict(self) -> None:
-        """Drop the oldest chunks, until the others are within the limits of age and size."""
+        """Drop the oldest chunks, until the others are within the limits of age and size.
+
+        The newest chunk may exceed the size, or its readers would decode it for each delivery.
+        """
         by_age, oldest = self._by_age, self._now() - CACHE_S
-        while by_age and (self.size_bytes > self._bytes_max or by_age[0][0] < oldest):
+        while by_age and (
+            (self.size_bytes > self._bytes_max and len(by_age) > 1) or by_age[0][0] < oldest
+        ):
             _, key, chunk = by_age.popleft()
             chunks = self._by_key[key]
-            del chunks[chunks.index(chunk, bisect_right(chunks, chunk.start - 1, key=_START))]
+            del chunks[chunks.index(chunk, bisect_left(chunks, chunk.start, key=_START))]
             self.size_bytes -= chunk.size_bytes
             if not chunks:
                 del self._by_key[key]

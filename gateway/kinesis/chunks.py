@@ -12,6 +12,7 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import AsyncGenerator, Callable
 from contextlib import aclosing, nullcontext
+from functools import partial
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -24,7 +25,7 @@ from corfu.gateway.core.chunks import CACHE_BYTES, CHUNK_BYTES, ChunkStore, scan
 from corfu.messages import NamedStream
 from corfu.runtime.event_loop import shared_task, shielded
 from corfu.stream_records import RecordSelector, StreamRecord
-from corfu.types import Offset, State, StreamId
+from corfu.types import Offset, Position, State, StreamId
 
 from .catalog import StreamCatalog
 from .shards import HASH_HEADER, hash_key, parse_hash_key
@@ -40,7 +41,7 @@ HashedRecord = tuple[int, int, str, bytes]
 
 
 class DecodedEntry(NamedTuple):
-    """A stream's records in one entry, and the time at which the entry was appended."""
+    """A stream's records in one entry or a part of it, and the entry's append time."""
 
     offset: Offset
     time_ms: int
@@ -48,11 +49,11 @@ class DecodedEntry(NamedTuple):
 
 
 class Chunk(Struct, eq=False):
-    """All entries of a stream at the offsets `[start, end)`."""
+    """All records of a stream at the positions `[start, end)`."""
 
     stream: StreamId
-    start: Offset
-    end: Offset
+    start: Position
+    end: Position
     entries: list[DecodedEntry] = field(default_factory=list)
     size_bytes: int = _OVERHEAD_BYTES
 
@@ -86,22 +87,22 @@ class ChunkCache(ChunkStore[Chunk]):
         super().__init__(log.internals.now, bytes_max)
         self._log = log
         self._catalog = catalog
-        self._loads: dict[tuple[StreamId, Offset, bool], asyncio.Task[Chunk]] = {}
+        self._loads: dict[tuple[StreamId, Position, bool], asyncio.Task[Chunk]] = {}
         self._load_semaphore = asyncio.Semaphore(_LOADS_MAX)
 
     async def chunk_at(
-        self, stream: NamedStream, offset: Offset, tail: Offset, *, waits: bool
+        self, stream: NamedStream, start: Position, tail: Offset, *, waits: bool
     ) -> Chunk:
-        """Return a chunk that includes an offset below the tail. Raises the errors of a scan.
+        """Return a chunk that includes a position below the tail. Raises the errors of a scan.
 
-        If a writer still holds the offset, the chunk has no offsets, unless the call `waits`. Such
+        If a writer still holds its offset, the chunk ends at `start`, unless the call `waits`. Such
         a call is exempt from the limit on loads, so that it does not delay other streams.
         """
-        if (cached := self.find(stream.id, offset)) is not None:
+        if (cached := self.find(stream.id, start)) is not None:
             return cached
-        key = stream.id, offset, waits
+        key = stream.id, start, waits
         if (load := self._loads.get(key)) is None:
-            loading = self._load(stream, offset, self.gap_end(stream.id, offset, tail), waits)
+            loading = self._load(stream, start, self.gap_end(stream.id, start, tail), waits)
             load = self._loads[key] = shared_task(loading)
         return await shielded(load)
 
@@ -110,21 +111,22 @@ class ChunkCache(ChunkStore[Chunk]):
     ) -> AsyncGenerator[Offset, None]:
         """Cache a stream's entries as they are appended. Yield the end of each new chunk."""
         scan = scan_kept(self._log, (stream.id, self._catalog.table.id), start, None, handle=handle)
-        chunks = self._chunks(stream, start, scan, lambda: handle.has_own_scan)
+        chunks = self._chunks(stream, Position(start, 0), scan, lambda: handle.has_own_scan)
         async with aclosing(chunks):
             async for chunk in chunks:
                 self.add(stream.id, chunk)
-                yield chunk.end
+                yield chunk.end.offset
 
-    async def _load(self, stream: NamedStream, start: Offset, end: Offset, waits: bool) -> Chunk:
+    async def _load(self, stream: NamedStream, start: Position, end: Offset, waits: bool) -> Chunk:
         whole = Chunk(stream.id, start, start)
-        scan = scan_kept(self._log, (stream.id, self._catalog.table.id), start, end, waits=waits)
+        streams = stream.id, self._catalog.table.id
+        scan = scan_kept(self._log, streams, start.offset, end, waits=waits)
         limit = nullcontext() if waits else self._load_semaphore
         try:
             async with limit, aclosing(self._chunks(stream, start, scan)) as chunks:
                 until = self._log.internals.now() + (0.0 if waits else _LOAD_S)
                 async for chunk in chunks:
-                    whole.end = chunk.end
+                    whole.start, whole.end = min(whole.start, chunk.start), chunk.end
                     whole.entries += chunk.entries
                     whole.size_bytes += chunk.size_bytes
                     if whole.size_bytes >= CHUNK_BYTES or self._log.internals.now() >= until:
@@ -138,7 +140,7 @@ class ChunkCache(ChunkStore[Chunk]):
     async def _chunks(
         self,
         stream: NamedStream,
-        start: Offset,
+        start: Position,
         scan: AsyncGenerator[list[Value], None],
         has_table: Callable[[], bool] = lambda: True,
     ) -> AsyncGenerator[Chunk, None]:
@@ -151,13 +153,13 @@ class ChunkCache(ChunkStore[Chunk]):
         selector = RecordSelector(
             names, None, 0, None, log.internals.backend.codec, may_be_shaped=False
         )
+        selector.skip_batches_below(start)
         async with aclosing(scan):
             async for values in scan:
                 left = deque(values)
                 while left:
-                    chunk = self._decode(
-                        Chunk(stream.id, start, start), left, selector, has_table()
-                    )
+                    chunk = Chunk(stream.id, start, start)
+                    await self.decode(partial(self._decode, chunk, left, selector, has_table()))
                     start = chunk.end
                     yield chunk
 
@@ -165,30 +167,36 @@ class ChunkCache(ChunkStore[Chunk]):
         self, chunk: Chunk, values: deque[Value], selector: RecordSelector, has_table: bool
     ) -> Chunk:
         """Move values into an empty chunk until it is full."""
-        has_gap = chunk.start < self._log.internals.backend.archived_until
+        has_gap = chunk.start.offset < self._log.internals.backend.archived_until
         while values and chunk.size_bytes < CHUNK_BYTES:
-            value = values.popleft()
-            chunk.end = Offset(value.offset + 1)
+            value = values[0]
+            chunk.end = Position(Offset(value.offset + 1), 0)
             has_gap |= value.state in (State.TRIMMED, State.LOST)
             if value.state is State.LOST:
                 self.count_lost(value.offset)
-            elif value.state is State.DATA and (records := self._records(value, selector)):
-                chunk.entries.append(
-                    DecodedEntry(value.offset, value.timestamp_us // 1000, records)
-                )
-                chunk.size_bytes += sum([_OVERHEAD_BYTES + len(e[2]) + len(e[3]) for e in records])
+            elif value.state is State.DATA:
+                self._add_records(chunk, value, selector)
+            if chunk.end.offset > value.offset:
+                values.popleft()
         if has_table and not has_gap:
-            self._catalog.on_applied(chunk.start, chunk.end)
+            self._catalog.on_applied(chunk.start.offset, chunk.end.offset)
         return chunk
 
-    def _records(self, value: Value, selector: RecordSelector) -> list[HashedRecord]:
-        found: list[HashedRecord] = []
-        log, table, is_done = self._log, self._catalog.table.name, False
-        while not is_done:
-            is_done = selector.take(value)
-            for record in selector.batch(log.internals.reads, log.internals.now()).records:
-                if record.stream == table:
-                    self._catalog.apply(record)
-                else:
-                    found.append(hashed(record))
-        return found
+    def _add_records(self, chunk: Chunk, value: Value, selector: RecordSelector) -> None:
+        """Add an entry's records, or else those of its next Kafka batches."""
+        log, table = self._log, self._catalog.table.name
+        selector.take(value)
+        expanded_bytes, found = selector.expanded_bytes, []
+        batch = selector.batch(log.internals.reads, log.internals.now())
+        for record in batch.records:
+            if record.stream == table:
+                self._catalog.apply(record)
+            else:
+                found.append(hashed(record))
+        if found:
+            chunk.entries.append(DecodedEntry(value.offset, value.timestamp_us // 1000, found))
+            # The selector returns a whole entry or batch, also if the chunk was to start within it.
+            chunk.start = min(chunk.start, Position(value.offset, found[0][1]))
+        size_bytes = sum([_OVERHEAD_BYTES + len(each[2]) + len(each[3]) for each in found])
+        chunk.end = batch.reached
+        chunk.size_bytes += max(size_bytes, expanded_bytes)

@@ -22,6 +22,8 @@ _SHOWN_BYTES = 16 << 10
 _SHOWN_LABEL_BYTES = 1 << 10
 _SHOWN_HEADERS = 32
 _SHOWN_OF_BATCH = 10
+_PREVIEWED_BYTES_MAX = 2 << 20
+"""A Kafka batch that expands further is shown as it is stored. A page may have many of them."""
 
 
 def _position(text: str) -> Position:
@@ -132,7 +134,7 @@ def match_json(match: Match) -> dict[str, object]:
 def _kafka_batch_preview(data: bytes) -> dict[str, object]:
     """Return the first records of a Kafka batch; empty if `data` is not a decodable batch."""
     try:
-        expanded = expand_batch(data)
+        expanded = expand_batch(data, _PREVIEWED_BYTES_MAX)
         records = list(islice(decode_records(*expanded[:4]), _SHOWN_OF_BATCH))
     except (BadBatchError, ImportError):
         return {}

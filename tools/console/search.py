@@ -24,11 +24,12 @@ from corfu.errors import (
     UnavailableError,
     WireError,
 )
+from corfu.formats.batches import ENTRY_EXPANDED_BYTES_MAX
 from corfu.formats.filters import Filter, key_filter
-from corfu.formats.labels import NO_STREAM, batch_labels
+from corfu.formats.labels import NO_STREAM, batch_indexes, batch_labels
 from corfu.formats.large import is_main, is_part
 from corfu.formats.value import Value
-from corfu.places import EARLIEST, end_of
+from corfu.places import end_of
 from corfu.scans.internal_rows import marked_like, visible_streams
 from corfu.stats import ThroughputCounter
 from corfu.stream_records import RecordSelector, StreamRecord
@@ -125,6 +126,18 @@ def _check_readable(value: Value) -> None:
         raise MissingCodecError(value.offset, value.missing.library, value.missing.dictionary)
 
 
+_Part = tuple[list[StreamRecord], Position | None]
+"""Records of an entry. If they have expanded too far, also the position of the remaining ones."""
+
+
+def _last_batch_below(value: Value, end: Position) -> Position:
+    """Return the start of an entry's last Kafka batch that has a record below a position."""
+    firsts = [each.start for each in batch_indexes(batch_labels(value.headers))]
+    if value.indexes is not None:
+        firsts = [value.indexes[each] for each in firsts]
+    return max(at for first in firsts if (at := Position(value.offset, first)) < end)
+
+
 class RecordSearch:
     """One search. With `raw`, it returns records as they are stored, and internal entries too."""
 
@@ -194,7 +207,7 @@ class RecordSearch:
 
     async def _read(self, window: RecordPage, count: int, *, backwards: bool) -> bool:
         """Fill a window, and shrink it to `count` matches. Return False if it is too costly."""
-        first, last = window.start.offset, end_of(window.end)
+        first, last, end = window.start.offset, end_of(window.end), window.end
         if self._unit_filter is None:
             self._cost += _OFFSET_COST * (last - first)
         cost_max = self._cost + _WINDOW_COST_MAX
@@ -210,7 +223,9 @@ class RecordSearch:
                     await self._select(value, window, found, backwards=backwards)
                     if not backwards and len(found) == count:
                         offset, index = found[-1].record.position
-                        window.matches, window.end = list(found), Position(offset, index + 1)
+                        window.end = Position(offset, index + 1)
+                    if not backwards and (len(found) == count or window.end != end):
+                        window.matches = list(found)
                         return True
         window.matches = list(found)
         if len(found) == count:
@@ -220,7 +235,10 @@ class RecordSearch:
     async def _select(
         self, value: Value, window: RecordPage, found: deque[Match], *, backwards: bool
     ) -> None:
-        """Add the matches of one entry to `found`, which keeps the first or the last ones."""
+        """Add the matches of one entry to `found`, which keeps the first or the last ones.
+
+        If the entry's Kafka batches expand too far, the window shrinks to the first or the last.
+        """
         try:
             if not self._raw:
                 value = marked_like(value, await self._log.joined(value))
@@ -229,38 +247,45 @@ class RecordSearch:
                 return
             self._cost += _ENTRY_COST + value.size
             appended = value.timestamp_us / 1e6
-            for number, records in enumerate(await self._decode(value)):
-                if number:
-                    # Kafka batches can expand greatly, so let the timeout and other requests run.
-                    await asyncio.sleep(0)
+            for records, rest in await self._decode(value, window):
                 for record in filter(self._only.matches, records):
                     if window.start <= record.position < window.end:
                         found.append(Match(record, appended))
                         if not backwards and len(found) == found.maxlen:
                             return
+                if rest is not None:
+                    # Let the timeout and other requests run.
+                    await asyncio.sleep(0)
+                    if not backwards:
+                        window.end = rest
+                        return
+                    found.clear()
+                    window.start = _last_batch_below(value, window.end)
+                    await self._select(value, window, found, backwards=True)
+                    return
         except (LostError, MissingCodecError, ConflictError) as error:
             window.skipped += 1
             window.error = window.error or str(error)
 
-    async def _decode(self, value: Value) -> Iterator[list[StreamRecord]]:
-        """Return an entry's records, in parts of limited size."""
+    async def _decode(self, value: Value, window: RecordPage) -> Iterator[_Part]:
+        """Return at least those records of an entry that are in a window, in parts."""
         try:
             runs = stream_runs(value, self._backend.codec)
             batches = batch_labels(value.headers)
         except WireError:
             # The records of an entry stay readable even if its labels are from a later version.
-            return iter([self._stored_records(value, repeat(""))])
+            return iter([(self._stored_records(value, repeat("")), None)])
         names = await self._names({stream for stream, _ in runs})
         is_large = is_main(value.headers) or is_part(value.headers)
         if not value.headers or is_large or (self._raw and batches):
             streams = chain.from_iterable(repeat(names[stream], count) for stream, count in runs)
-            return iter([self._stored_records(value, chain(streams, repeat("")))])
+            return iter([(self._stored_records(value, chain(streams, repeat(""))), None)])
         # A transaction's batches are shown once they are committed, as copies.
         hidden = {each.stream for each in batches if each.stream != each.topic}
         if (visible := visible_streams(value)) is not None:
             hidden |= names.keys() - visible
         names = {stream: name for stream, name in names.items() if stream not in hidden}
-        return self._labelled_records(value, names) if names else iter(())
+        return self._labelled_records(value, names, window) if names else iter(())
 
     def _stored_records(self, value: Value, streams: Iterator[str]) -> list[StreamRecord]:
         self._cost += _RECORD_COST * len(value.records)
@@ -272,17 +297,18 @@ class RecordSearch:
         ]
 
     def _labelled_records(
-        self, value: Value, names: dict[StreamId, str]
-    ) -> Iterator[list[StreamRecord]]:
-        keys = self._only.keys or None
-        selector = RecordSelector(names, None, EARLIEST, None, self._backend.codec, keys=keys)
-        is_done, counter = False, ThroughputCounter()
+        self, value: Value, names: dict[StreamId, str], window: RecordPage
+    ) -> Iterator[_Part]:
+        keys, codec = self._only.keys or None, self._backend.codec
+        selector = RecordSelector(names, None, window.start, window.end, codec, keys=keys)
+        is_done, expanded_bytes = False, 0
         while not is_done:
-            is_done = selector.take(value)
-            records = selector.batch(counter, 0.0).records
-            self._cost += _RECORD_COST * len(records)
-            yield records
-        self._cost += max(0, counter.bytes - value.size)
+            is_done, size = selector.take(value), selector.expanded_bytes
+            batch = selector.batch(ThroughputCounter(), 0.0)
+            records, expanded_bytes = batch.records, expanded_bytes + size
+            self._cost += size + _RECORD_COST * len(records)
+            is_too_large = not is_done and expanded_bytes > ENTRY_EXPANDED_BYTES_MAX
+            yield records, batch.reached if is_too_large else None
 
     async def _names(self, streams: set[StreamId]) -> dict[StreamId, str]:
         """Return the names of streams; "#ID" if a stream was removed or no leader responds."""

@@ -160,7 +160,7 @@ async def read_page(
             is_held = await _fill_page(service, call, stream, page, tail)
         if page.records or not is_held:
             return
-        await service.cache.chunk_at(stream.in_log, page.iterator.position.offset, tail, waits=True)
+        await service.cache.chunk_at(stream.in_log, page.iterator.position, tail, waits=True)
 
 
 async def _fill_page(
@@ -177,8 +177,9 @@ async def _fill_page(
     examined_ms, full_at, is_held = service.wall_ms(), None, False
     until = log.internals.now() + _PAGE_S
     while offset < end and full_at is None and log.internals.now() < until:
-        chunk = await service.cache.chunk_at(stream.in_log, offset, end, waits=False)
-        if is_held := chunk.end == offset:
+        position = Position(offset, index)
+        chunk = await service.cache.chunk_at(stream.in_log, position, end, waits=False)
+        if is_held := chunk.end == position:
             break
         for entry in chunk.entries_from(offset):
             if entry.offset >= end:
@@ -187,7 +188,7 @@ async def _fill_page(
             first = index if entry.offset == offset else 0
             if (full_at := _add_records(page, call, shard, entry, first)) is not None:
                 break
-        offset, index = full_at or (min(chunk.end, end), 0)
+        offset, index = full_at or min(chunk.end, Position(end, 0))
     page.iterator = replace(page.iterator, offset=offset, index=index)
     page.behind_ms = 0 if offset >= end else max(1, service.wall_ms() - examined_ms)
     if shard.ends_by(offset):

@@ -18,7 +18,7 @@ RANGE_READS = 16
 class _CountedRange(Struct):
     """The number of batches from the end of the previous range up to `end`."""
 
-    end: Offset
+    end: Position
     count: int = 0
     reads: int = 0
 
@@ -44,7 +44,7 @@ class UnreadCounter:
                 ranges.clear()
             self._start = start
             await self._count_first(start)
-            rest = Position(ranges[-1].end, 0) if ranges else start
+            rest = ranges[-1].end if ranges else start
             async with aclosing(self._reader.scan(rest, tail)) as lists:
                 async for batches, reached in lists:
                     if not ranges or ranges[-1].reads >= RANGE_READS:
@@ -62,4 +62,4 @@ class UnreadCounter:
                 first.count = sum([len(batches) async for batches, _ in lists])
             if first.count:
                 return
-            start = max(start, Position(self._ranges.popleft().end, 0))
+            start = max(start, self._ranges.popleft().end)

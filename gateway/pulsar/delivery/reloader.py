@@ -27,18 +27,19 @@ class BatchReloader:
         self._scans = 1
         """How many scans like the latest ones add up to `CHUNK_BYTES`."""
 
-    async def load(self, offset: Offset, upcoming: Iterable[Position]) -> BatchChunk:
-        """Return a chunk that includes an offset. Raises the errors of a scan.
+    async def load(self, position: Position, upcoming: Iterable[Position]) -> BatchChunk:
+        """Return a chunk that includes a position. Raises the errors of a scan.
 
         `upcoming` has the next batches, in the order of their delivery.
         """
-        ranks = {Position(offset, 0): 0}
+        by_offset = {position.offset: position}
         for each in upcoming:
-            if self._reader.cached(each.offset) is None:
-                ranks.setdefault(Position(each.offset, 0), len(ranks))
-        # A scan may end early, so one must begin at the offset itself.
-        scans = self._planner.group(each for each in ranks if each.offset >= offset)
-        scans += self._planner.group(each for each in ranks if each.offset < offset)
+            if each.offset not in by_offset and self._reader.cached(each) is None:
+                by_offset[each.offset] = each
+        ranks = {each: rank for rank, each in enumerate(by_offset.values())}
+        # A scan may end early, so one must begin at the position itself.
+        scans = self._planner.group(each for each in ranks if each >= position)
+        scans += self._planner.group(each for each in ranks if each < position)
         first, *others = sorted(scans, key=lambda scan: min(ranks[each] for each in scan))
         ahead = asyncio.gather(*map(self._read_ahead, others[: self._scans - 1]))
         chunk, sizes = await asyncio.gather(self._read(first), ahead)
@@ -55,7 +56,7 @@ class BatchReloader:
             return CHUNK_BYTES
 
     async def _read(self, scan: Sequence[Position]) -> BatchChunk:
-        start, end = scan[0].offset, Offset(scan[-1].offset + 1)
+        start, end = scan[0], Offset(scan[-1].offset + 1)
         chunk = await self._reader.chunk_at(start, self._reader.uncached_until(start, end))
-        self._planner.on_read(chunk.end - chunk.start, chunk.size_bytes)
+        self._planner.on_read(max(1, chunk.end.offset - chunk.start.offset), chunk.size_bytes)
         return chunk

@@ -73,7 +73,7 @@ class AttachedConsumer(Receiver, Protocol):
 
 
 class _NotCachedError(Exception):
-    """The offset `args[0]` must be loaded before a batch can be delivered."""
+    """The position `args[0]` must be loaded before a batch can be delivered."""
 
 
 class PulsarSubscription:
@@ -109,7 +109,7 @@ class PulsarSubscription:
         self._is_closed = self._is_awake = self._has_read_failed = False
         self._chunk: BatchChunk | None = None
         """The chunk in use. It is dropped after each run, so that the cache bounds the memory."""
-        self._loads: dict[bool, tuple[Offset, asyncio.Task[None]]] = {}
+        self._loads: dict[bool, tuple[Position, asyncio.Task[None]]] = {}
         """The load of new batches under True, and that of batches to deliver under False."""
         self._due_timer: asyncio.TimerHandle | None = None
         self._expiry: asyncio.TimerHandle | None = None
@@ -392,25 +392,25 @@ class PulsarSubscription:
         if delay_s < math.inf:
             self._due_timer = self._loop.call_later(min(delay_s + 0.001, _TIMER_S_MAX), self.wake)
 
-    def _cached(self, offset: Offset) -> BatchChunk | None:
+    def _cached(self, position: Position) -> BatchChunk | None:
         chunk = self._chunk
-        if chunk is None or not chunk.start <= offset < chunk.end:
-            chunk = self._chunk = self.reader.cached(offset)
+        if chunk is None or not chunk.start <= position < chunk.end:
+            chunk = self._chunk = self.reader.cached(position)
         return chunk
 
     def _batch_at(self, position: Position) -> StoredBatch | None:
-        if (chunk := self._cached(position.offset)) is None:
-            raise _NotCachedError(position.offset)
+        if (chunk := self._cached(position)) is None:
+            raise _NotCachedError(position)
         return chunk.batch_at(self.reader.partition, position)
 
     def _read(self) -> bool:
         """Add the next chunk's batches to the queue. Return False if it must be loaded first."""
         queue = self.queue
-        if (chunk := self._cached(queue.read_position.offset)) is None:
-            self._start_load(queue.read_position.offset, is_new=True)
+        if (chunk := self._cached(queue.read_position)) is None:
+            self._start_load(queue.read_position, is_new=True)
             return False
         self._add(chunk.batches_from(self.reader.partition, queue.read_position))
-        queue.advance(Position(chunk.end, 0))
+        queue.advance(chunk.end)
         self._apply_early_acks()
         return True
 
@@ -422,23 +422,22 @@ class PulsarSubscription:
             self.stored.mask_bits = max(self.stored.mask_bits, widest)
 
     def _read_soon(self) -> None:
-        offset = self.queue.read_position.offset
-        if self._cached(offset) is None:
-            self._start_load(offset, is_new=True)
+        if self._cached(start := self.queue.read_position) is None:
+            self._start_load(start, is_new=True)
         else:
             self.wake()
 
-    def _start_load(self, offset: Offset, *, is_new: bool) -> None:
+    def _start_load(self, start: Position, *, is_new: bool) -> None:
         if (old := self._loads.get(is_new)) is not None:
-            if old[0] == offset:
+            if old[0] == start:
                 return
             old[1].cancel()
-        self._loads[is_new] = offset, background_task(self._loop, self._load(offset, is_new))
+        self._loads[is_new] = start, background_task(self._loop, self._load(start, is_new))
 
-    async def _load(self, offset: Offset, is_new: bool) -> None:
+    async def _load(self, start: Position, is_new: bool) -> None:
         chunk = None
         try:
-            chunk = await (self.reader.chunk_at(offset, None) if is_new else self._reload(offset))
+            chunk = await (self.reader.chunk_at(start, None) if is_new else self._reload(start))
         except CorfuError as error:
             if not self._has_read_failed:
                 LOG.warning(
@@ -453,10 +452,10 @@ class PulsarSubscription:
         del self._loads[is_new]
         self._run(chunk)
 
-    async def _reload(self, offset: Offset) -> BatchChunk:
+    async def _reload(self, start: Position) -> BatchChunk:
         until = self._topic.wall_ms() / 1000 + READ_AHEAD_S
         upcoming = () if self.dispatcher is None else self.dispatcher.upcoming(until)
-        return await self._reloader.load(offset, upcoming)
+        return await self._reloader.load(start, upcoming)
 
     def _stop_reading(self) -> None:
         self._set_due_timer(math.inf)

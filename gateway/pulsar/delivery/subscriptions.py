@@ -161,11 +161,12 @@ class TopicSubscriptions:
 
     async def has_messages(self) -> bool:
         """Return True if any partition has a message."""
-        reader, offset, tail = self._reader(0), self._topic.row.start, await self._topic.log.tail()
-        while offset < tail:
-            if (chunk := await reader.chunk_at(offset, tail)).batches:
+        start, tail = Position(self._topic.row.start, 0), await self._topic.log.tail()
+        reader = self._reader(0)
+        while start.offset < tail:
+            if (chunk := await reader.chunk_at(start, tail)).batches:
                 return True
-            offset = chunk.end
+            start = chunk.end
         return False
 
     async def read_batch(self, partition: int, ledger: int, entry: int) -> bytes | None:

@@ -1,7 +1,7 @@
 """Reads topics from the log as chunks of batches, which all partitions and subscriptions share.
 
-Nothing is read unless a subscription asks for it. Subscriptions that ask for the same offset share
-one load, and the scan of a load stays open for a while, so that the next load continues it.
+Nothing is read unless a subscription asks for it. Subscriptions that ask for the same position
+share one load, and the scan of a load stays open for a while, so that the next one continues it.
 """
 
 from __future__ import annotations
@@ -11,6 +11,7 @@ from bisect import bisect_left
 from collections import deque
 from collections.abc import AsyncGenerator, Sequence
 from contextlib import aclosing
+from functools import partial
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -25,7 +26,7 @@ from corfu.messages import NamedStream
 from corfu.runtime.event_loop import shared_task, shielded
 from corfu.types import Offset, Position, State
 
-from .batches import BatchDecoder, ForeignRecord, StoredBatch
+from .batches import BatchDecoder, DecodedPart, ForeignRecord, StoredBatch
 
 _IDLE_S = 1.0
 """An open scan that nobody continues is closed after one to two times this long."""
@@ -38,10 +39,10 @@ _POSITION = attrgetter("position")
 
 
 class BatchChunk(Struct, eq=False):
-    """All batches of a topic at the offsets `[start, end)`, by partition."""
+    """All batches of a topic at the positions `[start, end)`, by partition."""
 
-    start: Offset
-    end: Offset
+    start: Position
+    end: Position
     batches: dict[int, list[StoredBatch]] = field(default_factory=dict)
     by_position: dict[Position, StoredBatch] = field(default_factory=dict)
     size_bytes: int = _OVERHEAD_BYTES
@@ -70,7 +71,7 @@ class TopicSource(Struct, eq=False):
 
 class _Range(NamedTuple):
     source: TopicSource
-    start: Offset
+    start: Position
     end: Offset | None
 
 
@@ -97,15 +98,17 @@ class BatchCache(ChunkStore[BatchChunk]):
         self._idle: dict[_Range, tuple[float, _Scan]] = {}
         """The open scans by their remaining ranges, with the time of their last use."""
 
-    async def chunk_at(self, source: TopicSource, offset: Offset, end: Offset | None) -> BatchChunk:
-        """Return a chunk that includes an offset. Raises the errors of a scan.
+    async def chunk_at(
+        self, source: TopicSource, start: Position, end: Offset | None
+    ) -> BatchChunk:
+        """Return a chunk that includes a position. Raises the errors of a scan.
 
         The log is read up to `end`, which is at most the tail. Without an end, the call may wait
         for the topic's next entry or `followers.wake`, and for the cluster if that is unavailable.
         """
-        if (cached := self.find(source, offset)) is not None:
+        if (cached := self.find(source, start)) is not None:
             return cached
-        range_ = _Range(source, offset, end)
+        range_ = _Range(source, start, end)
         if (load := self._loads.get(range_)) is None:
             task = shared_task(self._load(range_))
             load = self._loads[range_] = _Load(task)
@@ -140,7 +143,7 @@ class BatchCache(ChunkStore[BatchChunk]):
         chunk = await anext(scan)
         self.add(range_.source, chunk)
         rest = range_._replace(start=chunk.end)
-        if rest.start == rest.end or rest in self._idle or rest in self._loads:
+        if rest.start.offset == rest.end or rest in self._idle or rest in self._loads:
             await scan.aclose()
         else:
             self._idle[rest] = self._now(), scan
@@ -151,42 +154,55 @@ class BatchCache(ChunkStore[BatchChunk]):
     async def _scan(self, range_: _Range) -> _Scan:
         """Yield adjacent chunks that cover a range. Deleted and lost entries are skipped."""
         source, start, end = range_
-        decoder = BatchDecoder(source.stream, self._log.internals.backend.codec)
+        decoder = BatchDecoder(source.stream, self._log.internals.backend.codec, start)
         handle = FollowerHandle(source.stream.id) if end is None else None
-        scan = scan_kept(self._log, (source.stream.id,), start, end, handle=handle)
+        scan = scan_kept(self._log, (source.stream.id,), start.offset, end, handle=handle)
+
+        async def next_chunk(values: deque[Value]) -> BatchChunk:
+            nonlocal start
+            chunk = BatchChunk(start, start)
+            async with source.row_lock:
+                await self.decode(partial(self._decode, chunk, values, decoder, source.row))
+            start = chunk.end
+            return chunk
+
         async with aclosing(scan):
             async for values in scan:
                 left = deque(values)
                 while left:
-                    async with source.row_lock:
-                        chunk = self._decode(BatchChunk(start, start), left, decoder, source.row)
-                    start = chunk.end
-                    yield chunk
+                    # An idle scan must not keep its last chunk in memory, so it has no name here.
+                    yield await next_chunk(left)
 
     def _decode(
         self, chunk: BatchChunk, values: deque[Value], decoder: BatchDecoder, row: TopicRow
     ) -> BatchChunk:
         """Move values into an empty chunk until it is full."""
         while values and chunk.size_bytes < CHUNK_BYTES:
-            value = values.popleft()
-            chunk.end = Offset(value.offset + 1)
+            value = values[0]
+            chunk.end = Position(Offset(value.offset + 1), 0)
             if value.state is State.LOST:
                 self.count_lost(value.offset)
             elif value.state is State.DATA:
-                batches = decoder.decode(value, row.partitions_at(value.offset))
-                for batch in batches:
+                part = decoder.decode(value, row.partitions_at(value.offset))
+                for batch in part.batches:
                     chunk.batches.setdefault(batch.partition, []).append(batch)
                     chunk.by_position[batch.position] = batch
-                chunk.size_bytes += _memory_bytes(value, batches)
+                if part.batches:
+                    # A part has a whole entry or Kafka batch, also if `start` lies within it.
+                    chunk.start = min(chunk.start, part.batches[0].position)
+                chunk.end = part.end
+                chunk.size_bytes += _memory_bytes(value, part)
+            if chunk.end.offset > value.offset:
+                values.popleft()
         return chunk
 
 
-def _memory_bytes(value: Value, batches: list[StoredBatch]) -> int:
+def _memory_bytes(value: Value, part: DecodedPart) -> int:
     """Estimate the memory of an entry's batches. A producer's batch is also kept as a frame."""
-    if not batches:
+    if not (batches := part.batches):
         return 0
     size = value.size + _OVERHEAD_BYTES * len(batches)
     if isinstance(batches[0], ForeignRecord):
-        # The records of a Kafka batch may have been compressed.
-        return size + sum([len(b.record.data or b"") for b in batches if type(b) is ForeignRecord])
+        copies = (len(b.record.data or b"") for b in batches if type(b) is ForeignRecord)
+        return size + (part.expanded_bytes or sum(copies))
     return size + value.size + _RECORD_OVERHEAD_BYTES * len(value.records)

@@ -13,6 +13,7 @@ from xxhash import xxh3_128_intdigest
 from corfu.client.log_client import LogClient
 from corfu.gateway.core.chunks import seek_stream
 from corfu.gateway.pulsar.protocol.message_ids import EARLIEST, MessageId, first_at_or_above
+from corfu.places import Place, end_of
 from corfu.stream_records import TIME_RANGE_US
 from corfu.types import Offset, Position
 
@@ -95,36 +96,37 @@ class BatchReader:
         self._start = source.row.start
         self._last = LastBatch(self._start)
 
-    def cached(self, offset: Offset) -> BatchChunk | None:
-        """Return a cached chunk that includes an offset, or None."""
-        return self._cache.find(self._source, offset)
+    def cached(self, position: Position) -> BatchChunk | None:
+        """Return a cached chunk that includes a position, or None."""
+        return self._cache.find(self._source, position)
 
-    def uncached_until(self, offset: Offset, end: Offset) -> Offset:
-        """Return the start of the next cached chunk above an offset, but at most `end`."""
-        return self._cache.gap_end(self._source, offset, end)
+    def uncached_until(self, start: Position, end: Offset) -> Offset:
+        """See `ChunkStore.gap_end`."""
+        return self._cache.gap_end(self._source, start, end)
 
-    async def chunk_at(self, offset: Offset, end: Offset | None) -> BatchChunk:
+    async def chunk_at(self, start: Position, end: Offset | None) -> BatchChunk:
         """See `BatchCache.chunk_at`."""
-        return await self._cache.chunk_at(self._source, offset, end)
+        return await self._cache.chunk_at(self._source, start, end)
 
     async def find_batch(self, id_: MessageId) -> StoredBatch | None:
         """Return the batch that an id names, or None."""
         if not self._start <= (offset := Offset(id_.ledger)) < await self._log.tail():
             return None
-        chunk = await self.chunk_at(offset, Offset(offset + 1))
+        chunk = await self.chunk_at(Position(offset, max(0, id_.entry)), Offset(offset + 1))
         return chunk.batch_at(self.partition, Position(offset, id_.entry))
 
     async def scan(
-        self, start: Position, end: Offset
-    ) -> AsyncGenerator[tuple[Sequence[StoredBatch], Offset], None]:
-        """Yield the batches of `[start, end)` in lists, each with the offset that is reached."""
-        while start.offset < end:
-            chunk = await self.chunk_at(start.offset, end)
+        self, start: Position, end: Place
+    ) -> AsyncGenerator[tuple[Sequence[StoredBatch], Position], None]:
+        """Yield the batches of `[start, end)` in lists, each with the position that is reached."""
+        stop = end if isinstance(end, Position) else Position(Offset(end), 0)
+        while start < stop:
+            chunk = await self.chunk_at(start, end_of(stop))
             batches = chunk.batches_from(self.partition, start)
-            if chunk.end > end:
-                batches = [each for each in batches if each.position.offset < end]
-            start = Position(min(chunk.end, end), 0)
-            yield batches, start.offset
+            if chunk.end > stop:
+                batches = [each for each in batches if each.position < stop]
+            start = min(chunk.end, stop)
+            yield batches, start
 
     async def resolve(self, start: Start) -> Position:
         """Return the position of the first batch that a start includes, or one just below."""
@@ -181,19 +183,19 @@ class BatchReader:
         return found.last_id(found.mask if view is None else view.visible(found))
 
     async def _last_batch(
-        self, low: Offset, high: Offset, view: CompactedView | None
+        self, start: Offset, end: Offset, view: CompactedView | None
     ) -> StoredBatch | None:
-        """Search `[low, high)` backwards in growing windows, and bisect above the first match."""
-        found, window = None, _FIRST_WINDOW
+        """Search `[start, end)` backwards in growing windows, and bisect above the first match."""
+        found, window, low, high = None, _FIRST_WINDOW, Position(start, 0), Position(end, 0)
         while low < high:
-            start = Offset(max(low, high - window))
-            async with aclosing(self.scan(Position(start, 0), high)) as lists:
+            first = max(low, Position(Offset(high.offset - window), 0))
+            async with aclosing(self.scan(first, high)) as lists:
                 async for batches, reached in lists:
                     visible = (b for b in reversed(batches) if view is None or view.visible(b))
                     if (batch := next(visible, None)) is not None:
                         found, low = batch, reached
-                        window = max(_FIRST_WINDOW, (high - low) // 2)
+                        window = max(_FIRST_WINDOW, (high.offset - low.offset) // 2)
                         break
                 else:
-                    high, window = start, 4 * window
+                    high, window = first, 4 * window
         return found

@@ -11,7 +11,7 @@ from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
 from itertools import accumulate
-from typing import TypeAlias
+from typing import NamedTuple, TypeAlias
 
 from msgspec import Struct
 
@@ -202,19 +202,30 @@ class ForeignRecord(Struct, gc=False):
 StoredBatch: TypeAlias = ProducerBatch | ForeignRecord
 
 
+class DecodedPart(NamedTuple):
+    """The batches of an entry up to `end`, and the size of the Kafka batches expanded for them."""
+
+    batches: list[StoredBatch]
+    end: Position
+    expanded_bytes: int
+
+
 class BatchDecoder:
     """Extracts one stream's batches from entries, which must be given in log order."""
 
-    def __init__(self, stream: NamedStream, codec: EntryCodec) -> None:
+    def __init__(self, stream: NamedStream, codec: EntryCodec, start: Position) -> None:
+        """Kafka batches that lie wholly below `start` are skipped."""
         self._stream = stream.id
         self._codec = codec
         self._selector = RecordSelector({stream.id: stream.name}, None, 0, None, codec)
+        self._selector.skip_batches_below(start)
         self._read = ThroughputCounter()
 
-    def decode(self, value: Value, partitions: int) -> list[StoredBatch]:
+    def decode(self, value: Value, partitions: int) -> DecodedPart:
         """Return an entry's batches, in order. Raises the errors of `RecordSelector.take`.
 
-        `partitions` is the topic's partition count at the entry's offset.
+        `partitions` is the topic's partition count at the entry's offset. If the result ends within
+        the entry, pass the same value again.
         """
         try:
             found, is_complete = self._producer_batches(value)
@@ -222,22 +233,24 @@ class BatchDecoder:
             # Any writer can append a malformed origin, which must not block the subscriptions.
             found, is_complete = [], False
         if is_complete:
-            return found
+            return DecodedPart(found, Position(Offset(value.offset + 1), 0), 0)
         sent = {
             each.position.index + index
             for each in found
             if isinstance(each, ProducerBatch)
             for index in each.indexes()
         }
-        is_done = False
-        while not is_done:
-            is_done = self._selector.take(value)
-            found += [
-                ForeignRecord(each.position, each.slot % partitions, each, value.timestamp_us)
-                for each in self._selector.batch(self._read, 0.0).records
-                if each.position.index not in sent
-            ]
-        return sorted(found, key=lambda each: each.position) if sent else found
+        self._selector.take(value)
+        expanded_bytes = self._selector.expanded_bytes
+        selected = self._selector.batch(self._read, 0.0)
+        found += [
+            ForeignRecord(each.position, each.slot % partitions, each, value.timestamp_us)
+            for each in selected.records
+            if each.position.index not in sent
+        ]
+        if sent:
+            found.sort(key=lambda each: each.position)
+        return DecodedPart(found, selected.reached, expanded_bytes)
 
     def _producer_batches(self, value: Value) -> tuple[list[StoredBatch], bool]:
         """Return the batches with an origin, and whether they have all records of the stream."""

@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import AsyncGenerator, Callable, Iterator
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
@@ -11,6 +12,7 @@ from typing import NamedTuple
 from corfu.api.backend import KEPT
 from corfu.client.log_client import LogClient
 from corfu.errors import ConflictError, MissingCodecError, TrimmedError, WireError
+from corfu.formats.batches import ENTRY_EXPANDED_BYTES_MAX
 from corfu.formats.compression import EntryCodec, MissingCodec
 from corfu.formats.entry import ENTRY_HEAD_BYTES, RECORD_LENGTH_BYTES
 from corfu.formats.labels import NO_STREAM, batch_labels, decode_columns, summary_of
@@ -22,6 +24,8 @@ from corfu.types import Offset, State, StreamId
 
 _ENTRY_COST, _JUNK_COST, _RECORD_COST = 2000, 20, 10
 """The cost of a read is its size in bytes plus these amounts, which stand for CPU time."""
+
+_LIMIT_REACHED = "the read has reached its limit"
 
 
 @dataclass(slots=True)
@@ -54,12 +58,16 @@ class RangeTotals:
 
 
 class StreamCount(NamedTuple):
-    """Records of one stream in one entry. `size` is the uncompressed size of their values."""
+    """Records of one stream in one entry. `size` is the uncompressed size of their values.
+
+    `other_bytes` is the rest of a decompressed Kafka batch, such as its keys and headers.
+    """
 
     stream: StreamId
     records: int
     size: int
     is_exact: bool = True
+    other_bytes: int = 0
 
 
 def stream_runs(value: Value, codec: EntryCodec) -> tuple[tuple[StreamId, int], ...]:
@@ -91,11 +99,12 @@ def count_value(value: Value, codec: EntryCodec) -> Iterator[StreamCount]:
             return
         for batch, label, _ in batches_in(value, labels):
             try:
-                (_, values, _, _), _ = expand_fields(value, batch, label.count)
+                (_, values, _, _), expanded_bytes = expand_fields(value, batch, label.count)
             except (MissingCodecError, ConflictError):
                 yield StreamCount(label.stream, label.count, label.size, False)
             else:
-                yield StreamCount(label.stream, label.count, sum(map(len, filter(None, values))))
+                size = sum(map(len, filter(None, values)))
+                yield StreamCount(label.stream, label.count, size, True, expanded_bytes - size)
         return
     runs, total = stream_runs(value, codec), value.record_count
     if sum(count for _, count in runs) != total:
@@ -137,16 +146,33 @@ async def read_totals(
         async for values in lists:
             for value in values:
                 if cost >= cost_max:
-                    found.gap = "the read has reached its limit"
+                    found.gap = _LIMIT_REACHED
+                else:
+                    cost += await _add_value(log, found, value, cost_max - cost)
+                if found.gap:
                     return found
-                cost += await _add_value(log, found, value)
             if values:
                 on_progress(values[-1].offset + 1)
     return found
 
 
-async def _add_value(log: LogClient, found: RangeTotals, value: Value) -> int:
-    """Count one offset, and return the cost."""
+async def _counts(
+    log: LogClient, found: RangeTotals, value: Value, cost_max: float
+) -> list[StreamCount]:
+    counts, size = [], 0
+    for count in count_value(value, log.internals.backend.codec):
+        if size > ENTRY_EXPANDED_BYTES_MAX:
+            if size >= cost_max:
+                found.gap = _LIMIT_REACHED
+                break
+            await asyncio.sleep(0)
+        counts.append(count)
+        size += count.size + count.other_bytes
+    return counts
+
+
+async def _add_value(log: LogClient, found: RangeTotals, value: Value, cost_max: float) -> int:
+    """Count one offset, and return the cost. An entry that expands too far may leave a gap."""
     if value.state is not State.DATA:
         found.unreadable += value.state is State.LOST
         return _JUNK_COST
@@ -157,10 +183,11 @@ async def _add_value(log: LogClient, found: RangeTotals, value: Value) -> int:
         if joined.state is not State.DATA:
             found.unreadable += 1
         elif not is_part(value.headers):
-            counts = list(count_value(joined, log.internals.backend.codec))
+            counts = await _counts(log, found, joined, cost_max)
     except (WireError, ConflictError, MissingCodecError):
         found.unreadable += 1
-    for stream, records, size, is_exact in counts:
+    for stream, records, size, is_exact, _ in counts:
         flags = 0 if is_exact and not (joined is not value and joined.missing) else SIZE_ESTIMATED
         add_totals(found.totals, [(stream, flags, records, size, value.offset, value.offset)])
-    return _ENTRY_COST + max(value.size, sum(e.size + _RECORD_COST * e.records for e in counts))
+    costs = (each.size + each.other_bytes + _RECORD_COST * each.records for each in counts)
+    return _ENTRY_COST + max(value.size, sum(costs))
