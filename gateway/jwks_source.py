@@ -7,11 +7,11 @@ import re
 import ssl
 import urllib.request
 from http import HTTPStatus
-from pathlib import Path
 from urllib.parse import urlsplit
 
 from corfu.cluster.addresses import LOOPBACK_HOSTS
 from corfu.errors import UsageError
+from corfu.runtime.small_files import read_small_file
 from corfu.runtime.threads import in_background_thread
 
 JWKS_BYTES_MAX = 1 << 20
@@ -87,7 +87,7 @@ class JwksSource:
 
 
 def _read_token(file: str) -> str:
-    token = Path(file).read_bytes().strip()
+    token = read_small_file(file).strip()
     # The HTTP client's own error would quote the token.
     if not re.fullmatch(rb"[!-~]+", token):
         raise OSError(f"{file} must hold one bearer token")

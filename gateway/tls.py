@@ -7,10 +7,10 @@ import ssl
 import time
 from collections import Counter
 from collections.abc import Callable
-from pathlib import Path
 
 from corfu.errors import UsageError
 from corfu.gateway.core.tasks import LOG
+from corfu.runtime.small_files import read_small_file
 from corfu.types import Address
 
 POLL_INTERVAL_S = 1.0
@@ -197,7 +197,7 @@ def _hosts(chain: bytes) -> set[str]:
 def _read_if_possible(file: str) -> bytes:
     """Return a file's contents, or none. Loading an unreadable file reports the reason."""
     try:
-        return Path(file).read_bytes()
+        return read_small_file(file)
     except OSError:
         return b""
 

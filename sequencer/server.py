@@ -56,6 +56,7 @@ from corfu.runtime.serving import (
     link_settings,
     locked,
 )
+from corfu.runtime.small_files import read_small_file
 from corfu.runtime.sockets import source_towards
 from corfu.runtime.standard_streams import occupy_standard_streams
 from corfu.runtime.start_check import refuse_old_servers
@@ -341,7 +342,7 @@ def _format(options: argparse.Namespace) -> None:
         _format_joining(options, keys)
         return
     try:
-        text = options.bootstrap.read_text()
+        text = read_small_file(options.bootstrap).decode()
     except OSError as error:
         raise UsageError(f"{options.bootstrap}: {error.strerror}") from error
     except UnicodeDecodeError as error:

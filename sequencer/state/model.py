@@ -862,8 +862,8 @@ def decode_bootstrap(text: str) -> Bootstrap:
             min_replicas=int(parsed["min_replicas"]),
             keys=bool(parsed.get("keys")),
         )
-    except (ValueError, KeyError, TypeError) as error:
-        raise UsageError(f"bootstrap: not JSON of the expected shape: {error!r}") from error
+    except (ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
+        raise UsageError(f"bootstrap: not JSON of the expected shape: {error!r:.200}") from error
     bootstrap.check()
     return bootstrap
 

@@ -153,6 +153,9 @@ async def end_at_time(log: corfu.Log, until: float) -> Offset:
 _BACK_OFFSETS = 64
 """Fewest offsets scanned per step when searching backwards for the last records."""
 
+_KEPT_POSITIONS_MAX = 100_000
+"""A search for more last records than this scans a range twice, instead of keeping positions."""
+
 
 async def last_place(
     log: corfu.Log,
@@ -188,23 +191,39 @@ async def place_before(
         start = Offset(max(earliest, until - max(reach, count)))
         if streams:
             start = min(start, await _last_candidate(log, streams, keys, earliest, until))
-        places: deque[Position] = deque(maxlen=count)
+        places: deque[Position] = deque(maxlen=min(count, _KEPT_POSITIONS_MAX))
+        first, found = None, 0
         options = ScanOptions(start, end, on_lost, raw=raw, accepts_starts=True, keys=keys)
         try:
             async with aclosing(_scan(log, streams, options)) as batches:
                 async for batch in batches:
-                    places.extend(record.position for record in batch)
+                    own = [record.position for record in batch]
+                    first, found = first or next(iter(own), None), found + len(own)
+                    places.extend(own)
+            if found > count > len(places):
+                first = await _position_after(_scan(log, streams, options), found - count) or first
+            elif found > count:
+                first = places[0]
         except TrimmedError as error:
             # Other streams or partitions may keep records below one stream's deleted ones.
             if error.stream is None:
                 earliest = error.trim_mark
             continue
-        place = places[0] if places else place
-        count -= len(places)
+        place, count = first or place, max(0, count - found)
         end = until = start
         # The records of a low-traffic stream may be far back, as may those before internal entries.
         reach *= 2 if streams or not places else 1
     return corfu.EARLIEST if count else place
+
+
+async def _position_after(batches: Batches, skipped: int) -> Position | None:
+    """Return the position that follows some records, unless deletions have left too few."""
+    async with aclosing(batches):
+        async for batch in batches:
+            if skipped < len(batch):
+                return batch[skipped].position
+            skipped -= len(batch)
+    return None
 
 
 async def _last_candidate(

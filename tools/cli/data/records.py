@@ -29,6 +29,8 @@ from .parquet import parquet_target
 from .reading import ReadOptions, read_records
 from .record_formats import key_separator_of, record_format
 
+_COUNT = click.IntRange(0, 10**18)
+
 
 @click.command(
     epilog="""\
@@ -108,9 +110,7 @@ there may be more.
     metavar="T",
     help="Start at the first entry not older than T.",
 )
-@click.option(
-    "--last", type=click.IntRange(0), metavar="N", help="Start N records before the tail."
-)
+@click.option("--last", type=_COUNT, metavar="N", help="Start N records before the tail.")
 @click.option(
     "--to-time",
     "until",
@@ -118,7 +118,7 @@ there may be more.
     metavar="T",
     help="Stop before the first entry not older than T.",
 )
-@click.option("-n", "count", type=click.IntRange(0), metavar="N", help="Print at most N records.")
+@click.option("-n", "count", type=_COUNT, metavar="N", help="Print at most N records.")
 @click.option("--follow", is_flag=True, help="Keep printing new records as they are appended.")
 @click.option(
     "-o",

@@ -11,6 +11,7 @@ from pathlib import Path
 import click
 
 from corfu.cluster.addresses import parse_addresses
+from corfu.runtime.small_files import read_small_file
 from corfu.sequencer.state.model import decode_bootstrap
 from corfu.storage_units.settings import JOURNAL_MB, JOURNAL_MB_DEFAULT
 from corfu.tools.cli.common.arguments import POINT_IN_TIME
@@ -304,7 +305,7 @@ def format_(
         empty = EmptyFolder.FIRST_START
     else:
         empty = EmptyFolder.UNEXPECTED
-    text = bootstrap.read_text()
+    text = read_small_file(bootstrap).decode(errors="replace")
     found = format_server(
         decode_bootstrap(text),
         server,

@@ -9,6 +9,7 @@ from pathlib import Path
 import click
 
 from corfu.errors import UsageError
+from corfu.runtime.small_files import read_small_file
 from corfu.tools.cli.common.failure import CommandError, Status
 
 from .deploy_archive import with_new_defaults
@@ -16,7 +17,7 @@ from .deploy_hosts import check_hosts
 from .deploy_kubernetes import pods
 from .deploy_machines import check_for_systemd
 from .deploy_plan import ClusterPlan, Placement, parse_plan, place
-from .deploy_toml import PlanError, decode_text, line_of
+from .deploy_toml import FILE_BYTES_MAX, PlanError, decode_text, line_of
 
 PLATFORMS = ("systemd", "compose", "kubernetes")
 
@@ -40,7 +41,7 @@ def load_cluster_file(
     """Read a cluster file and place its servers. Raises CommandError, naming the invalid line."""
     text = ""
     try:
-        text = decode_text(file.read_bytes())
+        text = decode_text(read_small_file(file, FILE_BYTES_MAX))
         plan = parse_plan(text, add_defaults)
         if how == "kubernetes":
             return plan, pods(plan, name)

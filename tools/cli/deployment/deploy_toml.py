@@ -7,6 +7,7 @@ import codecs
 import re
 import tomllib
 from collections.abc import Mapping
+from itertools import accumulate
 
 from corfu.errors import UsageError
 
@@ -14,6 +15,15 @@ KeyPath = tuple[str, ...]
 """Keys from the top level to a setting, such as `("machines", "10.0.0.1", "units")`."""
 
 MACHINE_EXAMPLE = '"10.0.0.1" = {replica = true, units = 2}'
+
+FILE_BYTES_MAX = 256 << 10
+
+_LINE_LENGTH_MAX, _DEPTH_MAX = 4096, 16
+_LONG_KEY = re.compile(rf"(?:\.\s*+(?:[\w-]++|STRING)\s*+){{{_DEPTH_MAX}}}")
+_BRACKET = re.compile(r"[\[\]{}]")
+
+_SEARCHED_BYTES_MAX = 1 << 20
+"""The search for the first line of a statement parses at most this much."""
 
 _POSITION = re.compile(r" \(at (?:line (\d+), column \d+|end of document)\)$")
 _STRING_OR_COMMENT = re.compile(r""""(?:[^"\\]|\\.)*"|'[^']*'|#.*""")
@@ -77,8 +87,9 @@ def load_toml(text: str) -> dict[str, object]:
     """Parse TOML.
 
     Raises:
-        PlanError: The syntax is invalid.
+        PlanError: The syntax is invalid, or the values are nested too deeply.
     """
+    _check_size(text)
     try:
         return tomllib.loads(text)
     except tomllib.TOMLDecodeError as error:
@@ -91,6 +102,28 @@ def load_toml(text: str) -> dict[str, object]:
         problem = f"{lines[first - 1].strip()!r} is not valid TOML"
         fix = _syntax_fix(lines[first - 1 : last], reason)
         raise PlanError(f"{problem}: {fix}", line=first) from error
+    except (ValueError, RecursionError) as error:
+        raise PlanError("a number is too long, or a value is nested too deeply") from error
+
+
+def _check_size(text: str) -> None:
+    """Refuse long lines and deep nesting, which take quadratic time or too much recursion."""
+    depth = 0
+    for number, line in enumerate(text.split("\n"), 1):
+        if len(line) > _LINE_LENGTH_MAX:
+            raise PlanError(f"a line may have at most {_LINE_LENGTH_MAX:,} characters", line=number)
+        code = _code_of(line)
+        deltas = (1 if each in "[{" else -1 for each in _BRACKET.findall(code))
+        depths = list(accumulate(deltas, initial=depth))
+        if max(depths) > _DEPTH_MAX or _LONG_KEY.search(code):
+            problem = f"the settings are nested more than {_DEPTH_MAX} levels deep"
+            raise PlanError(f"{problem}: write lines such as {MACHINE_EXAMPLE}", line=number)
+        depth = depths[-1]
+
+
+def _code_of(line: str) -> str:
+    """Return a line without its comment, and with STRING in place of each string."""
+    return _STRING_OR_COMMENT.sub(lambda found: "" if found[0][0] == "#" else "STRING", line)
 
 
 def line_of(text: str, path: KeyPath) -> int | None:
@@ -115,10 +148,7 @@ def _syntax_fix(lines: list[str], reason: str) -> str:
         return "it repeats a name, so remove one of the two definitions"
     if re.search(r"Unescaped '\\'|Invalid hex value", reason):
         return "write / in place of the backslash"
-    code = " ".join(
-        _STRING_OR_COMMENT.sub(lambda found: "" if found[0][0] == "#" else "STRING", line)
-        for line in lines
-    )
+    code = " ".join(map(_code_of, lines))[:_LINE_LENGTH_MAX]
     for pattern, fix in _SYNTAX_FIXES:
         if found := re.search(pattern, code):
             return fix.format(found[0], *found.groups())
@@ -126,10 +156,13 @@ def _syntax_fix(lines: list[str], reason: str) -> str:
 
 
 def _statement_start(lines: list[str], line: int) -> int:
-    """Return the first line of the statement that includes `line`. Lines count from 1."""
-    while _parse_lines(lines, line - 1) is None:
-        line -= 1
-    return line
+    """Return the first line of the statement that includes `line`. Lines count from 1.
+
+    In a very long statement, that is `line` itself.
+    """
+    tries = 1 + _SEARCHED_BYTES_MAX // (1 + sum(map(len, lines)) + len(lines))
+    firsts = range(line, 0, -1)[:tries]
+    return next((each for each in firsts if _parse_lines(lines, each - 1) is not None), line)
 
 
 def _parse_lines(lines: list[str], count: int) -> dict[str, object] | None:

@@ -7,15 +7,17 @@ from pathlib import Path
 import pytest
 
 import corfu
+from corfu.tools.cli.data import reading
 from corfu.tools.cli.data.reading import end_at_time, last_place
 
 
 @pytest.mark.more
 @pytest.mark.parametrize("trimmed", [0, 50, 80, 97])
-@pytest.mark.parametrize("count", [0, 10, 90])
+@pytest.mark.parametrize("count", [0, 10, 30, 90, 10**18])
 async def test_last_records_are_found_however_much_is_trimmed(
-    tmp_path: Path, trimmed: int, count: int
+    tmp_path: Path, monkeypatch, trimmed: int, count: int
 ) -> None:
+    monkeypatch.setattr(reading, "_KEPT_POSITIONS_MAX", 20)
     async with corfu.local(tmp_path / "log") as log:
         places = [await log.append(b"%d" % number) for number in range(100)]
         await log.trim(trimmed)
