@@ -366,7 +366,7 @@ async def test_subscriptions_share_reads_and_a_small_cache_loses_nothing(gateway
     cache = gateway.host.service.batches
     cache._bytes_max = 0
     consumers[0].redeliver()
-    assert (await consumers[0].data(), cache.size_bytes) == (b"".join(sent), 0)
+    assert (await consumers[0].data(), len(cache._by_age)) == (b"".join(sent), 1)
 
 
 @gateway_test()
