@@ -90,6 +90,7 @@ _CODES: dict[str, type[CorfuError]] = {
     "retention-set": RetentionSetError,
     "name-released": NameReleasedError,
     "mirror-copy": MirrorCopyError,
+    "denied": AccessError,
 }
 """Exceptions by code. Never change or reuse a code. The text before it may be reworded."""
 

@@ -328,6 +328,7 @@ class ReplicaProcess:
             self._context(), key_manager, self._driver.link.key_of_request
         )
         core.tenant_handler.key_of_request = self._driver.link.key_of_request
+        core.group_handler.keys.key_of_request = self._driver.link.key_of_request
         for order in ORDERS if self._keys else ():
             core.report_orders(order)
         self._address_updater = AddressUpdater(

@@ -173,7 +173,8 @@ KAFKA_OFFSETS = StateKind(
 )
 GROUP_CURSORS = StateKind(
     "group cursors",
-    "directory.GROUP directory.RANGES directory.ACCEPTED directory.MAPPING directory.INPUTS done:",
+    """directory.GROUP directory.RANGES directory.ACCEPTED directory.MAPPING directory.INPUTS
+    directory.GROUP_KEY done:""",
     backup=_COPIED,
     restore=_AS_OF_POINT,
     mirror=_IF_LISTED,

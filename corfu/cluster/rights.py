@@ -11,6 +11,8 @@ from collections.abc import Iterable
 
 from msgspec import Struct
 
+from corfu.keys import Role
+
 RULES_MAX = 10_000
 """The maximum number of rules of all tenants together."""
 
@@ -162,6 +164,17 @@ class RuleSet:
     def allows_any(self, operation: Operation, resource_type: ResourceType) -> bool:
         """Return True if the operation is allowed on at least one resource of this type."""
         return bool(self._indexes[resource_type].anywhere >> operation & 1)
+
+
+def native_rules_problem(label: str, role: Role, rules: Iterable[Rule]) -> str | None:
+    """Return why a key other than a tenant's cannot have these rules; None if it can."""
+    kinds = {(rule.resource_type, rule.operation) for rule in rules}
+    if role is Role.READER and kinds <= {(ResourceType.GROUP, Operation.READ)}:
+        return None
+    return (
+        f"{label} has the role {role}, which is trusted with the whole log: only tenants have "
+        "rules (`corfu key create tenant NAME`), except that a reader can be allowed a group"
+    )
 
 
 class QuotaKind(enum.IntEnum):

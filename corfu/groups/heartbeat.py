@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from corfu.client.cluster import Cluster
 from corfu.client.heartbeat_runner import HeartbeatStandby
-from corfu.errors import LimitError, UnavailableError, UsageError
+from corfu.errors import AccessError, LimitError, UnavailableError, UsageError
 from corfu.groups.assignment import HeartbeatPayload
 from corfu.messages import (
     GROUPS_MAX,
@@ -27,6 +27,7 @@ from corfu.messages import (
     Message,
 )
 from corfu.messages.overloads import first_heartbeat_number
+from corfu.refusals import has_code, with_code
 from corfu.runtime.event_loop import (
     ThreadSafeEvent,
     background_task,
@@ -64,6 +65,8 @@ def error_of(refused: GroupRefused) -> UsageError:
         return LimitError("runs", SLOT_RANGES_MAX)
     if refused.reason is GroupRefusal.OTHER_STREAMS:
         return StreamsChangedError(refused.detail)
+    if has_code(AccessError, refused.detail):
+        return AccessError(refused.detail.removesuffix(with_code(AccessError, "")))
     return UsageError(refused.detail)
 
 

@@ -40,6 +40,11 @@ class GatewayCaller(abc.ABC):
         return None if self.principal is None else self.principal.label
 
     @property
+    def role(self) -> Role:
+        """The role of the client's key; that of an admin in a cluster without keys."""
+        return self._role
+
+    @property
     def is_tenant(self) -> bool:
         """True if the client is limited by rules, and not by a role."""
         return self._role is Role.TENANT

@@ -136,6 +136,7 @@ class StateRowKind(bytes, Enum):
     PARKED = PARKED_PREFIX
     CURSOR = CURSOR_PREFIX
     OWNER = b"O"
+    GROUP_KEY = b"K"
     SEQUENCE = b"p/"
     EPOCH = b"e/"
     HORIZON = b"H"
@@ -169,6 +170,11 @@ def parse_queue_name(name: bytes) -> tuple[int, str]:
 def owner_key(queue: bytes) -> bytes:
     """Return the key of the owner of the subscription with this `queue_name`."""
     return StateRowKind.OWNER + queue
+
+
+def group_key_row(queue: bytes) -> bytes:
+    """Return the key of the row that names the access key to which a subscription belongs."""
+    return StateRowKind.GROUP_KEY + queue
 
 
 def sequence_key(partition: int, producer: str) -> bytes:

@@ -18,7 +18,6 @@ from corfu.messages import (
     GROUP_STREAMS_MAX,
     HOLDS_PER_MESSAGE_MAX,
     QUEUE_GROUP_SUFFIX,
-    QUEUE_PREFIX,
     STANDBY_SUFFIX,
     AnnouncePurge,
     ChangeGroupInputs,
@@ -65,17 +64,20 @@ from corfu.sequencer.state.groups import (
     ExtendLetterHold,
     GroupProblem,
     ResetRanges,
+    SetGroupKey,
     consumer_groups,
     find_group,
     inputs_of,
+    is_queue_group,
     mapping_of,
     refusal_of,
 )
-from corfu.sequencer.state.guarded_rows import all_guarded, find_guarded, readable_id
+from corfu.sequencer.state.guarded_rows import all_guarded, readable_id
 from corfu.types import Address, Offset, Position, StreamId
 
 from .context import Handler
 from .group_coordinator import GroupCoordinator, GroupHandlerContext
+from .group_keys import GroupChange, GroupKeys
 from .group_sessions import GroupSessions
 from .hold_list import HoldList
 from .requests import BusyError, RequestHandler
@@ -125,6 +127,7 @@ class ConsumerGroupHandler:
         self._waiting_reports = 0
         self._current_coordinator: GroupCoordinator | None = None
         self.holds = HoldList(core, self.sessions)
+        self.keys = GroupKeys(core)
         self._stream_names: dict[int, str] = {}
         self._requests: dict[type[Message], RequestHandler] = {
             OpenGroup: self._open,
@@ -200,7 +203,13 @@ class ConsumerGroupHandler:
         if not self._leader.admits(message, sender):
             return
         self.mark_leading(now)
-        if refusal := _name_refusal(message) or self._coordinator.handle_heartbeat(message, sender):
+        checked = _name_refusal(message) or self.keys.check(message)
+        if isinstance(checked, SetGroupKey):
+            # The retry is checked again, because another key may take the group first.
+            self._leader.propose_then(
+                checked, lambda _: self._leader.ask_to_retry(message, sender), now
+            )
+        elif refusal := checked or self._coordinator.handle_heartbeat(message, sender):
             reply = GroupRefused(message.request, *refusal)
             self._leader.confirm_and_reply(lambda _: reply, message, sender, now)
 
@@ -210,6 +219,10 @@ class ConsumerGroupHandler:
         if refusal := _name_refusal(message):
             return GroupRefused(message.request, *refusal)
         try:
+            while isinstance(message, GroupChange) and (checked := self.keys.check(message)):
+                if not isinstance(checked, SetGroupKey):
+                    raise _GroupRefusedError(*checked)
+                await self._decide(checked)
             return await self._requests[type(message)](message)
         except _GroupRefusedError as error:
             return GroupRefused(message.request, *error.args)
@@ -272,12 +285,8 @@ class ConsumerGroupHandler:
         )
         return GroupDone(message.request, group.id)
 
-    def _is_queue(self, group: str) -> bool:
-        name = group.removesuffix(QUEUE_GROUP_SUFFIX)
-        return name != group and find_guarded(self._core.directory, QUEUE_PREFIX + name) is not None
-
     async def _hold_jobs(self, message: HoldJobs) -> Message:
-        if not self._is_queue(message.name):
+        if not is_queue_group(self._core.directory, message.name):
             raise _GroupRefusedError(*_NO_SUCH_GROUP)
         while (group := self.sessions(message.name)) is not None:
             if any(slots.cursor <= message.start for slots in group.table.ranges):
@@ -287,7 +296,10 @@ class ConsumerGroupHandler:
         raise _GroupRefusedError(*_NO_GROUP)
 
     async def _hold_letters(self, message: HoldLetters) -> Message:
-        if not self._is_queue(message.name) or (group := self.sessions(message.name)) is None:
+        if (
+            not is_queue_group(self._core.directory, message.name)
+            or (group := self.sessions(message.name)) is None
+        ):
             raise _GroupRefusedError(*_NO_GROUP)
         await self._decide(ExtendLetterHold(group.id, message.hold))
         return GroupDone(message.request, group.id)

@@ -72,6 +72,7 @@ class Kind(enum.IntEnum):
     CHANGE_SUBJECT = 51
     MIRROR_HOLD = 55
     SUBSCRIPTION_HOLD = 56
+    GROUP_KEY = 61
 
 
 _LIMITS = {

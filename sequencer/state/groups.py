@@ -33,6 +33,8 @@ from corfu.messages import (
     GROUP_STREAMS_MAX,
     GROUPS_MAX,
     NO_MEMBER,
+    QUEUE_GROUP_SUFFIX,
+    QUEUE_PREFIX,
     SLOT_RANGES_MAX,
     CursorRuns,
     GroupId,
@@ -49,7 +51,7 @@ from corfu.messages import (
 from corfu.types import OFFSET_MAX, Ballot, Offset, Position, ReplicaId, StreamId
 
 from .directory import STREAMS_REVISION, Directory, DirectoryCommand, Kind
-from .guarded_rows import done_table_of, readable_id, remove_internal
+from .guarded_rows import done_table_of, find_guarded, readable_id, remove_internal
 from .policies import expire_stream, state_of
 
 _U32_END = 1 << 32
@@ -132,6 +134,12 @@ def consumer_groups(directory: Directory) -> list[str]:
     """Return the names of all groups except those of the gateways, which consume nothing."""
     names = map(bytes.decode, directory.entries(Kind.GROUP))
     return [name for name in names if name not in GATEWAY_GROUPS]
+
+
+def is_queue_group(directory: Directory, group: str) -> bool:
+    """Return True if a name is that of the group of an existing queue."""
+    name = group.removesuffix(QUEUE_GROUP_SUFFIX)
+    return name != group and find_guarded(directory, QUEUE_PREFIX + name) is not None
 
 
 def packed_ranges(directory: Directory, group: GroupId) -> bytes | None:
@@ -603,6 +611,35 @@ class ExtendLetterHold(DirectoryCommand, frozen=True):
         return None
 
 
+def group_key_of(directory: Directory, group: GroupId) -> str | None:
+    """Return the label of the access key to which a group belongs, if any."""
+    row = directory.get(Kind.GROUP_KEY, _key(group))
+    return None if row is None else row.decode()
+
+
+class SetGroupKey(DirectoryCommand, frozen=True):
+    """Command that changes the key to which a group belongs. An empty label stands for none.
+
+    It needs `ClusterFeature.RELEASE_0_7`.
+    """
+
+    group: GroupId
+    old: str
+    new: str
+
+    def apply(self, directory: Directory) -> str | None:
+        """Store the label `new`, unless the group no longer belongs to `old`."""
+        if packed_ranges(directory, self.group) is None:
+            return GroupProblem.NO_GROUP
+        if (group_key_of(directory, self.group) or "") != self.old:
+            return None
+        if self.new:
+            directory.put(Kind.GROUP_KEY, _key(self.group), self.new.encode())
+        else:
+            directory.remove(Kind.GROUP_KEY, _key(self.group))
+        return None
+
+
 class SwitchMapping(DirectoryCommand, frozen=True):
     """Command of the leader of `ballot` that takes one step towards the slot mapping `to`.
 
@@ -668,6 +705,7 @@ class DeleteGroup(DirectoryCommand, frozen=True):
         directory.remove(Kind.INPUTS, _key(self.group))
         directory.remove(Kind.LETTERS, _key(self.group))
         directory.remove(Kind.ACCEPTED, _key(self.group))
+        directory.remove(Kind.GROUP_KEY, _key(self.group))
         if (done := done_table_of(directory, self.group)) is not None:
             remove_internal(directory, done)
             expire_stream(directory, done.id)

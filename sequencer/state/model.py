@@ -70,6 +70,7 @@ from .groups import (
     DeleteGroup,
     ExtendLetterHold,
     ResetRanges,
+    SetGroupKey,
     SwitchMapping,
 )
 from .guarded import AddGuarded, OpenGuarded
@@ -650,6 +651,7 @@ KINDS: dict[int, type[Command]] = {
     112: OpenRelease07,
     113: ProposeWithSkip,
     114: ChangeCopies,
+    117: SetGroupKey,
     120: RenameDeleted,
     123: ChangeMirrorHold,
     124: ChangeSubscriptionHolds,

@@ -25,6 +25,8 @@ from corfu.cluster.rights import (
     ResourceType,
     RightsChange,
     Rule,
+    RuleSet,
+    native_rules_problem,
     quotas_in_force,
 )
 from corfu.formats import schema
@@ -97,6 +99,12 @@ def _rule_of(row: bytes) -> Rule:
     return Rule(ResourceType(resource_type), name, prefixed, Operation(operation))
 
 
+def rules_for(directory: Directory, label: str) -> RuleSet:
+    """Return the rules of a label."""
+    prefix = label.encode() + b"\0"
+    return RuleSet(_rule_of(row) for row in directory.entries(Kind.RULE) if row.startswith(prefix))
+
+
 def rights_page(
     directory: Directory, label: str | None, skip: int
 ) -> tuple[tuple[KeyRights, ...], bool]:
@@ -157,7 +165,7 @@ class ChangeKeyRights(DirectoryCommand, frozen=True):
         if self.based_on != rights_revision(directory):
             return RIGHTS_CHANGED
         roles_of = cache(partial(valid_roles, directory))
-        problems = (_change_problem(change, roles_of) for change in self.changes)
+        problems = (_change_problem(directory, change, roles_of) for change in self.changes)
         return next(filter(None, problems), None) or self._excess(directory)
 
     def _excess(self, directory: Directory) -> str | None:
@@ -190,7 +198,9 @@ class ChangeKeyRights(DirectoryCommand, frozen=True):
         return None
 
 
-def _change_problem(change: RightsChange, roles_of: Callable[[str], set[Role]]) -> str | None:
+def _change_problem(
+    directory: Directory, change: RightsChange, roles_of: Callable[[str], set[Role]]
+) -> str | None:
     """Return why a change is invalid. What a revoked key has left behind can still be removed."""
     label = change.label
     if label == DEFAULT_LABEL:
@@ -201,12 +211,12 @@ def _change_problem(change: RightsChange, roles_of: Callable[[str], set[Role]]) 
         return None
     if not (roles := roles_of(label)):
         return _unknown_key(label)
-    if change.add and Role.TENANT not in roles:
-        return (
-            f"{label} is a native key, which is trusted with the whole log: only tenants have "
-            "rules (`corfu key create tenant NAME`)"
-        )
-    return None
+    if not change.add or Role.TENANT in roles:
+        return None
+    if problem := native_rules_problem(label, max(roles), change.add):
+        return problem
+    is_upgraded = directory.is_enabled(ClusterFeature.RELEASE_0_7)
+    return None if is_upgraded else "a reader key has no rules until `corfu sequencer upgrade`"
 
 
 class ChangeMark(DirectoryCommand, frozen=True):

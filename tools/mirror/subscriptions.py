@@ -64,6 +64,7 @@ class PulsarState(NamedTuple):
                     queue_rows.append((key, value))
                 case (
                     StateRowKind.OWNER
+                    | StateRowKind.GROUP_KEY
                     | StateRowKind.SEQUENCE
                     | StateRowKind.EPOCH
                     | StateRowKind.HORIZON

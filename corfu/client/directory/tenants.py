@@ -44,7 +44,7 @@ class KeyLogins(Struct, frozen=True):
         label: The name of the keys; "" if a lookup by key id found none.
         salt: The SCRAM salt, which does not reveal whether the label exists.
         logins: The valid keys, at most one per cluster key. `role_of(login.name)` is their role.
-        rules: What the logins with `Role.TENANT` may do. Other roles ignore rules.
+        rules: What the logins with `Role.TENANT` may do. Other roles have none here.
         quotas: The limits in force, including defaults. None means no limit.
     """
 
@@ -68,6 +68,8 @@ class TenantClient:
         self._all_rules: dict[str, RuleSet] = {}
         self._all_rules_revision = -1
         self._all_rules_lock = asyncio.Lock()
+        self._has_key: dict[str, tuple[int, bool]] = {}
+        """The results of `has_valid_key` by label, with their revision."""
 
     async def status(self, deadline: float) -> RightsStatusIs:
         """Return the revision, whether tenants exist, and whether this client's key is marked."""
@@ -90,6 +92,18 @@ class TenantClient:
                 # The mark was removed between the two requests.
                 logins = tuple(each for each in logins if role_of(each.name) is not Role.TENANT)
         return KeyLogins(found.revision, found.label, found.salt, logins, rules, found.quotas)
+
+    async def has_valid_key(self, label: str, revision: int, deadline: float) -> bool:
+        """Return True if a label has a valid key, as of a revision or later. It is cached."""
+        if label not in self._has_key or self._has_key[label][0] < revision:
+            found = await self.login(label, ScramHash.SHA256, deadline)
+            is_valid = bool(found.logins)
+            if not is_valid:
+                # The label may be a tenant's, whose keys only a marked key can see.
+                status = await self.status(deadline)
+                is_valid = status.has_tenants and not status.is_marked
+            self._has_key[label] = found.revision, is_valid
+        return self._has_key[label][1]
 
     async def rights(self, deadline: float, label: str | None = None) -> dict[str, KeyRights]:
         """Return what is stored for one label or for all, as of one revision.

@@ -9,8 +9,10 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
 from functools import lru_cache
 
+from corfu.cluster.group_keys import GroupUse
 from corfu.core.steps import Steps
-from corfu.errors import UnavailableError
+from corfu.errors import AccessError, UnavailableError
+from corfu.gateway.core.group_keys import check_group_key
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.scheduler import WorkBudget
 from corfu.gateway.kafka.messages import (
@@ -39,6 +41,7 @@ from corfu.gateway.kafka.state.commands import ConfigureGroup
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.groups import (
     INTERVAL_CONFIG,
+    KEY_PREFIX,
     METADATA_MAX,
     SESSION_CONFIG,
     UNUSED_DIGEST,
@@ -51,6 +54,7 @@ from corfu.gateway.kafka.state.groups import (
 from corfu.gateway.kafka.state.model import GatewayState, slot_of_name
 from corfu.gateway.kafka.state.partitions import PartitionKey
 from corfu.gateway.kafka.wire import write_item
+from corfu.keys import Role
 
 from .active_group import ActiveKafkaGroup
 
@@ -149,6 +153,45 @@ class KafkaGroupHandler:
             if not group.exists and group.is_unused and self._open.get(name) is group:
                 del self._open[name]
 
+    @asynccontextmanager
+    async def _use_as_member(
+        self, name: str, session: ClientSession, *, may_create: bool = False
+    ) -> AsyncIterator[ActiveKafkaGroup]:
+        """Like `use_group`, after `_check_key`."""
+        if may_create or name in self._broker.state.groups.named:
+            await self._check_key(name, session, GroupUse.CONSUME)
+        async with self.use_group(name, session) as group:
+            yield group
+
+    async def _check_key(self, name: str, session: ClientSession, use: GroupUse) -> None:
+        """Raise RefusedError unless a client may use a group. Store whose group it then is."""
+        broker, principal = self._broker, session.principal
+        if principal is None or session.role is None:
+            if session.role is Role.READER and broker.state.groups.key_configs(name):
+                text = (
+                    f"group {name[:249]!r} belongs to an access key: log in, or use another group"
+                )
+                raise RefusedError(Code.GROUP_AUTHORIZATION_FAILED, text)
+            return
+        if broker.is_disconnected or broker.fence(slot := slot_of_name(name)) is None:
+            raise RefusedError(Code.NOT_COORDINATOR)
+        try:
+            while True:
+                old = broker.state.groups.key_configs(name)
+                stored = old[0].removeprefix(KEY_PREFIX) if old else None
+                new = await check_group_key(broker.log, principal, session.role, name, stored, use)
+                if new == stored:
+                    return
+                # If two keys take the group at once, the first command decides.
+                changes: dict[str, int | None] = dict.fromkeys(old)
+                if new is not None:
+                    changes[KEY_PREFIX + new] = 1
+                await broker.write(ConfigureGroup(name, changes), slot)
+        except AccessError as error:
+            raise RefusedError(Code.GROUP_AUTHORIZATION_FAILED, str(error)) from error
+        except UnavailableError as error:
+            raise RefusedError(Code.NOT_COORDINATOR, str(error)) from error
+
     async def refresh_catalog(self, group: ActiveKafkaGroup, regex: str = "") -> None:
         """Update a group's topic catalog. The caller must be within `group.change()`."""
         catalog = group.rebalancer.catalog
@@ -203,7 +246,8 @@ class KafkaGroupHandler:
         )
         response: asyncio.Queue[JoinGroupResponse] = asyncio.Queue()
         try:
-            async with self.use_group(require_group_id(request.group_id), context.session) as group:
+            name = require_group_id(request.group_id)
+            async with self._use_as_member(name, context.session, may_create=True) as group:
                 async with group.change():
                     if not group.roster.classic:
                         await self.refresh_catalog(group)
@@ -221,7 +265,9 @@ class KafkaGroupHandler:
     async def sync(self, request: SyncGroupRequest, context: RequestContext) -> SyncGroupResponse:
         """Handle SyncGroup. The response waits until the leader has sent the assignments."""
         response: asyncio.Queue[SyncGroupResponse] = asyncio.Queue()
-        async with self.use_group(require_group_id(request.group_id), context.session) as group:
+        async with self._use_as_member(
+            require_group_id(request.group_id), context.session
+        ) as group:
             async with group.change():
                 group.rebalancer.protocol.sync(request, response.put_nowait, group.now())
             if response.empty():
@@ -235,7 +281,7 @@ class KafkaGroupHandler:
     ) -> HeartbeatResponse:
         """Handle Heartbeat."""
         async with (
-            self.use_group(require_group_id(request.group_id), context.session) as group,
+            self._use_as_member(require_group_id(request.group_id), context.session) as group,
             group.change(),
         ):
             sender = request.member_id, request.group_instance_id, request.generation_id
@@ -250,7 +296,7 @@ class KafkaGroupHandler:
             ITEM_US,
         )
         async with (
-            self.use_group(require_group_id(request.group_id), context.session) as group,
+            self._use_as_member(require_group_id(request.group_id), context.session) as group,
             group.change(),
         ):
             for member in members:
@@ -270,7 +316,11 @@ class KafkaGroupHandler:
         if context.version == 0 and request.member_epoch == JOIN_EPOCH and not request.member_id:
             request.member_id = self._new_id(context.client_id)
         check_heartbeat(request)
-        async with self.use_group(request.group_id, context.session) as group, group.change():
+        is_join = request.member_epoch == JOIN_EPOCH
+        async with (
+            self._use_as_member(request.group_id, context.session, may_create=is_join) as group,
+            group.change(),
+        ):
             await self.refresh_catalog(group, request.subscribed_topic_regex or "")
             _restrict(group, request.member_id, context)
             groups = self._broker.state.groups
@@ -304,7 +354,12 @@ class KafkaGroupHandler:
             commits, response = await context.budget.run(
                 _validate_commits(self._broker.state, request)
             )
+        # Tools reset offsets with the same request that consumers without a membership send.
+        is_reset = context.session.role is Role.ADMIN and request.generation_id_or_member_epoch < 0
         try:
+            if commits:
+                use = GroupUse.RESET if is_reset else GroupUse.CONSUME
+                await self._check_key(name, context.session, use)
             async with self.use_group(name, context.session) as group:
                 _check_committer(group, request, context.version)
                 if commits:

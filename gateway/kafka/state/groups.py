@@ -35,6 +35,9 @@ CONFIGS = {
 UNUSED_SINCE, UNUSED_DIGEST = "corfu.unused.since.ms", "corfu.unused.digest"
 """Internal configs of a group, which clients cannot see or set; see `handlers/commit_expiry.py`."""
 
+KEY_PREFIX = "corfu.key."
+"""With a label, the internal config that names the access key to which a group belongs."""
+
 _Int32 = Annotated[int, Meta(ge=-(2**31), lt=2**31)]
 """A command with a larger value is malformed, because it could not be sent to a client."""
 
@@ -204,6 +207,10 @@ class KafkaGroups(Struct, dict=True):
         value = self.configs.get(group, {}).get(name, default)
         return value if value in allowed else default
 
+    def key_configs(self, group: str) -> list[str]:
+        """Return a group's configs with `KEY_PREFIX`. Only the first one counts."""
+        return [name for name in self.configs.get(group, ()) if name.startswith(KEY_PREFIX)]
+
     def commit(
         self, group: str, commits: Iterable[CommittedOffset], topics: Container[int]
     ) -> None:
@@ -239,7 +246,11 @@ class KafkaGroups(Struct, dict=True):
                 self._by_topic.get(topic, set()).discard(group)
 
     def delete(self, group: str) -> None:
-        """Remove a group and its committed offsets, if it exists."""
+        """Remove a group, its committed offsets and its key, if it exists."""
+        for name in self.key_configs(group):
+            del self.configs[group][name]
+        if self.configs.get(group) == {}:
+            del self.configs[group]
         for topic in self.named.pop(group, KafkaGroup()).commits:
             self._by_topic.get(topic, set()).discard(group)
 

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from corfu.gateway.core.pulsar_rows import owner_key
+from corfu.gateway.core.pulsar_rows import group_key_row, owner_key
 from corfu.gateway.pulsar.topics.entries import ROW_OVERHEAD_BYTES, RowChanges, rows_bytes
 from corfu.gateway.pulsar.topics.topic import LoadedTopic
 from corfu.queues.rows import encode_write, row_bytes_max
@@ -34,9 +34,11 @@ class StoredQueue:
         self.state = state
         self.mask_bits = max([e.mask for e in state.unfinished().values()], default=1).bit_length()
         self._topic, self._name, self._on_deleted = topic, name, on_deleted
-        self._owner_key = owner_key(name)
-        self._stored_owner = self._written_owner = topic.rows.get(self._owner_key)
-        self.owner = None if self._stored_owner is None else self._stored_owner.decode()
+        keys = owner_key(name), group_key_row(name)
+        self._stored_labels = self._written_labels = {key: topic.rows.get(key) for key in keys}
+        self.owner, self.key_label = (
+            None if row is None else row.decode() for row in self._stored_labels.values()
+        )
         self._write: QueueWrite | None = None
         self._has_rows_left = False
 
@@ -48,22 +50,24 @@ class StoredQueue:
     async def wait_until_stored(self) -> None:
         """Wait until all changes so far are durable. Raises PulsarError if the topic closes."""
         version = self.state.version
-        while self._owner_change() or self.state.stored_version < version:
+        while self._label_changes() or self.state.stored_version < version:
             await self._topic.store(self)
 
     def next_rows(self, bytes_max: int) -> RowChanges:
         """See `RowSource`."""
         row_bytes = ROW_OVERHEAD_BYTES + row_bytes_max(self._name, self.mask_bits)
-        owner = self._owner_change()
-        self._written_owner = owner.get(self._owner_key, self._stored_owner)
-        rows_max = max(1, (bytes_max - rows_bytes(owner)) // row_bytes - 1)
+        labels = self._label_changes()
+        self._written_labels = self._stored_labels | labels
+        rows_max = max(1, (bytes_max - rows_bytes(labels)) // row_bytes - 1)
         self._write = self.state.next_write(rows_max, force=self._is_cursor_behind())
         self._has_rows_left = self.state.has_changes
-        return owner if self._write is None else owner | dict(encode_write(self._name, self._write))
+        return (
+            labels if self._write is None else labels | dict(encode_write(self._name, self._write))
+        )
 
     def on_stored(self) -> None:
         """See `RowSource`."""
-        self._stored_owner = self._written_owner
+        self._stored_labels = self._written_labels
         write, self._write = self._write, None
         if write is None:
             return
@@ -74,10 +78,12 @@ class StoredQueue:
         elif self.state.is_removed:
             self._on_deleted(self._name)
 
-    def _owner_change(self) -> dict[bytes, bytes | None]:
-        """Return the owner's row if it differs from the stored one."""
-        value = None if self.owner is None or self.state.is_removed else self.owner.encode()
-        return {} if value == self._stored_owner else {self._owner_key: value}
+    def _label_changes(self) -> dict[bytes, bytes | None]:
+        """Return the rows of `owner` and `key_label` that differ from the stored ones."""
+        labels = (None, None) if self.state.is_removed else (self.owner, self.key_label)
+        values = (None if label is None else label.encode() for label in labels)
+        rows = zip(self._stored_labels.items(), values, strict=True)
+        return {key: value for (key, stored), value in rows if value != stored}
 
     def _is_cursor_behind(self) -> bool:
         """Without this, a new owner would read again all that an idle partition has skipped."""

@@ -102,6 +102,8 @@ class PulsarSubscription:
         self.stored = queue if isinstance(queue, StoredQueue) else None
         self.queue = queue.state if isinstance(queue, StoredQueue) else queue
         self.owner = None if self.stored is None else self.stored.owner
+        self.key_label = None if self.stored is None else self.stored.key_label
+        """The access key to which it belongs as a group. See `corfu.cluster.group_keys`."""
         self.consumers: list[AttachedConsumer] = []
         self.dispatcher: Dispatcher | None = None
         self._topic, self._hold, self._on_removed = topic, hold, on_removed
@@ -155,6 +157,13 @@ class PulsarSubscription:
             self.dispatcher = None
             self.end_if_unused()
         self.wake()
+
+    def set_key_label(self, label: str | None) -> None:
+        """Change `key_label`."""
+        self.key_label = label
+        if self.stored is not None:
+            self.stored.key_label = label
+            self._topic.request_store(self.stored)
 
     def set_owner(self, owner: str | None) -> None:
         """Change the owner, and disconnect the consumers that lose their right by that."""

@@ -10,7 +10,11 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from weakref import WeakValueDictionary
 
+from corfu.cluster.group_keys import GroupUse
 from corfu.cluster.rights import Operation
+from corfu.errors import AccessError
+from corfu.gateway.core.callers import GatewayCaller
+from corfu.gateway.core.group_keys import check_group_key
 from corfu.gateway.core.pulsar_rows import TopicRow, horizon_key, parse_queue_name, queue_name
 from corfu.gateway.core.subscription_rights import SubscriptionRights
 from corfu.gateway.pulsar.protocol.errors import PulsarError, ServerError, not_allowed
@@ -80,6 +84,23 @@ class TopicSubscriptions:
     def owner(self, name: str) -> str | None:
         """Return the owner that a subscription has on all partitions, if any."""
         return next((each.owner for each in self._named(name) if each.owner is not None), None)
+
+    async def check_key(self, name: str, caller: GatewayCaller, use: GroupUse) -> None:
+        """Raise PulsarError unless a client may use a subscription. Record whose it then is."""
+        while (principal := caller.principal) is not None:
+            log, stored = self._topic.log, self._key_label(name)
+            try:
+                new = await check_group_key(log, principal, caller.role, name, stored, use)
+            except AccessError as error:
+                raise PulsarError(ServerError.AUTHORIZATION_ERROR, str(error)) from None
+            if self._key_label(name) == stored:
+                for each in self._named(name):
+                    if each.key_label != new:
+                        each.set_key_label(new)
+                return
+
+    def _key_label(self, name: str) -> str | None:
+        return next(filter(None, (each.key_label for each in self._named(name))), None)
 
     async def open(
         self,

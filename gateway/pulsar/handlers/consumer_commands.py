@@ -8,6 +8,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Sequence
 
+from corfu.cluster.group_keys import GroupUse
 from corfu.cluster.rights import Operation
 from corfu.gateway.core.subscription_rights import SubscriptionRights
 from corfu.gateway.pulsar.delivery.subscription import PulsarSubscription
@@ -36,6 +37,7 @@ from corfu.gateway.pulsar.service import PulsarService
 from corfu.gateway.pulsar.session import Session
 from corfu.gateway.pulsar.topics.batch_reader import Start
 from corfu.gateway.pulsar.topics.topic import LoadedTopic
+from corfu.keys import Role
 from corfu.types import Position
 
 from .consumers import Consumer
@@ -75,9 +77,14 @@ async def _subscribe(service: PulsarService, consumer: Consumer, request: Proto)
         if request.read_compacted:
             consumer.view = await subscriptions.compacted_view(partition)
         start = _start_of(request, service.wall_ms())
+        name = request.subscription
+        if caller.role is Role.READER:
+            # A refused client must not create the subscription on this partition.
+            await subscriptions.check_key(name, caller, GroupUse.RESET)
         subscription = await subscriptions.open(
-            partition, request.subscription, start, is_durable=request.durable, rights=rights
+            partition, name, start, is_durable=request.durable, rights=rights
         )
+        await subscriptions.check_key(name, caller, GroupUse.JOIN)
         topic.check_open()
         consumer.check_open()
         # The owner or the rules may have changed while the subscription was being stored.
@@ -158,6 +165,9 @@ def _acknowledge(consumer: Consumer, subscription: PulsarSubscription, request: 
         else:
             whole.append(Position(id_.ledger_id, id_.entry_id))
     subscription.ack_all(whole)
+    if subscription.key_label is None and (label := consumer.session.caller.label) is not None:
+        # An admin's key has not taken the subscription by joining it.
+        subscription.set_key_label(label)
 
 
 def _within_limit(ids: Sequence[Proto]) -> Sequence[Proto]:

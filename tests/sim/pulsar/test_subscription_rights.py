@@ -89,6 +89,7 @@ async def test_owner_needs_no_group_rule_and_keeps_new_partitions_until_the_dele
         await client.request(Command.UNSUBSCRIBE, consumer_id=1)
     await site.unload()
     assert await refusal(site.subscribe("ads", "daily", 2)) is DENIED
+    await site.change("reader", group("daily"))
     await site.subscribe("reader", "daily", 2)
     assert await site.status("news", "POST", "subscription/daily/skip_all") == 204
     assert await site.status("news", "DELETE", "subscription/daily?force=true") == 204

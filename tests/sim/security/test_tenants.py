@@ -99,7 +99,7 @@ async def test_changes_are_validated_applied_once_and_logged(world):
     await world.create("reader", Role.READER)
     for why, change in (
         ("no valid key 'nobody'", RightsChange("nobody", (OWN,))),
-        ("native key", RightsChange("gateway", (OWN,))),
+        ("only tenants have rules", RightsChange("gateway", (OWN,))),
         ("needs a tenant", RightsChange(DEFAULT_LABEL, (OWN,))),
         ("cannot name ''", RightsChange("shop", (structs.replace(OWN, name=""),))),
         ("at most 500", RightsChange("shop", (OWN,) * RIGHTS_PER_MESSAGE_MAX)),

@@ -23,6 +23,7 @@ from corfu.cluster.rights import (
     RightsChange,
     Rule,
     RuleSet,
+    native_rules_problem,
     quotas_in_force,
 )
 from corfu.errors import UsageError
@@ -162,6 +163,7 @@ def _change_rights(opts: CommonOptions, change: RightsChange, warnings: Sequence
 Examples:
   corfu key allow shop --own 'shop.*'                      everything with this prefix
   corfu key allow shop --read prices --group 'reports.*'   consume another team's topic
+  corfu key allow reports --group billing                  share a group with a reader key
   corfu key allow shop --write audit
   corfu key allow shop --write audit --remove
   corfu key allow shop --remove --all
@@ -181,7 +183,7 @@ Gateways apply a change within two seconds. Kafka's kafka-acls can set other ope
 @dry_run_option
 @common_options
 def allow(name: str, remove: bool, every: bool, opts: CommonOptions, **options: Any) -> None:
-    """Allow a tenant to use topics, groups and transactional ids."""
+    """Allow a tenant to use topics and groups, or a reader to use another key's groups."""
     rules = rules_of_options({each: options.pop(each) for each in _RULE_OPTIONS})
     if every == bool(rules) or every > remove:
         flags = ", ".join(f"--{each.replace('_', '-')}" for each in _RULE_OPTIONS)
@@ -194,14 +196,11 @@ def allow(name: str, remove: bool, every: bool, opts: CommonOptions, **options: 
         removed = tuple(stored if every else (rule for rule in rules if rule in stored))
         left = RuleSet(stored.keys() - removed)
         _change_rights(opts, RightsChange(name, remove=removed), _removal_warnings(rules, left))
-    elif (role := found.require_valid(name)) is Role.TENANT:
-        _change_rights(opts, RightsChange(name, tuple(r for r in rules if r not in stored)))
-    else:
-        raise CommandError(
-            f"{name} has the role {role}, which is trusted with the whole log: only tenants have "
-            "rules (corfu key create tenant NAME)",
-            Status.NO,
-        )
+        return
+    role = found.require_valid(name)
+    if role is not Role.TENANT and (problem := native_rules_problem(name, role, rules)):
+        raise CommandError(problem, Status.NO)
+    _change_rights(opts, RightsChange(name, tuple(r for r in rules if r not in stored)))
 
 
 def _removal_warnings(wanted_gone: Sequence[Rule], left: RuleSet) -> list[str]:
@@ -354,7 +353,7 @@ def _print_key(found: KeyDirectory, label: str, *, is_first: bool) -> None:
     facts += ["has the gateway mark"] * _has_mark(found, label)
     click.echo(("" if is_first else "\n") + f"{label}: {', '.join(facts)}")
     click.echo(f"quotas: {_quotas_text(found.quotas(label), rights.quotas)}")
-    if role not in (Role.TENANT, None):
+    if role not in (Role.TENANT, None) and not (role is Role.READER and rights.rules):
         click.echo("rules: none apply, because a native key is trusted with the whole log")
     elif not rights.rules:
         click.echo("rules: none, so everything is denied (see corfu key allow)")
