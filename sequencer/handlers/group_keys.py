@@ -11,6 +11,7 @@ from corfu.errors import AccessError
 from corfu.keys import KeyName, Role, role_of
 from corfu.messages import (
     GATEWAY_GROUPS,
+    MIRROR_GROUP_SUFFIX,
     ChangeGroupInputs,
     GroupHeartbeat,
     GroupRefusal,
@@ -69,6 +70,9 @@ class GroupKeys:
             # The handlers use the id, so it must be that of the group which is checked here.
             is_reader = role is Role.READER
             return (GroupRefusal.NO_GROUP, GroupProblem.NO_GROUP) if is_reader else None
+        if _is_foreign_to_mirror(message):
+            text = f"group {message.name!r} holds records for a mirror: use another group"
+            return _denial(text) if role is Role.READER else None
         if group is None or not directory.is_enabled(ClusterFeature.RELEASE_0_7):
             return None
         current = stored = group_key_of(directory, group)
@@ -101,6 +105,15 @@ class GroupKeys:
             is_valid = valid_roles(directory, label)
             self._rules[label] = rules_for(directory, label) if is_valid else None
         return self._rules[label]
+
+
+def _is_foreign_to_mirror(message: GroupChange) -> bool:
+    """A stopped mirror needs its hold most, and may not have taken its group yet."""
+    name = message.name.removesuffix(MIRROR_GROUP_SUFFIX)
+    if name == message.name or not name.rpartition(".")[2].isdigit():
+        return False
+    is_mirror = isinstance(message, GroupHeartbeat) and message.label == "mirror"
+    return not (is_mirror or isinstance(message, OpenGroup))
 
 
 def _denial(text: str) -> Refusal:

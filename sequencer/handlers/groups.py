@@ -219,13 +219,17 @@ class ConsumerGroupHandler:
         if refusal := _name_refusal(message):
             return GroupRefused(message.request, *refusal)
         try:
-            while isinstance(message, GroupChange) and (checked := self.keys.check(message)):
-                if not isinstance(checked, SetGroupKey):
-                    raise _GroupRefusedError(*checked)
-                await self._decide(checked)
+            if isinstance(message, GroupChange):
+                await self._check_key(message)
             return await self._requests[type(message)](message)
         except _GroupRefusedError as error:
             return GroupRefused(message.request, *error.args)
+
+    async def _check_key(self, message: GroupChange) -> None:
+        while (checked := self.keys.check(message)) is not None:
+            if not isinstance(checked, SetGroupKey):
+                raise _GroupRefusedError(*checked)
+            await self._decide(checked)
 
     async def _decide(self, command: DirectoryCommand) -> None:
         if not (result := await self._leader.propose(command)).accepted:

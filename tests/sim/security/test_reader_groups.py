@@ -17,6 +17,7 @@ from corfu.messages import (
     GetGroup,
     GroupHeartbeat,
     GroupRefused,
+    OpenGroup,
     RangeCursor,
     ResetGroup,
 )
@@ -52,7 +53,7 @@ async def logs_of(world):
     return admin, *[await log_of(world, await world.create(*each)) for each in ROLES.items()]
 
 
-async def consume(log, group, streams=("orders",)):
+async def consume(log, group, streams=("orders",), **options):
     """Finish at least one record as a member, and return the first."""
     seen = []
 
@@ -60,7 +61,7 @@ async def consume(log, group, streams=("orders",)):
         seen.append(int(record.data))
         member.stop()
 
-    async with log.group(group, streams=streams) as member:
+    async with log.group(group, streams=streams, **options) as member:
         await member.run(handle)
     return seen[0]
 
@@ -170,6 +171,18 @@ async def test_reader_cannot_set_the_cursors_of_a_queue(world):
         pass
     with pytest.raises(AccessError, match="takes a writer's key"):
         await consume(guest, "mail.queue")
+
+
+@keyed_test(replicas=1)
+async def test_reader_cannot_release_the_group_of_a_mirror(world):
+    _, _, mirror, guest = await logs_of(world)
+    name = "east.1.mirror"
+    await ask(mirror, OpenGroup, name, ("orders",), None)
+    with pytest.raises(AccessError, match="holds records for a mirror"):
+        await consume(guest, name)
+    assert await consume(mirror, name, name="mirror") == 0
+    with pytest.raises(AccessError, match="belongs to the key reports"):
+        await consume(guest, name, name="mirror")
 
 
 @keyed_test(replicas=1)
