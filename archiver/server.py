@@ -19,6 +19,7 @@ from corfu.archiver.stores.identity import ArchiverIdentity, read_identity, writ
 from corfu.archiver.stores.settings import ArchiverSettings
 from corfu.archiver.stores.store import ArchiveStore
 from corfu.cluster.addresses import is_unspecified
+from corfu.cluster.exposure import Endpoint
 from corfu.errors import CorfuError, CorruptionError, UsageError
 from corfu.fastpath import native
 from corfu.keys import ClusterKey
@@ -29,6 +30,7 @@ from corfu.runtime.disk import FileDisk
 from corfu.runtime.endpoint import client_driver
 from corfu.runtime.fast_path_notice import warn_if_fast_path_is_missing
 from corfu.runtime.known_replicas import read_replicas
+from corfu.runtime.listen_check import listening
 from corfu.runtime.server_log import ServerLog
 from corfu.runtime.serving import (
     announce_ready,
@@ -62,12 +64,14 @@ class ServerOptions:
         listen: None means `DEFAULT_PORT` at the local address that has a route to the replicas.
         keys: The cluster keys, oldest first.
         settings: All other settings. The link's are derived from the address.
+        is_open: Whether it may listen beyond loopback without keys.
     """
 
     folder: Path
     listen: Address | None
     keys: tuple[ClusterKey, ...]
     settings: ArchiverSettings
+    is_open: bool = False
 
 
 def serve(options: ServerOptions, log: ServerLog) -> None:
@@ -75,7 +79,7 @@ def serve(options: ServerOptions, log: ServerLog) -> None:
 
     Raises:
         StartError: The folder or the address cannot be used.
-        UsageError: The cluster does not accept the keys, or requires one.
+        UsageError: The cluster does not accept the keys, or the archiver needs one.
         CorfuError: The archiver cannot continue, for example because the cluster was replaced.
         OSError: A disk operation failed.
     """
@@ -120,7 +124,28 @@ async def _write_when_possible(write: Callable[[], None], folder: Path, log: Ser
 async def _serve(options: ServerOptions, disk: FileDisk, log: ServerLog) -> None:
     replicas = tuple(dict.fromkeys((*read_replicas(disk), *options.settings.sequencers)))
     identity = await _identify(options, replicas, disk, log)
-    datagrams, advertise = await _bind(options, replicas, log)
+    listen = options.listen or Address(await _local_host(replicas, log), DEFAULT_PORT)
+    addresses = await choose_server_addresses(
+        ServerAddresses(listen, options.settings.advertise), lambda: replicas, log.write_line
+    )
+    endpoint = Endpoint(
+        role="archiver",
+        address=addresses.listen,
+        has_key=bool(options.keys),
+        is_open=options.is_open,
+    )
+    async with listening([endpoint], replicas, None, log.write_line):
+        await _run(options, identity, disk, *await _bind(addresses, replicas, log), log)
+
+
+async def _run(
+    options: ServerOptions,
+    identity: ArchiverIdentity,
+    disk: FileDisk,
+    datagrams: BoundDatagrams,
+    advertise: Address | None,
+    log: ServerLog,
+) -> None:
     failures: asyncio.Queue[BaseException] = asyncio.Queue()
     ports = real_ports(disk, datagrams, log, failures.put_nowait)
     link = link_settings(datagrams.address, None)
@@ -207,14 +232,10 @@ async def _ask_cluster_id(replicas: tuple[Address, ...], log: ServerLog) -> Clus
 
 
 async def _bind(
-    options: ServerOptions, replicas: tuple[Address, ...], log: ServerLog
+    addresses: ServerAddresses, replicas: tuple[Address, ...], log: ServerLog
 ) -> tuple[BoundDatagrams, Address | None]:
     """Open the socket. Return it, and the address to advertise if that is not the socket's."""
-    advertise = options.settings.advertise
-    listen = options.listen or Address(await _local_host(replicas, log), DEFAULT_PORT)
-    listen, advertise = await choose_server_addresses(
-        ServerAddresses(listen, advertise), lambda: replicas, log.write_line
-    )
+    listen, advertise = addresses
     is_wildcard = advertise is None and is_unspecified(listen)
     host = await _local_host(replicas, log) if is_wildcard else None
     try:

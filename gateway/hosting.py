@@ -14,12 +14,16 @@ from dataclasses import dataclass
 
 import corfu
 from corfu.client.log_client import LogClient
+from corfu.cluster.addresses import parse_addresses
+from corfu.cluster.exposure import Endpoint
 from corfu.config import LinkSettings
 from corfu.errors import CorfuError
 from corfu.gateway.core.tasks import LOG, run_until_first
 from corfu.gateway.tls import TlsContext
+from corfu.keys import AccessKey
 from corfu.messages import REPORT_INTERVAL_S, ReportCertificate
 from corfu.runtime.fast_path_notice import warn_if_fast_path_is_missing
+from corfu.runtime.listen_check import listening
 from corfu.runtime.portability import enable_keepalive, raise_open_files_limit
 from corfu.runtime.server_log import LogHandler, ServerLog
 from corfu.runtime.serving import new_server_loop
@@ -41,27 +45,36 @@ class ListenError(CorfuError):
 
 @dataclass(frozen=True, slots=True, kw_only=True)
 class ClusterOptions:
-    """The options with which every gateway connects to its cluster."""
+    """The options with which every gateway connects to its cluster.
+
+    Attributes:
+        key: The gateway's access key.
+        endpoints: All addresses at which it listens.
+    """
 
     cluster: str
     timeout_s: float
     dictionaries: tuple[bytes, ...]
+    key: AccessKey | None
+    endpoints: tuple[Endpoint, ...]
 
     @asynccontextmanager
     async def connect(self, *, link: LinkSettings | None = None) -> AsyncIterator[LogClient]:
-        """Provide the gateway's client. See `corfu.connect`."""
-        log = await corfu.connect(
-            self.cluster,
-            timeout=self.timeout_s,
-            dictionary=self.dictionaries or None,
-            link=link,
-        )
-        assert isinstance(log, LogClient)
-        try:
-            yield log
-        finally:
-            # No client waits for the appends that are still in flight.
-            await log.close(timeout=0.1)
+        """Provide the gateway's client, if it may listen. See `corfu.connect` and `listening`."""
+        replicas = parse_addresses(self.cluster)
+        async with listening(self.endpoints, replicas, self.key, LOG.warning, self.timeout_s):
+            log = await corfu.connect(
+                self.cluster,
+                timeout=self.timeout_s,
+                dictionary=self.dictionaries or None,
+                link=link,
+            )
+            assert isinstance(log, LogClient)
+            try:
+                yield log
+            finally:
+                # No client waits for the appends that are still in flight.
+                await log.close(timeout=0.1)
 
 
 class GatewayProcess:

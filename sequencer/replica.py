@@ -82,6 +82,7 @@ from corfu.messages import (
     RelayAppendIf,
     ReportBackup,
     ReportClient,
+    ReportExposure,
     ReportLatency,
     SetGoal,
     SetKeyRules,
@@ -139,6 +140,7 @@ from .handlers.capacity import CapacityReport, FullChain
 from .handlers.changes import AdminChanges
 from .handlers.context import Handler
 from .handlers.directory import DirectoryHandler
+from .handlers.exposures import ExposureHandler
 from .handlers.features import FeatureHandler
 from .handlers.gateway_reports import GatewayReportHandler
 from .handlers.grants import GrantTimes, MedianWriteLatency, WriteReports
@@ -310,6 +312,7 @@ class ReplicaCore:
         self.tenant_handler = TenantHandler(self, self._out, leader)
         self._server_ids = ServerIdHandler(self, leader, self.feature_handler)
         self._gateway_reports = GatewayReportHandler(leader)
+        self.exposures = ExposureHandler(self)
         self._handlers = self._table()
         directory_table = self._directory_table()
         for kind in MARKED_REQUESTS:
@@ -325,6 +328,7 @@ class ReplicaCore:
             **{kind: self._while_granting(handle) for kind, handle in in_epoch.items()},
             **wrap({SetMaintenance: in_term, GetMaintenance: in_term}),
             **self.admin_changes.handlers,
+            ReportExposure: self.exposures.on_report,
             GetToken: self._on_get_token,
             GetTokenIf: self._on_get_token,
             GetStreamToken: self._on_get_token,
@@ -475,6 +479,7 @@ class ReplicaCore:
             "pulsar_gateways": pulsar,
             **self._gateway_reports.certificates.counts(now),
             **self._gateway_reports.logins.counts(now),
+            **self.exposures.counts(now),
             **self._server_ids.counts(),
             **self.clock_counts,
             "can_upgrade": int(not is_upgraded),

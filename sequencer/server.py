@@ -13,7 +13,7 @@ from pathlib import Path
 
 from msgspec import structs
 
-from corfu.cluster.addresses import is_loopback
+from corfu.cluster.exposure import Endpoint, ListenPolicy
 from corfu.cluster.layout import Unit
 from corfu.config import MIN_REPLICAS_DEFAULT, parse_settings
 from corfu.errors import CorfuError, CorruptionError, UsageError, WireError
@@ -28,6 +28,7 @@ from corfu.runtime.event_loop import new_precise_loop
 from corfu.runtime.fast_path_notice import warn_if_fast_path_is_missing
 from corfu.runtime.key_files import find_cluster_keys
 from corfu.runtime.key_manager import check_cluster
+from corfu.runtime.listen_check import ask_policy, resolved, tolerated
 from corfu.runtime.server_command import (
     STATUS_CLEAN,
     STATUS_DISK_FAILED,
@@ -62,6 +63,7 @@ from corfu.runtime.standard_streams import occupy_standard_streams
 from corfu.runtime.start_check import refuse_old_servers
 from corfu.types import Address, Incarnation, ReplicaId, Slot, SyncMode, UnitId
 
+from .listen_policy import read_policy, write_policy
 from .paxos.storage import (
     IDENTITY_NAME,
     DamagedReplicaError,
@@ -101,15 +103,16 @@ exit status:
   {STATUS_DISK_FAILED}  a write or fsync failed; no request that depended on it was acknowledged
 
 examples:
-  corfu-sequencer bootstrap --cluster-id 8f3a6c11d2e94b07 \\
+  corfu-sequencer bootstrap --key cluster.key \\
       --replica 1=10.0.0.1:9700 --replica 2=10.0.0.2:9700 --replica 3=10.0.0.3:9700 \\
       --unit 1:00112233445566778899aabbccddeeff=10.0.0.5:9710 ... \\
       --chain 1,2,3 --chain 4,5,6 > bootstrap.json
-  corfu-sequencer format /data/replica-1 --id 1 --bootstrap bootstrap.json
-  corfu-sequencer start /data/replica-1
-  corfu-sequencer start /data/replica-1 --set unit_dead_s=3 --set second_dead_s=10
+  corfu-sequencer format /data/replica-1 --id 1 --bootstrap bootstrap.json --key cluster.key
+  corfu-sequencer start /data/replica-1 --key cluster.key
+  corfu-sequencer start /data/replica-1 --key cluster.key --set unit_dead_s=3
 
-With keys, add --key cluster.key to each command, and omit --cluster-id.
+`corfu key init --new` writes cluster.key. A cluster without keys needs --cluster-id in its
+bootstrap instead, and also --open unless all its addresses are on loopback.
 
 To add a replica to a running cluster, or to replace one:
   corfu-sequencer format /data/replica-4 --id 4 --join 10.0.0.1:9700,10.0.0.2:9700
@@ -133,7 +136,7 @@ def parser() -> argparse.ArgumentParser:
         commands.add_parser(
             "bootstrap",
             help="print the bootstrap file of a new cluster",
-            epilog="example: corfu-sequencer bootstrap --cluster-id 8f3a6c11d2e94b07 "
+            epilog="example: corfu-sequencer bootstrap --key cluster.key "
             "--replica 1=10.0.0.1:9700 --unit 1:00112233445566778899aabbccddeeff=10.0.0.5:9710 "
             "--chain 1 > bootstrap.json",
         )
@@ -196,7 +199,7 @@ def _add_bootstrap(command: argparse.ArgumentParser) -> None:
     access.add_argument(
         "--open",
         action="store_true",
-        help="use no keys: anyone who can reach a server has full access",
+        help="use no keys, also beyond loopback: anyone who can reach a server has full access",
     )
     command.add_argument(
         "--replica",
@@ -322,14 +325,13 @@ def _bootstrap(options: argparse.Namespace) -> None:
         min_replicas=options.min_copies or shortest,
     )
     bootstrap.check()
-    addresses = [at for _, at in options.replica] + [unit.address for unit in options.unit]
-    if not (keys or options.open or all(map(is_loopback, addresses))):
-        # Only warn: scripts that predate keys must keep working.
-        _caution(
-            "this cluster has no keys, so anyone who can reach it can read and delete the log. "
-            "Use --key cluster.key (see `corfu key init`), or --open if that is intended"
-        )
-    print_result(encode_bootstrap(structs.replace(bootstrap, keys=bool(keys))))
+    servers = [("replica", at) for _, at in options.replica]
+    servers += [("unit", unit.address) for unit in options.unit]
+    for role, address in servers:
+        endpoint = Endpoint(role=role, address=address, has_key=bool(keys), is_open=options.open)
+        tolerated([asyncio.run(resolved(endpoint))], ListenPolicy.CLOSED, _caution)
+    bootstrap = structs.replace(bootstrap, keys=bool(keys), is_open=options.open)
+    print_result(encode_bootstrap(bootstrap))
 
 
 def _format(options: argparse.Namespace) -> None:
@@ -363,6 +365,7 @@ def _format(options: argparse.Namespace) -> None:
             settings=SequencerSettings(),
             required=bool(keys),
         )
+        write_policy(disk, is_open=bootstrap.is_open)
     print_result(f"formatted {folder}: replica {options.id} of cluster {bootstrap.cluster.hex()}")
 
 
@@ -391,15 +394,23 @@ def fetch_state(
 def _format_joining(options: argparse.Namespace, keys: tuple[ClusterKey, ...]) -> None:
     folder: Path = options.folder
     slot, state, directory = fetch_state(options.join, keys)
+    is_open = not keys and asyncio.run(_is_open(options.join))
     # The incarnation must be unique, to distinguish this folder from all that ever voted.
     incarnation = Incarnation(secrets.token_bytes(16))
     identity = ReplicaIdentity(state.cluster, options.id, incarnation)
     with formatting(folder, _in_use()) as disk:
         format_joining(disk, identity, slot, state, directory, SequencerSettings())
+        if is_open:
+            write_policy(disk, is_open=True)
     print_result(
         f"formatted {folder}: replica {options.id} of cluster {state.cluster.hex()}, which is to "
         "join it (start it, then corfu sequencer add, or corfu sequencer replace)"
     )
+
+
+async def _is_open(replicas: tuple[Address, ...]) -> bool:
+    async with client_driver(replicas) as driver:
+        return ListenPolicy.OPEN in (await ask_policy(driver, replicas) or ListenPolicy.CLOSED)
 
 
 async def _state_under_any(
@@ -522,10 +533,31 @@ async def _check_versions(
         await refuse_old_servers(disk, cluster, keys, listen, replicas, state.active.units)
 
 
+def _check_exposure(
+    process: ReplicaProcess, endpoint: Endpoint, stored: ListenPolicy, log: ServerLog
+) -> None:
+    """Kill a replica that may not listen. It has recovered its state, but has served nothing."""
+    exposures = process.core.exposures
+    exposures.consent = stored | ListenPolicy.OPEN if endpoint.is_open else stored
+    try:
+        tolerated([endpoint], exposures.policy, log.write_line)
+    except UsageError as error:
+        process.kill()
+        raise ExitError(str(error), STATUS_USAGE) from error
+    # While keys are being introduced, a replica starts with its key, and the cluster is degraded.
+    role = f"replica {process.core.identity.replica}"
+    exposures.own_endpoint = lambda: structs.replace(
+        endpoint, role=role, has_key=process.key_manager.rules.required
+    )
+
+
 async def _serve(options: argparse.Namespace, keys: tuple[ClusterKey, ...], log: ServerLog) -> None:
     given = ServerAddresses(options.listen or _own_address(options.folder), options.advertise)
     listen, advertise = await choose_server_addresses(
         given, partial(_listed_servers, options.folder), log.write_line
+    )
+    endpoint = await resolved(
+        Endpoint(role="replica", address=listen, has_key=bool(keys), is_open=options.open)
     )
     await _check_versions(options, keys, listen)
     datagrams = await bind_server(listen, log)
@@ -541,6 +573,7 @@ async def _serve(options: argparse.Namespace, keys: tuple[ClusterKey, ...], log:
         keys=keys,
     )
     await run.start(process)
+    _check_exposure(process, endpoint, read_policy(run.ports["disk"]), log)
     identity = process.core.identity
     announce_ready(log, f"replica {identity.replica}", identity.cluster, datagrams.address)
     await run.serve(process)

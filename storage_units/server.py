@@ -14,6 +14,7 @@ from functools import partial
 from pathlib import Path
 
 from corfu.cluster.addresses import parse_server_address
+from corfu.cluster.exposure import Endpoint
 from corfu.cluster.placement import checked_name
 from corfu.errors import CorfuError, CorruptionError, UsageError
 from corfu.keys import ClusterKey
@@ -22,6 +23,7 @@ from corfu.runtime.disk import FileDisk
 from corfu.runtime.fast_path_notice import warn_if_fast_path_is_missing
 from corfu.runtime.key_files import find_cluster_keys
 from corfu.runtime.known_replicas import read_replicas
+from corfu.runtime.listen_check import listening
 from corfu.runtime.portability import read_boot_id
 from corfu.runtime.server_command import (
     STATUS_CLEAN,
@@ -78,7 +80,8 @@ examples:
   corfu-storage format /data/unit-1 --id 1 --cluster-id 8f3a6c11d2e94b07
   corfu-storage start /data/unit-1 --listen 10.0.0.5:9710 --cluster 10.0.0.1:9700,10.0.0.2:9700
 
-With keys, give both commands --key cluster.key, and leave out --cluster-id.
+With keys, give both commands --key cluster.key, and leave out --cluster-id. Without keys, a unit
+listens beyond loopback only with --open, or once a replica has replied that the cluster is open.
 """
 
 
@@ -307,20 +310,17 @@ def _start(options: argparse.Namespace, log: ServerLog) -> None:
     boot_id = read_boot_id()
     with _locked(folder), asyncio.Runner(loop_factory=new_server_loop) as runner:
         warn_if_fast_path_is_missing(log.write_line)
-        runner.run(_prepare(options, keys, log))
-        # A unit that was dropped from the layout restarts in this process, as a new incarnation.
-        while runner.run(_serve(options, keys, boot_id, log)):
-            pass
+        runner.run(_run(options, keys, boot_id, log))
 
 
 class _NewIncarnation(Exception):  # noqa: N818 - no failure
     """Signals that the folder has a new incarnation, and the unit must be started again."""
 
 
-async def _prepare(
-    options: argparse.Namespace, keys: tuple[ClusterKey, ...], log: ServerLog
+async def _run(
+    options: argparse.Namespace, keys: tuple[ClusterKey, ...], boot_id: str, log: ServerLog
 ) -> None:
-    """Choose the unit's addresses, and check the versions of the other servers."""
+    """Choose and check the unit's addresses, check the other servers' versions, and serve."""
     options.listen, options.advertise = await choose_server_addresses(
         ServerAddresses(options.listen, options.advertise),
         lambda: options.sequencers,
@@ -329,6 +329,13 @@ async def _prepare(
     with contextlib.closing(FileDisk(options.folder, read_only=True)) as disk:
         replicas = (*read_replicas(disk), *options.sequencers)
         await refuse_old_servers(disk, read_identity(disk).cluster, keys, options.listen, replicas)
+    endpoint = Endpoint(
+        role="unit", address=options.listen, has_key=bool(keys), is_open=options.open
+    )
+    async with listening([endpoint], replicas, None, log.write_line):
+        # A unit that was dropped from the layout restarts in this process, as a new incarnation.
+        while await _serve(options, keys, boot_id, log):
+            pass
 
 
 async def _serve(

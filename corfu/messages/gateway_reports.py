@@ -1,9 +1,10 @@
-"""What the reports of gateways to the leader have in common."""
+"""What the reports of gateways to the leader have in common, and the report of an exposure."""
 
 from __future__ import annotations
 
 from msgspec import Struct
 
+from corfu.cluster.exposure import Exposure
 from corfu.keys import Role
 from corfu.messages.kinds import numbered
 from corfu.messages.sequencer import SequencerMessage
@@ -45,6 +46,15 @@ class ReportCertificate(SequencerMessage, frozen=True):
 
     listener: str
     expires_s: int
+
+
+@numbered(476, Role.READER)
+class ReportExposure(SequencerMessage, frozen=True):
+    """Any process to every replica: an upgrade tolerates what one of its ports lacks. No reply."""
+
+    role: str
+    port: int
+    exposure: Exposure
 
 
 class LoginCounters(Struct, frozen=True):

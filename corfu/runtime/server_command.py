@@ -111,6 +111,11 @@ def add_start_arguments(command: argparse.ArgumentParser, cluster_help: str) -> 
     command.add_argument("folder", type=Path, metavar="DIR")
     add_key_argument(command.add_argument, "every server needs the same file")
     command.add_argument(
+        "--open",
+        action="store_true",
+        help="listen beyond loopback without keys: anyone who can reach it has full access",
+    )
+    command.add_argument(
         "--advertise",
         type=reachable_address,
         metavar="HOST:PORT",

@@ -8,8 +8,11 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Mapping
 
+from corfu.cluster.exposure import exposure_problems
 from corfu.cluster.features import NEWEST_VERSION, OLDEST_VERSION, ClusterFeature
 from corfu.cluster.version_skew import replica_version, skew_text
+from corfu.messages import CountsAre, GetCounts
+from corfu.ports import ask_or_none
 from corfu.sequencer.state.directory import OpenDirectory
 from corfu.sequencer.state.idle_archive import OpenIdleArchive
 from corfu.sequencer.state.membership import joining_replicas
@@ -20,6 +23,8 @@ from .context import TermContext
 
 _POLL_S = 0.25
 """Interval between the polls of a leader that waits for an old replica."""
+
+_COUNTS_REPLY_S = 1.0
 
 _Versions = Mapping[str, int | None]
 """The version of each other replica, by its description. A silent one has None."""
@@ -70,9 +75,28 @@ async def enable_newest_features(context: TermContext) -> None:
         handler.upgrade_obstacle = f"first upgrade {' and '.join(old)}"
     elif silent := [name for name, version in versions.items() if version is None]:
         handler.upgrade_obstacle = f"every replica must run: start {' and '.join(silent)}"
+    elif problems := await _exposure_problems(context):
+        # Afterwards, these processes would be refused at their next start.
+        handler.upgrade_obstacle = problems[0]
     else:
         await context.decide(enabling_command(ClusterFeature.RELEASE_0_7))
         context.log(f"an operator has enabled {ClusterFeature.RELEASE_0_7.title}")
+
+
+async def _exposure_problems(context: TermContext) -> list[str]:
+    """Return the problems of the endpoints that any replica lists (rule `closed-by-default`)."""
+    paxos, driver = context.core.paxos, context.driver
+    others = [paxos.address_of(each) for each in context.state.replicas if each.id != paxos.id]
+    replies = await asyncio.gather(
+        *(
+            ask_or_none(driver, to, GetCounts(driver.new_request()), _COUNTS_REPLY_S)
+            for to in others
+        )
+    )
+    names = [
+        each.name for reply in replies if isinstance(reply, CountsAre) for each in reply.counts
+    ]
+    return exposure_problems([*names, *context.core.exposures.counts(context.now())])
 
 
 async def _wait_for_old_replicas(context: TermContext) -> _Versions:

@@ -750,6 +750,8 @@ class Bootstrap(Struct, frozen=True):
     min_replicas: int
     keys: bool = False
     """Whether the cluster requires keys from its start."""
+    is_open: bool = False
+    """Whether the operator has chosen to run it without keys, also beyond loopback."""
 
     def layout(self) -> Layout:
         """Return the layout of epoch 0, which is the base of the first epoch and never served."""
@@ -842,6 +844,7 @@ def encode_bootstrap(bootstrap: Bootstrap) -> str:
             "sync": bootstrap.sync.value,
             "min_replicas": bootstrap.min_replicas,
             **({"keys": True} if bootstrap.keys else {}),
+            **({"open": True} if bootstrap.is_open else {}),
         },
         indent=2,
     )
@@ -863,6 +866,7 @@ def decode_bootstrap(text: str) -> Bootstrap:
             sync=SyncMode(parsed["sync"]),
             min_replicas=int(parsed["min_replicas"]),
             keys=bool(parsed.get("keys")),
+            is_open=parsed.get("open") is True,
         )
     except (ValueError, KeyError, TypeError, OverflowError, RecursionError) as error:
         raise UsageError(f"bootstrap: not JSON of the expected shape: {error!r:.200}") from error

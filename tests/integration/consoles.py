@@ -2,20 +2,25 @@
 
 import asyncio
 import json
+import os
 import signal
 import subprocess
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
+from urllib.parse import urlsplit
 from urllib.request import Request, urlopen
 
 from tests.integration.running import DEADLINE_S, command, environment
+
+_TOKENS: dict[str, str] = {}
+"""The generated token of each running console, by its host and port."""
 
 MARKUP = "<b>no markup</b><script>document.title = 'taken over'</script>"
 
 
 @asynccontextmanager
 async def console(cluster: str, *options: str) -> AsyncIterator[str]:
-    """Run a console, and yield its URL."""
+    """Run a console, and yield its URL. `get` and `login_url` use a token that it generates."""
     process = await asyncio.create_subprocess_exec(
         *command("console", "--listen", "127.0.0.1:0", *options),
         stdout=subprocess.PIPE,
@@ -25,7 +30,11 @@ async def console(cluster: str, *options: str) -> AsyncIterator[str]:
     try:
         async with asyncio.timeout(DEADLINE_S):
             url = (await process.stdout.readline()).decode().strip()
+            if ("--key" in options or os.environ.get("CORFU_KEY")) and "--token" not in options:
+                link = (await process.stdout.readline()).decode().strip()
+                _TOKENS[urlsplit(url).netloc] = link.partition("?token=")[2]
         yield url
+        _TOKENS.pop(urlsplit(url).netloc, None)
         process.send_signal(signal.SIGINT)
         async with asyncio.timeout(DEADLINE_S):
             assert await process.wait() == 130, process.returncode
@@ -35,7 +44,14 @@ async def console(cluster: str, *options: str) -> AsyncIterator[str]:
             await process.wait()
 
 
+def login_url(url: str) -> str:
+    """Return the link that logs a browser in to a console with a key."""
+    return f"{url}/?token={_TOKENS[urlsplit(url).netloc]}"
+
+
 def _get(url: str, **headers: str) -> bytes:
+    if token := _TOKENS.get(urlsplit(url).netloc):
+        headers = {"Authorization": f"Bearer {token}"} | headers
     with urlopen(Request(url, headers=headers), timeout=DEADLINE_S) as answer:
         body: bytes = answer.read()
         return body

@@ -2,21 +2,31 @@
 
 from __future__ import annotations
 
+import secrets
 import socket
+from functools import partial
 from typing import TYPE_CHECKING
 
 import click
 
 from corfu.cluster.addresses import LOOPBACK_HOSTS, parse_address, parse_addresses
+from corfu.cluster.exposure import Endpoint
 from corfu.errors import UsageError
 from corfu.keys import Role
+from corfu.runtime.listen_check import listening
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import CommandError, Status
-from corfu.tools.cli.common.options import cluster_option, require_role
+from corfu.tools.cli.common.options import TIMEOUT_S, cluster_option, own_key, require_role
 from corfu.tools.cli.common.runner import run
 from corfu.tools.cli.common.single_option import SingleOption
-from corfu.tools.cli.common.tls_options import load_tls, tls_cert_option, tls_key_option
-from corfu.types import Address
+from corfu.tools.cli.common.tls_options import (
+    endpoint_of,
+    load_tls,
+    open_option,
+    plaintext_option,
+    tls_cert_option,
+    tls_key_option,
+)
 
 if TYPE_CHECKING:
     from corfu.gateway.tls import TlsContext
@@ -42,10 +52,12 @@ sender.
 
 Anyone who can open the page can read all records, so a token is required on a non-loopback address.
 The page asks for the token, or can be opened as /?token=TOKEN; programs send Authorization: Bearer
-TOKEN. Without --tls-cert, the token and the records are sent unencrypted.
+TOKEN. Beyond loopback, a console with a key also needs --tls-cert or --plaintext, and one without a
+key needs an open cluster or --open.
 
 In a cluster with keys, the console needs a reader key. With an admin key it also lists the keys by
-name, and --allow-admin works. Without a token, all users of this machine can read through that key.
+name, and --allow-admin works. A console with a key always requires a token: without --token, it
+generates one and prints a link that contains it.
 """
 )
 @click.option(
@@ -66,6 +78,8 @@ name, and --allow-admin works. Without a token, all users of this machine can re
 @click.option("--allow-admin", is_flag=True, help="Let holders of the token change the cluster.")
 @tls_cert_option
 @tls_key_option
+@open_option
+@plaintext_option
 @dictionary_option
 @cluster_option
 def console(
@@ -74,6 +88,8 @@ def console(
     allow_admin: bool,
     tls_cert: str | None,
     tls_key: str | None,
+    is_open: bool,
+    plaintext: bool,
     dictionaries: tuple[bytes, ...],
     cluster: str,
 ) -> None:
@@ -97,12 +113,13 @@ def console(
     # This also detects an unreadable key file.
     require_role(Role.ADMIN if allow_admin else Role.READER, "--allow-admin")
     tls = load_tls(tls_cert, tls_key)
-    run(_serve(cluster, address, token, dictionaries, tls, allow_admin=allow_admin))
+    endpoint = endpoint_of("console", address, tls, is_open=is_open, plaintext=plaintext)
+    run(_serve(cluster, endpoint, token, dictionaries, tls, allow_admin=allow_admin))
 
 
 async def _serve(
     cluster: str,
-    address: Address,
+    endpoint: Endpoint,
     token: str | None,
     dictionaries: tuple[bytes, ...],
     tls: TlsContext | None,
@@ -115,10 +132,17 @@ async def _serve(
         raise CommandError(
             f"{error.name} is missing: pip install 'corfu-log[console]'", Status.USAGE
         ) from error
+    address, replicas = endpoint.address, parse_addresses(cluster)
     family = socket.AF_INET6 if ":" in address.host else socket.AF_INET
-    with socket.create_server((address.host, address.port), family=family) as listening:
-        host = f"[{address.host}]" if ":" in address.host else address.host
-        click.echo(f"{'https' if tls else 'http'}://{host}:{listening.getsockname()[1]}")
-        await serve(
-            cluster, listening, token, allow_admin=allow_admin, dictionaries=dictionaries, tls=tls
-        )
+    log = partial(click.echo, err=True)
+    async with listening([endpoint], replicas, own_key(), log, TIMEOUT_S):
+        with socket.create_server((address.host, address.port), family=family) as bound:
+            url = f"{'https' if tls else 'http'}://{address._replace(port=bound.getsockname()[1])}"
+            click.echo(url)
+            if endpoint.has_key and not token:
+                # Other users of this machine must not read the log through the console's key.
+                token = secrets.token_urlsafe(24)
+                click.echo(f"open {url}/?token={token}")
+            await serve(
+                cluster, bound, token, allow_admin=allow_admin, dictionaries=dictionaries, tls=tls
+            )

@@ -101,7 +101,7 @@ class Site:
             # Separately on each machine, as an operator would.
             made = self.run(
                 *server("sequencer"), "bootstrap", "--cluster-id", CLUSTER, *replicas, *units,
-                "--chain", ",".join(chain),
+                "--chain", ",".join(chain), "--open",
             )  # fmt: skip
             bootstrap = self.folder / f"{name}.json"
             bootstrap.write_bytes(made)

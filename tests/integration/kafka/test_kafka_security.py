@@ -19,7 +19,7 @@ from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka import wire
 from corfu.tools.cli.gateways.gateway import MECHANISMS, _authentication
 from tests.integration.browser import CHROMIUM, browser
-from tests.integration.consoles import MARKUP, console, get
+from tests.integration.consoles import MARKUP, console, get, login_url
 from tests.integration.gateways import (
     ANY_PORT,
     certify,
@@ -182,7 +182,7 @@ async def test_page_metrics_and_top_need_only_a_readers_key_and_no_extra(
     top = corfu("top", "-n1", "--every=0.2", "-ojson", cluster=site.cluster)
     assert [each["lag"] for each in json.loads(top.stdout)["kafka"]["groups"]] == [7]
     async with console(site.cluster) as url, browser(tmp_path / "profile") as page:
-        await page.open(f"{url}/#/groups")
+        await page.open(f"{login_url(url)}#/groups")
         name = "document.querySelector('#groups a')"
         await page.until(f"{name}?.textContent == {json.dumps(MARKUP)}")
         await page.evaluate(f"{name}.click()")

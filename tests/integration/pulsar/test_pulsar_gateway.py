@@ -109,7 +109,7 @@ def test_cluster_with_keys_serves_a_tenant_over_tls_and_stops_on_sigterm(tmp_pat
         exposed = cluster.with_key(
             "gw", "gateway pulsar --listen 0.0.0.0:0 --advertise 127.0.0.1:6650"
         )
-        assert (exposed.returncode, "--plaintext-tokens" in complaint(exposed)) == (2, True)
+        assert (exposed.returncode, "--plaintext" in complaint(exposed)) == (2, True)
         certificate, private = certify(tmp_path / "tls")
         options = *ANY_PORTS[:3], f"127.0.0.1:{http_port}", "--key", cluster.key_file("gw")
         options += "--tls-cert", certificate, "--tls-key", private

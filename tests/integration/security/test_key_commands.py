@@ -2,12 +2,13 @@
 
 import json
 import tarfile
+from urllib.error import HTTPError
 
 import pytest
 
 from corfu import sync
 from tests.integration.browser import CHROMIUM, browser
-from tests.integration.consoles import console, get
+from tests.integration.consoles import console, get, login_url
 from tests.integration.running import complaint, corfu, free_shape, on_terminal, small_cluster
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("key commands")]
@@ -167,6 +168,8 @@ async def test_console_with_a_readers_key_serves_records_and_changes_nothing(key
     async with console(keyed.cluster, "--key", keyed.key_file("reader")) as url:
         assert b"\ncorfu_keys_required 1\n" in await get(f"{url}/metrics")
         assert json.loads(await get(f"{url}/records"))["records"]
+        with pytest.raises(HTTPError, match="401"):
+            await get(f"{url}/records", Authorization="")
     line = "console --listen 127.0.0.1:0 --token secret --allow-admin"
     assert "requires an admin's key" in complaint(keyed.with_key("reader", line))
 
@@ -178,6 +181,6 @@ async def test_console_with_an_admins_key_lists_keys_by_name(keyed, tmp_path):
         console(keyed.cluster, "--key", keyed.key_file("admin")) as url,
         browser(tmp_path) as page,
     ):
-        await page.open(url)
+        await page.open(login_url(url))
         await page.until("/writer\\s+writer\\s+valid/.test(document.body.innerText)")
         assert "corfu-key-" not in await page.evaluate("document.documentElement.outerHTML")

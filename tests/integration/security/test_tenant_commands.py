@@ -9,7 +9,7 @@ import pytest
 from confluent_kafka import KafkaError, Producer
 
 from tests.integration.browser import CHROMIUM, browser
-from tests.integration.consoles import console, get
+from tests.integration.consoles import console, get, login_url
 from tests.integration.gateways import ANY_PORT, gateway, kafka_login, produce_reporting
 from tests.integration.manual.pages import blocks
 from tests.integration.running import (
@@ -62,7 +62,7 @@ async def check_console(site, profile):
         assert 'key_throttled_seconds_total{key="ads",direction="fetch"} 0' in metrics
         if CHROMIUM:
             async with browser(profile) as page:
-                await page.open(url)
+                await page.open(login_url(url))
                 await page.until(f"{QUERY}('#key-usage td')?.textContent == 'ads'")
                 await page.until(f"{QUERY}('#keys').textContent.includes('adstenant')")
 

@@ -199,7 +199,7 @@ Examples:
 
 Run this command after you have upgraded all servers and gateways, and while all replicas run. It
 enables the features that would prevent a downgrade, and cannot be undone. A new cluster already has
-them.
+them. It is refused while corfu status reports a process that listens without keys or TLS.
 
 See docs/operate/upgrades.md.
 """,

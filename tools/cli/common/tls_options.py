@@ -1,4 +1,4 @@
-"""The TLS options of the gateways and the console."""
+"""The options that protect the listeners of the gateways and the console."""
 
 from __future__ import annotations
 
@@ -6,7 +6,11 @@ from typing import TYPE_CHECKING
 
 import click
 
+from corfu.cluster.exposure import Endpoint
+from corfu.types import Address
+
 from .failure import CommandError, Status
+from .options import own_key
 from .single_option import SingleOption
 
 if TYPE_CHECKING:
@@ -26,6 +30,31 @@ tls_key_option = click.option(
     type=PEM_FILE,
     help="Read the TLS private key from this file.  [default: the --tls-cert file]",
 )
+open_option = click.option(
+    "--open",
+    "is_open",
+    is_flag=True,
+    help="Listen beyond loopback without a key, although the cluster is not open.",
+)
+plaintext_option = click.option(
+    "--plaintext",
+    is_flag=True,
+    help="Listen beyond loopback with a key but without TLS, if the network is encrypted.",
+)
+
+
+def endpoint_of(
+    role: str, address: Address, tls: TlsContext | None, *, is_open: bool, plaintext: bool
+) -> Endpoint:
+    """Return one address of a gateway or console, with the values of these options."""
+    return Endpoint(
+        role=role,
+        address=address,
+        has_key=own_key() is not None,
+        is_open=is_open,
+        is_encrypted=tls is not None,
+        allows_plaintext=plaintext,
+    )
 
 
 def load_tls(

@@ -22,10 +22,18 @@ from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import TIMEOUT_S, cluster_option, own_key, require_role
 from corfu.tools.cli.common.single_option import SingleOption
-from corfu.tools.cli.common.tls_options import PEM_FILE, tls_cert_option, tls_key_option
+from corfu.tools.cli.common.tls_options import (
+    PEM_FILE,
+    endpoint_of,
+    open_option,
+    plaintext_option,
+    tls_cert_option,
+    tls_key_option,
+)
 
 from .gateway_kinesis import kinesis
 from .gateway_options import (
+    NETWORK_HELP,
     address_options,
     advertised_address,
     listen_errors,
@@ -68,9 +76,9 @@ def gateway() -> None:
 \b
 Examples:
   corfu gateway kafka                              for clients on this machine
-  corfu gateway kafka --listen 0.0.0.0:9092 --advertise kafka1:9092
-  corfu gateway kafka --key gateway.key --tls-cert kafka1.crt --tls-key kafka1.key
-  corfu gateway kafka --listen 127.0.0.1:9092 \\
+  corfu gateway kafka --listen 0.0.0.0:9092 --advertise kafka1:9092 \\
+    --key gateway.key --tls-cert kafka1.crt --tls-key kafka1.key
+  corfu gateway kafka --key gateway.key --listen 127.0.0.1:9092 \\
     --listener listen=0.0.0.0:9093,advertise=kafka1:9093,tls-cert=kafka1.pem
   corfu gateway kafka --key gateway.key --tls-cert kafka1.pem --no-passwords \\
     --oauth-jwks https://id.example.com/jwks --oauth-audience corfu \\
@@ -88,8 +96,9 @@ as the options. The name defaults to SSL with a certificate, and otherwise to PL
 sent to the listeners with the same name, so give all gateways the same names.
 
 In a cluster with keys, the gateway needs a writer key. Clients then log in with SASL: the user
-is a key's name, the password is the key's text, and the client gets the key's role. A gateway
-without a key accepts every client that can reach it.
+is a key's name, the password is the key's text, and the client gets the key's role.
+
+{NETWORK_HELP}
 
 {LOGINS_HELP}
 
@@ -167,6 +176,8 @@ or SIGTERM it hands its work over to the other gateways and exits with status 0.
     metavar="KEY=VALUE,...",
     help="Add a listener; may be repeated. It replaces the default of --listen.",
 )
+@open_option
+@plaintext_option
 @dictionary_option
 @cluster_option
 def kafka(
@@ -176,6 +187,8 @@ def kafka(
     auto_create: bool,
     offsets_retention_s: int | None,
     more_listeners: tuple[str, ...],
+    is_open: bool,
+    plaintext: bool,
     dictionaries: tuple[bytes, ...],
     cluster: str,
     logins: LoginFlags,
@@ -204,6 +217,13 @@ def kafka(
     options = GatewayOptions(
         cluster=cluster,
         timeout_s=TIMEOUT_S,
+        key=own_key(),
+        endpoints=tuple(
+            endpoint_of(
+                "Kafka gateway", each.listen, each.tls, is_open=is_open, plaintext=plaintext
+            )
+            for each in listeners
+        ),
         listeners=listeners,
         node=node,
         offsets_retention_s=offsets_retention_s or 0,

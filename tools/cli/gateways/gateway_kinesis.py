@@ -11,10 +11,18 @@ from corfu.keys import Role
 from corfu.places import OnLost
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.options import TIMEOUT_S, cluster_option, own_key, require_role
-from corfu.tools.cli.common.tls_options import load_tls, tls_cert_option, tls_key_option
+from corfu.tools.cli.common.tls_options import (
+    endpoint_of,
+    load_tls,
+    open_option,
+    plaintext_option,
+    tls_cert_option,
+    tls_key_option,
+)
 from corfu.types import Address
 
 from .gateway_options import (
+    NETWORK_HELP,
     address_options,
     listen_errors,
     on_lost_option,
@@ -32,7 +40,7 @@ def require_kinesis_extra() -> None:
 
 
 @click.command(
-    epilog="""\
+    epilog=f"""\
 \b
 Examples:
   corfu gateway kinesis                  for clients on this machine
@@ -44,8 +52,9 @@ data folder. Any gateway answers any request, so several can run behind a load b
 
 In a cluster with keys, the gateway needs an admin's key, or a writer's with the gateway mark
 (corfu key gateway add). Clients then sign their requests: the access key id is a key's name, and
-the secret access key is the key's text. A gateway without a key accepts every client that can
-reach it.
+the secret access key is the key's text.
+
+{NETWORK_HELP}
 
 The gateway logs to stderr, and prints a line that begins with "ready" once it serves. On Ctrl-C
 or SIGTERM it finishes the requests in progress and exits with status 0.
@@ -58,6 +67,8 @@ or SIGTERM it finishes the requests in progress and exits with status 0.
 )
 @tls_cert_option
 @tls_key_option
+@open_option
+@plaintext_option
 @on_lost_option("the shards of streams")
 @dictionary_option
 @cluster_option
@@ -66,6 +77,8 @@ def kinesis(
     advertise: str | None,
     tls_cert: str | None,
     tls_key: str | None,
+    is_open: bool,
+    plaintext: bool,
     on_lost: OnLost,
     dictionaries: tuple[bytes, ...],
     cluster: str,
@@ -82,11 +95,12 @@ def kinesis(
     # Imported late because it is slow to load, and `corfu --help` loads this module.
     from corfu.gateway.kinesis.server import KinesisOptions, serve
 
-    key = own_key()
+    endpoint = endpoint_of("Kinesis gateway", address, tls, is_open=is_open, plaintext=plaintext)
     options = KinesisOptions(
         cluster=cluster,
         timeout_s=TIMEOUT_S,
-        role=None if key is None else key.role,
+        key=own_key(),
+        endpoints=(endpoint,),
         listen=address,
         advertise=advertised,
         tls=tls,

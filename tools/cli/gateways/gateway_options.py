@@ -13,6 +13,10 @@ from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import Command
 from corfu.types import Address
 
+NETWORK_HELP = """\
+Beyond loopback, a gateway with a key needs --tls-cert or --plaintext. One without a key accepts
+every client, so it needs an open cluster or --open."""
+
 
 def address_options(port: int, listen: str, advertise: str) -> Callable[[Command], Command]:
     """Return the options `--listen` and `--advertise`, with these help texts."""

@@ -4,17 +4,26 @@ from __future__ import annotations
 
 import click
 
-from corfu.cluster.addresses import LOOPBACK_HOSTS, is_unspecified, parse_address, parse_addresses
+from corfu.cluster.addresses import is_unspecified, parse_address, parse_addresses
+from corfu.cluster.exposure import ListenPolicy
 from corfu.keys import Role
 from corfu.places import OnLost
+from corfu.runtime.listen_check import tolerated
 from corfu.tools.cli.common.compression_options import dictionary_option
-from corfu.tools.cli.common.failure import CommandError, Status
-from corfu.tools.cli.common.options import TIMEOUT_S, cluster_option, own_key, require_role
+from corfu.tools.cli.common.options import TIMEOUT_S, cluster_option, own_key, require_role, warn
 from corfu.tools.cli.common.single_option import SingleOption
-from corfu.tools.cli.common.tls_options import PEM_FILE, load_tls, tls_key_option
+from corfu.tools.cli.common.tls_options import (
+    PEM_FILE,
+    endpoint_of,
+    load_tls,
+    open_option,
+    plaintext_option,
+    tls_key_option,
+)
 from corfu.types import Address
 
 from .gateway_options import (
+    NETWORK_HELP,
     address_options,
     advertised_address,
     listen_errors,
@@ -42,7 +51,6 @@ def require_pulsar_extra() -> None:
 \b
 Examples:
   corfu gateway pulsar                   clients connect to pulsar://127.0.0.1:6650
-  corfu gateway pulsar --listen 0.0.0.0:6650 --advertise pulsar1:6650
   corfu gateway pulsar --listen 0.0.0.0:6651 --advertise pulsar1:6651 \\
     --key gateway.key --tls-cert pulsar1.pem
   corfu gateway pulsar --key gateway.key --tls-cert pulsar1.pem --no-passwords \\
@@ -55,8 +63,9 @@ A gateway keeps its state in the log and needs no data folder. Several gateways 
 and take over when one of them fails. Clients are sent to a topic's owner at its advertised address.
 
 In a cluster with keys, the gateway needs an admin's key, or a writer's with the gateway mark
-(corfu key gateway add). Clients then use token authentication, and the token is a key's text. A
-gateway without a key accepts every client that can reach it.
+(corfu key gateway add). Clients then use token authentication, and the token is a key's text.
+
+{NETWORK_HELP}
 
 {LOGINS_HELP}
 
@@ -108,11 +117,10 @@ or SIGTERM it hands its topics over to the other gateways and exits with status 
 )
 @tls_key_option
 @login_options
-@click.option(
-    "--plaintext-tokens",
-    is_flag=True,
-    help="Accept tokens without TLS from other machines, for a network that is itself encrypted.",
-)
+@open_option
+@plaintext_option
+# The service files that release 0.6 has generated use this name.
+@click.option("--plaintext-tokens", is_flag=True, hidden=True)
 @on_lost_option("topics, subscriptions or schemas")
 @dictionary_option
 @cluster_option
@@ -128,6 +136,8 @@ def pulsar(
     tls_key: str | None,
     tls_login_ca: str | None,
     logins: LoginFlags,
+    is_open: bool,
+    plaintext: bool,
     plaintext_tokens: bool,
     on_lost: OnLost,
     dictionaries: tuple[bytes, ...],
@@ -142,9 +152,14 @@ def pulsar(
     http_host = advertised.host if http.host == address.host or is_unspecified(http) else http.host
     tls = load_tls(tls_cert, tls_key, tls_login_ca)
     require_role(Role.WRITER, "a gateway")
-    has_key = own_key() is not None
-    if has_key and tls is None and not plaintext_tokens:
-        _require_loopback(address, http)
+    plaintext |= plaintext_tokens
+    endpoints = tuple(
+        endpoint_of("Pulsar gateway", each, tls, is_open=is_open, plaintext=plaintext)
+        for each in (address, http)
+    )
+    if (key := own_key()) is not None:
+        # No earlier release accepted tokens without TLS, so an upgrade has none to tolerate.
+        tolerated(endpoints, ListenPolicy.CLOSED, warn)
     require_pulsar_extra()
     if tls_login_ca is not None:
         require_packages("pulsar", ["uvicorn"])
@@ -155,7 +170,8 @@ def pulsar(
     options = PulsarOptions(
         cluster=cluster,
         timeout_s=TIMEOUT_S,
-        has_key=has_key,
+        key=key,
+        endpoints=endpoints,
         listen=address,
         advertise=advertised,
         http_listen=http,
@@ -171,13 +187,3 @@ def pulsar(
     )
     with listen_errors():
         serve(options)
-
-
-def _require_loopback(*addresses: Address) -> None:
-    for address in addresses:
-        if address.host not in LOOPBACK_HOSTS:
-            raise CommandError(
-                f"a token is a key, which clients would send to {address} unencrypted: add "
-                "--tls-cert, or --plaintext-tokens if the network is encrypted",
-                Status.USAGE,
-            )

@@ -20,6 +20,7 @@ from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import SilentExit, Status, status_of, text_of
 from corfu.tools.cli.common.options import replicas_option
 from corfu.tools.cli.common.single_option import SingleOption
+from corfu.tools.cli.common.tls_options import open_option
 
 _FILE_BYTES_MIN, _FILE_BYTES_MAX = 4096, 1 << 30
 
@@ -85,6 +86,7 @@ folder or port that cannot be used.
     show_default=True,
     help="Write a file once this much is waiting to be archived.",
 )
+@open_option
 @dictionary_option
 @replicas_option(required=True)
 @click.option(
@@ -102,6 +104,7 @@ def start(
     machine: str | None,
     cut_s: int,
     file_bytes: int,
+    is_open: bool,
     dictionaries: tuple[bytes, ...],
     cluster: str,
     key: str | None,
@@ -129,10 +132,10 @@ def start(
     def work(log: ServerLog) -> int:
         try:
             keys = find_cluster_keys(key, log.write_line)
-            server.serve(
-                server.ServerOptions(folder=folder, listen=address, keys=keys, settings=settings),
-                log,
+            options = server.ServerOptions(
+                folder=folder, listen=address, keys=keys, settings=settings, is_open=is_open
             )
+            server.serve(options, log)
         except (CorfuError, OSError) as error:
             log.write_line(f"corfu: {text_of(error)}")
             return Status.LOCAL if isinstance(error, server.StartError) else status_of(error)

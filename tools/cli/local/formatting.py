@@ -13,6 +13,7 @@ from corfu.config import MIN_REPLICAS_DEFAULT
 from corfu.keys import ClusterKey
 from corfu.runtime.disk import FileDisk
 from corfu.runtime.key_files import write_key_file
+from corfu.sequencer.listen_policy import write_policy
 from corfu.sequencer.process import format_replica
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.model import Bootstrap
@@ -84,6 +85,7 @@ def format_folders(
                 settings=SequencerSettings(),
                 required=key is not None,
             )
+            write_policy(disk, is_open=False)
 
 
 def new_bootstrap(

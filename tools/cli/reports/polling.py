@@ -18,6 +18,7 @@ import corfu
 from corfu.client.directory.gateway_level import gateway_level
 from corfu.client.log_client import LogClient
 from corfu.cluster.addresses import parse_addresses
+from corfu.cluster.exposure import exposure_problems
 from corfu.errors import CorfuError
 from corfu.health.capacity import with_chain_space
 from corfu.health.disks import sampled_commit_s, with_degraded_units
@@ -252,6 +253,11 @@ class ClusterSnapshot:
         ]
 
     @property
+    def exposures(self) -> list[str]:
+        """The problems of the processes that listen beyond loopback without keys or TLS."""
+        return exposure_problems(name for each in self.counts.values() for name in each)
+
+    @property
     def backup(self) -> LastBackup | None:
         """The newest backup that was reported to the cluster, if any."""
         return last_backup(self.counts)
@@ -298,6 +304,7 @@ _CHECKS: tuple[Callable[[Health, ClusterSnapshot], Health], ...] = (
     lambda health, of: with_slow(health, of.probes.answer_s, of.commit_s),
     lambda health, of: with_gateways(health, of.gateways),
     lambda health, of: with_gateway_absence(health, of.counts, is_absent=of.lacks_gateway),
+    lambda health, of: replace(health, problems=(*health.problems, *of.exposures)),
     lambda health, of: with_certificates(health, of.counts, time.time()),
     lambda health, of: with_wrong_clocks(health, of.counts),
     lambda health, of: with_trim_holds(health, of.counts, of.cells),

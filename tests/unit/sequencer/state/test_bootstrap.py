@@ -22,10 +22,8 @@ def made(
 ) -> str:
     """Return what the command prints."""
     options = [("--replica", each) for each in replicas] + [("--unit", each) for each in units]
-    assert (
-        main(["bootstrap", "--cluster-id", cluster, "--chain", "1,2", *itertools.chain(*options)])
-        == 0
-    )
+    line = ["bootstrap", "--open", "--cluster-id", cluster, "--chain", "1,2"]
+    assert main([*line, *itertools.chain(*options)]) == 0
     return capfd.readouterr().out
 
 

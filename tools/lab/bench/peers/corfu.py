@@ -64,7 +64,7 @@ class CorfuServers(PeerServers):
         """Format the folders, start every process, and wait for a leader."""
         setup = self.setup
         key = write_first_keys(self.folder) if self.requires_keys else None
-        key_option = ("--key", str(self.folder / CLUSTER_KEY_FILE)) if key else ()
+        access = ("--key", str(self.folder / CLUSTER_KEY_FILE)) if key else ("--open",)
         use_key(self.folder / ADMIN_KEY_FILE if key else None)
         stack.callback(use_key, None)
         unit_hosts = list(islice(cycle(setup.unit_hosts or setup.hosts), setup.chains * REPLICAS))
@@ -85,8 +85,8 @@ class CorfuServers(PeerServers):
         stack.push_async_callback(stop_all, self._processes)
         try:
             # The units start first, because the leader would drop a unit that does not respond.
-            await self._run("storage", unit_hosts, units, "--cluster", cluster, *key_option)
-            await self._run("sequencer", setup.hosts, replicas, *key_option)
+            await self._run("storage", unit_hosts, units, "--cluster", cluster, *access)
+            await self._run("sequencer", setup.hosts, replicas, *access)
             await wait_until_serving(cluster, self.folder)
         except CommandError as error:
             raise PeerError(str(error)) from error

@@ -1,0 +1,23 @@
+"""The empty files in which a replica's folder records the `ListenPolicy` of its bootstrap."""
+
+from __future__ import annotations
+
+from corfu.cluster.exposure import ListenPolicy
+from corfu.journal.execute import execute
+from corfu.journal.planner import replace_file
+from corfu.ports import Disk
+
+_NAMES = {ListenPolicy.CLOSED: "closed", ListenPolicy.OPEN: "open"}
+
+
+def write_policy(disk: Disk, *, is_open: bool) -> None:
+    """Durably record that a new folder's cluster is closed or open."""
+    name = _NAMES[ListenPolicy.OPEN if is_open else ListenPolicy.CLOSED]
+    for operation in replace_file(name, b""):
+        execute(disk, operation)
+
+
+def read_policy(disk: Disk) -> ListenPolicy:
+    """Return a folder's policy. Without a file, it is `UPGRADING` until the features end that."""
+    names = disk.names()
+    return next((each for each in _NAMES if _NAMES[each] in names), ListenPolicy.UPGRADING)
