@@ -75,7 +75,7 @@ services:
 
   sequencer-1:
     <<: *server
-    command: [corfu-sequencer, start, /data/replica, --listen, "172.28.9.11:9700"]
+    command: [corfu-sequencer, start, /data/replica, --listen, "172.28.9.11:9700", --open]
     environment: *cluster
     healthcheck: *health
     volumes: ["sequencer-1:/data"]
@@ -83,7 +83,7 @@ services:
 
   sequencer-2:
     <<: *server
-    command: [corfu-sequencer, start, /data/replica, --listen, "172.28.9.12:9700"]
+    command: [corfu-sequencer, start, /data/replica, --listen, "172.28.9.12:9700", --open]
     environment: *cluster
     healthcheck: *health
     volumes: ["sequencer-2:/data"]
@@ -91,7 +91,7 @@ services:
 
   sequencer-3:
     <<: *server
-    command: [corfu-sequencer, start, /data/replica, --listen, "172.28.9.13:9700"]
+    command: [corfu-sequencer, start, /data/replica, --listen, "172.28.9.13:9700", --open]
     environment: *cluster
     healthcheck: *health
     volumes: ["sequencer-3:/data"]

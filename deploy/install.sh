@@ -141,7 +141,7 @@ elif [ "${S3:-false}" = true ] && [ ! -e /etc/corfu/s3.env ]; then
     case $SERVERS in *backup-1:\ * | *backup-1:) role=backup ;; *) role=archiver ;; esac
     echo "the $role needs credentials for S3: write the AWS_* variables into $PWD/s3.env, and run this script again"
 fi
-for file in gateway.pem pulsar.pem console.pem ${LOGIN_FILES:-}; do
+for file in gateway.pem kinesis.pem pulsar.pem console.pem ${LOGIN_FILES:-}; do
     [ -e "$file" ] || continue
     install -m 640 -g corfu "$file" /etc/corfu/
     sync "/etc/corfu/$file" /etc/corfu
@@ -172,6 +172,7 @@ for server in $SERVERS; do
     case $role in
     gateway) tls=${GATEWAY_TLS:-false} missing=$missing_login_files ;;
     pulsar) tls=${PULSAR_TLS:-false} missing=$missing_login_files ;;
+    kinesis) tls=${KINESIS_TLS:-false} missing= ;;
     console) tls=${CONSOLE_TLS:-false} missing= ;;
     *) tls=false missing= ;;
     esac

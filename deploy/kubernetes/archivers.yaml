@@ -69,7 +69,7 @@ $apart          preferredDuringSchedulingIgnoredDuringExecution:
         - name: server
           image: "$image"
           command: [corfu, archive, start, --data, /data/archive, --listen, "$wildcard:$port",
-                    --advertise, "$$(POD).$name-archiver.$namespace.svc:$port"$machine_option]
+                    --advertise, "$$(POD).$name-archiver.$namespace.svc:$port"$machine_option$options]
           env:
             - name: POD
               valueFrom: {fieldRef: {fieldPath: metadata.name}}

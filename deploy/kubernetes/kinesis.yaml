@@ -1,5 +1,5 @@
 ---
-# The endpoint of Kinesis clients is http://$name-kinesis.$namespace.svc:$port.
+# The endpoint of Kinesis clients is $scheme://$name-kinesis.$namespace.svc:$port.
 apiVersion: v1
 kind: Service
 metadata:
@@ -62,7 +62,7 @@ spec:
       containers:
         - name: server
           image: "$image"
-          command: [corfu, gateway, kinesis, --listen, "$wildcard:$port"]
+          command: [corfu, gateway, kinesis, --listen, "$wildcard:$port"$options]
           env:
             - {name: CORFU_CLUSTER, value: "$cluster"}
             - {name: CREDENTIALS_DIRECTORY, value: /run/corfu}
@@ -80,7 +80,7 @@ spec:
           resources:
             requests: {cpu: 500m, memory: 768Mi}
           volumeMounts:
-            - {name: key, mountPath: /run/corfu, readOnly: true}
+            - {name: key, mountPath: /run/corfu, readOnly: true}$more_mounts
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -88,4 +88,4 @@ spec:
       volumes:
         # A writer key, which can be created only once the cluster is running. The pods wait for it.
         - name: key
-          secret: {secretName: $name-gateway-key, optional: $is_open, defaultMode: 0440}
+          secret: {secretName: $name-gateway-key, optional: $is_open, defaultMode: 0440}$more_volumes

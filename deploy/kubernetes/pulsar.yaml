@@ -91,8 +91,7 @@ spec:
           resources:
             requests: {cpu: 500m, memory: 1Gi}
           volumeMounts:
-            - {name: key, mountPath: /run/corfu, readOnly: true}
-            - {name: tls, mountPath: /run/tls, readOnly: true}$more_mounts
+            - {name: key, mountPath: /run/corfu, readOnly: true}$more_mounts
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
@@ -100,6 +99,4 @@ spec:
       volumes:
         # A writer key, which can be created only once the cluster is running. The pods wait for it.
         - name: key
-          secret: {secretName: $name-gateway-key, optional: $is_open, defaultMode: 0440}
-        - name: tls
-          secret: {secretName: $name-pulsar-tls, optional: $is_plaintext, defaultMode: 0440}$more_volumes
+          secret: {secretName: $name-gateway-key, optional: $is_open, defaultMode: 0440}$more_volumes

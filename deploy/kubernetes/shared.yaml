@@ -104,7 +104,7 @@ spec:
       containers:
         - name: console
           image: "$image"
-          command: [corfu, console, --listen, "$wildcard:$console_port"$console_options]
+          command: [corfu, console, --listen, "$wildcard:$console_port"$options]
           env:
             - {name: CORFU_CLUSTER, value: "$cluster"}
             - {name: CREDENTIALS_DIRECTORY, value: /run/corfu}
@@ -118,15 +118,12 @@ spec:
           resources:
             requests: {cpu: 50m, memory: 100Mi}
           volumeMounts:
-            - {name: key, mountPath: /run/corfu, readOnly: true}
-            - {name: tls, mountPath: /run/tls, readOnly: true}
+            - {name: key, mountPath: /run/corfu, readOnly: true}$more_mounts
           securityContext:
             allowPrivilegeEscalation: false
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
       volumes:
-        # Optional, because the console's key can be created only once the cluster is running.
+        # A reader key, which can be created only once the cluster is running. The pod waits for it.
         - name: key
-          secret: {secretName: $name-console-key, optional: true, defaultMode: 0440}
-        - name: tls
-          secret: {secretName: $name-console-tls, optional: $is_console_plaintext, defaultMode: 0440}
+          secret: {secretName: $name-console-key, optional: $is_open, defaultMode: 0440}$more_volumes

@@ -249,7 +249,7 @@ def installed_site(folder, counts, options="", journal_mb=4, prepare=lambda _: N
             for machine, units in zip(others, counts, strict=True)
         ]
         description = folder / "clicks.toml"
-        settings = "copies = 3", f"journal_mb = {journal_mb}"
+        settings = "keys = false", "copies = 3", f"journal_mb = {journal_mb}"
         description.write_text("\n".join([*settings, "[machines]", *lines]))
         operator.output("corfu", "deploy", "init", str(description))
         for machine in others:

@@ -110,9 +110,9 @@ def test_gateway_under_systemd_takes_its_options_and_never_gets_the_cluster_key(
         _unit_file("corfu-gateway"),
     )
     (options,) = re.findall(r"^CORFU_OPTIONS=(.*)$", text, re.MULTILINE)
-    (cluster,) = re.findall(r"^CORFU_CLUSTER=(.*)$", text, re.MULTILINE)
-    given = kafka.make_context("kafka", [*options.split(), "--cluster", cluster]).params
-    assert given["advertise"]
+    assert re.search("^CORFU_CLUSTER=", text, re.MULTILINE)
+    given, rest, _ = kafka.make_parser(kafka.context_class(kafka)).parse_args(options.split())
+    assert (given.keys(), rest) == ({"listen", "advertise", "tls_cert"}, [])
     assert "cluster.key" not in settings["LoadCredential"]
     assert int(settings["RestartPreventExitStatus"]) == Status.USAGE
 

@@ -30,6 +30,7 @@ def deployed(tmp_path_factory):
     folder = tmp_path_factory.mktemp("deployed")
     host = f"{NETWORK}7"
     (folder / "shop.toml").write_text(
+        "keys = false\n"
         f'copies = 1\njournal_mb = 4\nsync = "os"\nreplica_port = 7700\nunit_port = 7710\n'
         f'archiver_port = 7900\ndata = "{folder}/disk"\n[machines]\n'
         f'"{host}" = {{replica = true, units = 1, archiver = true}}'

@@ -134,8 +134,9 @@ def test_restore_keeps_keys_required_and_the_rights_of_tenants(tmp_path):
         '[machines]\n"127.0.0.1" = {replica = true, units = 1}\n'
     )
     plan.write_text(machines)
-    status, text = outcome("deploy", "init", plan, "--restore", tmp_path / "early")
-    assert (status, "cluster required keys" in text) == (2, True)
+    keyed = "--restore", tmp_path / "early", "--folder", tmp_path / "keyed"
+    assert outcome("deploy", "init", plan, *keyed)[0] == 0
+    assert (tmp_path / "keyed" / "admin.key").exists()
     plan.write_text(f"keys = false\n{machines}")
     status, text = outcome("deploy", "init", plan, "--restore", backup)
     assert (status, "warning: the backed-up cluster required keys" in text) == (0, True)

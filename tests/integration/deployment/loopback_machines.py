@@ -31,7 +31,9 @@ start() (
     file=/etc/systemd/system/${1%@*}@.service
     set -a; CORFU_KEY=$(sed -n 's/^LoadCredential=corfu.key://p' $file)
     [ -e $CORFU_KEY ] || unset CORFU_KEY
-    while read -r line; do export "$line"; done < /etc/corfu/${1#*@}.env
+    for each in /etc/corfu/${1#*@}.env /etc/corfu/console-token.env; do
+        [ ! -e $each ] || while read -r line; do export "$line"; done < $each
+    done
     sh -c "exec $(sed -n "s/%i/${1#*@}/; s/^ExecStart=//p" $file)" > $1.log 2>&1 < /dev/null &
     echo $! > $1.pid; ln -sf $1.log $!
 )

@@ -122,6 +122,7 @@ def test_bootstrap_never_formats_a_folder_that_may_hold_data(tmp_path: Path) -> 
 def test_generated_compose_commands_make_a_cluster_with_a_gateway(tmp_path: Path) -> None:
     description = tmp_path / "clicks.toml"
     description.write_text(
+        "keys = false\n"
         f'copies = 1\njournal_mb = 4\nreplica_port = 7700\ndata = "{tmp_path}/disk"\n[machines]\n'
         f'"{NETWORK}1" = {{replica = true, units = 1, zone = "a", gateway = true}}'
     )
@@ -174,7 +175,7 @@ def test_deploy_reports_its_results_as_json(tmp_path: Path) -> None:
 def test_install_formats_once_and_refuses_a_folder_that_has_disappeared(tmp_path: Path) -> None:
     description = tmp_path / "clicks.toml"
     description.write_text(
-        f'copies = 1\njournal_mb = 4\n[machines]\n"{NETWORK}1" = '
+        f'keys = false\ncopies = 1\njournal_mb = 4\n[machines]\n"{NETWORK}1" = '
         '{replica = true, units = 1, mirrors = ["us-east"]}\n'
         f'[mirrors.us-east]\nfrom = "{NETWORK}2:9700"\nstreams = ["a"]\nfrom_keys = true'
     )

@@ -37,7 +37,7 @@ def test_deployment_serves_kafka_and_survives_the_loss_of_a_machine(tmp_path):
         ]
         lines[0] = lines[0].replace("}", ", gateway = true}")
         settings = ["keys = true", "journal_mb = 4", "replica_port = 7700", "unit_port = 7710"]
-        settings += ["gateway_port = 7092", 'data = "/var/lib/disk"', "[machines]"]
+        settings += ["tls = false", "gateway_port = 7092", 'data = "/var/lib/disk"', "[machines]"]
         (tmp_path / "clicks.toml").write_text("\n".join(settings + lines))
         operator.output("corfu", "deploy", "init", str(tmp_path / "clicks.toml"))
         folder = tmp_path / "clicks"

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.processes, pytest.mark.long, pytest.mark.timeout(3600)
 
 STEP_S_MAX = 300
 
-CLUSTER_FILE = """keys = true
+CLUSTER_FILE = """tls = false
 ipv6 = true
 journal_mb = 4
 image = "corfu-log:1"
@@ -28,7 +28,6 @@ c = {replica = true, units = 1, zone = "c"}
 EVERYTHING = """ipv6 = true
 archive = false
 copies = 1
-console_tls = true
 backup_store = "s3://bucket/backup"
 mirrors.east = {from = "[fd02::1]:9700", streams = ["a"]}
 [machines]

@@ -38,7 +38,6 @@ db3 = {replica = true, units = 1}
 SERVICES_FILE = """keys = true
 copies = 1
 journal_mb = 4
-console_tls = true
 backup_store = "/srv/backup"
 [machines]
 "::1" = {replica = true, units = 1, archiver = true, console = true, backup = true}
@@ -107,7 +106,7 @@ def main_pids(machines):
     return {(each.name, pid) for each in machines for pid in each.shell(script).split()}
 
 
-def roll(operator, servers, script):
+def roll(operator, servers, script, warnings=0):
     """Run a rolling restart under the load of an old client, and check what it has copied."""
     before, pipes = main_pids(servers), {"stdin": subprocess.PIPE, "stdout": subprocess.PIPE}
     client = operator.enter('environment/bin/python rollout_client.py "$@"')
@@ -116,7 +115,7 @@ def roll(operator, servers, script):
         output = operator.shell(f"exec 2>&1\n{script}")
         copied_mb = int(meter.communicate(timeout=DEADLINE_S)[0]) / 1e6
         print(f"{output}copied {copied_mb:.2f} MB of {STORED_MB} MB")  # noqa: T201
-    assert "warning" not in output
+    assert output.count("warning") == output.count("cross the network unencrypted") == warnings
     assert 0 < copied_mb < 0.05 * STORED_MB
     assert len(main_pids(servers) - before) == len(before) == 8
 
@@ -137,7 +136,8 @@ def test_runbook_rolls_a_new_wheel_out_under_load_and_copies_little(built, tmp_p
         assert int(stored.split()[1]) >= STORED_MB * 1e6
         operator.shell('pip install --upgrade "$WHEEL"')
 
-        roll(operator, servers, restart_runbook("--wheel"))
+        roll(operator, servers, restart_runbook("--wheel"), warnings=1)
+        operator.shell("sed -i '1i tls = false' clicks.toml; corfu deploy apply clicks.toml")
         operator.shell("corfu verify --seconds 60; corfu sequencer upgrade")
         status = json.loads(operator.shell("corfu status -o json"))
         versions = [

@@ -93,13 +93,17 @@ class Site:
         )
         eventually(lambda: machine.log(f"{kind}-1"), re.compile("^ready", re.M).search, STEP_S_MAX)
 
-    def healthy(self, is_wanted=bool):
+    def healthy(self, is_wanted=bool, *, allows_exposures=False):
         """Wait until the cluster is healthy and its status satisfies a condition. Return that."""
+
+        def is_healthy(status):
+            allowed = status.get("exposures", []) if allows_exposures else []
+            return status.get("problems") == allowed and is_wanted(status)
 
         def status():
             return json.loads(self.attempt(self.servers[0], "corfu status -ojson").stdout or "{}")
 
-        return eventually(status, lambda each: each.get("healthy") and is_wanted(each), STEP_S_MAX)
+        return eventually(status, is_healthy, STEP_S_MAX)
 
     def recent_logs(self):
         """Return the last lines of every service's log, which explain a client's failure."""
@@ -112,7 +116,10 @@ class Site:
         )
 
     def wait_for_version(self, version, role, count):
-        self.healthy(lambda status: [e["version"] for e in status[role]].count(version) == count)
+        self.healthy(
+            lambda status: [e["version"] for e in status[role]].count(version) == count,
+            allows_exposures=True,
+        )
 
 
 class Load:
@@ -242,6 +249,21 @@ def install_old_cluster(site, wheel):
     )
 
 
+def declare_plaintext(site, load):
+    """The gateways have keys but no TLS, so the cluster is degraded until the operator chooses."""
+    status = site.healthy(lambda each: each["exposures"], allows_exposures=True)
+    assert "--plaintext" in status["problems"][0]
+    for machine in site.servers[:2]:
+        site.shell(
+            machine,
+            """sed -i '/^CORFU_OPTIONS=/s/$/ --plaintext/' /etc/corfu/gateway-1.env
+            systemctl restart corfu-gateway@gateway-1""",
+        )
+        site.healthy(lambda each: len(each["gateways"]) == 2, allows_exposures=True)
+        load.require_progress()
+    site.healthy()
+
+
 def upgrade(site, load, old_wheel, wheel):
     """Follow the steps of the guide, with the commands of its table."""
     ((install, restart),) = re.findall(r"^\| systemd \| `(.*pip.*?)` \| `(.*?)` \|", UPGRADES, re.M)
@@ -267,6 +289,7 @@ def upgrade(site, load, old_wheel, wheel):
             site.shell(machine, restart.replace("corfu-storage@storage-1", service))
             site.wait_for_version(version, role, count)
             load.require_progress()
+    declare_plaintext(site, load)
     site.admin(f"corfu verify --seconds {VERIFY_S}; corfu sequencer upgrade")
     site.healthy(lambda status: all(e["compiled"] for e in (*status["replicas"], *status["units"])))
     gateways = site.gateways.replace(",", ", ")
@@ -354,7 +377,7 @@ def add_tenant(site, load):
 
 def add_kinesis(site, load):
     address = f"{site.servers[2].address}:4567"
-    site.add_service(site.servers[2], "kinesis", f"--listen {address}")
+    site.add_service(site.servers[2], "kinesis", f"--listen {address} --plaintext")
     copy = f"kinesis http://{address}"
     assert old_read_of(site, "kinesis", lambda: site.new_client(copy)) == ORDERS
 

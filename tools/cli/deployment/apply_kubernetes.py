@@ -32,7 +32,7 @@ from .apply_inventory import (
 from .apply_status import ClusterStatus, Member
 from .apply_text import cluster_in, command_words, find, with_cluster
 from .deploy_format import write_atomically
-from .deploy_kubernetes import SET_NAME_CHARACTERS_MAX, StatefulSet, manifests, pods
+from .deploy_kubernetes import SET_NAME_CHARACTERS_MAX, StatefulSet, manifests, pods, with_access
 from .deploy_machines import image_in, setting_of
 from .deploy_plan import ClusterPlan
 from .restart_kubernetes import KubernetesPlatform
@@ -47,6 +47,8 @@ _WORKLOADS = ("StatefulSet", "Deployment")
 _ADDED_UNIT_ID_MIN = 1001
 """Leaves room for the ids of spares that an operator adds by scaling their StatefulSet."""
 _ON_DELETE = "  updateStrategy: {type: OnDelete, rollingUpdate: null}\n"
+_NEW_ACCESS = "keys and TLS"
+"""Stands for the new options of a workload, which only its manifest has."""
 _FIXED = {
     "namespace": r'^  namespace: "?([^\s"]+)',
     "ipv6": r'--listen"?[,\s-]+"(\S+):\d+"',
@@ -140,8 +142,12 @@ class KubernetesDeployment:
         inventory = replace(inventory, servers=servers)
         for request in missing:
             inventory = inventory.with_added(self._new_server(request, inventory))
-        self._check(inventory)
-        return inventory
+        changed = self._check(inventory)
+        servers = tuple(
+            replace(each, new_options=_NEW_ACCESS) if each.host in changed else each
+            for each in inventory.servers
+        )
+        return replace(inventory, servers=servers)
 
     def _workload_of(self, name: str, member: Member) -> str:
         """Ask Kubernetes for a server's workload, because a unit's address is numeric."""
@@ -197,8 +203,12 @@ class KubernetesDeployment:
         )
         return _documents(manifests(self._plan, placement, self._name, sets, inventory.bootstrap))
 
-    def _check(self, inventory: Inventory) -> None:
-        """Refuse a change of an existing workload, and a new workload without its secrets."""
+    def _check(self, inventory: Inventory) -> set[str]:
+        """Return the workloads that `with_access` changes.
+
+        Raises:
+            UsageError: The file changes a workload in another way, or a secret is missing.
+        """
         if (image := image_in(self._file.read_text())) != self._plan.image:
             raise UsageError(
                 f'image cannot be changed by this command: set image = "{image}", or first run '
@@ -207,32 +217,40 @@ class KubernetesDeployment:
         current = self._read()
         servers = {each.host: each for each in inventory.servers if not each.is_leaving}
         needed: dict[str, str] = {}
+        changed = set()
         for key, text in self._generate(inventory, self._placement.cluster).items():
             if key[0] not in _WORKLOADS or (server := servers.get(key[1])) is None:
                 continue
             if key in current:
-                _check_unchanged(server, current[key], text)
+                updated = with_access(current[key], text, server.host)
+                _check_unchanged(server, updated, text)
+                if updated != current[key]:
+                    changed.add(server.host)
+                    added = _required_secrets(updated) - _required_secrets(current[key])
+                    needed |= dict.fromkeys(added, server.host)
             elif server.phase is not Phase.NEW and not server.is_drained_by_step:
                 raise UsageError(f"{self._file} lacks the workload {server.host}: add it there")
             else:
-                pattern = r"(?:secretName:|secretRef: \{name:) ([\w-]+)(?:\}|, (?!optional: true))"
-                needed |= dict.fromkeys(re.findall(pattern, text), server.host)
+                needed |= dict.fromkeys(sorted(_required_secrets(text)), server.host)
         for secret, workload in needed.items():
             if not self.platform.kubectl(
                 "get", f"secret/{secret}", "--ignore-not-found", "--output=name"
             ):
                 raise UsageError(f"{workload} needs the secret {secret}: create it first")
+        return changed
 
     def install(self, inventory: Inventory, servers: Sequence[Server], cluster: str) -> None:
         """See `Deployment`."""
         workloads = {each.host for each in servers}
         documents = self._read()
         changed = {}
-        for key, text in (self._generate(inventory, cluster) | documents).items():
+        generated = self._generate(inventory, cluster)
+        for key, text in (generated | documents).items():
             if key[0] in _WORKLOADS:
                 own = [each for each in inventory.servers if each.host == key[1]]
                 if key[1] in workloads:
-                    changed[key] = _scaled(with_cluster(text, cluster), own)
+                    updated = with_access(text, generated.get(key, text), key[1])
+                    changed[key] = _scaled(with_cluster(updated, cluster), own)
                 elif key in documents and not own and "\n  replicas: 0\n" in text:
                     changed[key] = with_cluster(text, cluster)
             elif key[1] in workloads and key not in documents:
@@ -276,6 +294,11 @@ def _documents(text: str) -> _Documents:
         named = re.search(r'^kind: (\w+)\nmetadata:\n  name: "?([^\s"]+)', each, re.MULTILINE)
         found[(named[1], named[2]) if named else ("", str(number))] = each.rstrip("\n") + "\n"
     return found
+
+
+def _required_secrets(text: str) -> set[str]:
+    pattern = r"(?:secretName:|secretRef: \{name:) ([\w-]+)(?:\}|, (?!optional: true))"
+    return set(re.findall(pattern, text))
 
 
 def _joined(documents: Mapping[tuple[str, str], str]) -> str:

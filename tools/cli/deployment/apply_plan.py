@@ -17,6 +17,7 @@ from corfu.cluster.placement import Chain, Replacement, UnitLocation, after_move
 from corfu.errors import UsageError
 from corfu.tools.cli.common.tables import counted
 from corfu.types import UnitId
+from corfu.version import is_previous_release
 
 from .apply_chains import fill_chains, freeing_replacement, shortened
 from .apply_inventory import MEMBER_ROLES, Phase, Server, was_removed, with_joined
@@ -31,7 +32,7 @@ from .apply_status import (
     Segment,
     Wanted,
 )
-from .deploy_plan import ClusterPlan
+from .deploy_plan import TLS_ROLES, ClusterPlan
 
 _STEPS_PER_SERVER_MAX = 20
 
@@ -84,6 +85,28 @@ def check_fixed_settings(plan: ClusterPlan, status: ClusterStatus) -> None:
         raise UsageError(
             f"keys cannot be changed by this command: set keys = {str(has_keys).lower()}, or first "
             "follow corfu key --help"
+        )
+
+
+def check_access(plan: ClusterPlan, servers: Sequence[Server], status: ClusterStatus) -> None:
+    """Raise UsageError if an older deployment has not chosen its keys and TLS, or cannot yet."""
+    if plan.keys is None:
+        raise UsageError(
+            "the cluster has no keys, so anyone who can reach it can read and delete its data: "
+            "set keys = false if that is intended, or first follow corfu key --help"
+        )
+    roles = dict.fromkeys(e.role for e in servers if e.role in TLS_ROLES and not e.is_leaving)
+    if plan.keys and (
+        bare := [e for e in roles if not (plan.has_tls(e) or plan.consent_options(e))]
+    ):
+        raise UsageError(
+            f"these services have keys but no TLS: {_listed(bare)}. Set tls = true, or tls = false "
+            "if the network itself is encrypted"
+        )
+    if old := [name for name, e in status.members.items() if is_previous_release(e.version)]:
+        raise UsageError(
+            f"{old[0]} runs release 0.6, which lacks the generated options: first upgrade with "
+            "corfu deploy restart"
         )
 
 

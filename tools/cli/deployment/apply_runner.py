@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import dataclasses
 from collections.abc import Callable, Sequence
 from typing import Protocol
 
@@ -9,15 +10,17 @@ from msgspec.structs import replace
 
 from corfu.errors import UsageError
 from corfu.health.summary import percent
-from corfu.messages import LAST_ID_COUNTERS
+from corfu.messages import LAST_ID_COUNTERS, REPORT_VALID_S
 from corfu.sequencer.state.model import decode_bootstrap
 from corfu.text.display import duration_text
 from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.reports.gateway_status import SAME_LISTENERS_REMEDY
 
 from .apply_inventory import Inventory, Phase, Server, with_joined
 from .apply_plan import (
     Action,
     Step,
+    check_access,
     check_archive,
     check_fixed_settings,
     next_step,
@@ -92,6 +95,7 @@ class Applier:
         self._await_leader()
         check_fixed_settings(plan, self.status)
         self.inventory = deployment.assign(self.inventory, self.status)
+        check_access(plan, self.inventory.servers, self.status)
         check_archive(plan, self.inventory.servers, self.status)
 
     def steps(self) -> list[Step]:
@@ -140,7 +144,18 @@ class Applier:
             self.status = rolling.wait(self._query)
             if self.inventory != before:
                 self._save(self.inventory)
+        self._await_protection()
         return done
+
+    def _await_protection(self) -> None:
+        """Fail if a process lacks keys or TLS after the reports of stopped ones have expired."""
+        deadline = self._rolling.now() + 2 * REPORT_VALID_S
+        while self.status.exposures:
+            if self._rolling.now() >= deadline:
+                text = f"a process that was set up by hand remains: {self.status.exposures[0]}"
+                raise CommandError(text, Status.NO)
+            self._rolling.sleep(_POLL_S)
+            self.status = self._rolling.wait(self._query)
 
     def _reserve_ids(self) -> None:
         """Reserve the new ids before they are stored, so that a refused run leaves none behind."""
@@ -199,7 +214,13 @@ class Applier:
         for name in sorted(wanted - listed.keys()):
             self._rolling.report(f"warning: found no started service for {name}, so it is skipped")
         services = (each for name, each in listed.items() if name in wanted)
-        self._rolling.run(in_restart_order(services, self.status.leader), None)
+        rolling = self._rolling
+        if any(each.role == "gateway" for each in servers):
+            # A Kafka gateway that has changed to or from TLS is on standby until the last one has.
+            rolling = dataclasses.replace(
+                rolling, ignored=(*rolling.ignored, SAME_LISTENERS_REMEDY)
+            )
+        rolling.run(in_restart_order(services, self.status.leader), None)
 
     def _connect(self, replicas: Sequence[str]) -> None:
         self._deployment.platform.cluster = ",".join(dict.fromkeys(replicas))

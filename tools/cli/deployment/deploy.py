@@ -96,11 +96,13 @@ Examples:
 cluster.toml:
   chains = 2            # more chains give more throughput and more space
   copies = 3            # units per chain, on separate machines; all but one may fail
-  keys = true           # require access keys; yours will be cluster/admin.key
   [machines]
   "10.0.0.1" = {replica = true, units = 3, zone = "a", gateway = true}
   "10.0.0.2" = {replica = true, units = 2, zone = "b", gateway = true}
   "10.0.0.3" = {replica = true, units = 2, zone = "c"}
+
+The cluster requires access keys, and yours will be cluster/admin.key. Gateways and consoles then
+need TLS certificates.
 
 Hosts are names or IP addresses that all other machines can reach. Units that are in no chain are
 spares. Zones, Kafka gateways, Kinesis gateways (kinesis = true), Pulsar gateways (pulsar = true),
@@ -109,6 +111,8 @@ an archiver, unless you choose the machines with archiver = true or archiver = f
 
 \b
 Other settings, above [machines]:
+  keys = false          # anyone who can reach the cluster can read and delete its data
+  tls = false           # gateways and consoles send records and credentials unencrypted
   sync = "os"           # acknowledge entries without waiting for the disk
   min_copies = 2        # the fewest units with which a chain accepts appends
   journal_mb = 32       # size of a unit's journal files
@@ -185,12 +189,6 @@ def init(
         + (kubernetes_warnings(plan) if how == "kubernetes" else [])
     ):
         warn(text)
-    if plan.keys is None:
-        click.echo(
-            "warning: anyone who can reach this cluster can read and delete its data: write "
-            f"keys = true at the top of {file}, or keys = false if that is intended",
-            err=True,
-        )
     if restore_url is not None and restore_url.rstrip("/") == (plan.backup_store or "").rstrip("/"):
         text = f"{file}: the restored cluster has a new id, so it needs another backup_store"
         raise CommandError(text, Status.USAGE)

@@ -1,4 +1,4 @@
-"""The archivers that a deployment gets without listing them in its cluster file.
+"""The archivers and the keys that a deployment gets without naming them in its cluster file.
 
 `corfu deploy init` stores its choices in the deployment's folder. Neither a later edit of the
 cluster file nor a newer release then changes what the file leaves out.
@@ -27,6 +27,7 @@ def with_new_defaults(plan: ClusterPlan) -> ClusterPlan:
         places_archivers=not is_listed if plan.archive is None else plan.archive,
         # With a store, the archive must not activate itself in the archivers' folders first.
         activates_itself=plan.archive is not False and not plan.archive_store,
+        is_closed=True,
     )
     if count := len(with_defaults(plan, defaults).hosts_with("archiver")):
         # The archivers must be able to take everything that the chains can hold.
@@ -38,6 +39,8 @@ def with_new_defaults(plan: ClusterPlan) -> ClusterPlan:
 def with_defaults(plan: ClusterPlan, defaults: ArchiveDefaults | None) -> ClusterPlan:
     """Return the plan with all its archivers. `defaults` is None for an older deployment."""
     plan = replace(plan, defaults=defaults)
+    if plan.keys is None and not plan.is_older:
+        plan = replace(plan, keys=True)
     if not plan.places_archivers:
         return plan
     machines = {host: _with_archiver(plan, each) for host, each in plan.machines.items()}

@@ -25,6 +25,7 @@ from corfu.runtime.portability import sync_file, sync_folder
 from corfu.runtime.private_files import open_private
 from corfu.runtime.server_command import ExitError
 from corfu.runtime.serving import LOCK_NAME, formatting, locked
+from corfu.sequencer.listen_policy import write_policy
 from corfu.sequencer.paxos import storage as replica_storage
 from corfu.sequencer.process import format_joining, format_replacement, format_replica
 from corfu.sequencer.server import fetch_state
@@ -191,7 +192,8 @@ def _format_replica(
 ) -> FormatResult:
     statuses = _ask_all_replicas(bootstrap, replicas)
     role, current = "a founding member", None
-    if empty is EmptyFolder.LOST_DISK or _has_started(statuses):
+    is_founding = empty is not EmptyFolder.LOST_DISK and not _has_started(statuses)
+    if not is_founding:
         if not statuses and _has_added_replicas(bootstrap, replicas):
             raise CommandError(
                 f"replica {id_} can be formatted again only while a majority of the other replicas "
@@ -227,6 +229,8 @@ def _format_replica(
                 settings=SequencerSettings(),
                 required=required,
             )
+        if is_founding:
+            write_policy(disk, is_open=bootstrap.is_open)
     text = f"formatted {folder}: replica {id_} of cluster {bootstrap.cluster.hex()}, {role}"
     return FormatResult(done=True, spare=None, text=text)
 

@@ -18,7 +18,7 @@ from corfu.sequencer.state.model import encode_bootstrap
 from corfu.types import Address, ClusterId
 
 from .deploy_machines import create_cluster, tcp_probe, template
-from .deploy_plan import ClusterPlan, Placement, place
+from .deploy_plan import LOGIN_ROLES, ClusterPlan, Placement, place
 from .deploy_restore import RestoreSource, with_restore
 from .deploy_toml import PlanError
 
@@ -188,7 +188,7 @@ def manifests(
         "loopback": "[::1]" if plan.is_ipv6 else "127.0.0.1",
         "ip_family": "  ipFamilies: [IPv6]\n" if plan.is_ipv6 else "",
     }
-    text = template("kubernetes/shared").substitute(values | _console_values(plan))
+    text = template("kubernetes/shared").substitute(values | _console_values(plan, name))
     for group in sets:
         own = _template_values(plan, placement, group, _domain(plan, name))
         text += template("kubernetes/servers").substitute(values | own)
@@ -201,7 +201,8 @@ def manifests(
         )
     if placement.kinesis:
         text += template("kubernetes/kinesis").substitute(
-            values,
+            values | _security_values(plan, "kinesis", name),
+            scheme="https" if plan.has_tls("kinesis") else "http",
             count=len(placement.kinesis),
             port=plan.kinesis_port,
             probe=_probe(plan, plan.kinesis_port),
@@ -233,30 +234,55 @@ def _probe(plan: ClusterPlan, port: int) -> str:
     return tcp_probe(Address("::1" if plan.is_ipv6 else "127.0.0.1", port))
 
 
-def _console_values(plan: ClusterPlan) -> dict[str, object]:
-    return {
-        "console_port": plan.console_port,
-        "console_options": _TLS_OPTIONS if plan.console_tls else "",
-        "console_scheme": "HTTPS" if plan.console_tls else "HTTP",
-        "is_console_plaintext": json.dumps(not plan.console_tls),
-    }
+def _console_values(plan: ClusterPlan, name: str) -> dict[str, object]:
+    scheme = "HTTPS" if plan.has_tls("console") else "HTTP"
+    own = {"console_port": plan.console_port, "console_scheme": scheme}
+    return own | _security_values(plan, "console", name)
+
+
+def _more_options(words: Iterable[str]) -> str:
+    return "".join(f", {json.dumps(each)}" for each in words)
+
+
+def _tls_volume(workload: str) -> str:
+    return f"secret: {{secretName: {workload}-tls, optional: false, defaultMode: 0440}}"
+
+
+def with_access(current: str, generated: str, workload: str) -> str:
+    """Add `--open`, `--plaintext` and TLS to a workload's manifest, if the generated one has them.
+
+    The manifest is edited as text, which keeps the operator's changes.
+    """
+    text = current.replace("--plaintext-tokens", '"--plaintext"')
+    flags = [each for each in ("--open", "--plaintext") if each in generated and each not in text]
+    if folder := re.search(r'^( +)- "/data/server"\n', text, re.MULTILINE):
+        return text.replace(folder[0], folder[0] + "".join(f'{folder[1]}- "{e}"\n' for e in flags))
+    options = _more_options(flags)
+    if "--tls-cert" in generated and "--tls-cert" not in text:
+        options += _TLS_OPTIONS
+        text = text.replace(', "--plaintext"', "").replace("scheme: HTTP}", "scheme: HTTPS}")
+        # Release 0.6 gave some workloads an optional volume for the certificate.
+        text = re.sub(r"(-tls\"?, optional: )true", r"\1false", text)
+        if "mountPath: /run/tls" not in text:
+            volume = _VOLUME.format("tls", _tls_volume(workload))
+            text = re.sub(
+                r"(?m)^ +volumeMounts:$", r"\g<0>" + _VOLUME_MOUNT.format("tls"), text, count=1
+            )
+            text = re.sub(r"(?m)^      volumes:$", r"\g<0>" + volume, text, count=1)
+    return re.sub(r"(?m)^( +command: \[corfu,[\s\S]*?)\]$", rf"\1{options}]", text, count=1)
 
 
 def _security_values(plan: ClusterPlan, role: str, name: str) -> dict[str, object]:
-    """Return the options and the volumes for TLS and logins of the Kafka or Pulsar gateways."""
+    """Return the options and the volumes for TLS and logins of a gateway or the console."""
     options, volumes = "", {}
-    if role == "gateway" and plan.has_gateway_tls:
+    if plan.has_tls(role):
         options = _TLS_OPTIONS
-        volumes["tls"] = f"secret: {{secretName: {name}-gateway-tls, defaultMode: 0440}}"
-    elif role == "pulsar" and plan.has_pulsar_tls:
-        options = _TLS_OPTIONS
-    elif role == "pulsar" and plan.keys:
-        options = ", --plaintext-tokens"
-    if plan.logins.has_secret_files:
+        volumes["tls"] = _tls_volume(f"{name}-{role}")
+    if role in LOGIN_ROLES and plan.logins.has_secret_files:
         volumes["logins"] = f"secret: {{secretName: {name}-logins, defaultMode: 0440}}"
-    elif plan.logins.files:
+    elif role in LOGIN_ROLES and plan.logins.files:
         volumes["logins"] = f"configMap: {{name: {name}-logins}}"
-    options += "".join(f", {json.dumps(each)}" for each in plan.login_options(role, "/run/logins"))
+    options += _more_options(plan.login_options(role, "/run/logins") + plan.consent_options(role))
     return {
         "options": options,
         "more_mounts": "".join(_VOLUME_MOUNT.format(each) for each in volumes),
@@ -270,7 +296,6 @@ def _pulsar_values(plan: ClusterPlan, placement: Placement) -> dict[str, object]
         "port": plan.pulsar_port,
         "http_port": plan.pulsar_http_port,
         "probe": _probe(plan, plan.pulsar_port),
-        "is_plaintext": "false" if plan.has_pulsar_tls else "true",
     }
 
 
@@ -285,6 +310,7 @@ def _archiver_values(plan: ClusterPlan, placement: Placement, name: str) -> dict
     is_spread = is_new and is_apart and plan.places_archivers
     return {
         "machine_option": ', --machine, "$(NODE)"' if is_new else "",
+        "options": _more_options(plan.consent_options("archiver")),
         "node_env": _NODE_ENV if is_new else "",
         "spread": _SPREAD.format(f"{name}-archiver") if is_spread else "",
         "count": len(placement.archivers),
@@ -362,6 +388,7 @@ def _template_values(
         command += ["--machine", "$(NODE)", *(("--zone", group.zone) if group.zone else ())]
     else:
         command += plan.replica_options
+    command += plan.consent_options(group.role)
     selector = {"corfu-log/set": group.group}
     zone_label = node_selector = ""
     if group.zone:

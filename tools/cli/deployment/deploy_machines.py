@@ -34,10 +34,6 @@ MIRROR_KEY_FILE = "mirror.key"
 """The writer key of a machine's mirrors. `source_key_file` names the reader keys."""
 S3_ENVIRONMENT_FILE = "s3.env"
 """Holds the credentials for S3. The operator writes it; no generated file has them."""
-PULSAR_TLS_FILE = "pulsar.pem"
-"""Holds the certificate chain and the private key of a Pulsar gateway. The operator writes it."""
-GATEWAY_TLS_FILE = "gateway.pem"
-CONSOLE_TLS_FILE = "console.pem"
 CONSOLE_TOKEN_FILE = "console-token.env"  # noqa: S105 - a file name
 FIRST_START_FOLDER = "first-start"
 """Holds an empty file for each server that has not been formatted. Formatting deletes the file."""
@@ -84,12 +80,8 @@ class Process(NamedTuple):
         return f"corfu-{self.role}", "start"
 
     def tls_file(self, plan: ClusterPlan) -> str | None:
-        """Return the name of the file with its certificate, if it uses TLS."""
-        if self.role == "pulsar" and plan.has_pulsar_tls:
-            return PULSAR_TLS_FILE
-        if self.role == "gateway" and plan.has_gateway_tls:
-            return GATEWAY_TLS_FILE
-        return CONSOLE_TLS_FILE if self.role == "console" and plan.console_tls else None
+        """Return the name of the file with its certificate and private key, if it uses TLS."""
+        return f"{self.role}.pem" if plan.has_tls(self.role) else None
 
     def files(self, plan: ClusterPlan) -> list[str]:
         """Return the names of the files for TLS and logins that the operator must provide."""
@@ -99,7 +91,8 @@ class Process(NamedTuple):
     def all_options(self, plan: ClusterPlan, folder: str) -> tuple[str, ...]:
         """Return its options, given the folder in which the platform puts its `files`."""
         tls = ("--tls-cert", f"{folder}/{file}") if (file := self.tls_file(plan)) else ()
-        return *self.options, *tls, *plan.login_options(self.role, folder)
+        logins = plan.login_options(self.role, folder)
+        return *self.options, *tls, *logins, *plan.consent_options(self.role)
 
     def folder(self, default: str) -> str:
         """Return the path of its data folder."""
@@ -276,7 +269,7 @@ def _compose_service(plan: ClusterPlan, server: Process) -> str:
         "compose/archiver" if server.role == "archiver" else "compose/server"
     ).substitute(
         server=server.name,
-        command=json.dumps([*server.command, "/data", *server.options]),
+        command=json.dumps([*server.command, "/data", *server.all_options(plan, "/run/secrets")]),
         probed=server.local,
         data=server.data or "./data",
         folder=server.folder("./data"),
@@ -421,8 +414,7 @@ def process_of(plan: ClusterPlan, host: str, name: str) -> Process:
     elif role == "pulsar":
         http = role_address(plan, host, "pulsar_http")
         (_, http_listen, *_), _ = _listen(plan, http, http)
-        plaintext = ("--plaintext-tokens",) if plan.keys and not plan.has_pulsar_tls else ()
-        options += ("--http-listen", http_listen, *plaintext)
+        options += ("--http-listen", http_listen)
     return Process(role, name, options, local, data)
 
 

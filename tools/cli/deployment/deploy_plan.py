@@ -15,11 +15,14 @@ from corfu.types import Address, SyncMode
 
 from .deploy_hosts import address_of
 from .deploy_logins import LoginPlan
-from .deploy_settings import PORT_MAX, check_settings
+from .deploy_settings import OLDER_TLS_SETTINGS, PORT_MAX, check_settings
 from .deploy_toml import KeyPath, PlanError, load_toml
 
 LOGIN_ROLES = ("gateway", "pulsar")
 """The servers that the section [logins] applies to."""
+
+TLS_ROLES = ("gateway", "kinesis", "pulsar", "console")
+"""The servers that the setting `tls` applies to."""
 
 _TCP_PORTS = ("gateway_port", "kinesis_port", "pulsar_port", "pulsar_http_port", "console_port")
 
@@ -135,11 +138,13 @@ class ArchiveDefaults(msgspec.Struct, frozen=True):
         places_archivers: The default of `ClusterPlan.archive`.
         activates_itself: Whether the archive becomes active without `corfu archive on`.
         archiver_disk: The default of `Kubernetes.archiver_disk`, unless the archive is in S3.
+        is_closed: Whether `keys` defaults to true, and `tls` to `keys`. Release 0.6 had neither.
     """
 
     places_archivers: bool
     activates_itself: bool
     archiver_disk: str | None = None
+    is_closed: bool = False
 
 
 class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
@@ -148,7 +153,8 @@ class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     Attributes:
         together: Whether units of one chain may share a machine.
         image: The container image.
-        keys: Whether the cluster requires keys. None means no, and causes a warning.
+        keys: Whether the cluster requires keys. Only an `is_older` deployment can leave it None.
+        tls: Whether the gateways and the consoles use TLS. See `has_tls`.
         unit_port: The port of a machine's first unit. Further units use the next ports.
         data: The parent of the servers' data folders. None means the platform's default.
         archive_store: The URL of the archive in S3. None means the archivers' folders.
@@ -165,6 +171,7 @@ class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     journal_mb: int = 32
     together: bool = False
     keys: bool | None = None
+    tls: bool | None = None
     image: str = "corfu-log"
     replica_port: int = 9700
     unit_port: int = 9710
@@ -179,7 +186,7 @@ class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     pulsar_http_port: int = 8080
     pulsar_tls: bool | None = None
     console_port: int = 9780
-    console_tls: bool = False
+    console_tls: bool | None = None
     backup_store: str | None = None
     backup_keep: str | None = None
     ipv6: bool | None = None
@@ -226,19 +233,32 @@ class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return [host for host, machine in self.machines.items() if getattr(machine, role)]
 
     @property
-    def has_pulsar_tls(self) -> bool:
-        """Whether Pulsar gateways use TLS. With keys they do by default, since tokens are keys."""
-        return bool(self.keys) if self.pulsar_tls is None else self.pulsar_tls
+    def is_older(self) -> bool:
+        """Whether release 0.6 or an earlier one has generated the deployment."""
+        return self.defaults is None or not self.defaults.is_closed
 
-    @property
-    def has_gateway_tls(self) -> bool:
-        """Whether Kafka gateways use TLS. They do by default with tokens or client certificates."""
-        return self.logins.is_enabled if self.gateway_tls is None else self.gateway_tls
+    def has_tls(self, role: str) -> bool:
+        """Return True if a role uses TLS. An older deployment keeps the TLS that it has."""
+        if role not in TLS_ROLES:
+            return False
+        if self.tls or not self.is_older:
+            return bool(self.keys) if self.tls is None else self.tls
+        defaults = {"gateway": self.logins.is_enabled, "pulsar": bool(self.keys)}
+        own: bool | None = getattr(self, f"{role}_tls", None)
+        return defaults.get(role, False) if own is None else own
+
+    def consent_options(self, role: str) -> list[str]:
+        """Return the options with which a server may listen without keys, or without TLS."""
+        if role in ("mirror", "backup"):
+            return []
+        is_declined = self.tls is False or (role == "pulsar" and self.pulsar_tls is False)
+        is_plaintext = is_declined and role in TLS_ROLES and not self.has_tls(role)
+        return ["--open"] * (self.keys is False) + ["--plaintext"] * is_plaintext
 
     def login_options(self, role: str, folder: str) -> list[str]:
         """Return a server's options for [logins], given the folder with the files that it names."""
         found = self.logins.options(folder) if role in LOGIN_ROLES else []
-        if role == "gateway" and self.logins.has_oauth and not self.has_gateway_tls:
+        if role == "gateway" and self.logins.has_oauth and not self.has_tls(role):
             # Without TLS, a gateway offers OAUTHBEARER only if it is listed.
             scram = ("SCRAM-SHA-256", "SCRAM-SHA-512") if self.logins.passwords else ()
             found += [f"--sasl={each}" for each in (*scram, "OAUTHBEARER")]
@@ -315,6 +335,7 @@ def parse_plan(
     _check_mirrors(plan)
     _check_backup(plan)
     _check_logins(plan)
+    _check_tls(plan)
     return plan
 
 
@@ -328,14 +349,23 @@ def _check_logins(plan: ClusterPlan) -> None:
     plan.logins.check()
     if not plan.logins.is_enabled:
         return
-    if not plan.keys:
+    if plan.keys is False:
         raise PlanError("tokens and certificates map to keys: set keys = true", ("logins",))
     if not any(map(plan.hosts_with, LOGIN_ROLES)):
         text = "[logins] needs a gateway: set gateway = true or pulsar = true on a machine"
         raise PlanError(text, ("logins",))
-    for role, has_tls in (("gateway", plan.has_gateway_tls), ("pulsar", plan.has_pulsar_tls)):
-        if plan.logins.tls_login_ca and plan.hosts_with(role) and not has_tls:
-            raise PlanError(f"tls_login_ca needs TLS: remove {role}_tls = false", (f"{role}_tls",))
+    # Without `keys` and its folder's defaults, a file does not show whether it has TLS.
+    if plan.logins.tls_login_ca and plan.keys:
+        for role in filter(plan.hosts_with, LOGIN_ROLES):
+            if not plan.has_tls(role):
+                raise PlanError("tls_login_ca needs TLS: set tls = true", ("tls",))
+
+
+def _check_tls(plan: ClusterPlan) -> None:
+    for name in () if plan.is_older else OLDER_TLS_SETTINGS:
+        if getattr(plan, name) not in (None, plan.has_tls(name.removesuffix("_tls"))):
+            text = f"tls applies to all gateways and consoles, and follows keys: remove {name}"
+            raise PlanError(text, (name,))
 
 
 def _check_backup(plan: ClusterPlan) -> None:
@@ -603,10 +633,11 @@ def placement_lines(plan: ClusterPlan, placement: Placement) -> list[str]:
     if placement.gateways:
         found.append(f"Kafka bootstrap.servers: {','.join(map(str, placement.gateways.values()))}")
     if placement.kinesis:
-        endpoints = dict.fromkeys(f"http://{each}" for each in placement.kinesis.values())
+        scheme = "https" if plan.has_tls("kinesis") else "http"
+        endpoints = dict.fromkeys(f"{scheme}://{each}" for each in placement.kinesis.values())
         found.append(f"Kinesis endpoints: {', '.join(endpoints)}")
     if placement.pulsar:
-        scheme = "pulsar+ssl" if plan.has_pulsar_tls else "pulsar"
+        scheme = "pulsar+ssl" if plan.has_tls("pulsar") else "pulsar"
         addresses = ",".join(map(str, placement.pulsar.values()))
         found.append(f"Pulsar service URL: {scheme}://{addresses}")
     return found

@@ -101,8 +101,6 @@ async def choose_restore(
         )
     with progress_line() as progress:
         restorer = await plan_restore(url, end, progress)
-        if restorer.plan.requires_keys and plan.keys is None:
-            raise CommandError(_KEYS_REFUSAL, Status.USAGE)
         archive_digest = await restorer.archive_digest()
     await report_access(restorer, has_keys=bool(plan.keys), remedy="set keys = true to avoid that")
     has_archive = await restorer.has_archive()

@@ -28,6 +28,9 @@ _PORT_MIN = 1024
 """The servers run without the privilege to bind lower ports."""
 _UNITS_MAX = 100
 
+OLDER_TLS_SETTINGS = ("gateway_tls", "pulsar_tls", "console_tls")
+"""The settings that `tls` replaces. Only in a deployment of release 0.6 may they differ from it."""
+
 
 class _Rule(NamedTuple):
     """The valid values of a setting. `expected` completes the sentence "NAME must be"."""
@@ -103,9 +106,8 @@ _CLUSTER = {
     "chains": _integer(1),
     "copies": _integer(1),
     "min_copies": _integer(1),
-    "gateway_tls": _BOOLEAN,
-    "pulsar_tls": _BOOLEAN,
-    "console_tls": _BOOLEAN,
+    "tls": _BOOLEAN,
+    **dict.fromkeys(OLDER_TLS_SETTINGS, _BOOLEAN),
     "ipv6": _BOOLEAN,
     "keys": _BOOLEAN,
     "sync": _one_of(*(mode.value for mode in SyncMode)),
@@ -262,6 +264,8 @@ _SYNONYMS = {
     "store": "archive_store",
     "bucket": "archive_store",
     "rack": "zone",
+    "ssl": "tls",
+    "kinesis_tls": "tls",
     "data_dir": "data",
     "hosts": "machines",
     "nodes": "machines",
@@ -354,6 +358,7 @@ def _misplaced(name: str) -> str | None:
 def _unknown(name: str, value: object, rules: Mapping[str, _Rule]) -> str:
     if misplaced := _misplaced(name):
         return misplaced
+    rules = {each: rule for each, rule in rules.items() if each not in OLDER_TLS_SETTINGS}
     similar = [
         _SYNONYMS.get(name.lower(), ""),
         *get_close_matches(name.lower(), rules, cutoff=0.72),

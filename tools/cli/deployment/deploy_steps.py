@@ -11,13 +11,10 @@ from corfu.tools.cli.local.formatting import ADMIN_KEY_FILE, CLUSTER_KEY_FILE
 
 from .deploy_kubernetes import FIRST_START_HOURS
 from .deploy_machines import (
-    CONSOLE_TLS_FILE,
     CONSOLE_TOKEN_FILE,
     FIRST_START_FOLDER,
     GATEWAY_KEY_FILE,
-    GATEWAY_TLS_FILE,
     MIRROR_KEY_FILE,
-    PULSAR_TLS_FILE,
     S3_ENVIRONMENT_FILE,
     role_address,
     source_key_file,
@@ -26,6 +23,7 @@ from .deploy_plan import ClusterPlan, Placement
 from .deploy_restore import RestoreSource, restore_steps
 
 _START = {"systemd": "sh install.sh", "compose": "docker compose up --detach"}
+_PROTOCOLS = {"gateway": "Kafka", "kinesis": "Kinesis", "pulsar": "Pulsar"}
 _KEY_ROLES = {"console": "reader", "backup": "admin"}
 _FORBID_FIRST_START = "once all servers run, make sure that none is formatted as new again:"
 
@@ -67,14 +65,14 @@ def _console_steps(plan: ClusterPlan, placement: Placement, how: str, folder: Pa
         tls = f"kubectl -n {plan.kubernetes.namespace} create secret tls {name}-tls"
         tls += " --cert=FILE --key=FILE"
     elif hosts:
-        scheme = "https" if plan.console_tls else "http"
+        scheme = "https" if plan.has_tls("console") else "http"
         urls = ", ".join(f"{scheme}://{role_address(plan, host, 'console')}" for host in hosts)
         token = folder / hosts[0] / CONSOLE_TOKEN_FILE
         lines = [f"the console and /metrics are at {urls}; the token is in {token}"]
-        tls = f"copy both, as {CONSOLE_TLS_FILE}, into its folder, and run {_START[how]} again"
+        tls = f"copy both, as console.pem, into its folder, and run {_START[how]} again"
     else:
         return []
-    if plan.console_tls:
+    if plan.has_tls("console"):
         lines += ["the console needs a TLS certificate and its private key:", f"  {tls}"]
     return lines + _service_key_steps(plan, placement, how, folder.name, "console")
 
@@ -213,14 +211,11 @@ def _machine_steps(plan: ClusterPlan, placement: Placement, how: str, folder: Pa
             *_gateway_key_steps(plan, placement, how),
             f"  copy it into the folder on {hosts}, run {_START[how]} again, and delete your copy",
         ]
-    for protocol, file, has_tls in (
-        ("Kafka", GATEWAY_TLS_FILE, placement.gateways and plan.has_gateway_tls),
-        ("Pulsar", PULSAR_TLS_FILE, placement.pulsar and plan.has_pulsar_tls),
-    ):
-        if has_tls:
+    for role, protocol in _PROTOCOLS.items():
+        if plan.hosts_with(role) and plan.has_tls(role):
             lines.append(
                 f"each {protocol} gateway needs its host's TLS certificate and private key: copy "
-                f"both, as {file}, into its folder, and run {_START[how]} again"
+                f"both, as {role}.pem, into its folder, and run {_START[how]} again"
             )
     if files := ", ".join(plan.logins.files):
         lines.append(
@@ -259,14 +254,12 @@ def _kubernetes_steps(plan: ClusterPlan, placement: Placement, folder: Path) -> 
             f"  {secret} {name}-gateway-key --from-file=corfu.key={GATEWAY_KEY_FILE} "
             f"&& rm {GATEWAY_KEY_FILE}",
         ]
-    for protocol, role, addresses, has_tls in (
-        ("Kafka", "gateway", placement.gateways, plan.has_gateway_tls),
-        ("Pulsar", "pulsar", placement.pulsar, plan.has_pulsar_tls),
-    ):
-        if addresses and has_tls:
-            domain = addresses[1].host.partition(".")[2]
+    for role, protocol in _PROTOCOLS.items():
+        if plan.hosts_with(role) and plan.has_tls(role):
+            domain = f"{name}-{role}.{plan.kubernetes.namespace}.svc"
+            names = domain if role == "kinesis" else f"{domain} and *.{domain}"
             lines += [
-                f"the {protocol} gateways wait for a certificate for {domain} and *.{domain}:",
+                f"the {protocol} gateways wait for a certificate for {names}:",
                 f"  {kubectl} create secret tls {name}-{role}-tls --cert=FILE --key=FILE",
             ]
     if files := " ".join(f"--from-file={each}" for each in plan.logins.files):

@@ -7,16 +7,19 @@ import re
 import shlex
 import time
 from dataclasses import asdict
+from functools import partial
 from pathlib import Path
 
 import click
 
 from corfu.keys import Role
 from corfu.tools.cli.common.arguments import ParsedType, wait_option
-from corfu.tools.cli.common.options import key_option, output_option, require_role
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.options import key_option, output_option, require_role, warn
 from corfu.tools.cli.common.runner import exit_on_sigterm
 from corfu.tools.cli.common.tables import counted
 
+from .deploy_archive import read_defaults, with_defaults
 from .deploy_file import PLATFORMS, load_cluster_file, platform_option
 from .deploy_settings import IMAGE_PATTERN
 from .restart_kubernetes import KubernetesPlatform
@@ -82,7 +85,8 @@ Examples:
 
 FILE is the cluster file. The replicas are restarted first, then the units, the archivers, the
 gateways and the other services. Each step waits until corfu status reports no problem. A unit is in
-maintenance while it restarts, so it copies only the entries that it has missed.
+maintenance while it restarts, so it copies only the entries that it has missed. The services keep
+their options: corfu deploy apply changes those.
 
 systemd and Compose need ssh access to the machines in FILE, and an admin key if the cluster has
 keys. Kubernetes needs only kubectl, with the cluster's context selected.
@@ -131,7 +135,8 @@ def restart(
     """Restart or upgrade a cluster, one server at a time."""
     _check_options(how, wheel, image)
     folder = (folder or file.with_suffix("")).absolute()
-    plan, placement = load_cluster_file(file, how, folder.name)
+    add_defaults = partial(with_defaults, defaults=read_defaults(folder))
+    plan, placement = load_cluster_file(file, how, folder.name, add_defaults)
     platform: Platform
     if how == "kubernetes":
         platform = KubernetesPlatform(folder, plan.kubernetes.namespace, wait_s)
@@ -145,6 +150,11 @@ def restart(
         services = rolling.plan(skip, wheel or image)
         if not dry_run:
             rolling.run(services, wheel or image)
+            for problem in rolling.exposures():
+                if plan.tls:
+                    text = f"the services were restarted with their old options, and {problem}"
+                    raise CommandError(text, Status.NO)
+                warn(f"the cluster is degraded: {problem}")
     if output == "json":
         click.echo(json.dumps({"restarted": not dry_run, "services": list(map(asdict, services))}))
     elif dry_run:

@@ -119,6 +119,7 @@ class _Status(_Replicas, frozen=True):
     gateways: Sequence[_Process] = ()
     archive: _Archive | None = None
     can_upgrade: bool | None = None
+    exposures: Sequence[str] = ()
 
     @property
     def servers(self) -> dict[str, _Member]:
@@ -242,6 +243,10 @@ class RollingRestart:
             else:
                 self.report(f"warning: {service} was not running before either: read its log")
 
+    def exposures(self) -> Sequence[str]:
+        """Return the problems of the processes that listen without keys or TLS."""
+        return self.wait(lambda: self.query(_Status, "status")).exposures
+
     def _restart_unit(self, unit: Service) -> None:
         may_be_in_maintenance = True
         try:
@@ -296,7 +301,8 @@ class RollingRestart:
 
     def _healthy_status(self) -> _Status:
         status = self.query(_Status, "status")
-        for problem in status.problems:
+        # Missing keys or TLS cost no redundancy, and the remedy is itself a rolling restart.
+        for problem in (each for each in status.problems if each not in status.exposures):
             # Lost offsets do not come back, and are reported until they are trimmed.
             if not reports_loss(problem) and not any(e in problem for e in self.ignored):
                 raise CommandError(problem, Status.NO)

@@ -25,6 +25,8 @@ from corfu.tools.cli.clients.admin_client import SERVER_TIMEOUT_S, AdminClient, 
 
 _CELLS_TIMEOUT_S = 1.0
 
+SAME_LISTENERS_REMEDY = "give all gateways the same listeners"
+
 
 async def read_gateways(
     client: AdminClient, health: Health, counts: Counts
@@ -48,7 +50,7 @@ def with_gateways(health: Health, gateways: Sequence[MemberStatus]) -> Health:
     ]
     found += [
         f"gateway {name_in_label(each.label)} is on standby, because it lacks a listener that the "
-        "others have: give all gateways the same listeners"
+        f"others have: {SAME_LISTENERS_REMEDY}"
         for each in gateways
         if _is_on_standby(each)
     ]
@@ -57,7 +59,7 @@ def with_gateways(health: Health, gateways: Sequence[MemberStatus]) -> Health:
     common = set.intersection(*offered) if offered else set()
     partial = [
         f"only some gateways have the listener {title}, so its clients cannot reach every "
-        "partition: give all gateways the same listeners"
+        f"partition: {SAME_LISTENERS_REMEDY}"
         for title in sorted(set[str]().union(*offered) - common)
     ]
     # While a listener is being added, the clients of the common ones are served.

@@ -18,6 +18,7 @@ from corfu.errors import UsageError
 from corfu.sequencer.state.server_ids import IDS_TAKEN
 from corfu.tools.cli.deployment import apply, restart, restart_kubernetes, restart_machines
 from corfu.tools.cli.deployment.deploy import deploy
+from corfu.tools.cli.deployment.restart import rolling_restart
 from corfu.tools.cli.deployment.rolling_restart import ROLES, Output
 from tests.unit.tools.cli.deployment.generated_files import generate
 
@@ -38,6 +39,7 @@ class FakeCluster:
         self.drained, self.departed_units, self.departed_archivers = set(), set(), set()
         self.commands = []
         self.last_ids = {"sequencer": 0, "storage": 0}
+        self.version, self.exposures = "0.7.0", []
         self.is_idle = True
         self.archive = self.goal = None
         self.queries_left = 0
@@ -150,7 +152,7 @@ class FakeCluster:
         def members(role, addresses):
             return [
                 {"id": id_, "address": at, "up": f"{role}-{id_}" in self.running}
-                | {"version": "0.6.0"}
+                | {"version": self.version}
                 for id_, at in addresses.items()
             ]
 
@@ -158,7 +160,8 @@ class FakeCluster:
             "cluster_id": self.id,
             "leader": None if self.queries_left == 2 else min(self.replicas),
             "epoch": 1,
-            "problems": [],
+            "problems": self.exposures,
+            "exposures": self.exposures,
             "sync": "always",
             "replicas": members("sequencer", self.replicas),
             "units": members("storage", self.units),
@@ -199,7 +202,8 @@ class Site:
         self.time = 0
         for module in (restart_machines, restart_kubernetes):
             monkeypatch.setattr(module, "run_program", self._run)
-        monkeypatch.setattr(apply, "rolling_restart", self._rolling_restart)
+        for module in (apply, restart):
+            monkeypatch.setattr(module, "rolling_restart", self._rolling_restart)
         if how == "kubernetes":
             text = (self.folder / "kubernetes.yaml").read_text()
             bootstrap = list(yaml.load_all(text, LOADER))[1]["data"]["bootstrap.json"]
@@ -246,7 +250,7 @@ class Site:
         def sleep(seconds):
             self.time += seconds
 
-        rolling = restart.rolling_restart(*arguments)
+        rolling = rolling_restart(*arguments)
         return dataclasses.replace(rolling, now=lambda: self.time, sleep=sleep)
 
     def _run(self, argv, _limit_s, stdin=b""):
@@ -353,6 +357,8 @@ class Site:
             case ["get", reference, *_]:
                 found = (self.objects | pods).get(reference)
                 return json.dumps(found) if found else ""
+            case ["patch", reference, *_]:
+                assert reference in self.objects
             case _:
                 assert (words[0], words[1] in pods) == ("delete", True)
         return ""

@@ -23,6 +23,7 @@ mirrors.east = {from = "east:9700", streams = ["a"]}"""
 
 
 def described(top="", **machines):
+    top = top if "keys = " in top else f"keys = false\n{top}"
     return "\n".join([top, "[machines]", *(f"{h} = {{{text}}}" for h, text in machines.items())])
 
 
@@ -134,7 +135,7 @@ def test_services_are_added_and_removed(start, how):
 
 def test_new_machine_gets_the_keys_of_the_others_and_no_local_copy_remains(start):
     site = start(three("keys = true"))
-    text = three("keys = true", d="units = 1", e="gateway = true")
+    text = three("keys = true\ntls = false", d="units = 1", e="gateway = true")
     assert "corfu key create writer gateway" in refusal(site, text)
     (site.folder / "gateway.key").write_text("writer")
     site.apply(text)
@@ -234,14 +235,14 @@ def test_unit_of_release_0_6_gets_new_options(start, monkeypatch):
     site = start(three())
     cluster = site.apply(three("journal_mb = 8"))["cluster"]
     command = site.containers["a", "storage-1"]["command"]
-    assert command[-4:] == ["--cluster", cluster, "--journal-mb", "8"]
+    assert command[-5:] == ["--cluster", cluster, "--journal-mb", "8", "--open"]
 
 
 def test_changed_options_restart_only_their_servers(start):
     site = start(three())
     steps = site.apply(three("journal_mb = 8"))["steps"]
     assert steps[-1]["servers"] == ["storage-1", "storage-2", "storage-3"]
-    assert site.containers["b", "storage-2"]["command"][-1] == "8"
+    assert site.containers["b", "storage-2"]["command"][-2:] == ["8", "--open"]
 
 
 def archivers(site):

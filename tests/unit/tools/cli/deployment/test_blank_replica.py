@@ -26,7 +26,7 @@ pytestmark = [pytest.mark.more, pytest.mark.rule("no-second-cluster")]
 
 def described(hosts):
     machines = (f"{each} = {{replica = true, units = 1}}" for each in hosts)
-    return "\n".join(["copies = 1\njournal_mb = 4\n[machines]", *machines])
+    return "\n".join(["keys = false\ncopies = 1\njournal_mb = 4\n[machines]", *machines])
 
 
 def format_command(site, role, allows_first_start):

@@ -144,7 +144,7 @@ def test_default_archiver_avoids_the_units_ports_and_the_system_disk(tmp_path):
     drop_in = machine / "services/corfu-archiver@archiver-2.service.d/data.conf"
     command = service_command(drop_in, machine / "etc/archiver-2.env", "archiver-2")
     assert served(command) == ("/mnt/x/archiver-2", "10.0.0.2:9899", None)
-    assert command[-2:] == ["--zone", "b"]
+    assert command[-3:] == ["--zone", "b", "--open"]
 
 
 def test_default_volumes_hold_as_much_as_the_chains(tmp_path):

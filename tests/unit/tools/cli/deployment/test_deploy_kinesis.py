@@ -21,8 +21,9 @@ copies = 1
 
 def addresses(command):
     assert [Path(command[0]).name, *command[1:3]] == ["corfu", "gateway", "kinesis"]
-    options = kinesis.make_context("kinesis", [*command[3:], "--cluster", "a:1"]).params
-    return options["listen"], options["advertise"]
+    options, rest, _ = kinesis.make_parser(kinesis.context_class(kinesis)).parse_args(command[3:])
+    assert (rest, "tls_cert" in options) == ([], True)
+    return options["listen"], options.get("advertise")
 
 
 def test_systemd_gives_a_kinesis_gateway_the_gateway_key_and_not_the_cluster_key(tmp_path):
@@ -33,7 +34,7 @@ def test_systemd_gives_a_kinesis_gateway_the_gateway_key_and_not_the_cluster_key
     assert addresses(command) == ("0.0.0.0:8443", "edge.example:8443")
     assert "LoadCredential=corfu.key:/etc/corfu/gateway.key" in service.read_text()
     assert not (machine / "cluster.key").exists()
-    assert "Kinesis endpoints: http://10.0.0.1:4567, http://edge.example:8443" in printed
+    assert "Kinesis endpoints: https://10.0.0.1:4567, https://edge.example:8443" in printed
     assert "corfu key gateway add gateway" in printed
     example = service_command(service, ROOT / "deploy/systemd/corfu-kinesis.env", "")
     assert addresses(example) == ("0.0.0.0:4567", None)
@@ -43,7 +44,7 @@ def test_compose_runs_a_kinesis_gateway_with_the_gateway_key(tmp_path):
     machine = generate(tmp_path, PLAN, "compose")[0] / "10.0.0.1"
     service = yaml.safe_load((machine / "compose.yaml").read_text())["services"]["kinesis-1"]
     assert addresses(service["command"]) == ("10.0.0.1:4567", None)
-    assert service["secrets"] == [{"source": "gateway.key", "target": "corfu.key"}]
+    assert service["secrets"] == [{"source": "gateway.key", "target": "corfu.key"}, "kinesis.pem"]
     assert (machine / "gateway.key").read_bytes() == b""
 
 
@@ -56,7 +57,7 @@ def test_kubernetes_puts_the_kinesis_gateways_behind_one_service(tmp_path):
     assert own["Service"]["selector"].items() <= pod["metadata"]["labels"].items()
     assert addresses(pod["spec"]["containers"][0]["command"]) == ("0.0.0.0:4567", None)
     assert pod["spec"]["volumes"][0]["secret"]["secretName"] == "shop-gateway-key"
-    assert "Kinesis endpoints: http://shop-kinesis.default.svc:4567\n" in printed
+    assert "Kinesis endpoints: https://shop-kinesis.default.svc:4567\n" in printed
 
 
 @pytest.mark.parametrize(

@@ -37,7 +37,10 @@ def options_of(words):
     options, rest, _ = command.make_parser(command.context_class(command)).parse_args(words[3:])
     assert not rest
     lists = "oauth_audience", "oauth_map", "sasl"
-    options = {k: v[0] if k not in lists and len(v) == 1 else v for k, v in options.items()}
+    options = {
+        k: v[0] if k not in lists and v is not True and len(v) == 1 else v
+        for k, v in options.items()
+    }
     return {k: v for k, v in options.items() if not k.endswith(("listen", "advertise", "tls_key"))}
 
 
@@ -62,7 +65,7 @@ def test_systemd_gives_the_logins_to_kafka_and_pulsar_gateways(tmp_path):
     folder, printed = generate(tmp_path, PLAN, "systemd")
     for role in ROLES:
         assert systemd_options(folder, role) == expected("/etc/corfu", f"/etc/corfu/{role}.pem")
-    assert systemd_options(folder, "kinesis") == {}
+    assert systemd_options(folder, "kinesis") == {"tls_cert": "/etc/corfu/kinesis.pem"}
     settings = (folder / "10.0.0.1/install.env").read_text().splitlines()
     assert {"GATEWAY_TLS=true", "LOGIN_FILES='jwks.json login-ca.pem'"} <= set(settings)
     assert "as gateway.pem" in printed
@@ -96,7 +99,7 @@ def test_kubernetes_mounts_the_certificate_and_the_files_of_the_logins(tmp_path)
 
 def test_kafka_gateway_without_tls_offers_oauthbearer_explicitly(tmp_path):
     plan = PLAN.replace("tls_login_ca", "oauth_ca").replace("jwks.json", "https://id.example/k?v=2")
-    folder, _ = generate(tmp_path, f"gateway_tls = false{plan}", "systemd")
+    folder, _ = generate(tmp_path, f"tls = false{plan}", "systemd")
     options = systemd_options(folder, "gateway")
     assert (options["sasl"], options["oauth_jwks"]) == (["OAUTHBEARER"], "https://id.example/k?v=2")
     assert (options["oauth_ca"], options.get("tls_cert")) == ("/etc/corfu/oauth-ca.pem", None)
@@ -106,7 +109,7 @@ def test_kafka_gateway_without_tls_offers_oauthbearer_explicitly(tmp_path):
     ("old", "new", "message"),
     [
         ("keys = true", "keys = false", "set keys = true"),
-        ("copies = 1", "gateway_tls = false", "remove gateway_tls = false"),
+        ("copies = 1", "gateway_tls = false", "set tls = true"),
         ("copies = 1", "passwords = false", r"move it under the line \[logins\]"),
         ("gateway = true, pulsar = true,", "", "needs a gateway"),
         ('"corfu"', "[]", "oauth_jwks needs oauth_audience"),

@@ -51,8 +51,8 @@ def test_systemd_gives_a_pulsar_gateway_the_gateway_key_and_a_certificate(tmp_pa
     ("first_line", "security"),
     [
         ("keys = true", {"tls_cert": "/run/secrets/pulsar.pem"}),
-        ("keys = true\npulsar_tls = false", {"plaintext_tokens": True}),
-        ("keys = false", {}),
+        ("keys = true\ntls = false", {"plaintext": True}),
+        ("keys = false", {"is_open": True}),
     ],
 )
 def test_compose_uses_tls_with_keys_unless_it_is_turned_off(tmp_path, first_line, security):

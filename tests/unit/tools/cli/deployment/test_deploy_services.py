@@ -51,7 +51,7 @@ def test_ipv6_cluster_has_no_ipv4_address_in_any_file(tmp_path, how, host, more)
 
 @pytest.mark.parametrize("store", [S3, "/mnt/backup"])
 def test_systemd_runs_a_console_with_a_private_token_and_a_backup(tmp_path, store):
-    folder, steps = generate(tmp_path, cluster_file("db1", store, "console_tls = true"), "systemd")
+    folder, steps = generate(tmp_path, cluster_file("db1", store), "systemd")
     services, etc = folder / "db1" / "services", folder / "db1" / "etc"
     console = service_command(services / "corfu-console@.service", etc / "console-1.env", "")
     assert console[2:] == ["--listen", "0.0.0.0:9780", "--tls-cert", "/etc/corfu/console.pem"]
@@ -74,7 +74,7 @@ def test_compose_runs_a_console_and_a_backup_and_rotates_every_log(tmp_path):
     projects = [yaml.safe_load(file.read_text())["services"] for file in files]
     backup, console = projects[0]["backup-1"], projects[0]["console-1"]
     assert backup["volumes"] == [f"/mnt/backup:{backup_target(backup['command'])}"]
-    assert console["secrets"] == [{"source": "console.key", "target": "corfu.key"}]
+    assert console["secrets"] == [{"source": "console.key", "target": "corfu.key"}, "console.pem"]
     for service in (each for project in projects for each in project.values()):
         assert service.get("restart", "no") == "no" or service["logging"]["options"]["max-size"]
 
