@@ -50,7 +50,7 @@ from corfu.archiver.files.view import ArchiveView
 from corfu.archiver.stores.store import BadFileError
 from corfu.archiver.worker.recut import is_on_units
 from corfu.archiver.worker.rewriter import loss_file
-from corfu.client.archive.client import NO_ARCHIVER
+from corfu.archiver_connection import NO_ARCHIVER
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError, UsageError
 from corfu.messages import ArchiveStatus, PolicyOwner, StoredFile

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from typing import Protocol
 
 from corfu.config import PART_BYTES_MAX
@@ -14,7 +14,14 @@ from corfu.formats.archive_results import (
     Completed,
     decode_result,
 )
-from corfu.messages import ArchivePart, ArchiveQuery, CheckArchiveStore, GetArchiveParts, Message
+from corfu.messages import (
+    ArchivePart,
+    ArchiveQuery,
+    ArchiverInfo,
+    CheckArchiveStore,
+    GetArchiveParts,
+    Message,
+)
 from corfu.messages.overloads import RunTaskStep
 from corfu.ports import Clock, Network, UnansweredError
 from corfu.types import Address, RequestId
@@ -27,6 +34,18 @@ _STALLS_MAX = 5
 
 _PAUSE_S_MIN, _PAUSE_S_MAX = 0.01, 0.5
 """The pause before a query is repeated doubles within these bounds."""
+
+
+NO_ARCHIVER = "no archiver is running: start one with `corfu archive start`"
+
+
+def archivers_problem(archivers: Sequence[ArchiverInfo]) -> str:
+    """Return why none of these archivers can work; "" if one can.
+
+    The leader replaces a worker that has a problem, so one healthy archiver is enough.
+    """
+    problems = [f"the archiver at {e.address} reports: {e.problem}" for e in archivers]
+    return next(iter(problems), NO_ARCHIVER) if all(e.problem for e in archivers) else ""
 
 
 def no_archiver_text(replicas: Iterable[Address], *, has_keys: bool) -> str:

@@ -130,21 +130,27 @@ class Stream:
         )
         await self._log.backend.set_policy(self._name, policy, deadline)
 
-    async def trim(self, offset: int | Edge, *, timeout: float | None = None) -> Offset:
+    async def trim(
+        self, offset: int | Edge, *, force: bool = False, timeout: float | None = None
+    ) -> Offset:
         """Delete this stream's records below `offset`, and return the offset at which it begins.
 
         It has the requirements of `retain`. The units evict the offsets of all streams below
-        `offset`, so that no reader gets the records afterwards.
+        `offset`, so that no reader gets the records afterwards. `force` overrides the holds.
 
         Raises:
             UsageError: The offset is above the tail, or as for `retain`. Nothing was deleted.
-            UnavailableError: If the deletion was stored, it takes effect once the archive works.
+            TrimHeldError: A hold, such as a queue's job, needs the records. Nothing was deleted.
+            UnavailableError: The timeout has expired. The text names the obstacle, and says whether
+                the deletion is stored. If so, it takes effect once the obstacle is gone.
         """
         deadline = self._log.deadline(timeout, writes=True)
         start = await self._log.trim_end(offset, deadline)
-        return await self._log.backend.delete_below(self._name, start, deadline, hides=False)
+        return await self._log.backend.delete_below(
+            self._name, start, deadline, hides=False, force=force
+        )
 
-    async def delete(self, *, timeout: float | None = None) -> None:
+    async def delete(self, *, force: bool = False, timeout: float | None = None) -> None:
         """Delete this stream's records and its policy, and remove it from `Log.streams`.
 
         A later append brings the name back. See `trim` for the requirements and errors. It also
@@ -152,7 +158,7 @@ class Stream:
         """
         deadline = self._log.deadline(timeout, writes=True)
         start = await self._log.trim_end(LATEST, deadline)
-        await self._log.backend.delete_below(self._name, start, deadline, hides=True)
+        await self._log.backend.delete_below(self._name, start, deadline, hides=True, force=force)
 
     async def erase_key(
         self,

@@ -4,7 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from corfu.admin.erasures import ErasureClient, Waiter
+from corfu.admin.erasures import ErasureClient
+from corfu.admin.waiting import Waiter
 from corfu.archiver.files.follower import request_deadline
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError, UsageError

@@ -4,11 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager
 
-from corfu.client.archive.client import NO_ARCHIVER, ArchiveClient, archivers_problem
+from corfu.admin.waiting import DeletionWait, Waiter, unfinished
+from corfu.archiver_connection import NO_ARCHIVER
+from corfu.client.archive.client import ArchiveClient
 from corfu.cluster.stopped_archivers import stopped_retired
-from corfu.errors import ConflictError, UnavailableError, UsageError
+from corfu.errors import ConflictError
 from corfu.formats.archive_results import ArchiveProblem, Completed
 from corfu.messages import (
     ANNOUNCES_PURGES_COUNTER,
@@ -26,26 +27,8 @@ from corfu.messages.overloads import ConfirmFilesDeleted, PurgeJournal
 from corfu.ports import UnansweredError, ask_or_none
 from corfu.types import Address, Incarnation, Offset, RequestId, StreamId, UnitId
 
-_POLL_S = 0.25
 _UNIT_BUDGET_S, _ARCHIVER_BUDGET_S, _RETIRED_BUDGET_S = 1.0, 10.0, 1.0
 _WIPE = "start it, or wipe its folder and name it with --wiped"
-
-
-class Waiter:
-    """Decides how long an erasure or a purge waits. This one waits until a fixed deadline."""
-
-    def __init__(self, now: Callable[[], float], deadline: float) -> None:
-        self._now = now
-        self._deadline = deadline
-
-    def request_deadline(self) -> float:
-        """Return the deadline of a request that starts now."""
-        return max(self._deadline, self._now() + 1.0)
-
-    def on_wait(self, activity: str, problem: str) -> None:
-        """Raise UnavailableError to stop waiting. `problem` is "" if the work can proceed."""
-        if self._now() >= self._deadline:
-            raise UnavailableError(problem or f"the timeout has expired while {activity}")
 
 
 class ErasureClient:
@@ -55,6 +38,7 @@ class ErasureClient:
         self._archive = archive
         self._cluster = archive.cluster
         self._waiter = waiter
+        self._wait = DeletionWait(archive.cluster, waiter)
         self._deadline = waiter.request_deadline
 
     async def erase(self, stream: StreamId, ends: Mapping[bytes, Offset]) -> None:
@@ -76,20 +60,20 @@ class ErasureClient:
         erasures = tuple(Erasure(key, until, tail) for key, until in ends.items())
         await self._archive.add_erasures(erasures, self._deadline())
 
-    async def purge_deleted(self, stream: StreamId | None) -> None:
-        """Apply all policies, and return once no folder has what a stream, or any, has deleted."""
+    async def run_policies(self, *, purges: bool = False, stream: StreamId | None = None) -> None:
+        """Return once the worker has archived the log and applied all policies: an `ArchiveRun`."""
         archive = self._archive
-        if (await archive.activate(self._deadline())).config.is_paused:
-            raise UsageError("cannot purge while retention is paused: see `corfu archive show`")
-        run = await archive.request_run(self._deadline(), purges=True, stream=stream)
-        with _unfinished("the purge is stored, but files may still hold deleted records"):
+        run = await archive.request_run(self._deadline(), purges=purges, stream=stream)
+        with unfinished(f"the {'purge' if purges else 'run'} is stored, but is not finished"):
             while (await archive.status(self._deadline())).finished_run < run.number:
-                await self._pause(
-                    "rewriting the archive's files", archivers_problem(self._archive.archivers)
-                )
-        keys = {each.key for each in (await archive.erasures(self._deadline())).pending}
+                await self._wait.pause("applying the policies", until=run.until, rewrites=True)
+
+    async def purge_deleted(self, stream: StreamId | None, wiped: Collection[str] = ()) -> None:
+        """Apply all policies, and return once no folder has what a stream, or any, has deleted."""
+        await self.run_policies(purges=True, stream=stream)
+        keys = {each.key for each in (await self._archive.erasures(self._deadline())).pending}
         await self._wait_until_erased(lambda e: e.key in keys and stream in (None, e.key.stream))
-        await self.purge()
+        await self.purge(wiped)
 
     async def purge_erased(self, stream: StreamId | None, wiped: Collection[str] = ()) -> None:
         """Wait for the erasures of a stream or of all, and `purge`, if a key was ever erased."""
@@ -109,13 +93,13 @@ class ErasureClient:
 
         Afterwards no group or queue delivers those records either.
         """
-        with _unfinished("readers no longer get the records, but files may still hold them"):
+        with unfinished("readers no longer get the records, but files may still hold them"):
             before = await self._archive.purge_status(self._deadline())
             number = (await self._archive.status(self._deadline())).number
             await self._purge_units(wiped)
             await self._purge_archivers(number, wiped)
         await self._declare_wiped(wiped)
-        with _unfinished("no file holds the records, but running consumers may still get them"):
+        with unfinished("no file holds the records, but running consumers may still get them"):
             await self._purge_consumers()
         await self._archive.report_purge(before, "", self._deadline())
 
@@ -162,12 +146,8 @@ class ErasureClient:
     async def _tail(self) -> Offset:
         return (await self._cluster.confirmed_tail(self._deadline())).tail
 
-    async def _pause(self, activity: str, problem: str) -> None:
-        self._waiter.on_wait(activity, problem)
-        await self._cluster.endpoint.sleep(_POLL_S)
-
     async def _wait_until_erased(self, is_own: Callable[[Erasure], bool]) -> None:
-        with _unfinished("the erasure is stored, and the archivers will finish it"):
+        with unfinished("the erasure is stored, and the archivers will finish it"):
             while own := [
                 *filter(is_own, (await self._archive.erasures(self._deadline())).pending)
             ]:
@@ -178,10 +158,9 @@ class ErasureClient:
                         "reason. Restart them with the missing --dictionary or library, or trim "
                         "the entry's streams beyond it, and then erase the key again"
                     )
-                await self._pause(
-                    "removing the records from the archive",
-                    archivers_problem(self._archive.archivers),
-                )
+                until = max(each.tail for each in own)
+                await self._wait.pause("removing the records", until=until, rewrites=True)
+            await self._wait.until_evicted((await self._archive.status(self._deadline())).trim_mark)
 
     async def _purge_units(self, wiped: Collection[str]) -> None:
         # The parts of large appends and the copies of transactions follow the erased offsets.
@@ -199,8 +178,7 @@ class ErasureClient:
             if is_waiting and trim_mark >= evicted:
                 # A file is removed once its later entries are evicted too.
                 evicted = await self._tail()
-            problem = "; ".join(problems) or archivers_problem(self._archive.archivers)
-            await self._pause("replacing the units' journal files", problem)
+            await self._wait.pause("replacing the units' journals", "; ".join(problems), evicted)
 
     async def _purge_consumers(self) -> None:
         """Wait until no member may deliver what it has read so far (`purge-outwaits-leases`)."""
@@ -210,7 +188,8 @@ class ErasureClient:
         if wait_s := await self._archive.announce_purge(self._deadline()):
             until = endpoint.now() + wait_s
             while endpoint.now() < until:
-                await self._pause("waiting for the leases of groups and queues", "")
+                self._waiter.on_progress()
+                await self._wait.pause("waiting for the leases of groups and queues")
             # Rule `purge-fences-letters`: members may have begun dead letters under those leases.
             await self._archive.announce_purge(self._deadline())
 
@@ -221,7 +200,7 @@ class ErasureClient:
             if isinstance(reply, StatusIs) and reply.granting:
                 return reply
             # Every replica answers that request, but only the leader confirms the tail.
-            await self._pause("listing the units", "")
+            await self._wait.pause("listing the units")
             await self._tail()
 
     async def _ask_unit(self, unit: UnitStatus, until: Offset) -> PurgeStage | None:
@@ -245,7 +224,7 @@ class ErasureClient:
             )
             if not (problems := [*filter(None, found), *_absent_archivers(reply, departed, wiped)]):
                 return
-            await self._pause("deleting the archive's replaced files", "; ".join(problems))
+            await self._wait.pause("deleting the archive's replaced files", "; ".join(problems))
 
     async def _ask_archiver(
         self, address: Address, number: int, *, is_retired: bool = False
@@ -302,11 +281,3 @@ def _absent_archivers(
         named = {each for each in wiped if not each.isdigit()}
         if len(named | {str(each.address) for each in reply.archivers}) < config.copies:
             yield f"one of the {config.copies} archivers is down: {_WIPE}"
-
-
-@contextmanager
-def _unfinished(state: str) -> Iterator[None]:
-    try:
-        yield
-    except UnavailableError as error:
-        raise UnavailableError(f"{state}: {error}", "unknown") from error

@@ -10,7 +10,7 @@ import math
 from collections.abc import Callable
 
 from corfu.admin.placement import PATIENCE_S_MIN
-from corfu.client.archive.client import archivers_problem
+from corfu.archiver_connection import archivers_problem
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError, UsageError
 from corfu.messages import (

@@ -11,7 +11,7 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from corfu.client.archive.client import NO_ARCHIVER
+from corfu.archiver_connection import NO_ARCHIVER
 from corfu.client.log_client import LogClient
 from corfu.cluster.archive_room import placement_refusal
 from corfu.cluster.stopped_archivers import may_lack_every_copy, only_copy_text, stopped_members

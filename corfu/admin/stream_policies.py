@@ -1,12 +1,11 @@
-"""Operations on a stream of a cluster with an archive: retain, trim and delete."""
+"""Changes of the policy of a stream, in a cluster with an archive."""
 
 from __future__ import annotations
 
-from corfu.client.archive.client import NO_ARCHIVER, ArchiveClient
-from corfu.errors import UnavailableError, UsageError
+from corfu.client.archive.client import ArchiveClient
+from corfu.errors import UsageError
 from corfu.messages import PolicyOwner, StreamChange, StreamPolicy, StreamState, TopicPolicy
-from corfu.refusals import PolicyChangedError
-from corfu.types import Offset, StreamId
+from corfu.types import StreamId
 
 
 async def set_policy(
@@ -47,59 +46,3 @@ async def discard_idle_policy(archive: ArchiveClient, stream: StreamId, deadline
     request = TopicPolicy(stream, 0, StreamPolicy(), protects_only=True)
     (state,) = await archive.set_topic_policies([request], deadline)
     return state.owner is PolicyOwner.NOBODY
-
-
-async def store_deletion(
-    archive: ArchiveClient,
-    stream: StreamId,
-    start: Offset,
-    deadline: float,
-    *,
-    hides: bool,
-    as_admin: bool = True,
-) -> StreamState:
-    """Raise a stream's start, and return its new state. The units may still have the records.
-
-    With `hides`, also hide its name and reset its policy, unless it is a Kafka topic. The log's
-    retention might then delete later records that the topic's configs ask to keep.
-    """
-    old = await archive.state_of(stream, deadline)
-    owner, policy = old.owner, old.policy
-    if hides and owner is PolicyOwner.ADMIN and not archive.is_topic(stream):
-        owner, policy = PolicyOwner.NOBODY, StreamPolicy()
-    elif hides and owner is PolicyOwner.GATEWAY:
-        policy = StreamPolicy()
-    change = StreamChange(stream, old.version, owner, policy, start, hides)
-    return await archive.change_stream(change, deadline, as_admin=as_admin)
-
-
-async def delete_below(
-    archive: ArchiveClient, stream: StreamId, start: Offset, deadline: float, *, hides: bool
-) -> Offset:
-    """Delete a stream's records below `start`, as `store_deletion` does, and return its new start.
-
-    Units cannot delete by stream, so this returns once they have evicted those offsets.
-    """
-    new = None
-    while new is None:
-        try:
-            new = await store_deletion(archive, stream, start, deadline, hides=hides)
-        except PolicyChangedError as error:
-            # A trim keeps the policy, so its order among concurrent changes does not matter.
-            if hides:
-                raise
-            if archive.cluster.endpoint.now() >= deadline:
-                raise UnavailableError(f"the stream was not trimmed in time: {error}") from error
-    try:
-        if await archive.wait_for(lambda status: status.trim_mark >= start, deadline):
-            return new.start
-        problems = [each.problem for each in archive.archivers if each.problem]
-        why = problems[0] if problems else "see `corfu archive show`"
-        why = why if archive.archivers else NO_ARCHIVER
-    except UnavailableError as error:
-        why = str(error)
-    raise UnavailableError(
-        f"the deletion is stored, and takes effect once the offsets below {start} are archived and "
-        f"evicted from the units: {why}",
-        "unknown",
-    )

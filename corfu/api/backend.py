@@ -405,7 +405,7 @@ class Backend(abc.ABC):
 
     @abc.abstractmethod
     async def delete_below(
-        self, stream: str, start: Offset, deadline: float, *, hides: bool
+        self, stream: str, start: Offset, deadline: float, *, hides: bool, force: bool = False
     ) -> Offset:
         """Delete a stream's records below `start`, which is at most the tail. Return its start."""
 

@@ -12,13 +12,15 @@ from typing import TYPE_CHECKING, NamedTuple, Self
 
 from msgspec.structs import replace
 
+from corfu.admin.deletion import TRIM_BUDGET_S, Deleter
+from corfu.admin.waiting import Waiter
 from corfu.api.internals import LogInternals
 from corfu.api.policy_arguments import Duration
 from corfu.client.appends.append import Appender
 from corfu.client.appends.fast_path import FastPathBinding
 from corfu.client.archive.client import ArchiveClient
 from corfu.client.cluster import Cluster, Endpoint
-from corfu.client.cluster_backend import TRIM_BUDGET_S, ClusterBackend
+from corfu.client.cluster_backend import ClusterBackend
 from corfu.client.directory.client import DirectoryClient
 from corfu.client.directory.guarded import GuardedDirectory
 from corfu.client.directory.history_bounds import HistoryBoundsClient
@@ -377,14 +379,18 @@ class LogClient(Log):
         wanted = Filter(frozenset(only), whole=frozenset(whole), lists_open=lists_open)
         return self._backend.scan(start, end, self.internals.timeout_seconds(timeout), wanted)
 
+    @property
+    def deleter(self) -> Deleter:
+        """Plans and applies deletions, for tools and gateways."""
+        return self._backend.deleter
+
     async def trim_counting(
-        self, offset: int, *, force: bool = False, timeout: float | None = None
+        self, offset: int, waiter: Waiter, *, force: bool = False
     ) -> TrimReached:
         """Like `trim`, but wait for the units to free files and return the leader's counts."""
-        deadline = self.internals.deadline(timeout)
-        end = await self.internals.trim_end(offset, deadline)
+        end = await self.internals.trim_end(offset, waiter.request_deadline())
         epoch = self._backend.cluster.layout.epoch
-        reached = await self._backend.trim_reached(end, deadline, count_freed=True, force=force)
+        reached = await self.deleter.trim_log(end, waiter, count_freed=True, force=force)
         # A leader elected meanwhile has not seen what the units freed earlier.
         return replace(reached, at_least=reached.at_least or reached.epoch != epoch)
 

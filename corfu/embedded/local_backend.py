@@ -266,12 +266,16 @@ class LocalBackend(Backend):
         await self._change("change a stream", self._changes.set_policy(id_, policy), deadline)
 
     async def delete_below(
-        self, stream: str, start: Offset, deadline: float, *, hides: bool
+        self, stream: str, start: Offset, deadline: float, *, hides: bool, force: bool = False
     ) -> Offset:
         """See `Backend`."""
         (id_,) = await self.stream_ids((stream,), deadline, create=False)
         changes, group = self._changes, self.coordinator.reader_of(stream)
-        work = changes.delete(id_, start, group) if hides else changes.trim_stream(id_, start)
+        work = (
+            changes.delete(id_, start, group)
+            if hides
+            else changes.trim_stream(id_, start, force=force)
+        )
         await self._change("change a stream", work, deadline)
         return self._catalog.manifest.state_of(id_).start
 

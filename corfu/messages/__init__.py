@@ -17,7 +17,7 @@ request id, and a reply has the id of its request. This package re-exports its m
 - `directory`, `groups`, `gateways`, `keys`: streams and retention, consumer groups, gateway
   metadata and access keys.
 - `archive`, `archive_members`: the archive, its archivers and the policies of streams.
-- `erasures`: the erasure of record keys.
+- `deletions`, `erasures`: the deletion of a stream's records, and the erasure of record keys.
 - `transactions`: guarded streams and conditional appends.
 - `queues`: calls from a queue's workers to its dispatcher.
 - `open_tokens`: the streams of tokens.
@@ -38,6 +38,7 @@ from corfu.messages.archive_members import *
 from corfu.messages.changes import *
 from corfu.messages.clocks import *
 from corfu.messages.data import *
+from corfu.messages.deletions import *
 from corfu.messages.directory import *
 from corfu.messages.erasures import *
 from corfu.messages.gateway_reports import *

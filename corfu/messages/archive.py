@@ -51,6 +51,9 @@ MOVE_BYTES_COUNTER = "archive_move_bytes_left"
 MOVE_PASSES_COUNTER = "archive_move_passes_without_progress"
 """The worker's counter: how many passes in a row had no less to copy than the one before."""
 
+WORK_COUNTERS = "archive_bytes_read", "archive_bytes_written", "archive_tasks"
+"""An archiver's counters that rise while it builds or rewrites files."""
+
 ARCHIVE_IS_OFF = (
     "the archive is off, and streams have no policies without it: see `corfu archive on`"
 )

@@ -620,13 +620,15 @@ class SyncStream:
             )
         )
 
-    def trim(self, offset: int | Edge, *, timeout: float | None = None) -> Offset:
+    def trim(
+        self, offset: int | Edge, *, force: bool = False, timeout: float | None = None
+    ) -> Offset:
         """See `Stream.trim`."""
-        return self._log._thread.call(self._stream.trim(offset, timeout=timeout))
+        return self._log._thread.call(self._stream.trim(offset, force=force, timeout=timeout))
 
-    def delete(self, *, timeout: float | None = None) -> None:
+    def delete(self, *, force: bool = False, timeout: float | None = None) -> None:
         """See `Stream.delete`."""
-        self._log._thread.call(self._stream.delete(timeout=timeout))
+        self._log._thread.call(self._stream.delete(force=force, timeout=timeout))
 
     def erase_key(
         self,

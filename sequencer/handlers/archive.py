@@ -31,11 +31,14 @@ from corfu.messages import (
     ArchiverInfo,
     ArchiverReport,
     ArchiveStatus,
+    AwaitDeletion,
     ChooseArchiveCopies,
     CommitArchiveMove,
     CommitManifest,
     CreateGatewayStream,
     DeclareWiped,
+    DeleteGatewayStream,
+    DeleteStream,
     FindDeletedStream,
     GetAges,
     GetArchive,
@@ -183,9 +186,10 @@ class ArchiveHandler:
             GetStreamStates: self._on_get_states,
             GetAges: self._on_get_ages,
             SetStreamPolicy: self._on_set_policy,
+            **dict.fromkeys((DeleteStream, DeleteGatewayStream, AwaitDeletion), leader.in_term),
             SetTopicPolicies: self._on_set_topic_policies,
             CreateGatewayStream: self._on_create_gateway_stream,
-            SetGatewayPolicy: self._on_set_gateway_policy,
+            SetGatewayPolicy: self._on_set_policy,
             RemoveDeletedStreams: self._on_remove_deleted,
             FindDeletedStream: self._on_find_deleted,
             ReleaseName: self._on_release_name,
@@ -387,19 +391,17 @@ class ArchiveHandler:
             raise RejectedError(ARCHIVE_IS_OFF)
         return self._states(message, ())
 
-    async def _on_set_policy(self, message: SetStreamPolicy) -> Message:
+    async def _on_set_policy(self, message: SetStreamPolicy | SetGatewayPolicy) -> Message:
         change = message.change
-        self._check_granted(change.start)
-        return await self._change(ChangeStream(change), message, [change.stream])
+        if change.start or change.hides:
+            # A deletion by a client of release 0.6.
+            return await self._leader.in_term(message)
+        command = ChangeStream if isinstance(message, SetStreamPolicy) else ChangeGatewayStream
+        return await self._change(command(change), message, [change.stream])
 
     async def _on_create_gateway_stream(self, message: CreateGatewayStream) -> Message:
         check_names([message.name])
         return await self._change(AddGatewayStream(message.name), message, [])
-
-    async def _on_set_gateway_policy(self, message: SetGatewayPolicy) -> Message:
-        change = message.change
-        self._check_granted(change.start)
-        return await self._change(ChangeGatewayStream(change), message, [change.stream])
 
     async def _on_remove_deleted(self, message: RemoveDeletedStreams) -> Message:
         check_names([each.name for each in message.streams])

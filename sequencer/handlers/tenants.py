@@ -10,6 +10,7 @@ from corfu.messages import (
     NOT_MARKED,
     ChangeRights,
     CreateGatewayStream,
+    DeleteGatewayStream,
     GetRightsStatus,
     ListRights,
     MarkGateway,
@@ -56,6 +57,7 @@ MARKED_REQUESTS: tuple[type[Message], ...] = (
     ActivateArchiveAsGateway,
     CreateGatewayStream,
     SetGatewayPolicy,
+    DeleteGatewayStream,
 )
 """The requests that may need a marked key: rule `mark-is-checked`."""
 

@@ -33,6 +33,7 @@ from .archive_activation import ArchiveActivator
 from .archive_members import ArchiveMembers
 from .compaction_lags import CompactionLags
 from .context import TermContext
+from .deletion import DeletionHandler
 from .eviction_verifier import EvictionVerifier
 from .group_scanner import prepare_trim
 from .retention import SizeMeasurement
@@ -75,6 +76,7 @@ class ArchiveManager:
         self._measured: tuple[object, ...] = ()
         self._evicting: asyncio.Task[None] | None = None
         self.activator = ArchiveActivator(context, self._units_problem, self._lacks_space)
+        self.deletions = DeletionHandler(context, self.activator, self._verifier.problem)
         self._watching: asyncio.Task[None] | None = None
         self.may_evict: Callable[[], bool] = lambda: False
         """Returns True if every unit of the layout answers Reads with stop entries."""

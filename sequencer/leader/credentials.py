@@ -37,6 +37,7 @@ from corfu.messages import (
     ChooseArchiveCopies,
     CreateKey,
     DeclareWiped,
+    DeleteStream,
     FindLogins,
     GetKeyStatus,
     GetKeyUses,
@@ -117,7 +118,7 @@ ORDERS = (
     *(Trim, SetGoal, SetMaintenance, Transfer, SetRetention, ResetGroup, RemoveGroup),
     *(CreateKey, RequireKeys, RevokeKey),
     *(SetArchive, SetIdleArchive, SetArchivePlacement, ActivateArchiveAsAdmin),
-    *(SetStreamPolicy, RunArchive, EraseKeys, AbandonArchiveFile),
+    *(SetStreamPolicy, DeleteStream, RunArchive, EraseKeys, AbandonArchiveFile),
     *(ChooseArchiveCopies, DeclareWiped, MoveArchive, ReserveServerIds),
 )
 """The administrative requests that the leader logs together with the sender's key."""
@@ -367,7 +368,7 @@ def _archive_order_text(order: Message) -> str | None:
     match order:
         case SetArchive() | SetIdleArchive() | SetArchivePlacement():
             return "configure the archive"
-        case SetStreamPolicy(change=change) if change.start:
+        case SetStreamPolicy(change=change) | DeleteStream(change=change) if change.start:
             return f"delete the records of stream {change.stream} below {change.start}"
         case SetStreamPolicy(change=change):
             return f"set the policy of stream {change.stream}"

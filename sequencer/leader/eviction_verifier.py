@@ -50,6 +50,11 @@ class EvictionVerifier:
         self._failures = 0
         self._problem = ""
 
+    def problem(self) -> str:
+        """Return why the last verification has failed; "" if it has succeeded."""
+        has_failed = self._pause_s > _PAUSE_S_MIN
+        return f"the eviction waits for verified files: {self._problem}" if has_failed else ""
+
     async def verified_mark(self, wanted: Offset) -> Offset:
         """Return how far towards `wanted` the units may evict now."""
         context, began = self._context, self._context.now()

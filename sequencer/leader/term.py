@@ -17,13 +17,18 @@ from corfu.cluster.maintenance import attached_units
 from corfu.cluster.retirement import moving_units
 from corfu.messages import (
     AnnounceStop,
+    AwaitDeletion,
+    DeleteGatewayStream,
+    DeleteStream,
     GetMaintenance,
     GetRetention,
     Message,
     Sealed,
+    SetGatewayPolicy,
     SetGoal,
     SetMaintenance,
     SetRetention,
+    SetStreamPolicy,
     Trim,
 )
 from corfu.runtime.event_loop import wait_until_set
@@ -466,6 +471,14 @@ class LeaderTerm:
             case Trim():
                 trim = TrimOperation(self._context, self._closer, self._archive.activator)
                 return await trim.run(request)
+            case DeleteStream() | DeleteGatewayStream():
+                return await self._archive.deletions.delete(request)
+            case SetStreamPolicy(change=change) | SetGatewayPolicy(change=change) if (
+                change.start or change.hides
+            ):
+                return await self._archive.deletions.delete(request)
+            case AwaitDeletion():
+                return await self._archive.deletions.wait(request)
             case SetGoal():
                 return await self._goals.answer(request)
             case AnnounceStop() | SetMaintenance() | GetMaintenance():

@@ -8,7 +8,7 @@ import pytest
 from msgspec.structs import replace
 
 from corfu.errors import AppendError
-from corfu.messages import StreamPolicy
+from corfu.messages import DeleteStream, SetStreamPolicy, StreamPolicy
 from tests.sim.kinesis.site import kinesis_test
 
 OUTAGE_S = 28
@@ -83,10 +83,12 @@ async def results_during(end_outage, requests, outage_s=OUTAGE_S):
 def lose_next_policy_change(log):
     """Let another change of the same stream overtake a client's next change of a policy."""
 
-    async def change_stream(change, *arguments, **options):
-        del log.archive.change_stream
-        other = replace(change, policy=StreamPolicy(False, 987_600), start=0, hides=False)
-        await log.archive.change_stream(other, *arguments, **options)
-        return await log.archive.change_stream(change, *arguments, **options)
+    async def ask(message, *arguments, **options):
+        if (change := getattr(message, "change", None)) is not None:
+            del log.directory.ask
+            other = replace(change, policy=StreamPolicy(False, 987_600), start=0, hides=False)
+            as_admin = isinstance(message, SetStreamPolicy | DeleteStream)
+            await log.archive.change_stream(other, log.internals.deadline(None), as_admin=as_admin)
+        return await original(message, *arguments, **options)
 
-    log.archive.change_stream = change_stream
+    original, log.directory.ask = log.directory.ask, ask

@@ -8,7 +8,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
-from corfu.admin.empty_ranges import EMPTY_RANGES_CELL
+from corfu.cluster.empty_ranges import EMPTY_RANGES_CELL
 from corfu.cluster.features import ClusterFeature
 from corfu.cluster.skips import first_number
 from corfu.cluster.trim_holds import POINTER_CELL

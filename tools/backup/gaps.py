@@ -4,8 +4,8 @@ from __future__ import annotations
 
 from collections.abc import Sequence
 
-from corfu.admin.empty_ranges import EMPTY_RANGES_CELL, decode_empty_ranges
 from corfu.archiver.files.manifest import Manifest
+from corfu.cluster.empty_ranges import EMPTY_RANGES_CELL, decode_empty_ranges
 from corfu.formats.generations import stream_of
 from corfu.formats.labels import NO_STREAM
 from corfu.messages import PolicyOwner, StreamPolicy, StreamState

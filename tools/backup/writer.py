@@ -22,7 +22,7 @@ from corfu.archiver.copies.damaged_copies import assemble_file
 from corfu.archiver.files.manifest import DataFile, Manifest, is_placeholder
 from corfu.archiver.files.manifest_loader import ManifestLoader
 from corfu.archiver.stores.store import ArchiveStore, BadFileError, DiskFullError, StoreError
-from corfu.client.archive.client import NO_ARCHIVER
+from corfu.archiver_connection import NO_ARCHIVER
 from corfu.client.journal_usage import read_journal_usage
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError, UsageError

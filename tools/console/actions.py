@@ -12,10 +12,12 @@ import time
 from collections import deque
 from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from typing import Annotated, Any, assert_never
 
 from msgspec import Meta, Struct
 
+from corfu.admin.waiting import Waiter
 from corfu.client.revisions import PlanRevisions, planning
 from corfu.cluster.addresses import parse_addresses
 from corfu.cluster.goals import Goal, GoalKind, GoalStatus
@@ -250,7 +252,9 @@ class ActionRunner:
                 return f"offset {offset} holds {state.name.lower()}"
             case Trim(offset):
                 log = await self._monitor.log()
-                return reached_sentence(await log.trim_counting(Offset(offset)))
+                show, now = partial(setattr, action, "message"), log.endpoint.now
+                waiter = Waiter(now, now() + log.settings.timeout_s, renews=True, show=show)
+                return reached_sentence(await log.trim_counting(Offset(offset), waiter))
             case _:
                 assert_never(request)
 

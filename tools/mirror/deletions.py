@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping
 from contextlib import aclosing
 
-from corfu.admin.stream_policies import store_deletion
+from corfu.admin.waiting import Waiter
 from corfu.errors import UsageError
 from corfu.gateway.kafka.broker.checkpoints import request_deadline
 from corfu.gateway.kafka.broker.state_reader import KafkaState
@@ -46,14 +46,14 @@ class DeletionCopier:
             is_due = await self._has_record(name, Position(own.start, 0), Position(offset, 0))
             if is_due or source.is_hidden > own.is_hidden:
                 await store.check_current()
+                deadline, hides = request_deadline(log), source.is_hidden
+                # The source has decided this, so the target's holds do not count.
+                plan = await log.deleter.plan_deletion(
+                    name, offset, deadline, hides=hides, force=True, state=own
+                )
                 try:
-                    own = await store_deletion(
-                        log.archive,
-                        own.stream,
-                        offset,
-                        request_deadline(log),
-                        hides=source.is_hidden,
-                    )
+                    waiter = Waiter(log.endpoint.now, deadline)
+                    own = await log.deleter.apply(plan, waiter, waits=False)
                 except UsageError as error:
                     why = str(error)
         if source.is_hidden and not (own is not None and own.is_hidden):

@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from corfu.archiver_connection import ArchiverConnection, MakeQuery, no_archiver_text
+from corfu.archiver_connection import NO_ARCHIVER, ArchiverConnection, MakeQuery, no_archiver_text
 from corfu.client.cluster import Cluster
 from corfu.client.directory.client import DirectoryClient
 from corfu.cluster.stopped_archivers import stopped_retired
@@ -86,18 +86,7 @@ _POLL_S = 0.1
 _HEARTBEAT_WAIT_S = 2.5
 """A new leader has heard from every archiver after this time."""
 
-NO_ARCHIVER = "no archiver is running: start one with `corfu archive start`"
-
 _Result = TypeVar("_Result", bound=ArchiveResult)
-
-
-def archivers_problem(archivers: Sequence[ArchiverInfo]) -> str:
-    """Return why none of these archivers can work; "" if one can.
-
-    The leader replaces a worker that has a problem, so one healthy archiver is enough.
-    """
-    problems = [f"the archiver at {e.address} reports: {e.problem}" for e in archivers]
-    return next(iter(problems), NO_ARCHIVER) if all(e.problem for e in archivers) else ""
 
 
 def _query_error(problem: ArchiveProblem, doing: str) -> UnavailableError:

@@ -13,7 +13,7 @@ from confluent_kafka.admin import AdminClient
 from msgspec.structs import replace
 
 import corfu.sync
-from corfu.admin.empty_ranges import empty_ranges
+from corfu.cluster.empty_ranges import EMPTY_RANGES_CELL, decode_empty_ranges
 from corfu.cluster.skips import skip_end
 from corfu.runtime.disk import FileDisk
 from corfu.sequencer.handlers.maintenance import MaintenanceWindows
@@ -88,7 +88,8 @@ def test_stored_promotion_abandoned_file_and_refused_topic_still_apply(stored):
 async def test_stored_empty_range_begins_after_the_last_deleted_record(stored):
     with dev(on_free_ports(stored / "failback")) as running:
         async with corfu.connect(running.cluster, key=running.key_file("admin")) as log:
-            ranges = await empty_ranges(log.directory, log.internals.deadline(DEADLINE_S))
+            cells = await log.directory.cells(log.internals.deadline(DEADLINE_S))
+            ranges = decode_empty_ranges(cells.get(EMPTY_RANGES_CELL))
     (gap,) = json_of(None, "backup", "show", stored / "backup")["gaps"]
     assert gap["start"] + 1 in [each.start for each in ranges.values()]
 

@@ -1,6 +1,7 @@
 """Writes a value that tests erase, and purges it."""
 
-from corfu.admin.erasures import ErasureClient, Waiter
+from corfu.admin.erasures import ErasureClient
+from corfu.admin.waiting import Waiter
 
 SECRET = b"personal-data"
 

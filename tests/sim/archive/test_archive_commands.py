@@ -4,9 +4,10 @@ import asyncio
 
 import pytest
 
+from corfu.errors import UnavailableError
 from corfu.messages import ArchiveConfig
 from corfu.tools.cli.clients.stream_stats import UNLIMITED, ReadBudget
-from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.cli.lifecycle.archive_settings import (
     ArchiveChange,
     HotLimits,
@@ -105,7 +106,9 @@ async def test_no_unit_serves_deleted_records_once_trim_or_drop_returns(scenario
         # The leader's probes also carry the trim mark, so try at various points of their period.
         await asyncio.sleep(0.07 * attempt)
         reader = await scenario.log()
-        plan = await stream_deletion._plan(log, "a", None if drops else await log.tail())
+        plan = await stream_deletion._plan(
+            log, "a", None if drops else await log.tail(), force=False
+        )
         await stream_deletion._apply(log, plan)
         assert await whole(reader, old.offset) == []
 
@@ -115,8 +118,8 @@ async def test_trim_that_a_chain_cannot_confirm_says_that_it_is_stored(scenario)
     log = await scenario.archive_on()
     old = await log.stream("a").append(b"old")
     await scenario.run_archive(log)
-    plan = await stream_deletion._plan(log, "a", old.offset + 1)
+    plan = await stream_deletion._plan(log, "a", old.offset + 1, force=False)
     scenario.units[-1].kill()
-    with pytest.raises(CommandError, match="is stored, but not all storage units") as raised:
+    with pytest.raises(UnavailableError, match=r"is stored.* units \[2\]") as raised:
         await stream_deletion._apply(log, plan)
-    assert raised.value.status is Status.UNKNOWN
+    assert raised.value.outcome == "unknown"

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from corfu.admin.stream_policies import delete_below
+from corfu.admin.waiting import Waiter
 from corfu.errors import TrimmedError
 from corfu.gateway.kafka import messages as m
 from corfu.tools.lab.sim.gateway.kafka_transactions import TOPIC
@@ -88,8 +88,8 @@ async def test_marker_in_a_file_with_deleted_records_does_not_list_their_stream(
     await producer.end(commits=False)
     await scenario.run_archive(log)
     assert len(scenario.data_files()) == 1
-    (stream,) = await log.directory.stream_ids([TOPIC], scenario.deadline(), create=False)
-    await delete_below(log.archive, stream, end, scenario.deadline(), hides=True)
+    plan = await log.deleter.plan_deletion(TOPIC, end, scenario.deadline(), hides=True)
+    await log.deleter.apply(plan, Waiter(log.endpoint.now, scenario.deadline()))
     await scenario.run_archive(log, purges=False)
     assert b"old" in scenario.stored_bytes()
     assert TOPIC not in await (await scenario.log()).streams()

@@ -6,8 +6,9 @@ from copy import deepcopy
 import pytest
 from click.testing import CliRunner
 
-from corfu.admin.erasures import ErasureClient, Waiter
+from corfu.admin.erasures import ErasureClient
 from corfu.admin.move import report_move, set_move
+from corfu.admin.waiting import Waiter
 from corfu.archiver.rebuild import ManifestRebuild
 from corfu.archiver.worker import maintenance
 from corfu.errors import ConflictError, TrimmedError, UnavailableError

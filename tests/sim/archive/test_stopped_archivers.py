@@ -5,13 +5,14 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
-from corfu.admin.erasures import ErasureClient, Waiter
+from corfu.admin.erasures import ErasureClient
 from corfu.admin.placement import absent_folder_warnings, retire_archivers, set_retiring
+from corfu.admin.waiting import Waiter
 from corfu.archiver.rebuild import ManifestRebuild
 from corfu.archiver.stores.store import StoreError
 from corfu.errors import UnavailableError
 from corfu.tools.cli.lifecycle.archive_members import retirement_warnings, unconfirmed_warnings
-from corfu.tools.cli.lifecycle.erasure_progress import warn_of_skipped_archivers
+from corfu.tools.cli.lifecycle.deletion_progress import warn_of_skipped_archivers
 from corfu.tools.cli.streams.stream_erasure import _count_present
 from corfu.tools.lab.sim.archive.archivers import archiver_host
 from corfu.tools.lab.sim.operators.advice import advised_arguments

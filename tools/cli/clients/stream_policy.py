@@ -5,7 +5,7 @@ from __future__ import annotations
 import asyncio
 from typing import NamedTuple
 
-from corfu.client.archive.client import NO_ARCHIVER
+from corfu.archiver_connection import NO_ARCHIVER
 from corfu.client.directory.trim_holds import read_trim_holds
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError
@@ -69,9 +69,7 @@ async def read_states(log: LogClient) -> dict[StreamId, StreamState]:
 
 async def read_state(log: LogClient, name: str) -> StreamState:
     """Return a stream's state. Raises UsageError if the archive is off, or the name is unknown."""
-    await log.archive.planned_status(request_deadline(log))
-    (id_,) = await log.directory.stream_ids([name], request_deadline(log), create=False)
-    return await log.archive.state_of(id_, request_deadline(log))
+    return await log.deleter.read_state(name, request_deadline(log))
 
 
 async def warn_of_few_copies(log: LogClient) -> None:

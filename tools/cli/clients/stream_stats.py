@@ -15,7 +15,7 @@ from typing import Any
 
 from msgspec import to_builtins
 
-from corfu.client.archive.client import NO_ARCHIVER
+from corfu.archiver_connection import NO_ARCHIVER
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError
 from corfu.formats.labels import NO_STREAM

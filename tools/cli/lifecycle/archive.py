@@ -7,6 +7,7 @@ import json
 import click
 from msgspec.structs import replace
 
+from corfu.admin.erasures import ErasureClient
 from corfu.admin.move import wait_until_moved
 from corfu.client.directory.client import checked_name
 from corfu.client.log_client import LogClient
@@ -29,7 +30,6 @@ from corfu.tools.cli.completion import complete_stream
 from .archive_abandon import abandon
 from .archive_adopt import adopt
 from .archive_members import rebalance, retire
-from .archive_progress import wait_for_worker
 from .archive_rebuild import rebuild
 from .archive_settings import (
     ArchiveChange,
@@ -44,7 +44,7 @@ from .archive_settings import (
 )
 from .archive_show import show
 from .archive_start import start
-from .erasure_progress import erasure_client, warn_of_skipped_archivers, wiped_option
+from .deletion_progress import command_waiter, warn_of_skipped_archivers, wiped_option
 
 _EVERY_STREAM = "*"
 
@@ -199,11 +199,11 @@ Examples:
   corfu archive run --purge clicks    the same, for the deleted records of one stream
 
 The archivers do this work by themselves, but later. With --purge the units evict all offsets now,
-whatever --hot says. If a key was ever erased, every unit and archiver must also confirm that its
-folder no longer holds erased values.
+whatever --hot says. Every unit and archiver must also confirm that its folder no longer holds the
+deleted records.
 
-The command waits for as long as the work takes. If no archiver can work for --timeout seconds, it
-exits with status 4. After that, or after Ctrl-C, the archivers still carry out the run.
+The command waits for as long as the work takes. After --timeout seconds without progress, it names
+the obstacle and exits with status 4. The archivers still carry out the run, also after Ctrl-C.
 """,
 )
 @click.option(
@@ -236,16 +236,14 @@ async def _run(log: LogClient, purge: str | None, wiped: tuple[str, ...]) -> Arc
         stream = (await read_state(log, checked_name(purge))).stream
     if purge is not None:
         await warn_of_few_copies(log)
-    request = await log.archive.request_run(
-        request_deadline(log), purges=purge is not None, stream=stream
-    )
-    finished = await wait_for_worker(
-        log, request.until, lambda status: status.finished_run >= request.number, "the run"
-    )
-    if purge is not None:
-        with erasure_client(log) as client:
+    with command_waiter(log) as waiter:
+        client = ErasureClient(log.archive, waiter)
+        if purge is None:
+            await client.run_policies()
+        else:
             for warning in await client.wiped_warnings(wiped):
                 warn(warning)
-            await client.purge_erased(stream, wiped)
+            await client.purge_deleted(stream, wiped)
+    if purge is not None:
         await warn_of_skipped_archivers(log, wiped)
-    return finished
+    return await log.archive.status(request_deadline(log))

@@ -5,12 +5,13 @@ from __future__ import annotations
 import click
 
 from corfu.admin.placement import absent_folder_warnings
+from corfu.admin.waiting import DeletionWait, unfinished
 from corfu.archiver.copies.copies import copies_at, read_file
 from corfu.archiver.copies.damaged_copies import assemble_file
 from corfu.archiver.files.manifest import DataFile, Manifest
 from corfu.archiver.files.manifest_loader import read_manifest
 from corfu.archiver.stores.store import BadFileError, StoreError
-from corfu.client.archive.client import NO_ARCHIVER
+from corfu.archiver_connection import NO_ARCHIVER
 from corfu.client.log_client import LogClient
 from corfu.keys import Role
 from corfu.messages import StoredFile
@@ -20,10 +21,10 @@ from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import require_role, warn
 from corfu.tools.cli.common.prompts import confirm_or_fail, on_terminal
 from corfu.tools.cli.common.tables import offset_range_text
-from corfu.types import Address, Offset
+from corfu.types import Address
 
-from .archive_progress import wait_for_worker
 from .archive_rebuild import rebuild_archive
+from .deletion_progress import command_waiter
 
 
 @click.command(
@@ -53,7 +54,10 @@ def abandon(name: str, opts: CommonOptions) -> None:
 
     async def apply(log: LogClient) -> None:
         await log.archive.abandon(name, request_deadline(log))
-        await wait_for_worker(log, Offset(0), lambda s: name not in s.abandoned, "the request")
+        with command_waiter(log) as waiter, unfinished("the request is stored"):
+            wait = DeletionWait(log.connection, waiter)
+            while name in (await log.archive.status(waiter.request_deadline())).abandoned:
+                await wait.pause("replacing the file", rewrites=True)
 
     if (file := opts.run(lambda log: _find_lost_file(log, name))) is None:
         rebuild_archive(opts, None, assumes_complete=False)

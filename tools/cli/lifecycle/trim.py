@@ -7,7 +7,7 @@ import json
 import click
 
 import corfu
-from corfu.client.log_client import Prefix
+from corfu.client.log_client import LogClient, Prefix
 from corfu.messages import StatusIs, TrimReached
 from corfu.places import trim_end
 from corfu.tools.cli.clients.admin_client import cluster_health
@@ -24,6 +24,8 @@ from corfu.tools.cli.reports.trim_text import (
     trim_warnings,
 )
 from corfu.types import Offset
+
+from .deletion_progress import command_waiter
 
 
 @click.command(
@@ -76,7 +78,7 @@ def trim(offset: Offset, force: bool, opts: CommonOptions) -> None:
             _warn(offset, opts, force=force)
             confirm(opts.run(lambda log: log.prefix(offset)))
         try:
-            reached = opts.run(lambda log: log.trim_counting(offset, force=force))
+            reached = opts.run(lambda log: _apply(log, offset, force=force))
         except corfu.TrimHeldError as error:
             if opts.as_json:
                 held = {"dry_run": False, "mark": error.trim_mark, "held_back": str(error)}
@@ -86,6 +88,11 @@ def trim(offset: Offset, force: bool, opts: CommonOptions) -> None:
         result = as_json(reached) | {"kept": kept}
         sentence = "\n".join([reached_sentence(reached), *(f"kept: {each}" for each in kept)])
     opts.report(result, sentence)
+
+
+async def _apply(log: LogClient, offset: Offset, *, force: bool) -> TrimReached:
+    with command_waiter(log) as waiter:
+        return await log.trim_counting(offset, waiter, force=force)
 
 
 def _warn(offset: Offset, opts: CommonOptions, *, force: bool) -> None:

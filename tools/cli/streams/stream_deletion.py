@@ -2,43 +2,45 @@
 
 from __future__ import annotations
 
-import json
-from dataclasses import dataclass
-
 import click
 from msgspec.structs import replace
 
-from corfu.admin.empty_ranges import record_empty_range
-from corfu.admin.stream_policies import store_deletion
+from corfu import LATEST
+from corfu.admin.deletion import Deletion
 from corfu.client.directory.client import checked_name
 from corfu.client.log_client import LogClient
+from corfu.errors import TrimHeldError
 from corfu.keys import Role
-from corfu.messages import KEEP_FOREVER, PolicyOwner, StreamState
-from corfu.places import trim_end
+from corfu.messages import KEEP_FOREVER, PolicyOwner
 from corfu.text.display import size_text
 from corfu.tools.cli.clients.room_checks import check_deletion_room
 from corfu.tools.cli.clients.stream_policy import (
     StreamBytes,
     measure,
-    read_state,
     warn_of_few_copies,
 )
 from corfu.tools.cli.common.arguments import OFFSET, OffsetCommand
 from corfu.tools.cli.common.common_options import CommonOptions, change_options, request_deadline
+from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import require_role, warn
 from corfu.tools.cli.common.prompts import confirm_or_fail
 from corfu.tools.cli.completion import complete_stream
-from corfu.tools.cli.lifecycle.archive_progress import wait_for_units, wait_for_worker
+from corfu.tools.cli.lifecycle.deletion_progress import command_waiter
 from corfu.types import Offset
 
 from .deletion_warnings import deletion_warnings
 
 _EPILOG = """\
 This needs a running archiver. The command returns once the storage units have evicted those
-offsets, so that no reader gets the records any more. A file of the archive is rewritten once half
-of it is deleted; `corfu archive run --purge NAME` rewrites all files that have deleted records of
-the stream.
+offsets, so that no reader gets the records any more. After --timeout seconds without progress, it
+names the obstacle and exits with status 4; a stored deletion continues. If a hold needs the
+records, nothing is deleted, and the status is 1.
+
+A file of the archive is rewritten once half of it is deleted; `corfu archive run --purge NAME`
+rewrites all files that have deleted records of the stream.
 """
+
+_force_option = click.option("--force", is_flag=True, help="Also delete records that are held.")
 
 
 @click.command(
@@ -54,10 +56,11 @@ Examples:
 )
 @click.argument("name", shell_complete=complete_stream)
 @click.argument("offset", type=OFFSET)
+@_force_option
 @change_options
-def trim(name: str, offset: Offset, opts: CommonOptions) -> None:
+def trim(name: str, offset: Offset, force: bool, opts: CommonOptions) -> None:
     """Permanently delete a stream's records below the log offset OFFSET."""
-    _delete(name, offset, opts)
+    _delete(name, offset, opts, force=force)
 
 
 @click.command(
@@ -72,84 +75,64 @@ This is refused while a group or a queue reads the stream. A later append create
 {_EPILOG}"""
 )
 @click.argument("name", shell_complete=complete_stream)
+@_force_option
 @change_options
-def drop(name: str, opts: CommonOptions) -> None:
+def drop(name: str, force: bool, opts: CommonOptions) -> None:
     """Permanently delete a stream, with its records and its policy."""
-    _delete(name, None, opts)
+    _delete(name, None, opts, force=force)
 
 
-@dataclass(frozen=True, slots=True)
-class _Deletion:
-    """A planned deletion of the records in `[before, start)`. With `hides`, the name goes too."""
-
-    name: str
-    state: StreamState
-    before: Offset
-    start: Offset
-    hides: bool
-    size: StreamBytes
-    is_all_archived: bool
-
-    @property
-    def text(self) -> str:
-        """What is deleted, as the object of the verb "delete"."""
-        what = f"the records of stream {self.name} below offset {self.start:,}"
-        if self.hides:
-            what = f"stream {self.name} with all its records"
-        if self.size.due is None:
-            return what
-        more = "" if self.is_all_archived else ", and those that are not archived yet"
-        return f"{what}: {size_text(self.size.due)} in the archive{more}"
-
-
-def _delete(name: str, offset: Offset | None, opts: CommonOptions) -> None:
+def _delete(name: str, offset: Offset | None, opts: CommonOptions, *, force: bool) -> None:
     if not opts.dry_run:
         require_role(Role.ADMIN, "deleting records")
-    plan = opts.run(lambda log: _plan(log, checked_name(name), offset))
-    is_change = plan.hides or plan.start > plan.before
+    plan = opts.run(lambda log: _plan(log, checked_name(name), offset, force=force))
+    before, size, text = opts.run(lambda log: _describe(log, plan))
+    is_change = plan.hides or plan.start > before
     if is_change and opts.must_confirm:
-        confirm_or_fail(
-            f"This permanently deletes {plan.text}.\nDelete them?", "nothing was deleted"
-        )
+        confirm_or_fail(f"This permanently deletes {text}.\nDelete them?", "nothing was deleted")
     if not opts.dry_run:
         # Even without a change, an earlier deletion may still wait for the eviction.
         opts.run(lambda log: _apply(log, plan))
-    if opts.as_json:
-        starts = {"start_before": plan.before, "start": plan.start}
-        report = {
-            "dry_run": opts.dry_run,
-            "stream": name,
-            **starts,
-            "archived_bytes": plan.size.due,
-        }
-        click.echo(json.dumps(report))
-    elif is_change:
-        click.echo(f"{'would delete' if opts.dry_run else 'deleted'} {plan.text}")
-    else:
-        click.echo(f"nothing to delete: stream {name} already begins at offset {plan.before:,}")
+    starts = {"start_before": before, "start": max(before, plan.start)}
+    opts.report(
+        {"dry_run": opts.dry_run, "stream": name, **starts, "archived_bytes": size},
+        f"{'would delete' if opts.dry_run else 'deleted'} {text}"
+        if is_change
+        else f"nothing to delete: stream {name} already begins at offset {before:,}",
+    )
 
 
-async def _plan(log: LogClient, name: str, offset: Offset | None) -> _Deletion:
+async def _plan(log: LogClient, name: str, offset: Offset | None, *, force: bool) -> Deletion:
     """Plan a trim at `offset`, or the stream's deletion if that is None."""
     await check_deletion_room(log)
-    state = await read_state(log, name)
-    status, tail = await log.archive.planned_status(request_deadline(log)), await log.tail()
-    before = max(state.start, status.log_start)
-    start = max(before, tail if offset is None else trim_end(offset, status.log_start, tail))
-    for warning in await deletion_warnings(log, name, start, hides=offset is None):
+    deadline = request_deadline(log)
+    end = await log.internals.trim_end(LATEST if offset is None else offset, deadline)
+    return await log.deleter.plan_deletion(name, end, deadline, hides=offset is None, force=force)
+
+
+async def _describe(log: LogClient, plan: Deletion) -> tuple[Offset, int | None, str]:
+    """Print the warnings. Return the present start, the deleted bytes, and what is deleted."""
+    for warning in await deletion_warnings(log, plan.name, plan.start, hides=plan.hides):
         warn(warning)
     await warn_of_few_copies(log)
+    status = await log.archive.planned_status(request_deadline(log))
+    before = max(plan.state.start, status.log_start)
     # Without a policy, the measurement counts only what this deletion removes.
-    trial = replace(state, owner=PolicyOwner.ADMIN, policy=KEEP_FOREVER, start=start)
-    size = StreamBytes.of(await measure(log, trial), state.stream)
-    return _Deletion(name, state, before, start, offset is None, size, start <= status.archived)
+    start = max(before, plan.start)
+    trial = replace(plan.state, owner=PolicyOwner.ADMIN, policy=KEEP_FOREVER, start=start)
+    size = StreamBytes.of(await measure(log, trial), trial.stream).due
+    text = f"the records of stream {plan.name} below offset {start:,}"
+    if plan.hides:
+        text = f"stream {plan.name} with all its records"
+    if size is not None:
+        more = "" if start <= status.archived else ", and those that are not archived yet"
+        text += f": {size_text(size)} in the archive{more}"
+    return before, size, text
 
 
-async def _apply(log: LogClient, plan: _Deletion) -> None:
-    """Store the deletion, and return once no unit serves its records."""
-    await log.archive.activate(request_deadline(log))
-    deadline, start = request_deadline(log), plan.start
-    await record_empty_range(log.internals.backend, log.directory, plan.state, start, deadline)
-    await store_deletion(log.archive, plan.state.stream, start, deadline, hides=plan.hides)
-    await wait_for_worker(log, start, lambda now: now.trim_mark >= start, "the deletion")
-    await wait_for_units(log)
+async def _apply(log: LogClient, plan: Deletion) -> None:
+    try:
+        with command_waiter(log) as waiter:
+            await log.deleter.apply(plan, waiter)
+    except TrimHeldError as error:
+        raise CommandError(str(error), Status.NO) from error

@@ -7,6 +7,7 @@ from contextlib import suppress
 
 import click
 
+from corfu.admin.erasures import ErasureClient
 from corfu.client.directory.client import checked_name
 from corfu.client.log_client import LogClient
 from corfu.errors import ConflictError, MissingCodecError
@@ -18,9 +19,8 @@ from corfu.tools.cli.common.common_options import CommonOptions, change_options,
 from corfu.tools.cli.common.options import require_role, warn
 from corfu.tools.cli.common.prompts import confirm_or_fail
 from corfu.tools.cli.completion import complete_stream
-from corfu.tools.cli.lifecycle.archive_progress import wait_for_units
-from corfu.tools.cli.lifecycle.erasure_progress import (
-    erasure_client,
+from corfu.tools.cli.lifecycle.deletion_progress import (
+    command_waiter,
     warn_of_skipped_archivers,
     wiped_option,
 )
@@ -38,8 +38,8 @@ Examples:
 
 Other keys, and records that are appended later, stay. Backups and mirrors keep their copies.
 
-The command waits for as long as the work takes. If a problem stops it for --timeout seconds, it
-exits with status 4. After that, or after Ctrl-C, the archivers still finish a stored erasure.
+The command waits for as long as the work takes. After --timeout seconds without progress, it names
+the obstacle and exits with status 4. The archivers finish a stored erasure, also after Ctrl-C.
 Repeat an interrupted purge with `corfu archive run --purge`.
 """
 )
@@ -54,11 +54,11 @@ def erase(
     """Permanently remove all records of some keys from a stream or a table."""
 
     async def apply(log: LogClient) -> tuple[Offset, list[str]]:
-        await log.archive.activate(request_deadline(log))
-        stream, ends = (await read_state(log, name)).stream, await _ends(log, name, encoded)
-        with erasure_client(log) as client:
+        stream = await log.deleter.prepare_erasure(name, request_deadline(log))
+        ends = await _ends(log, name, encoded)
+        with command_waiter(log) as waiter:
+            client = ErasureClient(log.archive, waiter)
             await client.erase(stream, ends)
-            await wait_for_units(log)
             if purge:
                 for warning in await client.wiped_warnings(wiped):
                     warn(warning)

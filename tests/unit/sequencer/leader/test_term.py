@@ -8,6 +8,7 @@ from typing import Any
 
 import pytest
 
+from corfu.admin.waiting import Waiter
 from corfu.client.log_client import LogClient
 from corfu.cluster.layout import Layout, Unit
 from corfu.errors import UsageError
@@ -346,13 +347,15 @@ def test_trim_that_counts_reports_what_the_units_have_freed() -> None:
         await leader(world)
         log, call = await client(world)
         tail = await append_two_megabytes(log, call)
-        reported = await call(log.trim_counting(tail))
+        reported = await call(
+            log.trim_counting(tail, Waiter(world.loop.time, world.loop.time() + 10))
+        )
         assert (reported.mark_before, reported.mark, reported.units) == (0, tail, 2)
         # Two units held 2 MB each, in files of 512 KiB, of which they keep the last.
         assert reported.freed_files >= 2 * 3
         assert reported.freed_bytes == reported.freed_files * world.options.unit_journal_bytes
         assert not reported.at_least
-        again = await call(log.trim_counting(tail))
+        again = await call(log.trim_counting(tail, Waiter(world.loop.time, world.loop.time() + 10)))
         assert (again.mark_before, again.mark, again.freed_files) == (tail, tail, 0)
 
     in_world(steps)
@@ -391,7 +394,9 @@ def test_trim_that_counts_waits_for_no_unit_that_is_dropped() -> None:
         log, call = await client(world)
         tail = await append_two_megabytes(log, call)
         world.units[1].kill()
-        reported = await call(log.trim_counting(tail, timeout=20.0))
+        reported = await call(
+            log.trim_counting(tail, Waiter(world.loop.time, world.loop.time() + 20))
+        )
         assert reported.mark == tail
         # The spare replaced the unit, and has no baseline of freed space.
         assert (reported.units, reported.freed_files >= 2 * 3, reported.at_least) == (3, True, True)

@@ -5,7 +5,8 @@ from __future__ import annotations
 import math
 from collections.abc import Iterable
 
-from corfu.admin.erasures import ErasureClient, Waiter
+from corfu.admin.erasures import ErasureClient
+from corfu.admin.waiting import Waiter
 from corfu.client.log_client import LogClient
 from corfu.messages import ErasedKey, Erasure
 from corfu.sequencer.state.directory import Directory

@@ -1,0 +1,274 @@
+"""Trims and drops, as the API, the commands, the console, the gateways and the mirrors run them.
+
+A client plans a deletion and waits for it. The leader runs its steps.
+"""
+
+from __future__ import annotations
+
+import asyncio
+import math
+from collections.abc import Sequence
+from contextlib import aclosing, suppress
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from corfu.admin.waiting import DeletionWait, Waiter, unfinished
+from corfu.api.backend import Backend
+from corfu.client.archive.client import ArchiveClient
+from corfu.client.directory.client import DirectoryClient
+from corfu.client.directory.guarded import GuardedDirectory
+from corfu.client.directory.name_release import DeletedNames
+from corfu.errors import LogStateError, TrimHeldError, UnavailableError
+from corfu.formats.filters import Filter
+from corfu.messages import (
+    DeleteGatewayStream,
+    DeleteStream,
+    DeletionHeld,
+    Message,
+    PolicyOwner,
+    Rejected,
+    Rejection,
+    StreamChange,
+    StreamPolicy,
+    StreamState,
+    StreamStatesAre,
+    Trim,
+    TrimOption,
+    TrimReached,
+)
+from corfu.refusals import TrimLimitError, error_of
+from corfu.types import Offset, State, StreamId
+
+TRIM_BUDGET_S = 2.0
+"""Timeout for each replica during a deletion, which goes through Paxos and to every unit."""
+
+_SEARCH_S = 3.0
+
+
+class Deletion(Struct, frozen=True):
+    """A planned deletion of a stream's records below `start`.
+
+    Attributes:
+        name: The stream's name.
+        state: Its state when the deletion was planned.
+        start: Its new start, unless it already begins later.
+        hides: Whether its name and its policy are deleted too.
+        is_forced: Whether the holds are ignored.
+        as_admin: False for a gateway that has only its mark.
+    """
+
+    name: str
+    state: StreamState
+    start: Offset
+    hides: bool
+    is_forced: bool
+    as_admin: bool
+
+
+class Deleter:
+    """A client's deletions. Every call may raise UnavailableError and UsageError.
+
+    A UsageError or a TrimHeldError of a stream's deletion means that nothing is or will be deleted.
+    """
+
+    def __init__(
+        self,
+        backend: Backend,
+        archive: ArchiveClient,
+        directory: DirectoryClient,
+        guarded: GuardedDirectory,
+    ) -> None:
+        self._backend = backend
+        self._archive = archive
+        self._directory = directory
+        self._guarded = guarded
+        self._cluster = archive.cluster
+        self._names = DeletedNames(backend, directory, archive.cluster.endpoint)
+
+    async def read_state(self, name: str, deadline: float) -> StreamState:
+        """Return the state of an existing stream. The archive must be on, or able to start."""
+        await self._archive.planned_status(deadline)
+        await self._backend.check_names((name,), deadline)
+        (stream,) = await self._backend.stream_ids((name,), deadline, create=False)
+        return await self._archive.state_of(stream, deadline)
+
+    async def plan_deletion(
+        self,
+        name: str,
+        below: Offset,
+        deadline: float,
+        *,
+        hides: bool = False,
+        force: bool = False,
+        as_admin: bool = True,
+        state: StreamState | None = None,
+    ) -> Deletion:
+        """Plan to delete a stream's records below an offset, which is at most the tail.
+
+        This changes nothing. A caller whose decision depends on the stream's `state` passes it.
+        """
+        state = state or await self.read_state(name, deadline)
+        return Deletion(name, state, below, hides, force, as_admin)
+
+    async def apply(self, plan: Deletion, waiter: Waiter, *, waits: bool = True) -> StreamState:
+        """Have the leader carry out a plan, and return the stream's new state.
+
+        Units cannot delete by stream, so this waits until they have evicted the deleted offsets.
+        Unless `waits`, it returns as soon as the deletion is stored.
+        """
+        wait = DeletionWait(self._cluster, waiter)
+        if plan.hides:
+            self._directory.deleted.add(plan.name)
+        else:
+            await self._restore_refilled([plan.state], waiter.request_deadline())
+        state = await self._store(plan, wait, waiter)
+        if plan.hides:
+            self._guarded.expire_id(state.stream)
+        if waits:
+            waiter.on_progress()
+            with unfinished("the deletion is stored, and takes effect after the eviction"):
+                await wait.until_evicted(plan.start)
+            # The cache must not serve the deleted records either.
+            self._archive.prefer_archive_below(plan.start)
+        return state
+
+    async def _store(self, plan: Deletion, wait: DeletionWait, waiter: Waiter) -> StreamState:
+        change = self._change(plan)
+        empty_from = await self._empty_from(plan, min(_SEARCH_S, waiter.left_s / 4))
+        while True:
+            # A refusal is final for its request id, so a delayed copy cannot delete anything.
+            request = self._cluster.endpoint.new_request()
+            message: Message = DeleteStream(request, change, empty_from, plan.is_forced)
+            if not plan.as_admin:
+                message = DeleteGatewayStream(request, change, empty_from)
+            ask = self._directory.ask(message, math.inf, "delete records", TRIM_BUDGET_S)
+            with unfinished("the deletion may or may not be stored"):
+                reply = await wait.during(ask, "storing it", plan.start)
+            if isinstance(reply, StreamStatesAre):
+                return reply.states[0]
+            if not isinstance(reply, DeletionHeld):
+                raise UnavailableError(f"the leader answered {type(reply).__name__}", "unknown")
+            text = f"nothing was deleted: the deletion is {reply.text}"
+            held = TrimHeldError(text, plan.state.start)
+            if not reply.is_active:
+                raise held
+            try:
+                await wait.pause("waiting for a hold", reply.text)
+            except UnavailableError:
+                raise held from None
+
+    def _change(self, plan: Deletion) -> StreamChange:
+        """A drop resets the policy, except that of a Kafka topic.
+
+        The log's retention might then delete later records that the topic's configs ask to keep.
+        """
+        old = plan.state
+        owner, policy = old.owner, old.policy
+        if plan.hides and owner is PolicyOwner.ADMIN and not self._archive.is_topic(old.stream):
+            owner, policy = PolicyOwner.NOBODY, StreamPolicy()
+        elif plan.hides and owner is PolicyOwner.GATEWAY:
+            policy = StreamPolicy()
+        return StreamChange(old.stream, old.version, owner, policy, plan.start, plan.hides)
+
+    async def _empty_from(self, plan: Deletion, search_s: float) -> Offset:
+        """Search backwards for the offset after the last deleted record, for at most `search_s`."""
+        only, start, end = Filter(frozenset([plan.state.stream])), plan.start, plan.start
+        # A shorter range is still true, and a deletion must not depend on reading its records.
+        with suppress(TimeoutError, UnavailableError, LogStateError):
+            async with asyncio.timeout(search_s):
+                while start > plan.state.start:
+                    first = found = Offset(max(plan.state.start, start - max(4, end - start)))
+                    async with aclosing(self._backend.scan(first, start, search_s, only)) as scan:
+                        async for values in scan:
+                            for each in values:
+                                if each.state in (State.TRIMMED, State.LOST):
+                                    return start
+                                if each.headers and only.wants(each.headers):
+                                    found = Offset(each.offset + 1)
+                    if found > first:
+                        return found
+                    start = first
+        return start
+
+    async def trim_log(
+        self, end: Offset, waiter: Waiter, *, count_freed: bool, force: bool
+    ) -> TrimReached:
+        """Trim the log below `end`, which is at most the tail, and return the leader's reply.
+
+        With `count_freed`, the leader replies only after the units have freed what they can.
+        """
+        cluster, deadline = self._cluster, waiter.request_deadline()
+        if end > cluster.trim_mark:
+            await self._restore_refilled(await self._deleted_states(deadline), deadline)
+        # `open` may have checked only a follower, and an old leader would delete more.
+        while not await cluster.check_leader_version():
+            await cluster.unconfirmed_tail(deadline)  # finds the leader
+        options = (TrimOption.FORCE,) if force else ()
+        message = Trim(cluster.endpoint.new_request(), end, count_freed, options)
+        reached = await self._send_trim(message, DeletionWait(cluster, waiter))
+        cluster.trim_mark = max(cluster.trim_mark, reached.mark)
+        mark = max(reached.mark, reached.mark_before, end)
+        if reached.mark < mark:
+            # The trim has kept tables. The cache must not serve the other records any more.
+            self._archive.prefer_archive_below(mark)
+        return replace(reached, mark=mark)
+
+    async def _send_trim(self, message: Trim, wait: DeletionWait) -> TrimReached:
+        cluster, held = self._cluster, ""
+        try:
+            while True:
+                ask = cluster.ask_leader(message, math.inf, "trim", TRIM_BUDGET_S)
+                reply = await wait.during(ask, "trimming", message.mark)
+                if isinstance(reply, TrimReached):
+                    # An attempt that was held back may already have freed space.
+                    return replace(reply, at_least=True) if held else reply
+                await cluster.refresh()
+                if isinstance(reply, Rejected):
+                    error = error_of(reply)
+                    held = reply.detail if isinstance(error, TrimLimitError) else ""
+                    if reply.reason is Rejection.MALFORMED:
+                        if held:
+                            break
+                        raise error
+                await wait.pause("trimming", until=message.mark)
+        except UnavailableError as error:
+            if not held:
+                raise UnavailableError(f"the trim may take effect: {error}", "unknown") from error
+        raise TrimHeldError(f"the trim is {held}", cluster.trim_mark)
+
+    async def prepare_erasure(self, name: str, deadline: float) -> StreamId:
+        """Return a stream's id once the archive is on. An unknown name leaves it idle."""
+        state = await self.read_state(name, deadline)
+        await self._archive.activate(deadline)
+        await self._restore_refilled([state], deadline)
+        return state.stream
+
+    # Deleted streams that have new records.
+
+    async def hidden_streams(self, deadline: float) -> set[StreamId]:
+        """Return the streams that were deleted, and have had no record since."""
+        states = await self._deleted_states(deadline)
+        return {each.stream for each in states} - await self._refilled(states, deadline)
+
+    async def _restore_refilled(self, states: Sequence[StreamState], deadline: float) -> None:
+        """Store that deleted streams are in use again, before a deletion removes the evidence."""
+        if refilled := await self._refilled(states, deadline):
+            listed = await self._backend.list_streams(deadline)
+            names = [name for id_, name in listed.items() if id_ in refilled]
+            self._directory.deleted.update(names)
+            await self._backend.stream_ids(names, deadline, create=True)
+
+    async def _deleted_states(self, deadline: float) -> list[StreamState]:
+        if not await self._archive.is_on():
+            return []
+        states, _ = await self._archive.states(deadline)
+        return [each for each in states if each.is_hidden]
+
+    async def _refilled(self, states: Sequence[StreamState], deadline: float) -> set[StreamId]:
+        """Return the deleted streams that have new records on the units. It needs no archiver."""
+        if not (deleted := [each for each in states if each.is_hidden]):
+            return set()
+        evicted = (await self._archive.status(deadline)).trim_mark
+        starts = {each.stream: max(each.start, evicted) for each in deleted}
+        return await self._names.written(starts, deadline)
