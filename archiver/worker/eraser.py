@@ -22,6 +22,7 @@ from corfu.archiver.stores.pacer import Pacer
 from corfu.archiver.stores.settings import REQUEST_TIMEOUT_S, ArchiverSettings
 from corfu.archiver.stores.store import FileError
 from corfu.client.log_client import LogClient
+from corfu.cluster.trim_holds import OldestTransaction
 from corfu.core.steps import Steps
 from corfu.formats.archived_entry import Row
 from corfu.formats.compression import EntryCodec
@@ -102,15 +103,19 @@ class Eraser:
         if new := [each for each in erasures if each not in self._ends]:
             # Rule `erasure-covers-letters`: no letter of these records follows the next tail.
             await archive.announce_purge(request_deadline(self._log))
-        # The trim mark passes a transaction's batch only after its copy is written.
-        copied = {e for e in erasures if status.has_gateways and e.tail <= status.trim_mark}
+        # Only in a full cluster does the trim mark pass a batch whose copy is not written yet.
+        copied_until = status.trim_mark
+        if status.has_gateways:
+            cells = await self._log.directory.cells(request_deadline(self._log))
+            copied_until = OldestTransaction.from_cells(cells).copied_until(copied_until)
+        copied = {e for e in erasures if status.has_gateways and e.tail <= copied_until}
         if new := [*new, *(copied - self._with_copies)]:
             tail = await self._log.tail(timeout=REQUEST_TIMEOUT_S)
             self._ends |= {each: Offset(max(each.tail, tail)) for each in new}
             self._with_copies |= copied
         if (end := max(map(self._ends.__getitem__, erasures), default=0)) > status.trim_mark:
             await archive.request_eviction(Offset(end), request_deadline(self._log))
-        return [each for each in erasures if self._ends[each] <= status.trim_mark]
+        return [each for each in erasures if self._ends[each] <= copied_until]
 
     async def _erase(
         self, view: ArchiveView, erasures: Mapping[StreamId, list[Erasure]], on_failure: _OnFailure

@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterable, Mapping, Sequence
+from contextlib import suppress
 
 from msgspec import Struct
 from msgspec.structs import replace
@@ -28,7 +29,11 @@ TOPICS_CELL = "topic-retention"
 SIZE_HELD_CELL = "size-held"
 """Set by the leader. Its number is odd while a topic's retention.ms holds back the size limit."""
 
-CELLS = POINTER_CELL, LIMIT_CELL, REQUEST_CELL, TOPICS_CELL, SIZE_HELD_CELL
+TRANSACTION_CELL = "trim-transaction"
+OVERDUE_CELL = "trim-overdue"
+"""Set by the leader of a full cluster. No transaction may hold an offset below its number."""
+
+CELLS = POINTER_CELL, LIMIT_CELL, TRANSACTION_CELL, REQUEST_CELL, TOPICS_CELL, SIZE_HELD_CELL
 
 HELD_BACK = "held back at offset"
 """Occurs in every description of the trim limit. Clients recognize the leader's rejection by it."""
@@ -77,6 +82,32 @@ class TrimLimit(Struct, frozen=True):
 
 HOLD_EVERYTHING = TrimLimit(Offset(0), LimitReason.CHECKPOINT)
 RELEASED = TrimLimit(Offset(0), LimitReason.RELEASED)
+
+
+class OldestTransaction(Struct, frozen=True):
+    """The oldest batch of a transaction that is open or not yet copied. It only moves forward.
+
+    Attributes:
+        limit: The trim limit as it would be without `OVERDUE_CELL`. Unless its reason is
+            TRANSACTION, there is no such batch below it.
+        name: The transactional id; "" if the transaction was already committed.
+    """
+
+    limit: TrimLimit = HOLD_EVERYTHING
+    name: str = ""
+
+    @staticmethod
+    def from_cells(cells: Mapping[str, Cell]) -> OldestTransaction:
+        """Decode the cell. An unreadable one, or one before a release, names no transaction."""
+        if TRANSACTION_CELL in cells and not is_released(cells.get(LIMIT_CELL)):
+            with suppress(WireError):
+                return schema.unpack(OldestTransaction, cells[TRANSACTION_CELL].value)
+        return OldestTransaction()
+
+    def copied_until(self, mark: Offset) -> Offset:
+        """Return how far towards the trim mark every committed batch has been copied."""
+        is_known = self.limit.reason is LimitReason.TRANSACTION
+        return min(mark, self.limit.offset) if is_known else mark
 
 
 def is_released(limit: Cell | None) -> bool:
@@ -231,12 +262,14 @@ class TrimHolds(Struct, frozen=True):
         wanted: The highest trim mark that a trim or retention has asked for beyond the limit.
         topics: The retention that topics have set.
         is_size_held: Whether the topics' retention.ms held back the size limit at the last check.
+        transaction: The oldest transaction that is open or not yet copied.
     """
 
     limit: TrimLimit | None = None
     wanted: Offset = Offset(0)
     topics: TopicRetentions = TopicRetentions()
     is_size_held: bool = False
+    transaction: OldestTransaction = OldestTransaction()
 
     @staticmethod
     def from_cells(cells: Mapping[str, Cell], trim_mark: Offset) -> TrimHolds:
@@ -257,7 +290,7 @@ class TrimHolds(Struct, frozen=True):
             topics = TopicRetentions.from_cell(cells[TOPICS_CELL])
         limit = replace(limit, offset=max(limit.offset, trim_mark))
         is_size_held = SIZE_HELD_CELL in cells and cells[SIZE_HELD_CELL].number % 2 == 1
-        return TrimHolds(limit, wanted, topics, is_size_held=is_size_held)
+        return TrimHolds(limit, wanted, topics, is_size_held, OldestTransaction.from_cells(cells))
 
     def allowed(self, mark: Offset) -> Offset:
         """Return the highest trim mark up to `mark` that keeps what the gateways need."""
@@ -280,9 +313,11 @@ class TrimHolds(Struct, frozen=True):
             "transactions. A running gateway or archiver writes one within seconds"
         )
         if self.limit.reason is LimitReason.TRANSACTION:
+            name = self.transaction.name if self.transaction.limit == self.limit else ""
             cause = (
-                "a Kafka transaction has records there, and is open or not yet copied to its "
-                "topics. A running gateway or archiver releases them once it has ended or timed out"
+                f"a Kafka transaction{name and f' of the transactional id {name!r}'} has records "
+                "there, and is open or not yet copied to its topics. A running gateway or archiver "
+                "releases them once it has ended or timed out, or if it keeps the cluster full"
             )
         return (
             f"{HELD_BACK} {self.limit.offset:,}, short of {wanted:,}: {cause}, so start one if "

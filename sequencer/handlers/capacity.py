@@ -2,11 +2,12 @@
 
 from __future__ import annotations
 
+import math
 from typing import NamedTuple
 
 from corfu.cluster.placement import Chain
 from corfu.sequencer.state.model import ReplicaState
-from corfu.types import Epoch, StreamId
+from corfu.types import Epoch, Offset, StreamId
 
 
 class FullChain(NamedTuple):
@@ -36,6 +37,8 @@ class CapacityReport:
         self._targets: tuple[Chain, ...] = ()
         self.counts: dict[str, int] = {}
         """The counters for the remaining room and the growth."""
+        self.held_trim = Offset(0), -math.inf
+        """The end of the last trim that the gateways' trim limit has held back, and its time."""
 
     def targets(self, state: ReplicaState) -> tuple[Chain, ...]:
         """Return the latest result of `rebuild_targets` for the active layout."""

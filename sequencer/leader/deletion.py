@@ -189,6 +189,11 @@ class DeletionHandler:
             return archivers_problem(archivers)
         if holds.allowed(until) < until and holds.allowed(until) <= reached:
             return f"it is {holds.limit_text(until)}"
+        if state.trim_mark >= until > holds.transaction.copied_until(until):
+            return (
+                "a committed Kafka transaction is not yet copied to its topics: free some disk "
+                "space, and start a gateway if none runs"
+            )
         problem = archivers_problem(archivers) if has_archive else ""
         return problem or (self._verification_problem() if state.trim_mark < until else "")
 

@@ -83,6 +83,13 @@ class SpaceMonitor:
             return None
         return disk_space(counters, reply.probed.free_bytes)
 
+    def full_file_bytes(self) -> int:
+        """Return the size of a journal file of a full unit in an open chain; 0 if none is full."""
+        chains = self._context.state.active.open_segment.chains
+        full = [id_ for c in chains for id_ in c if self._levels.get(id_) is SpaceLevel.FULL]
+        spaces = map(self._space, map(self._context.state.active.unit, full))
+        return max((each.file_bytes for each in spaces if each is not None), default=0)
+
     def delays(self, task: RebuildTask) -> bool:
         """Return True if a rebuild would take space that appends need (rule `rebuild-must-fit`)."""
         spaces = self.spaces()

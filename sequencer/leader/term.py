@@ -62,6 +62,7 @@ from .context import RetryBackoff, TermContext
 from .credentials import KeyDistributor
 from .failure_detector import FailureDetector
 from .features import enable_newest_features
+from .full_cluster import FullClusterMonitor
 from .goals import GoalHandler
 from .group_scanner import GroupScanner
 from .held_offsets import sample_held_offsets
@@ -394,6 +395,7 @@ class LeaderTerm:
             context.spawn(SlowDiskMonitor(context, reconfigurator.survey).run(), "slow disks"),
             context.spawn(self._network.run(), "network"),
             context.spawn(self._space.run(), "disk space"),
+            context.spawn(FullClusterMonitor(context, self._space).run(), "full cluster"),
             context.spawn(self._transfer.run(), "leadership transfer"),
         )
         try:

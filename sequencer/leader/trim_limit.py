@@ -44,6 +44,8 @@ async def record_size_hold(context: TermContext, *, is_held: bool) -> None:
 
 async def wait_for_limit(context: TermContext, mark: Offset) -> None:
     """Ask the gateways to raise the limit to `mark`, and wait briefly if that is a new request."""
+    if current_holds(context).allowed(mark) < mark:
+        context.core.capacity.held_trim = mark, context.now()
     if await request_limit(context, mark):
         give_up = context.now() + _CHECKPOINT_WAIT_S
         while (

@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from corfu.archiver.files.file_selection import readable_streams
 from corfu.cluster.features import ClusterFeature
-from corfu.cluster.trim_holds import POINTER_CELL, REQUEST_CELL
+from corfu.cluster.trim_holds import OVERDUE_CELL, POINTER_CELL, REQUEST_CELL
 from corfu.formats import schema
 from corfu.formats.labels import NO_STREAM
 from corfu.gateway.kafka.broker.checkpoints import CheckpointPointer
@@ -197,8 +197,12 @@ class DirectoryUpdate:
         """Make running gateways take the cells for newer than those that they have seen."""
         for name in list(self._directory.entries(Kind.CELL)):
             cell = cell_of(self._directory, name.decode())
-            # The number of a trim request is an offset.
-            if cell is not None and cell.name != REQUEST_CELL and cell.number < 1 << 63:
+            # The numbers of these two are offsets.
+            if (
+                cell is not None
+                and cell.name not in (REQUEST_CELL, OVERDUE_CELL)
+                and cell.number < 1 << 63
+            ):
                 self._execute(ChangeCell(replace(cell, number=cell.number + count)))
 
     def _stop_retention(self) -> None:

@@ -155,7 +155,9 @@ class Broker:
         self.on_replayed.append(self._on_applied)
         self._replayer.on_replaying_changed = self._replaying_changed
         self._replayer.may_poll = self._may_poll
-        self._trim_limit = TrimLimitPublisher(self._replayer, self.settings.checkpoint_poll_s)
+        self._trim_limit = TrimLimitPublisher(
+            self._replayer, self.settings.checkpoint_poll_s, self.write
+        )
         self._follows_until = 0.0
         self._applied_us = 0
         self._membership = GatewayMembership(

@@ -8,9 +8,9 @@ batches, so the next leader knows what remains.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from functools import partial
-from itertools import cycle
+from itertools import count, cycle
 
 from msgspec.structs import replace
 
@@ -24,9 +24,10 @@ from corfu.gateway.kafka.state.errors import Code
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.gateway.kafka.state.partitions import PartitionKey
 from corfu.gateway.kafka.state.transactions import OpenTransaction, PendingBatch
-from corfu.types import Offset
+from corfu.types import Offset, State
 
 from .broker import Broker
+from .checkpoints import request_deadline
 from .scheduler import WorkBudget
 
 CommitId = tuple[str, int]
@@ -148,12 +149,10 @@ class CommitCopier:
         copies: list[tuple[BatchLabel, bytes]] = []
         unreadable: list[tuple[PartitionKey, int]] = []
         for key, fence, batch in selected:
-            labels, records = entries[batch.at.offset]
-            index = batch.at.index
-            if index < len(records) and len(records[index]) == batch.size <= LARGE_BYTES_MAX:
-                flags = labels[index].flags | BATCH_COPY
-                label = replace(labels[index], fence=fence, flags=flags, origin=batch.offset)
-                copies.append((label, records[index]))
+            label, data = entries[batch.at.offset].get(batch.at.index, (None, b""))
+            if label is not None and len(data) == label.size <= LARGE_BYTES_MAX:
+                flags = label.flags | BATCH_COPY
+                copies.append((replace(label, fence=fence, flags=flags, origin=batch.offset), data))
             else:
                 unreadable.append((key, batch.offset))
         # The other batches are selected again for the next entry.
@@ -170,13 +169,21 @@ class CommitCopier:
         uncopied = self._broker.state.transactions.uncopied
         if lost := tuple((key, at) for key, at in unreadable if at in uncopied.get(key, ())):
             await self._broker.write(SkipCopies(lost))
-            LOG.warning("no copy of %d committed batches: trimmed, lost or malformed", len(lost))
+            LOG.warning("no copy of %d committed batches: deleted, lost or malformed", len(lost))
 
-    async def _read(self, offset: Offset) -> tuple[Sequence[BatchLabel], Sequence[bytes]]:
-        """Return an entry's labels and batches; both are empty if its records are unreadable."""
+    async def _read(self, offset: Offset) -> dict[int, tuple[BatchLabel, bytes]]:
+        """Return an entry's readable batches with their labels, by their original index."""
+        log = self._broker.log
         try:
-            value = await self._broker.log.entry_at(offset)
+            value = await log.entry_at(offset)
+            if value.state is State.TRIMMED:
+                # Rule `full-cluster-aborts`. The archive may have removed some records.
+                archived = await log.internals.backend.read_archived(offset, request_deadline(log))
+                value = archived or value
         except ConflictError:
-            return (), ()
+            return {}
         await self._budget.spend(_LABEL_US * value.record_count)
-        return (batch_labels(value.headers), value.records) if value.records else ((), ())
+        batches = (
+            zip(batch_labels(value.headers), value.records, strict=False) if value.records else ()
+        )
+        return dict(zip(value.indexes or count(), batches, strict=False))

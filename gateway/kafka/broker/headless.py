@@ -81,6 +81,8 @@ class HeadlessBroker(Broker):
                 async with asyncio.timeout(REQUEST_TIMEOUT_S):
                     await self._raise_level()
                     await self._abort_transactions(aborts_all=aborts_all)
+                    await self._trim_limit.refresh()
+                    self.aborted += await self._trim_limit.abort_overdue()
                     await self._copy_commits()
                     await self._write_index_pages()
         pointer = replayer.checkpoints.pointer

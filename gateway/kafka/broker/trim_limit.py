@@ -11,22 +11,28 @@ pages need no limit, because a page follows everything that it lists.
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Mapping
+from collections.abc import Awaitable, Callable, Mapping
 from contextlib import suppress
 from itertools import count
 
 from corfu.cluster.trim_holds import (
     HOLD_EVERYTHING,
     LIMIT_CELL,
+    OVERDUE_CELL,
     REQUEST_CELL,
     TOPICS_CELL,
+    TRANSACTION_CELL,
     LimitReason,
+    OldestTransaction,
     TopicRetentions,
     TrimLimit,
 )
 from corfu.errors import UnavailableError
 from corfu.formats import schema
 from corfu.formats.disk_reserve import Reserve
+from corfu.gateway.core.tasks import LOG
+from corfu.gateway.kafka.state.commands import EndTransaction
+from corfu.gateway.kafka.state.errors import Code
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.messages import Cell
 from corfu.types import Offset
@@ -41,27 +47,45 @@ _CATCH_UP_S = 2.0
 _STANDBY_POLLS = 3
 """Gateways that do not lead slot 0 look for requests this many times less often."""
 
+_NAME_LENGTH_MAX = 200
+"""The part of a transactional id that is published."""
+
+_Write = Callable[[EndTransaction], Awaitable[object]]
+
+
+def _open_batches(state: GatewayState) -> dict[str, Offset]:
+    """Return the offset of each open transaction's oldest batch, by transactional id."""
+    oldest = {}
+    for name, transaction in state.transactions.open.items():
+        offsets = [
+            batch.at.offset
+            for partitions in transaction.topics.values()
+            for batches in partitions.values()
+            for batch in batches
+            if batch.generation in state.topics
+        ]
+        if offsets:
+            oldest[name] = min(offsets)
+    return oldest
+
 
 def needed_from(
-    state: GatewayState, pointer: CheckpointPointer, applied_until: Offset
+    state: GatewayState, pointer: CheckpointPointer, applied_until: Offset, overdue: int = 0
 ) -> TrimLimit:
     """Return the lowest offset that a gateway needs to continue from the checkpoint.
 
     A transaction that was copied after the checkpoint needs nothing, since replay finds the copies.
+    Committed batches below `overdue` are copied from the archive, unless they have been deleted.
     """
-    transactions = state.transactions
-    open_batches = (
-        batch
-        for transaction in transactions.open.values()
-        for partitions in transaction.topics.values()
-        for batches in partitions.values()
-        for batch in batches
-        if batch.generation in state.topics
+    uncopied = (
+        batch.at.offset
+        for batches in state.transactions.uncopied.values()
+        for batch in batches.values()
+        if batch.at.offset >= overdue
     )
-    uncopied = (batch for batches in transactions.uncopied.values() for batch in batches.values())
     # A state that is behind the checkpoint does not know the batches in between.
     checkpointed = Offset(min(pointer.at, applied_until))
-    oldest = min((batch.at.offset for batch in (*open_batches, *uncopied)), default=checkpointed)
+    oldest = min((*_open_batches(state).values(), *uncopied), default=checkpointed)
     if oldest < checkpointed:
         return TrimLimit(oldest, LimitReason.TRANSACTION)
     return TrimLimit(checkpointed, LimitReason.CHECKPOINT)
@@ -70,7 +94,9 @@ def needed_from(
 class TrimLimitPublisher:
     """Publishes the trim limit. Every call may raise UnavailableError or AppendError."""
 
-    def __init__(self, replayer: RecoveringReplayer, poll_s: float) -> None:
+    def __init__(self, replayer: RecoveringReplayer, poll_s: float, write: _Write) -> None:
+        """`write` appends a command, and returns its result."""
+        self._write = write
         self._replayer = replayer
         self._log = replayer.log
         self._poll_s = poll_s
@@ -80,7 +106,7 @@ class TrimLimitPublisher:
         """Stop all trims if there is no limit. Call this before the state is loaded."""
         await self.refresh()
         while self._limit is None:
-            await self._store(HOLD_EVERYTHING)
+            await self._store(LIMIT_CELL, HOLD_EVERYTHING)
 
     async def run(self, leads: Callable[[], bool]) -> None:
         """Serve the leader's requests, until cancelled. `leads` is true for one gateway.
@@ -103,17 +129,43 @@ class TrimLimitPublisher:
         # A released limit returns only with a new checkpoint. If none fits on the disk, the
         # operator can therefore still trim.
         if not is_released:
+            await self.abort_overdue()
             await self.advance()
         if is_released or self._replayer.checkpoints.pointer.at < self._wanted:
             await self._checkpoint()
             await self.advance()
+
+    async def abort_overdue(self) -> list[str]:
+        """Abort the transactions that keep the cluster full, and return their ids."""
+        state, overdue, aborted = self._replayer.state, self._number(OVERDUE_CELL), []
+        limit = self._limit
+        if not self._replayer.is_replaying or limit is None or overdue <= limit.offset:
+            return []
+        # Without the bump, a producer would continue and commit a partial transaction.
+        commands = [
+            EndTransaction(name, state.transactions.transactors[name].identity, False, bumps=True)
+            for name, offset in _open_batches(state).items()
+            if offset < overdue
+        ]
+        results = await asyncio.gather(*map(self._write, commands))
+        for command, result in zip(commands, results, strict=True):
+            if not isinstance(result, Code):
+                LOG.warning("aborted the transaction of %r: the cluster is full", command.name)
+                aborted.append(command.name)
+        return aborted
 
     async def advance(self) -> None:
         """Raise the limit as far as the newest checkpoint and the transactions allow."""
         state, pointer = self._replayer.state, self._replayer.checkpoints.pointer
         if not self._replayer.is_replaying or state.era != pointer.era:
             return
-        needed = needed_from(state, pointer, self._replayer.deferred.applied_until)
+        applied_until = self._replayer.deferred.applied_until
+        oldest = needed_from(state, pointer, applied_until)
+        needed = oldest
+        if (overdue := self._number(OVERDUE_CELL)) > oldest.offset:
+            needed = needed_from(state, pointer, applied_until, overdue)
+        # First, because erasures must wait for the copies of the batches below the limit.
+        await self._publish_transaction(state, oldest)
         if not self._is_raised_by(needed):
             return
         # First, because retention may pass a topic's records once the limit is raised.
@@ -122,7 +174,18 @@ class TrimLimitPublisher:
         if wanted != _published_topics(self._cells):
             await publish_retention(self._log, state)
         while self._is_raised_by(needed):
-            await self._store(needed)
+            await self._store(LIMIT_CELL, needed)
+
+    async def _publish_transaction(self, state: GatewayState, oldest: TrimLimit) -> None:
+        names = (name for name, at in _open_batches(state).items() if at == oldest.offset)
+        new = OldestTransaction(oldest, next(names, "")[:_NAME_LENGTH_MAX])
+        while True:
+            old = OldestTransaction.from_cells(self._cells).limit
+            is_later = (old.offset, old.reason) < (oldest.offset, oldest.reason)
+            is_needed = LimitReason.TRANSACTION in (old.reason, oldest.reason)
+            if not (is_later and is_needed) or self._limit is None:
+                return
+            await self._store(TRANSACTION_CELL, new)
 
     @property
     def _limit(self) -> TrimLimit | None:
@@ -133,7 +196,10 @@ class TrimLimitPublisher:
 
     @property
     def _wanted(self) -> int:
-        cell = self._cells.get(REQUEST_CELL)
+        return max(self._number(REQUEST_CELL), self._number(OVERDUE_CELL))
+
+    def _number(self, name: str) -> int:
+        cell = self._cells.get(name)
         return 0 if cell is None else cell.number
 
     def _is_raised_by(self, needed: TrimLimit) -> bool:
@@ -144,12 +210,10 @@ class TrimLimitPublisher:
         """Fetch the current limit and request."""
         self._cells = await self._replayer.checkpoints.refresh_cells()
 
-    async def _store(self, limit: TrimLimit) -> None:
-        """Compare and set: store the limit, unless its cell has changed since it was last seen."""
-        number = self._cells[LIMIT_CELL].number if LIMIT_CELL in self._cells else 0
-        cell = Cell(LIMIT_CELL, number + 1, schema.pack(limit))
-        stored = await self._log.directory.raise_cell(cell, request_deadline(self._log))
-        self._cells[LIMIT_CELL] = stored
+    async def _store(self, name: str, value: TrimLimit | OldestTransaction) -> None:
+        """Compare and set: store a value, unless its cell has changed since it was last seen."""
+        cell = Cell(name, self._number(name) + 1, schema.pack(value))
+        self._cells[name] = await self._log.directory.raise_cell(cell, request_deadline(self._log))
 
     async def _checkpoint(self) -> None:
         """Checkpoint as much as can be replayed: trimming that much may unblock the rest."""

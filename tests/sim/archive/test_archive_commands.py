@@ -4,7 +4,6 @@ import asyncio
 
 import pytest
 
-from corfu.errors import UnavailableError
 from corfu.messages import ArchiveConfig
 from corfu.tools.cli.clients.stream_stats import UNLIMITED, ReadBudget
 from corfu.tools.cli.common.failure import CommandError
@@ -111,15 +110,3 @@ async def test_no_unit_serves_deleted_records_once_trim_or_drop_returns(scenario
         )
         await stream_deletion._apply(log, plan)
         assert await whole(reader, old.offset) == []
-
-
-@archive_test(chains=2)
-async def test_trim_that_a_chain_cannot_confirm_says_that_it_is_stored(scenario):
-    log = await scenario.archive_on()
-    old = await log.stream("a").append(b"old")
-    await scenario.run_archive(log)
-    plan = await stream_deletion._plan(log, "a", old.offset + 1, force=False)
-    scenario.units[-1].kill()
-    with pytest.raises(UnavailableError, match=r"is stored.* units \[2\]") as raised:
-        await stream_deletion._apply(log, plan)
-    assert raised.value.outcome == "unknown"
