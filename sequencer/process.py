@@ -266,6 +266,12 @@ class ReplicaProcess:
         return self._core
 
     @property
+    def driver(self) -> Driver:
+        """The driver that runs the core. Available after `start`."""
+        assert self._driver is not None
+        return self._driver
+
+    @property
     def key_manager(self) -> KeyManager:
         """The replica's cluster keys and key rules. Available after `start`."""
         assert self._key_manager is not None
@@ -474,7 +480,6 @@ class ReplicaProcess:
     async def _answer(self, event: RequestReceived) -> None:
         """Pass the term's result for a request back to the core."""
         assert self._key_handler is not None
-        assert self._driver is not None
         request = event.request
         try:
             if self._term is None:
@@ -485,7 +490,7 @@ class ReplicaProcess:
                 event.done(await self._term.answer(request))
         except RejectedError as refusal:
             event.done(refusal)
-        self._driver.run(self.core.resume_requests(self._driver.now()))
+        self.driver.run(self.core.resume_requests(self.driver.now()))
 
     def _note_applied(self) -> None:
         # A snapshot may be due.
@@ -496,10 +501,8 @@ class ReplicaProcess:
     # Background tasks.
 
     def _context(self) -> TermContext:
-        assert self._core is not None
-        assert self._driver is not None
         return TermContext(
-            self._core, self._driver, self._settings, self._rng, self._spawn, self._log
+            self.core, self.driver, self._settings, self._rng, self._spawn, self._log
         )
 
     def _spawn(self, work: Coroutine[Any, Any, None], name: str) -> asyncio.Task[None]:
@@ -537,9 +540,7 @@ class ReplicaProcess:
 
     async def _save_snapshots(self) -> None:
         """Write a snapshot whenever the Paxos node reports that one is due."""
-        assert self._core is not None
-        assert self._driver is not None
-        core, driver = self._core, self._driver
+        core, driver = self.core, self.driver
         while True:
             self._applied.clear()
             wanted = core.paxos.snapshot_wanted()
@@ -564,8 +565,7 @@ class ReplicaProcess:
 
     async def _save_past(self, wall: Callable[[], float]) -> None:
         """Save the epoch history whenever a new epoch becomes active."""
-        assert self._driver is not None
-        core, driver = self.core, self._driver
+        core, driver = self.core, self.driver
         while True:
             await self._epoch_begins.wait()
             # The leader records the reason only after the activation.

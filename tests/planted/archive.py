@@ -18,6 +18,7 @@ from corfu.client.cluster_backend import ClusterBackend
 from corfu.client.settings import ClientSettings
 from corfu.groups.group_readers import GroupReaders
 from corfu.sequencer.handlers.archive import ArchiveHandler
+from corfu.sequencer.handlers.changes import AdminChanges
 from corfu.sequencer.leader.archive import ArchiveManager
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state import archive as archive_state
@@ -266,6 +267,9 @@ BUGS = (
                     "        from msgspec.structs import replace\n"
                     "        change = replace(change, based_on=version, start=tail)",
                 ),
+            ),
+            edit(
+                AdminChanges, "_earlier_reply", ("request)) is None:", "request)) is None or True:")
             ),
         ),
         options=archive_options(

@@ -9,6 +9,7 @@ from dataclasses import dataclass
 from corfu.tools.lab.history.violations import RULES
 from corfu.tools.lab.sim.archive.workload import RULES as ARCHIVE_RULES
 from corfu.tools.lab.sim.checks.copy_auditor import RULES as COPY_RULES
+from corfu.tools.lab.sim.checks.late_changes import RULES as CHANGE_RULES
 from corfu.tools.lab.sim.checks.link_auditor import RULES as KEY_RULES
 from corfu.tools.lab.sim.checks.overtaking_auditor import RULES as OVERTAKING_RULES
 from corfu.tools.lab.sim.checks.progress import RULES as PROGRESS_RULES
@@ -92,6 +93,7 @@ def violation_of(problem: str) -> str:
         *PROGRESS_RULES,
         *COPY_RULES,
         *OVERTAKING_RULES,
+        *CHANGE_RULES,
         *FINAL_RULES,
     )
     if rule in (*RULES, *simulated, "liveness", "alarm"):

@@ -131,6 +131,7 @@ LIMITS: dict[str, tuple[int, ...]] = {
     "sequencer.handlers.requests.PROPOSALS_MAX": (1, 2),
     "sequencer.handlers.row_locks.ENDED_MAX": (1, 4),
     "sequencer.handlers.tokens.RANGES_MAX": (1, 2),
+    "sequencer.state.changes.OUTCOMES_MAX": (32,),
     "sequencer.leader.group_scanner.GROUPS_PER_SCAN_MAX": (1,),
     "sequencer.leader.chain_listing.BATCH_ITEMS_MAX": (32, 128),
     "sequencer.leader.chain_listing.BATCH_BYTES_MAX": (5000, 50_000),

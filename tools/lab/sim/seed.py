@@ -20,6 +20,7 @@ from corfu.tools.lab.sim.archive.workload import SimulatedArchive
 from corfu.tools.lab.sim.checks.availability import check_availability
 from corfu.tools.lab.sim.checks.copy_auditor import CopyAuditor
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
+from corfu.tools.lab.sim.checks.late_changes import late_changes
 from corfu.tools.lab.sim.checks.link_auditor import LinkAuditor
 from corfu.tools.lab.sim.checks.load_auditor import audited_loads
 from corfu.tools.lab.sim.checks.overtaking_auditor import audited_overtaking
@@ -147,7 +148,9 @@ def _simulate(seed: int, options: Options) -> SeedReport:
             audited_overtaking(world),
         ):
             run = _run(world, nemesis, groups, keys, gateways, pulsar, archive, history)
-            if (checker := world.loop.run(run)) is not None:
+            with late_changes(world):
+                checker = world.loop.run(run)
+            if checker is not None:
                 checker.check_restores()
             if options.final_kinds:
                 world.loop.run(run_final_faults(world, final_faults))
