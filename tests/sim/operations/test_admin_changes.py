@@ -302,7 +302,7 @@ async def test_new_key_is_not_stored_and_a_writer_learns_which_action_is_denied(
 
 @pytest.mark.more
 def test_seeds_deliver_old_changes_and_notice_their_execution(monkeypatch):
-    options = Options(trim_share=0.2, seconds=2.0)
+    options = Options(goals=("drain", "transfer"), spares=1, seconds=3.0)
     report = simulate(1, options)
     assert report.problem is None
     assert report.faults["late admin change"]
