@@ -136,10 +136,6 @@ _Metric = Literal[
 _Metrics = Annotated[list[_Metric], Meta(min_length=1, max_length=7)]
 
 
-class EnableEnhancedMonitoringInput(StreamRequest, frozen=True):
-    shard_level_metrics: _Metrics
-
-
 class DisableEnhancedMonitoringInput(StreamRequest, frozen=True):
     shard_level_metrics: _Metrics
 

@@ -56,7 +56,6 @@ def _route(handler: _Handler) -> KinesisRoute:
 
 _HANDLERS: tuple[_Handler, ...] = (
     aws_features.disable_monitoring,
-    aws_features.enable_monitoring,
     aws_features.stop_encryption,
     aws_features.update_warm_throughput,
     consumers.deregister_consumer,

@@ -74,7 +74,6 @@ async def requests_for(admin, name):
         "DecreaseStreamRetentionPeriod": (retention, top),
         "UpdateMaxRecordSize": (stream | {"MaxRecordSizeInKiB": 2048}, top),
         "UpdateStreamMode": (stream | {"StreamModeDetails": {"StreamMode": "ON_DEMAND"}}, top),
-        "EnableEnhancedMonitoring": (stream | {"ShardLevelMetrics": ["ALL"]}, top),
         "DisableEnhancedMonitoring": (stream | {"ShardLevelMetrics": ["ALL"]}, top),
         "StopStreamEncryption": (stream | {"EncryptionType": "KMS", "KeyId": "k"}, top),
         "UpdateStreamWarmThroughput": (stream | {"WarmThroughputMiBps": 10}, top),

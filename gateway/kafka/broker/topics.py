@@ -16,7 +16,6 @@ from msgspec.structs import replace
 from corfu.client.directory.deleted_streams import restore_name
 from corfu.errors import LimitError
 from corfu.formats.labels import SLOTS
-from corfu.gateway.core.catalog_entries import Interface
 from corfu.gateway.core.ownership import RetentionRight
 from corfu.gateway.core.stream_registry import StreamRegistry
 from corfu.gateway.core.tasks import LOG
@@ -37,6 +36,7 @@ from corfu.types import StreamId
 
 from .checkpoints import request_deadline
 from .discovery_index import DiscoveryIndex
+from .durability import check_durability
 from .gateway_mark import require_mark
 from .partition_quota import publish_deleted_topics
 from .scheduler import SliceScheduler, WorkBudget
@@ -212,11 +212,11 @@ async def check_new_configs(
     dry_run: bool = False,
 ) -> Mapping[str, str]:
     """Return the configs to store for a new topic, or raise RefusedError."""
+    await check_durability(broker.log, {}, configs)
     await check_retention(broker.log, name, {}, configs, dry_run=dry_run)
     if name in broker.log.directory.known and not POLICY_CONFIGS.isdisjoint(configs):
         stream = await broker.registry.ownership(name, request_deadline(broker.log))
-        if stream.owner in (Interface.KINESIS, Interface.PULSAR):
-            return await accepted_configs(broker.registry, stream, partitions, {}, configs)
+        return await accepted_configs(broker.registry, stream, partitions, {}, configs)
     return configs
 
 
@@ -324,6 +324,7 @@ async def check_configs(
         len(topic.partitions),
         await log.archive.is_on(),
     )
+    await check_durability(log, before, wanted)
     if all(before.get(name) == wanted.get(name) for name in POLICY_CONFIGS):
         return wanted, False
     stream = await registry.ownership(topic.name, request_deadline(log))

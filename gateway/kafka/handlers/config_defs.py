@@ -32,8 +32,10 @@ NO_EFFECT = "Accepted for compatibility, but has no effect."
 INEFFECTIVE_BROKER_CONFIGS = frozenset(
     {"compression.type", "log.segment.bytes", "min.insync.replicas"}
 )
-"""The described broker configs that may be changed, because nothing depends on their values."""
+"""The described broker configs that may be changed, although they apply to no topic."""
 _SECRET = re.compile(r"password|secret|jaas|\.key$")
+_TUNING = re.compile(r"thread|fetchers|throttled|backoff|relogin|^log\.(segment|roll|index|preall)")
+"""The broker configs that only tune Kafka's own threads and files, which no client can observe."""
 
 
 class TopicDefaults(Struct, frozen=True):
@@ -168,7 +170,7 @@ TOPIC_DEFS = {
         1,
         1,
         broker_name="min.insync.replicas",
-        effect="One gateway is enough: an acknowledged record is on every unit of its chain.",
+        effect="At most the cluster's min_copies, which applies to all topics.",
     ),
     "preallocate": _BOOLEAN_OFF,
     "remote.log.copy.disable": _BOOLEAN_OFF,
@@ -312,6 +314,16 @@ def broker_config_def(name: str) -> ConfigDef:
         raise RefusedError(Code.INVALID_CONFIG, text)
     known = (key for key in TOPIC_DEFS.values() if key.broker_name == name)
     return next(known, ConfigDef(ConfigType.STRING, ""))
+
+
+def check_tuning(name: str) -> None:
+    """Refuse a broker config that gateways lack, unless ignoring it changes no behaviour."""
+    if not _TUNING.search(name):
+        text = (
+            f"{name} would have no effect: use a topic config, an option of `corfu gateway kafka`, "
+            "or `corfu retention set`"
+        )
+        raise RefusedError(Code.INVALID_CONFIG, text)
 
 
 def _validate(keys: Mapping[str, ConfigDef], name: str, value: str | None) -> str:

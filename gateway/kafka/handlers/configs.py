@@ -7,6 +7,7 @@ from collections.abc import Sequence
 
 from corfu.gateway.core.connections import CONNECTIONS_MAX, RESERVED_BYTES_MAX
 from corfu.gateway.kafka.broker.broker import Broker
+from corfu.gateway.kafka.broker.durability import check_durability
 from corfu.gateway.kafka.broker.scheduler import WorkBudget
 from corfu.gateway.kafka.broker.topic_policies import (
     configs_in_force,
@@ -53,6 +54,7 @@ from .config_defs import (
     TopicDefaults,
     apply_change,
     broker_config_def,
+    check_tuning,
     describe_topic_configs,
     topic_config_changes,
 )
@@ -192,7 +194,12 @@ class ConfigHandler:
         """Validate changes to broker configs. A read-only one may be set to its present value."""
         keys = {each.name: broker_config_def(each.name) for each in changes}
         values = {each.name: apply_change(keys, self._configured(broker), each) for each in changes}
-        for own in self._own_configs(retention):
+        own_configs = self._own_configs(retention)
+        known = {each.name for each in own_configs}
+        for name, value in values.items():
+            if name not in known and value not in (None, self._configured(broker).get(name)):
+                check_tuning(name)
+        for own in own_configs:
             if not own.read_only or (value := values.get(own.name)) is None:
                 continue
             if value != own.value:
@@ -325,6 +332,8 @@ class ConfigHandler:
                     await broker.write(ConfigureGroup(name, numbers))
             case ConfigResourceType.BROKER:
                 values = self._broker_changes(name, changes, retention)
+                wanted = {config: value for config, value in values.items() if value is not None}
+                await check_durability(broker.log, self._configured(name), wanted)
                 if not replace and any(value is not None for value in values.values()):
                     _check_count(len(self._configured(name).keys() | values.keys()))
                 if not validate_only:

@@ -1,8 +1,7 @@
 """Requests for CloudWatch metrics, KMS encryption and warm throughput, which exist only on AWS.
 
-Terraform sends them for a stream's optional settings, and stops at any error. They change nothing,
-and their replies report that. StartStreamEncryption has no route, because its empty reply would
-claim that records are encrypted.
+Terraform sends them for a stream's optional settings. Only those that already hold are served.
+StartStreamEncryption and EnableEnhancedMonitoring have no route, because they would not apply.
 """
 
 from __future__ import annotations
@@ -14,13 +13,6 @@ from corfu.gateway.kinesis.service import KinesisService
 
 _NO_METRICS: KinesisReply = {"CurrentShardLevelMetrics": [], "DesiredShardLevelMetrics": []}
 """The metrics that are enabled before and after a request."""
-
-
-async def enable_monitoring(
-    service: KinesisService, call: KinesisCall, request: r.EnableEnhancedMonitoringInput
-) -> KinesisReply:
-    """Serve EnableEnhancedMonitoring. The reply reports that no metric is enabled afterwards."""
-    return await _identify_stream(service, call, request) | _NO_METRICS
 
 
 async def disable_monitoring(

@@ -6,6 +6,7 @@ namespace. The right on either is the right on the prefix of its streams' names.
 
 from __future__ import annotations
 
+from collections.abc import Iterable
 from http import HTTPStatus
 
 from msgspec import Struct
@@ -24,6 +25,31 @@ NAMESPACES_MAX = 1000
 
 class _Policies(Struct, rename={"deduplication": "deduplicationEnabled"}):
     deduplication: bool | None = None
+    schema_compatibility_strategy: Strategy | None = None
+
+
+_UNSUPPORTED_POLICIES = (
+    *("retention_policies", "message_ttl_in_seconds", "backlog_quota_map", "persistence"),
+    *("subscription_expiration_time_minutes", "inactive_topic_policies", "compaction_threshold"),
+    *("auth_policies", "encryption_required", "schema_validation_enforced"),
+    *("autoTopicCreationOverride", "autoSubscriptionCreationOverride", "offload_policies"),
+    *("max_producers_per_topic", "max_consumers_per_topic", "max_consumers_per_subscription"),
+    *("publishMaxMessageRate", "topicDispatchRate", "subscriptionDispatchRate"),
+)
+"""Admin clients send all fields of a namespace's policies. These must be null or empty."""
+
+
+def _is_set(value: object) -> bool:
+    if isinstance(value, dict):
+        return any(each not in (None, {}, []) for each in value.values())
+    return bool(value)
+
+
+def _refuse_fields(call: AdminCall, names: Iterable[str], remedy: str) -> None:
+    """Refuse a request whose body sets any of these fields, which would have no effect."""
+    body = call.json(dict[str, object], {})
+    if found := [name for name in names if _is_set(body.get(name))]:
+        raise precondition_failed(f"{found[0]} is not supported: {remedy}")
 
 
 async def check_health(call: AdminCall) -> AdminResponse:
@@ -54,6 +80,7 @@ async def create_tenant(call: AdminCall) -> None:
     """Create a tenant. This creates no key."""
     tenant = call.path["tenant"]
     checked_namespace(f"{tenant}/default")
+    _refuse_fields(call, ["adminRoles"], "give rights to a key with `corfu key allow`")
     if tenant in await list_tenants(call):
         raise conflict(f"tenant {tenant} already exists")
     await call.service.catalog.set_tenant(tenant, exists=True)
@@ -83,11 +110,13 @@ async def get_policies(call: AdminCall) -> dict[str, object]:
 
 
 async def create_namespace(call: AdminCall) -> None:
-    """Create a namespace. Of the policies in the body, only deduplication is stored."""
+    """Create a namespace, with its deduplication and its strategy for schemas."""
+    _refuse_fields(call, _UNSUPPORTED_POLICIES, "omit it. A retention can be set for each topic")
     policies = call.json(_Policies, _Policies())
     if call.namespace in await _namespaces(call):
         raise conflict(f"namespace {call.namespace} already exists")
-    await _change(call, deduplication=policies.deduplication)
+    strategy = policies.schema_compatibility_strategy or Strategy.UNDEFINED
+    await _change(call, deduplication=policies.deduplication, schema_strategy=strategy)
 
 
 async def delete_namespace(call: AdminCall) -> None:

@@ -190,10 +190,12 @@ async def test_broker_configs_read_back_as_set_or_are_refused(scenario):
     for name in ("log.retention.ms", "log.retention.hours", "num.partitions", "message.max.bytes"):
         for node in ("1", ""):
             assert await alter(scenario, node, (name, SET, "5"), kind=broker) is Code.INVALID_CONFIG
-    changes = ("min.insync.replicas", SET, "2"), ("background.threads", SET, "9")
+    for name in ("min.insync.replicas", "log.flush.interval.messages", "ssl.client.auth"):
+        assert await alter(scenario, "1", (name, SET, "9"), kind=broker) is Code.INVALID_CONFIG
+    changes = ("min.insync.replicas", SET, "1"), ("background.threads", SET, "9")
     assert not await alter(scenario, "1", *changes, kind=broker)
     reply = await configs(scenario, "1", broker)
-    assert [reply[name].value for name, *_ in changes] == ["2", "9"]
+    assert [reply[name].value for name, *_ in changes] == ["1", "9"]
     assert not await alter(scenario, "1", ("background.threads", DELETE), kind=broker)
     assert "background.threads" not in await configs(scenario, "1", broker)
     assert (

@@ -8,6 +8,8 @@ from corfu.gateway.kafka.broker.topics import RESERVED_TOPICS
 from corfu.gateway.kafka.handlers.config_defs import TOPIC_DEFS, ConfigResourceType, ConfigSource
 from corfu.gateway.kafka.state.commands import ConfigureTopic
 from corfu.gateway.kafka.state.errors import Code
+from corfu.types import SyncMode
+from tests.sim.archive.cluster import archive_test
 from tests.sim.gateways import scenario_test
 from tests.sim.kafka_admin import SET, New, about, alter, codes, configs, names
 
@@ -110,3 +112,30 @@ async def test_internal_topic_names_of_kafka_never_become_topics(scenario):
         assert codes(reply.topics) == [Code.INVALID_REQUEST]
     await scenario.create("__mine")
     assert await names(scenario) == ["__mine"]
+
+
+async def creation_error(scenario, name, given):
+    topic = New(name, 1, 1, configs=[m.CreateTopicsRequest.Config(*e) for e in given.items()])
+    return (await scenario.ask(m.CreateTopicsRequest([topic]))).topics[0].error_code
+
+
+@scenario_test(sync=SyncMode.OS)
+async def test_durability_that_the_cluster_does_not_provide_is_refused(scenario):
+    kept = (await scenario.log()).internals.backend.cluster.layout.min_replicas
+    await scenario.create("t", configs={"min.insync.replicas": str(kept)})
+    for name, value in (("min.insync.replicas", str(kept + 1)), ("flush.messages", "1")):
+        assert await creation_error(scenario, "u", {name: value}) is Code.INVALID_CONFIG
+        assert await alter(scenario, "t", (name, SET, value)) is Code.INVALID_CONFIG
+    assert await names(scenario) == ["t"]
+
+
+@pytest.mark.more
+@archive_test(1)
+async def test_topic_created_again_under_an_admins_policy_cannot_ask_for_another(scenario):
+    log = await scenario.archive_on()
+    await scenario.create("t")
+    await log.stream("t").retain(time=5)
+    await scenario.ask(m.DeleteTopicsRequest([m.DeleteTopicsRequest.Topic("t")]))
+    assert await names(scenario) == []
+    assert await creation_error(scenario, "t", {"retention.ms": "-1"}) is Code.POLICY_VIOLATION
+    assert await creation_error(scenario, "t", {"retention.ms": "5000"}) is Code.NONE

@@ -29,8 +29,9 @@ async def test_provider_creates_updates_and_replaces_a_stream(scenario, has_arch
         limits = await client("DescribeLimits")
         assert limits["OpenShardCount"] + 2 <= limits["ShardLimit"]
         await change(client, "CreateStream", **NAME, ShardCount=2, Tags={"a": "b"})
-        await change(client, "IncreaseStreamRetentionPeriod", **NAME, RetentionPeriodHours=hours)
-        created = await change(client, "EnableEnhancedMonitoring", **NAME, **METRICS)
+        created = await change(
+            client, "IncreaseStreamRetentionPeriod", **NAME, RetentionPeriodHours=hours
+        )
         assert created["RetentionPeriodHours"] == hours or not has_archive
         assert (await client("ListTagsForStream", **NAME))["Tags"] == [{"Key": "a", "Value": "b"}]
         consumer = {"ConsumerARN": await client.register()}
@@ -56,11 +57,12 @@ async def test_provider_creates_updates_and_replaces_a_stream(scenario, has_arch
 
 @kinesis_test()
 async def test_features_of_aws_are_never_reported_as_enabled(scenario):
-    client, enable = await scenario.kinesis(), "EnableEnhancedMonitoring"
-    assert await client.error(enable, **NAME, **METRICS) == NOT_FOUND
+    client, disable = await scenario.kinesis(), "DisableEnhancedMonitoring"
+    assert await client.error(disable, **NAME, **METRICS) == NOT_FOUND
     await client.create()
-    assert await client.error(enable, **NAME, ShardLevelMetrics=["x"]) == "ValidationException"
-    assert (await client(enable, **NAME, **METRICS))["DesiredShardLevelMetrics"] == []
+    assert await client.error(disable, **NAME, ShardLevelMetrics=["x"]) == "ValidationException"
+    refusal = await client.error("EnableEnhancedMonitoring", **NAME, **METRICS)
+    assert refusal == "UnknownOperationException"
     with pytest.raises(RefusedError, match="use the encryption type NONE"):
         await client("StartStreamEncryption", **NAME, EncryptionType="KMS", KeyId="k")
     summary = await change(client, "UpdateStreamWarmThroughput", **ARN, WarmThroughputMiBps=9)

@@ -59,3 +59,19 @@ async def test_subscription_name_in_a_path_is_decoded_twice(scenario):
     for status in (204, 404):
         assert (await site.rest(None, "DELETE", f"{path}/subscription/a%2Bb"))[0] == status
         assert await site.rest(None, "GET", f"{path}/subscriptions") == (200, ["a+b"])
+
+
+@kinesis_test()
+async def test_policies_and_roles_that_would_not_apply_are_refused(scenario):
+    site = await Site.open(scenario, has_keys=False)
+
+    async def put(path, body):
+        return (await site.rest(None, "PUT", f"admin/v2/{path}", body))[0]
+
+    retention = {"retentionTimeInMinutes": -1, "retentionSizeInMB": -1}
+    assert await put("namespaces/t/n", {"retention_policies": retention}) == 412
+    assert await put("tenants/t", {"adminRoles": ["ada"]}) == 412
+    defaults = {"retention_policies": None, "auth_policies": {"namespace_auth": {}}}
+    assert await put("namespaces/t/n", defaults | {"schema_compatibility_strategy": "FULL"}) == 204
+    path = "admin/v2/namespaces/t/n/schemaCompatibilityStrategy"
+    assert await site.rest(None, "GET", path, None) == (200, "FULL")

@@ -1,0 +1,36 @@
+"""Refuses the configs that would promise more durability than the cluster provides."""
+
+from __future__ import annotations
+
+from collections.abc import Mapping
+
+from corfu.client.log_client import LogClient
+from corfu.gateway.kafka.state.errors import Code, RefusedError
+from corfu.types import SyncMode
+
+_COPIES = "min.insync.replicas"
+_FLUSH_EACH_WRITE = {"flush.messages": "1", "flush.ms": "0"}
+
+
+async def check_durability(
+    log: LogClient, before: Mapping[str, str], after: Mapping[str, str]
+) -> None:
+    """Raise RefusedError if a change of validated configs asks for more copies or for fsync."""
+    changed = {name: value for name, value in after.items() if value != before.get(name)}
+    cluster, copies = log.internals.backend.cluster, int(changed.get(_COPIES, 1))
+    if copies > 1:
+        # An operator may just have changed the number.
+        await cluster.refresh()
+    if copies > (kept := cluster.layout.min_replicas):
+        raise RefusedError(
+            Code.INVALID_CONFIG,
+            f"{_COPIES}={copies} would not apply, because the cluster acknowledges a record with "
+            f"{kept}: lower it, or raise --min-copies with `corfu chain copies`",
+        )
+    for name, value in _FLUSH_EACH_WRITE.items():
+        if changed.get(name) == value and cluster.layout.sync is not SyncMode.ALWAYS:
+            raise RefusedError(
+                Code.INVALID_CONFIG,
+                f"{name}={value} would not apply, because the cluster acknowledges a record before "
+                "it is flushed: omit it, or use a cluster with the sync mode always",
+            )
