@@ -212,7 +212,7 @@ class UnavailableError(CorfuError):
 
 
 class TrimHeldError(UnavailableError):
-    """A trim stopped at `trim_mark`, because tables, queues or gateways need later entries."""
+    """A trim stopped at `trim_mark`, because a hold or a gateway needs later entries."""
 
     def __init__(self, text: str, trim_mark: Offset) -> None:
         super().__init__(text, "unknown")

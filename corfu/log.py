@@ -844,12 +844,13 @@ class Log(abc.ABC):
         """Delete the records below `offset`, and return the trim mark that every unit has.
 
         LATEST deletes everything that was appended before the call. The trim mark never decreases.
-        Tables keep their rows, and queues their unfinished jobs. `force` deletes those too, and the
-        tables then fail to load.
+        Held records stay: those of tables and of streams that are compacted or kept forever,
+        unfinished jobs, unacknowledged Pulsar messages, and what a mirror has not copied. `force`
+        deletes those too, and the tables then fail to load.
 
         Raises:
             UsageError: The offset is above the confirmed tail. Nothing was trimmed.
-            TrimHeldError: No archiver can keep the rows or jobs, or the trim has timed out.
+            TrimHeldError: No archiver can keep the held records, or the trim has timed out.
         """
         deadline = self.internals.deadline(timeout, writes=True)
         return await self.internals.backend.trim(

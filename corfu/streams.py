@@ -98,8 +98,8 @@ class Stream:
         """Replace what this stream keeps. Without arguments, the log's retention applies again.
 
         In a cluster, this needs an admin key and an archiver. Records are deleted within
-        about a minute after they exceed a limit, but not beyond the oldest unfinished job of a
-        queue that reads the stream.
+        about a minute after they exceed a limit, but not while a queue, a Pulsar subscription or a
+        mirror still needs them.
 
         Args:
             time: Delete records that are older than this, in seconds or as a timedelta.

@@ -32,7 +32,7 @@ SECTIONS: dict[str, dict[str, ListedCommand]] = {
         ),
         "trim": ListedCommand(
             "corfu.tools.cli.lifecycle.trim:trim",
-            "Permanently delete the records below OFFSET, except table rows and unfinished jobs.",
+            "Permanently delete the records below OFFSET, except those that are held.",
         ),
         "fill": ListedCommand(
             "corfu.tools.cli.data.records:fill",

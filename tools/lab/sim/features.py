@@ -23,6 +23,7 @@ from .options import (
     ARCHIVER_KINDS,
     FLEET_KINDS,
     FOLDER_KINDS,
+    FORCED_TRIM_KINDS,
     GATEWAY_KINDS,
     LOSS_KINDS,
     MIRRORS,
@@ -140,6 +141,18 @@ def with_low_cost(options: Options, seed: int) -> Options:
         pulsar_gateways=min(options.pulsar_gateways, 2),
         gateways=min(options.gateways, 2),
     )
+
+
+def with_holds(options: Options) -> Options:
+    """Add the holds to a mixed seed with an archive, unless other workloads must force trims."""
+    kinds = options.gateway_kinds if options.gateways else ()
+    is_forced = not set(kinds).isdisjoint(FORCED_TRIM_KINDS)
+    # The history checker knows no compaction, and a disaster may lose the directory's holds.
+    if is_forced or options.clients or options.disasters or not options.archivers:
+        return options
+    # The workloads with tables need all their records, so only the held streams are trimmed there.
+    steps = options.archive_steps + (() if options.has_tables else ("trim_log",))
+    return replace(options, holds=True, archive_steps=steps)
 
 
 def with_wrong_wall_clocks(options: Options, seed: int) -> Options:

@@ -114,6 +114,7 @@ FLEET_KINDS = (
 """Fault kinds for the gateways of any protocol."""
 
 TRIM_KINDS = ("trim_to_tail", "short_retention", "gateway_state_trimmed")
+FORCED_TRIM_KINDS = ("trim_to_tail", "gateway_state_trimmed")
 GATEWAY_KINDS = (*FLEET_KINDS, *TRIM_KINDS)
 """The `gateway_kinds` of runs with Kafka gateways."""
 
@@ -468,6 +469,9 @@ class Options:
 
     archive_table: bool = False
     """Whether the log is trimmed often, beside a table that must keep its rows."""
+
+    holds: bool = False
+    """Whether trims and retention try to delete streams that have a hold of each kind."""
 
     archive_groups: bool = False
     """Whether two consumer groups read the archive's workload."""

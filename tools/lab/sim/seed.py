@@ -16,6 +16,7 @@ from corfu.tools.lab.history.options import CheckOptions, LostChain
 from corfu.tools.lab.history.violations import Violation
 from corfu.tools.lab.sim.archive.backup_checks import BackupChecker
 from corfu.tools.lab.sim.archive.backups import SimulatedBackups
+from corfu.tools.lab.sim.archive.holds import HoldWorkload
 from corfu.tools.lab.sim.archive.workload import SimulatedArchive
 from corfu.tools.lab.sim.checks.availability import check_availability
 from corfu.tools.lab.sim.checks.copy_auditor import CopyAuditor
@@ -216,6 +217,7 @@ async def _run(
     large, stalled = LargeWorkload(world), StalledWriters(world)
     await large.begin()
     transactional = await _begin_features(world, stalled, gateways, pulsar)
+    holds = _begin_holds(world, archive, pulsar)
     bursts: list[Operation] = []
     workloads = _begin_clients(world, recorder, bursts)
     backups = SimulatedBackups(world)
@@ -241,7 +243,7 @@ async def _run(
         await _end_work(options, workloads, operator, replica_changes, retirements, copies)
     await _run_steps(world, full_chains.free_last_chain)
     await _finish_repairs(world, archive)
-    await _run_steps(world, large.finish, stalled.finish)
+    await _run_steps(world, large.finish, stalled.finish, *(each.finish for each in holds))
     if options.has_tables:
         await _finish_table_users(world, transactional, gateways, pulsar)
     if keys is not None:
@@ -364,6 +366,14 @@ async def _begin_features(
     if world.options.starvation_check:
         await stalled.begin()
     return workloads
+
+
+def _begin_holds(
+    world: World, archive: SimulatedArchive | None, pulsar: PulsarWorkload | None
+) -> list[HoldWorkload]:
+    if archive is None or not world.options.holds:
+        return []
+    return [HoldWorkload(world, archive.model, pulsar and pulsar.idle_subscription())]
 
 
 async def _begin_transactions(

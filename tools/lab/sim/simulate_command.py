@@ -44,6 +44,7 @@ from .features import (
     draws_backup,
     with_backup,
     with_cancellations_and_bursts,
+    with_holds,
     with_low_cost,
     with_some_shared_streams,
     with_wrong_wall_clocks,
@@ -136,7 +137,7 @@ class SeedChoices:
         if self.features_of(seed) - {"archive"} == {"conditions"}:
             # These checks take most of a short run's time, and use no shared stream.
             options = replace(options, burst_calls=0, cancelled_writes=False, lasting_kinds=())
-        options = with_append_bursts(options, seed)
+        options = with_append_bursts(with_holds(options) if self.mixed else options, seed)
         return replace(options, limits=draw_limits(options, seed), audits_copies=True)
 
     def _drawn_workloads(self, seed: int) -> Options:

@@ -44,7 +44,9 @@ class ArchiveAdmin:
         """The highest offset below which each stream was to be deleted."""
         self._deleting: tuple[StreamId, LogClient] | None = None
         self._trimmed = 0
-        """The highest offset below which the log was to be trimmed beside the table."""
+        """The highest offset below which the log was to be trimmed without force."""
+        self._kept: set[str] = set()
+        """The streams that may have a policy which holds their records."""
         self.table = TrimmedTable(world, model)
         self.ends = False
         auditor.permits.append(self._has_requested)
@@ -147,11 +149,15 @@ class ArchiveAdmin:
         forever: bool = False,
     ) -> None:
         name, compact = self._rng.choice(STREAMS), tombstones is not None
+        if forever or compact:
+            self._kept.add(name)
         await log.stream(name).retain(
             time=time, size=size, forever=forever, compact=compact, tombstones=tombstones,
             timeout=_TIMEOUT_S,
         )  # fmt: skip
         self._expect(name, checked_policy(time, size, tombstones, forever=forever, compact=compact))
+        if not (forever or compact):
+            self._kept.discard(name)
 
     def _expect(self, name: str, policy: StreamPolicy) -> None:
         if (found := self._auditor.state_of(self._model.ids[name]).policy) != policy:
@@ -167,7 +173,7 @@ class ArchiveAdmin:
         name, offset = self._rng.choice(STREAMS), await self._any_offset(log)
         stream = self._model.ids[name]
         self._requested[stream] = max(self._requested[stream], offset)
-        await log.stream(name).trim(offset, timeout=_TIMEOUT_S)
+        await log.stream(name).trim(offset, force=True, timeout=_TIMEOUT_S)
         self._model.deletions.append((self._world.loop.now, name, offset))
 
     async def delete_stream(self, log: LogClient) -> None:
@@ -193,14 +199,17 @@ class ArchiveAdmin:
 
     async def trim_log(self, log: LogClient) -> None:
         """Delete a prefix of the whole log."""
-        if not self._world.options.archive_table:
-            await log.trim(await self._any_offset(log), timeout=_TIMEOUT_S)
+        options = self._world.options
+        if not (options.archive_table or options.holds):
+            await log.trim(await self._any_offset(log), force=True, timeout=_TIMEOUT_S)
             return
-        await self.table.add_row(log, _TIMEOUT_S)
+        if options.archive_table:
+            await self.table.add_row(log, _TIMEOUT_S)
         offset = await self._any_offset(log)
         self._trimmed = max(self._trimmed, offset)
         await log.trim(offset, timeout=_TIMEOUT_S)
-        self._model.deletions += [(self._world.loop.now, name, offset) for name in self._model.ids]
+        unheld = sorted(self._model.ids.keys() - self._kept)
+        self._model.deletions += [(self._world.loop.now, name, offset) for name in unheld]
         await self.table.check(_TIMEOUT_S)
 
     async def request_run(self, log: LogClient) -> None:

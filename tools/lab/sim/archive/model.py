@@ -147,6 +147,11 @@ class ArchiveModel:
         return iter(sorted(self._at.items(), key=lambda each: each[0]))
 
     @property
+    def is_archive_on(self) -> bool:
+        """Whether the command that turns the archive on has been chosen."""
+        return self._auditor.is_on
+
+    @property
     def has_losses(self) -> bool:
         """Whether a chain or a file was abandoned."""
         return "lost chain" in self._world.faults or bool(self._auditor.losses)

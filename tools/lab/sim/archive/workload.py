@@ -54,6 +54,7 @@ RULES = {
     "compaction": "a record is removed only if each of its views has a later one of its key",
     "tombstone": "a tombstone outlives the earlier records of its key, and its retention",
     "table": "a complete scan of a compacted stream misses no key",
+    "held": "no unforced trim and no retention deletes a held record, on any read path",
     "rows": "a trim of the log deletes no row of a table",
     "kept": "a reader gets each kept record once and in order, or else an error",
     "abandoned": "an abandoned file gives LostError only to the readers of its own streams",

@@ -135,7 +135,7 @@ class TrimFaults:
         name, invoked = f"trim{self._count}", self._recorder.now()
         reached = completed = None
         try:
-            reached = await log.trim(mark, timeout=_TIMEOUT_S)
+            reached = await log.trim(mark, force=True, timeout=_TIMEOUT_S)
             completed = self._recorder.now()
         finally:
             self._recorder.save(Trim(invoked, completed, name, mark, reached))

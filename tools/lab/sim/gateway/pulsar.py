@@ -28,6 +28,7 @@ from corfu.types import Position
 from .fleet import GatewayFleet
 from .pulsar_clients import (
     ExclusiveProducer,
+    IdleSubscription,
     MessageId,
     PulsarClient,
     Sent,
@@ -80,6 +81,10 @@ class PulsarWorkload(GatewayFleet[PulsarHost]):
     def delivered(self) -> int:
         """The number of messages that the subscriptions have delivered."""
         return sum(len(each.ids) for each in self._models)
+
+    def idle_subscription(self) -> IdleSubscription:
+        """Return a client with a topic of its own."""
+        return IdleSubscription(self._world, self.hosts, "idle", "held-backlog")
 
     async def begin(self) -> None:
         """Start the gateways, create the topic, and start the clients."""

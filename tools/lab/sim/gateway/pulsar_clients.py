@@ -446,3 +446,37 @@ class SimConsumer(PulsarClient):
             session.acks[session.connection.begin(Command.ACK, **fields)] = chosen
         else:
             session.connection.command(Command.ACK, **fields)
+
+
+class IdleSubscription(PulsarClient):
+    """A durable subscription whose consumer is away until the end of the run."""
+
+    async def run(self) -> None:
+        """Create the subscription, and disconnect."""
+        await self._with_owner(self._subscribe)
+
+    async def receive(self, wanted: set[bytes]) -> None:
+        """Wait until it has delivered these payloads. This acknowledges nothing."""
+
+        async def consume(connection: PulsarTransport) -> bool:
+            await self._subscribe(connection)
+            connection.command(Command.FLOW, consumer_id=1, message_permits=1000)
+            while wanted:
+                frame = await asyncio.wait_for(connection.receive(), self._timeout_s)
+                if frame.type is Command.MESSAGE:
+                    wanted.difference_update(payloads_of(frame.body))
+            return True
+
+        await self._with_owner(consume)
+
+    async def _subscribe(self, connection: PulsarTransport) -> bool:
+        await self._request(
+            connection,
+            Command.SUBSCRIBE,
+            topic=self.topic,
+            subscription=self.name,
+            sub_type=SubType.SHARED,
+            consumer_id=1,
+            initial_position=POSITION_EARLIEST,
+        )
+        return True
