@@ -187,7 +187,7 @@ async def trimmed_history_needs_an_explicit_start(log, other):
     for trim in (orders.trim, other.trim):
         await orders.append(b"paid", key="a")
         kept = await orders.append(b"shipped", key="a")
-        await trim(kept.offset, timeout=120)
+        await trim(kept.offset, force=True, timeout=120)
         with pytest.raises(TrimmedError, match=f"incomplete.*start={kept.offset}"):
             await history(log)
         for start in (kept, kept.offset, corfu.EARLIEST):
@@ -224,7 +224,7 @@ async def deletion_begins_a_new_history(log, other):
         with pytest.raises(ChangedError):
             await own.append(b"late", key="a", unchanged_since=old.offset)
         await own.append(b"trimmed", key="a")
-        await stream.trim(corfu.LATEST, timeout=120)
+        await stream.trim(corfu.LATEST, force=True, timeout=120)
         with pytest.raises(TrimmedError):
             await history(log, own)
 

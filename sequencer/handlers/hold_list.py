@@ -152,15 +152,14 @@ class HoldList:
 
     def _of_mirrors(self) -> Iterator[Hold]:
         directory, now_ms = self._core.directory, self._core.ages.now_ms
-        rows = mirror_rows(directory)
         holds = [
             (digest, row.revision, row.mirror, row.streams, row.offset)
-            for digest, row in rows.items()
+            for digest, row in mirror_rows(directory).items()
         ]
         holds += [
             (each.digest, 0, each.mirror, each.streams, each.offset)
             for each in self.proposed.values()
-            if isinstance(each, ChangeMirrorHold) and each.digest not in rows
+            if isinstance(each, ChangeMirrorHold)
         ]
         for digest, revision, mirror, names, offset in holds:
             heard_ms = self._mirror_heard_ms.get(digest)
@@ -213,7 +212,7 @@ class HoldList:
         """Return how far towards `mark` retention may trim a log without an archive."""
         holds = self.of_log(mark)
         tables = [each for each in holds if each.kind is HoldKind.TABLE]
-        others = self.on_retention({each.stream: mark for each in holds if each not in tables})
+        others = self.on_retention({e.stream: mark for e in holds if e.kind is not HoldKind.TABLE})
         return min((each.offset for each in tables + others), default=mark)
 
     def allowed_starts(

@@ -86,22 +86,22 @@ class ChangeMirrorHold(DirectoryCommand, frozen=True):
         """Return False if the directory already has this hold."""
         if (row := directory.get(Kind.MIRROR_HOLD, self.digest)) is None:
             return bool(self.streams)
-        return not self.streams or schema.unpack(MirrorRow, row).offset < self.offset
+        return not self.streams or schema.unpack(MirrorRow, row).offset != self.offset
 
     def apply(self, directory: Directory) -> str | None:
-        """Add, advance or remove the hold."""
+        """Add, move or remove the hold. It moves back if the mirror's target was restored."""
         if not self.changes(directory):
             return None
         rows = directory.entries(Kind.MIRROR_HOLD)
         if not self.streams:
             directory.remove(Kind.MIRROR_HOLD, self.digest)
             return None
-        if self.digest not in rows:
-            if len(rows) >= MIRROR_HOLDS_MAX:
-                return (
-                    f"mirrors have {MIRROR_HOLDS_MAX} holds, which is the limit: end those of "
-                    "retired mirrors with corfu retention release"
-                )
+        if (old := rows.get(self.digest)) is None and len(rows) >= MIRROR_HOLDS_MAX:
+            return (
+                f"mirrors have {MIRROR_HOLDS_MAX} holds, which is the limit: end those of retired "
+                "mirrors with corfu retention release"
+            )
+        if old is None or self.offset < schema.unpack(MirrorRow, old).offset:
             ids = (readable_id(directory, name) for name in self.streams)
             _outdate_cutoffs(directory, filter(None, ids))
         row = MirrorRow(_next_revision(directory), self.mirror, self.streams, self.offset)

@@ -243,7 +243,7 @@ class Comparison:
 
     async def trim_stream(self):
         name, offset = self.rng.choice(PLAIN_STREAMS), self.rng.randrange(await self.writer.tail())
-        self.starts[name] = await self.writer.stream(name).trim(offset)
+        self.starts[name] = await self.writer.stream(name).trim(offset, force=True)
 
     async def trim_log(self):
         mark = await self.writer.trim(self.rng.randrange(await self.writer.tail() // 2), force=True)

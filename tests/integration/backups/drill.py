@@ -60,7 +60,7 @@ class NativeApplication:
             self.log.stream(name).create()
             self.log.stream(name).retain(**policy)
         invoices = self.log.stream("invoices")
-        invoices.trim(invoices.append(b"trimmed").offset + 1)
+        invoices.trim(invoices.append(b"trimmed").offset + 1, force=True)
 
     def write(self, n):
         self.log.stream("jobs").append(b"delayed-%d" % n, delay=YEAR_S)

@@ -97,13 +97,13 @@ def check_deletions(cluster, before):
     """Delete the streams of all interfaces, and compare the result with the declared treatments."""
     trim = f"stream trim jobs {succeeded(cluster.with_key('admin', 'tail'))} --dry-run"
     for line, status, text in (
-        (trim, 0, "the queue mailer may lose"),
+        (trim, 0, "queue mailer holds stream jobs"),
         ("stream drop jobs", 2, "corfu queue drop mailer"),
         ("stream drop invoices", 2, "corfu group drop billing"),
         ("stream drop totals", 2, "is a table"),
         ("stream drop orders", 0, "but with its group offsets"),
-        ("stream drop parcels --dry-run", 0, "the Pulsar subscription courier may miss"),
-        ("stream drop parcels", 0, "but with its subscriptions and schemas"),
+        ("stream drop parcels --dry-run", 0, "the Pulsar subscription courier holds"),
+        ("stream drop parcels --force", 0, "but with its subscriptions and schemas"),
         ("stream drop visits", 0, "but with its consumers"),
     ):
         done = cluster.with_key("admin", line)

@@ -27,7 +27,7 @@ async def test_deleted_values_leave_the_files_after_the_lag_despite_a_long_hot_t
         await each.retain(compact=True, max_compaction_lag=LAG_S)
         await scenario.run_archive(log)
     await tables[0].retain(max_compaction_lag=timedelta(seconds=LAG_S))
-    await trimmed.trim(first.offset + 1, timeout=60)
+    await trimmed.trim(first.offset + 1, force=True, timeout=60)
     for table in tables:
         await table.delete("ada")
     await stream.append(b"new", key="ada")

@@ -114,7 +114,7 @@ async def test_trimmed_records_stop_the_mirror_until_they_are_skipped(east, west
             async with running(east, west, spec):
                 await asyncio.sleep(2)
         else:
-            await log.trim(corfu.LATEST)
+            await log.trim(corfu.LATEST, force=True)
     await log.stream("a").append(b"kept")
     with pytest.raises(MirrorStoppedError, match="Run it with --skip-lost"):
         await (await opened(east, west, spec)).run()

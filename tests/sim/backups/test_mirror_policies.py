@@ -175,7 +175,7 @@ async def test_deletions_are_no_gap_and_are_copied_only_by_choice(east, west):
 
     for name in ("a", "other"):
         await log.stream(name).append(b"missed")
-    await log.stream("a").trim(corfu.LATEST, timeout=100)
+    await log.stream("a").trim(corfu.LATEST, force=True, timeout=100)
     with pytest.raises(MirrorStoppedError, match="--skip-lost"):
         await catch_up(east, west)
 

@@ -181,7 +181,7 @@ async def test_paused_scan_extends_its_end_after_compaction_and_notices_a_trim(f
     await stream.retain(compact=True)
     await log.purge()
     assert [each.key async for each in first] == keys[1:]
-    await stream.trim(6)
+    await stream.trim(6, force=True)
     with pytest.raises(corfu.TrimmedError):
         await anext(second)
 

@@ -408,7 +408,7 @@ async def test_deleted_records_are_skipped_counted_and_no_longer_the_last_messag
     _, last = await gateway.send(b"a", batch(b"bc"))
     consumer = await gateway.subscribe(permits=1)
     assert (await consumer.data(), (await consumer.last_id())[0]) == (b"a", (*last, 1))
-    await log.stream(TOPIC).trim(await log.tail())
+    await log.stream(TOPIC).trim(await log.tail(), force=True)
     await asyncio.sleep(CACHE_S + 2)
     assert (await consumer.last_id())[0] == EARLIEST
     await gateway.send(b"d")
@@ -470,7 +470,7 @@ async def test_backlog_shrinks_with_retention_and_is_not_scanned_again(gateway, 
     for count in range(1, 9):
         ids += await gateway.send(b"x")
         assert await gateway.backlog() == count
-    await log.stream(TOPIC).trim(ids[3][0])
+    await log.stream(TOPIC).trim(ids[3][0], force=True)
     await asyncio.sleep(CACHE_S + 2)
     assert await gateway.backlog() == 5
     cached = [chunk.by_position for *_, chunk in gateway.host.service.batches._by_age]

@@ -83,7 +83,7 @@ async def test_deleted_jobs_are_not_counted(scenario):
         await ack_all(queue)
     positions = [await log.stream("jobs").append(b"x", key="same") for _ in range(10)]
     assert await counts(log) == (10, 0, 3, 0)
-    await log.stream("jobs").trim(positions[2].offset, timeout=100)
+    await log.stream("jobs").trim(positions[2].offset, force=True, timeout=100)
     assert await counts(log) == (8, 0, 0, 0)
     await log.trim(positions[4].offset, force=True)
     assert await counts(log) == await counts(await scenario.log()) == (6, 0, 0, 0)

@@ -196,7 +196,7 @@ async def test_parked_jobs_are_read_from_the_archive_unless_their_stream_has_del
     await jobs.append(b"6", key="k")
     await other.append(b"7")
     await jobs.retain(compact=True)
-    await other.trim(last.offset - 2)
+    await other.trim(last.offset - 2, force=True)
     await scenario.run_archive(log)
     async with worker(await scenario.log(), streams=["jobs", "other"], idle_timeout=30) as queue:
         assert await ack_all(queue) == [6, 7, 3, 5]

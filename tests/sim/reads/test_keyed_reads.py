@@ -203,7 +203,7 @@ async def test_reads_by_key_equal_a_scan_of_an_archive_with_policies(scenario):
     for change in (
         stream.create,
         lambda: stream.retain(compact=True),
-        lambda: stream.trim(tail - 2),
+        lambda: stream.trim(tail - 2, force=True),
         stream.delete,
     ):
         await change()
