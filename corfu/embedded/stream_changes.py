@@ -93,14 +93,12 @@ class StreamChanges:
             raise UsageError(_IS_TABLE)
         await self.reveal_written([stream], start)
         await prepare_trim(self._context, self._reader, start, stream)
-
-        def edit(manifest: LocalManifest) -> None:
-            if not force and (own := [e for e in self._holds(start) if e.stream == stream]):
+        for hold in () if force else self._holds(start):
+            if hold.stream == stream and await self._has_record(stream, hold.offset, start):
                 old = self._catalog.start_of(stream)
-                raise TrimHeldError(f"the trim is {held_text(own[0], old, start)}", old)
-            manifest.raise_starts([stream], start)
-
-        await self._catalog.commit(edit)
+                text = f"nothing was deleted: the deletion is {held_text(hold, old, start)}"
+                raise TrimHeldError(text, old)
+        await self._catalog.commit(lambda manifest: manifest.raise_starts([stream], start))
 
     async def trim_log(self, end: Offset, *, force: bool) -> None:
         """Delete the records below `end`. Held records stay, unless `force` is set."""
@@ -145,15 +143,16 @@ class StreamChanges:
 
     async def written(self, streams: Iterable[StreamId], end: Offset) -> list[StreamId]:
         """Return those of the streams that were deleted, and have a new record below `end`."""
-        catalog, found = self._catalog, []
-        for stream in [each for each in streams if catalog.manifest.state_of(each).is_hidden]:
-            at = catalog.start_of(stream)
-            while at < end:
-                rows, at = await self._reader.page(Filter(frozenset([stream])), at, end)
-                if any(stream in stream_sizes(row, catalog.codec) for row in rows):
-                    found.append(stream)
-                    break
-        return found
+        catalog = self._catalog
+        hidden = [each for each in streams if catalog.manifest.state_of(each).is_hidden]
+        return [e for e in hidden if await self._has_record(e, catalog.start_of(e), end)]
+
+    async def _has_record(self, stream: StreamId, at: Offset, end: Offset) -> bool:
+        while at < end:
+            rows, at = await self._reader.page(Filter(frozenset([stream])), at, end)
+            if any(stream in stream_sizes(row, self._catalog.codec) for row in rows):
+                return True
+        return False
 
     async def reveal_written(self, streams: Iterable[StreamId], end: Offset) -> None:
         """Store that deleted streams are in use again, before a trim removes the evidence."""

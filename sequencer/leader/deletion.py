@@ -38,7 +38,7 @@ from corfu.sequencer.state.directory import STREAMS_REVISION, Kind
 from corfu.sequencer.state.gateways import ChangeCell, cell_of
 from corfu.sequencer.state.marks import ARCHIVED, mark_of
 from corfu.sequencer.state.policies import ChangeGatewayStream, ChangeStream, state_of
-from corfu.types import Offset, Range
+from corfu.types import OFFSET_MAX, Offset, Range
 
 from .archive_activation import ArchiveActivator
 from .context import TermContext
@@ -126,8 +126,10 @@ class DeletionHandler:
 
     def _held(self, request: _Deletion) -> Message | None:
         change = request.change
+        # An idle subscription or mirror may be far behind, although it has missed no record.
+        end = min(change.start, request.empty_from if isinstance(request, _Planned) else OFFSET_MAX)
         rejected = stream_rejection(
-            self._context, request.request, change.stream, change.start, drops=change.hides
+            self._context, request.request, change.stream, end, drops=change.hides
         )
         if rejected is None or not isinstance(request, _Planned):
             return rejected

@@ -129,7 +129,7 @@ asyncio.run(main())
 
 def test_folder_that_is_open_to_gateways_keeps_its_shapes_and_cells(tmp_path):
     folder = unpacked("778f5b1", tmp_path) / "cluster"
-    script = '"$0" -c "$1" && corfu stream show configs && corfu trim 1 --dry-run 2>&1'
+    script = '"$0" -c "$1" && corfu stream show configs && corfu trim $(corfu tail) --dry-run 2>&1'
     output = run_dev(folder, "--", "sh", "-c", script, sys.executable, WITH_SHAPES)
     assert output.startswith("True\nTrue\n")
     assert "3 partitions, keys by crc32, compacted" in output

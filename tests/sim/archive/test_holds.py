@@ -8,6 +8,8 @@ import corfu
 from corfu.admin.holds import release_holds
 from corfu.client.directory.holds import read_holds
 from corfu.cluster.holds import hold_text
+from corfu.gateway.pulsar.protocol.names import parse_topic
+from corfu.gateway.pulsar.protocol.wire import Command
 from corfu.messages import (
     GetHolds,
     HoldForMirror,
@@ -62,6 +64,28 @@ async def test_trim_of_the_log_skips_forever_and_compacted_streams_unless_forced
     assert await kept(place, "ledger", "prices", "clicks") == [b"ledger", b"prices"]
     await (await place.log()).trim(corfu.LATEST, force=True)
     assert await kept(place, "ledger", "prices") == []
+
+
+@on_both
+async def test_trim_of_a_held_stream_fails_unless_forced_but_a_drop_names_it(place, log):
+    await fill_kept_streams(log)
+    async with log.queue("q", streams=["clicks"]):
+        pass
+    for name, holder in (
+        ("ledger", "kept forever"),
+        ("prices", "compacted"),
+        ("clicks", "queue q"),
+    ):
+        with pytest.raises(corfu.TrimHeldError, match=rf"nothing was deleted.*{holder}.*--force"):
+            await log.stream(name).trim(corfu.LATEST, timeout=60)
+        assert await kept(place, name) == [name.encode()]
+        log = await place.log()
+    await log.stream("ledger").delete(timeout=60)
+    for name in ("prices", "clicks"):
+        await log.stream(name).trim(corfu.LATEST, force=True, timeout=60)
+    await log.append(b"other")
+    await log.stream("prices").trim(corfu.LATEST, timeout=60)
+    assert await kept(place, "ledger", "prices", "clicks") == []
 
 
 @pytest.mark.more
@@ -205,6 +229,26 @@ async def test_seek_holds_at_once_and_deleted_subscription_holds_nothing(scenari
     assert (await holds(log, HoldKind.SUBSCRIPTION))[0].offset <= ids[0][0]
     await pulsar.admin("delete", "s", force=True)
     await log.trim(corfu.LATEST)
+    assert await kept(scenario, "t") == []
+
+
+@pytest.mark.more
+@archive_test(**FAST)
+async def test_only_a_backlog_refuses_a_deletion_and_pulsar_still_deletes_its_topic(scenario):
+    log, pulsar, consumer, ids = await with_backlog(scenario)
+    await consumer.request(Command.CLOSE_CONSUMER)
+    await asyncio.sleep(3)
+    for deletion in (log.stream("t").trim(corfu.LATEST), log.stream("t").delete()):
+        with pytest.raises(corfu.TrimHeldError, match="the Pulsar subscription s"):
+            await deletion
+    await log.stream("t").trim(ids[0][0] + 1, timeout=60)
+    await pulsar.admin("skip", "s", None)
+    await asyncio.sleep(3)
+    await log.append(b"other")
+    await log.stream("t").trim(corfu.LATEST, timeout=60)
+    await pulsar.send(b"3")
+    await pulsar.call(lambda service: service.delete_topic(parse_topic("t"), force=True))
+    await scenario.run_archive(log)
     assert await kept(scenario, "t") == []
 
 

@@ -236,7 +236,7 @@ async def test_escaped_pulsar_name_and_the_owner_of_a_subscription_are_copied(ea
     log = await east.log()
     await log.streams()
     warnings = await deletion_warnings(log, name.stream, 2**40, hides=False)
-    assert warnings == ["the Pulsar subscription s may miss messages"]
+    assert any("the Pulsar subscription s holds" in each for each in warnings)
 
 
 @mirror_test()

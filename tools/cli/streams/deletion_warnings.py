@@ -5,16 +5,14 @@ from __future__ import annotations
 from collections.abc import AsyncIterator, Iterator, Mapping
 
 from corfu.client.log_client import LogClient
+from corfu.cluster.holds import CONSUMER_KINDS
 from corfu.errors import CorfuError
-from corfu.gateway.core.pulsar_rows import parse_queue_name
-from corfu.queues.ranges import parked_records, stored_ranges
-from corfu.queues.table import QueueTable
 from corfu.text.commands import command_text
 from corfu.text.escaping import escape_name
 from corfu.tools.cli.clients.group_listing import GroupListing, list_groups
 from corfu.tools.cli.clients.queue_client import queue_of_group
 from corfu.tools.cli.common.failure import CommandError, Status
-from corfu.tools.cli.common.tables import counted
+from corfu.tools.cli.reports.trim_text import hold_notes
 from corfu.tools.mirror.catalogs import CatalogReader
 from corfu.tools.mirror.subscriptions import SubscriptionReader
 from corfu.types import Offset
@@ -26,7 +24,7 @@ async def deletion_warnings(log: LogClient, name: str, start: Offset, *, hides: 
     Raises:
         CommandError: `hides` is set, and a group or a queue reads the stream.
     """
-    listing, warnings, queues = await list_groups(log), [], []
+    listing, warnings = await list_groups(log), []
     for group in (each for each in listing.native if name in each.streams):
         queue = await queue_of_group(log, group.name)
         reader, own = ("group", group.name) if queue is None else ("queue", queue)
@@ -42,17 +40,17 @@ async def deletion_warnings(log: LogClient, name: str, start: Offset, *, hides: 
                 f"({command_text(f'corfu {reader} drop', own)})",
                 Status.USAGE,
             )
-        if group.cursor.offset < start:
-            warnings.append(f"the {reader} {own} is at {group.cursor}, and may miss records")
-        if queue is not None:
-            queues.append(queue)
+        if queue is None and group.cursor.offset < start:
+            warnings.append(f"the group {own} is at {group.cursor}, and may miss records")
+    kinds = CONSUMER_KINDS if hides else ()
+    held = await hold_notes(log, start, log.directory.known[name], kinds)
+    warnings += [f"only --force deletes held records: {each}" for each in held]
     warnings += _kafka_warnings(log, listing, name, hides=hides)
     try:
-        warnings += [each async for each in _queue_warnings(log, queues, start)]
-        warnings += [each async for each in _gateway_warnings(log, name, start, hides=hides)]
+        warnings += [each async for each in _gateway_remains(log, name)] if hides else []
     except CorfuError as error:
         # A deletion is the remedy for a full archive, so unreadable tables must not prevent it.
-        warnings.append(f"the effect on queues, Pulsar and Kinesis is unknown: {error}")
+        warnings.append(f"the effect on Pulsar and Kinesis is unknown: {error}")
     return warnings
 
 
@@ -64,41 +62,21 @@ def _kafka_warnings(
     for group in listing.kafka:
         if any(lag for (topic, _), lag in group.lag.items() if topic == name):
             yield f"the Kafka group {escape_name(group.name)} is behind, and may miss records"
-    if (shape := log.directory.shapes.get(name)) is not None:
+    if hides and (shape := log.directory.shapes.get(name)) is not None:
         if shape.compacted:
             yield f"{name} is a compacted Kafka topic, in which a program may keep its state"
-        if hides:
-            has_groups = any(topic == name for each in listing.kafka for topic, _ in each.offsets)
-            yield _remains("Kafka", f"topic {name}", {"group offsets": has_groups})
+        has_groups = any(topic == name for each in listing.kafka for topic, _ in each.offsets)
+        yield _remains("Kafka", f"topic {name}", {"group offsets": has_groups})
 
 
-async def _queue_warnings(log: LogClient, queues: list[str], start: Offset) -> AsyncIterator[str]:
-    """Parked jobs lie below a queue's cursor, so the cursor does not show their loss."""
-    for queue in queues:
-        rows = await QueueTable(log.internals, queue, "skip").rows()
-        parked, _ = parked_records(rows, stored_ranges(rows))
-        if count := sum(position.offset < start for position in parked):
-            yield f"the queue {queue} may lose {counted(count, 'delayed or unfinished job')}"
-
-
-async def _gateway_warnings(
-    log: LogClient, name: str, start: Offset, *, hides: bool
-) -> AsyncIterator[str]:
+async def _gateway_remains(log: LogClient, name: str) -> AsyncIterator[str]:
     catalogs = await CatalogReader(log, [name]).read(await log.tail())
     topic = catalogs.topics.get(name)
     if name in catalogs.topics and not (topic and topic.row.is_deleted):
         partitions, _, _ = await SubscriptionReader(log).read({name: log.directory.known[name]})
-        behind = {
-            parse_queue_name(queue)[1]
-            for (_, queue), state in partitions.items()
-            if min([*state.parked, *(cursor for *_, cursor in state.cursors)]).offset < start
-        }
-        for subscription in sorted(behind):
-            yield f"the Pulsar subscription {escape_name(subscription)} may miss messages"
-        if hides:
-            kinds = {"subscriptions": bool(partitions), "schemas": name in catalogs.schemas}
-            yield _remains("Pulsar", f"topic {name}", kinds)
-    if hides and (stream := catalogs.kinesis.get(name)) and not stream.row.is_deleted:
+        kinds = {"subscriptions": bool(partitions), "schemas": name in catalogs.schemas}
+        yield _remains("Pulsar", f"topic {name}", kinds)
+    if (stream := catalogs.kinesis.get(name)) and not stream.row.is_deleted:
         yield _remains("Kinesis", f"stream {name}", {"consumers": bool(stream.row.consumers)})
 
 
