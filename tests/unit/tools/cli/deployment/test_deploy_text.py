@@ -6,9 +6,16 @@ import yaml
 from corfu.tools.cli.deployment.deploy_plan import parse_plan
 from corfu.tools.cli.deployment.deploy_toml import PlanError
 from tests.unit.tools.cli.deployment.generated_files import generate
-from tests.unit.tools.cli.deployment.test_deploy_services import cluster_file
 
 MIRROR = '[mirrors.no]\nfrom = "east:9700"\nstreams = ["1"]\n'
+
+
+def cluster_file(more=""):
+    roles = "replica", "gateway", "kinesis", "pulsar", "archiver", "console", "backup"
+    return (
+        f'copies = 1\nkeys = true\nbackup_store = "s3://bucket/backup"\n{more}\n[machines]\n'
+        f"db1 = {{units = 1, {', '.join(f'{role} = true' for role in roles)}}}\n"
+    )
 
 
 def leaves(value, path=()):
