@@ -8,6 +8,7 @@ from corfu.cluster.exposure import Exposure
 from corfu.keys import Role
 from corfu.messages.kinds import numbered
 from corfu.messages.sequencer import SequencerMessage
+from corfu.types import Address
 
 REPORTS_MAX = 64
 """The leader lists this many gateways of each protocol."""
@@ -50,10 +51,10 @@ class ReportCertificate(SequencerMessage, frozen=True):
 
 @numbered(476, Role.READER)
 class ReportExposure(SequencerMessage, frozen=True):
-    """Any process to every replica: an upgrade tolerates what one of its ports lacks. No reply."""
+    """Any process to every replica: an upgrade tolerates what its address lacks. No reply."""
 
     role: str
-    port: int
+    address: Address
     exposure: Exposure
 
 

@@ -136,6 +136,6 @@ async def _report(
     while True:
         for endpoint, exposure in found.items():
             for replica in replicas:
-                request, port = network.new_request(), endpoint.address.port
-                network.send(replica, ReportExposure(request, endpoint.role, port, exposure))
+                request, address = network.new_request(), endpoint.address
+                network.send(replica, ReportExposure(request, endpoint.role, address, exposure))
         await network.sleep(REPORT_INTERVAL_S)

@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
+from corfu.cluster.addresses import is_unspecified
 from corfu.cluster.exposure import POLICY_COUNTER, Endpoint, Exposure, ListenPolicy, exposure_of
 from corfu.cluster.features import ClusterFeature
 from corfu.messages import REPORT_VALID_S, REPORTS_MAX, ReportExposure
 from corfu.types import Address
 
 from .context import HandlerContext
-
-_ROLE_CHARACTERS_MAX = 32
+from .gateway_reports import is_valid_text
 
 
 class ExposureHandler:
@@ -36,11 +36,12 @@ class ExposureHandler:
         return self.consent
 
     def on_report(self, message: ReportExposure, sender: Address, now: float) -> None:
-        """Store a report, unless its role is invalid or the list is full."""
-        role = message.role
-        name = f"the {role} at {Address(sender.host, message.port)}"
+        """Store a report, unless its text is invalid or the list is full."""
+        at = message.address
+        at = Address(sender.host, at.port) if is_unspecified(at) else at
+        name = f"the {message.role} at {at}"
         reports = self._recent(now) | {(message.exposure, name): now}
-        if role.isprintable() and len(role) <= _ROLE_CHARACTERS_MAX and len(reports) <= REPORTS_MAX:
+        if is_valid_text(name) and len(reports) <= REPORTS_MAX:
             self._reports = reports
 
     def _recent(self, now: float) -> dict[tuple[Exposure, str], float]:

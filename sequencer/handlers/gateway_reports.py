@@ -55,7 +55,7 @@ class _GatewayList(Generic[S]):
         self, message: ReportKinesisGateway | ReportPulsarGateway, status: S
     ) -> Message:
         now = self._leader.now
-        if not _is_valid_text(status.url + status.version):
+        if not is_valid_text(status.url + status.version):
             why = f"a gateway's URL and version are at most {REPORT_TEXT_BYTES_MAX} bytes of text"
             raise RejectedError(why)
         self._reports.pop(status.url, None)
@@ -83,7 +83,7 @@ class CertificateList:
     def on_report(self, message: ReportCertificate, _sender: Address, now: float) -> None:
         """Store a report, unless its listener's name is invalid."""
         name = message.listener
-        if _is_valid_text(name):
+        if is_valid_text(name):
             self._reports = _recent(self._reports, now) | {name: (message.expires_s, now)}
             if len(self._reports) > REPORTS_MAX:
                 del self._reports[max(self._reports, key=self._reports.__getitem__)]
@@ -104,7 +104,7 @@ class LoginCounterList:
         """Store a report, unless its gateway's name is invalid or the list is full."""
         name = message.gateway
         reports = _recent(self._reports, now) | {name: (message.counters, now)}
-        if _is_valid_text(name) and len(reports) <= REPORTS_MAX:
+        if is_valid_text(name) and len(reports) <= REPORTS_MAX:
             self._reports = reports
 
     def counts(self, now: float) -> dict[str, int]:
@@ -116,7 +116,8 @@ class LoginCounterList:
         }
 
 
-def _is_valid_text(text: str) -> bool:
+def is_valid_text(text: str) -> bool:
+    """Return True if a reported name may become part of a counter's name."""
     return text.isprintable() and len(text.encode()) <= REPORT_TEXT_BYTES_MAX
 
 

@@ -65,7 +65,9 @@ def handler(consent, *, is_upgraded=False, **own):
     made.consent, made.own_endpoint = consent, lambda: endpoint(is_encrypted=True, **own)
     for exposure in Exposure:
         made.on_report(
-            ReportExposure(1, "Kafka gateway", 9092, exposure), Address("10.0.0.2", 5), 0
+            ReportExposure(1, "Kafka gateway", Address("0.0.0.0", 9092), exposure),
+            Address("10.0.0.2", 5),
+            0,
         )
     return made
 
