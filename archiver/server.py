@@ -19,7 +19,7 @@ from corfu.archiver.stores.identity import ArchiverIdentity, read_identity, writ
 from corfu.archiver.stores.settings import ArchiverSettings
 from corfu.archiver.stores.store import ArchiveStore
 from corfu.cluster.addresses import is_unspecified
-from corfu.cluster.exposure import Endpoint
+from corfu.cluster.exposure import ListenAddress
 from corfu.errors import CorfuError, CorruptionError, UsageError
 from corfu.fastpath import native
 from corfu.keys import ClusterKey
@@ -128,7 +128,7 @@ async def _serve(options: ServerOptions, disk: FileDisk, log: ServerLog) -> None
     addresses = await choose_server_addresses(
         ServerAddresses(listen, options.settings.advertise), lambda: replicas, log.write_line
     )
-    endpoint = Endpoint(
+    endpoint = ListenAddress(
         role="archiver",
         address=addresses.listen,
         has_key=bool(options.keys),

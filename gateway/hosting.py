@@ -15,7 +15,7 @@ from dataclasses import dataclass
 import corfu
 from corfu.client.log_client import LogClient
 from corfu.cluster.addresses import parse_addresses
-from corfu.cluster.exposure import Endpoint
+from corfu.cluster.exposure import ListenAddress
 from corfu.config import LinkSettings
 from corfu.errors import CorfuError
 from corfu.gateway.core.tasks import LOG, run_until_first
@@ -56,7 +56,7 @@ class ClusterOptions:
     timeout_s: float
     dictionaries: tuple[bytes, ...]
     key: AccessKey | None
-    endpoints: tuple[Endpoint, ...]
+    endpoints: tuple[ListenAddress, ...]
 
     @asynccontextmanager
     async def connect(self, *, link: LinkSettings | None = None) -> AsyncIterator[LogClient]:

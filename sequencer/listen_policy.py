@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from corfu.cluster.exposure import ListenPolicy
-from corfu.journal.execute import execute
+from corfu.journal.execute import execute_all
 from corfu.journal.planner import replace_file
 from corfu.ports import Disk
 
@@ -13,8 +13,7 @@ _NAMES = {ListenPolicy.CLOSED: "closed", ListenPolicy.OPEN: "open"}
 def write_policy(disk: Disk, *, is_open: bool) -> None:
     """Durably record that a new folder's cluster is closed or open."""
     name = _NAMES[ListenPolicy.OPEN if is_open else ListenPolicy.CLOSED]
-    for operation in replace_file(name, b""):
-        execute(disk, operation)
+    execute_all(disk, replace_file(name, b""))
 
 
 def read_policy(disk: Disk) -> ListenPolicy:

@@ -13,7 +13,7 @@ from pathlib import Path
 
 from msgspec import structs
 
-from corfu.cluster.exposure import Endpoint, ListenPolicy
+from corfu.cluster.exposure import ListenAddress, ListenPolicy
 from corfu.cluster.layout import Unit
 from corfu.config import MIN_REPLICAS_DEFAULT, parse_settings
 from corfu.errors import CorfuError, CorruptionError, UsageError, WireError
@@ -328,7 +328,9 @@ def _bootstrap(options: argparse.Namespace) -> None:
     servers = [("replica", at) for _, at in options.replica]
     servers += [("unit", unit.address) for unit in options.unit]
     for role, address in servers:
-        endpoint = Endpoint(role=role, address=address, has_key=bool(keys), is_open=options.open)
+        endpoint = ListenAddress(
+            role=role, address=address, has_key=bool(keys), is_open=options.open
+        )
         tolerated([asyncio.run(resolved(endpoint))], ListenPolicy.CLOSED, _caution)
     bootstrap = structs.replace(bootstrap, keys=bool(keys), is_open=options.open)
     print_result(encode_bootstrap(bootstrap))
@@ -534,7 +536,7 @@ async def _check_versions(
 
 
 def _check_exposure(
-    process: ReplicaProcess, endpoint: Endpoint, stored: ListenPolicy, log: ServerLog
+    process: ReplicaProcess, endpoint: ListenAddress, stored: ListenPolicy, log: ServerLog
 ) -> None:
     """Kill a replica that may not listen. It has recovered its state, but has served nothing."""
     exposures = process.core.exposures
@@ -557,7 +559,7 @@ async def _serve(options: argparse.Namespace, keys: tuple[ClusterKey, ...], log:
         given, partial(_listed_servers, options.folder), log.write_line
     )
     endpoint = await resolved(
-        Endpoint(role="replica", address=listen, has_key=bool(keys), is_open=options.open)
+        ListenAddress(role="replica", address=listen, has_key=bool(keys), is_open=options.open)
     )
     await _check_versions(options, keys, listen)
     datagrams = await bind_server(listen, log)

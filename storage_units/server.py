@@ -14,7 +14,7 @@ from functools import partial
 from pathlib import Path
 
 from corfu.cluster.addresses import parse_server_address
-from corfu.cluster.exposure import Endpoint
+from corfu.cluster.exposure import ListenAddress
 from corfu.cluster.placement import checked_name
 from corfu.errors import CorfuError, CorruptionError, UsageError
 from corfu.keys import ClusterKey
@@ -329,7 +329,7 @@ async def _run(
     with contextlib.closing(FileDisk(options.folder, read_only=True)) as disk:
         replicas = (*read_replicas(disk), *options.sequencers)
         await refuse_old_servers(disk, read_identity(disk).cluster, keys, options.listen, replicas)
-    endpoint = Endpoint(
+    endpoint = ListenAddress(
         role="unit", address=options.listen, has_key=bool(keys), is_open=options.open
     )
     async with listening([endpoint], replicas, None, log.write_line):

@@ -46,7 +46,7 @@ class ListenPolicy(enum.IntFlag):
         return cls(counts.get(POLICY_COUNTER, cls.UPGRADING))
 
 
-class Endpoint(Struct, frozen=True, kw_only=True):
+class ListenAddress(Struct, frozen=True, kw_only=True):
     """An address at which a process listens, and what protects it.
 
     Attributes:
@@ -65,7 +65,9 @@ class Endpoint(Struct, frozen=True, kw_only=True):
     allows_plaintext: bool = False
 
 
-def exposure_of(endpoint: Endpoint, policy: ListenPolicy = ListenPolicy.CLOSED) -> Exposure | None:
+def exposure_of(
+    endpoint: ListenAddress, policy: ListenPolicy = ListenPolicy.CLOSED
+) -> Exposure | None:
     """Return what an endpoint lacks, or None if it may listen.
 
     Only a cluster that is `UPGRADING` runs an endpoint that lacks something, and is then degraded.
@@ -77,7 +79,7 @@ def exposure_of(endpoint: Endpoint, policy: ListenPolicy = ListenPolicy.CLOSED) 
     return None if endpoint.is_encrypted or endpoint.allows_plaintext else Exposure.NO_TLS
 
 
-def refusal_text(endpoint: Endpoint, exposure: Exposure) -> str:
+def refusal_text(endpoint: ListenAddress, exposure: Exposure) -> str:
     """Return why an endpoint may not listen, with the remedy."""
     subject = f"other machines can reach the {endpoint.role} at {endpoint.address}"
     if exposure is Exposure.NO_KEYS:

@@ -10,7 +10,7 @@ from collections.abc import AsyncIterator, Callable, Iterable, Sequence
 from msgspec.structs import replace
 
 from corfu.cluster.addresses import is_name
-from corfu.cluster.exposure import Endpoint, Exposure, ListenPolicy, exposure_of, refusal_text
+from corfu.cluster.exposure import Exposure, ListenAddress, ListenPolicy, exposure_of, refusal_text
 from corfu.errors import UnavailableError, UsageError
 from corfu.keys import AccessKey
 from corfu.messages import (
@@ -21,7 +21,7 @@ from corfu.messages import (
     ReportExposure,
     StatusIs,
 )
-from corfu.ports import DeniedError, Network, UnansweredError
+from corfu.ports import DeniedError, UnansweredError
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import client_driver
 from corfu.runtime.resolver import is_own_machine, resolve_host
@@ -33,7 +33,7 @@ _RESOLVE_S = 2.0
 _Log = Callable[[str], None]
 
 
-async def resolved(endpoint: Endpoint) -> Endpoint:
+async def resolved(endpoint: ListenAddress) -> ListenAddress:
     """Return an endpoint with a numeric address, if its host name has only loopback addresses."""
     if not is_name(endpoint.address) or exposure_of(endpoint) is None:
         return endpoint
@@ -42,8 +42,8 @@ async def resolved(endpoint: Endpoint) -> Endpoint:
 
 
 def tolerated(
-    endpoints: Iterable[Endpoint], policy: ListenPolicy, log: _Log
-) -> dict[Endpoint, Exposure]:
+    endpoints: Iterable[ListenAddress], policy: ListenPolicy, log: _Log
+) -> dict[ListenAddress, Exposure]:
     """Return the exposures that an upgrade keeps running, and warn of each.
 
     Raises:
@@ -59,7 +59,7 @@ def tolerated(
 
 @contextlib.asynccontextmanager
 async def listening(
-    endpoints: Iterable[Endpoint],
+    endpoints: Iterable[ListenAddress],
     replicas: Sequence[Address],
     key: AccessKey | None,
     log: _Log,
@@ -131,11 +131,11 @@ async def _wait_for_policy(
 
 
 async def _report(
-    network: Network, replicas: Sequence[Address], found: dict[Endpoint, Exposure]
+    driver: Driver, replicas: Sequence[Address], found: dict[ListenAddress, Exposure]
 ) -> None:
     while True:
         for endpoint, exposure in found.items():
             for replica in replicas:
-                request, address = network.new_request(), endpoint.address
-                network.send(replica, ReportExposure(request, endpoint.role, address, exposure))
-        await network.sleep(REPORT_INTERVAL_S)
+                request, address = driver.new_request(), endpoint.address
+                driver.send(replica, ReportExposure(request, endpoint.role, address, exposure))
+        await driver.sleep(REPORT_INTERVAL_S)

@@ -5,7 +5,13 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from corfu.cluster.addresses import is_unspecified
-from corfu.cluster.exposure import POLICY_COUNTER, Endpoint, Exposure, ListenPolicy, exposure_of
+from corfu.cluster.exposure import (
+    POLICY_COUNTER,
+    Exposure,
+    ListenAddress,
+    ListenPolicy,
+    exposure_of,
+)
 from corfu.cluster.features import ClusterFeature
 from corfu.messages import REPORT_VALID_S, REPORTS_MAX, ReportExposure
 from corfu.types import Address
@@ -25,7 +31,7 @@ class ExposureHandler:
     def __init__(self, core: HandlerContext) -> None:
         self._core = core
         self.consent = ListenPolicy.CLOSED
-        self.own_endpoint: Callable[[], Endpoint] | None = None
+        self.own_endpoint: Callable[[], ListenAddress] | None = None
         self._reports: dict[tuple[Exposure, str], float] = {}
 
     @property

@@ -10,7 +10,7 @@ from typing import TYPE_CHECKING
 import click
 
 from corfu.cluster.addresses import LOOPBACK_HOSTS, parse_address, parse_addresses
-from corfu.cluster.exposure import Endpoint
+from corfu.cluster.exposure import ListenAddress
 from corfu.errors import UsageError
 from corfu.keys import Role
 from corfu.runtime.listen_check import listening
@@ -119,7 +119,7 @@ def console(
 
 async def _serve(
     cluster: str,
-    endpoint: Endpoint,
+    endpoint: ListenAddress,
     token: str | None,
     dictionaries: tuple[bytes, ...],
     tls: TlsContext | None,

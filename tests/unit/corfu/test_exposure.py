@@ -5,8 +5,8 @@ from types import SimpleNamespace
 import pytest
 
 from corfu.cluster.exposure import (
-    Endpoint,
     Exposure,
+    ListenAddress,
     ListenPolicy,
     exposure_of,
     exposure_problems,
@@ -22,7 +22,7 @@ pytestmark = pytest.mark.rule("closed-by-default")
 
 def endpoint(host="10.0.0.1", **options):
     options = {"has_key": False, "is_open": False, "is_encrypted": False} | options
-    return Endpoint(role="console", address=Address(host, 9780), **options)
+    return ListenAddress(role="console", address=Address(host, 9780), **options)
 
 
 @pytest.mark.parametrize("has_key", [False, True])

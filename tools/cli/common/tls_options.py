@@ -6,7 +6,7 @@ from typing import TYPE_CHECKING
 
 import click
 
-from corfu.cluster.exposure import Endpoint
+from corfu.cluster.exposure import ListenAddress
 from corfu.types import Address
 
 from .failure import CommandError, Status
@@ -45,9 +45,9 @@ plaintext_option = click.option(
 
 def endpoint_of(
     role: str, address: Address, tls: TlsContext | None, *, is_open: bool, plaintext: bool
-) -> Endpoint:
+) -> ListenAddress:
     """Return one address of a gateway or console, with the values of these options."""
-    return Endpoint(
+    return ListenAddress(
         role=role,
         address=address,
         has_key=own_key() is not None,

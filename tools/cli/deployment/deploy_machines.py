@@ -294,7 +294,9 @@ def create_cluster(
         sync=plan.sync,
         key=key,
     )
-    bootstrap = structs.replace(bootstrap, min_replicas=plan.chain_units_min)
+    bootstrap = structs.replace(
+        bootstrap, min_replicas=plan.chain_units_min, is_open=plan.keys is False
+    )
     bootstrap.check()
     return key, bootstrap
 
