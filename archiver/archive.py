@@ -269,6 +269,10 @@ class Archive:
 
     async def _read(self, view: ArchiveView, query: ArchiveQuery, page_bytes: int) -> ArchiveResult:
         catalog, codec = self.catalog, self._codec
+        returns_records = isinstance(query, ReadArchive | ReadPartition | ReadPartitions)
+        if returns_records and view.manifest.repeats_after is not None:
+            # Rule `erased-before-admitted`.
+            raise UnavailableError("it serves no records until it has repeated the erasures")
         match query:
             case ReadArchive():
                 bytes_max = max(1, min(query.bytes_max, page_bytes))
@@ -296,7 +300,8 @@ class Archive:
         files = (file for file in view.manifest.erasures if last_number(file) == number)
         lists = read_erasure_files(files, self.copies.read_whole, after)
         erasures = [each async for rows in lists for each in rows]
-        return ListedErasures(erasures, number, number == max(numbers, default=after))
+        is_last = number == max(numbers, default=after)
+        return ListedErasures(erasures, number, is_last, view.manifest.repeats_after is not None)
 
     async def _usage(self, view: ArchiveView, query: GetArchiveUsage) -> ArchiveResult:
         ages = await self._log.archive.ages(request_deadline(self._log))

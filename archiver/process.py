@@ -11,6 +11,8 @@ import random
 from collections.abc import Callable, Coroutine
 from types import ModuleType
 
+from msgspec.structs import replace
+
 from corfu.archiver.copies.copies import Copies
 from corfu.archiver.copies.leases import FileLeases
 from corfu.archiver.copies.old_folder import OldFolder
@@ -160,7 +162,7 @@ class ArchiverProcess:
             driver.handshaker.set_address(self.address)
         self.log = LogClient(
             driver,
-            settings.client,
+            replace(settings.client, waits_for_erasures=False),
             rng=self._rng,
             entropy=self._entropy,
             sequencers=self._replicas.addresses,

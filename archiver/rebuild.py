@@ -18,7 +18,7 @@ from xxhash import xxh3_64_intdigest
 
 from corfu.archiver.copies.remote_files import RemoteFiles
 from corfu.archiver.files.catalog import REQUESTS_IN_FLIGHT_MAX, FileReader
-from corfu.archiver.files.erasure_list import without_replaced_files
+from corfu.archiver.files.erasure_list import read_erasure_files, without_replaced_files
 from corfu.archiver.files.file_selection import (
     Candidate,
     describe_file,
@@ -194,13 +194,12 @@ class ManifestRebuild:
             for source in sources
             for name in self._names(source, ERASURES, number_max)
         }
+        return await without_replaced_files(found, self._read_erasure_file)
 
-        async def read(file: StoredFile) -> bytes:
-            if (data := await _read_any(sources, file)) is None:
-                raise UsageError(f"{file.name} is damaged. Restore it or move it away, and retry")
-            return data
-
-        return await without_replaced_files(found, read)
+    async def _read_erasure_file(self, file: StoredFile) -> bytes:
+        if (data := await _read_any([*self._archivers, *self._backups], file)) is None:
+            raise UsageError(f"{file.name} is damaged. Restore it or move it away, and retry")
+        return data
 
     async def _from_files(
         self, status: ArchiveStatus, current: StoredFile, *, assumes_complete: bool
@@ -238,9 +237,12 @@ class ManifestRebuild:
         guarded = {e.id for e in await self._log.guarded.list_all(request_deadline(self._log))}
         revived = _revived(view, files, is_verified=is_verified, has_cutoffs=has_cutoffs)
         erased = () if is_verified else await self._maybe_erased(view, files, guarded)
+        # The lost manifest of a cluster that withholds its layout had erasures to repeat itself.
+        repeats = base.erasures and (not is_verified or self._log.connection.is_withheld)
+        manifest = _next_manifest(view, files, guarded)
         return RebuildPlan(
             status=status,
-            manifest=_next_manifest(view, files, guarded),
+            manifest=replace(manifest, repeats_after=0 if repeats else None),
             copied=copied,
             unlisted=unlisted,
             is_verified=is_verified,
@@ -254,15 +256,18 @@ class ManifestRebuild:
     async def _maybe_erased(
         self, view: ArchiveView, files: Sequence[DataFile], guarded: Iterable[StreamId]
     ) -> set[StreamId]:
-        """Return the streams that may have erased records in the files, or no longer exist.
+        """Return the streams that may have records of unlisted erasures, or no longer exist.
 
-        The cluster keeps only the end of its finished erasures, and not their streams. It also
-        forgets the start of a removed stream once no file has it (rule `erased-stays-erased`).
+        The list may be lost too, or begin after an upgrade. The cluster also forgets the start of a
+        removed stream once no file has it (rule `erased-stays-erased`).
         """
         log, status = self._log, view.status
         erasures = await log.archive.erasures(request_deadline(log))
         existing = {*guarded, *await log.internals.backend.list_streams(request_deadline(log))}
-        until = erasures.finished_until
+        lists = read_erasure_files(view.manifest.erasures, self._read_erasure_file)
+        tails = [each.tail async for rows in lists for each in rows]
+        is_listed = len(tails) >= erasures.finished and max([0, *tails]) >= erasures.finished_until
+        until = Offset(0) if is_listed else erasures.finished_until
         if until and status.has_gateways:
             # Rule `erasure-covers-copies`.
             until = status.trim_mark

@@ -171,7 +171,7 @@ class Stream:
         """Remove all present records of one key, and return the offset below which it has none.
 
         Other keys, later records of this key and all positions stay. Readers skip the records
-        without an error. Backups and mirrors keep their copies. The requirements are those of
+        without an error. Mirrors and restores repeat the erasure. The requirements are those of
         `trim`.
 
         Args:

@@ -172,7 +172,7 @@ from .settings import SequencerSettings
 from .state.closing import unclosed_chains
 from .state.directory import Directory
 from .state.dropped_tables import dropped_tables
-from .state.erasures import has_erasures
+from .state.erasures import has_erasures, withholds_layout
 from .state.guarded_rows import has_mirrors
 from .state.marks import log_start_of
 from .state.membership import find_replica
@@ -1054,7 +1054,11 @@ class ReplicaCore:
         match message:
             case GetLayout(request, newer_than):
                 leader = self._leader_address()
-                return layout_is(request, self.state, self.log_start, leader, newer_than=newer_than)
+                return layout_is(
+                    *(request, self.state, self.log_start, leader),
+                    newer_than=newer_than,
+                    is_withheld=withholds_layout(self.directory),
+                )
             case GetStatus():
                 if self.disk_check.begin(now):
                     self._out.notify(DiskCheckDue())

@@ -11,9 +11,11 @@ from __future__ import annotations
 import struct
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterable, Sequence
 
+from msgspec.structs import astuple
+
 from corfu.errors import UsageError
-from corfu.messages import ErasedKey, Erasure, StoredFile
-from corfu.types import ClusterId
+from corfu.messages import ErasedKey, Erasure, ErasureSource, StoredFile
+from corfu.types import ClusterId, Offset, StreamId
 
 from .manifest import ERASURES, check_digest, stored_file
 
@@ -21,7 +23,7 @@ FILE_ROWS_MAX = 16384
 
 _HEAD = struct.Struct("<8sH")
 _MAGIC, _VERSION = b"CORFUERA", 1
-_ROW = struct.Struct("<6Q")
+_ROW = struct.Struct("<9Q")
 
 _ReadFile = Callable[[StoredFile], Awaitable[bytes]]
 
@@ -39,11 +41,19 @@ def _rows(file: StoredFile, data: bytes) -> bytes:
 
 
 def _decode(rows: bytes, after: int) -> list[Erasure]:
-    return [
-        Erasure(ErasedKey(stream, fast_hash, secure_hash), until, tail)
-        for number, stream, fast_hash, secure_hash, until, tail in _ROW.iter_unpack(rows)
-        if number > after
-    ]
+    return [_decode_row(*fields) for number, *fields in _ROW.iter_unpack(rows) if number > after]
+
+
+def _decode_row(*fields: int) -> Erasure:
+    stream, fast_hash, secure_hash, until, tail, index, name_hash, source_until = fields
+    source = (ErasureSource(index, name_hash, Offset(source_until)),) if name_hash else ()
+    key = ErasedKey(StreamId(stream), fast_hash, secure_hash)
+    return Erasure(key, Offset(until), Offset(tail), None, source)
+
+
+def _encode_row(number: int, erasure: Erasure) -> bytes:
+    source = astuple(erasure.source[0]) if erasure.source else (0, 0, 0)
+    return _ROW.pack(number, *astuple(erasure.key), erasure.until, erasure.tail, *source)
 
 
 async def read_erasure_files(
@@ -68,11 +78,7 @@ async def append_erasures(
     """
     last = _rows(files[-1], await read(files[-1])) if files and erasures else b""
     listed = set(_decode(last, after=0))
-    rows = b"".join(
-        _ROW.pack(number, e.key.stream, e.key.fast_hash, e.key.secure_hash, e.until, e.tail)
-        for e in erasures
-        if e not in listed
-    )
+    rows = b"".join(_encode_row(number, each) for each in erasures if each not in listed)
     bytes_max = FILE_ROWS_MAX * _ROW.size
     # Readers take all rows of a manifest at once, so its second file must keep its number.
     is_second = len(files) > 1 and last_number(files[-2]) == last_number(files[-1])

@@ -88,6 +88,8 @@ class Manifest(Struct, frozen=True):
         partition_cutoffs: The cutoffs that are above the start of their topic's stream.
         partition_ends: The next Kafka offset of each partition, until the first gateway starts.
         erasures: The files of the list of erasures, oldest first; see `erasure_list.py`.
+        repeats_after: If not None, the data files may have records of the erasures that were listed
+            after the manifest with this number, because of a restore or a rebuild.
     """
 
     number: int = 0
@@ -98,6 +100,7 @@ class Manifest(Struct, frozen=True):
     partition_cutoffs: dict[PartitionKey, PartitionCutoff] = field(default_factory=dict)
     partition_ends: dict[PartitionKey, int] = field(default_factory=dict)
     erasures: tuple[StoredFile, ...] = ()
+    repeats_after: int | None = None
 
     def pages(self) -> list[StoredFile]:
         """Return the files that every archiver has beside the root: pages and erasure files."""

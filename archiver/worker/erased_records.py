@@ -22,10 +22,10 @@ from corfu.core.steps import Steps, finish
 from corfu.errors import WireError
 from corfu.formats.archived_entry import Row
 from corfu.formats.compression import EntryCodec, MissingCodec
-from corfu.formats.labels import BATCH_COPY, has_batch_column, summary_of, unlisted_runs
-from corfu.formats.letter_origins import is_letter_below
+from corfu.formats.labels import BATCH_COPY, Headers, has_batch_column, summary_of, unlisted_runs
+from corfu.formats.letter_origins import is_letter_below, origin_with_hash
 from corfu.messages import UNKNOWN_STREAM, ErasedKey, Erasure
-from corfu.types import Offset, StreamId
+from corfu.types import OFFSET_MAX, Offset, Position, StreamId
 
 
 class ErasedRecords:
@@ -48,7 +48,7 @@ class ErasedRecords:
         self._view = view
         self._codec = codec
         self._names = names
-        self._erasures = {each.key: each for each in sorted(erasures, key=lambda e: e.until)}
+        self._erasures = {each.key: each for each in sorted(erasures, key=lambda e: e.reach)}
         self._by_hash: dict[int, list[Erasure]] = {}
         for key, erasure in self._erasures.items():
             self._by_hash.setdefault(key.fast_hash, []).append(erasure)
@@ -72,7 +72,7 @@ class ErasedRecords:
             if self._view.without_deleted(row, self._codec) is None:
                 return None
             for erasure in candidates:
-                if row.offset < erasure.until:
+                if Position(row.offset, 0) < erasure.end:
                     self.blocked.setdefault(erasure.key, (row.offset, str(error)))
             return row
 
@@ -117,20 +117,30 @@ class ErasedRecords:
 
     def _removes(self, erasure: Erasure, group: RecordGroup, number: int) -> bool:
         """Return True if an erasure removes a record that has its key."""
-        if erasure.key.stream == group.stream and not self._is_later(group, erasure):
+        entry, index = group.entry, group.indexes[number]
+        is_own = erasure.key.stream == group.stream
+        if isinstance(group, BatchGroup):
+            return is_own and not self._is_later(group, erasure)
+        if is_own and Position(entry.row.offset, entry.original_index(index)) < erasure.end:
             return True
-        if isinstance(group, BatchGroup) or (name := self._names.get(erasure.key.stream)) is None:
-            return False
-        headers = group.entry.columns.headers[group.indexes[number]]
-        if is_letter := is_letter_below(headers, group.entry.row.offset, name, erasure.until):
+        if is_letter := self._is_letter(erasure, entry.columns.headers[index], entry.row.offset):
             self.letter_streams.add(group.stream)
         return is_letter
 
-    def _is_later(self, group: RecordGroup, erasure: Erasure) -> bool:
-        """Return True if records were written after an erasure (rule `erasure-covers-copies`)."""
+    def _is_letter(self, erasure: Erasure, headers: Headers, offset: Offset) -> bool:
+        """Return True for a dead letter of an erased record. A copied one names the original."""
+        for source in erasure.source:
+            if (name := origin_with_hash(headers, source.name_hash)) is not None:
+                is_earlier = offset < erasure.until
+                return is_earlier or is_letter_below(headers, OFFSET_MAX, name, source.until)
+        name = self._names.get(erasure.key.stream)
+        return name is not None and is_letter_below(headers, offset, name, erasure.until)
+
+    def _is_later(self, group: BatchGroup, erasure: Erasure) -> bool:
+        """Return True if a batch was written after an erasure (rule `erasure-covers-copies`)."""
         if group.entry.row.offset < erasure.until:
             return False
-        if not isinstance(group, BatchGroup) or group.partition is None:
+        if group.partition is None:
             return True
         name = erasure.key, group.partition
         if group.label.flags & BATCH_COPY:

@@ -72,18 +72,39 @@ class Eraser:
     async def run_once(self, on_failure: _OnFailure) -> None:
         """Finish the erasures whose offsets are evicted. Each file is rewritten only once."""
         pending = (await self._log.archive.erasures(request_deadline(self._log))).pending
-        self._ends = {each: self._ends[each] for each in pending if each in self._ends}
-        self._with_copies.intersection_update(pending)
-        self._blocked = {each: self._blocked[each] for each in pending if each in self._blocked}
+        self._forget_others(pending)
         if not pending:
             return
         view = await self._follower.current()
         unblocked = [e for e in pending if self._blocked.get(e) != view.start_of(e.key.stream)]
-        ready: dict[StreamId, list[Erasure]] = {}
-        for erasure in await self._evicted(view, unblocked):
-            ready.setdefault(erasure.key.stream, []).append(erasure)
+        ready = _by_stream(await self._evicted(view, unblocked))
         if erased := await self._erase(view, ready, on_failure):
             await self._finish(view, [each for stream in erased for each in ready[stream]], erased)
+
+    async def repeat(self, view: ArchiveView, on_failure: _OnFailure) -> bool:
+        """Work on the erasures after `Manifest.repeats_after`. Return True once they are done."""
+        erasures = await self._publisher.erasures_to_repeat(view.manifest)
+        self._forget_others(erasures)
+        if any(self._blocked.get(each) == view.start_of(each.key.stream) for each in erasures):
+            return False
+        if len(await self._evicted(view, erasures)) < len(erasures):
+            return False
+        ready = _by_stream(erasures)
+        if (records := await self._erase(view, ready, on_failure)).keys() != ready.keys():
+            return False
+        if blocked := [each for each in erasures if each.key in records[each.key.stream].blocked]:
+            key = blocked[0].key
+            self._blocked = {each: view.start_of(each.key.stream) for each in blocked}
+            _, why = records[key.stream].blocked[key]
+            self._warn(f"an erasure in stream {key.stream} is blocked: {why}")
+            return False
+        await self._publisher.publish(ManifestEdit(has_repeated=True))
+        return True
+
+    def _forget_others(self, erasures: Sequence[Erasure]) -> None:
+        self._ends = {each: self._ends[each] for each in erasures if each in self._ends}
+        self._with_copies.intersection_update(erasures)
+        self._blocked = {each: self._blocked[each] for each in erasures if each in self._blocked}
 
     async def limit_compaction(self, view: ArchiveView, limits: dict[StreamId, Offset]) -> None:
         """Lower the ends of compactions to the unfinished erasures of their streams.
@@ -169,6 +190,9 @@ class Eraser:
         # Rule `erasures-are-listed`. Even without any, this turns the files of unfinished steps,
         # which may have the records, into garbage.
         await self._publisher.publish(ManifestEdit(erasures=listed))
+        if self._log.connection.is_withheld:
+            # Rule `erased-before-admitted`. An empty trim waits until all units have evicted.
+            await self._log.trim(0, timeout=REQUEST_TIMEOUT_S)
         await self._publisher.finish_erasures(results)
 
     async def _files_with(
@@ -225,6 +249,13 @@ class Eraser:
             return {}
         found = await self._key_indexes.find(file, hashes, file.start, file.end)
         return None if found is None or found.end < file.end else found.rows
+
+
+def _by_stream(erasures: Iterable[Erasure]) -> dict[StreamId, list[Erasure]]:
+    found: dict[StreamId, list[Erasure]] = {}
+    for erasure in erasures:
+        found.setdefault(erasure.key.stream, []).append(erasure)
+    return found
 
 
 def _progress(

@@ -117,6 +117,13 @@ class Maintenance:
         if view.status.abandoned:
             edit, on_units = await self._rewriter.abandon(view, view.status.abandoned)
             view = await self._publisher.publish(edit, placeholders=on_units)
+        if view.manifest.repeats_after is not None:
+            # The other work may read records, which no archiver serves until then.
+            if not await self._eraser.repeat(view, self._on_failure):
+                if self._failures:
+                    raise next(iter(self._failures.values()))
+                return 0
+            view = await self._follower.current()
         run, is_paused = pending_run(view.status), view.status.config.is_paused
         ages = await self._ages()
         await find_subscriptions(self._log, self._warn)

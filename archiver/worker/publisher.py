@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from corfu.archiver.copies.copies import Copies
 from corfu.archiver.files.data_file import NewFile
-from corfu.archiver.files.erasure_list import append_erasures
+from corfu.archiver.files.erasure_list import append_erasures, read_erasure_files
 from corfu.archiver.files.follower import StateFollower, request_deadline
 from corfu.archiver.files.manifest import (
     CompactionProgress,
@@ -30,6 +30,7 @@ from corfu.client.log_client import LogClient
 from corfu.errors import AccessError, CorfuError, UsageError
 from corfu.formats.generations import stream_of
 from corfu.messages import (
+    ERASURES_MAX,
     STATES_PER_MESSAGE_MAX,
     CommitArchiveMove,
     CommitManifest,
@@ -75,6 +76,7 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
         finished_run: The operator's request that this step completes.
         abandoned: The abandoned files that this step deals with.
         outlines: Outlines for the files that have none, by name.
+        has_repeated: Whether the erasures after `Manifest.repeats_after` are now repeated.
         defers_index: Whether the key indexes of the new files are left to the background.
         erasures: The erasures to add to the list.
     """
@@ -96,6 +98,7 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
     finished_run: int = 0
     abandoned: tuple[str, ...] = ()
     outlines: Mapping[str, Outline] = field(default_factory=dict)
+    has_repeated: bool = False
     defers_index: bool = False
     erasures: Sequence[Erasure] = ()
 
@@ -174,7 +177,10 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
             cutoffs = {k: c for k, c in cutoffs.items() if c.offset > start_of(stream_of(k[0]))}
         end = old.end if self.cut is None else self.cut[1]
         erasures = tuple(file for file in old.erasures if file.name not in self.abandoned)
-        return Manifest(old.number + 1, end, files, starts, compactions, cutoffs, ends, erasures)
+        repeats_after = None if self.has_repeated or not erasures else old.repeats_after
+        return Manifest(
+            old.number + 1, end, files, starts, compactions, cutoffs, ends, erasures, repeats_after
+        )
 
 
 def _deleted_compactions(
@@ -310,10 +316,20 @@ class Publisher:
         """Raise the starts of streams, or change their states otherwise."""
         await self._ask(UpdateStreams(self._log.endpoint.new_request(), updates))
 
+    async def erasures_to_repeat(self, manifest: Manifest) -> list[Erasure]:
+        """Return the listed erasures whose records a manifest's files may have."""
+        if manifest.repeats_after is None:
+            return []
+        read = self._copies.read_whole
+        lists = read_erasure_files(manifest.erasures, read, manifest.repeats_after)
+        return [each async for rows in lists for each in rows]
+
     async def finish_erasures(self, results: Sequence[Erasure]) -> None:
         """Report erasures as finished, or as blocked."""
-        request = self._log.endpoint.new_request()
-        await self._ask(ReportErasures(request, tuple(results)))
+        # A restore may have joined the unfinished erasures of two restore points.
+        for at in range(0, len(results), ERASURES_MAX):
+            part = tuple(results[at : at + ERASURES_MAX])
+            await self._ask(ReportErasures(self._log.endpoint.new_request(), part))
 
     async def next_revision(self, state: StreamState) -> int:
         """Store a stream's policy again, and return the new revision that its state then has."""

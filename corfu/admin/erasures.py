@@ -3,14 +3,15 @@
 from __future__ import annotations
 
 import asyncio
-from collections.abc import Callable, Collection, Iterator, Mapping
+from collections.abc import Callable, Collection, Container, Iterator, Mapping
+from functools import partial
 
 from corfu.admin.waiting import DeletionWait, Waiter, unfinished
 from corfu.archiver_connection import NO_ARCHIVER
 from corfu.client.archive.client import ArchiveClient
 from corfu.cluster.stopped_archivers import stopped_retired
 from corfu.errors import ConflictError
-from corfu.formats.archive_results import ArchiveProblem, Completed
+from corfu.formats.archive_results import ArchiveProblem, Completed, ListedErasures
 from corfu.messages import (
     ANNOUNCES_PURGES_COUNTER,
     ArchiveIs,
@@ -19,13 +20,14 @@ from corfu.messages import (
     Erasure,
     GetStatus,
     PurgeStage,
+    ReadErasures,
     ScrubIs,
     StatusIs,
     UnitStatus,
 )
 from corfu.messages.overloads import ConfirmFilesDeleted, PurgeJournal
 from corfu.ports import UnansweredError, ask_or_none
-from corfu.types import Address, Incarnation, Offset, RequestId, StreamId, UnitId
+from corfu.types import OFFSET_MAX, Address, Incarnation, Offset, RequestId, StreamId, UnitId
 
 _UNIT_BUDGET_S, _ARCHIVER_BUDGET_S, _RETIRED_BUDGET_S = 1.0, 10.0, 1.0
 _WIPE = "start it, or wipe its folder and name it with --wiped"
@@ -47,18 +49,28 @@ class ErasureClient:
         Raises:
             ConflictError: An entry that may have one of the keys cannot be decoded.
         """
-        await self.erase_digests({ErasedKey.of(stream, key): at for key, at in ends.items()})
-
-    async def erase_digests(self, ends: Mapping[ErasedKey, Offset]) -> None:
-        """Like `erase`, for at most `ERASURES_MAX` keys of a list of erasures."""
-        await self.store_erasures(ends)
-        await self._wait_until_erased(lambda each: each.key in ends)
-
-    async def store_erasures(self, ends: Mapping[ErasedKey, Offset]) -> None:
-        """Like `erase_digests`, but return once the archivers are certain to do the work."""
         tail = await self._tail()
-        erasures = tuple(Erasure(key, until, tail) for key, until in ends.items())
+        own = {ErasedKey.of(stream, key): until for key, until in ends.items()}
+        erasures = tuple(Erasure(key, until, tail) for key, until in own.items())
         await self._archive.add_erasures(erasures, self._deadline())
+        await self._wait_until_erased(lambda each: each.key in own)
+
+    async def wait_for_streams(self, streams: Container[StreamId]) -> None:
+        """Return once these streams have no unfinished erasure. Raises like `erase`."""
+        await self._wait_until_erased(lambda each: each.key.stream in streams)
+
+    async def wait_until_repeated(self) -> None:
+        """Return once the erasures that a restore or a repair has undone are repeated."""
+        make = partial(ReadErasures, after=OFFSET_MAX)
+        doing = "repeating the erasures"
+        with unfinished("the archivers will repeat the erasures, and serve no records until then"):
+            while (
+                await self._archive.expect(ListedErasures, make, self._deadline(), doing)
+            ).is_repeating:
+                await self._wait.pause(doing, until=await self._tail(), rewrites=True)
+        if self._cluster.is_withheld:
+            await self._wait_until_erased(lambda _: True)
+            await self._cluster.wait_for_erasures(self._deadline())
 
     async def run_policies(self, *, purges: bool = False, stream: StreamId | None = None) -> None:
         """Return once the worker has archived the log and applied all policies: an `ArchiveRun`."""

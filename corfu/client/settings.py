@@ -130,6 +130,12 @@ class ClientSettings(Struct, frozen=True, kw_only=True):
     half of the host's or container's memory is available.
     """
 
+    waits_for_erasures: bool = True
+    """Wait in `connect` until a restored or recovered cluster has repeated its erasures.
+
+    Archivers and the commands that repair an archive turn this off.
+    """
+
     def __post_init__(self) -> None:
         if not 1024 <= self.entry_bytes_target <= ENTRY_BYTES_MAX:
             raise ValueError(

@@ -192,11 +192,15 @@ class VerifiedRange(_Result, frozen=True, tag=21):
 
 
 class ListedErasures(_Result, frozen=True, tag=23):
-    """The result of a `ReadErasures`: the rows up to manifest `number`, which may be all."""
+    """The result of a `ReadErasures`: the rows up to manifest `number`, which may be all.
+
+    `is_repeating` indicates that the worker has yet to repeat some rows of the list.
+    """
 
     erasures: list[Erasure]
     number: int
     is_last: bool
+    is_repeating: bool = False
 
 
 ArchiveResult = (

@@ -5,6 +5,8 @@ from __future__ import annotations
 from contextlib import suppress
 from itertools import pairwise
 
+from xxhash import xxh3_64_intdigest
+
 from corfu.formats.labels import Headers
 from corfu.types import Offset, Position
 
@@ -23,3 +25,11 @@ def is_letter_below(headers: Headers, offset: Offset, stream: str, until: Offset
                 if min(offset, Position.parse((position or b"").decode()).offset) < until:
                     return True
     return False
+
+
+def origin_with_hash(headers: Headers, name_hash: int) -> str | None:
+    """Return the stream that a dead letter names, if that name has this XXH3 hash."""
+    names = (value for name, value in headers if name == STREAM_HEADER and value)
+    return next(
+        (e.decode(errors="replace") for e in names if xxh3_64_intdigest(e) == name_hash), None
+    )

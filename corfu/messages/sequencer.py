@@ -116,6 +116,14 @@ class LayoutIs(SequencerMessage, frozen=True):
     lost: tuple[Range, ...]
 
 
+@numbered(510, reply=True)
+class LayoutWithheld(LayoutIs, frozen=True):
+    """A `LayoutIs` of a cluster whose units may serve erased records, after a restore or recovery.
+
+    Only servers and repairs may use it. A client of release 0.6 cannot decode it, and so waits too.
+    """
+
+
 @numbered(70, reply=True)
 class NotLeader(SequencerMessage, frozen=True):
     """Replica to client: retry at `leader`. None means unknown, as during an election."""

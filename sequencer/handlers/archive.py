@@ -115,7 +115,7 @@ from corfu.sequencer.state.policies import (
 from corfu.sequencer.state.retention import OffsetAges, retention_of, samples_of
 from corfu.sequencer.state.trim_holds import trim_holds_of
 from corfu.sequencer.state.wiped_servers import ForgetServers
-from corfu.types import Address, Incarnation, Offset, RequestId, StreamId
+from corfu.types import Address, Incarnation, Offset, Position, RequestId, StreamId
 from corfu.version import is_previous_release, is_too_old
 
 from .context import Handler, HandlerContext
@@ -454,7 +454,11 @@ class ArchiveHandler:
         erasures = message.erasures
         if not erasures:
             raise RejectedError("the request names no erasure")
-        if any(each.until > each.tail for each in erasures):
+        if sources := max(len(each.source) for each in erasures):
+            self._leader.require_upgrade()
+        if sources > 1:
+            raise RejectedError("an erasure has at most one source")
+        if any(each.end > Position(each.tail, 0) for each in erasures):
             raise RejectedError("an erasure must end at or below its tail")
         check_count(erasures, ERASURES_MAX, "erasures")
         self._check_granted(max(each.tail for each in erasures))

@@ -8,6 +8,7 @@ from corfu.messages import (
     EpochTime,
     HistoryIs,
     LayoutIs,
+    LayoutWithheld,
     RebuildStatus,
     Register,
     Registered,
@@ -139,12 +140,13 @@ def layout_is(
     leader: Address | None,
     *,
     newer_than: Epoch,
+    is_withheld: bool,
 ) -> LayoutIs:
     """Return the offset marks and, if it is newer than `newer_than`, the activated layout."""
     # Only activated layouts: an intent that clients used could still be replaced by another.
     layout = state.activated
     known = layout is not None and layout.epoch > newer_than
-    return LayoutIs(
+    return (LayoutWithheld if is_withheld else LayoutIs)(
         request,
         layout.epoch if layout is not None else Epoch(0),
         layout if known else None,

@@ -5,7 +5,7 @@ The commands tolerate being applied late or twice, since a repeated erasure remo
 
 from __future__ import annotations
 
-from collections.abc import Container
+from collections.abc import Container, Sequence
 
 from msgspec.structs import replace
 
@@ -19,6 +19,8 @@ from .marks import ERASED_UNTIL, EVICT_UNTIL, mark_of, raise_mark
 
 _FINISHED, _PURGED = b"erasures", b"purged erasures"
 """The rows that count the finished erasures, and those of them that a purge has followed."""
+
+_WITHHELD = b"withheld"
 
 _UNPURGED_SINCE, _REQUESTED_AT = b"unpurged since", b"erasure time "
 """The row with the oldest request time of the others, and the prefix for an unfinished erasure."""
@@ -40,15 +42,28 @@ def erasures_reply(directory: Directory, live: Container[Incarnation]) -> tuple[
     return (erasures_of(directory),)
 
 
-def restore_erasures(directory: Directory, end: Offset) -> None:
-    """Adapt the erasures to a new cluster, whose own records begin at `end`."""
+def restore_erasures(directory: Directory) -> None:
+    """Adapt the erasures to a new cluster, whose own records begin above all of them."""
     forget_departures(directory)
     for each in erasures_of(directory).pending:
-        _store(directory, Erasure(each.key, min(each.until, end), min(each.tail, end)))
+        _store(directory, replace(each, blocked_at=None))
         directory.remove(Kind.ARCHIVE, _time_row(each.key))
     # The new cluster has its own clock, and its folders may have what the old one had purged.
     directory.remove(Kind.ARCHIVE, _UNPURGED_SINCE)
     directory.remove(Kind.ARCHIVE, _PURGED)
+
+
+def repeat_erasures(directory: Directory, erasures: Sequence[Erasure]) -> None:
+    """Offline, add erasures. No client is admitted until those and all others have finished."""
+    assert directory.has_archive or not erasures
+    _add(directory, erasures)
+    if directory.entries(Kind.ERASURE):
+        directory.put(Kind.ARCHIVE, _WITHHELD, b"")
+
+
+def withholds_layout(directory: Directory) -> bool:
+    """Return True if clients must wait for erasures (rule `erased-before-admitted`)."""
+    return directory.get(Kind.ARCHIVE, _WITHHELD) is not None
 
 
 def finished_erasures(directory: Directory) -> int:
@@ -100,6 +115,17 @@ def _store(directory: Directory, erasure: Erasure) -> None:
     directory.put(Kind.ERASURE, schema.pack(erasure.key), schema.pack(erasure))
 
 
+def _add(directory: Directory, erasures: Sequence[Erasure]) -> None:
+    for new in erasures:
+        old = _find(directory, new.key) or new
+        longer = max(new, old, key=lambda each: each.reach)
+        _store(directory, replace(longer, tail=max(new.tail, old.tail), blocked_at=None))
+        raise_mark(directory, EVICT_UNTIL, new.tail)
+    if erasures:
+        # The worker starts a pass when this changes.
+        _increment(directory, STREAMS_REVISION)
+
+
 def _increment(directory: Directory, name: bytes) -> None:
     directory.put_number(Kind.ARCHIVE, name, directory.number(Kind.ARCHIVE, name) + 1)
 
@@ -121,12 +147,7 @@ class AddErasures(DirectoryCommand, frozen=True):
                 f"{len(rows)} erasures are unfinished, and at most {ERASURES_MAX} can be: wait for "
                 "them with `corfu archive run --purge`"
             )
-        for new in self.erasures:
-            old = _find(directory, new.key) or new
-            _store(directory, Erasure(new.key, max(new.until, old.until), max(new.tail, old.tail)))
-            raise_mark(directory, EVICT_UNTIL, new.tail)
-        # The worker starts a pass when this changes.
-        _increment(directory, STREAMS_REVISION)
+        _add(directory, self.erasures)
         return None
 
 
@@ -162,6 +183,8 @@ class FinishErasures(DirectoryCommand, frozen=True):
                 if directory.get(Kind.ARCHIVE, row := _time_row(result.key)) is not None:
                     _lower_time(directory, _UNPURGED_SINCE, directory.number(Kind.ARCHIVE, row))
                     directory.remove(Kind.ARCHIVE, row)
+        if withholds_layout(directory) and not directory.entries(Kind.ERASURE):
+            directory.remove(Kind.ARCHIVE, _WITHHELD)
         return None
 
 

@@ -319,7 +319,7 @@ def adapt_to_new_cluster(directory: Directory, end: Offset, first_offset: Offset
     # No mirror continues from a restored cluster.
     forget_holds(directory, Kind.MIRROR_HOLD)
     forget_holds(directory, Kind.SUBSCRIPTION_HOLD)
-    restore_erasures(directory, end)
+    restore_erasures(directory)
     pause_idle_archive(directory)
     forget_move(directory)
     clear_older_ranges(directory)

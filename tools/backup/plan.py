@@ -57,6 +57,7 @@ class RestorePlan:
         end: The first offset whose records are not restored.
         tail: The end of the restored entries. It is above `end` if a large append has parts there.
         entries: The files with the entries from the point's trim mark to `tail`.
+        newest: The restore point whose erasures are repeated.
         evicted: The offsets that come from the archive of `later`, or else of `point`, if the plan
             cannot use that archive as a whole.
         is_rewound: Whether `point` is later than what is restored.
@@ -69,6 +70,7 @@ class RestorePlan:
     end: Offset
     tail: Offset
     entries: list[EntryFile]
+    newest: RestorePoint
     evicted: Range | None = None
     is_rewound: bool = False
     requires_keys: bool | None = None
@@ -218,16 +220,19 @@ class Planner:
     def _can_rewind_archive(point: RestorePoint) -> bool:
         return point.manifest is not None and point.gateway_era == NO_GATEWAYS
 
+    def point_at(self, time_ms: int) -> RestorePoint:
+        """Return the restore point with this time."""
+        if (found := next((e for e in self._points if e.time_ms == time_ms), None)) is None:
+            raise _expired(time_ms)
+        return found
+
     def repeat(self, time_ms: int, end: Offset) -> RestorePlan:
         """Return an earlier plan again, given the time of its point and its end."""
         for number, point in enumerate(self._points):
             make = self.rewound if end < point.end else self.forward
             if point.time_ms == time_ms and (plan := make(number, end)) is not None:
                 return plan
-        raise UsageError(
-            f"the backup no longer has the restore point of {exact_time_text(time_ms / 1000)}: "
-            "run corfu deploy init again"
-        )
+        raise _expired(time_ms)
 
     def _plan(
         self, number: int, end: Offset, evicted: Range | None = None, *, is_rewound: bool = False
@@ -249,7 +254,16 @@ class Planner:
         requires_keys = _first_requires_keys(self._points.starting_at(number))
         if requires_keys is False:
             requires_keys = _first_requires_keys(reversed(self._points))
-        return RestorePlan(point, later, end, tail, files, evicted, is_rewound, requires_keys)
+        return RestorePlan(
+            point, later, end, tail, files, self._points[-1], evicted, is_rewound, requires_keys
+        )
+
+
+def _expired(time_ms: int) -> UsageError:
+    return UsageError(
+        f"the backup no longer has the restore point of {exact_time_text(time_ms / 1000)}: "
+        "run corfu deploy init again"
+    )
 
 
 def _first_requires_keys(points: Iterable[RestorePoint]) -> bool | None:

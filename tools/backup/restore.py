@@ -29,6 +29,7 @@ from corfu.sequencer.paxos.storage import ReplicaIdentity, format_folder
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.archive import adopt_counts, incomplete_until
 from corfu.sequencer.state.directory import Directory, Kind
+from corfu.sequencer.state.erasures import repeat_erasures
 from corfu.sequencer.state.guarded_rows import find_guarded
 from corfu.sequencer.state.idle_archive import (
     ConfigureIdleArchive,
@@ -46,6 +47,7 @@ from .archive_builder import ArchiveBuilder, OnFile
 from .archive_shares import restored_placement
 from .catalog import Progress
 from .directory import adapt_to_new_cluster, merge_later, replace_archive, turn_archive_on
+from .erasures import LaterErasures
 from .files import NO_GATEWAYS, EntryRow, copy_of, read_checked, read_image
 from .kafka_replay import replayed_rows
 from .plan import RestorePlan
@@ -79,6 +81,17 @@ class Restorer:
         self._missing_until = Offset(0)
         """The built archive may lack the Kafka offsets of entries below this offset."""
         self._built: Manifest | None = None
+        self._later_erasures: LaterErasures | None = None
+
+    async def _erasures(self) -> LaterErasures:
+        if self._later_erasures is None:
+            plan = self.plan
+            self._later_erasures = await LaterErasures.read(self._source, plan.point, plan.newest)
+        return self._later_erasures
+
+    async def repeats_erasures(self) -> bool:
+        """Return True if the restored files may have records that the backup knows to be erased."""
+        return bool((await self._erasures()).unfinished)
 
     async def has_paused_idle_archive(self) -> bool:
         """Return True if the restored cluster's archive is idle, with paused policies."""
@@ -93,7 +106,7 @@ class Restorer:
     async def has_archive(self) -> bool:
         """Return True if the restored cluster has its archive on."""
         directory = await read_image(self._source, self.plan.point.image)
-        return directory.has_archive or self.plan.rebuilds_archive
+        return directory.has_archive or self.plan.rebuilds_archive or await self.repeats_erasures()
 
     async def overflows_pulsar_ids(self) -> bool:
         """Return True if the cluster has served Pulsar, and skips past `PULSAR_OFFSET_END`."""
@@ -230,7 +243,11 @@ class Restorer:
             # Shapes must match the gateways' commands, and evicted ones are not restored.
             entries_end = plan.end if plan.evicted is None else plan.evicted.start
             merge_later(directory, later, entries_end, plan.end)
+        erasures = await self._erasures()
+        if erasures.unfinished:
+            turn_archive_on(directory, erasures.directory, plan.point.trim_mark)
         adapt_to_new_cluster(directory, plan.end, self.first_offset)
+        repeat_erasures(directory, erasures.unfinished)
         if (idle := idle_config_of(directory)) is not None:
             # The original's bucket and its number of archivers do not apply to the new cluster.
             ConfigureIdleArchive(replace(idle, store=archive[0], copies=1)).apply(directory)
@@ -314,7 +331,7 @@ class Restorer:
     async def _manifest(self, on_file: OnFile | None = None) -> Manifest:
         if self._built is None or on_file is not None:
             builder = ArchiveBuilder(self._source, self.plan, self._progress, on_file)
-            self._built = await builder.build()
+            self._built = (await self._erasures()).added_to(await builder.build())
             self._missing_until = builder.offsets.missing_until
         if self._archive_digest not in (None, _digest_of(self._built)):
             raise UsageError(

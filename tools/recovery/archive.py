@@ -4,11 +4,14 @@ from __future__ import annotations
 
 from collections import Counter
 from collections.abc import Callable, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, replace
+from functools import partial
 
 from xxhash import xxh3_64_intdigest
 
 from corfu.archiver.files.data_file import decode_footer
+from corfu.archiver.files.erasure_list import read_erasure_files
 from corfu.archiver.files.manifest import (
     MANIFEST,
     DataFile,
@@ -19,7 +22,7 @@ from corfu.archiver.files.manifest import (
 )
 from corfu.archiver.files.manifest_loader import ManifestLoader
 from corfu.archiver.stores.store import ArchiveStore, BadFileError
-from corfu.messages import UNKNOWN_STREAM, StoredFile
+from corfu.messages import UNKNOWN_STREAM, Erasure, StoredFile
 from corfu.types import ClusterId, StreamId
 
 from .servers import RecoveryError
@@ -29,13 +32,15 @@ from .servers import RecoveryError
 class FoundArchive:
     """A manifest, and the stores with its files. `file` is None if nothing was archived yet.
 
-    It `is_spread` if no single store has all the files that were found.
+    It `is_spread` if no single store has all the files that were found. `last_erasure` is the
+    listed erasure with the highest tail.
     """
 
     stores: Sequence[ArchiveStore]
     file: StoredFile | None
     manifest: Manifest
     is_spread: bool = False
+    last_erasure: Erasure | None = None
 
     @property
     def names(self) -> set[str]:
@@ -125,7 +130,18 @@ async def find_archive(
     complete = [each for each in found if names >= each.names]
     chosen = (copied or complete or found or [empty])[0]
     stored = chosen.names & names
-    return replace(chosen, is_spread=bool(stored) and not any(e.keys() >= stored for e in listings))
+    is_spread = bool(stored) and not any(each.keys() >= stored for each in listings)
+    return replace(chosen, is_spread=is_spread, last_erasure=await _last_erasure(chosen))
+
+
+async def _last_erasure(archive: FoundArchive) -> Erasure | None:
+    """Return the erasure with the highest tail. The repair keeps going without a lost file."""
+    last: list[Erasure] = []
+    for file in archive.manifest.erasures:
+        with suppress(BadFileError):
+            async for rows in read_erasure_files([file], partial(read_any_copy, archive.stores)):
+                last = [max([*last, *rows], key=lambda each: each.tail)]
+    return next(iter(last), None)
 
 
 def _may_be_refused(

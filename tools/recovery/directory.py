@@ -38,6 +38,7 @@ from corfu.messages import (
     is_internal,
     name_problem,
 )
+from corfu.sequencer.handlers.features import INITIAL_FEATURES
 from corfu.sequencer.state.archive import (
     ArchiveProgress,
     ConfigureArchive,
@@ -56,7 +57,7 @@ from corfu.sequencer.state.directory import (
     DirectoryCommand,
     Kind,
 )
-from corfu.sequencer.state.erasures import erasures_of, record_finished_erasure
+from corfu.sequencer.state.erasures import erasures_of, record_finished_erasure, repeat_erasures
 from corfu.sequencer.state.gateways import ChangeCell, ChangeShapes, cell_of
 from corfu.sequencer.state.groups import add_group, highest_fence, restart_groups
 from corfu.sequencer.state.guarded_rows import all_guarded, readable_id, store_guarded
@@ -141,6 +142,7 @@ class DirectoryUpdate:
             self._stop_retention()
         else:
             self._add_archive(archive, generations * _NUMBERS_SKIPPED)
+            self._repeat_erasures(archive)
         if topics is not None:
             self._add_topics(contents, topics)
         self._add_streams(contents)
@@ -184,8 +186,8 @@ class DirectoryUpdate:
         if streams:
             listed = sorted(escape_name(names.get(each, f"stream {each}")) for each in streams)
             self.notes.append(
-                "repeat the recent deletions and erasures. If the given folders have missed any, "
-                f"records may return in {', '.join(listed)}"
+                "repeat the recent deletions, and the erasures that the given archive has missed. "
+                f"Their records may return in {', '.join(listed)}"
             )
         return bool(streams)
 
@@ -279,6 +281,22 @@ class DirectoryUpdate:
         self.notes.append(
             "retention and compaction are paused: check the policies, and then run corfu archive on"
         )
+
+    def _repeat_erasures(self, archive: FoundArchive) -> None:
+        """If the units have missed the eviction of an erasure, admit no client before another one.
+
+        The archive's files lack the records of its own list, so one erasure suffices for that.
+        """
+        if (last := archive.last_erasure) is None:
+            return
+        for feature in (*INITIAL_FEATURES, ClusterFeature.RELEASE_0_7):
+            if not self._directory.is_enabled(feature):
+                self._execute(enabling_command(feature))
+        # Dead letters and the copies of transactions are above the tail, and below `passed`.
+        passed = (each.passed for each in archive.manifest.compactions.values())
+        if max([last.tail, *passed]) > self._log.start:
+            repeat_erasures(self._directory, [last])
+            self.notes.append("clients are admitted once the archivers have repeated the erasures")
 
     def _add_gateways(self, contents: LogContents, level: int) -> None:
         """Point at the newest checkpoint. The one that the directory names may be trimmed."""

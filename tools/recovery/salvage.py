@@ -202,26 +202,43 @@ class Salvage:
     async def _copy_archive(
         self, archive: FoundArchive, contents: LogContents
     ) -> tuple[StoredFile, ...]:
-        """Copy the data files and then the manifest, and return the copies."""
+        """Copy the data files, the erasure files and then the manifest, and return the copies."""
         if archive.file is None:
             return ()
         manifest, kept = archive.manifest, []
         for number, file in enumerate(manifest.files, 1):
             self._progress(f"reading the archive: file {number:,} of {len(manifest.files):,}")
-            try:
-                data = await read_any_copy(archive.stores, file.stored)
-            except BadFileError as error:
-                if not self._skips_lost:
-                    remedy = "give the folders of all archivers, or add --skip-lost"
-                    raise RecoveryError(f"{error}: {remedy}") from error
-                contents.bad_files.append(f"{error}: its records are left out")
+            if not await self._copy_file(
+                archive, file.stored, contents, "its records are left out"
+            ):
                 self._lost.append(Range(file.start, file.end))
                 continue
-            await self._put(copy_of(file.stored), data)
             contents.entries.update(dict.fromkeys(await archive.streams_of(file), 0))
             kept.append(file)
-        own, data = replace(manifest, files=FileTree(kept)).stored(self._cluster)
-        return *(copy_of(file.stored) for file in kept), await self._put(copy_of(own), data)
+        erasures = [
+            each
+            for each in manifest.erasures
+            if await self._copy_file(archive, each, contents, "its erasures are left out")
+        ]
+        manifest = replace(manifest, files=FileTree(kept), erasures=tuple(erasures))
+        own, data = manifest.stored(self._cluster)
+        copies = map(copy_of, [*(file.stored for file in kept), *erasures])
+        return *copies, await self._put(copy_of(own), data)
+
+    async def _copy_file(
+        self, archive: FoundArchive, file: StoredFile, contents: LogContents, loss: str
+    ) -> bool:
+        """Copy a file of the archive. Return False if it is lost, and that is accepted."""
+        try:
+            data = await read_any_copy(archive.stores, file)
+        except BadFileError as error:
+            if not self._skips_lost:
+                remedy = "give the folders of all archivers, or add --skip-lost"
+                raise RecoveryError(f"{error}: {remedy}") from error
+            contents.bad_files.append(f"{error}: {loss}")
+            return False
+        await self._put(copy_of(file), data)
+        return True
 
     def _notes(self, *, has_directory: bool) -> list[str]:
         notes = [

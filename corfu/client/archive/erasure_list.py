@@ -26,12 +26,13 @@ class ErasureCursor(Struct, frozen=True):
 
 
 class FoundErasures(NamedTuple):
-    """The next finished erasures, followed by all unfinished ones. Erasures may repeat.
+    """The next finished erasures, and all unfinished ones. Erasures may repeat.
 
     Unless `is_complete`, further finished ones follow `cursor`.
     """
 
-    erasures: list[Erasure]
+    finished: list[Erasure]
+    pending: list[Erasure]
     cursor: ErasureCursor
     is_complete: bool
 
@@ -43,8 +44,8 @@ async def read_erasures(
     # The worker lists an erasure before it leaves the directory, so this order misses none.
     status = await archive.erasures(deadline)
     if status.finished == cursor.finished or not await archive.has_erasure_list(deadline):
-        return FoundErasures([*status.pending], cursor, True)
+        return FoundErasures([], [*status.pending], cursor, True)
     make = partial(ReadErasures, after=cursor.number)
     listed = await archive.expect(ListedErasures, make, deadline, "read the list of erasures")
     cursor = ErasureCursor(listed.number, status.finished if listed.is_last else cursor.finished)
-    return FoundErasures([*listed.erasures, *status.pending], cursor, listed.is_last)
+    return FoundErasures([*listed.erasures], [*status.pending], cursor, listed.is_last)

@@ -1,4 +1,4 @@
-"""No repair brings erased or deleted records back, unless its plan names their stream."""
+"""Repairs repeat the listed erasures, and name the streams in which other records may return."""
 
 import asyncio
 from copy import deepcopy
@@ -26,7 +26,7 @@ from corfu.tools.recovery.survivor import read_survivor
 from corfu.tools.recovery.unit_folders import UnitFolders
 from corfu.types import SyncMode
 from tests.sim.archive_store import URL, bucket_test, data_of
-from tests.sim.backup import ignore
+from tests.sim.backup import Restored, ignore
 from tests.sim.kafka_transactions import started
 
 pytestmark = [pytest.mark.more, pytest.mark.rule("erased-stays-erased")]
@@ -184,7 +184,7 @@ async def rebuild(world, *, from_backup=False):
 
 
 @bucket_test()
-async def test_older_backup_replaces_no_rewritten_file_unless_the_stream_is_named(world):
+async def test_rebuild_from_an_older_backup_repeats_the_erasure(world):
     log = await written(world, store=URL)
     await world.back_up()
     await remove_secrets(world, log)
@@ -192,9 +192,12 @@ async def test_older_backup_replaces_no_rewritten_file_unless_the_stream_is_name
     plan, named = await rebuild(world, from_backup=True)
     assert (len(plan.missing), plan.copied, named) == (1, [], set())
     world.bucket.remove(".manifest")
-    _, named = await rebuild(world, from_backup=True)
-    assert await returned(world) == named == {"erased"}
-    await remove_secrets(world, log)
+    plan, named = await rebuild(world, from_backup=True)
+    assert any(SECRET in world.store.objects[PREFIX + each.name] for each in plan.copied)
+    assert await returned(world) == named == set()
+    await ErasureClient(
+        log.archive, Waiter(world.loop.time, world.deadline())
+    ).wait_until_repeated()
     await check_purge(world)
 
 
@@ -347,14 +350,14 @@ async def test_recovery_uses_old_folders_of_archivers_only_without_a_new_one(wor
 
 
 @bucket_test(replicas=3, units_per_chain=3)
-async def test_recovery_with_only_a_unit_that_missed_the_eviction_names_the_streams(world):
+async def test_recovery_with_only_a_unit_that_missed_the_eviction_repeats_the_erasure(world):
     log, (old, *others) = await written(world, store=URL, evicts=False), world.units
     kill(world.replicas[0], old)
     await remove_secrets(world, log)
     kill(*world.replicas, *others)
     old.start()
-    named = await recover(world)
-    assert await returned(world) == named == {"erased", "dropped"}
+    assert await recover(world) == {"erased", "dropped"}
+    assert not await returned(world)
 
 
 # `corfu recover salvage`
@@ -384,6 +387,24 @@ async def test_salvage_from_an_old_folder_of_a_unit_names_the_streams(world):
     known = read_survivor(world.replicas[0].disk, world._sequencer_settings()).directory
     result = await Salvage(units, None, ignore).run(known, [], DirectoryHints(), 1000)
     assert "erased" in named_in(result)
+
+
+def test_salvage_from_an_old_folder_of_a_unit_repeats_the_erasure():
+    @bucket_test()
+    async def salvage(world):
+        log = await written(world, store=URL, evicts=False)
+        old = world.units[0].disk.copy()
+        await remove_secrets(world, log)
+        job = Salvage(stopped_unit(world, old), world.store, ignore)
+        await job.run(None, [world.bucket], DirectoryHints({1: ("erased", None)}), 1000)
+        sources.append(world)
+
+    async def check(restored):
+        assert await data_of(await restored.log(), "erased") == [b"kept"]
+
+    sources = []
+    salvage()
+    Restored(sources[0]).play(check)
 
 
 @bucket_test()

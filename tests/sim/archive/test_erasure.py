@@ -26,7 +26,6 @@ from tests.sim.archive.cluster import SETTINGS, archive_test, dictionary_client,
 from tests.sim.archive.erasure import SECRET, holders, purge, write_both
 from tests.sim.archive_store import bucket_test
 from tests.sim.archived_topics import consume, produce
-from tests.sim.backup import Restored, Source
 from tests.sim.harness import passing_run
 from tests.sim.kafka_transactions import started
 from tests.sim.mirrors import catch_up, data_of, mirror_test
@@ -206,58 +205,6 @@ async def test_only_admins_erase_and_unfinished_erasures_are_limited(scenario):
     scenario.archivers[0].start()
     await purge(log)
     assert await data_of(log, "a") == [SECRET, b"kept"]
-
-
-@more
-def test_restore_has_the_records_only_if_its_point_precedes_the_erasure():
-    async def write(source):
-        log = await source.archive_on(hot_s=3600)
-        await write_both(log)
-        before = (await source.back_up()).end
-        await log.stream("b").append(b"moves the tail")
-        source.archivers[0].kill()
-        with pytest.raises(UnavailableError, match="the erasure is stored"):
-            await log.stream("a").erase_key("ann", timeout=2)
-        during = (await source.back_up()).end
-        source.archivers[0].start()
-        await log.stream("b").append(b"moves the tail")
-        await purge(log)
-        await source.back_up()
-        return before, during
-
-    async def check(restored):
-        log = await restored.log()
-        await log.stream("a").append(b"later", key="ann")
-        await purge(log)
-        return await data_of(log, "a"), bool(holders(restored))
-
-    source = Source()
-    before, during = source.play(write)
-    assert Restored(source, offset=before).play(check) == ([SECRET, b"kept", b"later"], True)
-    for offset in (during, None):
-        assert Restored(source, offset=offset).play(check) == ([b"kept", b"later"], False)
-
-
-@more
-@mirror_test(archivers=1, east_archivers=1)
-async def test_mirror_keeps_what_it_has_copied_until_that_is_erased_too(east, west):
-    log, copy = await east.archive_on(), await west.archive_on()
-    await write_both(log)
-    await log.table("users").put("ann", SECRET)
-    await catch_up(east, west, MirrorSpec(("a", "users"), (), ""), deletions=True)
-    await write_both(log)
-    for each in (log.stream("a"), log.table("users")):
-        await each.erase_key("ann")
-    await catch_up(east, west)
-    assert await data_of(copy, "a") == [SECRET, b"kept", b"kept"]
-    assert await copy.table("users").get("ann") is None
-    for each in (copy.stream("a"), copy.table("users")):
-        await each.erase_key("ann", purge=True)
-    await log.stream("a").append(b"later", key="ann")
-    await log.table("users").put("bob", "later")
-    await catch_up(east, west)
-    assert await data_of(copy, "a") == [b"kept", b"kept", b"later"]
-    assert not holders(west)
 
 
 @more

@@ -31,7 +31,8 @@ async def listed(scenario, log, cursor=None):
     keys, cursor = [], cursor or ErasureCursor()
     while True:
         found = await read_erasures(log.archive, cursor, scenario.deadline())
-        keys, cursor = keys + [each.key.secure_hash for each in found.erasures], found.cursor
+        keys += [each.key.secure_hash for each in (*found.finished, *found.pending)]
+        cursor = found.cursor
         if found.is_complete:
             return keys, cursor
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 import functools
 import json
 from collections.abc import Awaitable, Callable
-from dataclasses import dataclass, fields
+from dataclasses import dataclass, fields, replace
 from typing import TYPE_CHECKING, Any
 
 import click
@@ -31,6 +31,8 @@ class CommonOptions:
     dry_run: bool = False
     yes: bool = False
     dictionaries: tuple[bytes, ...] = ()
+    is_repair: bool = False
+    """Whether the command reads no records, and may be needed to finish a restore's erasures."""
 
     @property
     def as_json(self) -> bool:
@@ -51,8 +53,9 @@ class CommonOptions:
         """Open the log, and return the result of `work`."""
 
         async def connected() -> Result:
+            settings = corfu.ClientSettings(waits_for_erasures=not self.is_repair)
             async with corfu.connect(
-                self.cluster, timeout=self.timeout, dictionary=self.dictionaries
+                self.cluster, timeout=self.timeout, dictionary=self.dictionaries, settings=settings
             ) as log:
                 return await work(log)
 
@@ -90,6 +93,16 @@ def common_options(command: Callable[..., None]) -> Callable[..., None]:
 
 dry_run_option = click.option("--dry-run", is_flag=True, help="Print the plan without applying it.")
 yes_option = click.option("--yes", is_flag=True, help="Skip the confirmation prompt.")
+
+
+def repairing(command: Callable[..., None]) -> Callable[..., None]:
+    """Below `common_options`, let a command connect while the cluster admits no other clients."""
+
+    @functools.wraps(command)
+    def exempt(*, opts: CommonOptions, **given: Any) -> None:
+        command(opts=replace(opts, is_repair=True), **given)
+
+    return exempt
 
 
 def change_options(command: Callable[..., None]) -> Callable[..., None]:

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import json
 from collections.abc import Awaitable, Callable
+from dataclasses import replace
 from pathlib import Path
 
 import click
@@ -51,6 +52,7 @@ class RestoreSource(msgspec.Struct, frozen=True):
         archive_digest: The digest of the archive, if the restore builds one.
         allows_open: Whether the cluster file has `keys = false`.
         first_offset: The offset at which the new log continues; None if release 0.6 has planned it.
+        newest_ms: The time of the restore point whose erasures are repeated; None likewise.
     """
 
     url: str
@@ -61,6 +63,7 @@ class RestoreSource(msgspec.Struct, frozen=True):
     archive_digest: str | None = None
     allows_open: bool = False
     first_offset: Offset | None = None
+    newest_ms: int | None = None
 
     @property
     def is_from_s3(self) -> bool:
@@ -123,6 +126,7 @@ async def choose_restore(
         archive_digest,
         plan.keys is False,
         restorer.first_offset,
+        restorer.plan.newest.time_ms,
     )
 
 
@@ -154,7 +158,11 @@ def restore_with(
                 Status.USAGE,
             )
         store, catalog = await open_backup(source.url)
-        plan = Planner(catalog).repeat(source.point_ms, source.end)
+        planner = Planner(catalog)
+        plan = planner.repeat(source.point_ms, source.end)
+        if source.newest_ms is not None:
+            # The backup may have grown, but all machines must build the same manifest.
+            plan = replace(plan, newest=planner.point_at(source.newest_ms))
         if is_open and plan.requires_keys and not source.allows_open:
             raise CommandError(_KEYS_REFUSAL, Status.USAGE)
         await work(Restorer(store, plan, source.first_offset, progress, source.archive_digest))

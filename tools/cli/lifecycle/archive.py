@@ -18,6 +18,7 @@ from corfu.tools.cli.common.aliases import AliasedGroup
 from corfu.tools.cli.common.common_options import (
     CommonOptions,
     common_options,
+    repairing,
     request_deadline,
     yes_option,
 )
@@ -121,6 +122,7 @@ Ctrl-C, the archivers continue the move: repeat the command to wait again.
 @click.option("--dry-run", is_flag=True, help="Run the checks, and change nothing.")
 @yes_option
 @common_options
+@repairing
 def on(
     hot: HotLimits | None,
     store: str | None,
@@ -216,6 +218,7 @@ the obstacle and exits with status 4. The archivers still carry out the run, als
 )
 @wiped_option
 @common_options
+@repairing
 def run_(purge: str | None, wiped: tuple[str, ...], opts: CommonOptions) -> None:
     """Archive the log up to its tail, and apply retention and compaction now."""
     require_role(Role.ADMIN, "starting a run")

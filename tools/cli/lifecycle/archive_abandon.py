@@ -16,7 +16,12 @@ from corfu.client.log_client import LogClient
 from corfu.keys import Role
 from corfu.messages import StoredFile
 from corfu.ports import UnansweredError
-from corfu.tools.cli.common.common_options import CommonOptions, common_options, request_deadline
+from corfu.tools.cli.common.common_options import (
+    CommonOptions,
+    common_options,
+    repairing,
+    request_deadline,
+)
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import require_role, warn
 from corfu.tools.cli.common.prompts import confirm_or_fail, on_terminal
@@ -48,6 +53,7 @@ need no command if the units have all offsets of the file.
 @click.option("--dry-run", is_flag=True, help="Check the file, and change nothing.")
 @click.option("--yes", is_flag=True, help="Confirm that no copy of the file exists.")
 @common_options
+@repairing
 def abandon(name: str, opts: CommonOptions) -> None:
     """Permanently give up the records of an archive file that is missing or damaged."""
     require_role(Role.ADMIN, "abandoning a file")

@@ -6,6 +6,7 @@ from collections.abc import Iterator
 
 import click
 
+from corfu.admin.erasures import ErasureClient
 from corfu.admin.placement import absent_folder_warnings
 from corfu.archiver.rebuild import ManifestRebuild, RebuildPlan, Source
 from corfu.archiver.stores.store import ArchiveStore
@@ -15,12 +16,19 @@ from corfu.keys import Role
 from corfu.text.escaping import escape_name
 from corfu.tools.backup.files import PREFIX
 from corfu.tools.backup.stores import open_store
-from corfu.tools.cli.common.common_options import CommonOptions, common_options, request_deadline
+from corfu.tools.cli.common.common_options import (
+    CommonOptions,
+    common_options,
+    repairing,
+    request_deadline,
+)
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import require_role, warn
 from corfu.tools.cli.common.progress import progress_line
 from corfu.tools.cli.common.prompts import confirm_or_fail, on_terminal
 from corfu.tools.cli.common.tables import counted, offset_range_text
+
+from .deletion_progress import command_waiter
 
 
 @click.command(
@@ -49,6 +57,7 @@ status is 1 if a file is still missing. An interrupted rebuild can be repeated.
 @click.option("--dry-run", is_flag=True, help="Check the files, and change nothing.")
 @click.option("--yes", is_flag=True, help="Accept that records may be lost or may return.")
 @common_options
+@repairing
 def rebuild(url: str | None, opts: CommonOptions, *, assume_complete: bool) -> None:
     """Rebuild a lost manifest from the archive's data files, or from a backup."""
     require_role(Role.ADMIN, "rebuilding the archive")
@@ -71,6 +80,9 @@ def rebuild_archive(opts: CommonOptions, url: str | None, *, assumes_complete: b
         backup = None if url is None else await backup_source(open_store(url), log.cluster)
         with progress_line() as progress:
             await ManifestRebuild(log, backup, progress).apply(plan)
+        if plan.manifest.repeats_after is not None:
+            with command_waiter(log) as waiter:
+                await ErasureClient(log.archive, waiter).wait_until_repeated()
 
     plan, revived, absent = opts.run(make_plan)
     risks = list(_risks(plan, revived, absent, has_backup=url is not None))

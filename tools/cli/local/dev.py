@@ -342,7 +342,8 @@ async def _start(cluster: LocalCluster, change: ArchiveChange | None) -> StatusI
     await cluster.start()
     await cluster.serving()
     if change is not None:
-        async with corfu.connect(cluster.cluster, timeout=SERVING_S_MAX) as log:
+        settings = corfu.ClientSettings(waits_for_erasures=False)
+        async with corfu.connect(cluster.cluster, timeout=SERVING_S_MAX, settings=settings) as log:
             plan = await plan_change(log, change, SERVING_S_MAX)
             if plan.new_move != plan.old_move:
                 text = "the archive is in another store: omit --store, or use corfu archive on"

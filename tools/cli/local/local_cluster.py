@@ -31,6 +31,7 @@ from typing import IO, Protocol
 import click
 
 import corfu
+from corfu.admin.erasures import ErasureClient
 from corfu.config import parse_settings
 from corfu.errors import UnavailableError
 from corfu.keys import ClusterKey
@@ -40,6 +41,7 @@ from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units.settings import JOURNAL_MB
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import Command
+from corfu.tools.cli.lifecycle.deletion_progress import command_waiter
 from corfu.types import Address, SyncMode
 
 from .formatting import (
@@ -151,7 +153,8 @@ async def wait_until_serving(
         CommandError: No leader responds within `budget_s` seconds.
     """
     try:
-        async with corfu.connect(cluster, timeout=budget_s, key=key) as log:
+        settings = corfu.ClientSettings(waits_for_erasures=False)
+        async with corfu.connect(cluster, timeout=budget_s, key=key, settings=settings) as log:
             await log.tail()
     except UnavailableError as error:
         raise CommandError(
@@ -316,10 +319,24 @@ class LocalCluster:
     async def _start_clients(self) -> None:
         if any(self._clients.values()):
             await self.serving()
-        started = [Process(p, self._log(p)) for p in self.programs() if p.role in _CLIENT_ROLES]
+        await self._start_programs(("archiver",))
+        if self._clients["archiver"]:
+            await self._wait_for_erasures()
+        await self._start_programs(GATEWAY_ROLES)
+
+    async def _start_programs(self, roles: tuple[Role, ...]) -> None:
+        started = [Process(p, self._log(p)) for p in self.programs() if p.role in roles]
         self.processes += started
         for process in started:
             await _ready(process)
+
+    async def _wait_for_erasures(self) -> None:
+        """Wait for as long as a restored cluster's archivers work on the erasures."""
+        settings = corfu.ClientSettings(waits_for_erasures=False)
+        async with corfu.connect(self.cluster, key=self.key, settings=settings) as log:
+            if log.connection.is_withheld:
+                with command_waiter(log) as waiter:
+                    await ErasureClient(log.archive, waiter).wait_until_repeated()
 
     def _require_own_folders(self) -> None:
         """Fail if a data folder belongs to another cluster or another server.

@@ -5,9 +5,10 @@ from __future__ import annotations
 import os
 import re
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass, replace
+from itertools import takewhile
 from pathlib import Path
 from typing import NamedTuple, TypeVar
 
@@ -20,6 +21,8 @@ from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units.process import format_unit
 from corfu.storage_units.settings import UnitSettings
 from corfu.tools.backup.catalog import Progress
+from corfu.tools.backup.erasures import LaterErasures
+from corfu.tools.backup.files import BackupFileError, RestorePoint
 from corfu.tools.backup.gaps import names_text
 from corfu.tools.backup.plan import first_offset_after
 from corfu.tools.backup.restore import Restorer
@@ -115,7 +118,10 @@ async def plan_restore(url: str, end: RestoreEnd | None, progress: Progress) -> 
     for text in found.warnings:
         warn(text)
     first_offset = first_offset_after(catalog.points(), time.time())
-    restorer = Restorer(store, found.plan, first_offset, progress)
+    newest = await _newest_intact(store, found.plan.point, catalog.points())
+    restorer = Restorer(store, replace(found.plan, newest=newest), first_offset, progress)
+    if await restorer.repeats_erasures():
+        click.echo("clients are admitted once the archivers have repeated the erasures", err=True)
     if await restorer.overflows_pulsar_ids():
         warn(
             f"new records begin at offset {first_offset:,}, where programs that pack Pulsar's "
@@ -124,6 +130,20 @@ async def plan_restore(url: str, end: RestoreEnd | None, progress: Progress) -> 
     if await restorer.has_paused_idle_archive():
         warn(f"{PAUSED_TEXT} --when-needed")
     return restorer
+
+
+async def _newest_intact(
+    store: ArchiveStore, own: RestorePoint, points: Sequence[RestorePoint]
+) -> RestorePoint:
+    """Return the newest point whose erasures can be read. Damage must not prevent every restore."""
+    for point in takewhile(lambda each: each != own, reversed(points)):
+        try:
+            await LaterErasures.read(store, own, point)
+        except BackupFileError as error:
+            warn(f"{error}: repeat the erasures that only the point of {point.time_text} has seen")
+        else:
+            return point
+    return own
 
 
 def plan_text(restorer: Restorer) -> str:

@@ -35,8 +35,10 @@ from corfu.messages import (
     GetArchiveMove,
     GetArchiveUsage,
     GetCells,
+    GetLayout,
     GetPurge,
     GuardedAre,
+    LayoutWithheld,
     Message,
     PurgeIs,
     ReadArchive,
@@ -49,7 +51,7 @@ from corfu.tools.cli.clients.admin_client import SERVER_TIMEOUT_S, AdminClient, 
 from corfu.tools.cli.clients.stream_policy import PAUSED, few_copies_text
 from corfu.tools.cli.common.tables import counted, offset_range_text
 from corfu.tools.cli.reports.client_path import archiver_link_problems
-from corfu.types import OFFSET_MAX, Address, Offset, Range, RequestId, StreamId
+from corfu.types import OFFSET_MAX, Address, Epoch, Offset, Range, RequestId, StreamId
 
 LAG_S_MAX = 20 * 60
 """A longer lag is a problem. An open Kafka transaction can hold back the archive for 15 minutes."""
@@ -84,6 +86,7 @@ class ArchiveReport:
         required_copies: See `REQUIRED_COPIES_COUNTER`.
         departed: See `ErasureStatus.departed_archivers`. They are read only while a repair fails.
         purge: Which erasures are purged, if the leader reports that the cluster has had any.
+        is_withheld: Whether clients must wait for the erasures of a restore or a recovery.
         probes: The results of `probe_archivers`, if the caller has probed the live archivers.
     """
 
@@ -96,6 +99,7 @@ class ArchiveReport:
     departed: tuple[Address, ...] = ()
     probes: dict[Address, int | None] = field(default_factory=dict)
     purge: PurgeIs | None = None
+    is_withheld: bool = False
 
     @property
     def copies(self) -> int | None:
@@ -211,6 +215,7 @@ async def read_archive(client: AdminClient, health: Health, counts: Counts) -> A
         return None
     archivers = reply.archivers if asked == leader else None
     warning = await _kafka_warning(client, asked, reply.status)
+    has_erasures = bool(counts[asked].get(ERASURES_COUNTER))
     return ArchiveReport(
         reply.status,
         archivers,
@@ -218,8 +223,14 @@ async def read_archive(client: AdminClient, health: Health, counts: Counts) -> A
         kafka_warning=warning,
         required_copies=counts[asked].get(REQUIRED_COPIES_COUNTER, 0),
         departed=await _departed(client, asked, reply),
-        purge=await _purge(client, asked) if counts[asked].get(ERASURES_COUNTER) else None,
+        purge=await _purge(client, asked) if has_erasures else None,
+        is_withheld=has_erasures and await _is_withheld(client, asked),
     )
+
+
+async def _is_withheld(client: AdminClient, replica: Address) -> bool:
+    reply = await client.ask(replica, GetLayout(client.new_request(), Epoch(0)), SERVER_TIMEOUT_S)
+    return isinstance(reply, LayoutWithheld)
 
 
 async def _purge(client: AdminClient, leader: Address) -> PurgeIs | None:
@@ -448,6 +459,8 @@ def with_archive(health: Health, archive: ArchiveReport | None) -> Health:
         remarks += (archive.kafka_warning,)
     lost = _lost_texts(health, archive)
     problems = (*health.missing, *_problems(archive), *erasure_problems(archive.purge), *lost)
+    if archive.is_withheld:
+        problems += ("no client is admitted until the archivers have repeated the erasures",)
     return replace(health, problems=problems, remarks=remarks, lost=lost)
 
 

@@ -40,6 +40,7 @@ RULES = {
     "backup-point": "a point has all that was acknowledged before it, and stays for its --keep",
     "backup-gap": "a point names the records that were deleted before it could copy them",
     "restore-prefix": "a restore has the records below its end, or names what it lacks",
+    "restore-erased": "a restore lacks the records whose erasure the backup has seen",
     "restore-skips": "a restored log continues above every position of the original",
     "restore-time": "a restore to a time has what was acknowledged by then, and nothing later",
     "restore-refused": "only Kafka's state, a table or a lack of records prevents a restore",
@@ -223,6 +224,9 @@ class BackupChecker:
             known = self._known.get(at)
             if at.offset >= plan.end or (known is not None and known.digest != digest):
                 raise RuleBroken(f"restore-prefix: the restore to {plan.end} has a wrong {at}")
+            written, seen = known and known.written, self._backups.added[-1].began
+            if self._model is not None and written and self._model.was_erased(written, seen):
+                raise RuleBroken(f"restore-erased: the restore to {plan.end} has the erased {at}")
         # A killed backup may have added a point without acknowledging it, but before the next one.
         added = self._backups.added
         later = (each.ended for each in added if each.point.end > plan.point.end)
@@ -247,8 +251,7 @@ class BackupChecker:
             return True
         if model is None or (written := known.written) is None:
             return False
-        # Evicted offsets come from a later point. No backup has a record that was erased by then.
-        if model.was_erased(written, made if plan.evicted is None else math.inf):
+        if model.was_erased(written, math.inf):
             return True
         # Compaction removes a tombstone, and a record that one below the end has replaced.
         replacements = (
