@@ -63,7 +63,8 @@ _IF_LISTED = Treatment(StateAction.COPIED, "if listed in `--groups`")
 RECORDS = StateKind(
     "records",
     """directory.STREAM directory.PERMANENT column.RUNS column.NULLS column.BATCHES column.PARTS
-    StreamState.stream GatewayState.topics GatewayState.names GatewayState.unnamed Topic.name""",
+    StreamState.stream GatewayState.topics GatewayState.names GatewayState.unnamed Topic.name
+    Manifest.files Manifest.compactions""",
     backup=_COPIED,
     restore=_AS_OF_END,
     mirror=Treatment(StateAction.COPIED, "to new positions"),
@@ -104,7 +105,8 @@ START = StateKind(
     "start",
     """StreamState.start StreamState.start_revision StreamState.is_hidden Partition.start
     GatewayState.deleted TopicRow.start TopicRow.is_deleted StreamRow.start StreamRow.is_deleted
-    directory.HIDDEN_GUARDED directory.DELETED_TOPIC directory.HISTORY""",
+    directory.HIDDEN_GUARDED directory.DELETED_TOPIC directory.HISTORY Manifest.partition_starts
+    Manifest.partition_cutoffs""",
     backup=_COPIED,
     restore=_AS_OF_POINT,
     mirror=Treatment(StateAction.TRANSLATED, "with `--deletions`"),
@@ -112,12 +114,12 @@ START = StateKind(
     deletion=Treatment(StateAction.KEPT, "and raised to the tail"),
 )
 ERASURES = StateKind(
-    "unfinished erasures",
-    "directory.ERASURE",
+    "erasures",
+    "directory.ERASURE Manifest.erasures Manifest.repeats_after",
     backup=_COPIED,
-    restore=Treatment(StateAction.COPIED, "as of the point, and then finished"),
-    mirror=_OMITTED,
-    promotion=_OMITTED,
+    restore=Treatment(StateAction.COPIED, "as of the newest point, and repeated"),
+    mirror=Treatment(StateAction.TRANSLATED, "once the source has finished them"),
+    promotion=Treatment(StateAction.TRANSLATED, "and finished first"),
     deletion=_KEPT,
 )
 SHAPE = StateKind(
@@ -164,7 +166,7 @@ KAFKA_OFFSETS = StateKind(
     "Kafka offsets and producers",
     """kafka:notes kafka:checkpoints kafka:pending GatewayState.transactions Topic.generation
     GatewayState.generations Topic.id Partition.end Partition.levels Partition.producers
-    Partition.forgotten Partition.open Topic.skipped""",
+    Partition.forgotten Partition.open Topic.skipped Manifest.partition_ends""",
     backup=_COPIED,
     restore=_AS_OF_END,
     mirror=_OMITTED,
@@ -261,5 +263,6 @@ CLUSTER_STATE = """
     GatewayState.first_offset GatewayState.dictionaries GatewayState.writers GatewayState.nodes
     GatewayState.fences GatewayState.leaders GatewayState.topics_revision
     GatewayState.broker_configs GatewayState.usage GatewayState.grown GatewayState.restored_floor
+    Manifest.number Manifest.end
 """
 """The places whose state belongs to no stream. Mirrors and deletions leave them alone."""

@@ -5,6 +5,7 @@ from collections import Counter
 from pathlib import Path
 
 from corfu import messages
+from corfu.archiver.files.manifest import Manifest
 from corfu.formats.labels import _Column
 from corfu.gateway.core.kinesis_rows import StreamRow
 from corfu.gateway.core.pulsar_rows import NamespaceRow, TopicRow
@@ -18,7 +19,10 @@ from tests.stream_state import CLUSTER_STATE, STATE_KINDS
 
 ROOT = Path(__file__).parents[2]
 PROCEDURES = ("backup", "restore", "mirror", "promotion", "deletion")
-STRUCTURES = (StreamState, Shape, GatewayState, Topic, Partition, TopicRow, NamespaceRow, StreamRow)
+STRUCTURES = (
+    *(StreamState, Shape, Manifest, GatewayState, Topic, Partition),
+    *(TopicRow, NamespaceRow, StreamRow),
+)
 
 
 def internal_names():

@@ -8,6 +8,7 @@ from contextlib import suppress
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from corfu.admin.waiting import Waiter
 from corfu.client.directory.client import checked_name
 from corfu.client.log_client import LogClient
 from corfu.errors import ChangedError, UsageError
@@ -25,9 +26,11 @@ from .history import EarlierMirror, Predecessor
 from .kafka_groups import groups_of
 from .positions import CommitPositions
 from .records import CopyTransaction
+from .shared_erasures import exchange_erasures
 from .source_hold import SourceHold
 from .state import (
     BEGINNING,
+    ERASURE_CURSOR_KEY,
     OPTIONS_KEY,
     SECRET_KEY,
     STATE_KEY,
@@ -77,7 +80,11 @@ class MirrorCreator:
         self._table = state_table(target, name)
 
     async def open(
-        self, spec: MirrorSpec | None, choices: Mapping[str, bool], predecessor: Predecessor | None
+        self,
+        spec: MirrorSpec | None,
+        choices: Mapping[str, bool],
+        predecessor: Predecessor | None,
+        waiter: Waiter,
     ) -> None:
         """See `Mirror.open`."""
         source, target, earlier = self._source, self._target, None
@@ -124,6 +131,8 @@ class MirrorCreator:
             status = await source.archive.status(source.internals.deadline(None))
             state = replace(state, first_manifest=status.number)
         if earlier is not None:
+            listed = await exchange_erasures(source, target, earlier, waiter)
+            await self._prepare([(ERASURE_CURSOR_KEY, msgpack.encode(listed))], None)
             state, options = await self._share_history(earlier, until, state, options)
         await target.transact(self._register, state, options, choices)
         # Of two mirrors that register at once, at least one sees the other's targets now.

@@ -7,8 +7,10 @@ primary may be a restored backup, which has the positions of the original up to 
 
 from __future__ import annotations
 
+from bisect import bisect_right
 from collections.abc import AsyncGenerator, Iterable, Mapping
 from contextlib import aclosing
+from itertools import pairwise
 from operator import attrgetter
 from typing import NamedTuple
 
@@ -102,6 +104,39 @@ class EarlierMirror:
         """Return the rows of the earlier mirror's table."""
         name = state_table(self._standby, self.name).name
         return (await read_tables(self._standby, [name]))[1][name]
+
+    async def to_source(self, ends: Iterable[Position]) -> dict[Position, Position]:
+        """Translate the ends of the target's erasures. Those before all lists are `BEGINNING`."""
+        if self.is_failback:
+            return (await self._positions.translate(ends)).cursors
+        return await self._to_primary(ends)
+
+    async def to_target(self, ends: Iterable[Position]) -> dict[Position, Position]:
+        """Like `to_source`, for the source's erasures."""
+        if not self.is_failback:
+            return (await self._positions.translate(ends)).cursors
+        # What the primary has besides the shared records was written before the promotion.
+        found, tail = await self._to_primary(ends), Position(await self._target.tail(), 0)
+        return {
+            end: tail if end.offset > self._positions.end else min(tail, own)
+            for end, own in found.items()
+        }
+
+    async def _to_primary(self, ends: Iterable[Position]) -> dict[Position, Position]:
+        """Return, for each position of the standby, the first original of a copy from there on."""
+        found = dict.fromkeys(ends, self.state.cursor)
+        if wanted := sorted(each for each in found if each.offset < self._positions.end):
+            first = await self._positions.first_offset()
+            commits = self._positions.commits(max(first, wanted[0].offset), self._positions.end)
+            async with aclosing(commits):
+                async for commit in commits:
+                    for source, target, _ in commit.pairs:
+                        if passed := bisect_right(wanted, target):
+                            found[wanted[passed - 1]] = min(found[wanted[passed - 1]], source)
+            for later, earlier in pairwise(reversed(wanted)):
+                found[earlier] = min(found[earlier], found[later])
+            found.update((each, BEGINNING) for each in wanted if each.offset < first)
+        return found
 
     async def originals_until(self) -> Position | None:
         """Return the position below which the primary has the originals; None if it has none."""

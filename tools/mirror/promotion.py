@@ -8,6 +8,7 @@ from collections.abc import Mapping
 from msgspec import msgpack
 from msgspec.structs import replace
 
+from corfu.admin.waiting import Waiter
 from corfu.client.log_client import LogClient
 from corfu.cluster.skips import first_number, skip_end
 from corfu.errors import UsageError
@@ -22,6 +23,7 @@ from corfu.transactional.table_reader import Rows
 from corfu.transactional.transactions import Transaction
 from corfu.types import Offset
 
+from .erasures import finish_erasures
 from .groups import promote_group, remove_stale_group
 from .kafka_groups import promote_kafka_groups
 from .policies import (
@@ -62,8 +64,11 @@ class Promotion:
         self._name = name
         self._table = state_table(log, name)
 
-    async def run(self) -> tuple[MirrorState, list[PromotedGroup]]:
-        """Fence the mirror, and translate its consumers. Raises UsageError if it does not exist."""
+    async def run(self, waiter: Waiter | None = None) -> tuple[MirrorState, list[PromotedGroup]]:
+        """Fence the mirror, finish its erasures, and translate its consumers.
+
+        `waiter` limits the wait for the erasures. Raises UsageError if the mirror does not exist.
+        """
         log, store = self._log, MirrorStore(self._log, self._name)
         has_loss = await may_lack_rows(log, self._table)
         if await self._table.get(STATE_KEY) is None and not has_loss:
@@ -77,6 +82,8 @@ class Promotion:
         mirror, queues = PromotedMirror(store), decode_queues(store.rows)
         first_offset = store.state.first_offset
         assert first_offset is not None
+        waiter = waiter or Waiter(log.endpoint.now, log.internals.deadline(None))
+        await finish_erasures(mirror, waiter)
         await _set_policies(mirror)
         if is_upgraded:
             # Rule `skip-lost-numbers`. This also raises the fences of the groups that follow.

@@ -87,6 +87,11 @@ class SourceReader:
         self._kafka_groups = KafkaGroupReader(self.kafka, spec.streams)
         self._subscriptions = SubscriptionReader(log)
 
+    @property
+    def streams(self) -> dict[StreamId, str]:
+        """The mirrored streams, by their latest known ids."""
+        return {id_: name for name, id_ in self._ids.items()}
+
     def set_table(self, name: str, id_: StreamId | None) -> None:
         """Record the present id of a table, or None if it is dropped."""
         if id_ is None:

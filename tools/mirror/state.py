@@ -23,6 +23,7 @@ from corfu.types import Offset, Position, StreamId
 
 STATE_KEY, GROUP_PREFIX = b"state", b"group:"
 OPTIONS_KEY, DIFFERENCES_KEY, OFFSETS_KEY = b"options", b"differences", b"offsets"
+ERASURE_CURSOR_KEY = b"erasures"
 SECRET_KEY = b"hold"
 """The row with the random bytes that identify the mirror's hold in its source."""
 
@@ -32,6 +33,7 @@ CURSOR_PREFIX, PARKED_PREFIX, PASSED_PREFIX = b"cursor:", b"parked:", b"passed:"
 LETTERS_PREFIX, REPLAYED_PREFIX = b"letters:", b"replayed:"
 KAFKA_PREFIX, PULSAR_PREFIX = b"kafka:", b"pulsar:"
 FENCE_PREFIX, PROMOTED_PREFIX = b"fence:", b"promoted:"
+ERASING_PREFIX, ERASED_PREFIX = b"erasing:", b"erased:"
 
 _ROWS_MAX, _KEY_BYTES_MAX, _VALUE_BYTES_MAX = 800, 30_000, 500_000
 """Limits on the rows of one commit."""
@@ -158,6 +160,7 @@ class MirrorState(Struct, frozen=True):
         differences_from: The row `DIFFERENCES_KEY` was last written at or soon after this offset.
         history: What the clusters shared before this mirror, if anything.
         first_offset: The result of `skip_end` for the source, which the promotion sets.
+        erasure_problem: Why the target does not take the source's erasures, or "".
     """
 
     source: str
@@ -173,6 +176,7 @@ class MirrorState(Struct, frozen=True):
     differences_from: Offset | None = None
     history: SharedHistory | None = None
     first_offset: Offset | None = None
+    erasure_problem: str = ""
 
 
 class MirroredGroup(Struct, frozen=True):

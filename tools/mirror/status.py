@@ -179,6 +179,8 @@ async def read_differences(log: LogClient, name: str, state: MirrorState) -> lis
                 if rows := [each.data for each in records if each.key == DIFFERENCES_KEY]:
                     found = msgpack.decode(rows[-1] or b"", type=list[str])
                     break
+    if state.erasure_problem and state.promoted_at is None:
+        found.append(state.erasure_problem)
     if not state.caught_up_at:
         found.append("the mirror has never caught up, so records and consumers are missing")
     return found

@@ -31,7 +31,7 @@ from .deploy_toml import KeyPath, PlanError
 
 GATEWAY_KEY_FILE = "gateway.key"
 MIRROR_KEY_FILE = "mirror.key"
-"""The writer key of a machine's mirrors. `source_key_file` names the reader keys."""
+"""The admin key of a machine's mirrors. `source_key_file` names the reader keys."""
 S3_ENVIRONMENT_FILE = "s3.env"
 """Holds the credentials for S3. The operator writes it; no generated file has them."""
 CONSOLE_TOKEN_FILE = "console-token.env"  # noqa: S105 - a file name

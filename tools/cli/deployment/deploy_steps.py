@@ -133,12 +133,9 @@ def _mirror_steps(plan: ClusterPlan, placement: Placement, how: str, cluster: st
         return _deliver_key(plan, how, file, hosts, f"{cluster}-{secret}", credential)
 
     if plan.keys and plan.mirrors:
-        deletes = any(each.policies or each.deletions for each in plan.mirrors.values())
         lines += [
             "once the cluster runs, give the mirrors a key:",
-            _create_key(
-                plan, placement, how, "mirror", MIRROR_KEY_FILE, "admin" if deletes else "writer"
-            ),
+            _create_key(plan, placement, how, "mirror", MIRROR_KEY_FILE, "admin"),
             deliver(MIRROR_KEY_FILE, plan.mirrors, "mirror-key", "corfu.key"),
         ]
     for name in filter(plan.needs_source_key, plan.mirrors):

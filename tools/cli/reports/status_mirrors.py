@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 import corfu
 from corfu.errors import CorfuError
 from corfu.health.summary import Health
+from corfu.text.escaping import escape_name
 from corfu.tools.cli.clients.admin_client import AdminClient, Counts, leader_with
 from corfu.tools.cli.common.options import STATUS_TIMEOUT_S
 
@@ -28,7 +29,13 @@ async def read_mirrors(
 
     try:
         async with corfu.connect(cluster, timeout=STATUS_TIMEOUT_S, key=client.key) as log:
-            return health, tuple(await MirrorMonitor(log).poll(SEARCH_S))
+            mirrors = tuple(await MirrorMonitor(log).poll(SEARCH_S))
     except CorfuError as error:
         remark = f"the mirrors could not be read: {error}"
         return replace(health, remarks=(*health.remarks, remark)), ()
+    problems = (
+        f"mirror {name}: {escape_name(state.erasure_problem)}"
+        for name, state, _ in mirrors
+        if state is not None and state.erasure_problem and state.promoted_at is None
+    )
+    return replace(health, problems=(*health.problems, *problems)), mirrors

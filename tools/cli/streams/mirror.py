@@ -32,6 +32,7 @@ from corfu.tools.cli.common.options import (
 from corfu.tools.cli.common.prompts import confirm_or_fail
 from corfu.tools.cli.common.runner import run
 from corfu.tools.cli.common.single_option import SingleOption
+from corfu.tools.cli.lifecycle.deletion_progress import command_waiter
 from corfu.tools.mirror.copier import SOURCE_SETTINGS, Mirror
 from corfu.tools.mirror.history import Predecessor
 from corfu.tools.mirror.promoted import PromotedGroup
@@ -157,8 +158,9 @@ def run_mirror(
     is down. It exits with 1 if the source lacks records that are not copied yet, or once it is
     promoted.
 
-    With a writer key, a copied policy can keep records longer, but deletes none until the
-    promotion. Applying policies at once, and --deletions, need an admin key.
+    The mirror repeats the source's erasures in the copies, which needs an archiver here. It is
+    created with an admin key. With a writer key, it leaves erasures and shorter policies to the
+    promotion, and refuses --deletions.
     """
     if not _names(streams) and (streams, groups, prefix) != (None, None, None):
         raise click.UsageError("--streams must name at least one stream")
@@ -171,6 +173,8 @@ def run_mirror(
     async def copy() -> None:
         async with AsyncExitStack() as logs:
             target = await logs.enter_async_context(corfu.connect(cluster, timeout=timeout))
+            if not is_admin and await state_table(target, name).get(STATE_KEY) is None:
+                require_role(Role.ADMIN, "creating a mirror, which repeats its source's erasures,")
             key = from_key or find_credential_key(SOURCE_CREDENTIAL)
             # This cluster's key is not valid in the source.
             for variable in (KEY_VARIABLE, CREDENTIALS_VARIABLE):
@@ -196,7 +200,8 @@ def run_mirror(
             if predecessor is not None:
                 click.echo(f"comparing the clusters' copies of mirror {predecessor.name}", err=True)
             chosen = {option: each for option, each in choices.items() if each is not None}
-            state = await own.open(spec, predecessor, **chosen)
+            with command_waiter(target) as waiter:
+                state = await own.open(spec, predecessor, waiter, **chosen)
             logs.push_async_callback(_store_cursor, own)
             status = MirrorStatus(name, state, target.internals.wall_time())
             click.echo(_status_text(status), err=True)
@@ -272,7 +277,8 @@ def promote(name: str, opts: CommonOptions) -> None:
 
     Groups, queues, Kafka groups and Pulsar subscriptions continue at their copied positions: start
     their clients afterwards. This needs an admin key, but not the source. Records that were not
-    copied yet are missing here. The copies then accept other writers, whose records get
+    copied yet are missing here. The command first finishes the erasures that the mirror has seen,
+    and can be repeated if that fails. The copies then accept other writers, whose records get
     positions above the source's. It exits with 1 if a consumer could not be created.
     """
     require_role(Role.ADMIN, "a promotion")
@@ -280,7 +286,8 @@ def promote(name: str, opts: CommonOptions) -> None:
         confirm_or_fail(f"End the mirror {name} permanently?", "nothing was changed")
 
     async def take_over(log: LogClient) -> tuple[list[PromotedGroup], MirrorStatus, list[str]]:
-        _, groups = await Promotion(log, checked_mirror_name(name)).run()
+        with command_waiter(log) as waiter:
+            _, groups = await Promotion(log, checked_mirror_name(name)).run(waiter)
         if not await log.directory.is_upgraded(log.internals.deadline(None)):
             warn(
                 "new records may get positions that the source has given out: before clients "

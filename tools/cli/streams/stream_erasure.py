@@ -36,7 +36,7 @@ Examples:
   corfu stream erase orders customer-17 --purge    also from all units' and archivers' files
   corfu stream erase users ann bob --yes           delete two rows of a table, with their history
 
-Other keys, and records that are appended later, stay. Backups and mirrors keep their copies.
+Other keys, and records that are appended later, stay. Mirrors and restores repeat the erasure.
 
 The command waits for as long as the work takes. After --timeout seconds without progress, it names
 the obstacle and exits with status 4. The archivers finish a stored erasure, also after Ctrl-C.
