@@ -53,6 +53,18 @@ def test_every_codec_and_a_large_message_reach_consumers_and_native_readers(site
     assert read.count(payloads[2] + b"\n") == len(codecs)
 
 
+def test_admin_api_without_a_key_refuses_another_host_and_origin(site):
+    def status(headers):
+        address = site.pulsar_admin.removeprefix("http://")
+        with contextlib.closing(http.client.HTTPConnection(address, timeout=DEADLINE_S)) as admin:
+            admin.request("PUT", "/admin/v2/persistent/public/default/checked", headers=headers)
+            return admin.getresponse().status
+
+    assert status({"Host": "other.example"}) == 421
+    assert status({"Origin": "http://other.example"}) == 403
+    assert status({}) == 204
+
+
 def test_http_request_on_the_binary_port_is_closed(site):
     host, port = site.pulsar.removeprefix("pulsar://").split(":")
     with socket.create_connection((host, int(port)), timeout=DEADLINE_S) as connection:
