@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import sys
 from collections.abc import Collection, Container, Iterator
 from itertools import chain, repeat
 from operator import attrgetter
@@ -15,7 +16,7 @@ from corfu.formats.batches import (
     ExpandedBatch,
     Fields,
     expand_batch,
-    fields_of,
+    field_parts,
 )
 from corfu.formats.compression import EntryCodec, MissingCodec
 from corfu.formats.labels import (
@@ -237,25 +238,23 @@ class RecordSelector:
         return True
 
     def _select_from_batches(self, value: Value, labels: list[BatchLabel]) -> bool:
-        offset = value.offset
         start = max(self._start, (self._next, self._next_index))
+        low, high = _own_bound(value, start), _own_bound(value, self._end)
         for batch, label, indexes in batches_in(value, labels):
-            first, stop = indexes.start, indexes.stop
-            if value.indexes is not None:
-                first, stop = value.indexes[first], value.indexes[stop - 1] + 1
-            is_inside = start < (offset, stop) and (offset, first) < self._end
-            may_match = self._by_key or self._slots[label.slot]
-            if is_inside and label.stream in self._names and may_match:
-                self._next, self._next_index = offset, first
+            if label.stream not in self._names or not (self._by_key or self._slots[label.slot]):
+                continue
+            at = max(low, indexes.start)
+            while at < min(high, indexes.stop):
+                self._next, self._next_index = next(_positions(value, range(at, at + 1)))
                 if self._expanded_bytes >= _EXPANDED_BYTES_PER_BATCH:
                     return False
                 expanded = expand_counted(value, batch, len(indexes))
                 self._expanded_bytes += len(expanded.data)
                 if not _may_have_key(expanded, self._keys):
-                    continue
-                found = _batch_records(
-                    value, expanded, indexes, self._names[label.stream], label, by_key=self._by_key
-                )
+                    break
+                own, fields = next(checked_parts(value, expanded, indexes, at))
+                name, at = self._names[label.stream], own.stop
+                found = _batch_records(value, fields, own, name, label, by_key=self._by_key)
                 if self._slots != _ALL_SLOTS:
                     found = [each for each in found if self._slots[each.slot]]
                 self._keep(value, found)
@@ -289,11 +288,12 @@ def keys_in(value: Value, codec: EntryCodec) -> list[bytes] | None:
         keys, expanded_bytes = decode_runs_and_keys(summary, columns)[1], 0
         found = dict.fromkeys(keys or ())
         batches = batches_in(value, batch_labels(value.headers)) if keys is None else ()
-        for batch, label, _ in batches:
-            fields, size = expand_fields(value, batch, label.count)
-            if (expanded_bytes := expanded_bytes + size) > ENTRY_EXPANDED_BYTES_MAX:
+        for batch, label, indexes in batches:
+            expanded = expand_counted(value, batch, label.count)
+            if (expanded_bytes := expanded_bytes + len(expanded.data)) > ENTRY_EXPANDED_BYTES_MAX:
                 return None
-            found |= dict.fromkeys(fields[0])
+            for _, fields in checked_parts(value, expanded, indexes):
+                found |= dict.fromkeys(fields[0])
         return [key for key in found if key is not None]
     except (WireError, ConflictError, MissingCodecError):
         # `RecordSelector` reports the error to the readers that need the entry.
@@ -377,8 +377,8 @@ def record_in_batch(value: Value, index: int) -> StreamRecord | None:
         for batch, label, indexes in batches_in(value, labels) if labels else ():
             if index in indexes:
                 expanded = expand_counted(value, batch, len(indexes))
-                found = _batch_records(value, expanded, indexes, "", label, by_key=True)
-                return found[index - indexes.start]
+                own, fields = next(checked_parts(value, expanded, indexes, index))
+                return _batch_records(value, fields, own, "", label, by_key=True)[index - own.start]
     except WireError as error:
         raise ConflictError(f"offset {value.offset} holds unreadable labels: {error}") from error
     return None
@@ -391,10 +391,12 @@ def batches_in(value: Value, labels: list[BatchLabel]) -> Iterator[tuple[bytes, 
     return zip(value.records, labels, batch_indexes(labels), strict=True)
 
 
-def expand_counted(value: Value, batch: bytes, count: int) -> ExpandedBatch:
+def expand_counted(
+    value: Value, batch: bytes, count: int, bytes_max: int | None = None
+) -> ExpandedBatch:
     """Decompress a Kafka batch of an entry, whose label says that it has `count` records."""
     try:
-        expanded = expand_batch(batch)
+        expanded = expand_batch(batch, bytes_max)
     except ImportError as error:
         raise MissingCodecError(value.offset, str(error.name).partition(".")[0], 0) from error
     except WireError as error:
@@ -404,17 +406,23 @@ def expand_counted(value: Value, batch: bytes, count: int) -> ExpandedBatch:
     return expanded
 
 
-def expand_fields(value: Value, batch: bytes, count: int) -> tuple[Fields, int]:
-    """Return the fields of a Kafka batch's `count` records, and its size after decompression."""
-    expanded = expand_counted(value, batch, count)
-    return _checked_fields(value, expanded), len(expanded.data)
-
-
-def _checked_fields(value: Value, expanded: ExpandedBatch) -> Fields:
+def checked_parts(
+    value: Value, expanded: ExpandedBatch, indexes: range, at: int = 0
+) -> Iterator[tuple[range, Fields]]:
+    """Yield a batch's `field_parts` from the index `at` on, each with its share of `indexes`."""
     try:
-        return fields_of(expanded)
+        for first, fields in field_parts(expanded, max(0, at - indexes.start)):
+            yield indexes[first : first + len(fields[0])], fields
     except WireError as error:
         raise ConflictError(f"offset {value.offset} holds {error}") from error
+
+
+def _own_bound(value: Value, position: tuple[int, int]) -> int:
+    """Return the number of a value's record indexes below a position, or else a larger one."""
+    offset, index = position
+    if offset == value.offset:
+        return value.own_index(index)
+    return 0 if offset < value.offset else sys.maxsize
 
 
 def _may_have_key(batch: ExpandedBatch, keys: Collection[bytes] | None) -> bool:
@@ -424,14 +432,14 @@ def _may_have_key(batch: ExpandedBatch, keys: Collection[bytes] | None) -> bool:
 
 def _batch_records(
     value: Value,
-    batch: ExpandedBatch,
+    decoded: Fields,
     indexes: range,
     stream: str,
     label: BatchLabel,
     *,
     by_key: bool,
 ) -> list[StreamRecord]:
-    keys, data, headers, times_ms = _checked_fields(value, batch)
+    keys, data, headers, times_ms = decoded
     # In Kafka, -1 means no timestamp. Producers may also send out-of-range values.
     appended, end_ms = value.timestamp_us / 1e6, TIME_RANGE_US.stop // 1000
     times = [ms / 1e3 if 0 <= ms < end_ms else appended for ms in times_ms]

@@ -9,7 +9,7 @@ from collections import defaultdict
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache, cached_property, lru_cache
-from itertools import islice
+from itertools import chain, islice, zip_longest
 
 from msgspec.structs import replace
 
@@ -158,7 +158,7 @@ def keys_by_stream(
 ) -> dict[StreamId, set[bytes]]:
     """Return the keys of the records that native readers get.
 
-    `on_expanded` receives the decompressed size of each Kafka batch.
+    `on_expanded` receives the decompressed size of its Kafka batches.
 
     Raises:
         UnreadableError: The entry cannot be decoded, or its batches expand too far to hold at once.
@@ -180,14 +180,10 @@ def _key_runs(
 ) -> Iterator[tuple[StreamId, Sequence[bytes | None]]]:
     summary, packed = summary_of(headers), codec.columns(headers)
     if summary.runs is None or isinstance(packed, MissingCodec) or batch_labels(headers):
-        entry = OpenEntry(row, codec)
-        for group in entry.groups():
-            if group.is_native:
-                if (before := entry.expanded_bytes) > batches.ENTRY_EXPANDED_BYTES_MAX:
-                    raise UnreadableError(f"offset {row.offset} expands too far to list its keys")
-                yield group.stream, group.keys
-                if on_expanded is not None:
-                    on_expanded(entry.expanded_bytes - before)
+        entry = OpenEntry(row, codec, batches.ENTRY_EXPANDED_BYTES_MAX)
+        yield from ((each.stream, each.keys) for each in entry.groups() if each.is_native)
+        if on_expanded is not None:
+            on_expanded(entry.expanded_bytes)
         return
     # The labels of native records suffice, so their data is not decompressed.
     records = joined_head(row.entry)[1] if row.details.is_joined else record_count_of(row.entry)
@@ -333,9 +329,10 @@ class BatchGroup(RecordGroup):
     @contextmanager
     def _expanded(self) -> Iterator[batches.ExpandedBatch]:
         """Provide the decompressed batch, and turn decoding errors into UnreadableError."""
-        value = self.entry.value
+        value, total_max = self.entry.value, self.entry.expanded_bytes_max
+        room = None if total_max is None else max(1, total_max - self.entry.expanded_bytes)
         try:
-            expanded = expand_counted(value, value.records[self.number], len(self.indexes))
+            expanded = expand_counted(value, value.records[self.number], len(self.indexes), room)
             self.entry.expanded_bytes += len(expanded.data)
             yield expanded
         except (WireError, ConflictError, MissingCodecError) as error:
@@ -386,7 +383,9 @@ class BatchGroup(RecordGroup):
         every = self.kafka_records()
         records = [every[number] for number in kept]
         batch = self._encode(records)
-        if batches.open_batch(batch) != records:
+        parts = batches.field_parts(batches.expand_batch(batch))
+        written = chain.from_iterable(zip(*fields, strict=True) for _, fields in parts)
+        if any(each != record for each, record in zip_longest(written, records)):
             raise AssertionError(f"a batch at offset {self.entry.row.offset} was rewritten wrongly")
         return batch, replace(self.label, count=len(records), size=len(batch))
 
@@ -400,9 +399,11 @@ class OpenEntry:
 
     Attributes:
         expanded_bytes: The total size of the Kafka batches that were decompressed so far.
+        expanded_bytes_max: If it is set, a batch that takes that total beyond it is unreadable.
     """
 
-    def __init__(self, row: Row, codec: EntryCodec) -> None:
+    def __init__(self, row: Row, codec: EntryCodec, expanded_bytes_max: int | None = None) -> None:
+        self.expanded_bytes_max = expanded_bytes_max
         self.row = row
         self.value = _decoded(row, codec)
         self.expanded_bytes = self._charged_bytes = 0

@@ -22,7 +22,7 @@ import importlib
 import itertools
 import struct
 import zlib
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import cache
 from typing import Any, NamedTuple, TypeVar, TypeVarTuple
 
@@ -90,6 +90,9 @@ _ITEM_US = 3
 """Estimated cost of decoding one record or header in Python."""
 
 _HEADERS_PER_STEP = 256
+
+_PART_ITEMS = 1 << 18
+"""The records and headers in one of `field_parts`. As objects, they take up to 100 MB."""
 
 _MALFORMED = "a batch whose records are malformed, or not as many as it says"
 
@@ -316,6 +319,29 @@ def fields_of(expanded: ExpandedBatch) -> Fields:
     return *fields[:3], [expanded.stamp_ms] * expanded.records
 
 
+def field_parts(expanded: ExpandedBatch, first: int = 0) -> Iterator[tuple[int, Fields]]:
+    """Decode at least the records from the number `first` on. May raise BadBatchError.
+
+    Each part comes with the number of its first record. Only a batch that exceeds every
+    uncompressed one is divided, because its records and headers can take a gigabyte as objects.
+    """
+    data, at, count, first_ms, stamp_ms = expanded
+    if len(data) <= ENTRY_EXPANDED_BYTES_MAX:
+        yield 0, fields_of(expanded)
+        return
+    for _ in range(first):
+        length, at = _read_varint(data, at)
+        at += max(0, length)
+    part, items = [], 0
+    for record in filter(None, _decode_steps(data, at, count, first_ms, first)):
+        if items >= _PART_ITEMS:
+            yield first, _columns(part)
+            first, part, items = first + len(part), [], 0
+        part.append(record if stamp_ms is None else record._replace(time_ms=stamp_ms))
+        items += 1 + len(record.headers)
+    yield first, _columns(part)
+
+
 def make_batch(
     records: Sequence[Row],
     *,
@@ -533,7 +559,11 @@ def _cost_us(step: BatchRecord | None) -> int:
 
 def record_fields(data: bytes, at: int, count: int, first_ms: int) -> Fields:
     """Return the records of `decode_records` as columns."""
-    keys, values, headers, times = zip(*decode_records(data, at, count, first_ms), strict=True)
+    return _columns(decode_records(data, at, count, first_ms))
+
+
+def _columns(records: Iterable[BatchRecord]) -> Fields:
+    keys, values, headers, times = zip(*records, strict=True)
     return list(keys), list(values), list(headers), list(times)
 
 
@@ -542,10 +572,15 @@ def decode_records(data: bytes, at: int, count: int, first_ms: int) -> Iterator[
     return filter(None, _decode_steps(data, at, count, first_ms))
 
 
-def _decode_steps(data: bytes, at: int, count: int, first_ms: int) -> Iterator[BatchRecord | None]:
-    """Like `decode_records`, but also yield None after each `_HEADERS_PER_STEP` of a record."""
+def _decode_steps(
+    data: bytes, at: int, count: int, first_ms: int, first: int = 0
+) -> Iterator[BatchRecord | None]:
+    """Like `decode_records`, but also yield None after each `_HEADERS_PER_STEP` of a record.
+
+    `first` is the number of the record at the index `at`.
+    """
     headers_left = _HEADERS_MAX
-    for number in range(count):
+    for number in range(first, count):
         length, at = _read_varint(data, at)
         end = at + length
         since_ms, at = _read_varint(data, at + 1, 64)

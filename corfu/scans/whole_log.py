@@ -8,6 +8,7 @@ from itertools import groupby
 from msgspec.structs import replace
 
 from corfu.errors import ConflictError, UsageError, WireError
+from corfu.formats.batches import Fields
 from corfu.formats.compression import EntryCodec
 from corfu.formats.entry import ENTRY_HEAD_BYTES, RECORD_LENGTH_BYTES
 from corfu.formats.labels import BatchLabel, batch_labels, has_batch_column
@@ -15,7 +16,7 @@ from corfu.formats.value import Value
 from corfu.read_batch import Batch, EntrySlice
 from corfu.scans.internal_rows import PartlyInternalValue
 from corfu.scans.record_labels import DecodedLabels, EntryLabels, ShiftedLabels
-from corfu.stream_records import batches_in, expand_fields
+from corfu.stream_records import batches_in, checked_parts, expand_counted
 from corfu.types import Position
 
 _BATCH_BYTES = 230_000
@@ -77,22 +78,27 @@ class BatchBuilder:
                     continue
                 if self._bytes >= _BATCH_BYTES:
                     yield self.take()
-                (keys, values, headers, _), size = expand_fields(value, batch, len(indexes))
-                skipped = max(0, first - indexes.start)
-                data = [each or b"" for each in values[skipped:]]
-                packed = sum(map(len, data)) + RECORD_LENGTH_BYTES * len(data)
-                own = DecodedLabels(indexes.start, keys, headers)
-                self._slices += renumbered(
-                    EntrySlice(
-                        value.offset, indexes[skipped], data, value.timestamp_us, packed, own, value
-                    )
-                )
-                self._bytes += size
-                self.expanded_bytes += size
+                expanded = expand_counted(value, batch, len(indexes))
+                for own, fields in checked_parts(value, expanded, indexes, first):
+                    if own.start > max(first, indexes.start):
+                        yield self.take()
+                    self._add_fields(value, own, fields, max(0, first - own.start))
+                    self._bytes += len(expanded.data)
+                    self.expanded_bytes += len(expanded.data)
         except WireError as error:
             raise ConflictError(
                 f"offset {value.offset} holds unreadable labels: {error}"
             ) from error
+
+    def _add_fields(self, value: Value, indexes: range, fields: Fields, skipped: int) -> None:
+        keys, values, headers, _ = fields
+        data = [each or b"" for each in values[skipped:]]
+        packed = sum(map(len, data)) + RECORD_LENGTH_BYTES * len(data)
+        labels = DecodedLabels(indexes.start, keys, headers)
+        first, time_us = indexes[skipped], value.timestamp_us
+        self._slices += renumbered(
+            EntrySlice(value.offset, first, data, time_us, packed, labels, value)
+        )
 
 
 _NO_BATCHES: Iterator[Batch] = iter(())

@@ -12,16 +12,17 @@ BATCHES, BATCH_BYTES = 6, 9 << 20
 VALUES = [b"%d" % number for number in range(2 * BATCHES)]
 
 
-async def append_expanding(log, name):
-    """Append one entry with the `VALUES`, two in each batch, and return their positions."""
+async def append_expanding(log, name, per_batch=2):
+    """Append one entry with the `VALUES`, and return their positions."""
     await log.stream(name).create()
     stream = await log.directory.find_stream(name, log.internals.deadline(None))
     rows = [(b"k" + each, each, (("h", bytes(BATCH_BYTES // 2)),), 0) for each in VALUES]
-    batches = [make_batch(rows[at : at + 2], codec=Codec.ZSTD) for at in range(0, len(rows), 2)]
-    labels = [BatchLabel(stream, 0, stream, stream, 0, 0, 2, len(each), 0) for each in batches]
+    starts = range(0, len(rows), per_batch)
+    batches = [make_batch(rows[at : at + per_batch], codec=Codec.ZSTD) for at in starts]
+    labels = [BatchLabel(stream, 0, stream, stream, 0, 0, per_batch, len(b), 0) for b in batches]
     await log.append_entry(encode_entry(batches, 1, encode_batch_headers(labels)))
     offset = await log.tail() - 1
-    return [Position(offset, BATCHES + number) for number in range(len(VALUES))]
+    return [Position(offset, len(batches) + number) for number in range(len(VALUES))]
 
 
 class ExpansionMeter:
@@ -32,8 +33,8 @@ class ExpansionMeter:
         self._expand = stream_records.expand_batch
         monkeypatch.setattr(stream_records, "expand_batch", self._counted)
 
-    def _counted(self, batch):
+    def _counted(self, *arguments):
         self.total, self._in_turn = self.total + 1, self._in_turn + 1
         self.most_per_turn = max(self.most_per_turn, self._in_turn)
         asyncio.get_running_loop().call_soon(setattr, self, "_in_turn", 0)
-        return self._expand(batch)
+        return self._expand(*arguments)

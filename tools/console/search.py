@@ -49,7 +49,7 @@ _WINDOW_COST, _WINDOW_COST_MAX = 2 << 20, 8 << 20
 _SLOW_WINDOW_S = 0.25
 """A stream's window that takes this long does not grow, because a server may lack its index."""
 
-_FIRST_WINDOW_OFFSETS = 32
+_FIRST_WINDOW_OFFSETS, _LAST_RECORDS_MAX = 32, 10_000
 _LEADER_TIMEOUT_S = 1.0
 
 
@@ -130,12 +130,14 @@ _Part = tuple[list[StreamRecord], Position | None]
 """Records of an entry. If they have expanded too far, also the position of the remaining ones."""
 
 
-def _last_batch_below(value: Value, end: Position) -> Position:
-    """Return the start of an entry's last Kafka batch that has a record below a position."""
-    firsts = [each.start for each in batch_indexes(batch_labels(value.headers))]
-    if value.indexes is not None:
-        firsts = [value.indexes[each] for each in firsts]
-    return max(at for first in firsts if (at := Position(value.offset, first)) < end)
+def _last_records_below(value: Value, end: Position) -> Position:
+    """Return the start of an entry's last records below a position, which are in one batch."""
+    batches = list(batch_indexes(batch_labels(value.headers)))
+    stop = batches[-1].stop
+    if end.offset == value.offset:
+        stop = min(stop, value.own_index(end.index))
+    first = max(stop - _LAST_RECORDS_MAX, *[each.start for each in batches if each.start < stop])
+    return Position(value.offset, first if value.indexes is None else value.indexes[first])
 
 
 class RecordSearch:
@@ -259,10 +261,11 @@ class RecordSearch:
                     if not backwards:
                         window.end = rest
                         return
-                    found.clear()
-                    window.start = _last_batch_below(value, window.end)
-                    await self._select(value, window, found, backwards=True)
-                    return
+                    if (start := _last_records_below(value, window.end)) > window.start:
+                        found.clear()
+                        window.start = start
+                        await self._select(value, window, found, backwards=True)
+                        return
         except (LostError, MissingCodecError, ConflictError) as error:
             window.skipped += 1
             window.error = window.error or str(error)

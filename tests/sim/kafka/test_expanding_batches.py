@@ -5,6 +5,7 @@ import math
 
 import pytest
 
+from corfu.formats import batches
 from corfu.formats.batches import Codec, make_batch
 from corfu.formats.labels import batch_labels
 from corfu.gateway.core.chunks import CACHE_S
@@ -65,9 +66,9 @@ async def test_queued_batches_and_their_copies_share_no_entry_beyond_the_limit(
     writer, released = scenario.awake()[0].gateway.broker.writer, asyncio.Event()
     begin_append = writer.begin_append
 
-    async def held(batches):
+    async def held(items):
         await released.wait()
-        return await begin_append(batches)
+        return await begin_append(items)
 
     monkeypatch.setattr(writer, "begin_append", held)
     kind, batch = m.ProduceRequest, memoryview(compressed([(None, data, (), 0)]))
@@ -103,6 +104,28 @@ async def test_console_pages_end_within_an_entry(scenario, monkeypatch, backward
     found, pages = await all_pages(log, {}, backwards=backwards)
     assert found == [b"before", *VALUES, b"after"]
     assert pages >= 3
+
+
+@kinesis_test(archivers=1)
+async def test_batch_with_many_records_and_headers_is_read_in_parts(scenario, monkeypatch):
+    monkeypatch.setattr(batches, "_PART_ITEMS", 8)
+    log, client = await scenario.archive_on(), await scenario.kinesis()
+    await client.create()
+    positions, stream = await append_expanding(log, "s", per_batch=6), log.stream("s")
+    assert [len(each) async for each in stream.scan_batches()] == [4, 2, 4, 2]
+    assert [len(each) async for each in log.scan_batches()] == [4, 2, 4, 2]
+    for kept in (range(12), [*range(4), *range(5, 12)]):
+        wanted = [(positions[number], VALUES[number]) for number in kept]
+        for reader in (log, stream):
+            found = reader.scan(positions[1], positions[11])
+            assert [(each.position, each.data) async for each in found] == wanted[1:-1]
+        assert (await log.read(positions[5])).data == VALUES[5]
+        assert await client.data() == [data for _, data in wanted]
+        for backwards in (False, True):
+            found, _ = await all_pages(log, {"stream": "s"}, backwards=backwards)
+            assert found == [data for _, data in wanted]
+        await stream.erase_key("k4", timeout=120)
+        await asyncio.sleep(CACHE_S + 1)
 
 
 @archive_test()

@@ -19,7 +19,7 @@ from corfu.formats.labels import NO_STREAM, batch_labels, decode_columns, summar
 from corfu.formats.large import is_main, is_part
 from corfu.formats.stream_totals import SIZE_ESTIMATED, Totals, add_totals
 from corfu.formats.value import Value
-from corfu.stream_records import batches_in, expand_fields
+from corfu.stream_records import batches_in, checked_parts, expand_counted
 from corfu.types import Offset, State, StreamId
 
 _ENTRY_COST, _JUNK_COST, _RECORD_COST = 2000, 20, 10
@@ -97,14 +97,15 @@ def count_value(value: Value, codec: EntryCodec) -> Iterator[StreamCount]:
         if value.missing is not None:
             yield from (StreamCount(each.stream, each.count, each.size, False) for each in labels)
             return
-        for batch, label, _ in batches_in(value, labels):
+        for batch, label, indexes in batches_in(value, labels):
             try:
-                (_, values, _, _), expanded_bytes = expand_fields(value, batch, label.count)
+                expanded = expand_counted(value, batch, label.count)
+                parts = checked_parts(value, expanded, indexes)
+                size = sum(sum(map(len, filter(None, fields[1]))) for _, fields in parts)
             except (MissingCodecError, ConflictError):
                 yield StreamCount(label.stream, label.count, label.size, False)
             else:
-                size = sum(map(len, filter(None, values)))
-                yield StreamCount(label.stream, label.count, size, True, expanded_bytes - size)
+                yield StreamCount(label.stream, label.count, size, True, len(expanded.data) - size)
         return
     runs, total = stream_runs(value, codec), value.record_count
     if sum(count for _, count in runs) != total:
