@@ -332,7 +332,7 @@ def field_parts(expanded: ExpandedBatch, first: int = 0) -> Iterator[tuple[int, 
     for _ in range(first):
         length, at = _read_varint(data, at)
         at += max(0, length)
-    part, items = [], 0
+    part, items = list[BatchRecord](), 0
     for record in filter(None, _decode_steps(data, at, count, first_ms, first)):
         if items >= _PART_ITEMS:
             yield first, _columns(part)

@@ -40,7 +40,7 @@ from corfu.types import Offset, Range, UnitId
 from .copies import copies
 from .goals import GOAL_HELP, current_status, goal_options, run_goals
 
-_ID = click.IntRange(0)
+_ID = click.IntRange(0, 2**32 - 1)
 
 
 @click.group(

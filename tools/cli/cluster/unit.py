@@ -16,7 +16,7 @@ from corfu.tools.cli.reports.unit_status import ChainPlace, chain_places, state_
 
 from .goals import GOAL_HELP, goal_options, run_goals
 
-_ID = click.IntRange(0)
+_ID = click.IntRange(0, 2**32 - 1)
 
 
 @click.group(
