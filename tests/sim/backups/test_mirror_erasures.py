@@ -127,26 +127,23 @@ async def test_more_erasures_than_the_target_takes_at_once_all_arrive(east, west
 
 
 @mirror_test(archivers=1, east_archivers=1, client=SMALL_READS)
-async def test_long_first_copy_does_not_delay_an_erasure(east, west, monkeypatch):
+async def test_erasure_during_the_first_copy_arrives_before_that_ends(east, west, monkeypatch):
     log, _ = await east.archive_on(), await west.archive_on()
     await write_both(log)
-    for _ in range(200):
+    for _ in range(20):
         await log.stream("a").append(bytes(4000))
     commit = copier.Mirror._commit
 
-    async def slowly(*arguments):
-        await commit(*arguments)
-        await asyncio.sleep(1)
+    async def erase_after_the_first(mirror, *arguments):
+        await commit(mirror, *arguments)
+        if not (await log.archive.erasures(east.deadline())).finished:
+            await log.stream("a").erase_key("ann")
 
-    monkeypatch.setattr(copier.Mirror, "_commit", slowly)
-    monkeypatch.setattr(copier, "HEARTBEAT_S", 1)
+    monkeypatch.setattr(copier.Mirror, "_commit", erase_after_the_first)
+    monkeypatch.setattr(copier, "HEARTBEAT_S", 0)
     monkeypatch.setattr(commit_queue, "_COMMITS_MAX", 1)
-    async with running(east, west, spec_of("a")):
-        await asyncio.sleep(2)
-        await log.stream("a").erase_key("ann")
-        await asyncio.sleep(15)
-        copied = await data_of(await erased(west), "a")
-    assert (copied[0], len(copied) < 201) == (b"kept", True)
+    await catch_up(east, west, spec_of("a"))
+    assert await data_of(await erased(west), "a") == [b"kept", *[bytes(4000)] * 20]
 
 
 @pytest.mark.parametrize("why", ["unfinished", "writer key", "submitted"])

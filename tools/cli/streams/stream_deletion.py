@@ -20,7 +20,12 @@ from corfu.tools.cli.clients.stream_policy import (
     warn_of_few_copies,
 )
 from corfu.tools.cli.common.arguments import OFFSET, OffsetCommand
-from corfu.tools.cli.common.common_options import CommonOptions, change_options, request_deadline
+from corfu.tools.cli.common.common_options import (
+    CommonOptions,
+    change_options,
+    repairing,
+    request_deadline,
+)
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import require_role, warn
 from corfu.tools.cli.common.prompts import confirm_or_fail
@@ -58,6 +63,7 @@ Examples:
 @click.argument("offset", type=OFFSET)
 @_force_option
 @change_options
+@repairing
 def trim(name: str, offset: Offset, force: bool, opts: CommonOptions) -> None:
     """Permanently delete a stream's records below the log offset OFFSET."""
     _delete(name, offset, opts, force=force)
@@ -77,6 +83,7 @@ This is refused while a group or a queue reads the stream. A later append create
 @click.argument("name", shell_complete=complete_stream)
 @_force_option
 @change_options
+@repairing
 def drop(name: str, force: bool, opts: CommonOptions) -> None:
     """Permanently delete a stream, with its records and its policy."""
     _delete(name, None, opts, force=force)
