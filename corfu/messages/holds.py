@@ -74,7 +74,7 @@ class GetHolds(SequencerMessage, frozen=True):
 
 @numbered(497, reply=True)
 class HoldsAre(SequencerMessage, frozen=True):
-    """Reply to each request of this module: some of `total` holds, the lowest offset first.
+    """Reply to each request of this module: some of `total` holds, by offset, and tables last.
 
     For a mirror, `wanted` is the highest end of a deletion that a hold has stopped.
     """
