@@ -427,6 +427,8 @@ class ConsumerGroupHandler:
             found = self.holds.of_streams({message.stream: message.end})
         kinds = message.kinds or tuple(HoldKind)
         found = [e for e in found if e.kind in kinds and message.holder in ("", e.holder)]
+        # Tables are usually the oldest holds, and would hide those that an operator can end.
+        found.sort(key=lambda each: each.kind is HoldKind.TABLE)
         listed = self.holds.describe(found[:HOLDS_PER_MESSAGE_MAX])
         return HoldsAre(message.request, listed, len(found))
 

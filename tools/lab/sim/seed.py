@@ -243,13 +243,13 @@ async def _run(
         await _end_work(options, workloads, operator, replica_changes, retirements, copies)
     await _run_steps(world, full_chains.free_last_chain)
     await _finish_repairs(world, archive)
-    await _run_steps(world, large.finish, stalled.finish, *(each.finish for each in holds))
+    await _run_steps(world, large.finish, stalled.finish, *(each.end_work for each in holds))
     if options.has_tables:
         await _finish_table_users(world, transactional, gateways, pulsar)
     if keys is not None:
         await _run_steps(world, keys.finish)
     await _finish_services(world, gateways, archive)
-    await _run_steps(world, groups.finish, full_chains.finish)
+    await _run_steps(world, *(each.finish for each in holds), groups.finish, full_chains.finish)
     final = await _check_recovery(world, nemesis, keys, recorder, history)
     auditor.finish()
     compare_replicas(world)

@@ -171,24 +171,22 @@ class HoldWorkload:
             return f"a read at {position} gets another record"
         return ""
 
-    async def finish(self) -> None:
-        """After the faults, apply all policies, and read with a new client and as the holders."""
+    async def end_work(self) -> None:
+        """After the faults, stop the steps, and read as a consumer while the gateways still run."""
         self._ends = True
         await self._task
         self._world.check()
-        if not (streams := [each for each in self._streams if each.records]):
-            return
+        if not self._model.has_losses:
+            await self._for_each(self._consume)
+
+    async def finish(self) -> None:
+        """After the archive's final purge has applied all policies, read with a new client."""
+        await self._for_each(self._check)
+
+    async def _for_each(self, step: Callable[[LogClient, _HeldStream], Awaitable[None]]) -> None:
         async with await open_log(self._world) as log:
-            deadline = log.endpoint.now() + self._world.options.settle_s
-            run = await log.archive.request_run(deadline, purges=True)
-            await log.archive.wait_for(lambda status: status.finished_run >= run.number, deadline)
-        async with await open_log(self._world) as log:
-            for stream in streams:
-                await _until_available(self._check, log, stream)
-                if not self._model.has_losses:
-                    await _until_available(self._consume, log, stream)
-                # The final reads of the log need a fixed result.
-                await _until_available(self._end_retention, log, stream)
+            streams = [each for each in self._streams if each.records]
+            await asyncio.gather(*(_until_available(step, log, each) for each in streams))
 
     async def _consume(self, log: LogClient, stream: _HeldStream) -> None:
         """Read as the stream's Pulsar subscription, or else as a new group."""
@@ -204,10 +202,6 @@ class HoldWorkload:
                     break
         if left:
             raise RuleBroken(f"held: {stream.name}: a group misses {sorted(left)}")
-
-    async def _end_retention(self, log: LogClient, stream: _HeldStream) -> None:
-        if stream.may_expire:
-            await self._keep_forever(log, stream.name)
 
 
 async def _read_until(
