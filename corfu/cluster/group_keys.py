@@ -1,6 +1,6 @@
 """The access key to which a consumer group belongs (rule `group-belongs-to-key`). No I/O.
 
-A group belongs to the first key that consumes from it. Other reader keys need a rule to use it. The
+A group belongs to the first key that joins it. Other reader keys need a rule to use it. The
 leader applies this to native groups, and the gateways to Kafka groups and Pulsar subscriptions.
 
 A key is identified by its label, which survives a rotation of the cluster key. A label without a
@@ -9,40 +9,13 @@ valid key counts as none, so that the group passes to the key that replaces a re
 
 from __future__ import annotations
 
-import enum
 import shlex
-from typing import assert_never
 
 from corfu.keys import Role
 from corfu.text.commands import command_text
 
-
-class GroupUse(enum.Enum):
-    """What a request does with a group."""
-
-    JOIN = enum.auto()
-    """It makes its sender a member, which may never consume."""
-    CONSUME = enum.auto()
-    RESET = enum.auto()
-    """It moves the group's position without consuming."""
-
-
-def group_key_after(current: str | None, label: str, role: Role, use: GroupUse) -> str | None:
-    """Return the label to which a group belongs after a permitted request of the key `label`.
-
-    Admins prepare groups for programs that have other keys. An admin's key therefore takes a group
-    only by consuming, and gives it up by a reset.
-    """
-    is_admin = role >= Role.ADMIN
-    match use:
-        case GroupUse.JOIN:
-            return current if is_admin else current or label
-        case GroupUse.CONSUME:
-            return current or label
-        case GroupUse.RESET:
-            return None if is_admin and current == label else current
-        case _:
-            assert_never(use)
+PROMOTION_MEMBER = "corfu mirror promote"
+"""The label of the member with which a promotion prepares a group. It does not take the group."""
 
 
 def needs_group_rule(current: str | None, label: str, role: Role) -> bool:

@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 from corfu.client.log_client import LogClient
-from corfu.cluster.group_keys import GroupUse, group_key_after, needs_group_rule, other_key_text
+from corfu.cluster.group_keys import needs_group_rule, other_key_text
 from corfu.cluster.rights import Operation, ResourceType
 from corfu.errors import AccessError, NotMarkedError
 from corfu.keys import Role
@@ -12,9 +12,9 @@ from .access import Principal
 
 
 async def check_group_key(
-    log: LogClient, principal: Principal, role: Role, group: str, stored: str | None, use: GroupUse
-) -> str | None:
-    """Check a client's use of a group, and return the label to store in place of `stored`.
+    log: LogClient, principal: Principal, role: Role, group: str, stored: str | None
+) -> str:
+    """Check a client's use of a group, and return the label to store if the client joins it.
 
     It waits only if the group belongs to another key, and keys or rules have changed.
 
@@ -22,16 +22,15 @@ async def check_group_key(
         AccessError: The client may not use the group. The denial has been counted.
         UnavailableError: The leader did not reply in time.
     """
-    label, current = principal.label, stored
-    if stored is not None and stored != label:
-        deadline = log.internals.deadline(None)
-        if not await log.tenants.has_valid_key(stored, principal.revision, deadline):
-            current = None
-        elif needs_group_rule(stored, label, role) and not await _has_rule(log, principal, group):
-            principal.record_denial(f"the group {group[:100]!r} of key {stored}")
-            raise AccessError(other_key_text(group, stored, label))
-    new = group_key_after(current, label, role, use)
-    return stored if new == current else new
+    label, deadline = principal.label, log.internals.deadline(None)
+    if stored is None or stored == label:
+        return label
+    if not await log.tenants.has_valid_key(stored, principal.revision, deadline):
+        return label
+    if needs_group_rule(stored, label, role) and not await _has_rule(log, principal, group):
+        principal.record_denial(f"the group {group[:100]!r} of key {stored}")
+        raise AccessError(other_key_text(group, stored, label))
+    return stored
 
 
 async def _has_rule(log: LogClient, principal: Principal, group: str) -> bool:

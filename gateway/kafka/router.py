@@ -123,7 +123,7 @@ class RequestRouter:
 
     def _add_transactions(self, groups: KafkaGroupHandler) -> None:
         handler = TransactionHandler(self.broker, lambda: self.connections.accepted, self._sessions)
-        handler.on_offsets.append(groups.restart_expiry)
+        handler.on_offsets.append(groups.on_transaction_offsets)
         copier = CommitCopier(self.broker)
         handler.on_commit.append(copier.wait_for_copies)
         self._background_tasks += [handler.run, copier.run]

@@ -5,7 +5,7 @@ from __future__ import annotations
 from collections.abc import Callable
 
 from corfu.cluster.features import ClusterFeature
-from corfu.cluster.group_keys import GroupUse, group_key_after, needs_group_rule, other_key_text
+from corfu.cluster.group_keys import PROMOTION_MEMBER, needs_group_rule, other_key_text
 from corfu.cluster.rights import Operation, ResourceType, RuleSet
 from corfu.errors import AccessError
 from corfu.keys import KeyName, Role, role_of
@@ -16,13 +16,11 @@ from corfu.messages import (
     GroupHeartbeat,
     GroupRefusal,
     OpenGroup,
-    ResetGroup,
 )
 from corfu.refusals import with_code
 from corfu.sequencer.state.credentials import label_of, valid_roles
 from corfu.sequencer.state.groups import (
     GroupProblem,
-    RangeTable,
     SetGroupKey,
     find_group,
     group_key_of,
@@ -34,8 +32,8 @@ from corfu.types import RequestId
 
 from .context import HandlerContext
 
-GroupChange = OpenGroup | GroupHeartbeat | ChangeGroupInputs | ResetGroup
-"""The requests that can set or advance a group's cursors."""
+GroupChange = OpenGroup | GroupHeartbeat | ChangeGroupInputs
+"""The requests with which a reader key can set or advance a group's cursors."""
 
 Refusal = tuple[GroupRefusal, str]
 
@@ -82,19 +80,10 @@ class GroupKeys:
             rules = self._rules_of(label) or RuleSet()
             if not rules.allows(Operation.READ, ResourceType.GROUP, message.name):
                 return _denial(other_key_text(message.name, current, label))
-        if isinstance(message, OpenGroup):
+        if current or not isinstance(message, GroupHeartbeat):
             return None
-        use = GroupUse.RESET if isinstance(message, ResetGroup) else GroupUse.JOIN
-        if current is None and isinstance(message, GroupHeartbeat) and self._advances(message):
-            use = GroupUse.CONSUME
-        new = group_key_after(current, label, role, use)
-        return None if new == current else SetGroupKey(group, stored or "", new or "")
-
-    def _advances(self, heartbeat: GroupHeartbeat) -> bool:
-        table = RangeTable.load(self._core.directory, heartbeat.group)
-        assert table is not None
-        highest = max(slots.cursor for slots in table.ranges)
-        return any(slots.cursor > highest for slots in (*heartbeat.cursors, *heartbeat.released))
+        is_promotion = role is Role.ADMIN and message.label == PROMOTION_MEMBER
+        return None if is_promotion else SetGroupKey(group, stored or "", label)
 
     def _rules_of(self, label: str) -> RuleSet | None:
         """Return the rules of a label; None if it has no valid key."""

@@ -218,18 +218,13 @@ class ConsumerGroupHandler:
         await self._leader.confirm()
         if refusal := _name_refusal(message):
             return GroupRefused(message.request, *refusal)
+        if isinstance(message, GroupChange) and (checked := self.keys.check(message)):
+            assert not isinstance(checked, SetGroupKey), "only a heartbeat takes a group"
+            return GroupRefused(message.request, *checked)
         try:
-            if isinstance(message, GroupChange):
-                await self._check_key(message)
             return await self._requests[type(message)](message)
         except _GroupRefusedError as error:
             return GroupRefused(message.request, *error.args)
-
-    async def _check_key(self, message: GroupChange) -> None:
-        while (checked := self.keys.check(message)) is not None:
-            if not isinstance(checked, SetGroupKey):
-                raise _GroupRefusedError(*checked)
-            await self._decide(checked)
 
     async def _decide(self, command: DirectoryCommand) -> None:
         if not (result := await self._leader.propose(command)).accepted:

@@ -618,7 +618,7 @@ def group_key_of(directory: Directory, group: GroupId) -> str | None:
 
 
 class SetGroupKey(DirectoryCommand, frozen=True):
-    """Command that changes the key to which a group belongs. An empty label stands for none.
+    """Command that changes the key to which a group belongs. `old` is empty if it had none.
 
     It needs `ClusterFeature.RELEASE_0_7`.
     """
@@ -631,12 +631,8 @@ class SetGroupKey(DirectoryCommand, frozen=True):
         """Store the label `new`, unless the group no longer belongs to `old`."""
         if packed_ranges(directory, self.group) is None:
             return GroupProblem.NO_GROUP
-        if (group_key_of(directory, self.group) or "") != self.old:
-            return None
-        if self.new:
+        if (group_key_of(directory, self.group) or "") == self.old:
             directory.put(Kind.GROUP_KEY, _key(self.group), self.new.encode())
-        else:
-            directory.remove(Kind.GROUP_KEY, _key(self.group))
         return None
 
 

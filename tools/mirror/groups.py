@@ -9,6 +9,7 @@ from operator import gt
 from corfu.client.backlog_queries import group_inputs, list_groups
 from corfu.client.log_client import LogClient
 from corfu.cluster.group_inputs import by_slot, cursors_ahead, stream_cursors
+from corfu.cluster.group_keys import PROMOTION_MEMBER
 from corfu.errors import UnavailableError, UsageError
 from corfu.gateway.kafka.broker.checkpoints import request_deadline
 from corfu.messages import (
@@ -233,7 +234,7 @@ async def _switch_to_key_mapping(
     await _ask(log, OpenGroup(endpoint.new_request(), name, streams, start), name)
     if await _has_key_mapping(log, name):
         return
-    async with log.group(name, streams=streams, name="promotion"):
+    async with log.group(name, streams=streams, name=PROMOTION_MEMBER):
         until = endpoint.now() + _MAPPING_WAIT_S
         while endpoint.now() < until and not await _has_key_mapping(log, name):
             await endpoint.sleep(_MAPPING_POLL_S)

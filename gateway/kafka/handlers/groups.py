@@ -9,7 +9,6 @@ from collections.abc import AsyncIterator, Callable, Iterable, Mapping
 from contextlib import asynccontextmanager
 from functools import lru_cache
 
-from corfu.cluster.group_keys import GroupUse
 from corfu.core.steps import Steps
 from corfu.errors import AccessError, UnavailableError
 from corfu.gateway.core.group_keys import check_group_key
@@ -159,11 +158,11 @@ class KafkaGroupHandler:
     ) -> AsyncIterator[ActiveKafkaGroup]:
         """Like `use_group`, after `_check_key`."""
         if may_create or name in self._broker.state.groups.named:
-            await self._check_key(name, session, GroupUse.CONSUME)
+            await self._check_key(name, session)
         async with self.use_group(name, session) as group:
             yield group
 
-    async def _check_key(self, name: str, session: ClientSession, use: GroupUse) -> None:
+    async def _check_key(self, name: str, session: ClientSession) -> None:
         """Raise RefusedError unless a client may use a group. Store whose group it then is."""
         broker, principal = self._broker, session.principal
         if principal is None or session.role is None:
@@ -179,13 +178,12 @@ class KafkaGroupHandler:
             while True:
                 old = broker.state.groups.key_configs(name)
                 stored = old[0].removeprefix(KEY_PREFIX) if old else None
-                new = await check_group_key(broker.log, principal, session.role, name, stored, use)
+                new = await check_group_key(broker.log, principal, session.role, name, stored)
                 if new == stored:
                     return
                 # If two keys take the group at once, the first command decides.
                 changes: dict[str, int | None] = dict.fromkeys(old)
-                if new is not None:
-                    changes[KEY_PREFIX + new] = 1
+                changes[KEY_PREFIX + new] = 1
                 await broker.write(ConfigureGroup(name, changes), slot)
         except AccessError as error:
             raise RefusedError(Code.GROUP_AUTHORIZATION_FAILED, str(error)) from error
@@ -354,12 +352,16 @@ class KafkaGroupHandler:
             commits, response = await context.budget.run(
                 _validate_commits(self._broker.state, request)
             )
-        # Tools reset offsets with the same request that consumers without a membership send.
-        is_reset = context.session.role is Role.ADMIN and request.generation_id_or_member_epoch < 0
+        # Admins prepare groups for readers with the request that consumers without a membership
+        # send. Only a commit that advances a stored offset shows that the admin's key consumes.
+        prepares = (
+            context.session.role is Role.ADMIN
+            and request.generation_id_or_member_epoch < 0
+            and not self._broker.state.groups.advances(name, commits)
+        )
         try:
-            if commits:
-                use = GroupUse.RESET if is_reset else GroupUse.CONSUME
-                await self._check_key(name, context.session, use)
+            if commits and not prepares:
+                await self._check_key(name, context.session)
             async with self.use_group(name, context.session) as group:
                 _check_committer(group, request, context.version)
                 if commits:
@@ -388,10 +390,11 @@ class KafkaGroupHandler:
                 # The client retries. Writing now could overwrite a commit that arrived later.
                 raise RefusedError(Code.COORDINATOR_LOAD_IN_PROGRESS)
 
-    async def restart_expiry(self, name: str) -> None:
+    async def on_transaction_offsets(self, name: str, session: ClientSession) -> None:
         """Count a transaction's commit as a use of its group, or raise RefusedError."""
         for callback in self.on_commit:
             callback(name)
+        await self._check_key(name, session)
         await self.clear_unused_time(name)
 
     async def clear_unused_time(self, name: str) -> None:

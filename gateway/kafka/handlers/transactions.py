@@ -177,7 +177,7 @@ class TransactionHandler:
     ) -> None:
         """`accepted` returns the number of the newest connection, and `sessions` the open ones."""
         self._broker = broker
-        self.on_offsets: list[Callable[[str], Awaitable[None]]] = []
+        self.on_offsets: list[Callable[[str, ClientSession], Awaitable[None]]] = []
         """Callbacks that receive a group's name once a transaction has offsets for it."""
         self.on_commit: list[Callable[[CommitId, OpenTransaction | None], Awaitable[bool]]] = []
         """A commit succeeds once these return True; see `CommitCopier.wait_for_copies`."""
@@ -437,7 +437,7 @@ class TransactionHandler:
         command = AddTransactionOffsets(name, by, group, commits, joins, *member)
         if not (code := await self._write(command, slot)):
             for callback in self.on_offsets:
-                await callback(group)
+                await callback(group, context.session)
         return _code_for_version(code, knows_fenced=False)
 
     def _describe_one(self, name: str) -> DescribeTransactionsResponse.Transaction:

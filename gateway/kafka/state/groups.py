@@ -236,6 +236,14 @@ class KafkaGroups(Struct, dict=True):
         stored = self.named[group].commits if group in self.named else {}
         return all(stored.get(each.topic, {}).get(each.partition) == each for each in commits)
 
+    def advances(self, group: str, commits: Iterable[CommittedOffset]) -> bool:
+        """Return True if one of these commits is above an offset that the group has committed."""
+        stored = self.named[group].commits if group in self.named else {}
+        return any(
+            each.offset > stored.get(each.topic, {}).get(each.partition, each).offset
+            for each in commits
+        )
+
     def delete_offsets(self, group: str, partitions: Iterable[tuple[int, int]]) -> None:
         """Drop a group's committed offsets, by topic generation and partition number."""
         commits = self.named.get(group, KafkaGroup()).commits

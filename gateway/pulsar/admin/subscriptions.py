@@ -17,7 +17,6 @@ from urllib.parse import quote
 
 from msgspec import Meta, Struct
 
-from corfu.cluster.group_keys import GroupUse
 from corfu.cluster.rights import Operation
 from corfu.gateway.core.http_exchange import HttpError
 from corfu.gateway.core.subscription_rights import SubscriptionRights
@@ -273,7 +272,7 @@ async def _with_subscription(
     name, rights = call.path["subscription"], await _rights(call)
     subscriptions, partitions = await _subscriptions(call)
     rights.require(operation, name, subscriptions.owner(name))
-    await subscriptions.check_key(name, call.caller, GroupUse.RESET)
+    await subscriptions.check_key(name, call.caller)
     if not (found := [each for each in partitions if name in subscriptions.names(each)]):
         raise not_found(f"subscription {name[:300]} of {call.topic}")
     return subscriptions, name, found

@@ -158,7 +158,7 @@ class PulsarSubscription:
             self.end_if_unused()
         self.wake()
 
-    def set_key_label(self, label: str | None) -> None:
+    def set_key_label(self, label: str) -> None:
         """Change `key_label`."""
         self.key_label = label
         if self.stored is not None:

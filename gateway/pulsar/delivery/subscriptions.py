@@ -10,7 +10,6 @@ import asyncio
 from collections.abc import Awaitable, Callable, Iterator
 from weakref import WeakValueDictionary
 
-from corfu.cluster.group_keys import GroupUse
 from corfu.cluster.rights import Operation
 from corfu.errors import AccessError
 from corfu.gateway.core.callers import GatewayCaller
@@ -85,16 +84,16 @@ class TopicSubscriptions:
         """Return the owner that a subscription has on all partitions, if any."""
         return next((each.owner for each in self._named(name) if each.owner is not None), None)
 
-    async def check_key(self, name: str, caller: GatewayCaller, use: GroupUse) -> None:
-        """Raise PulsarError unless a client may use a subscription. Record whose it then is."""
+    async def check_key(self, name: str, caller: GatewayCaller, *, joins: bool = False) -> None:
+        """Raise PulsarError unless a client may use a subscription. Joining may take it."""
         while (principal := caller.principal) is not None:
             log, stored = self._topic.log, self._key_label(name)
             try:
-                new = await check_group_key(log, principal, caller.role, name, stored, use)
+                new = await check_group_key(log, principal, caller.role, name, stored)
             except AccessError as error:
                 raise PulsarError(ServerError.AUTHORIZATION_ERROR, str(error)) from None
             if self._key_label(name) == stored:
-                for each in self._named(name):
+                for each in self._named(name) if joins else ():
                     if each.key_label != new:
                         each.set_key_label(new)
                 return

@@ -8,7 +8,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Coroutine, Sequence
 
-from corfu.cluster.group_keys import GroupUse
 from corfu.cluster.rights import Operation
 from corfu.gateway.core.subscription_rights import SubscriptionRights
 from corfu.gateway.pulsar.delivery.subscription import PulsarSubscription
@@ -80,11 +79,11 @@ async def _subscribe(service: PulsarService, consumer: Consumer, request: Proto)
         name = request.subscription
         if caller.role is Role.READER:
             # A refused client must not create the subscription on this partition.
-            await subscriptions.check_key(name, caller, GroupUse.RESET)
+            await subscriptions.check_key(name, caller)
         subscription = await subscriptions.open(
             partition, name, start, is_durable=request.durable, rights=rights
         )
-        await subscriptions.check_key(name, caller, GroupUse.JOIN)
+        await subscriptions.check_key(name, caller, joins=True)
         topic.check_open()
         consumer.check_open()
         # The owner or the rules may have changed while the subscription was being stored.
@@ -165,9 +164,6 @@ def _acknowledge(consumer: Consumer, subscription: PulsarSubscription, request: 
         else:
             whole.append(Position(id_.ledger_id, id_.entry_id))
     subscription.ack_all(whole)
-    if subscription.key_label is None and (label := consumer.session.caller.label) is not None:
-        # An admin's key has not taken the subscription by joining it.
-        subscription.set_key_label(label)
 
 
 def _within_limit(ids: Sequence[Proto]) -> Sequence[Proto]:

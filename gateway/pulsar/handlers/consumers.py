@@ -5,6 +5,7 @@ from __future__ import annotations
 from datetime import UTC, datetime
 from typing import Any
 
+from corfu.cluster.group_keys import needs_group_rule
 from corfu.cluster.rights import Operation
 from corfu.gateway.pulsar.delivery.subscription import PulsarSubscription
 from corfu.gateway.pulsar.protocol.errors import not_allowed, not_ready
@@ -60,6 +61,8 @@ class Consumer:
         self.permits = 0
         self.epoch = request.consumer_epoch if request.HasField("consumer_epoch") else None
         self._service = service
+        principal = session.caller.principal
+        self._rights_revision = None if principal is None else principal.revision
         self._metadata = {each.key: each.value for each in request.metadata}
         self._connected_at, self._connected_ms = service.log.internals.now(), service.wall_ms()
         self._sent = ThroughputCounter()
@@ -82,8 +85,13 @@ class Consumer:
 
     def has_subscription_right(self) -> bool:
         """See `AttachedConsumer`. While it is subscribing, the handler checks the right."""
-        subscription = self.subscription
-        return subscription is None or self.session.caller.allows_subscription(
+        subscription, caller = self.subscription, self.session.caller
+        if subscription is None or (principal := caller.principal) is None:
+            return True
+        if needs_group_rule(subscription.key_label, principal.label, caller.role):
+            # A reader's rules are fetched when it subscribes, so it must do that after each change.
+            return principal.revision == self._rights_revision
+        return caller.allows_subscription(
             Operation.READ, self.stream, subscription.name, subscription.owner
         )
 

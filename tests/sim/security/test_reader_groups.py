@@ -4,6 +4,7 @@ import asyncio
 
 import pytest
 
+from corfu.cluster.group_keys import PROMOTION_MEMBER
 from corfu.cluster.rights import Operation, ResourceType, RightsChange, Rule
 from corfu.errors import AccessError, UsageError
 from corfu.gateway.kafka import messages as m
@@ -103,14 +104,17 @@ async def test_reader_cannot_use_the_group_of_another_key_also_after_a_failover(
 
 
 @keyed_test(replicas=1)
-async def test_reader_keeps_a_group_that_other_keys_prepare_reset_or_join(world):
+async def test_group_keeps_the_key_of_its_first_member_through_resets_and_other_members(world):
     admin, shop, reports, guest = await logs_of(world)
-    async with admin.group("created", streams=("orders",)):
+    async with admin.group("idle", streams=("orders",)):
+        await refused(guest, "idle", "admin")
+    await consume(admin, "stopped")
+    await reset(admin, "stopped")
+    await refused(guest, "stopped", "admin")
+    async with admin.group("tried", streams=("orders",), name=PROMOTION_MEMBER):
         pass
-    await consume(admin, "tried")
     await reset(admin, "tried")
-    for name in ("created", "tried"):
-        assert await consume(reports, name) == 0
+    assert await consume(reports, "tried") == 0
     await consume(shop, "tried")
     await consume(admin, "tried")
     await reset(admin, "tried")
@@ -186,7 +190,7 @@ async def test_reader_cannot_release_the_group_of_a_mirror(world):
 
 
 @keyed_test(replicas=1)
-async def test_kafka_group_belongs_to_the_first_key_that_consumes(world):
+async def test_kafka_group_belongs_to_the_first_key_that_joins(world):
     site, denied = await Site.start(world), {Code.GROUP_AUTHORIZATION_FAILED}
     shop, reports, guest = [await site.add_key(label, role=role) for label, role in ROLES.items()]
     billing = await r.populate(site.admin, "bank")
@@ -219,7 +223,24 @@ async def test_kafka_group_belongs_to_the_first_key_that_consumes(world):
     await site.admin.ask(r.heartbeat(group, epoch=-1))
     assert r.codes(await guest.ask(r.commit(billing))) == denied
     assert not r.codes(await site.admin.ask(r.commit(billing)))
-    assert not r.codes(await guest.ask(r.commit(billing)))
+    assert r.codes(await guest.ask(r.commit(billing))) == denied
+
+
+@keyed_test(replicas=1)
+async def test_kafka_consumer_without_a_membership_takes_its_group(world):
+    site = await Site.start(world)
+    guest = await site.add_key("guest", role=Role.READER)
+    plain = await r.populate(site.admin, "bank")
+    later = r.commit(plain)
+    later.topics[0].partitions[0].committed_offset += 1
+    assert not r.codes(await site.admin.ask(later))
+
+    in_transaction = plain._replace(group="transactional")
+    for kind in (m.AddOffsetsToTxnRequest, m.TxnOffsetCommitRequest):
+        sample = next(each for each in r.SAMPLES if each.kind is kind)
+        await r.succeed(site.admin, sample.build(in_transaction))
+    for names in (plain, in_transaction):
+        assert r.codes(await guest.ask(r.commit(names))) == {Code.GROUP_AUTHORIZATION_FAILED}
 
 
 @keyed_test(replicas=1)
@@ -232,7 +253,7 @@ async def test_only_one_of_two_readers_gets_a_kafka_group_that_they_take_at_once
 
 
 @kinesis_test(keys="on")
-async def test_pulsar_subscription_belongs_to_the_first_key_that_consumes(scenario):
+async def test_pulsar_subscription_belongs_to_the_first_key_that_joins(scenario):
     site = await pulsar_site.Site.open(scenario, has_keys=True)
     tokens = {label: await site.token(label, role) for label, role in ROLES.items()}
     tokens["admin"] = scenario.cluster_keys[0].first_admin().text()
@@ -253,7 +274,7 @@ async def test_pulsar_subscription_belongs_to_the_first_key_that_consumes(scenar
 
     assert await status("admin", "PUT", "") == 204
     assert await status("admin", "PUT", "/subscription/billing") == 204
-    for label in ("admin", "reports", "shop"):
+    for label in ("reports", "admin", "shop"):
         await subscribe(label, "billing")
     assert await status("admin", "POST", "/subscription/billing/skip_all") == 204
     assert await status("admin", "PUT", "/unload") == 204
@@ -263,11 +284,11 @@ async def test_pulsar_subscription_belongs_to_the_first_key_that_consumes(scenar
     assert await status("guest", "DELETE", "/subscription/billing?force=true") == 403
     assert await status("reports", "POST", "/subscription/billing/skip_all") == 204
     await site.change("guest", SHARED)
-    await subscribe("guest", "billing")
+    own, shared = await subscribe("reports", "billing"), await subscribe("guest", "billing")
+    await site.change("guest", (), SHARED)
+    assert (own.is_closing(), shared.is_closing()) == (False, True)
 
-    admin = await subscribe("admin", "audit")
-    ack = {"ack_type": 0, "message_id": [{"ledger_id": 0, "entry_id": 0}]}
-    await admin.request(Command.ACK, consumer_id=1, **ack)
+    await subscribe("admin", "audit")
     assert await is_denied("guest", "audit")
     assert await status("admin", "POST", "/subscription/audit/resetcursor/0") == 204
-    await subscribe("guest", "audit")
+    assert await is_denied("guest", "audit")
