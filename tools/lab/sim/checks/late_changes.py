@@ -78,6 +78,7 @@ class LateChanges:
         # This bypasses the link, whose encryption would drop a duplicate in a cluster with keys.
         for host in self._world.leaders():
             if isinstance(process := host.process, ReplicaProcess) and not host.paused:
+                assert host.group is not None
                 host.group.run(_handle, process, envelope)
                 self._world.count("late admin change")
         self._schedule()
