@@ -106,7 +106,7 @@ CASES = {
     "compacted-aborted-last": Case("a a commit | a abort", COMPACT, removed=(0, 3)),
     "tombstone-kept": Case("a b | a- | c", COMPACT, removed=(0,)),
     "tombstone-removed": Case("a b | a- | c | d", NO_TOMBSTONES, removed=(0, 2)),
-    "tombstone-last": Case("a a | b-", NO_TOMBSTONES, removed=(0,), differences={2: "commit"}),
+    "tombstone-last": Case("a a | b-", NO_TOMBSTONES, removed=(0,)),
     "tombstone-committed-last": Case("a b commit | b- commit", COMPACT, removed=(1,)),
     "deleted-within-batch": Case("a | b c d", start=2),
     "deleted-within-aborted": Case("a b abort | c commit", start=1),
