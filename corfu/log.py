@@ -301,7 +301,7 @@ class Log(abc.ABC):
         """
         place = checked_place(place)
         offset, deadline = offset_of(place), self.internals.deadline(timeout)
-        value = await self.internals.scanner.read_value(offset, deadline)
+        value = await self.internals.backend.read(offset, deadline)
         if not raw and is_part(value.headers):
             value = Value(offset, State.DATA, size=ENTRY_HEAD_BYTES)
         elif not raw and is_main(value.headers):

@@ -132,7 +132,8 @@ class LogStats(Struct, frozen=True, kw_only=True):
     call. Rates and latencies are 0 if there was no activity.
 
     Attributes:
-        cache_hits: Offsets that were read from this process's cache.
+        cache_hits: Entries that were read from this process's cache. A cluster's client caches only
+            the parts of large appends.
         cache_misses: Offsets that were not in the cache and had to be fetched.
         cache_bytes: The current size of the cache.
         records_appended: Records appended.

@@ -358,8 +358,8 @@ def connect(
             extra can read compressed entries, whatever its own setting.
         dictionary: Trained zstd dictionaries (see `corfu dict train`) or their paths. The first is
             used for appending with "zstd", and all are used for reading.
-        cache_bytes: Size of the in-memory cache of entries that were read. Defaults to 16 MiB; 0
-            disables it. Trimmed entries are evicted.
+        cache_bytes: Size of the in-memory cache of large appends' parts, for reads of their single
+            records. Defaults to 16 MiB; 0 disables it.
         settings: Advanced settings. The arguments above override them.
         link: Transport settings, such as datagram size and retransmission times.
         tracing: True to create an OpenTelemetry span for each call with the global tracer provider,

@@ -310,9 +310,7 @@ class LogClient(Log):
         """
         deadline, backend = self.internals.deadline(timeout), self._backend
         value = await backend.read_once(offset)
-        value = value or await self.internals.scanner.read_value(
-            offset, deadline, backend.read_stored
-        )
+        value = value or await backend.read_stored(offset, deadline)
         return await self.internals.scanner.joined_stored(value, deadline)
 
     def begin_entry_read(self, offset: Offset, on_value: OnValue) -> bool:

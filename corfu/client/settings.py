@@ -121,7 +121,7 @@ class ClientSettings(Struct, frozen=True, kw_only=True):
     """Bytes that a follower buffers beyond the first offset that it is missing."""
 
     cache_bytes: int = 16 << 20
-    """Size of the in-memory cache of values that were read; 0 disables it."""
+    """Size of the in-memory cache of large appends' parts; 0 disables it."""
 
     row_cache_bytes: int | None = None
     """Size of the cache of the rows that `Table.get` and `Transaction.get` have read.

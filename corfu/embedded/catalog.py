@@ -9,12 +9,19 @@ from contextlib import suppress
 from functools import partial
 
 from corfu.embedded.disk_reserve import DiskReserve
-from corfu.embedded.manifest import MANIFEST_NAME, LocalManifest, encode_manifest, key_digest
+from corfu.embedded.manifest import (
+    MANIFEST_NAME,
+    LocalManifest,
+    PendingErasure,
+    encode_manifest,
+    key_digest,
+)
 from corfu.embedded.rows import UNREADABLE, OpenRow, stream_sizes
 from corfu.embedded.segment import LocalSegment, SegmentEncoder, StreamSummary
 from corfu.embedded.store import LocalStore
 from corfu.formats.archived_entry import Row
 from corfu.formats.compression import EntryCodec
+from corfu.formats.labels import Headers
 from corfu.journal.planner import replace_file
 from corfu.ports import DiskWorker, Remove, SyncFolder
 from corfu.storage_units.storage.background_disk import execute
@@ -45,7 +52,7 @@ class SegmentCatalog:
         self._in_doubt: list[str] = []
         """The new segments of failed commits. The manifest on disk may list them."""
         self._obsolete: list[str] = []
-        self._erased: dict[StreamId, dict[bytes, Offset]] = {}
+        self._erased: dict[StreamId, dict[bytes, list[PendingErasure]]] = {}
         self._index_erasures()
 
     @property
@@ -92,23 +99,28 @@ class SegmentCatalog:
         except UNREADABLE:
             # Its readers get the same error.
             return row
-        records = enumerate(zip(opened.streams, opened.columns.keys, strict=True))
+        records = enumerate(
+            zip(opened.streams, opened.columns.keys, opened.columns.headers, strict=True)
+        )
         return opened.with_only(
             [
                 n
-                for n, (own, key) in records
-                if own in live and offset >= self._erased_until(own, key)
+                for n, (own, key, headers) in records
+                if own in live and not self._is_erased(own, key, offset, headers)
             ]
         )
 
-    def _erased_until(self, stream: StreamId, key: bytes | None) -> int:
-        erased = self._erased.get(stream)
-        return 0 if erased is None or key is None else erased.get(key_digest(key), 0)
+    def _is_erased(
+        self, stream: StreamId, key: bytes | None, offset: Offset, headers: Headers
+    ) -> bool:
+        if key is None or (erased := self._erased.get(stream)) is None:
+            return False
+        return any(each.covers(offset, headers) for each in erased.get(key_digest(key), ()))
 
     def _index_erasures(self) -> None:
         self._erased.clear()
-        for each in sorted(self.manifest.erasures, key=lambda each: each.until):
-            self._erased.setdefault(each.stream, {})[each.digest] = each.until
+        for each in self.manifest.erasures:
+            self._erased.setdefault(each.stream, {}).setdefault(each.digest, []).append(each)
 
     # Changes.
 

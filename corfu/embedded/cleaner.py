@@ -9,7 +9,7 @@ from __future__ import annotations
 import asyncio
 import errno
 import math
-from collections.abc import Sequence
+from collections.abc import Collection, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Protocol
@@ -48,6 +48,9 @@ _START_DELAY_S = 1.0
 
 _JOURNAL_AGE_S_MAX = 45
 """Size limits and erasures wait at most this long for entries to leave the journal."""
+
+_PURGE_RETRY_S = 600.0
+"""Each purge replaces the journal's files, so a failed one is not repeated sooner."""
 
 _MOVED_OFFSETS_MAX = 16_384
 """This keeps a step so short that even a program that exits at once completes it."""
@@ -88,9 +91,11 @@ class Cleaner:
         self._lock = asyncio.Lock()
         self._task: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
-        self._is_due = self._is_stopped = False
+        self._is_due = self._is_closing = self._is_stopped = False
         self._serial = 0
         self._full_at = -math.inf
+        self._purge_at: float | None = None
+        """When the unpurged erasures are due, once a round has seen them."""
         self._owed_bytes = 0
         self._problem = ""
 
@@ -129,8 +134,9 @@ class Cleaner:
         return self._owed_bytes > self._store.file_bytes and self._lock.locked()
 
     async def finish(self, timeout_s: float) -> None:
-        """Wait for the present round, or run the first one, and then stop."""
-        if self._task is None and self._timer is not None:
+        """Wait for the present round, or run the first one or a purge, and then stop."""
+        self._is_closing = True
+        if self._catalog.manifest.unpurged or (self._task is None and self._timer is not None):
             self.wake()
         if self._task is not None:
             await wait_until_done(self._task, timeout_s)
@@ -180,6 +186,7 @@ class Cleaner:
             self._remove_deleted,
             self._compact_due,
             self._apply_erasures,
+            self._purge_erased,
             self._merge,
             catalog.reserve.restore,
         ):
@@ -237,11 +244,10 @@ class Cleaner:
         return {stream: policy for stream, policy in self._policies().items() if policy.compacts}
 
     def _journal_age_s_max(self) -> float:
-        policies = self._policies().values()
+        manifest, policies = self._catalog.manifest, self._policies().values()
         limits = [limit for each in policies for limit in (each.time_s, each.lag_s_max) if limit]
-        if self._catalog.manifest.erasures or any(
-            p.size_bytes or p.deletes_finished for p in policies
-        ):
+        has_erasures = manifest.erasures or manifest.unpurged
+        if has_erasures or any(p.size_bytes or p.deletes_finished for p in policies):
             limits.append(_JOURNAL_AGE_S_MAX)
         return min(limits, default=math.inf)
 
@@ -370,6 +376,16 @@ class Cleaner:
 
     # Purging.
 
+    async def _purge_erased(self) -> None:
+        """Purge the streams with erasures, after a delay in which others can join them."""
+        if not self._catalog.manifest.unpurged:
+            return
+        if self._purge_at is None:
+            self._purge_at = self._loop.time() + _JOURNAL_AGE_S_MAX
+        if self._is_closing or self._loop.time() >= self._purge_at:
+            self._purge_at = self._loop.time() + _PURGE_RETRY_S
+            await self._purge(())
+
     async def purge(self, stream: StreamId | None) -> None:
         """Apply all policies, and remove from all files what one stream, or any, has deleted.
 
@@ -383,12 +399,13 @@ class Cleaner:
                     await self._catalog.commit(lambda _: None)
                 while True:
                     with suppress(StalePolicyError):
-                        return await self._purge(stream)
+                        return await self._purge(None if stream is None else [stream])
         finally:
             self.wake()
 
-    async def _purge(self, stream: StreamId | None) -> None:
-        catalog = self._catalog
+    async def _purge(self, streams: Collection[StreamId] | None) -> None:
+        """Purge all streams, or some and those with erasures."""
+        catalog, erased = self._catalog, self._catalog.manifest.unpurged
         await self._remove_deleted()
         # The journal's new files may need the space that the first move frees.
         await self._move(self._context.tail)
@@ -399,9 +416,20 @@ class Cleaner:
         await self._remove_deleted()
         await self._apply_erasures()
         for segment in catalog.segments:
-            if await self._has_trimmed(segment, stream):
-                await self._rewriter.replace([segment])
-        own = {each: policy for each, policy in self._compacted().items() if stream in (None, each)}
+            for stream in [None] if streams is None else sorted({*streams, *erased}):
+                if await self._has_trimmed(segment, stream):
+                    await self._rewriter.replace([segment])
+                    break
+
+        def edit(manifest: LocalManifest) -> None:
+            manifest.unpurged = {
+                s: at for s, at in manifest.unpurged.items() if erased.get(s) != at
+            }
+
+        if erased:
+            await catalog.commit(edit)
+            self._purge_at = None
+        own = {s: p for s, p in self._compacted().items() if streams is None or s in streams}
         if (error := await self._compact(own)) is not None:
             raise error
 

@@ -284,7 +284,8 @@ class LocalBackend(Backend):
     ) -> None:
         """See `Backend`."""
         (id_,) = await self.stream_ids((stream,), deadline, create=False)
-        await self._change("erase a key", self._changes.erase_key(id_, key, until), deadline)
+        work = self._changes.erase_key(stream, id_, key, until, self._purge_consumers)
+        await self._change("erase a key", work, deadline)
         if purges:
             await self.purge(stream, deadline)
 

@@ -14,6 +14,8 @@ from msgspec.structs import replace
 from xxhash import xxh3_64_digest
 
 from corfu.errors import CorruptionError
+from corfu.formats.labels import Headers
+from corfu.formats.letter_origins import is_letter_below
 from corfu.messages import StreamPolicy
 from corfu.ports import Disk
 from corfu.types import Offset, StreamId
@@ -90,13 +92,21 @@ _UNCHANGED = StoredStream()
 class PendingErasure(Struct, frozen=True, array_like=True):
     """A key whose records below `until` are deleted, but may still be in a file.
 
-    The key itself is not stored: `digest` identifies it, and `key_hash` finds it in indexes.
+    The key itself is not stored: `digest` identifies it, and `key_hash` finds it in indexes. With
+    an `origin`, only the dead letters of that stream's records below that offset are deleted.
     """
 
     stream: StreamId
     digest: bytes
     key_hash: int
     until: Offset
+    origin: tuple[str, Offset] | None = None
+
+    def covers(self, offset: Offset, headers: Headers) -> bool:
+        """Return True if a record of the stream and the key is deleted."""
+        return offset < self.until and (
+            self.origin is None or is_letter_below(headers, offset, *self.origin)
+        )
 
 
 class LocalManifest(Struct, omit_defaults=True):
@@ -110,6 +120,7 @@ class LocalManifest(Struct, omit_defaults=True):
         segments: In offset order, and without overlaps.
         streams: The streams whose state is not the default one.
         erasures: The erasures that readers must still apply.
+        unpurged: The revision of each stream's last erasure, until a purge has followed it.
     """
 
     revision: int = 0
@@ -119,6 +130,7 @@ class LocalManifest(Struct, omit_defaults=True):
     segments: list[SegmentFile] = []
     streams: dict[StreamId, StoredStream] = {}
     erasures: list[PendingErasure] = []
+    unpurged: dict[StreamId, int] = {}
 
     def successor(self) -> LocalManifest:
         """Return a copy with the next revision."""
@@ -128,6 +140,7 @@ class LocalManifest(Struct, omit_defaults=True):
             segments=list(self.segments),
             streams=dict(self.streams),
             erasures=list(self.erasures),
+            unpurged=dict(self.unpurged),
         )
 
     def state_of(self, stream: StreamId) -> StoredStream:

@@ -116,8 +116,14 @@ class RowReader:
                 yield row
             elif stream_sizes(row, codec).keys() & {stream, UNKNOWN_STREAM}:
                 opened = OpenRow(row, codec)
-                records = zip(opened.streams, opened.columns.keys, strict=True)
-                keys = {key for own, key in records if own == stream and key is not None}
+                columns = opened.columns
+                keys = {
+                    key
+                    for own, key, headers in zip(
+                        opened.streams, columns.keys, columns.headers, strict=True
+                    )
+                    if own == stream and key is not None and erasure.covers(row.offset, headers)
+                }
                 if erasure.digest in map(key_digest, keys):
                     yield row
 

@@ -5,7 +5,7 @@ Each is one change of the manifest, which readers apply at once. The cleaner fre
 
 from __future__ import annotations
 
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 
 from msgspec.structs import replace
 
@@ -126,20 +126,43 @@ class StreamChanges:
 
         await self._catalog.commit(edit)
 
-    async def erase_key(self, stream: StreamId, key: bytes, until: Offset) -> None:
-        """See `Backend`."""
-        erasure, end = PendingErasure(stream, key_digest(key), key_hash(key), until), Offset(0)
+    async def erase_key(
+        self,
+        name: str,
+        stream: StreamId,
+        key: bytes,
+        until: Offset,
+        purge_consumers: Callable[[], Awaitable[None]],
+    ) -> None:
+        """See `Backend`. After `purge_consumers`, no erased record becomes a dead letter."""
+        erasure = PendingErasure(stream, key_digest(key), key_hash(key), until)
+        if not await self._erase(erasure):
+            # Records that were deleted earlier may still be in a file.
+            await self._catalog.commit(lambda new: new.unpurged.update({stream: new.revision}))
+        await purge_consumers()
+        letters = replace(erasure, until=self._context.tail, origin=(name, until))
+        tables = {each.id for each in self._names.tables}
+        for other in sorted({*self._names.known.values()} - tables):
+            await self._erase(replace(letters, stream=other))
+
+    async def _erase(self, erasure: PendingErasure) -> bool:
+        """Store an erasure and return True, unless it would remove nothing."""
+        stream, end = erasure.stream, Offset(0)
         async for row in self._reader.find_erased(erasure):
-            end = Offset(row.offset + 1)
+            if row.entry or erasure.origin is None:
+                end = Offset(row.offset + 1)
 
         def edit(manifest: LocalManifest) -> None:
             manifest.erasures.append(replace(erasure, until=end))
+            manifest.unpurged[stream] = manifest.revision
             replaced_until = max(end, manifest.state_of(stream).replaced_until)
             manifest.update(stream, is_hidden=False, replaced_until=replaced_until)
 
-        if end and replace(erasure, until=end) not in self._catalog.manifest.erasures:
-            await prepare_trim(self._context, self._reader, end, stream)
-            await self._catalog.commit(edit)
+        if not end or replace(erasure, until=end) in self._catalog.manifest.erasures:
+            return False
+        await prepare_trim(self._context, self._reader, end, stream)
+        await self._catalog.commit(edit)
+        return True
 
     async def written(self, streams: Iterable[StreamId], end: Offset) -> list[StreamId]:
         """Return those of the streams that were deleted, and have a new record below `end`."""

@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-from corfu.client.reads.filtered import _SegmentScan
 from corfu.groups.assignment import Assignment
 from corfu.sequencer.handlers.group_coordinator import GroupCoordinator
 from corfu.sequencer.handlers.groups import ConsumerGroupHandler
@@ -36,23 +35,6 @@ BUGS = (
                     "    if after < message.end and self._state(position, after) is State.DATA:\n"
                     "        end = planted(after)\n"
                     "    offsets = self._streams.matching(",
-                ),
-            ),
-        ),
-        options=_READERS,
-    ),
-    Bug(
-        name="left-out-in-the-cache",
-        broken="An offset that a filter omitted is cached by the client without its records.",
-        edits=(
-            edit(
-                _SegmentScan,
-                "_take",
-                (
-                    "self.at = reached",
-                    "self.at = reached\n"
-                    "    if planted.when(not taken[-1].records):\n"
-                    "        self._reader._cache.offer(taken[-1:], 0)",
                 ),
             ),
         ),

@@ -1,9 +1,13 @@
-"""Client-side cache of final values, which serves repeated reads without a request."""
+"""A cache of final values: a client's parts of large appends, or an embedded log's new entries.
+
+A client caches no other entry, because it would not learn of that entry's erasure or deletion. It
+uses a part only for a main entry that a unit has just returned (rule `final-values-kept`).
+"""
 
 from __future__ import annotations
 
 from collections import OrderedDict
-from collections.abc import Iterable, Sequence
+from collections.abc import Sequence
 
 from corfu.formats.value import Value
 from corfu.types import Offset, State
@@ -18,14 +22,8 @@ _RECORD_OVERHEAD_BYTES = 50
 class ValueCache:
     """LRU cache of values by offset, bounded in bytes. A bound of 0 disables it.
 
-    Only DATA and JUNK are cached. An offset's value never changes, so a cached value cannot become
-    stale; it can only be trimmed.
-
-    Rule `final-values-kept`: a read below the trim mark returns the value or TRIMMED, never another
-    value, and once `trim()` has returned, no *unit* serves the value again. A client may still
-    return a value that it cached earlier, unless it knows that the value is trimmed. Every method
-    therefore takes the latest known trim mark (from this client's own trim, a unit's reply, a tail
-    or a layout), and the values below it are evicted before any lookup.
+    Only DATA and JUNK are cached. Every method takes the latest known trim mark, and the values
+    below it are evicted before any lookup.
 
     Attributes:
         hits: Number of lookups that found a value.
@@ -70,16 +68,6 @@ class ValueCache:
         if self._insert(value):
             while self.bytes > self._bytes_max:
                 self.bytes -= memory_cost(self._values.popitem(last=False)[1])
-
-    def offer(self, values: Iterable[Value], trim_mark: Offset) -> None:
-        """Cache values while there is room. Evicts nothing, so a scan cannot flush the cache."""
-        if self.bytes >= self._bytes_max:
-            return
-        self._evict_trimmed(trim_mark)
-        for value in values:
-            if self.bytes + memory_cost(value) > self._bytes_max:
-                return
-            self._insert(value)
 
     def clear(self) -> None:
         """Evict all values."""

@@ -16,7 +16,6 @@ from msgspec import Struct, field
 
 from corfu.client.cluster import Backoff, Cluster, Spawn
 from corfu.client.reads.backlog import stream_range
-from corfu.client.reads.cache import ValueCache
 from corfu.client.reads.chain_reader import ChainReader, HoleTimeout, ReadResult, Retry
 from corfu.client.reads.read_ahead import ReadAhead
 from corfu.cluster.chain_span import ChainSpan, spans_of
@@ -35,9 +34,8 @@ class WindowProgress(Struct):
 
     values: dict[Offset, Value] = field(default_factory=dict)
     last_error: Retry | None = None
-    latency_s: float | None = None
-    """Time from the first request to the last reply; None if the cache had everything."""
-    fills_cache: bool = True
+    latency_s: float = 0.0
+    """Time from the first request to the last reply, once the window is complete."""
 
 
 class _Window(Struct):
@@ -60,15 +58,12 @@ class _Window(Struct):
 class Reader:
     """Reader of offsets and ranges across all chains. Retries until success or the deadline."""
 
-    def __init__(
-        self, cluster: Cluster, spawn: Spawn, cache: ValueCache, *, decode: Decode = data_value
-    ) -> None:
+    def __init__(self, cluster: Cluster, spawn: Spawn, *, decode: Decode = data_value) -> None:
         """Create a reader. `decode` turns each entry into a value."""
         self.chains = ChainReader(cluster, spawn, decode=decode)
         self._cluster = cluster
         self._endpoint = cluster.endpoint
         self._settings = cluster.settings
-        self._cache = cache
         self._spans: tuple[Layout, Segment, list[ChainSpan]] | None = None
 
     async def read_offset(self, offset: Offset, deadline: float) -> Value:
@@ -155,8 +150,6 @@ class Reader:
         def request_ahead() -> bool:
             nonlocal requested_until
             before = requested_until
-            # The start of a long scan is not worth the memory, whose first use costs page faults.
-            fills_cache = read_ahead.may_fit(end - start, self._settings.cache_bytes)
             while requested_until < end and read_ahead.has_room:
                 chains = len(self._cluster.layout.segment_of(requested_until).chains) or 1
                 if self._skipped_until(requested_until) or (
@@ -165,7 +158,7 @@ class Reader:
                 ):
                     break
                 stop = Offset(min(end, requested_until + read_ahead.window_offsets(chains)))
-                pending.append(self._start_window(requested_until, stop, wait, fills_cache))
+                pending.append(self._start_window(requested_until, stop, wait))
                 read_ahead.on_requested(stop - requested_until)
                 requested_until = stop
             return requested_until > before
@@ -223,15 +216,13 @@ class Reader:
             window = pending.popleft()
             values, reached = await window.task
             read_ahead.on_completed(reached - window.start, values)
-            if window.progress.latency_s is not None:
-                read_ahead.record_latency(window.progress.latency_s)
+            read_ahead.record_latency(window.progress.latency_s)
             if window.yielded_until > window.start:
                 values = [value for value in values if value.offset >= window.yielded_until]
             if reached < window.end:
                 # The window stopped early, at its byte budget or at the end of a segment. Request
                 # the remainder; the later windows remain valid.
-                fills_cache = window.progress.fills_cache
-                pending.appendleft(self._start_window(reached, window.end, wait, fills_cache))
+                pending.appendleft(self._start_window(reached, window.end, wait))
                 read_ahead.on_remainder_requested()
             collected += values
             size += total_size(values)
@@ -270,10 +261,8 @@ class Reader:
             f"{self._cluster.path_hint()}"
         )
 
-    def _start_window(
-        self, start: Offset, end: Offset, wait: HoleTimeout, fills_cache: bool
-    ) -> _Window:
-        progress = WindowProgress(fills_cache=fills_cache)
+    def _start_window(self, start: Offset, end: Offset, wait: HoleTimeout) -> _Window:
+        progress = WindowProgress()
         work = self.read_window(start, end, None, progress, wait)
         return _Window(start, end, start, asyncio.get_running_loop().create_task(work), progress)
 
@@ -292,10 +281,7 @@ class Reader:
         the read.
         """
         progress, wait = progress or WindowProgress(), wait or HoleTimeout(deadline)
-        # Only offsets that are missing from the cache are requested.
-        values = progress.values = self._cache.get_range(range(start, end), self._cluster.trim_mark)
-        if len(values) == end - start:
-            return list(values.values()), end
+        values = progress.values = {}
         started_at = self._endpoint.now()
         backoff = self._cluster.backoff()
         while True:
@@ -306,10 +292,7 @@ class Reader:
                 await self.pause(retry, backoff, deadline)
                 continue
             progress.latency_s = self._endpoint.now() - started_at
-            found = [values[o] for o in sorted(values) if o < reached]
-            if progress.fills_cache:
-                self._cache.offer(found, self._cluster.trim_mark)
-            return found, reached
+            return [values[o] for o in sorted(values) if o < reached], reached
 
     async def _try_window(
         self, start: Offset, end: Offset, values: dict[Offset, Value], wait: HoleTimeout

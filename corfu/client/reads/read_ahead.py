@@ -133,12 +133,11 @@ class ReadAhead:
         return max(1, min(settings.read_bytes, bytes_max))
 
     def should_stream(self, offsets: int, chains: int) -> bool:
-        """Return True if the link is fast and this many offsets would not fit in the cache."""
-        settings = self._settings
+        """Return True if the link is fast and this many offsets would not fit in two windows."""
         return (
             self._prompt_windows >= self._prompt_windows_min
             and _REPLY_GROWTH * self._limit.bytes >= self._reply_bytes_max(chains)
-            and not self.may_fit(offsets, max(settings.cache_bytes, 2 * settings.window_bytes))
+            and not self.may_fit(offsets, 2 * self._settings.window_bytes)
         )
 
     def stream_limits(self, chains: int) -> StreamLimits:

@@ -173,7 +173,7 @@ class KafkaState:
 
     async def _indexes(self, topic: Topic, number: int, leaf: LeafExtent) -> Sequence[int]:
         """Return the index in its entry of each record of an extent; none if some were deleted."""
-        value = await self.log.internals.scanner.read_value(leaf.at, request_deadline(self.log))
+        value = await self.log.internals.backend.read(leaf.at, request_deadline(self.log))
         if is_main(value.headers) and is_extended(value):
             # Only the parts have the order of the records.
             value = await self.log.joined(value, timeout=REQUEST_TIMEOUT_S)

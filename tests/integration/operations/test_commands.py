@@ -191,7 +191,7 @@ def test_read_from_a_time_gives_what_was_appended_since(cluster: str) -> None:
     _append(cluster, b"later c\nlater d\n")
     result = corfu("read", "--from-time", moment.isoformat(), "-v", cluster=cluster)
     assert result.stdout.splitlines() == [b"later c", b"later d"]
-    assert b"offsets (" in result.stderr
+    assert result.stderr.endswith(b" s\n")
     # It counts from when the command runs, which may be a while after it was started.
     result = corfu("read", "--from-time", "-1m", cluster=cluster)
     assert result.stdout.splitlines()[-2:] == [b"later c", b"later d"]
@@ -202,17 +202,16 @@ def test_read_from_a_time_gives_what_was_appended_since(cluster: str) -> None:
 
 
 @pytest.mark.more
-def test_scan_of_mixed_entries_is_complete_and_the_second_is_cached(cluster: str) -> None:
+def test_scan_of_mixed_entries_is_complete(cluster: str) -> None:
     rng = random.Random(5)
     records = [rng.randbytes(rng.choice((1, 300, 30_000, 30_000, 300_000))) for _ in range(120)]
 
     async def scan_twice() -> None:
-        async with connect(cluster, cache_bytes=64 << 20) as log:
+        async with connect(cluster) as log:
             positions = [await log.append(record) for record in records]
             first, end = positions[0].offset, positions[-1].offset + 1
             for _ in range(2):
                 assert [r.data async for r in log.scan(first, end)] == records
-            assert log.stats.cache_hits >= len({position.offset for position in positions})
             assert await log.seek(0) <= first
             assert await log.seek(4e9) == await log.tail()
 

@@ -173,3 +173,17 @@ async def test_overdue_purge_is_a_problem_that_names_its_obstacle(scenario, monk
     await asyncio.sleep(25)
     assert not holders(scenario)
     assert not await problems()
+
+
+@archive_test()
+async def test_erasures_continue_once_a_lost_file_of_the_list_is_abandoned(scenario):
+    log, (host,) = await scenario.archive_on(), scenario.archivers
+    await write_both(log)
+    await log.stream("a").erase_key("ann")
+    (name,) = [name for name in host.disk.names() if name.endswith(".erasures")]
+    host.disk.write(name, 20, b"damage")
+    with pytest.raises(UnavailableError, match=name):
+        await log.stream("a").erase_key("bob")
+    await log.archive.abandon(name, scenario.deadline())
+    await purge(log)
+    assert (await listed(scenario, log))[0] == hashes("bob")

@@ -324,3 +324,17 @@ async def test_entry_without_its_dictionary_holds_back_tombstones_and_fails_eras
     log = await folder.log(codec)
     await log.purge()
     assert {each.data for each in await read(log, "t")} == {None}
+
+
+@pytest.mark.parametrize("is_trimmed", [False, True])
+@pytest.mark.parametrize("closes", [False, True])
+@embedded_test()
+async def test_erased_value_leaves_every_file_without_a_purge(folder, closes, is_trimmed):
+    log = folder.open()
+    first = await log.stream("a").append(b"personal-data", key="ann")
+    await log.stream("a").append(b"kept" * 100, key="bob")
+    if is_trimmed:
+        await log.stream("a").trim(first.offset + 1)
+    await log.stream("a").erase_key("ann")
+    await (log.close() if closes else asyncio.sleep(70))
+    assert b"personal-data" not in all_bytes(folder.disk)

@@ -385,3 +385,17 @@ async def test_consumers_discard_an_erased_record_that_they_have_read_ahead(plac
         assert [each.key async for each in queue if each.ack() is None] == [b"bob", b"dan"]
         assert [each.key async for each in records] == [b"bob", b"dan"]
     assert await read(log, "dead") == []
+
+
+@pytest.mark.rule("erasure-covers-letters")
+@on_both
+async def test_erasure_removes_the_dead_letters_of_its_records(place, log):
+    jobs = log.stream("jobs")
+    await jobs.append("erased", key="ann")
+    await log.stream("other").append("other stream", key="ann")
+    later = await jobs.append("later", key="ann")
+    async with log.queue("q", streams=["jobs", "other"], idle_timeout=1) as queue:
+        async for job in queue:
+            job.reject("bad")
+    await jobs.erase_key("ann", before=later.offset)
+    assert [each.data async for each in log.stream("q.dead").scan()] == [b"other stream", b"later"]

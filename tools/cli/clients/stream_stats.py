@@ -237,9 +237,7 @@ class StreamMeter:
     async def _next_entry(self, start: Offset, end: Offset) -> Value | None:
         """Return the first entry or trimmed offset in a range. The latter has the timestamp 0."""
         log, skipped = self.log, (State.JUNK, State.LOST)
-        value = await log.internals.scanner.read_value(
-            start, log.endpoint.now() + log.settings.timeout_s
-        )
+        value = await log.internals.backend.read(start, log.endpoint.now() + log.settings.timeout_s)
         # A policy deletes single entries, so older ones may precede such an offset.
         is_deleted = value.state is State.TRIMMED and start >= log.internals.backend.known.trim_mark
         if value.state not in skipped and not is_deleted:

@@ -105,13 +105,7 @@ async def read_records(cluster: str, options: ReadOptions, timeout_s: float) -> 
                 await _read(log, options, timeout_s)
         finally:
             if options.verbose:
-                stats = log.stats
-                lookups = stats.cache_hits + stats.cache_misses
-                click.echo(
-                    f"{time.monotonic() - began:.3f} s; {stats.cache_hits:,} of {lookups:,} "
-                    f"offsets ({stats.cache_hit_ratio:.0%}) were in memory",
-                    err=True,
-                )
+                click.echo(f"{time.monotonic() - began:.3f} s", err=True)
 
 
 def _scan(log: corfu.Log, streams: Sequence[str], options: ScanOptions) -> Batches:

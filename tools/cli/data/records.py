@@ -148,9 +148,7 @@ there may be more.
 )
 @click.option("--skip-lost", is_flag=True, help="Skip lost offsets instead of failing.")
 @dictionary_option
-@click.option(
-    "-v", "--verbose", is_flag=True, help="Print the time and cache statistics on stderr."
-)
+@click.option("-v", "--verbose", is_flag=True, help="Print the elapsed time on stderr.")
 @cluster_option
 @timeout_option
 def read(

@@ -68,8 +68,11 @@ def abandon(name: str, opts: CommonOptions) -> None:
     if (file := opts.run(lambda log: _find_lost_file(log, name))) is None:
         rebuild_archive(opts, None, assumes_complete=False)
         return
-    offsets = offset_range_text(file.start, file.end)
-    records = f"the records that {name} had, within {offsets}, unless the units still have them"
+    if isinstance(file, DataFile):
+        offsets, bounds = offset_range_text(file.start, file.end), (file.start, file.end)
+        records = f"the records that {name} had, within {offsets}, unless the units still have them"
+    else:
+        records, bounds = f"the erasures that {name} listed, which copies no longer apply", (0, 0)
     if not (opts.dry_run or opts.yes):
         if not on_terminal():
             raise CommandError(f"this would lose {records}: confirm with --yes", Status.USAGE)
@@ -77,12 +80,12 @@ def abandon(name: str, opts: CommonOptions) -> None:
     if not opts.dry_run:
         opts.run(apply)
     opts.report(
-        {"dry_run": opts.dry_run, "file": name, "start": file.start, "end": file.end},
+        {"dry_run": opts.dry_run, "file": name, "start": bounds[0], "end": bounds[1]},
         f"{'would abandon' if opts.dry_run else 'abandoned'} {records}",
     )
 
 
-async def _find_lost_file(log: LogClient, name: str) -> DataFile | None:
+async def _find_lost_file(log: LogClient, name: str) -> DataFile | StoredFile | None:
     """Return the manifest's entry for a file, after checking that no live archiver can read it.
 
     Returns None if the file is the manifest itself, or one of its pages.
@@ -100,20 +103,23 @@ async def _find_lost_file(log: LogClient, name: str) -> DataFile | None:
             "or else run corfu archive rebuild",
             Status.UNAVAILABLE,
         ) from error
-    if (file := next((each for each in manifest.files if each.name == name), None)) is None:
+    listed: list[DataFile | StoredFile] = [*manifest.files, *manifest.erasures]
+    if (file := next((each for each in listed if each.name == name), None)) is None:
         raise CommandError(
             f"the archive has no data file {name!r}: use the name from the error of a read, or "
             "from corfu archive show",
             Status.USAGE,
         )
+    stored = file.stored if isinstance(file, DataFile) else file
     for archiver in archivers:
-        if await _read(log, archiver, file.stored) is not None:
+        if await _read(log, archiver, stored) is not None:
             raise CommandError(
                 f"the archiver at {archiver} has an intact copy of {name}: nothing was abandoned",
                 Status.NO,
             )
     # An object store has only one copy.
-    if not status.config.store and await _can_assemble(log, archivers, file):
+    has_copies = not status.config.store
+    if has_copies and isinstance(file, DataFile) and await _can_assemble(log, archivers, file):
         raise CommandError(
             f"each block of {name} is intact in some copy, so the archivers can repair it: nothing "
             "was abandoned",

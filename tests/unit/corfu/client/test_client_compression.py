@@ -151,7 +151,7 @@ def _with_a_foreign_dictionary() -> FakeCluster:
 
 def test_read_of_a_missing_dictionary_names_it_and_where() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
-        for _ in range(2):  # from the unit, then from the cache
+        for _ in range(2):
             with pytest.raises(MissingCodecError) as said:
                 await log.read(3)
             assert said.value.offset == 3
@@ -230,25 +230,6 @@ def test_scan_of_small_entries_that_expand_much_holds_few_at_a_time() -> None:
     assert len(cluster.requests(Read)) >= 64 * ENTRY_BYTES_MAX // (8 << 20) // 2
 
 
-def test_cache_counts_what_entries_expand_to() -> None:
-    packed = _packed("zstd", bytes(300_000))
-    cluster = FakeCluster()
-    for offset in range(8):
-        cluster.put(data(offset, packed))
-
-    async def test(cluster: FakeCluster, log: LogClient) -> None:
-        for offset in range(8):
-            await log.read(offset)
-        asked = len(cluster.requests(Read))
-        await log.read(7)
-        assert len(cluster.requests(Read)) == asked
-        # Three of them fill the cache, so the first is evicted despite its compressed size.
-        await log.read(0)
-        assert len(cluster.requests(Read)) > asked
-
-    run(test, cluster, cache_bytes=1_000_000)
-
-
 # Opening.
 
 
@@ -276,7 +257,6 @@ async def test_local_log_compresses_and_reads_on_without(tmp_path: Path) -> None
     file = tmp_path / "clicks.zdict"
     file.write_bytes(dictionary())
     records = clicks(500)
-    used: dict[str, int] = {}
     for name, codec, given in [
         ("plain", None, None),
         ("lz4", "lz4", None),
@@ -289,11 +269,8 @@ async def test_local_log_compresses_and_reads_on_without(tmp_path: Path) -> None
         async with corfu.local(folder, dictionary=given) as log:
             assert [record.data async for record in log.scan()] == records
             assert list(await log.read(0)) == [record async for record in log.scan(0, 1)]
-            used[name] = log.stats.cache_bytes
         raw = b"".join(path.read_bytes() for path in sorted(folder.glob("journal-*")))
         assert (records[100] in raw) is (name == "plain")
-    # Its size in memory does not depend on its size on disk.
-    assert len(set(used.values())) == 1
 
 
 @pytest.mark.more

@@ -33,12 +33,15 @@ STREAMS = ("archived-a", "archived-b", "archived-c")
 GROUP_STREAMS = STREAMS[:2]
 """A stream that a group reads cannot be deleted, so the groups leave one out."""
 
+DEAD_STREAM = "archived-dead"
+
 KEYS = (None, b"k0", b"k1", b"k2", b"k3", b"long key " * 5)
 
 _TIMEOUT_S = 4.0
 _LARGE_SHARE = 0.06
 _NULL_SHARE = 0.15
 _KEYED_SHARE = 0.6
+_FAILING_SHARE = 0.2
 
 
 class Writer:
@@ -118,13 +121,11 @@ class Reader:
         self._world = world
         self._model = model
         self._rng = generator(f"archive-{name}", world.seed)
-        self._opened = world.loop.now
 
     async def run(self) -> None:
         """Read until cancelled, with a new client from time to time."""
         rng = self._rng
         while True:
-            self._opened = self._world.loop.now
             async with await open_log(self._world) as log:
                 for _ in range(rng.choice((1, 4, 20))):
                     await asyncio.sleep(rng.expovariate(1 / self._world.options.archive_read_gap_s))
@@ -149,10 +150,6 @@ class Reader:
                     log, streams, start, key=key, pause_share=pause_share, follows=True
                 )
                 start = resume_position(scan)
-
-    def _fresh_since(self, log: LogClient) -> float:
-        """Return since when a read of whole entries knows all deletions. A cache may be older."""
-        return self._opened if log.settings.cache_bytes else self._world.loop.now
 
     def _any_record(self) -> Written | None:
         known = [each for each in self._model.written.values() if each.position is not None]
@@ -182,7 +179,6 @@ class Reader:
         # Starting again after each lost offset of a chain would take too long.
         skips_lost = model.has_losses and self._rng.random() < 0.5
         model.scans.append(scan := Scan(streams, start, loop.now, skips_lost, key))
-        began = self._fresh_since(log) if streams is None else loop.now
         on_lost: OnLost = "skip" if skips_lost else "raise"
         records: AsyncGenerator[Record | StreamRecord, None]
         if streams and key:
@@ -197,7 +193,7 @@ class Reader:
                 async for record in records:
                     scan.first_at = scan.first_at or loop.now
                     report_done("offsets read", record.position.offset)
-                    if (written := model.observe(record, began)) is not None:
+                    if (written := model.observe(record, scan.began)) is not None:
                         scan.delivered.append((loop.now, written))
                     if self._rng.random() < pause_share:
                         await asyncio.sleep(self._rng.uniform(0, 1.5))
@@ -227,7 +223,7 @@ class Reader:
         self._model.scans.append(scan)
 
     async def _read(self, log: LogClient, written: Written) -> None:
-        model, position, began = self._model, written.position, self._fresh_since(log)
+        model, position, began = self._model, written.position, self._world.loop.now
         assert position is not None
         try:
             with suppress(UnavailableError):
@@ -251,6 +247,31 @@ def resume_position(scan: Scan) -> Position | None:
         return Position(scan.error.trim_mark, 0)
     last = scan.delivered[-1][1].position if scan.delivered else None
     return scan.start if last is None else Position(last.offset, last.index + 1)
+
+
+class FailingMember:
+    """The only member of a group that turns some records into dead letters, after a delay."""
+
+    def __init__(self, world: World) -> None:
+        self._world = world
+        self._rng = generator("archive-failing", world.seed)
+
+    async def run(self) -> None:
+        """Handle records until cancelled."""
+        async with await open_log(self._world) as log:
+            while True:
+                member = log.group(
+                    "archive-failing", streams=GROUP_STREAMS, on_lost="skip", on_trimmed="skip"
+                )
+                with suppress(UnavailableError):
+                    async with member:
+                        await member.run(self._handle, tries=1, dead=DEAD_STREAM)
+
+    async def _handle(self, record: StreamRecord) -> None:
+        if record.key is not None and self._rng.random() < _FAILING_SHARE:
+            await asyncio.sleep(self._rng.choice((0, 0, 0.1, 1.5)))
+            self._world.count("dead letters")
+            raise ValueError("a simulated failure")
 
 
 class GroupReader:

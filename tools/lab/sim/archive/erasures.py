@@ -1,4 +1,4 @@
-"""Checks of the erasures in a simulated archive: the rules `erased` and `purged`."""
+"""Checks of the erasures in a simulated archive: the rules `erased`, `listed` and `purged`."""
 
 from __future__ import annotations
 
@@ -7,7 +7,9 @@ from collections.abc import Iterable
 
 from corfu.admin.erasures import ErasureClient
 from corfu.admin.waiting import Waiter
+from corfu.client.archive.erasure_list import ErasureCursor, read_erasures
 from corfu.client.log_client import LogClient
+from corfu.cluster.features import ClusterFeature
 from corfu.messages import ErasedKey, Erasure
 from corfu.sequencer.state.directory import Directory
 from corfu.sequencer.state.erasures import erasures_of
@@ -49,6 +51,7 @@ class ErasureAuditor:
         self._world = world
         self._pending: dict[ErasedKey, Erasure] = {}
         self._until: dict[ErasedKey, int] = {}
+        self._may_be_unlisted = False
         self.destroyed_archivers: list[str] = []
         """The addresses of the machines that the operator has lost or switched off."""
 
@@ -58,6 +61,8 @@ class ErasureAuditor:
 
     def follow(self, directory: Directory, records: Iterable[StoredRecord], trim_mark: int) -> None:
         """Raise RuleBroken if an erasure has finished while one of its records is readable."""
+        if self._pending and not directory.is_enabled(ClusterFeature.RELEASE_0_7):
+            self._may_be_unlisted = True
         before, self._pending = self._pending, {e.key: e for e in erasures_of(directory).pending}
         for key, erasure in self._pending.items():
             self._until[key] = max(erasure.until, self._until.get(key, 0))
@@ -71,6 +76,19 @@ class ErasureAuditor:
                 ErasedKey.of(each.stream, each.key), 0
             ):
                 raise RuleBroken(f"erased: a finished erasure has left {each}")
+
+    async def check_list(self, log: LogClient, waiter: Waiter) -> None:
+        """Raise RuleBroken unless the cluster's list has exactly the erasures that were stored."""
+        if self._may_be_unlisted:
+            return
+        listed, cursor, is_complete = dict[ErasedKey, int](), ErasureCursor(), False
+        while not is_complete:
+            deadline = waiter.request_deadline()
+            erasures, cursor, is_complete = await read_erasures(log.archive, cursor, deadline)
+            for each in erasures:
+                listed[each.key] = max(each.until, listed.get(each.key, 0))
+        if listed != self._until:
+            raise RuleBroken(f"listed: the list has {listed}, but the erasures were {self._until}")
 
     async def check_purge(
         self, log: LogClient, records: Iterable[StoredRecord], waiter: Waiter

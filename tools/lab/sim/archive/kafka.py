@@ -9,6 +9,7 @@ from __future__ import annotations
 
 import asyncio
 import itertools
+import math
 import struct
 from collections import Counter
 from collections.abc import Iterator
@@ -61,6 +62,8 @@ _CONFIGS = (
 )
 _PARTITIONS = 2
 _TIMEOUT_S = 4.0
+_CACHED_S = 15.0
+"""How long the manual allows a gateway to serve an erased record."""
 
 
 class _Fetch(NamedTuple):
@@ -92,6 +95,7 @@ class ArchivedTopic:
         """The records of transactions whose commit was not acknowledged."""
         self._names: dict[tuple[int, int], bytes] = {}
         self._places: dict[bytes, tuple[int, int]] = {}
+        self._erased_at: dict[bytes, float] = {}
         self._fetches: list[_Fetch] = []
         self._deleted_below = Counter[int]()
         """The highest offset of each partition in a DeleteRecords request."""
@@ -127,6 +131,9 @@ class ArchivedTopic:
             launch(f"table-consumer{isolation_level}", partial(self._consume, isolation_level))
         if world.options.transactions:
             launch("table-transactions", self._transact)
+        elif "erase_key" in world.options.archive_steps:
+            # The auditor cannot tell which copies of transactions an erasure covers.
+            launch("table-erasures", partial(self._erase, log))
 
     # Writing.
 
@@ -212,6 +219,16 @@ class ArchivedTopic:
             except RetriableError:
                 # The request may still take effect, after a later one.
                 is_certain = False
+
+    async def _erase(self, log: LogClient, client: Client) -> None:
+        while not client.ends:
+            await asyncio.sleep(client.rng.expovariate(1 / 2))
+            key = client.rng.choice([*filter(None, KEYS)])
+            names = [name for name in self._places if self._sent[name][0] == key]
+            with suppress(UnavailableError, UsageError):
+                await log.stream(TOPIC).erase_key(key, timeout=_TIMEOUT_S)
+                self._erased_at = dict.fromkeys(names, self._world.loop.now) | self._erased_at
+                self._world.count("Kafka keys erased")
 
     async def _configure(
         self, client: Client, configs: dict[str, str], *, is_certain: bool
@@ -330,6 +347,8 @@ class ArchivedTopic:
                 name = dict(headers).get(NAME_HEADER) or b""
                 if self._sent.get(name) != (key, data):
                     raise RuleBroken(f"position: {name!r} is fetched as {key!r} and {data!r}")
+                if self._erased_at.get(name, math.inf) + _CACHED_S < self._world.loop.now:
+                    raise RuleBroken(f"erased: a consumer of {TOPIC} gets {name!r}")
                 if isolation_level and name in self._uncommitted:
                     raise RuleBroken(f"aborted: a consumer of {TOPIC} gets {name!r}")
                 self._place(name, partition, first + delta)
@@ -343,6 +362,8 @@ class ArchivedTopic:
     async def finish(self) -> None:
         """Read every partition, and check what all consumers have missed."""
         client = self._gateways.client("table-last")
+        if self._erased_at:
+            await asyncio.sleep(max(self._erased_at.values()) + _CACHED_S - self._world.loop.now)
         for partition in range(_PARTITIONS if self._is_damaged() else self._partitions):
             await retry(partial(self._read, client, partition, 0, 0))
         stored = {}

@@ -9,6 +9,7 @@ from functools import partial
 
 from corfu.errors import LostError, TrimmedError
 from corfu.formats.labels import NO_STREAM
+from corfu.formats.letter_origins import POSITION_HEADER
 from corfu.messages import UNKNOWN_STREAM
 from corfu.stream_records import StreamRecord
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
@@ -98,6 +99,9 @@ class ArchiveModel:
         name = name_of(record.data, dict(record.headers).get(NAME_HEADER))
         if (written := self.written.get(name)) is None:
             return None
+        if POSITION_HEADER in dict(record.headers):
+            self._check_letter(written, record, began)
+            return None
         self.place(written, record.position)
         sent = written.stream, written.key, written.data
         if isinstance(record, StreamRecord):
@@ -116,6 +120,14 @@ class ArchiveModel:
             if returned < began and (stream, key) == sent[:2] and record.position.offset < until:
                 raise RuleBroken(f"erased: a read at {began:.3f} s gets {record}")
         return written
+
+    def _check_letter(self, written: Written, letter: Record | StreamRecord, began: float) -> None:
+        origin = Position.parse(dict(letter.headers)[POSITION_HEADER] or b"")
+        self._world.count("dead letters read")
+        for returned, stream, key, until in self.erasures:
+            is_same = (stream, key) == (written.stream, written.key)
+            if returned < began and is_same and origin.offset < until:
+                raise RuleBroken(f"erased: a read at {began:.3f} s gets the dead letter {letter}")
 
     def start_of(self, stream: str, time: float = math.inf) -> int:
         """Return the offset below which a stream's records were deleted at a time."""
@@ -172,7 +184,9 @@ class ArchiveModel:
     def check_scans(self) -> None:
         """Check that each scan has delivered, in order, all that no deletion explains."""
         for record in self._auditor.ever_stored:
-            if (written := self.written.get(name_of(record.data, record.name))) is not None:
+            written = self.written.get(name_of(record.data, record.name))
+            # A dead letter has the name of its record.
+            if written is not None and record.stream in self.ids.values():
                 self.place(written, record.position)
         placed, compacted = list(self.placed()), self.compacted()
         stored = {record.position for record in self._auditor.ever_stored}

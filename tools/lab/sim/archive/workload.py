@@ -28,7 +28,7 @@ from .admin import ArchiveAdmin
 from .archiver_changes import ArchiverOperator, MoveChecker
 from .archivers import archiver_host
 from .audit import FILE_REMOVING_FAULTS, ArchiveAuditor
-from .clients import STREAMS, GroupReader, Reader, Writer, resume_position
+from .clients import STREAMS, FailingMember, GroupReader, Reader, Writer, resume_position
 from .erasures import UnlimitedWaiter
 from .faults import ArchiveFaults
 from .files import ArchiveFiles
@@ -103,6 +103,7 @@ class SimulatedArchive:
         if options.archive_groups:
             self._groups = [GroupReader(world, self.model, each) for each in ("raise", "skip")]
         self._topic: ArchivedTopic | None = None
+        self._failing: asyncio.Task[None] | None = None
         self._writing: list[asyncio.Task[None]] = []
         self._reading: list[asyncio.Task[None]] = []
 
@@ -163,6 +164,9 @@ class SimulatedArchive:
             *(Reader(world, model, f"reader{number}").run() for number in range(2)),
             *(group.run() for group in self._groups),
         ]
+        if self._groups and "erase_key" in world.options.archive_steps:
+            # It stops with the writers, because the final purge needs a log that stands still.
+            self._failing = start_task(world, FailingMember(world).run(), "failing member")
         self._reading = [start_task(world, each, "archive reader") for each in reading]
 
     async def _watch_copies(self) -> None:
@@ -193,6 +197,9 @@ class SimulatedArchive:
     async def end_work(self) -> None:
         """After `stop_writing`, wait for the admin and the writers, and end all retention."""
         await asyncio.wait(self._writing)
+        if self._failing is not None:
+            self._failing.cancel()
+            await asyncio.wait([self._failing])
         self._world.check()
         async with await open_log(self._world) as log:
             await self._admin.stop_retention(log)
@@ -208,6 +215,7 @@ class SimulatedArchive:
             while (await log.archive.status(waiter.request_deadline())).finished_run < run.number:
                 world.check()
                 await asyncio.sleep(_POLL_S)
+            await self.auditor.erasures.check_list(log, waiter)
         self._check_purged(run.until)
 
     def _check_purged(self, until: int) -> None:

@@ -61,7 +61,7 @@ def test_read_value_needs_one_read_and_no_tail() -> None:
         at = Position(Offset(0), 1)
         assert await log.read(at) == Record(at, b"")
         assert [record.data for record in await log.read(0)] == [b"a", b"", b"c"]
-        assert len(cluster.requests(Read)) == 1
+        assert len(cluster.requests(Read)) == 2
         assert not cluster.requests(GetTail)
         assert cluster.asked[-1][0] == address_of(2)
         with pytest.raises(UnwrittenError, match="3 records"):

@@ -168,7 +168,7 @@ def test_scan_uses_the_chains_of_each_segment() -> None:
     run(test, cluster)
 
 
-def test_scan_with_the_next_segment_cached_reads_no_further_than_its_segment() -> None:
+def test_window_reads_no_further_than_its_segment() -> None:
     async def test(cluster: FakeCluster, log: LogClient) -> None:
         await log.read(Offset(2))
         chains, asked = log.internals.backend.reader.chains, []
