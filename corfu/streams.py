@@ -171,8 +171,8 @@ class Stream:
         """Remove all present records of one key, and return the offset below which it has none.
 
         Other keys, later records of this key and all positions stay. Readers skip the records
-        without an error. Mirrors and restores repeat the erasure. The requirements are those of
-        `trim`.
+        without an error. Their dead letters are erased too, and mirrors and restores repeat the
+        erasure. The values leave all files within an hour. The requirements are those of `trim`.
 
         Args:
             key: The record key. A str is encoded as UTF-8.
@@ -184,7 +184,7 @@ class Stream:
             UsageError: The stream does not exist or is a table, or as for `trim`.
             ConflictError: An entry that may have the key cannot be decoded. All others are erased.
             UnavailableError: The erasure or the purge is unfinished, for example because a server
-                is down. A stored erasure continues, but a purge must be repeated.
+                is down. A stored erasure and its purge continue.
         """
         backend, deadline = self._log.backend, self._log.deadline(timeout, writes=True)
         if (checked := checked_bytes(key, "a key")) is None:

@@ -33,14 +33,15 @@ from corfu.types import Offset
 \b
 Examples:
   corfu stream erase orders customer-17            asks first on a terminal
-  corfu stream erase orders customer-17 --purge    also from all units' and archivers' files
+  corfu stream erase orders customer-17 --purge    wait until no server's files have it
   corfu stream erase users ann bob --yes           delete two rows of a table, with their history
 
-Other keys, and records that are appended later, stay. Mirrors and restores repeat the erasure.
+Other keys, and records that are appended later, stay. The records' dead letters are erased too, and
+mirrors and restores repeat the erasure. Without --purge, the values leave all files within an hour.
 
 The command waits for as long as the work takes. After --timeout seconds without progress, it names
-the obstacle and exits with status 4. The archivers finish a stored erasure, also after Ctrl-C.
-Repeat an interrupted purge with `corfu archive run --purge`.
+the obstacle and exits with status 4. The archivers finish and purge a stored erasure, also after
+Ctrl-C.
 """
 )
 @click.argument("name", shell_complete=complete_stream)
