@@ -69,10 +69,11 @@ def abandon(name: str, opts: CommonOptions) -> None:
         rebuild_archive(opts, None, assumes_complete=False)
         return
     if isinstance(file, DataFile):
-        offsets, bounds = offset_range_text(file.start, file.end), (file.start, file.end)
+        offsets = offset_range_text(file.start, file.end)
+        bounds = {"start": file.start, "end": file.end}
         records = f"the records that {name} had, within {offsets}, unless the units still have them"
     else:
-        records, bounds = f"the erasures that {name} listed, which copies no longer apply", (0, 0)
+        records, bounds = f"the erasures that {name} listed, which copies no longer apply", {}
     if not (opts.dry_run or opts.yes):
         if not on_terminal():
             raise CommandError(f"this would lose {records}: confirm with --yes", Status.USAGE)
@@ -80,7 +81,7 @@ def abandon(name: str, opts: CommonOptions) -> None:
     if not opts.dry_run:
         opts.run(apply)
     opts.report(
-        {"dry_run": opts.dry_run, "file": name, "start": bounds[0], "end": bounds[1]},
+        {"dry_run": opts.dry_run, "file": name, **bounds},
         f"{'would abandon' if opts.dry_run else 'abandoned'} {records}",
     )
 

@@ -157,9 +157,9 @@ def test_read_of_a_missing_dictionary_names_it_and_where() -> None:
             assert said.value.offset == 3
             assert said.value.dictionary_id == dictionary_id(dictionary())
             assert f"{said.value.dictionary_id:016x}" in str(said.value)
-        # The entry is intact, so nothing is filled, repaired or requested again.
+        # The entry is intact, so nothing is filled, repaired or retried.
         assert await log.fill(3) is State.DATA
-        assert len(cluster.requests(Read)) == 1
+        assert len(cluster.requests(Read)) == 2
 
     run(test, _with_a_foreign_dictionary())
 

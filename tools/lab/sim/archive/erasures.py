@@ -84,8 +84,10 @@ class ErasureAuditor:
         listed, cursor, is_complete = dict[ErasedKey, int](), ErasureCursor(), False
         while not is_complete:
             deadline = waiter.request_deadline()
-            erasures, cursor, is_complete = await read_erasures(log.archive, cursor, deadline)
-            for each in erasures:
+            finished, pending, cursor, is_complete = await read_erasures(
+                log.archive, cursor, deadline
+            )
+            for each in (*finished, *pending):
                 listed[each.key] = max(each.until, listed.get(each.key, 0))
         if listed != self._until:
             raise RuleBroken(f"listed: the list has {listed}, but the erasures were {self._until}")
