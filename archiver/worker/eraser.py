@@ -189,7 +189,7 @@ class Eraser:
         listed = [each for each in results if has_list and each.blocked_at is None]
         # Rule `erasures-are-listed`. Even without any, this turns the files of unfinished steps,
         # which may have the records, into garbage.
-        await self._publisher.publish(ManifestEdit(erasures=listed))
+        await self._publisher.publish(ManifestEdit(erasures=tuple(listed)))
         if self._log.connection.is_withheld:
             # Rule `erased-before-admitted`. An empty trim waits until all units have evicted.
             await self._log.trim(0, timeout=REQUEST_TIMEOUT_S)

@@ -100,7 +100,7 @@ class ManifestEdit(Struct, frozen=True, kw_only=True):
     outlines: Mapping[str, Outline] = field(default_factory=dict)
     has_repeated: bool = False
     defers_index: bool = False
-    erasures: Sequence[Erasure] = ()
+    erasures: tuple[Erasure, ...] = ()
 
     def merged(self, later: ManifestEdit) -> ManifestEdit | None:
         """Return one edit for two rewrites or two adjacent cuts; None if they do not fit together.
