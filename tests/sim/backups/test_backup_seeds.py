@@ -4,6 +4,7 @@ import pytest
 
 from corfu.tools.backup import cleanup, selection, writer
 from corfu.tools.backup.archive_builder import ArchiveBuilder
+from corfu.tools.backup.erasures import LaterErasures
 from corfu.tools.lab.sim.seed import simulate
 from corfu.tools.lab.sim.simulate_command import SeedChoices
 from tests.sim.harness import passing_run
@@ -30,6 +31,22 @@ def options_of(seed, *features, sets=()):
 @pytest.mark.parametrize("features", [(), ("archive",)], ids=["units", "archive"])
 def test_seed_with_a_backup_breaks_no_rule(seed, features):
     assert passing_run(seed, options_of(seed, *features)).faults["restores"]
+
+
+ERASING = (*CALM, 'archive_steps=["request_run", "erase_key"]')
+
+
+@pytest.mark.parametrize("seed", range(sized(1, 2, 100)))
+def test_seed_with_a_backup_and_erasures_breaks_no_rule(seed):
+    assert passing_run(seed, options_of(seed, "archive", sets=ERASING)).faults["restores"]
+
+
+@pytest.mark.long
+def test_restore_that_repeats_no_erasure_is_found(monkeypatch):
+    read = LaterErasures.read
+    monkeypatch.setattr(LaterErasures, "read", lambda store, point, _: read(store, point, point))
+    runs = (simulate(seed, options_of(seed, "archive", sets=ERASING)) for seed in range(20))
+    assert "restore-erased" in next((run.problem for run in runs if run.problem), "")
 
 
 async def add_nothing(*_):
