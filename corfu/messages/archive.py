@@ -15,7 +15,7 @@ from msgspec.structs import replace
 from corfu.keys import Role
 from corfu.messages.archive_members import ArchiveMembership, ArchivePlacement, ArchiverReport
 from corfu.messages.directory import Retention
-from corfu.messages.erasures import Erasure, ErasureStatus
+from corfu.messages.erasures import Erasure, ErasureStatus, PackedErasure
 from corfu.messages.kinds import Message, numbered
 from corfu.messages.sequencer import SequencerMessage
 from corfu.messages.units import UnitMessage
@@ -607,7 +607,7 @@ class RunArchive(SequencerMessage, frozen=True):
     """
 
     run: ArchiveRun
-    erasures: tuple[Erasure, ...] = ()
+    erasures: tuple[PackedErasure, ...] = ()
 
 
 @numbered(503, Role.READER)

@@ -86,6 +86,15 @@ class Erasure(Struct, frozen=True):
         return Erasure(self.key, end.offset, Offset(end.offset + (end.index > 0)), None, (source,))
 
 
+class PackedErasure(Struct, frozen=True):
+    """An `Erasure` without a source, for the released packed encoding of `RunArchive`."""
+
+    key: ErasedKey
+    until: Offset
+    tail: Offset
+    blocked_at: Offset | None = None
+
+
 class ErasureStatus(Struct, frozen=True):
     """The replicated state of all erasures.
 

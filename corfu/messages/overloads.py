@@ -40,7 +40,7 @@ from corfu.messages.archive import (
 )
 from corfu.messages.archive_members import ArchivePlacement
 from corfu.messages.data import Reason, Refused
-from corfu.messages.erasures import Erasure
+from corfu.messages.erasures import Erasure, PackedErasure
 from corfu.messages.gateways import Cell, GetShapes, RemoveStreams, ShapeStreams
 from corfu.messages.groups import GroupHeartbeat, GroupMessage, OpenGroup, ResetGroup, SlotMapping
 from corfu.messages.kinds import Message, numbered
@@ -139,7 +139,9 @@ class EraseKeys(NamedRequest, SequencerMessage, frozen=True):
     erasures: tuple[Erasure, ...]
 
     def to_wire(self) -> RunArchive:
-        return RunArchive(self.request, ArchiveRun(), self.erasures)
+        # An erasure has a source only in a cluster whose replicas are all upgraded.
+        packed = (PackedErasure(e.key, e.until, e.tail, e.blocked_at) for e in self.erasures)
+        return RunArchive(self.request, ArchiveRun(), tuple(packed))
 
 
 @numbered(437, Role.SERVER)
@@ -320,7 +322,8 @@ def _from_get_archive(message: GetArchive) -> NamedRequest | None:
 def _from_run_archive(message: RunArchive) -> NamedRequest | None:
     request, run = message.request, message.run
     if message.erasures:
-        return EraseKeys(request, message.erasures)
+        erasures = (Erasure(e.key, e.until, e.tail, e.blocked_at) for e in message.erasures)
+        return EraseKeys(request, tuple(erasures))
     if run.number:
         return None
     return EvictOffsets(request, run.until) if run.until else ActivateArchiveAsAdmin(request)

@@ -19,6 +19,7 @@ from corfu.types import Position, RequestId
 ID = RequestId(bytes(range(16)), 7)
 FOLDER = bytes(16)
 ERASURES = (m.Erasure(m.ErasedKey(3, 4, 5), 10, 11),)
+PACKED_ERASURES = (m.PackedErasure(m.ErasedKey(3, 4, 5), 10, 11),)
 IDLE, ON = m.ArchiveConfig(0, "", 60, 0, 2), m.ArchiveConfig(4, "", 60, 0, 2)
 PLACEMENT = m.ArchivePlacement(5, 2)
 JOB = Position(9, 1)
@@ -31,7 +32,7 @@ NAMED = [
     (o.ActivateArchiveAsAdmin(ID), m.RunArchive(ID, m.ArchiveRun(0, 0))),
     (o.ActivateArchiveAsGateway(ID), m.SetTopicPolicies(ID, ())),
     (o.EvictOffsets(ID, 12), m.RunArchive(ID, m.ArchiveRun(0, 12))),
-    (o.EraseKeys(ID, ERASURES), m.RunArchive(ID, m.ArchiveRun(0, 0), ERASURES)),
+    (o.EraseKeys(ID, ERASURES), m.RunArchive(ID, m.ArchiveRun(0, 0), PACKED_ERASURES)),
     (o.ReportErasures(ID, ERASURES), m.UpdateStreams(ID, m.StreamUpdates(), ERASURES)),
     (o.SetIdleArchive(ID, IDLE), m.SetArchive(ID, IDLE, ())),
     (o.SetArchivePlacement(ID, ON, PLACEMENT), m.SetArchive(ID, ON, (PLACEMENT,))),
