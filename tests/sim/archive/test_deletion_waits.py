@@ -90,7 +90,7 @@ async def test_deletions_name_the_open_transaction_and_do_not_abort_it(scenario)
 async def test_only_a_command_outlasts_its_timeout_while_it_makes_progress(scenario):
     log = await scenario.archive_on(hot_s=3600)
     await asyncio.sleep(3)
-    archive = scenario.archivers[0].app.archive
+    archive = scenario.archivers[0].process.archive
     publish = archive.publisher.publish
 
     async def publish_slowly(*arguments, **options):

@@ -71,7 +71,7 @@ async def test_committed_transaction_is_copied_from_the_archive(scenario):
     share_disk(scenario)
     records = []
     for _ in range(15):
-        records.append(scenario.rng.randbytes(RECORD_BYTES))
+        records.append(scenario.rng.randbytes(4000))
         await producer.write(0, records[-1])
         for _ in range(3):
             await log.stream("clicks").append(scenario.rng.randbytes(RECORD_BYTES))
