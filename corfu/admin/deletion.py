@@ -52,18 +52,26 @@ class Deletion(Struct, frozen=True):
     Attributes:
         name: The stream's name.
         state: Its state when the deletion was planned.
-        start: Its new start, unless it already begins later.
-        hides: Whether its name and its policy are deleted too.
+        change: What the leader is asked to store.
         is_forced: Whether the holds are ignored.
         as_admin: False for a gateway that has only its mark.
     """
 
     name: str
     state: StreamState
-    start: Offset
-    hides: bool
+    change: StreamChange
     is_forced: bool
     as_admin: bool
+
+    @property
+    def start(self) -> Offset:
+        """The stream's new start, unless it already begins later."""
+        return self.change.start
+
+    @property
+    def hides(self) -> bool:
+        """Whether the stream's name and policy are deleted too."""
+        return self.change.hides
 
 
 class Deleter:
@@ -109,7 +117,15 @@ class Deleter:
         This changes nothing. A caller whose decision depends on the stream's `state` passes it.
         """
         state = state or await self.read_state(name, deadline)
-        return Deletion(name, state, below, hides, force, as_admin)
+        owner, policy = state.owner, state.policy
+        # A Kafka topic keeps its policy. The log's retention might otherwise delete later records
+        # that the topic's configs ask to keep.
+        if hides and owner is PolicyOwner.ADMIN and not self._archive.is_topic(state.stream):
+            owner, policy = PolicyOwner.NOBODY, StreamPolicy()
+        elif hides and owner is PolicyOwner.GATEWAY:
+            policy = StreamPolicy()
+        change = StreamChange(state.stream, state.version, owner, policy, below, hides)
+        return Deletion(name, state, change, force, as_admin)
 
     async def apply(self, plan: Deletion, waiter: Waiter, *, waits: bool = True) -> StreamState:
         """Have the leader carry out a plan, and return the stream's new state.
@@ -134,8 +150,9 @@ class Deleter:
         return state
 
     async def _store(self, plan: Deletion, wait: DeletionWait, waiter: Waiter) -> StreamState:
-        change = self._change(plan)
-        empty_from = await self._empty_from(plan, min(_SEARCH_S, waiter.left_s / 4))
+        change, empty_from = plan.change, plan.start
+        if plan.as_admin or await self._archive.is_on(fresh=False):
+            empty_from = await self._empty_from(plan, min(_SEARCH_S, waiter.left_s / 4))
         while True:
             # A refusal is final for its request id, so a delayed copy cannot delete anything.
             request = self._cluster.endpoint.new_request()
@@ -157,19 +174,6 @@ class Deleter:
                 await wait.pause("waiting for a hold", reply.text)
             except UnavailableError:
                 raise held from None
-
-    def _change(self, plan: Deletion) -> StreamChange:
-        """A drop resets the policy, except that of a Kafka topic.
-
-        The log's retention might then delete later records that the topic's configs ask to keep.
-        """
-        old = plan.state
-        owner, policy = old.owner, old.policy
-        if plan.hides and owner is PolicyOwner.ADMIN and not self._archive.is_topic(old.stream):
-            owner, policy = PolicyOwner.NOBODY, StreamPolicy()
-        elif plan.hides and owner is PolicyOwner.GATEWAY:
-            policy = StreamPolicy()
-        return StreamChange(old.stream, old.version, owner, policy, plan.start, plan.hides)
 
     async def _empty_from(self, plan: Deletion, search_s: float) -> Offset:
         """Search backwards for the offset after the last deleted record, for at most `search_s`."""

@@ -12,7 +12,6 @@ from itertools import groupby
 
 from corfu.cluster.features import ClusterFeature
 from corfu.cluster.holds import OWN_POLICY_KINDS, held_text
-from corfu.cluster.trim_holds import HELD_BACK
 from corfu.formats.labels import NO_STREAM
 from corfu.messages import STATES_PER_MESSAGE_MAX, Hold, HoldKind, Rejected, Rejection
 from corfu.sequencer.handlers.hold_list import oldest_by_stream
@@ -133,16 +132,9 @@ def _new_starts(
     return starts
 
 
-async def wait_for_eviction(context: TermContext, mark: Offset) -> str | None:
-    """Wait briefly until the units may drop all below `mark`. Describe the delay if they do not."""
-    if await _wait(context, lambda: context.state.trim_mark >= mark):
-        return None
-    archivers = context.core.archive_handler.archivers(context.now())
-    advice = (archivers[0].problem or "see corfu archive show") if archivers else _NO_ARCHIVER
-    return (
-        f"{HELD_BACK} {context.state.trim_mark:,}, short of {mark:,}: it is stored, and takes "
-        f"effect once the held records are archived: {advice}"
-    )
+async def wait_for_eviction(context: TermContext, mark: Offset) -> bool:
+    """Wait briefly until the units may drop all below `mark`. Return False if they may not."""
+    return await _wait(context, lambda: context.state.trim_mark >= mark)
 
 
 async def _wait(context: TermContext, is_done: Callable[[], bool]) -> bool:

@@ -236,7 +236,9 @@ class TrimOperation:
                     span = mark, target
                     return hold_rejection(context, request.request, holds, span, self._problem)
                 return limit_rejection(context, request.request, target)
-            if delay := await wait_for_eviction(context, target):
+            if not await wait_for_eviction(context, target):
+                # This is no refusal. `AwaitDeletion` names the obstacle.
+                delay = "it is stored, and takes effect once the held records are archived"
                 return Rejected(request.request, context.state.active.epoch, Rejection.BUSY, delay)
         # Once every unit of the active layout has the mark durably, none returns a trimmed value
         # again. With an archive their mark may be higher, and the deletion of a stream needs that.

@@ -136,3 +136,14 @@ async def test_held_trim_fails_and_its_delayed_copy_deletes_nothing(scenario):
     assert len(await read(log, "a")) == 1
     await stream.retain(forever=True)
     assert await stream.trim(tail := await log.tail(), force=True) == tail
+
+
+@archive_test()
+async def test_drop_of_a_table_names_the_chain_that_is_down(scenario):
+    log = await scenario.archive_on()
+    await log.table("users").put("ada", "1")
+    scenario.units[0].kill()
+    began = log.endpoint.now()
+    with pytest.raises(UnavailableError, match="the chain of the units"):
+        await log.table("users").drop(timeout=3)
+    assert log.endpoint.now() - began < 5

@@ -119,7 +119,7 @@ async def test_trim_that_times_out_finishes_when_the_archiver_returns(scenario):
     log, tail = await with_table(scenario)
     await asyncio.sleep(2)
     scenario.archivers[0].kill()
-    with pytest.raises(corfu.TrimHeldError, match=r"it is stored.*corfu archive start"):
+    with pytest.raises(corfu.UnavailableError, match=r"may take effect.*corfu archive start"):
         await log.trim(tail)
     scenario.archivers[0].start()
     await asyncio.sleep(10)

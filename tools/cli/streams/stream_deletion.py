@@ -90,10 +90,13 @@ def drop(name: str, force: bool, opts: CommonOptions) -> None:
 
 
 def _delete(name: str, offset: Offset | None, opts: CommonOptions, *, force: bool) -> None:
+    async def prepare(log: LogClient) -> tuple[Deletion, Offset, int | None, str]:
+        plan = await _plan(log, checked_name(name), offset, force=force)
+        return plan, *await _describe(log, plan)
+
     if not opts.dry_run:
         require_role(Role.ADMIN, "deleting records")
-    plan = opts.run(lambda log: _plan(log, checked_name(name), offset, force=force))
-    before, size, text = opts.run(lambda log: _describe(log, plan))
+    plan, before, size, text = opts.run(prepare)
     is_change = plan.hides or plan.start > before
     if is_change and opts.must_confirm:
         confirm_or_fail(f"This permanently deletes {text}.\nDelete them?", "nothing was deleted")
