@@ -850,7 +850,8 @@ class Log(abc.ABC):
 
         Raises:
             UsageError: The offset is above the confirmed tail. Nothing was trimmed.
-            TrimHeldError: No archiver can keep the held records, or the trim has timed out.
+            TrimHeldError: No archiver can keep the held records, or Kafka's gateways need them.
+            UnavailableError: The timeout has expired, and the trim may take effect.
         """
         deadline = self.internals.deadline(timeout, writes=True)
         return await self.internals.backend.trim(

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import math
 from collections.abc import Callable, Coroutine, Hashable, Iterator
 from contextlib import contextmanager
 from typing import TypeVar
@@ -18,6 +19,7 @@ from corfu.types import Offset
 T = TypeVar("T")
 
 _POLL_S = 0.25
+_LASTING_S = 2.0
 _REQUEST_S = 1.0
 """A request gets at least this long, so that the last one can still name the obstacle."""
 
@@ -28,7 +30,7 @@ class Waiter:
     """The deadline of a deletion.
 
     It is fixed, unless `renews` is set: progress then restarts the timeout, as for commands. `show`
-    gets a description of each wait.
+    gets a description of each wait, and `warn` each obstacle that lasts.
     """
 
     def __init__(
@@ -38,12 +40,15 @@ class Waiter:
         *,
         renews: bool = False,
         show: Callable[[str], None] = lambda _: None,
+        warn: Callable[[str], None] = lambda _: None,
     ) -> None:
         self.renews = renews
         self._now = now
         self._deadline = deadline
         self._timeout_s = deadline - now()
         self._show = show
+        self._warn = warn
+        self._problem, self._warn_at = "", math.inf
 
     @property
     def left_s(self) -> float:
@@ -64,6 +69,11 @@ class Waiter:
         text = f"{activity}: {problem}" if problem else activity
         if not self.left_s:
             raise UnavailableError(f"the timeout has expired while {text}", "unknown")
+        if problem != self._problem:
+            self._problem, self._warn_at = problem, self._now() + _LASTING_S
+        elif problem and self._now() >= self._warn_at:
+            self._warn_at = math.inf
+            self._warn(text)
         self._show(text)
 
 

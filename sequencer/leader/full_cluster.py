@@ -48,10 +48,15 @@ class FullClusterMonitor:
         since, mark = context.now(), context.state.trim_mark
         while True:
             file_bytes = self._space.full_file_bytes()
-            if not (file_bytes and self._is_held()) or mark != context.state.trim_mark:
+            end = await self._overdue_until(file_bytes) if file_bytes and self._is_held() else None
+            if end is None or mark != context.state.trim_mark:
                 since, mark = context.now(), context.state.trim_mark
-            elif context.now() - since >= _GRACE_S:
-                await self._release(file_bytes * len(context.state.active.open_segment.chains))
+            elif context.now() - since >= _GRACE_S and self._is_held():
+                context.log(
+                    "WARNING: the cluster is full, so Kafka transactions lose their hold on the "
+                    f"offsets below {end:,}"
+                )
+                await context.decide(ChangeCell(Cell(OVERDUE_CELL, end, b"")))
             await context.driver.sleep_coalesced(_POLL_S if file_bytes else _IDLE_POLL_S)
 
     def _is_held(self) -> bool:
@@ -67,21 +72,16 @@ class FullClusterMonitor:
             and (overdue is None or overdue.number <= limit.offset)
         )
 
-    async def _release(self, step_bytes: int) -> None:
-        """Release the oldest `step_bytes`, for which each chain frees a file, if they are due."""
-        context = self._context
-        start, measurement = context.state.trim_mark, SizeMeasurement(context, self._sizes)
+    async def _overdue_until(self, file_bytes: int) -> int | None:
+        """Return the offset below which each chain frees one file; None if that is not due."""
+        state = self._context.state
+        start, step_bytes = state.trim_mark, file_bytes * len(state.active.open_segment.chains)
+        measurement = SizeMeasurement(self._context, self._sizes)
         due = await self._due_until(measurement)
         if due <= start or await measurement.below(due) < step_bytes:
-            return
-        total = await measurement.below(context.state.closed_until)
-        end = max(start + 1, min(due, await measurement.start_of_newest(total - step_bytes)))
-        if self._space.full_file_bytes() and self._is_held() and start == context.state.trim_mark:
-            context.log(
-                f"WARNING: the cluster is full, so Kafka transactions lose their hold on the "
-                f"offsets below {end:,}"
-            )
-            await context.decide(ChangeCell(Cell(OVERDUE_CELL, end, b"")))
+            return None
+        total = await measurement.below(state.closed_until)
+        return max(start + 1, min(due, await measurement.start_of_newest(total - step_bytes)))
 
     async def _due_until(self, measurement: SizeMeasurement) -> Offset:
         """Return the offset below which space would be freed if there were no transaction."""

@@ -139,11 +139,11 @@ async def test_held_trim_fails_and_its_delayed_copy_deletes_nothing(scenario):
 
 
 @archive_test()
-async def test_drop_of_a_table_names_the_chain_that_is_down(scenario):
+async def test_drop_of_a_table_names_the_unit_that_is_down(scenario):
     log = await scenario.archive_on()
     await log.table("users").put("ada", "1")
     scenario.units[0].kill()
     began = log.endpoint.now()
-    with pytest.raises(UnavailableError, match="the chain of the units"):
+    with pytest.raises(UnavailableError, match="was not dropped.*unit 1"):
         await log.table("users").drop(timeout=3)
     assert log.endpoint.now() - began < 5

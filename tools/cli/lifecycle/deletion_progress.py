@@ -31,7 +31,8 @@ def command_waiter(log: LogClient) -> Iterator[Waiter]:
             log.endpoint.now,
             request_deadline(log),
             renews=True,
-            show=lambda e: show(escape_name(e)),
+            show=lambda text: show(escape_name(text)),
+            warn=lambda text: warn(escape_name(text)),
         )
 
 
