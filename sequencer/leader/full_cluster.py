@@ -6,22 +6,29 @@ copy committed ones from the archive. Asynchronous, using only the ports.
 
 from __future__ import annotations
 
+from collections import defaultdict
+
+from corfu.cluster.chain_span import spans_of
 from corfu.cluster.features import ClusterFeature
+from corfu.cluster.layout import overlap
 from corfu.cluster.trim_holds import OVERDUE_CELL, LimitReason
-from corfu.messages import Cell
+from corfu.formats.labels import NO_STREAM
+from corfu.formats.stream_totals import Total, decode_totals
+from corfu.messages import PENDING_STREAM, Cell, GetTotals, Retention, TotalsAre
 from corfu.sequencer.state.archive import config_of
 from corfu.sequencer.state.gateways import ChangeCell, cell_of
 from corfu.sequencer.state.marks import EVICT_UNTIL, mark_of
+from corfu.sequencer.state.policies import state_of
 from corfu.sequencer.state.retention import retention_of
-from corfu.types import Offset, Range
+from corfu.types import Offset, Range, StreamId
 
-from .archive_activation import StoredPolicies
 from .context import TermContext
 from .retention import SizeMeasurement
 from .space_monitor import SpaceMonitor
 from .trim_limit import current_holds
 
 _POLL_S, _IDLE_POLL_S = 0.5, 2.0
+_ASK_S = 2.0
 
 _GRACE_S = 3.0
 """Time for the units to free what lies below the limit, and for a transaction to end by itself."""
@@ -39,7 +46,6 @@ class FullClusterMonitor:
     def __init__(self, context: TermContext, space: SpaceMonitor) -> None:
         self._context = context
         self._space = space
-        self._policies = StoredPolicies()
         self._sizes: dict[Range, int] = {}
 
     async def run(self) -> None:
@@ -77,37 +83,69 @@ class FullClusterMonitor:
         state = self._context.state
         start, step_bytes = state.trim_mark, file_bytes * len(state.active.open_segment.chains)
         measurement = SizeMeasurement(self._context, self._sizes)
-        due = await self._due_until(measurement)
+        due = await self._due_until(measurement, step_bytes)
         if due <= start or await measurement.below(due) < step_bytes:
             return None
         total = await measurement.below(state.closed_until)
         return max(start + 1, min(due, await measurement.start_of_newest(total - step_bytes)))
 
-    async def _due_until(self, measurement: SizeMeasurement) -> Offset:
+    async def _due_until(self, measurement: SizeMeasurement, step_bytes: int) -> Offset:
         """Return the offset below which space would be freed if there were no transaction."""
         context, core = self._context, self._context.core
-        directory, closed = core.directory, context.state.closed_until
+        closed = context.state.closed_until
         trim_end, asked_at = core.capacity.held_trim
-        due = [trim_end] if context.now() - asked_at < _TRIM_RETRY_S else []
-        retention = current_holds(context).topics.extend(retention_of(directory))
-        limits = [(retention.time_s, retention.size_bytes)]
-        if (config := config_of(directory)) is not None:
-            archivers = core.archive_handler.archivers(context.now())
+        end = min(closed, trim_end) if context.now() - asked_at < _TRIM_RETRY_S else Offset(0)
+        retention = current_holds(context).topics.extend(retention_of(core.directory))
+        if (config := config_of(core.directory)) is not None:
+            if not (archivers := core.archive_handler.archivers(context.now())):
+                return end
             has_room = config.store or all(e.free_bytes >= _ARCHIVE_ROOM_BYTES for e in archivers)
-            if archivers and has_room:
-                return closed
-            # On a shared disk, only deleted records free any space.
-            due += [mark_of(directory, EVICT_UNTIL)] if archivers else []
-            self._policies.update(directory)
-            limits.append((self._policies.time_s, self._policies.size_bytes))
-            limits = limits if archivers and not config.is_paused else []
-        for time_s, size_bytes in limits:
-            if time_s:
-                due.append(core.ages_at(context.now()).older_than(time_s))
-            if size_bytes:
-                due.append(await measurement.start_of_newest(size_bytes))
-        end = min(closed, max(due, default=Offset(0)))
-        if config is not None:
-            return end
+            # On a disk that the archive shares with a unit, only deleted records free any space.
+            applied = None if config.is_paused else retention
+            return closed if has_room or await self._due_bytes(applied) >= step_bytes else end
+        if retention.time_s:
+            end = max(end, core.ages_at(context.now()).older_than(retention.time_s))
+        if retention.size_bytes:
+            end = max(end, await measurement.start_of_newest(retention.size_bytes))
         # Without an archive, the oldest hold stops the deletion of all streams.
         return min((each.offset for each in core.group_handler.holds.of_log(end)), default=end)
+
+    async def _due_bytes(self, retention: Retention | None) -> int:
+        """Estimate the deleted and expired bytes on the units. With None, no policy applies."""
+        context, directory = self._context, self._context.core.directory
+        ages, due = context.core.ages_at(context.now()), 0
+        for stream, totals in (await self._totals()).items():
+            state = state_of(directory, stream)
+            start, size = state.start, sum(each[3] for each in totals)
+            if stream == directory.stream_id(PENDING_STREAM):
+                # The units do not know the topics of transactional batches.
+                start = mark_of(directory, EVICT_UNTIL)
+            limits = retention and (retention if state.policy.inherits else state.policy)
+            if limits and limits.time_s:
+                start = max(start, ages.older_than(limits.time_s))
+            deleted = sum(
+                part * (min(start, last + 1) - first) // (last + 1 - first)
+                for *_, part, first, last in totals
+                if first < start
+            )
+            due += max(deleted, size - limits.size_bytes if limits and limits.size_bytes else 0)
+        return due
+
+    async def _totals(self) -> dict[StreamId, list[Total]]:
+        """Return each stream's totals in the closed log, as far as the units have indexed it."""
+        state, found = self._context.state, defaultdict[StreamId, list[Total]](list)
+        for segment in state.active.segments:
+            start, end = overlap(segment, Range(state.trim_mark, state.closed_until))
+            for span in (each for each in spans_of(state.active, segment) if each.units):
+                at, first_stream = span.first_from(start), NO_STREAM
+                while at < end:
+                    request = GetTotals(self._context.driver.new_request(), at, end, first_stream)
+                    reply = await self._context.ask(span.tail_unit.address, request, _ASK_S)
+                    if not isinstance(reply, TotalsAre) or reply.end <= at:
+                        break
+                    for total in decode_totals(reply.totals or b""):
+                        found[total[0]].append(total)
+                        first_stream = StreamId(total[0] + 1)
+                    if not reply.more:
+                        at, first_stream = span.first_from(reply.end), NO_STREAM
+        return found

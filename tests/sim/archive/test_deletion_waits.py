@@ -144,6 +144,6 @@ async def test_drop_of_a_table_names_the_unit_that_is_down(scenario):
     await log.table("users").put("ada", "1")
     scenario.units[0].kill()
     began = log.endpoint.now()
-    with pytest.raises(UnavailableError, match="was not dropped.*unit 1"):
+    with pytest.raises(UnavailableError, match=r"was not dropped.*unit 1"):
         await log.table("users").drop(timeout=3)
     assert log.endpoint.now() - began < 5

@@ -44,6 +44,7 @@ async def check_room(log):
 async def test_open_transaction_is_aborted_only_once_that_frees_space(scenario):
     log, old = await scenario.archive_on(), await started(scenario, "old", 2, HOUR_MS)
     await old.write(0, b"old")
+    await log.stream("tiny").append(b"tiny")
     await asyncio.sleep(3)
     share_disk(scenario)
     for _ in range(50):
@@ -51,7 +52,8 @@ async def test_open_transaction_is_aborted_only_once_that_frees_space(scenario):
     young = await started(scenario, "young", 2, HOUR_MS)
     await young.write(1, b"young")
     await fill(scenario, log)
-    await asyncio.sleep(30)
+    with pytest.raises(UnavailableError, match="transactional id 'old'"):
+        await log.stream("tiny").delete(timeout=30)
     state = scenario.gateways[0].gateway.broker.state
     assert set(state.transactions.open) == {"old", "young"}
 
