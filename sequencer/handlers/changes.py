@@ -17,6 +17,7 @@ from corfu.errors import WireError
 from corfu.messages import (
     AdminChange,
     ChangeBasis,
+    ChangeOutdated,
     GetRevision,
     KeysChanged,
     Message,
@@ -25,8 +26,10 @@ from corfu.messages import (
     RevisionIs,
 )
 from corfu.messages.overloads import named_request
+from corfu.sequencer.paxos.context import SMALL_VALUE_BYTES
 from corfu.sequencer.state.changes import RecordChange, admin_revision, outcome_of
 from corfu.sequencer.state.directory import Directory
+from corfu.sequencer.state.model import encode
 from corfu.types import Address, RequestId
 
 from .context import Handler, HandlerContext
@@ -34,6 +37,12 @@ from .requests import BusyError, LeaderRequests, RequestHandler
 from .subjects import subjects_of
 
 _CONFLICT_POLL_S = 0.005
+
+_RECORDS_MAX = 8
+"""No change begins while this many `RecordChange` are in flight.
+
+Tokens need open slots too, and a change must begin before `OUTCOMES_MAX` others have overtaken it.
+"""
 
 
 class AdminChanges:
@@ -48,6 +57,7 @@ class AdminChanges:
         """The basis of the request that is being dispatched."""
         self._changing: set[str] = set()
         self._repeated: set[RequestId] = set()
+        self._recording = 0
         self._unreplicated = Directory()
         """The record until the cluster is upgraded. Other replicas do not learn it."""
         self.handlers: dict[type[Message], Handler] = {
@@ -102,6 +112,10 @@ class AdminChanges:
         begin = RecordChange(request, basis or ChangeBasis(request, revision, revision), subjects)
         if (reply := self._earlier_reply(begin)) is not None:
             return reply
+        if self._recording >= _RECORDS_MAX:
+            raise BusyError("too many admin changes are in progress")
+        if not self._fits(begin):
+            raise BusyError("it has no recent snapshot: check the replicas' disk space")
         if (earlier := outcome_of(self._directory, request)) and earlier.reply is None:
             self._repeated.add(request)
         self._changing.update(subjects)
@@ -113,8 +127,10 @@ class AdminChanges:
             reply = await self._leader.reply_of(handler, message)
             # Backups contain the directory. The handler can derive a new key again.
             has_key = isinstance(reply, KeysChanged) and reply.key
-            stored = None if has_key else pack_message(reply)
-            await self._record(replace(begin, has_ended=True, reply=stored))
+            end = replace(begin, has_ended=True, reply=None if has_key else pack_message(reply))
+            if not self._fits(end):
+                end = replace(end, subjects=(), reply=pack_message(_shortened(reply)))
+            await self._record(end)
             return reply
         finally:
             self._changing.difference_update(subjects)
@@ -125,8 +141,7 @@ class AdminChanges:
         if (earlier := outcome_of(self._directory, change.request)) is None:
             return None
         reply = None if earlier.reply is None else unpack_message(earlier.reply, change.request)
-        is_busy = isinstance(reply, Rejected) and reply.reason is Rejection.BUSY
-        if is_busy and change.basis.sent_at > earlier.basis.sent_at:
+        if _is_busy(reply) and change.basis.sent_at > earlier.basis.sent_at:
             return None
         if reply is None and change.basis.sent_at < earlier.basis.sent_at:
             raise BusyError("a later attempt has begun")
@@ -135,4 +150,28 @@ class AdminChanges:
     async def _record(self, command: RecordChange) -> bool:
         if self._directory is self._unreplicated:
             return command.apply(self._unreplicated) is None
-        return (await self._leader.propose_patiently(command)).accepted
+        self._recording += 1
+        try:
+            return (await self._leader.propose_patiently(command)).accepted
+        finally:
+            self._recording -= 1
+
+    def _fits(self, command: RecordChange) -> bool:
+        """Return False if the acceptors might refuse a command, which would block all later slots.
+
+        Rule `votes-fit-a-promise`. On a full disk, those include the trim that would free space.
+        """
+        if self._directory is self._unreplicated or not self._core.paxos.is_nearly_full:
+            return True
+        return len(encode(command)) <= SMALL_VALUE_BYTES
+
+
+def _is_busy(reply: Message | None) -> bool:
+    return isinstance(reply, Rejected) and reply.reason is Rejection.BUSY
+
+
+def _shortened(reply: Message) -> Message:
+    """Return a small reply for the duplicates of a request whose own reply cannot be stored."""
+    if isinstance(reply, Rejected) and _is_busy(reply):
+        return replace(reply, detail="it has no recent snapshot")
+    return ChangeOutdated(reply.request, "the cluster", may_be_applied=True)

@@ -47,7 +47,7 @@ ALARMS_MAX = 1000
 VOTES_BYTES_MAX = 512 << 10
 """Limit on the votes above the snapshot, which one Promise carries: `votes-fit-a-promise`."""
 
-_SMALL_BYTES = 256
+SMALL_VALUE_BYTES = 256
 """Values up to this size are exempt from the limit: too few fit between snapshots to matter."""
 
 TERM_PHASES = frozenset({PaxosPhase.CATCHING_UP, PaxosPhase.RECOVERING, PaxosPhase.LEADING})
@@ -233,7 +233,7 @@ class PaxosContext:
     def fits_promise(self, slot: Slot, value: bytes) -> bool:
         """Return True if a Promise has room for this vote too; if not, the vote must wait."""
         # The lowest slot always fits: a snapshot can free room only after that slot is chosen.
-        if len(value) <= _SMALL_BYTES or slot == self.acceptor.snapshot + 1:
+        if len(value) <= SMALL_VALUE_BYTES or slot == self.acceptor.snapshot + 1:
             return True
         _, replaced = self.acceptor.accepted.get(slot, (None, b""))
         return len(value) <= len(replaced) or self.votes_bytes + len(value) <= VOTES_BYTES_MAX

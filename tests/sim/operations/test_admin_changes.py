@@ -32,8 +32,11 @@ from corfu.messages import (
 from corfu.messages.kinds import ROLES
 from corfu.refusals import PlanOutdatedError
 from corfu.sequencer.handlers.changes import AdminChanges
-from corfu.sequencer.handlers.requests import BusyError
+from corfu.sequencer.handlers.requests import BusyError, RejectedError
 from corfu.sequencer.leader.goals import GoalHandler
+from corfu.sequencer.paxos import context, node, replication
+from corfu.sequencer.paxos.node import PaxosNode
+from corfu.sequencer.paxos.proposer import Proposals
 from corfu.sequencer.state import changes
 from corfu.tools.cli.clients.goal_client import new_goal, set_goal
 from corfu.tools.lab.sim.options import Options
@@ -244,6 +247,68 @@ async def test_plan_is_outdated_once_its_subject_has_been_dropped(world, monkeyp
 async def test_concurrent_changes_of_one_subject_without_plans_all_succeed(world):
     clusters = [await admin(world) for _ in range(5)]
     assert all(each.accepted for each in await asyncio.gather(*map(drain, clusters)))
+
+
+@with_spares
+async def test_more_concurrent_changes_than_outcomes_succeed_and_leave_slots_for_tokens(
+    world, monkeypatch
+):
+    monkeypatch.setattr(changes, "OUTCOMES_MAX", 100)
+    cluster = await admin(world)
+    open_slots, add = [], Proposals.add
+
+    def count_and_add(proposals, *arguments):
+        open_slots.append(len(proposals))
+        return add(proposals, *arguments)
+
+    monkeypatch.setattr(Proposals, "add", count_and_add)
+    directory = await world.directory()
+    await asyncio.gather(*(directory.enable_features(world.within(60)) for _ in range(200)))
+    assert max(open_slots) < replication.PROPOSALS_MAX // 2
+    assert (await drain(cluster)).accepted
+
+
+@pytest.mark.rule("votes-fit-a-promise")
+@cluster_test(spares=2, replica_journal_bytes=1 << 20)
+async def test_change_blocks_no_trim_while_the_replicas_cannot_write_snapshots(
+    world, sent, monkeypatch
+):
+    async def refuse(*_):
+        raise RejectedError("x" * 300)
+
+    cluster, log = await admin(world), await world.log()
+    await log.append(b"x")
+    await asyncio.sleep(3)
+    monkeypatch.setattr(PaxosNode, "snapshot_wanted", lambda _: None)
+    await drain(cluster, OTHER_SPARE)
+    for module in (context, node):
+        monkeypatch.setattr(module, "VOTES_BYTES_MAX", 0)
+    goal = new_goal(GoalKind.DRAIN_UNIT, SPARE)
+    message = SetGoal(cluster.endpoint.new_request(), goal, False, False)
+    with monkeypatch.context() as patch:
+        patch.setattr(GoalHandler, "answer", refuse)
+        assert (await cluster.ask_leader(message, world.within(), "")).detail == "x" * 300
+    assert (await deliver(world, cluster, sent[-1])).may_be_applied
+    assert state(world).drained == (OTHER_SPARE,)
+    request = cluster.endpoint.new_request()
+    large = SetMaintenance(request, MaintenanceAction.END, tuple(range(1, 20)), 0, False)
+    assert (await cluster.ask_leader(large, world.within(), "")).reason is Rejection.BUSY
+    assert (await drain(cluster)).accepted
+    await log.trim(1)
+
+
+@with_spares
+async def test_plan_may_begin_with_a_request_that_has_its_own_send_function(world):
+    cluster, plan = await admin(world), {}
+    request = GetLogBounds(cluster.endpoint.new_request())
+
+    def ask(to, _message, budget_s):
+        """Like the functions of appends and tails, this sends a message of its own."""
+        return cluster.endpoint.ask(to, request, budget_s)
+
+    with planning(plan):
+        await cluster.ask_leader(request, world.within(), "", ask=ask)
+    assert plan[cluster.layout.cluster] is not None
 
 
 def example_of(kind):
