@@ -73,6 +73,7 @@ async def catch_up(source, target, spec=None, name="east", **options):
     """Run a mirror until it has caught up, and return its differences."""
     mirror = await opened(source, target, spec, name, **options)
     await run_until_first(mirror.run(), mirror.caught_up.wait())
+    await mirror.store_cursor()
     for log in (mirror._source, mirror._target):
         await log.close()
     return await differences(target, name)

@@ -24,12 +24,15 @@ async def test_held_back_trim_is_reported_until_the_gateways_are_released(tmp_pa
         status, _, error = await run("retention", "set", "--time", "1h", "--dry-run")
         assert (status, "accounts (retention.ms=-1)" in error) == (2, True)
         tail = (await run("status"))[1]["tail"]
-        status, result, error = await run("trim", str(tail))
+        status, _, error = await run("trim", str(tail))
+        assert (status, "stream accounts is kept forever" in error) == (1, True)
+        status, result, error = await run("trim", str(tail), "--force")
         assert (status, "corfu gateway release" in error) == (1, True)
         assert result["mark"] < tail
         (note,) = (await run("status"))[1]["trim_held_back"]
         assert "corfu gateway release" in note
 
         assert (await run("gateway", "release"))[1]["released"]
-        assert (await run("trim", str(tail)))[1]["mark"] == tail
+        assert "stream accounts is kept forever" in (await run("trim", str(tail)))[2]
+        assert (await run("trim", str(tail), "--force"))[1]["mark"] == tail
         assert (await run("status"))[1]["trim_held_back"] == []
