@@ -373,7 +373,8 @@ def _begin_holds(
 ) -> list[HoldWorkload]:
     if archive is None or not world.options.holds:
         return []
-    return [HoldWorkload(world, archive.model, pulsar and pulsar.idle_subscription())]
+    subscription = None if pulsar is None else pulsar.idle_subscription()
+    return [HoldWorkload(world, archive.model, subscription)]
 
 
 async def _begin_transactions(
