@@ -278,12 +278,13 @@ class Publisher:
         """Store and commit the manifest after that of `view`. The `added` files are stored."""
         copies, frees_space = self._copies, edit.frees_space
         manifest = edit.apply(view, added)
-        erasures, new = await append_erasures(
-            manifest.erasures, edit.erasures, copies.read_whole, copies.cluster, manifest.number
-        )
-        for file, data in new.items():
-            await copies.store_new(file, data, view.status.copies_min, frees_space=True)
-        manifest = replace(manifest, erasures=erasures)
+        if edit.erasures:
+            erasures, new = await append_erasures(
+                manifest.erasures, edit.erasures, copies.read_whole, copies.cluster, manifest.number
+            )
+            for file, data in new.items():
+                await copies.store_new(file, data, view.status.copies_min, frees_space=True)
+            manifest = replace(manifest, erasures=erasures)
         own = await _store_manifest(copies, manifest, frees_space=frees_space)
         await copies.replicate([own], view.status.copies_min, frees_space=frees_space)
         if edit.partition_ends is not None:

@@ -230,7 +230,7 @@ async def test_erasure_in_a_copied_table_needs_a_tombstone_after_the_values(east
 @pytest.mark.parametrize(
     ("owner", "name", "bug", "rule"),
     [
-        (ErasedRecords, "_is_later", lambda *_: True, "erased"),
+        (ErasedRecords, "_removes", lambda *_: False, "erased"),
         (ErasedRecords, "_kept", lambda *_: [], "deletion"),
         (JournalPurge, "request", lambda *_: PurgeStage.DONE, "purged"),
     ],
