@@ -14,6 +14,7 @@ from pathlib import Path
 
 from corfu.errors import UsageError
 from corfu.runtime.private_files import write_private
+from corfu.errors import UsageError
 from corfu.sequencer.state.model import encode_bootstrap
 from corfu.types import Address, ClusterId
 
@@ -249,12 +250,24 @@ def _tls_volume(workload: str) -> str:
 
 
 def with_access(current: str, generated: str, workload: str) -> str:
-    """Add `--open`, `--plaintext` and TLS to a workload's manifest, if the generated one has them.
+    """Give a workload's manifest the `--open`, `--plaintext` and TLS of the generated one.
 
     The manifest is edited as text, which keeps the operator's changes.
+
+    Raises:
+        UsageError: The workload would lose TLS, which the operator may have added.
     """
     text = current.replace("--plaintext-tokens", '"--plaintext"')
+    if "--open" not in generated:
+        text = re.sub(r', "--open"| +- "--open"\n', "", text)
     flags = [each for each in ("--open", "--plaintext") if each in generated and each not in text]
+    if "--plaintext" in flags:
+        if "--tls-cert" in text:
+            raise UsageError(
+                f"{workload} has TLS, which this command does not remove: set tls = true, or first "
+                "remove --tls-cert and --tls-key from its manifest"
+            )
+        text = text.replace("scheme: HTTPS}", "scheme: HTTP}")
     if folder := re.search(r'^( +)- "/data/server"\n', text, re.MULTILINE):
         return text.replace(folder[0], folder[0] + "".join(f'{folder[1]}- "{e}"\n' for e in flags))
     options = _more_options(flags)

@@ -238,21 +238,25 @@ class ClusterPlan(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
         return self.defaults is None or not self.defaults.is_closed
 
     def has_tls(self, role: str) -> bool:
-        """Return True if a role uses TLS. An older deployment keeps the TLS that it has."""
-        if role not in TLS_ROLES:
-            return False
-        if self.tls or not self.is_older:
-            return bool(self.keys) if self.tls is None else self.tls
-        defaults = {"gateway": self.logins.is_enabled, "pulsar": bool(self.keys)}
+        """Return True if a role uses TLS."""
+        chosen = self._chosen_tls(role)
+        return self.has_tls_by_default(role) if chosen is None else chosen
+
+    def has_tls_by_default(self, role: str) -> bool:
+        """Return True if a role uses TLS unless the file has a setting for that."""
+        if self.is_older and role != "pulsar":
+            return role == "gateway" and self.logins.is_enabled
+        return role in TLS_ROLES and bool(self.keys)
+
+    def _chosen_tls(self, role: str) -> bool | None:
         own: bool | None = getattr(self, f"{role}_tls", None)
-        return defaults.get(role, False) if own is None else own
+        return self.tls if own is None and role in TLS_ROLES else own
 
     def consent_options(self, role: str) -> list[str]:
         """Return the options with which a server may listen without keys, or without TLS."""
         if role in ("mirror", "backup"):
             return []
-        is_declined = self.tls is False or (role == "pulsar" and self.pulsar_tls is False)
-        is_plaintext = is_declined and role in TLS_ROLES and not self.has_tls(role)
+        is_plaintext = self._chosen_tls(role) is False
         return ["--open"] * (self.keys is False) + ["--plaintext"] * is_plaintext
 
     def login_options(self, role: str, folder: str) -> list[str]:
@@ -362,8 +366,18 @@ def _check_logins(plan: ClusterPlan) -> None:
 
 
 def _check_tls(plan: ClusterPlan) -> None:
-    for name in () if plan.is_older else OLDER_TLS_SETTINGS:
-        if getattr(plan, name) not in (None, plan.has_tls(name.removesuffix("_tls"))):
+    """Refuse what contradicts `tls`. In an older deployment, a role may keep the TLS it has."""
+    tls = bool(plan.keys) if plan.tls is None and not plan.is_older else plan.tls
+    for name in OLDER_TLS_SETTINGS:
+        role, own = name.removesuffix("_tls"), getattr(plan, name)
+        if plan.is_older and tls is False:
+            if own is None and plan.hosts_with(role) and plan.has_tls_by_default(role):
+                raise PlanError(
+                    f"tls = false would disconnect the TLS clients of {role}: add {name} = true "
+                    f"to keep its TLS, or {name} = false to remove it",
+                    ("tls",),
+                )
+        elif tls is not None and own not in (None, tls):
             text = f"tls applies to all gateways and consoles, and follows keys: remove {name}"
             raise PlanError(text, (name,))
 

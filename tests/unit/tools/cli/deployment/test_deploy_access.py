@@ -1,6 +1,7 @@
 """`corfu deploy`: keys and TLS by default, and the choice of a deployment of release 0.6."""
 
 import json
+import re
 
 import pytest
 import yaml
@@ -9,6 +10,7 @@ from corfu.tools.cli.common.options import warn
 from corfu.tools.cli.deployment import deploy
 from corfu.tools.cli.deployment.deploy_archive import with_new_defaults
 from corfu.tools.cli.deployment.deploy_file import PLATFORMS, load_cluster_file
+from corfu.tools.cli.deployment.deploy_kubernetes import with_access
 from corfu.tools.cli.deployment.deploy_plan import TLS_ROLES, parse_plan
 from corfu.tools.cli.deployment.deploy_toml import PlanError
 from tests.unit.tools.cli.deployment.fake_site import LOADER, Site
@@ -60,16 +62,28 @@ def test_setting_of_release_0_6_cannot_turn_tls_off_in_a_new_deployment():
 @pytest.mark.parametrize(
     ("settings", "encrypted"),
     [
-        ("tls = false", ["pulsar"]),
+        ("tls = false\npulsar_tls = true", ["pulsar"]),
         ("tls = false\nconsole_tls = true\npulsar_tls = false", ["console"]),
-        ("tls = true\ngateway_tls = false\npulsar_tls = false", [*TLS_ROLES]),
+        ("tls = true\nconsole_tls = true", [*TLS_ROLES]),
     ],
 )
-def test_older_deployment_keeps_its_tls_and_tls_true_covers_every_role(settings, encrypted):
+def test_older_deployment_may_keep_the_tls_of_single_roles(settings, encrypted):
     plan = parse_plan(f"keys = true\n{settings}{MACHINES}")
     assert list(filter(plan.has_tls, TLS_ROLES)) == encrypted
     for role in TLS_ROLES:
         assert plan.consent_options(role) == ([] if role in encrypted else ["--plaintext"])
+
+
+@pytest.mark.parametrize(
+    ("settings", "remedy"),
+    [
+        ("tls = false", "add pulsar_tls = true"),
+        ("tls = true\ngateway_tls = false", "remove gateway_tls"),
+    ],
+)
+def test_older_deployment_ignores_no_tls_setting(settings, remedy):
+    with pytest.raises(PlanError, match=remedy):
+        parse_plan(f"keys = true\n{settings}{MACHINES}")
 
 
 @pytest.fixture
@@ -129,7 +143,7 @@ def test_deployment_with_keys_must_choose_and_then_gets_tls(older, how):
     for name in ("gateway", "console"):
         (site.folder / f"{name}.key").write_text("key")
     assert "Set tls = true" in refusal(site, "keys = true")
-    site.apply(f"keys = true\ntls = false{MACHINES}")
+    site.apply(f"keys = true\ntls = false\npulsar_tls = true{MACHINES}")
     assert sum("--plaintext" in each for each in commands(site)) == 3
     assert "needs" in refusal(site, "keys = true\ntls = true")
     provide_secrets(site)
@@ -144,6 +158,31 @@ def test_deployment_with_keys_must_choose_and_then_gets_tls(older, how):
             if each["kind"] in ("Deployment", "StatefulSet") and "--tls-cert" in json.dumps(each):
                 own = site.objects[f"{each['kind'].lower()}/{each['metadata']['name']}"]
                 assert normalized(own) == normalized(each)
+
+
+@pytest.mark.more
+def test_kubernetes_refuses_tls_false_until_the_manifests_have_no_certificate(
+    tmp_path, monkeypatch
+):
+    site = Site(tmp_path, monkeypatch, MACHINES, "kubernetes")
+    assert "has TLS" in refusal(site, "tls = false")
+    file = site.folder / "kubernetes.yaml"
+    file.write_text(re.sub(r", --tls-(cert|key), /[\w/.]+", "", file.read_text()))
+    site.apply(f"tls = false{MACHINES}")
+    assert sum("--plaintext" in each for each in commands(site)) == 4
+    assert "HTTPS" not in json.dumps(site.objects)
+
+
+def test_manifests_lose_open_once_the_cluster_has_keys(tmp_path):
+    text = (generate(tmp_path, f"keys = false{MACHINES}", "kubernetes")[0] / "kubernetes.yaml").read_text()
+    workloads = [each for each in text.split("---\n") if "--open" in each]
+    assert len(workloads) >= LISTENING
+    for each in workloads:
+        (pod, before) = (
+            yaml.load(e, LOADER)["spec"]["template"]["spec"] for e in (with_access(each, "", "a"), each)
+        )
+        before["containers"][0]["command"].remove("--open")
+        assert pod == before
 
 
 def normalized(workload):
