@@ -16,13 +16,14 @@ from pathlib import Path
 from msgspec.structs import replace
 
 from corfu.archiver.stores.identity import ArchiverIdentity, read_identity, write_identity
+from corfu.archiver.stores.s3_environment import http_endpoints
 from corfu.archiver.stores.settings import ArchiverSettings
 from corfu.archiver.stores.store import ArchiveStore
 from corfu.cluster.addresses import is_unspecified
 from corfu.cluster.exposure import ListenAddress
 from corfu.errors import CorfuError, CorruptionError, UsageError
 from corfu.fastpath import native
-from corfu.keys import ClusterKey
+from corfu.keys import ClusterKey, Role
 from corfu.messages import GetStatus, StatusIs
 from corfu.ports import DeniedError, UnansweredError
 from corfu.runtime.binding import ServerAddresses, choose_server_addresses, host_towards
@@ -134,7 +135,9 @@ async def _serve(options: ServerOptions, disk: FileDisk, log: ServerLog) -> None
         has_key=bool(options.keys),
         is_open=options.is_open,
     )
-    async with listening([endpoint], replicas, None, log.write_line):
+    key = options.keys[0].key(Role.ADMIN) if options.keys else None
+    stores = http_endpoints("archiver") if key else []
+    async with listening([endpoint, *stores], replicas, key, log.write_line):
         await _run(options, identity, disk, *await _bind(addresses, replicas, log), log)
 
 

@@ -8,10 +8,14 @@ from __future__ import annotations
 import os
 import re
 import ssl
+from http.client import HTTP_PORT
 from pathlib import Path
 from typing import TYPE_CHECKING, NamedTuple
 from urllib.parse import urlsplit
 from urllib.request import getproxies_environment, proxy_bypass
+
+from corfu.cluster.exposure import Exposure, ListenAddress
+from corfu.types import Address
 
 from .store import StoreError
 
@@ -69,6 +73,27 @@ def read_environment() -> S3Environment:
     return S3Environment(
         endpoint.rstrip("/"), region, certificates, credentials, int(attempts or 0)
     )
+
+
+def http_endpoints(role: str) -> list[ListenAddress]:
+    """Return the endpoint without TLS, if any, to which a process with a key would send records."""
+    try:
+        url = urlsplit(read_environment().endpoint)
+    except StoreError:
+        # No store can be opened either, and `open_s3` reports that if one is needed.
+        return []
+    if url.scheme != "http":
+        return []
+    endpoint = ListenAddress(
+        role=f"{role}'s S3 endpoint",
+        address=Address(str(url.hostname), url.port or HTTP_PORT),
+        has_key=True,
+        is_open=False,
+        is_encrypted=False,
+        allows_plaintext=os.environ.get("AWS_ALLOW_HTTP", "").lower() == "true",
+        without_tls=Exposure.S3_OVER_HTTP,
+    )
+    return [endpoint]
 
 
 def _setting(variables: tuple[str, ...], profile: dict[str, str], key: str) -> tuple[str, str]:

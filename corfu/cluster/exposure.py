@@ -24,6 +24,7 @@ class Exposure(enum.IntEnum):
 
     NO_KEYS = 0
     NO_TLS = 1
+    S3_OVER_HTTP = 2
 
     @property
     def counter_prefix(self) -> str:
@@ -47,14 +48,15 @@ class ListenPolicy(enum.IntFlag):
 
 
 class ListenAddress(Struct, frozen=True, kw_only=True):
-    """An address at which a process listens, and what protects it.
+    """An address at which a process, or the S3 store that it writes to, listens.
 
     Attributes:
         role: The kind of process, such as "Kafka gateway".
         has_key: Whether the process has a key, and so can check those of its clients.
         is_encrypted: Whether it uses TLS. The datagrams of a server with a key always count.
         is_open: Whether the operator has given `--open`.
-        allows_plaintext: Whether the operator has given `--plaintext`.
+        allows_plaintext: Whether the operator has given `--plaintext`, or `AWS_ALLOW_HTTP`.
+        without_tls: Its exposure if it has a key but no encryption.
     """
 
     role: str
@@ -63,6 +65,7 @@ class ListenAddress(Struct, frozen=True, kw_only=True):
     is_open: bool
     is_encrypted: bool = True
     allows_plaintext: bool = False
+    without_tls: Exposure = Exposure.NO_TLS
 
 
 def exposure_of(
@@ -76,11 +79,13 @@ def exposure_of(
         return None
     if not endpoint.has_key:
         return None if endpoint.is_open or ListenPolicy.OPEN in policy else Exposure.NO_KEYS
-    return None if endpoint.is_encrypted or endpoint.allows_plaintext else Exposure.NO_TLS
+    return None if endpoint.is_encrypted or endpoint.allows_plaintext else endpoint.without_tls
 
 
 def refusal_text(endpoint: ListenAddress, exposure: Exposure) -> str:
     """Return why an endpoint may not listen, with the remedy."""
+    if exposure is Exposure.S3_OVER_HTTP:
+        return _PROBLEMS[exposure].format(f"the {endpoint.role} at {endpoint.address}")
     subject = f"other machines can reach the {endpoint.role} at {endpoint.address}"
     if exposure is Exposure.NO_KEYS:
         return (
@@ -100,6 +105,8 @@ _PROBLEMS = {
     Exposure.NO_TLS: "records and credentials cross the network unencrypted through {}: set "
     "tls = true in the cluster file and run corfu deploy apply, or restart these processes with "
     "--tls-cert. If that is intended, use tls = false or --plaintext instead",
+    Exposure.S3_OVER_HTTP: "records cross the network unencrypted to {}: start the process with "
+    "an https:// endpoint, or with AWS_ALLOW_HTTP=true if the network itself is encrypted",
 }
 
 

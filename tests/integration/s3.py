@@ -35,6 +35,12 @@ _START_S_MAX = 100
 _PARTS = "s3", "filer", "master", "volume"
 
 
+def s3_variables(address: str) -> list[str]:
+    """Return the `NAME=VALUE` words for an endpoint without TLS, with made-up credentials."""
+    credentials = f"AWS_ACCESS_KEY_ID={KEY_ID}", f"AWS_SECRET_ACCESS_KEY={SECRET}"
+    return [f"AWS_ENDPOINT_URL=http://{address}", *credentials, "AWS_EC2_METADATA_DISABLED=true"]
+
+
 def use_endpoint(monkeypatch: pytest.MonkeyPatch, port: int) -> None:
     """Replace all `AWS_*` variables, so that every request goes to a port on loopback."""
     for name in list(os.environ):

@@ -6,6 +6,7 @@ import pytest
 
 from tests.integration.machines import machines
 from tests.integration.running import background, eventually
+from tests.integration.s3 import s3_variables
 
 pytestmark = [pytest.mark.processes, pytest.mark.more, pytest.mark.rule("closed-by-default")]
 
@@ -95,7 +96,7 @@ def test_cluster_on_loopback_admits_no_process_beyond_it(machine):
             assert_refused(machine, "--open", f"{program} {at} --cluster {CLUSTER}")
 
 
-def test_gateways_and_console_with_a_key_need_tls_beyond_loopback(machine):
+def test_processes_with_a_key_need_tls_beyond_loopback(machine):
     shape = "--base-port=9700", "--sequencers=1", "--chains=1", "--copies=1", "--no-archive"
     argv = machine.enter("corfu", "dev", "--data=/var/lib/log", "--require-keys", *shape)
     with background(argv, log := machine.disk / "dev.log", env=machine.environment):
@@ -108,6 +109,12 @@ def test_gateways_and_console_with_a_key_need_tls_beyond_loopback(machine):
             f"console --token secret --listen {at}",
         ):
             assert_refused(machine, "--tls-cert", f"corfu {program} {own}")
+        s3 = f"env {' '.join(s3_variables(at))} AWS_ALLOW_HTTP="
+        archiver = f"corfu archive start --data /var/lib/archive {own.replace('admin', 'cluster')}"
+        for program in (archiver, f"corfu backup s3://shop {own}"):
+            assert_refused(machine, "AWS_ALLOW_HTTP=true", f"{s3}false {program}")
+        with ready(machine, "archiver", *f"{s3}true {archiver}".split()):
+            pass
         with ready(
             machine, "kinesis", *f"corfu gateway kinesis --plaintext --listen {at} {own}".split()
         ):

@@ -26,6 +26,7 @@ from tests.integration.running import (
     program_output,
     succeeded,
 )
+from tests.integration.s3 import s3_variables
 
 pytestmark = [pytest.mark.processes, pytest.mark.more, needs_unshare, pytest.mark.timeout(1200)]
 
@@ -215,3 +216,14 @@ def test_deployment_with_keys_keeps_running_and_is_degraded_until_it_has_tls(dep
     key = "--key", deployment.generated / "gateway.key"
     refused = deployment.corfu("gateway", "kinesis", "--listen", f"{first}:4567", *key)
     assert (refused.returncode, b"--tls-cert" in refused.stderr) == (2, True)
+
+
+@pytest.mark.rule("closed-by-default")
+def test_archiver_with_an_http_endpoint_keeps_running_and_is_degraded(deployment):
+    deployment.env |= (each.split("=") for each in s3_variables(f"{deployment.hosts[1]}:9000"))
+    deployment.start("keys = true", "archiver = true", "units = 1")
+    assert "archiver's S3 endpoint" in deployment.upgrade_until_degraded("AWS_ALLOW_HTTP=true")
+    deployment.env["AWS_ALLOW_HTTP"] = "true"
+    restarted = deployment.deploy("restart")
+    assert (restarted.returncode, b"degraded" in restarted.stderr) == (0, False), restarted
+    succeeded(deployment.corfu("sequencer", "upgrade"))

@@ -6,7 +6,9 @@ import sys
 import pytest
 
 from corfu.archiver.stores.s3 import _explain, open_s3, parse_s3_url
+from corfu.archiver.stores.s3_environment import http_endpoints
 from corfu.archiver.stores.store import StoreError
+from corfu.cluster.exposure import Exposure, exposure_of
 from tests.integration.s3 import use_endpoint
 
 
@@ -25,6 +27,23 @@ def test_refused_signature_names_the_clock_difference(server_time, text):
         f"<RequestTime>20260501T122000Z</RequestTime><ServerTime>{server_time}</ServerTime>"
     )
     assert text in _explain(OSError(response), "the server")[1]
+
+
+@pytest.mark.rule("closed-by-default")
+@pytest.mark.parametrize(
+    ("url", "is_exposed"),
+    [
+        ("http://store.invalid", True),
+        ("http://[2001:db8::1]:9000/s3", True),
+        ("http://localhost:9000", False),
+        ("https://store.invalid", False),
+    ],
+)
+def test_endpoint_beyond_loopback_needs_tls_or_consent(monkeypatch, url, is_exposed):
+    monkeypatch.setenv("AWS_ENDPOINT_URL", url)
+    assert (Exposure.S3_OVER_HTTP in map(exposure_of, http_endpoints("backup"))) == is_exposed
+    monkeypatch.setenv("AWS_ALLOW_HTTP", "true")
+    assert {*map(exposure_of, http_endpoints("backup"))} <= {None}
 
 
 def test_url_gives_bucket_and_prefix():

@@ -63,7 +63,7 @@ def handler(consent, *, is_upgraded=False, **own):
         SimpleNamespace(directory=SimpleNamespace(is_enabled=lambda _: is_upgraded))
     )
     made.consent, made.own_endpoint = consent, lambda: endpoint(is_encrypted=True, **own)
-    for exposure in Exposure:
+    for exposure in (Exposure.NO_KEYS, Exposure.NO_TLS):
         made.on_report(
             ReportExposure(1, "Kafka gateway", Address("0.0.0.0", 9092), exposure),
             Address("10.0.0.2", 5),

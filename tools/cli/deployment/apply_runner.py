@@ -10,7 +10,7 @@ from msgspec.structs import replace
 
 from corfu.errors import UsageError
 from corfu.health.summary import percent
-from corfu.messages import LAST_ID_COUNTERS, REPORT_VALID_S
+from corfu.messages import LAST_ID_COUNTERS
 from corfu.sequencer.state.model import decode_bootstrap
 from corfu.text.display import duration_text
 from corfu.tools.cli.common.failure import CommandError, Status
@@ -144,18 +144,10 @@ class Applier:
             self.status = rolling.wait(self._query)
             if self.inventory != before:
                 self._save(self.inventory)
-        self._await_protection()
+        if exposures := rolling.exposures():
+            text = f"the file is applied, but the cluster is degraded: {exposures[0]}"
+            raise CommandError(text, Status.NO)
         return done
-
-    def _await_protection(self) -> None:
-        """Fail if a process lacks keys or TLS after the reports of stopped ones have expired."""
-        deadline = self._rolling.now() + 2 * REPORT_VALID_S
-        while self.status.exposures:
-            if self._rolling.now() >= deadline:
-                text = f"a process that was set up by hand remains: {self.status.exposures[0]}"
-                raise CommandError(text, Status.NO)
-            self._rolling.sleep(_POLL_S)
-            self.status = self._rolling.wait(self._query)
 
     def _reserve_ids(self) -> None:
         """Reserve the new ids before they are stored, so that a refused run leaves none behind."""

@@ -111,7 +111,6 @@ class ClusterStatus(Struct, frozen=True):
         departed_units: The ids of all such units, also if the layout history no longer has them.
         departed_archivers: The archivers that have failed and left the placement, unless retired.
         last_ids: The highest id that replicas and units have used or reserved, by role.
-        exposures: The problems of the processes that listen without keys or TLS.
     """
 
     cluster_id: str
@@ -135,7 +134,6 @@ class ClusterStatus(Struct, frozen=True):
     idle_archive: IdleArchive | None = None
     has_archive: bool | None = None
     last_ids: dict[str, int] = {}
-    exposures: tuple[str, ...] = ()
 
     @property
     def is_complete(self) -> bool:

@@ -14,7 +14,6 @@ from pathlib import Path
 
 from corfu.errors import UsageError
 from corfu.runtime.private_files import write_private
-from corfu.errors import UsageError
 from corfu.sequencer.state.model import encode_bootstrap
 from corfu.types import Address, ClusterId
 

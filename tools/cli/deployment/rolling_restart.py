@@ -10,6 +10,7 @@ from typing import NamedTuple, Protocol, TypeVar
 import msgspec
 
 from corfu.health.summary import SILENT_MS
+from corfu.messages import REPORT_VALID_S
 from corfu.refusals import reports_loss
 from corfu.text.display import duration_text
 from corfu.tools.cli.common.failure import CommandError, Status
@@ -244,8 +245,14 @@ class RollingRestart:
                 self.report(f"warning: {service} was not running before either: read its log")
 
     def exposures(self) -> Sequence[str]:
-        """Return the problems of the processes that listen without keys or TLS."""
-        return self.wait(lambda: self.query(_Status, "status")).exposures
+        """Return the problems of missing keys or TLS, once stopped processes no longer count."""
+        expiry = self.now() + REPORT_VALID_S
+        while True:
+            has_expired = self.now() > expiry
+            found = self.wait(lambda: self.query(_Status, "status")).exposures
+            if has_expired or not found:
+                return found
+            self.sleep(_STABLE_S)
 
     def _restart_unit(self, unit: Service) -> None:
         may_be_in_maintenance = True

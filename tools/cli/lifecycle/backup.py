@@ -11,10 +11,13 @@ from pathlib import Path
 
 import click
 
+from corfu.archiver.stores.s3_environment import http_endpoints
 from corfu.archiver.stores.store import ArchiveStore
 from corfu.client.log_client import LogClient
+from corfu.cluster.addresses import parse_addresses
 from corfu.keys import Role
 from corfu.messages import StoredFile
+from corfu.runtime.listen_check import listening
 from corfu.runtime.serving import locked
 from corfu.text.display import duration_text, exact_time_text, size_text, timestamp_text
 from corfu.tools.backup.catalog import Catalog, Progress, read_catalog, verify
@@ -26,7 +29,7 @@ from corfu.tools.backup.writer import BackupSettings, BackupWriter
 from corfu.tools.cli.common.arguments import TIME
 from corfu.tools.cli.common.common_options import CommonOptions, common_options
 from corfu.tools.cli.common.failure import CommandError, SilentExit, Status
-from corfu.tools.cli.common.options import output_option, require_role, warn
+from corfu.tools.cli.common.options import output_option, own_key, require_role, warn
 from corfu.tools.cli.common.progress import progress_line
 from corfu.tools.cli.common.runner import run
 from corfu.tools.cli.common.tables import counted, offset_range_text
@@ -99,11 +102,17 @@ def create(url: str, follow: bool, keep_s: int | None, recheck: bool, opts: Comm
     require_role(Role.ADMIN, "a backup")
     rechecks = recheck or folder_of(url) is not None
     settings = BackupSettings(keep_s=keep_s, timeout_s=opts.timeout, rechecks=rechecks)
+    key = own_key()
+    endpoints = http_endpoints("backup") if key and folder_of(url) is None else []
+
+    async def work(log: LogClient) -> bool:
+        replicas = parse_addresses(opts.cluster)
+        async with listening(endpoints, replicas, key, partial(click.echo, err=True), opts.timeout):
+            return await _back_up(log, store, settings, progress, opts, follow=follow)
+
     with writable_store(url) as store, progress_line() as progress:
         progress("connecting")
-        is_done = opts.run(
-            lambda log: _back_up(log, store, settings, progress, opts, follow=follow)
-        )
+        is_done = opts.run(work)
     if not is_done:
         raise SilentExit(Status.NO)
 

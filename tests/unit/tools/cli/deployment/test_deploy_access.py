@@ -174,12 +174,15 @@ def test_kubernetes_refuses_tls_false_until_the_manifests_have_no_certificate(
 
 
 def test_manifests_lose_open_once_the_cluster_has_keys(tmp_path):
-    text = (generate(tmp_path, f"keys = false{MACHINES}", "kubernetes")[0] / "kubernetes.yaml").read_text()
+    text = (
+        generate(tmp_path, f"keys = false{MACHINES}", "kubernetes")[0] / "kubernetes.yaml"
+    ).read_text()
     workloads = [each for each in text.split("---\n") if "--open" in each]
     assert len(workloads) >= LISTENING
     for each in workloads:
         (pod, before) = (
-            yaml.load(e, LOADER)["spec"]["template"]["spec"] for e in (with_access(each, "", "a"), each)
+            yaml.load(e, LOADER)["spec"]["template"]["spec"]
+            for e in (with_access(each, "", "a"), each)
         )
         before["containers"][0]["command"].remove("--open")
         assert pod == before
