@@ -7,16 +7,18 @@ from corfu.journal.execute import execute_all
 from corfu.journal.planner import replace_file
 from corfu.ports import Disk
 
-_NAMES = {ListenPolicy.CLOSED: "closed", ListenPolicy.OPEN: "open"}
+POLICY_NAMES = {ListenPolicy.CLOSED: "closed", ListenPolicy.OPEN: "open"}
 
 
 def write_policy(disk: Disk, *, is_open: bool) -> None:
     """Durably record that a new folder's cluster is closed or open."""
-    name = _NAMES[ListenPolicy.OPEN if is_open else ListenPolicy.CLOSED]
+    name = POLICY_NAMES[ListenPolicy.OPEN if is_open else ListenPolicy.CLOSED]
     execute_all(disk, replace_file(name, b""))
 
 
 def read_policy(disk: Disk) -> ListenPolicy:
     """Return a folder's policy. Without a file, it is `UPGRADING` until the features end that."""
     names = disk.names()
-    return next((each for each in _NAMES if _NAMES[each] in names), ListenPolicy.UPGRADING)
+    return next(
+        (each for each in POLICY_NAMES if POLICY_NAMES[each] in names), ListenPolicy.UPGRADING
+    )

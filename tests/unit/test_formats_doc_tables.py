@@ -42,6 +42,7 @@ from corfu.messages import KINDS
 from corfu.runtime import key_manager
 from corfu.runtime.known_replicas import REPLICAS_NAME
 from corfu.sequencer.handlers.maintenance import WINDOWS_NAME
+from corfu.sequencer.listen_policy import POLICY_NAMES
 from corfu.sequencer.paxos import storage
 from corfu.sequencer.state import directory
 from corfu.sequencer.state import model as state
@@ -252,8 +253,8 @@ def test_every_release_has_a_sample_folder_that_a_test_opens() -> None:
         name
         for name in stored
         if re.fullmatch(r"[0-9a-f]{7,8}(_retention|_disasters|_on_52516c63)?|version_[0-9]+", name)
-        or name
-        in ("admin_changes", "erasures", "extended_appends", "group_keys", "holds", "promoted")
+        or name in ("admin_changes", "erasures", "extended_appends", "group_keys", "holds")
+        or name in ("listen_policy", "promoted")
     }
     rows = rows_of("Formats by release")
     assert {name for row in rows for name in row[3].split(", ")} == folders
@@ -289,6 +290,7 @@ def test_files_of_a_folder_have_the_names_of_the_code() -> None:
         f"`{POSTINGS_PREFIX}START-END`",
         f"`{INCARNATIONS_NAME}`",
         f"`{REPLICAS_NAME}`",
+        *(f"`{name}`" for name in POLICY_NAMES.values()),
         "`lock`",
         "`NAME.tmp`",
     } == listed
