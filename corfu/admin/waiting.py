@@ -8,6 +8,8 @@ from collections.abc import Callable, Coroutine, Hashable, Iterator
 from contextlib import contextmanager
 from typing import TypeVar
 
+from msgspec.structs import replace
+
 from corfu.client.cluster import Cluster
 from corfu.cluster.features import ClusterFeature
 from corfu.cluster.version_skew import replica_version
@@ -23,6 +25,7 @@ _LASTING_S = 2.0
 _REQUEST_S = 1.0
 """A request gets at least this long, so that the last one can still name the obstacle."""
 
+_SILENT_ARCHIVERS = "no archiver is running, or none answers in time: see corfu status"
 _OLD_LEADER = "the leader runs release 0.6: upgrade the replicas, and repeat the deletion"
 
 
@@ -141,11 +144,13 @@ class DeletionWait:
         is_working = rewrites or min(progress.marks[1:3], default=until) < until
         if self._waiter.renews and is_working and not progress.obstacle:
             asks = (ask_counters(self._endpoint, each, _POLL_S) for each in progress.archivers)
-            for archiver, found in zip(
-                progress.archivers, await asyncio.gather(*asks), strict=True
-            ):
+            replies = await asyncio.gather(*asks)
+            for archiver, found in zip(progress.archivers, replies, strict=True):
                 if found is not None:
                     self._record(archiver, sum(found.get(name, 0) for name in WORK_COUNTERS))
+            if replies and not any(replies):
+                # The leader lists an archiver for some seconds after it has stopped.
+                return replace(progress, obstacle=_SILENT_ARCHIVERS)
         return progress
 
     async def _ask_leader(self, until: Offset, wait_s: float) -> DeletionProgress:
