@@ -50,6 +50,7 @@ OLD_WORKER, IDLE_WORKER = 8, 9
 class Record(NamedTuple):
     position: Position
     data: bytes = b""
+    key: bytes | None = None
     headers: tuple = ()
 
 

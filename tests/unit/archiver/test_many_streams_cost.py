@@ -25,7 +25,7 @@ from corfu.archiver.files.stream_states import StreamStates
 from corfu.archiver.files.view import ArchiveView
 from corfu.archiver.reads.partition_sizes import measure_for
 from corfu.archiver.stores.settings import ArchiverSettings
-from corfu.archiver.worker import consumers
+from corfu.archiver.worker import consumers, maintenance
 from corfu.archiver.worker.maintenance import Maintenance
 from corfu.archiver.worker.maintenance_tasks import MaintenanceTasks
 from corfu.archiver.worker.publisher import ManifestEdit, Publisher
@@ -50,9 +50,15 @@ async def nothing(*_, **__):
     return ()
 
 
+async def without_holds(_log, ends, _deadline):
+    return ends
+
+
 @pytest.fixture(autouse=True)
-def no_groups(monkeypatch):
+def no_consumers(monkeypatch):
     monkeypatch.setattr(consumers, "list_groups", nothing)
+    monkeypatch.setattr(maintenance, "find_subscriptions", nothing)
+    monkeypatch.setattr(maintenance, "limit_retention", without_holds)
 
 
 class Store:
