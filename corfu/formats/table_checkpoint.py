@@ -14,6 +14,7 @@ from typing import NamedTuple
 from msgspec import DecodeError, msgpack
 
 from corfu.errors import WireError
+from corfu.formats.large import LARGE_BYTES_MAX
 from corfu.types import Offset
 
 CHECKPOINT_PREFIX = b"\xffcorfu.checkpoint."
@@ -24,6 +25,9 @@ FENCE_KEY = CHECKPOINT_PREFIX + b"fence"
 
 _PART_BYTES = 128 << 10
 """A part ends with the row that reaches this size."""
+
+_EXPANDED_BYTES_MAX = 2 * LARGE_BYTES_MAX
+"""Exceeds every valid part, whose last row may be a large record."""
 
 _VERSION = 1
 _POINTER, _PART_ID = struct.Struct(">BQIQq?"), struct.Struct(">QI")
@@ -85,7 +89,12 @@ def encode_parts(rows: Mapping[bytes, bytes]) -> Iterator[tuple[bytes, bool]]:
 
 def decode_part(value: bytes) -> dict[bytes, bytes]:
     """Return the rows of a part. Raises WireError."""
+    frame = zlib.decompressobj()
     try:
-        return _PART_DECODER.decode(zlib.decompress(value))
+        data = frame.decompress(value, _EXPANDED_BYTES_MAX)
+        if not frame.eof:
+            limit = f"{_EXPANDED_BYTES_MAX:,} bytes"
+            raise WireError(f"a part of the checkpoint is cut short, or expands beyond {limit}")
+        return _PART_DECODER.decode(data)
     except (zlib.error, DecodeError) as error:
         raise WireError(f"a part of the checkpoint is invalid: {error}") from error

@@ -1,8 +1,13 @@
 """The stored format of a table's checkpoint, and its use in the embedded log."""
 
+import zlib
+
 import pytest
+from msgspec import msgpack
 
 import corfu
+from corfu.errors import WireError
+from corfu.formats.large import LARGE_BYTES_MAX
 from corfu.formats.table_checkpoint import TableCheckpointPointer, decode_part, decode_pointer
 from tests.integration.releases import unpacked
 
@@ -15,6 +20,14 @@ def test_records_match_their_golden_vectors():
     suffix = bytes.fromhex("0000000000000102 00000000")
     assert pointer.part_keys() == [b"\xffcorfu.checkpoint.part" + suffix]
     assert decode_part(bytes.fromhex("78016b3cc2e876849111000b920253")) == {b"F": b"\1"}
+
+
+@pytest.mark.more
+def test_part_may_expand_to_the_largest_row_but_not_far_beyond():
+    rows = {b"a": bytes(LARGE_BYTES_MAX)}
+    assert decode_part(zlib.compress(msgpack.encode(rows), 1)) == rows
+    with pytest.raises(WireError, match="expands beyond"):
+        decode_part(zlib.compress(msgpack.encode(rows | {b"b": rows[b"a"]}), 1))
 
 
 @pytest.mark.more
