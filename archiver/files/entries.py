@@ -6,10 +6,10 @@ No I/O. An entry that cannot be decoded is never changed.
 from __future__ import annotations
 
 from collections import defaultdict
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Container, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import cache, cached_property, lru_cache
-from itertools import chain, islice, zip_longest
+from itertools import islice
 
 from msgspec.structs import replace
 
@@ -27,6 +27,7 @@ from corfu.formats.archived_entry import (
     is_marker_span,
     joined_head,
 )
+from corfu.formats.batch_rewrites import RewritableBatch, open_for_rewrite
 from corfu.formats.batch_search import find_expanded_time
 from corfu.formats.compression import Compression, EntryCodec, MissingCodec
 from corfu.formats.entry import (
@@ -41,6 +42,7 @@ from corfu.formats.entry import (
     packed_bytes,
     record_count_of,
     timestamp_us_of,
+    uncompressed_bytes,
 )
 from corfu.formats.generations import stream_of
 from corfu.formats.labels import (
@@ -51,6 +53,7 @@ from corfu.formats.labels import (
     Columns,
     Label,
     batch_labels,
+    columns_of,
     decode_columns,
     encode_batch_headers,
     encode_headers,
@@ -71,7 +74,7 @@ _CACHED_HEADERS_BYTES = 32
 """Labels this short have no keys, so many entries have the same."""
 
 _EXPANDED_BYTES_PER_US = 256
-"""Estimated speed of decompressing a Kafka batch, and handling its records."""
+"""Estimated speed of decompressing an entry or a Kafka batch, and handling its records."""
 
 _REWRITTEN_RECORDS_MAX = 1 << 22
 """Bounds the memory of a rewrite. The labels of one entry can claim a billion records."""
@@ -102,6 +105,22 @@ def _stored_head(row: Row) -> tuple[int, bytes | None]:
     if not entry or entry[0] != FORMAT_VERSION or not has_valid_head(entry):
         return 0, None
     return timestamp_us_of(entry), headers_of(entry)
+
+
+def expanded_size(row: Row) -> int:
+    """Return the size of a row's entry with its native records and labels decompressed.
+
+    Work is paced by this size, because a hundred stored bytes can expand to two megabytes.
+    """
+    entry = row.entry
+    if row.details.is_joined or not has_valid_head(entry):
+        return len(entry)
+    size = uncompressed_bytes(entry)
+    if len(headers := headers_of(entry)) > _CACHED_HEADERS_BYTES:
+        # Nothing decompresses malformed labels.
+        with suppress(WireError, IndexError):
+            size += columns_of(headers).expanded_bytes
+    return size
 
 
 def describe(row: Row, codec: EntryCodec) -> tuple[StreamSizes, int]:
@@ -286,7 +305,7 @@ class RecordGroup:
         found = enumerate([time_ms_of(times[n]) for n in self.indexes[start:]], start)
         return max(found, key=lambda each: min(each[1], time_ms))
 
-    def kafka_batch(self) -> bytes:
+    def kafka_batch(self) -> Steps[bytes]:
         """Return the batch for Kafka's consumers. Its base offset is arbitrary.
 
         It spans only the offsets from its first record to its last, because many clients do not
@@ -295,13 +314,18 @@ class RecordGroup:
         deltas = self.deltas
         if deltas[-1] - deltas[0] + 1 == len(deltas):
             return self._whole_batch()
-        return self._encode(self.kafka_records(), [delta - deltas[0] for delta in deltas])
+        return (yield from self._with_gaps([delta - deltas[0] for delta in deltas]))
+
+    def read_keys(self) -> Steps[None]:
+        """Prepare `keys` and `nulls` in steps. Without this call, their first use can take long."""
+        yield self.entry.take_cost_us()
 
     def _whole_batch(self) -> bytes:
-        return self._encode(self.kafka_records())
+        return batches.make_batch(self.kafka_records())
 
-    def _encode(self, records: Sequence[batches.Row], deltas: Sequence[int] = ()) -> bytes:
-        return batches.make_batch(records, deltas=deltas)
+    def _with_gaps(self, deltas: Sequence[int]) -> Steps[bytes]:
+        yield len(deltas)
+        return batches.make_batch(self.kafka_records(), deltas=deltas)
 
 
 class BatchGroup(RecordGroup):
@@ -320,11 +344,19 @@ class BatchGroup(RecordGroup):
         self.label = label
         if label.flags & BATCH_COPY:
             self.partition = label.generation, label.partition
+        self._opened: RewritableBatch | None = None
 
-    @cached_property
-    def _decoded(self) -> tuple[batches.Fields, int | None]:
-        with self._expanded() as expanded:
-            return batches.fields_of(expanded), expanded.stamp_ms
+    def _open(self) -> Steps[RewritableBatch]:
+        if self._opened is None:
+            with self._expanded() as expanded:
+                self._opened = yield from open_for_rewrite(self._whole_batch(), expanded)
+        return self._opened
+
+    def read_keys(self) -> Steps[None]:
+        """See `RecordGroup`. An unreadable batch fails only when its keys are used."""
+        with suppress(UnreadableError):
+            yield from self._open()
+        yield self.entry.take_cost_us()
 
     @contextmanager
     def _expanded(self) -> Iterator[batches.ExpandedBatch]:
@@ -343,17 +375,17 @@ class BatchGroup(RecordGroup):
     @property
     def keys(self) -> Sequence[bytes | None]:
         """See `RecordGroup`. The type of a marker does not count as a key."""
-        return [None] if self.is_marker else self._decoded[0][0]
+        return [None] if self.is_marker else finish(self._open()).keys
 
     @property
     def nulls(self) -> Sequence[int]:
         """See `RecordGroup`."""
-        data = self._decoded[0][1]
-        return [n for n, each in enumerate(data) if each is None] if None in data else ()
+        return finish(self._open()).nulls
 
     def kafka_records(self) -> list[batches.Row]:
         """See `RecordGroup`."""
-        return list(zip(*self._decoded[0], strict=True))
+        with self._expanded() as expanded:
+            return list(zip(*batches.fields_of(expanded), strict=True))
 
     def find_time(self, start: int, time_ms: int) -> tuple[int, int]:
         """See `RecordGroup`."""
@@ -363,31 +395,17 @@ class BatchGroup(RecordGroup):
     def _whole_batch(self) -> bytes:
         return self.entry.value.records[self.number]
 
-    def _encode(self, records: Sequence[batches.Row], deltas: Sequence[int] = ()) -> bytes:
-        whole, stamp_ms = self._whole_batch(), self._decoded[1]
-        # Consumers recognize an aborted batch by its producer and its transactional flag.
-        batch = batches.make_batch(
-            records,
-            codec=batches.codec_of(whole),
-            producer=self.label.producer,
-            epoch=self.label.epoch,
-            is_transactional=batches.is_transactional(whole),
-            deltas=deltas,
-        )
-        return batch if stamp_ms is None else batches.stamped(batch, stamp_ms)
+    def _with_gaps(self, deltas: Sequence[int]) -> Steps[bytes]:
+        opened = yield from self._open()
+        return (yield from opened.with_only(range(len(deltas)), deltas))
 
-    def with_only(self, kept: Sequence[int]) -> tuple[bytes, BatchLabel]:
+    def with_only(self, kept: Sequence[int]) -> Steps[tuple[bytes, BatchLabel]]:
         """Return the batch with only these records, which are numbered from 0, and its label."""
         if len(kept) == len(self.indexes):
             return self._whole_batch(), self.label
-        every = self.kafka_records()
-        records = [every[number] for number in kept]
-        batch = self._encode(records)
-        parts = batches.field_parts(batches.expand_batch(batch))
-        written = chain.from_iterable(zip(*fields, strict=True) for _, fields in parts)
-        if any(each != record for each, record in zip_longest(written, records)):
-            raise AssertionError(f"a batch at offset {self.entry.row.offset} was rewritten wrongly")
-        return batch, replace(self.label, count=len(records), size=len(batch))
+        opened = yield from self._open()
+        batch = yield from opened.with_only(kept)
+        return batch, replace(self.label, count=len(kept), size=len(batch))
 
 
 Keep = Callable[[RecordGroup], Sequence[int]]
@@ -407,6 +425,7 @@ class OpenEntry:
         self.row = row
         self.value = _decoded(row, codec)
         self.expanded_bytes = self._charged_bytes = 0
+        self._entry_bytes = expanded_size(row)
         self._codec = codec
         self._slices: dict[StreamId, dict[int, NativeSlice]] = {}
         try:
@@ -438,8 +457,9 @@ class OpenEntry:
             raise UnreadableError(text) from error
 
     def take_cost_us(self) -> int:
-        """Return the estimated cost of the batches that were decompressed since the last call."""
-        size, self._charged_bytes = self.expanded_bytes - self._charged_bytes, self.expanded_bytes
+        """Return the estimated cost of what was decompressed since the last call."""
+        total = self._entry_bytes + self.expanded_bytes
+        size, self._charged_bytes = total - self._charged_bytes, total
         return size // _EXPANDED_BYTES_PER_US
 
     def original_index(self, index: int) -> int:
@@ -481,17 +501,18 @@ class OpenEntry:
 
     def with_only(self, keep: Keep) -> Row | None:
         """Return the row with only the records to keep: the same object if that is all of them."""
-        return finish(self.with_only_steps(keep))
+        return finish(self.with_only_steps(keep, ()))
 
-    def with_only_steps(self, keep: Keep) -> Steps[Row | None]:
-        """Like `with_only`, but with a step for each Kafka batch, which `keep` may expand."""
+    def with_only_steps(self, keep: Keep, streams: Container[StreamId]) -> Steps[Row | None]:
+        """Like `with_only`, but in steps. `keep` may use the keys of the records of `streams`."""
         offset = self.row.offset
         if (count := sum(label.count for label in self._labels)) > _REWRITTEN_RECORDS_MAX:
             raise UnreadableError(f"offset {offset} has too many records to rewrite: {count:,}")
         try:
-            return (
-                (yield from self._only_batches(keep)) if self._labels else self._only_native(keep)
-            )
+            if self._labels:
+                return (yield from self._only_batches(keep, streams))
+            yield self.take_cost_us()
+            return self._only_native(keep)
         except WireError as error:
             # For example, the timestamps that stay in a batch may be too far apart for its format.
             raise UnreadableError(f"offset {offset} cannot be encoded again: {error}") from error
@@ -529,7 +550,7 @@ class OpenEntry:
             raise AssertionError(f"the entry at offset {row.offset} was rewritten wrongly")
         return row
 
-    def _only_batches(self, keep: Keep) -> Steps[Row | None]:
+    def _only_batches(self, keep: Keep, streams: Container[StreamId]) -> Steps[Row | None]:
         kept: list[tuple[bytes, BatchLabel]] = []
         numbers: list[int] = []
         indexes: list[int] = []
@@ -537,9 +558,11 @@ class OpenEntry:
         spans = []
         for group in self.groups():
             assert isinstance(group, BatchGroup)
+            if group.stream in streams:
+                yield from group.read_keys()
             if wanted := keep(group):
                 spans += [] if group.span is None else [replace(group.span, batch=len(kept))]
-                kept.append(group.with_only(wanted))
+                kept.append((yield from group.with_only(wanted)))
                 numbers.append(group.number)
                 indexes += map(group.indexes.__getitem__, wanted)
                 deltas += map(group.deltas.__getitem__, wanted)
@@ -589,6 +612,7 @@ class KafkaEntry:
         self._codec = codec
         self._records: Sequence[bytes] = ()
         self._open: OpenEntry | None = None
+        self._built: tuple[KafkaSpan, tuple[int, int, bytes]] | None = None
 
     def group_of(self, span: KafkaSpan) -> RecordGroup:
         """See `OpenEntry`."""
@@ -606,9 +630,16 @@ class KafkaEntry:
             self._records = self._records or _decoded(self.row, self._codec).records
             if span.batch < len(self._records):
                 return span.offset, span.end, self._records[span.batch]
-        group = self.group_of(span)
-        deltas = group.deltas
-        return span.offset + deltas[0], span.offset + deltas[-1] + 1, group.kafka_batch()
+        return finish(self.build_batch(span))
+
+    def build_batch(self, span: KafkaSpan) -> Steps[tuple[int, int, bytes]]:
+        """Like `batch_of`, but in steps. The latest result is kept, and `batch_of` returns it."""
+        if self._built is None or self._built[0] is not span:
+            group = self.group_of(span)
+            deltas = group.deltas
+            batch = yield from group.kafka_batch()
+            self._built = span, (span.offset + deltas[0], span.offset + deltas[-1] + 1, batch)
+        return self._built[1]
 
 
 @cache

@@ -28,7 +28,7 @@ from corfu.messages import UNKNOWN_STREAM
 from corfu.types import Offset, StreamId
 
 from .data_file import BlockRows, decode_footer
-from .entries import UnreadableError, keys_by_stream
+from .entries import UnreadableError, expanded_size, keys_by_stream
 from .manifest import DataFile, key_index_name
 
 HEAD = struct.Struct("<8sHIQ")
@@ -232,7 +232,7 @@ class _IndexWriter:
                     buckets[each >> _BUCKET_SHIFT].append(place | each)
             if self._count > before:
                 self._places.append((row.offset - start) << self._block_bits | number)
-            if self._pacer.is_due(len(row.entry), _ROW_ITEMS + self._count - before):
+            if self._pacer.is_due(expanded_size(row), _ROW_ITEMS + self._count - before):
                 await asyncio.sleep(0)
             if self._count > _POSTINGS_MAX:
                 return False

@@ -27,6 +27,7 @@ from corfu.formats.archive_results import (
     PartitionResult,
     PartitionResults,
 )
+from corfu.formats.archived_entry import KafkaSpan
 from corfu.formats.compression import EntryCodec
 from corfu.formats.generations import stream_of
 from corfu.messages import (
@@ -311,15 +312,15 @@ class PartitionReader:
             for span in row.details.spans:
                 if span.partition not in numbers:
                     continue
-                if (cursor := cursors.get((span.generation, span.partition))) is None:
+                key = span.generation, span.partition
+                if row.details.deltas is not None:
+                    await self._build_batch(entry, span, cursors.get(key))
+                if (cursor := cursors.get(key)) is None:
                     continue
                 if row.offset >= cursor.high:
                     del cursors[cursor.key]
                 elif cursor.low <= row.offset and cursor.wants(span):
-                    try:
-                        growth += cursor.add(entry, span)
-                    except UnreadableError as error:
-                        cursor.fail(error)
+                    growth += _add_span(cursor, entry, span)
                     if cost_us := entry.take_cost_us():
                         await self._pace(cost_us)
             if growth:
@@ -328,6 +329,16 @@ class PartitionReader:
                 await asyncio.sleep(0)
             if not cursors:
                 return
+
+    async def _build_batch(
+        self, entry: KafkaEntry, span: KafkaSpan, cursor: PartitionCursor | None
+    ) -> None:
+        """Encode a batch with removed records in steps, if a fetch needs it."""
+        if isinstance(cursor, PageCursor) and cursor.low <= entry.row.offset < cursor.high:
+            # The cursor reports an unreadable batch.
+            with suppress(UnreadableError):
+                if cursor.wants(span):
+                    await self._pacer.run(entry.build_batch(span))
 
     async def _pace(self, items: int) -> None:
         if self._pacer.is_due(0, items):
@@ -346,6 +357,15 @@ def _by_stream(cursors: Iterable[_Cursor]) -> dict[StreamId, list[_Cursor]]:
     for cursor in cursors:
         found.setdefault(stream_of(cursor.key[0]), []).append(cursor)
     return found
+
+
+def _add_span(cursor: PartitionCursor, entry: KafkaEntry, span: KafkaSpan) -> int:
+    """Like `PartitionCursor.add`, but an unreadable entry fails the cursor."""
+    try:
+        return cursor.add(entry, span)
+    except UnreadableError as error:
+        cursor.fail(error)
+        return 0
 
 
 def _needing(cursors: _Cursors, contents: Contents) -> Iterator[PartitionCursor]:

@@ -260,8 +260,8 @@ class Compaction:
         try:
             for group in OpenEntry(row, self._codec).groups():
                 if group.stream in covered and not self._view.is_deleted(group):
+                    yield from group.read_keys()
                     self._note_group(group, only_tombstones=group.stream not in new)
-                    yield group.entry.take_cost_us()
         except UnreadableError as error:
             self._hold_tombstones(row, covered, str(error))
 
@@ -331,7 +331,7 @@ class Compaction:
             return numbers
 
         try:
-            kept = yield from OpenEntry(row, self._codec).with_only_steps(keep)
+            kept = yield from OpenEntry(row, self._codec).with_only_steps(keep, streams)
         except UnreadableError as error:
             self._hold_tombstones(row, streams, str(error))
             return row

@@ -12,7 +12,7 @@ from operator import attrgetter
 from msgspec.structs import replace
 
 from corfu.archiver.files.data_file import FileWriter, NewFile
-from corfu.archiver.files.entries import describe, head_of_row
+from corfu.archiver.files.entries import describe, expanded_size, head_of_row
 from corfu.archiver.files.follower import request_deadline
 from corfu.archiver.files.manifest import PartitionKey
 from corfu.archiver.files.view import ArchiveView
@@ -245,7 +245,7 @@ class Cutter:
                 deleted_bytes += len(row.entry)
                 row = without_deleted(view, row, self._codec, starts)
                 deleted_bytes -= 0 if row is None else len(row.entry)
-                if pacer.is_due(len(stored.entry), 1):
+                if pacer.is_due(expanded_size(stored), 1):
                     await asyncio.sleep(0)
             if row is None:
                 continue
@@ -253,7 +253,7 @@ class Cutter:
             if not (len(sizes) == 1 and sizes[0][0] in internal):
                 is_compacted = compacts and any(stream in compacts for stream, _ in sizes)
                 (compacted if is_compacted else general).add(row, sizes, timestamp_us)
-            if pacer.is_due(len(row.entry), len(sizes)):
+            if pacer.is_due(expanded_size(row), len(sizes)):
                 await asyncio.sleep(0)
         return await general.finish() + await compacted.finish(), deleted_bytes
 

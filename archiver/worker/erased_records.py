@@ -18,7 +18,7 @@ from corfu.archiver.files.entries import (
 )
 from corfu.archiver.files.manifest import PartitionKey
 from corfu.archiver.files.view import ArchiveView
-from corfu.core.steps import Steps, finish
+from corfu.core.steps import Steps
 from corfu.errors import WireError
 from corfu.formats.archived_entry import Row
 from corfu.formats.compression import EntryCodec, MissingCodec
@@ -58,16 +58,14 @@ class ErasedRecords:
         self.letter_streams: set[StreamId] = set()
         self.blocked: dict[ErasedKey, tuple[Offset, str]] = {}
 
-    def remove_from(self, row: Row) -> Row | None:
+    def remove_from(self, row: Row) -> Steps[Row | None]:
         """Return what stays of a row: the same object if it is unchanged."""
-        return finish(self.remove_steps(row))
-
-    def remove_steps(self, row: Row) -> Steps[Row | None]:
-        """Like `remove_from`, but in steps."""
         if not (candidates := self._candidates(row)):
             return row
         try:
-            return (yield from OpenEntry(row, self._codec).with_only_steps(self._kept))
+            return (
+                yield from OpenEntry(row, self._codec).with_only_steps(self._kept, self.streams)
+            )
         except UnreadableError as error:
             if self._view.without_deleted(row, self._codec) is None:
                 return None

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from corfu.archiver.files.catalog import Catalog, RowSelection
 from corfu.archiver.files.data_file import Contents
+from corfu.archiver.files.entries import expanded_size
 from corfu.archiver.files.follower import StateFollower, request_deadline
 from corfu.archiver.files.key_index_file import stream_key_hashes
 from corfu.archiver.files.key_indexes import KeyIndexReader
@@ -231,8 +232,13 @@ class Eraser:
         async with aclosing(runs):
             async for run in runs:
                 # All rows of a run are in one file, so one offset is enough.
-                own = [r for r in run.rows() if await pacer.run(records.remove_steps(r)) is not r]
-                found.extend([row.offset for row in own[:1]])
+                own = []
+                for row in run.rows():
+                    if await pacer.run(records.remove_from(row)) is not row:
+                        own.append(row.offset)
+                    if pacer.is_due(expanded_size(row)):
+                        await asyncio.sleep(0)
+                found.extend(own[:1])
                 await asyncio.sleep(0)
         return {f for f in files if bisect_left(found, f.start) < bisect_left(found, f.end)}
 
@@ -272,7 +278,7 @@ def _progress(
 def _without_erased(streams: Sequence[ErasedRecords], row: Row) -> Steps[Row | None]:
     """Apply the erasures of several streams to a row. See `ErasedRecords.remove_from`."""
     for records in streams:
-        if (rest := (yield from records.remove_steps(row))) is None:
+        if (rest := (yield from records.remove_from(row))) is None:
             return None
         row = rest
     return row

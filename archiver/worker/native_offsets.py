@@ -13,7 +13,7 @@ from functools import lru_cache
 from msgspec.structs import replace
 
 from corfu.archiver.files.catalog import Catalog
-from corfu.archiver.files.entries import head_of_row
+from corfu.archiver.files.entries import expanded_size, head_of_row
 from corfu.archiver.files.manifest import Manifest, PartitionKey
 from corfu.archiver.stores.pacer import Pacer
 from corfu.archiver.stores.store import FileError
@@ -113,7 +113,7 @@ async def count_rows(rows: Sequence[Row], codec: EntryCodec) -> RangeCounts:
     counts, pacer = RangeCounts(), Pacer()
     for row in rows:
         counts.add(row, codec)
-        if pacer.is_due(len(row.entry), 1):
+        if pacer.is_due(expanded_size(row), 1):
             await asyncio.sleep(0)
     return counts
 

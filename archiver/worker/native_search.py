@@ -7,7 +7,7 @@ from collections.abc import Collection, Mapping
 from contextlib import aclosing
 
 from corfu.archiver.files.data_file import Contents
-from corfu.archiver.files.entries import OpenEntry, UnreadableError, describe
+from corfu.archiver.files.entries import OpenEntry, UnreadableError, describe, expanded_size
 from corfu.archiver.files.manifest import DataFile, PartitionKey
 from corfu.archiver.files.stream_index import FileGroup, IndexCursor
 from corfu.archiver.stores.pacer import Pacer
@@ -85,7 +85,7 @@ class NativeSearch:
                 if row.offset < self._ranges[scope].end:
                     self.ends[scope] = max(self.ends[scope], Offset(row.offset + 1))
                     scopes.remove(scope)
-            if self._pacer.is_due(len(row.entry), 1):
+            if self._pacer.is_due(expanded_size(row), 1):
                 await asyncio.sleep(0)
 
     def _scopes_of(self, row: Row) -> Collection[Scope]:

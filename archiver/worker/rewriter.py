@@ -9,7 +9,7 @@ from contextlib import aclosing
 
 from corfu.archiver.files.catalog import Catalog
 from corfu.archiver.files.data_file import FileWriter, NewFile
-from corfu.archiver.files.entries import describe
+from corfu.archiver.files.entries import describe, expanded_size
 from corfu.archiver.files.manifest import DataFile, PartitionKey
 from corfu.archiver.files.view import ArchiveView
 from corfu.archiver.reads.partition_sizes import measure_for
@@ -97,6 +97,8 @@ class Rewriter:
                     has_changed |= row is not old
                     if row is not None:
                         writer.add(row, *describe(row, self._codec))
+                    if pacer.is_due(expanded_size(old)):
+                        await asyncio.sleep(0)
                 if transform is not None:
                     # Decoding records takes far longer than the catalog assumes.
                     await asyncio.sleep(0)

@@ -230,13 +230,7 @@ def check_batch_steps(
     if head.producer >= 0 > head.sequence:
         raise BadBatchError(f"a batch of producer {head.producer} with sequence {head.sequence}")
     expanded = yield from _expand(batch, head, on_expanded)
-    if native() is None:
-        survey = yield from _survey_steps(*expanded[:4])
-    else:
-        # Headers may fill a batch of few records, so a large batch is charged by its size.
-        if cost_us := head.count // 64 + len(expanded.data) // _COPIED_BYTES_PER_US:
-            yield cost_us
-        survey = _call_native(survey_records, *expanded[:4])
+    survey = yield from survey_expanded(expanded)
     if len(expanded.data) > record_bytes_max and head.attributes & _CODEC:
         yield from _check_record_sizes(expanded, record_bytes_max)
     return BatchInfo(
@@ -248,6 +242,16 @@ def check_batch_steps(
         _CODECS[head.attributes & _CODEC],
         bool(head.attributes & _TRANSACTIONAL),
     )
+
+
+def survey_expanded(expanded: ExpandedBatch) -> Steps[tuple[int, int, int]]:
+    """Validate a batch's records, and return their `survey_records`. Raises BadBatchError."""
+    if native() is None:
+        return (yield from _survey_steps(*expanded[:4]))
+    # Headers may fill a batch of few records, so a large batch is charged by its size.
+    if cost_us := expanded.records // 64 + len(expanded.data) // _COPIED_BYTES_PER_US:
+        yield cost_us
+    return _call_native(survey_records, *expanded[:4])
 
 
 def _check_record_sizes(expanded: ExpandedBatch, bytes_max: int) -> Steps[None]:

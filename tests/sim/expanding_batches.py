@@ -28,10 +28,10 @@ async def append_expanding(log, name, per_batch=2):
 class ExpansionMeter:
     """Counts the batches that readers expand: in total, and the most in one turn of the loop."""
 
-    def __init__(self, monkeypatch):
+    def __init__(self, monkeypatch, owner=stream_records, name="expand_batch"):
         self.total = self.most_per_turn = self._in_turn = 0
-        self._expand = stream_records.expand_batch
-        monkeypatch.setattr(stream_records, "expand_batch", self._counted)
+        self._expand = getattr(owner, name)
+        monkeypatch.setattr(owner, name, self._counted)
 
     def _counted(self, *arguments):
         self.total, self._in_turn = self.total + 1, self._in_turn + 1

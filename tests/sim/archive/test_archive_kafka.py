@@ -6,6 +6,7 @@ import pytest
 
 from corfu.archiver.worker.compaction import Compaction
 from corfu.errors import UsageError
+from corfu.formats import batch_rewrites
 from corfu.formats.batches import Codec
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
@@ -111,6 +112,20 @@ async def test_compacted_topic_keeps_its_offsets_beside_a_topic_that_expires(sce
     assert await consume(scenario) == {at: r for at, r in compacted.items() if r[0] != b"k2"}
     assert await consume(scenario, topic="events") == Code.OFFSET_OUT_OF_RANGE
     assert await list_offset(scenario, EARLIEST, "events") == 90
+
+
+@pytest.mark.more
+@pytest.mark.rule("expanded-bytes-count")
+@archive_test(gateways=1)
+async def test_large_batch_is_compacted_and_fetched_with_its_gaps(scenario, monkeypatch):
+    monkeypatch.setattr(batch_rewrites, "_SMALL_BYTES_MAX", 0)
+    log = await scenario.archive_on()
+    await scenario.create("t", configs=COMPACTED)
+    keys = [b"a", b"b", b"a", b"c", b"d", b"c"]
+    await produce(scenario, *[(key, b"%d" % n, n) for n, key in enumerate(keys)], codec=Codec.LZ4)
+    await scenario.run_archive(log)
+    assert await consume(scenario) == {n: (keys[n], b"%d" % n) for n in (1, 2, 4, 5)}
+    assert await list_offset(scenario, 3) == 4
 
 
 @pytest.mark.more

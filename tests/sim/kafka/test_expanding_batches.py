@@ -5,9 +5,11 @@ import math
 
 import pytest
 
+from corfu.archiver.files import entries
 from corfu.formats import batches
 from corfu.formats.batches import Codec, make_batch
-from corfu.formats.labels import batch_labels
+from corfu.formats.compression import Compression, EntryCodec
+from corfu.formats.labels import Label, batch_labels, slot_of
 from corfu.gateway.core.chunks import CACHE_S
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.state.errors import Code
@@ -143,6 +145,25 @@ async def test_archiver_pauses_between_batches(scenario, monkeypatch):
     kept = [each for each in VALUES if each not in (b"0", b"5")]
     assert [each.data async for each in stream.scan()] == [*kept, b"new"]
     assert (await stream.last(key="k11")).data == b"11"
+
+
+@archive_test(gateways=1, archivers=1)
+async def test_archiver_pauses_between_compressed_native_entries(scenario, monkeypatch):
+    log, codec, data = await scenario.archive_on(), EntryCodec(Compression("zstd")), bytes(100_000)
+    await (stream := log.stream("s")).create()
+    await stream.retain(compact=True)
+    await scenario.create("t")
+    id_ = await log.directory.find_stream("s", log.internals.deadline(None))
+    meter = ExpansionMeter(monkeypatch, entries, "_decoded")
+    for number in range(60):
+        keys = [b"%d" % each for each in range(9 * number, 9 * number + 10)]
+        labels = [Label(id_, slot_of(key), key, (), None, False) for key in keys]
+        await log.append_entry(codec.encode_labelled([data] * 10, 1, labels))
+    await scenario.run_archive(log)
+    await stream.erase_key("5", timeout=120)
+    assert meter.total > 120
+    assert meter.most_per_turn <= 10
+    assert len([each.key async for each in stream.scan()]) == 540
 
 
 @kinesis_test()

@@ -15,6 +15,7 @@ from corfu.archiver.files.view import ArchiveView
 from corfu.archiver.reads.partition_sizes import partition_sizes
 from corfu.archiver.worker.erased_records import ErasedRecords
 from corfu.archiver.worker.native_offsets import count_rows, with_counts
+from corfu.core.steps import finish
 from corfu.formats.archived_entry import NO_DETAILS, Row
 from corfu.formats.batches import Codec, make_batch
 from corfu.formats.compression import Compression, EntryCodec
@@ -64,7 +65,7 @@ async def archive(entries):
     for offset, entry in enumerate(entries):
         row = Row(offset, NO_DETAILS, entry)
         row = with_counts(row, await (await count_rows([row], CODEC)).offsets({}))
-        erased.remove_from(row)
+        finish(erased.remove_from(row))
         with suppress(UnreadableError):
             keys_by_stream(row, CODEC)
         describe(row, CODEC)
