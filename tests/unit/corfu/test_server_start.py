@@ -61,12 +61,12 @@ async def test_new_archiver_waits_for_room(tmp_path, monkeypatch, lines, owner, 
         full.start()
         write(*arguments, **options)
 
-    async def bind(*_):
+    async def find_route(*_):
         raise server.StartError("planned")
 
     monkeypatch.setattr(serving, "_START_RETRY_S", 0)
     monkeypatch.setattr(owner, name, write_unless_full)
-    monkeypatch.setattr(server, "_bind", bind)
+    monkeypatch.setattr(server, "_local_host", find_route)
     key = SimpleNamespace(cluster=b"12345678")
     options = server.ServerOptions(
         folder=tmp_path / "new", listen=None, keys=(key,), settings=ArchiverSettings()
