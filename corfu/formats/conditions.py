@@ -22,6 +22,9 @@ from corfu.types import Offset, StreamId
 HASH_MASK = 2**64 - 1
 """The simulator narrows the hashes of keys, to cause collisions."""
 
+DROP_MARKER_KEY = b"\xffcorfu.drop"
+"""A tombstone of this key announces that its table may be dropped (rule `marker-before-drop`)."""
+
 ReadKeys = Collection[bytes] | None
 """The keys that were read from one stream. None stands for the whole stream."""
 

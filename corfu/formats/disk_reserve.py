@@ -1,8 +1,8 @@
-"""The record header with which gateways let an entry use the disk reserve of a full storage unit.
+"""The record header that lets an entry use the disk reserve of a full storage unit.
 
-Kafka consumers cannot join a group unless commands can be appended, and the log cannot be trimmed
-unless a checkpoint can. Both must therefore still fit when other entries do not (rule
-`reserve-to-settle`). No I/O.
+Kafka consumers cannot join a group without commands, the log cannot be trimmed without a
+checkpoint, and a table cannot be dropped without a marker. These must therefore still fit when
+other entries do not (rule `reserve-to-settle`). No I/O.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ class Reserve(enum.Enum):
     STATE = b"state"
     """For commands and periodic checkpoints: as much as junk may use."""
     TRIM = b"trim"
-    """For a checkpoint that a trim waits for: more, so that it fits when nothing else does."""
+    """For an entry that a deletion waits for: more, so that it fits when nothing else does."""
 
     @property
     def headers(self) -> Headers:

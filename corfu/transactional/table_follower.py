@@ -21,6 +21,7 @@ from corfu.errors import (
     TrimmedError,
     UnavailableError,
 )
+from corfu.formats.conditions import DROP_MARKER_KEY
 from corfu.messages import GuardedInfo, is_droppable
 from corfu.places import OnLost
 from corfu.runtime.event_loop import shared_task, wait_until_done
@@ -28,7 +29,6 @@ from corfu.scans.scanner import Scanner
 from corfu.stream_records import StreamRecord
 from corfu.transactional.table_loader import CheckpointState, TableLoad, load_table
 from corfu.transactional.table_reader import (
-    DROP_MARKER_KEY,
     GAP_ERRORS,
     SKIP_LOST_REMEDY,
     Rows,

@@ -7,6 +7,7 @@ from contextlib import suppress
 
 from corfu.api.backend import TombstoneCheck
 from corfu.errors import LostError, MissedTombstoneError, TrimmedError, WireError
+from corfu.formats.conditions import DROP_MARKER_KEY
 from corfu.formats.table_checkpoint import (
     CHECKPOINT_PREFIX,
     PART_PREFIX,
@@ -21,7 +22,6 @@ from corfu.scans.last_record import LastRecordQuery, LastRecordSearch
 from corfu.scans.scanner import Scanner
 from corfu.stream_records import StreamRecord
 from corfu.transactional.table_reader import (
-    DROP_MARKER_KEY,
     Rows,
     TableReader,
     TableSource,

@@ -22,9 +22,6 @@ from corfu.types import Offset
 Rows = dict[bytes, bytes]
 Apply = Callable[[list[StreamRecord]], None]
 
-DROP_MARKER_KEY = b"\xffcorfu.drop"
-"""A tombstone of this key announces that its table may be dropped (rule `marker-before-drop`)."""
-
 GAP_ERRORS = (MissedTombstoneError, TrimmedError, LostError)
 """After one of these, rows cannot be brought up to date, and must be loaded again."""
 

@@ -20,7 +20,8 @@ from corfu.errors import (
     UnavailableError,
     UsageError,
 )
-from corfu.formats.conditions import Condition
+from corfu.formats.conditions import DROP_MARKER_KEY, Condition
+from corfu.formats.disk_reserve import Reserve
 from corfu.formats.labels import NewRecord, new_record
 from corfu.messages import MIRROR_REGISTRY, GuardedInfo, GuardedKind, is_droppable
 from corfu.places import OnLost, checked_timeout
@@ -32,7 +33,6 @@ from corfu.streams import Stream, checked_bytes
 from corfu.transactional.contention import TransactionLock
 from corfu.transactional.guarded import check_one_append, open_guarded
 from corfu.transactional.table_reader import (
-    DROP_MARKER_KEY,
     GAP_ERRORS,
     Rows,
     TableReader,
@@ -103,9 +103,9 @@ class Table:
         await self._check_not_mirrored("table", deadline)
         await backend.drop_table(stream, None, deadline)
         while backend.guarded.get(name) == stream:
-            # Rule `marker-before-drop`.
+            # Rule `marker-before-drop`. This table may be what has filled the cluster.
             condition = Condition.always({stream.id: [DROP_MARKER_KEY]})
-            marker = self._record(DROP_MARKER_KEY, None)
+            marker = new_record(name, None, DROP_MARKER_KEY, Reserve.TRIM.headers, None)
             try:
                 (position,) = await backend.append_if((marker,), condition, deadline)
                 await backend.drop_table(stream, position.offset, deadline)

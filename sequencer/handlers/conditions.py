@@ -9,7 +9,7 @@ import struct
 from collections.abc import Collection, Iterable
 from itertools import repeat
 
-from corfu.formats.conditions import PLAIN_READ_TAG, stream_hashes
+from corfu.formats.conditions import DROP_MARKER_KEY, PLAIN_READ_TAG, Condition, stream_hashes
 from corfu.formats.token_streams import TokenStreams
 from corfu.messages import (
     CONDITION_HASHES_MAX,
@@ -43,6 +43,14 @@ def named_streams(request: GetToken) -> TokenStreams:
     if not isinstance(request, _NAMED):
         return None
     return request.streams if len(request.streams) <= TOKEN_STREAMS_MAX else None
+
+
+def is_drop_marker(request: GetToken) -> bool:
+    """Return True if a request is only for the marker that precedes the drop of a table."""
+    streams = named_streams(request)
+    if not (streams and isinstance(request, GetTokenIf) and request.count == 1):
+        return False
+    return request.hashes == Condition.always({streams[0]: [DROP_MARKER_KEY]}).hashes
 
 
 def plain_writes(request: GetToken) -> TokenStreams:

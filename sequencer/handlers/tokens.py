@@ -41,7 +41,7 @@ from corfu.sequencer.units.planner import NO_OUTAGE
 from corfu.types import Address, Epoch, Offset, RequestId, StreamId
 
 from .capacity import FullChain
-from .conditions import is_well_formed, named_streams, plain_writes
+from .conditions import is_drop_marker, is_well_formed, named_streams, plain_writes
 from .grants import GrantFields, Grants
 from .row_locks import RowLocks
 
@@ -152,7 +152,7 @@ class TokenHandler:
         if request.request in self._waiting or self.locks.is_delayed(request.request):
             return []
         is_full = self.full_chain and not self.full_chain.admits(named_streams(request))
-        if (self.outage.is_total or is_full) and not paused:
+        if (self.outage.is_total or (is_full and not is_drop_marker(request))) and not paused:
             return [self._reject_for_outage(request, sender)]
         if isinstance(request, GetTokenIf) and (refusal := self._admit(request, sender, now)):
             return [refusal]

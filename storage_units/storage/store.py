@@ -66,7 +66,7 @@ _CLOSED_EVERY = 4096
 """`closed_until` is journalled, along with other records, whenever it has risen by this much."""
 
 _SIXTEENTHS_KEPT_FREE = {Reserve.STATE: 8, Reserve.TRIM: 4}
-"""How much of the last journal file a gateway's entry must leave free."""
+"""How much of the last journal file an entry with a `Reserve` must leave free."""
 
 _CONFIRMED_RUNS_MAX = 32
 """Maximum number of confirmation records per commit; usually there is one."""
@@ -262,7 +262,7 @@ class Store:
         return needed + keep_free <= self.journal.room(reserve=True)
 
     def has_reserve_room(self, body_bytes: int, reserve: Reserve, *, at_head: bool) -> bool:
-        """Return True if a gateway's entry fits in its part of the reserve.
+        """Return True if an entry fits in its part of the reserve.
 
         Downstream units allow more than the head, so that the head's last entries are completed.
         """

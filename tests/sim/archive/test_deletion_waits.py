@@ -6,11 +6,13 @@ import pytest
 
 from corfu.admin.erasures import ErasureClient
 from corfu.admin.waiting import Waiter
-from corfu.errors import TrimHeldError, UnavailableError
-from corfu.messages import KEEP_FOREVER, DeleteStream, DeletionHeld
+from corfu.errors import AppendError, TrimHeldError, UnavailableError
+from corfu.messages import KEEP_FOREVER, QUEUE_PREFIX, DeleteStream, DeletionHeld
 from corfu.refusals import PolicyChangedError
+from corfu.tools.mirror.state import internal_table
 from tests.sim.archive.cluster import archive_test, read
 from tests.sim.kafka_transactions import started
+from tests.sim.shared_disks import Machine
 
 pytestmark = [pytest.mark.more, pytest.mark.rule("deletion-obeys-timeout")]
 
@@ -147,3 +149,25 @@ async def test_drop_of_a_table_names_the_unit_that_is_down(scenario):
     with pytest.raises(UnavailableError, match=r"was not dropped.*unit 1"):
         await log.table("users").drop(timeout=3)
     assert log.endpoint.now() - began < 5
+
+
+@pytest.mark.rule("reserve-to-settle")
+@pytest.mark.parametrize("kind", ["table", "queue"])
+@archive_test(
+    unit_journal_bytes=128 << 10, archiver={"file_bytes": 128 << 10, "reserve_bytes": 400 << 10}
+)
+async def test_table_that_has_filled_the_cluster_can_be_dropped(scenario, kind):
+    log, hosts = await scenario.archive_on(), (scenario.units[0], scenario.archivers[0])
+    await log.table("kept").put("ada", "1")
+    table = log.table("full") if kind == "table" else internal_table(log, QUEUE_PREFIX + "full")
+    await asyncio.sleep(3)
+    Machine(sum(each.disk.used_bytes for each in hosts) + (3 << 20), *hosts)
+    # Retries become junk, until the leader grants no more tokens.
+    with pytest.raises(AppendError, match=r"refused tokens.*is full"):  # noqa: PT012
+        for _ in range(1000):
+            await table.put(scenario.rng.randbytes(8), scenario.rng.randbytes(20_000))
+    await (table.drop() if kind == "table" else log.drop_queue("full"))
+    await asyncio.sleep(30)
+    for _ in range(50):
+        await log.append(scenario.rng.randbytes(20_000))
+    assert await (await scenario.log()).table("kept").get("ada") == b"1"

@@ -7,13 +7,13 @@ from msgspec.structs import replace
 
 import corfu
 from corfu.formats import table_checkpoint
+from corfu.formats.conditions import DROP_MARKER_KEY
 from corfu.formats.table_checkpoint import CHECKPOINT_PREFIX, POINTER_KEY, decode_pointer, part_key
 from corfu.queues import checkpointer
 from corfu.queues.table import QueueTable
 from corfu.sequencer.state import policies
 from corfu.tools.mirror.state import MirrorSpec, internal_table
 from corfu.transactional import table_loader
-from corfu.transactional.table_reader import DROP_MARKER_KEY
 from tests.sim.archive.cluster import archive_test, lose_the_chain
 from tests.sim.backlog import counts, finish_all
 from tests.sim.backup import Restored, Source

@@ -6,11 +6,11 @@ import pytest
 
 import corfu
 from corfu.errors import TableDroppedError, UnavailableError, UsageError
+from corfu.formats.conditions import DROP_MARKER_KEY
 from corfu.gateway.kafka import messages as m
 from corfu.sequencer.state import directory, dropped_tables
 from corfu.tools.lab.sim.clients.guarded_streams import guarded_stream
 from corfu.tools.mirror.state import MirrorSpec
-from corfu.transactional.table_reader import DROP_MARKER_KEY
 from tests.function_writes import unrelated
 from tests.sim.archive.cluster import archive_test
 from tests.sim.backup import Restored, Source
