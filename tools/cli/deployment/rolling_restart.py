@@ -109,6 +109,10 @@ class _Replicas(msgspec.Struct, frozen=True):
     replicas: list[_Member]
 
 
+class _Exposures(msgspec.Struct, frozen=True):
+    exposures: Sequence[str] = ()
+
+
 class _Status(_Replicas, frozen=True):
     """The fields of `corfu status -o json` that are used here. Old releases lack some."""
 
@@ -249,7 +253,7 @@ class RollingRestart:
         expiry = self.now() + REPORT_VALID_S
         while True:
             has_expired = self.now() > expiry
-            found = self.wait(lambda: self.query(_Status, "status")).exposures
+            found = self.wait(lambda: self.query(_Exposures, "status")).exposures
             if has_expired or not found:
                 return found
             self.sleep(_STABLE_S)
