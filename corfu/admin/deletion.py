@@ -152,7 +152,7 @@ class Deleter:
     async def _store(self, plan: Deletion, wait: DeletionWait, waiter: Waiter) -> StreamState:
         change, empty_from = plan.change, plan.start
         if plan.as_admin or await self._archive.is_on(fresh=False):
-            empty_from = await self._empty_from(plan, min(_SEARCH_S, waiter.left_s / 4))
+            empty_from = await self.empty_from(plan.state, plan.start, waiter)
         while True:
             # A refusal is final for its request id, so a delayed copy cannot delete anything.
             request = self._cluster.endpoint.new_request()
@@ -175,14 +175,15 @@ class Deleter:
             except UnavailableError:
                 raise held from None
 
-    async def _empty_from(self, plan: Deletion, search_s: float) -> Offset:
-        """Search backwards for the offset after the last deleted record, for at most `search_s`."""
-        only, start, end = Filter(frozenset([plan.state.stream])), plan.start, plan.start
+    async def empty_from(self, state: StreamState, end: Offset, waiter: Waiter) -> Offset:
+        """Search briefly for the offset after a stream's last record below `end`."""
+        only, start = Filter(frozenset([state.stream])), end
+        search_s = min(_SEARCH_S, waiter.left_s / 4)
         # A shorter range is still true, and a deletion must not depend on reading its records.
         with suppress(TimeoutError, UnavailableError, LogStateError):
             async with asyncio.timeout(search_s):
-                while start > plan.state.start:
-                    first = found = Offset(max(plan.state.start, start - max(4, end - start)))
+                while start > state.start:
+                    first = found = Offset(max(state.start, start - max(4, end - start)))
                     async with aclosing(self._backend.scan(first, start, search_s, only)) as scan:
                         async for values in scan:
                             for each in values:

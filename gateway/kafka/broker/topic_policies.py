@@ -13,9 +13,12 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
+from corfu.admin.holds import wait_for_holders
 from corfu.admin.stream_policies import discard_idle_policy
+from corfu.admin.waiting import Waiter
 from corfu.api.policy_arguments import TOMBSTONES_S
 from corfu.client.log_client import LogClient
+from corfu.cluster.holds import hold_text
 from corfu.errors import NotMarkedError
 from corfu.gateway.core.catalog_entries import Interface
 from corfu.gateway.core.ownership import Limits, RetentionRight, StreamOwnership, limits_in_force
@@ -31,6 +34,7 @@ from corfu.messages import (
     StreamState,
     TopicPolicy,
 )
+from corfu.text.commands import command_text
 from corfu.types import Offset, StreamId
 
 from .checkpoints import request_deadline
@@ -179,6 +183,18 @@ async def check_deletion(registry: StreamRegistry, topic: Topic) -> None:
     stream = await registry.ownership(topic.name, request_deadline(log))
     if stream.deletes_records(registry.actor()):
         await require_mark(log, f"delete the records of the topic {topic.name}")
+
+
+async def check_holds(log: LogClient, topic: Topic, end: Offset) -> None:
+    """Raise RefusedError if deleting a topic would delete held records below `end`."""
+    state = await log.archive.state_of(topic.stream, request_deadline(log))
+    waiter = Waiter(log.endpoint.now, request_deadline(log))
+    if state.owner is PolicyOwner.TOPIC and (
+        hold := await wait_for_holders(log, state, end, waiter)
+    ):
+        drop = command_text("corfu stream drop", topic.name, options="--force")
+        text = f"{hold_text(hold)}. To delete the held records too, first run {drop}"
+        raise RefusedError(Code.POLICY_VIOLATION, text)
 
 
 async def _set_policy(log: LogClient, wanted: TopicPolicy) -> None:

@@ -32,7 +32,7 @@ from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.topics import NATIVE_PARTITIONS, PARTITIONS_MAX, Topic
 from corfu.messages import KeyHash, Shape, StreamPolicy, is_droppable
 from corfu.refusals import GuardedStreamError, RetentionSetError
-from corfu.types import StreamId
+from corfu.types import Offset, StreamId
 
 from .checkpoints import request_deadline
 from .discovery_index import DiscoveryIndex
@@ -45,6 +45,7 @@ from .topic_policies import (
     POLICY_CONFIGS,
     accepted_configs,
     check_deletion,
+    check_holds,
     hold_records,
     policy_of,
     store_policy,
@@ -257,16 +258,18 @@ async def _try_create(
 
 
 async def delete_topic(broker: StateWriter, topic: Topic) -> None:
-    """Delete a topic. Raise RefusedError if it is already deleted.
+    """Delete a topic. Raise RefusedError if it is already deleted, or its records are held.
 
     Its records are deleted too if its configs decide its stream's policy.
     """
     _check_changeable(topic)
-    if await broker.log.archive.has_policies():
+    if has_policies := await broker.log.archive.has_policies():
         await check_deletion(broker.registry, topic)
         await broker.catch_up()
     # If the command succeeds, no record below this offset belongs to a later topic of that name.
     deleted_at = broker.state.at
+    if has_policies:
+        await check_holds(broker.log, topic, Offset(deleted_at))
     if not await broker.write(DeleteTopic(topic.generation)):
         raise _deleted_error(topic.name)
     await _publish(broker, topic.stream, topic.configs, {}, deleted_at)

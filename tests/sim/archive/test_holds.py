@@ -8,6 +8,8 @@ import corfu
 from corfu.admin.holds import release_holds
 from corfu.client.directory.holds import read_holds
 from corfu.cluster.holds import hold_text
+from corfu.gateway.kafka import messages as m
+from corfu.gateway.kafka.state.errors import Code
 from corfu.gateway.pulsar.protocol.names import parse_topic
 from corfu.gateway.pulsar.protocol.wire import Command
 from corfu.messages import (
@@ -23,7 +25,7 @@ from corfu.tools.mirror.state import MirrorSpec, MirrorStoppedError
 from corfu.types import OFFSET_MAX
 from tests.sim.archive.cluster import ArchiveScenario, archive_test, read
 from tests.sim.archived_topics import produce
-from tests.sim.mirrors import catch_up, data_of, mirror_test, opened, promote
+from tests.sim.mirrors import catch_up, data_of, mirror_test, opened, play_both, promote, running
 from tests.sim.parity import on_both
 from tests.sim.pulsar_clients import Gateway, id_fields
 
@@ -186,6 +188,35 @@ async def test_trim_waits_for_a_running_mirror_whose_promotion_ends_its_hold(eas
         await mirror
     assert await holds(log, HoldKind.MIRROR) == ()
     assert await data_of(await west.log(), "carts") == [b"0"]
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("is_idle", [False, True])
+def test_kafka_deletes_a_topic_only_once_its_mirror_has_copied_it(is_idle):
+    async def run(east, west):
+        log, spec = await (east.log() if is_idle else east.archive_on()), MirrorSpec(("t",), (), "")
+
+        async def delete():
+            reply = await east.ask(m.DeleteTopicsRequest(topic_names=["t"]), 5)
+            return reply.responses[0].error_code, reply.responses[0].error_message
+
+        await east.create("t")
+        await catch_up(east, west, spec)
+        await produce(east, (b"k", b"waits", 0), topic="t")
+        await asyncio.sleep(11)
+        code, text = await delete()
+        assert (code, "retention release --mirror east." in text) == (Code.POLICY_VIOLATION, True)
+        assert await kept(east, "t") == [b"waits"]
+        async with running(east, west, spec):
+            await produce(east, (b"k", b"last", 0), topic="t")
+            assert (await delete())[0] is Code.NONE
+            assert await data_of(await west.log(), "t") == [b"waits", b"last"]
+        await east.create("t")
+        await produce(east, (b"k", b"forced", 0), topic="t")
+        await log.stream("t").delete(force=True, timeout=60)
+        assert (await delete())[0] is Code.NONE
+
+    play_both(run, gateways=(1, 0), east_archivers=1, idle_archive=is_idle)
 
 
 # Pulsar subscriptions.
