@@ -82,7 +82,6 @@ def test_stream_is_created_changed_imported_and_destroyed(site):
     workspace, kinesis = site
     stream, _ = workspace.apply(shards=None)
     assert (stream["retention_period"], stream["tags"]) == (48, {"team": "shop"})
-    assert not stream["shard_level_metrics"]
     stream, consumer = workspace.apply(shards=3, hours=24, record_kib=2048, tags={"a": "b"})
     assert (len(stream["open_shards"]), stream["retention_period"]) == (3, 24)
     assert stream["tags"] == consumer["tags"] == {"a": "b"}

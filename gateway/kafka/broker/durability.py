@@ -12,6 +12,12 @@ _COPIES = "min.insync.replicas"
 _FLUSH_EACH_WRITE = {"flush.messages": "1", "flush.ms": "0"}
 
 
+def with_kept_copies(log: LogClient, configs: Mapping[str, str]) -> Mapping[str, str]:
+    """Lower a stored min.insync.replicas that the cluster has stopped keeping, or never has."""
+    kept, stored = log.internals.backend.cluster.layout.min_replicas, configs.get(_COPIES, "")
+    return {**configs, _COPIES: str(kept)} if stored.isdecimal() and int(stored) > kept else configs
+
+
 async def check_durability(
     log: LogClient, before: Mapping[str, str], after: Mapping[str, str]
 ) -> None:

@@ -31,9 +31,11 @@ class _Policies(Struct, rename={"deduplication": "deduplicationEnabled"}):
 _UNSUPPORTED_POLICIES = (
     *("retention_policies", "message_ttl_in_seconds", "backlog_quota_map", "persistence"),
     *("subscription_expiration_time_minutes", "inactive_topic_policies", "compaction_threshold"),
-    *("auth_policies", "encryption_required", "schema_validation_enforced"),
+    *("encryption_required", "schema_validation_enforced", "subscription_types_enabled"),
     *("autoTopicCreationOverride", "autoSubscriptionCreationOverride", "offload_policies"),
     *("max_producers_per_topic", "max_consumers_per_topic", "max_consumers_per_subscription"),
+    *("max_unacked_messages_per_consumer", "max_unacked_messages_per_subscription"),
+    *("max_subscriptions_per_topic", "max_topics_per_namespace", "delayed_delivery_policies"),
     *("publishMaxMessageRate", "topicDispatchRate", "subscriptionDispatchRate"),
 )
 """Admin clients send all fields of a namespace's policies. These must be null or empty."""
@@ -50,6 +52,12 @@ def _refuse_fields(call: AdminCall, names: Iterable[str], remedy: str) -> None:
     body = call.json(dict[str, object], {})
     if found := [name for name in names if _is_set(body.get(name))]:
         raise precondition_failed(f"{found[0]} is not supported: {remedy}")
+
+
+def _refuse_grants(call: AdminCall, name: str) -> None:
+    """Refuse a field that grants rights. Without keys, every client already has all of them."""
+    if call.caller.principal is not None:
+        _refuse_fields(call, [name], "give rights to a key with `corfu key allow`")
 
 
 async def check_health(call: AdminCall) -> AdminResponse:
@@ -80,7 +88,7 @@ async def create_tenant(call: AdminCall) -> None:
     """Create a tenant. This creates no key."""
     tenant = call.path["tenant"]
     checked_namespace(f"{tenant}/default")
-    _refuse_fields(call, ["adminRoles"], "give rights to a key with `corfu key allow`")
+    _refuse_grants(call, "adminRoles")
     if tenant in await list_tenants(call):
         raise conflict(f"tenant {tenant} already exists")
     await call.service.catalog.set_tenant(tenant, exists=True)
@@ -112,6 +120,7 @@ async def get_policies(call: AdminCall) -> dict[str, object]:
 async def create_namespace(call: AdminCall) -> None:
     """Create a namespace, with its deduplication and its strategy for schemas."""
     _refuse_fields(call, _UNSUPPORTED_POLICIES, "omit it. A retention can be set for each topic")
+    _refuse_grants(call, "auth_policies")
     policies = call.json(_Policies, _Policies())
     if call.namespace in await _namespaces(call):
         raise conflict(f"namespace {call.namespace} already exists")

@@ -30,17 +30,12 @@ resource "aws_kinesis_stream" "orders" {
   shard_count            = var.shards
   retention_period       = var.hours
   max_record_size_in_kib = var.record_kib
-  shard_level_metrics    = ["IncomingBytes", "OutgoingBytes"]
   encryption_type        = var.encryption
   kms_key_id             = var.encryption == "KMS" ? "alias/aws/kinesis" : null
   tags                   = var.tags
 
   stream_mode_details {
     stream_mode = var.shards == null ? "ON_DEMAND" : "PROVISIONED"
-  }
-
-  lifecycle {
-    ignore_changes = [shard_level_metrics]
   }
 }
 

@@ -127,6 +127,11 @@ async def test_durability_that_the_cluster_does_not_provide_is_refused(scenario)
         assert await creation_error(scenario, "u", {name: value}) is Code.INVALID_CONFIG
         assert await alter(scenario, "t", (name, SET, value)) is Code.INVALID_CONFIG
     assert await names(scenario) == ["t"]
+    # Release 0.6 has stored any value, and an operator may lower min_copies.
+    broker = scenario.gateways[0].gateway.broker
+    stored = {"min.insync.replicas": str(kept + 1)}
+    await broker.write(ConfigureTopic(broker.state.names["t"], stored, False))
+    assert (await configs(scenario, "t"))["min.insync.replicas"].value == str(kept)
 
 
 @pytest.mark.more

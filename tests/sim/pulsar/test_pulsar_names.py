@@ -9,7 +9,7 @@ from corfu.gateway.pulsar.protocol.names import NAME_BYTES_MAX, parse_topic
 from corfu.gateway.pulsar.protocol.wire import Command
 from corfu.keys import Role
 from tests.pulsar_bodies import body_of
-from tests.sim.kinesis.site import kinesis_test
+from tests.sim.kinesis.site import KinesisScenario, kinesis_test
 from tests.sim.pulsar_clients import refusal
 from tests.sim.pulsar_site import Site
 
@@ -70,8 +70,22 @@ async def test_policies_and_roles_that_would_not_apply_are_refused(scenario):
 
     retention = {"retentionTimeInMinutes": -1, "retentionSizeInMB": -1}
     assert await put("namespaces/t/n", {"retention_policies": retention}) == 412
-    assert await put("tenants/t", {"adminRoles": ["ada"]}) == 412
     defaults = {"retention_policies": None, "auth_policies": {"namespace_auth": {}}}
     assert await put("namespaces/t/n", defaults | {"schema_compatibility_strategy": "FULL"}) == 204
     path = "admin/v2/namespaces/t/n/schemaCompatibilityStrategy"
     assert await site.rest(None, "GET", path, None) == (200, "FULL")
+
+
+@pytest.mark.parametrize("has_keys", [False, True])
+def test_grants_are_refused_unless_every_client_has_all_rights(has_keys):
+    async def run(scenario):
+        site = await Site.open(scenario, has_keys=has_keys)
+        token = await site.token("ada", Role.ADMIN) if has_keys else None
+        for path, body in (
+            ("tenants/t", {"adminRoles": ["ada"]}),
+            ("namespaces/t/n", {"auth_policies": {"namespace_auth": {"anonymous": ["produce"]}}}),
+        ):
+            status, _ = await site.rest(token, "PUT", f"admin/v2/{path}", body)
+            assert status == (412 if has_keys else 204)
+
+    KinesisScenario(0, archivers=0, **({"keys": "on"} if has_keys else {})).play(run)
