@@ -311,7 +311,7 @@ class ReplicaCore:
         self.maintenance_handler = MaintenanceHandler(self, self._out, leader, self.tracker)
         self.tenant_handler = TenantHandler(self, self._out, leader)
         self._server_ids = ServerIdHandler(self, leader, self.feature_handler)
-        self._gateway_reports = GatewayReportHandler(leader)
+        self.gateway_reports = GatewayReportHandler(leader)
         self.exposures = ExposureHandler(self)
         self._handlers = self._table()
         directory_table = self._directory_table()
@@ -375,7 +375,7 @@ class ReplicaCore:
             **self.tenant_handler.requests,
             **HoldHandler(self, leader, groups.holds).requests,
             **MirrorHandler(self, self._out, leader).requests,
-            **self._gateway_reports.requests,
+            **self.gateway_reports.requests,
             **self._server_ids.requests,
             **HistoryBoundsHandler(self, leader, self.archive_handler.archivers).requests,
             **guarded.requests,
@@ -386,7 +386,7 @@ class ReplicaCore:
             **groups.handlers,
             **QueueCallHandler(leader, self.timers, lambda: self.leads).handlers,
             **self.archive_handler.handlers,
-            **self._gateway_reports.handlers,
+            **self.gateway_reports.handlers,
             **guarded.handlers,
         }
 
@@ -462,8 +462,8 @@ class ReplicaCore:
         )
         retention = retention_of(self.directory)
         holds = trim_holds_of(self.directory, self.state.trim_mark)
-        kinesis = len(self._gateway_reports.kinesis.live(now))
-        pulsar = len(self._gateway_reports.pulsar.live(now))
+        kinesis = len(self.gateway_reports.kinesis.live(now))
+        pulsar = len(self.gateway_reports.pulsar.live(now))
         archivers = len(self.archive_handler.archivers(now))
         usage = limit_usage(
             self.state, self.directory, archivers=archivers, kinesis=kinesis, pulsar=pulsar
@@ -477,8 +477,8 @@ class ReplicaCore:
             "last_gateway_failed": int(self.group_handler.has_last_gateway_failed()),
             "kinesis_gateways": kinesis,
             "pulsar_gateways": pulsar,
-            **self._gateway_reports.certificates.counts(now),
-            **self._gateway_reports.logins.counts(now),
+            **self.gateway_reports.certificates.counts(now),
+            **self.gateway_reports.logins.counts(now),
             **self.exposures.counts(now),
             **self._server_ids.counts(),
             **self.clock_counts,

@@ -71,6 +71,9 @@ async def enable_newest_features(context: TermContext) -> None:
     handler = context.core.feature_handler
     archivers = context.core.archive_handler.archivers(context.now())
     old = [f"the archiver at {e.address}" for e in archivers if is_previous_release(e.version)]
+    # Such a gateway reports no holds, so retention would pass its later subscriptions.
+    pulsar = context.core.gateway_reports.pulsar.live(context.now())
+    old += [f"the Pulsar gateway {e.url}" for e in pulsar if is_previous_release(e.version)]
     if old := _below(versions, NEWEST_VERSION) + old:
         handler.upgrade_obstacle = f"first upgrade {' and '.join(old)}"
     elif silent := [name for name, version in versions.items() if version is None]:

@@ -17,6 +17,10 @@ from corfu.messages import (
     HoldForMirror,
     HoldKind,
     HoldsAre,
+    PulsarCounters,
+    PulsarGatewaysAre,
+    PulsarGatewayStatus,
+    ReportPulsarGateway,
 )
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.directory import Kind
@@ -220,6 +224,23 @@ def test_kafka_deletes_a_topic_only_once_its_mirror_has_copied_it(is_idle):
 
 
 # Pulsar subscriptions.
+
+
+@pytest.mark.more
+@archive_test(archivers=0, sequencer=SequencerSettings(enable_all_features=False))
+async def test_pulsar_gateway_that_reports_no_holds_delays_the_upgrade(scenario):
+    log = await scenario.log()
+
+    async def report(version):
+        status = PulsarGatewayStatus("pulsar://old:6650", version, 0, 0, 0, 0, PulsarCounters())
+        message = ReportPulsarGateway(log.endpoint.new_request(), status, False)
+        await log.directory.expect(PulsarGatewaysAre, message, scenario.deadline(), "")
+
+    await report("0.6.0")
+    with pytest.raises(corfu.UnavailableError, match="first upgrade the Pulsar gateway pulsar://"):
+        await log.directory.enable_features(scenario.deadline(1))
+    await report("0.7.0")
+    await log.directory.enable_features(scenario.deadline(1))
 
 
 async def with_backlog(scenario):
