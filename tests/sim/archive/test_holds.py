@@ -223,6 +223,18 @@ def test_kafka_deletes_a_topic_only_once_its_mirror_has_copied_it(is_idle):
     play_both(run, gateways=(1, 0), east_archivers=1, idle_archive=is_idle)
 
 
+@pytest.mark.more
+@mirror_test(east_archivers=1)
+async def test_kinesis_refuses_to_delete_a_stream_that_a_stopped_mirror_holds(east, west):
+    log, kinesis = await east.archive_on(), await east.kinesis()
+    await kinesis.create(name="carts")
+    await catch_up(east, west, CARTS)
+    await log.stream("carts").append(b"waits")
+    await asyncio.sleep(11)
+    assert await kinesis.error("DeleteStream", StreamName="carts") == "ResourceInUseException"
+    assert await kept(east, "carts") == [b"waits"]
+
+
 # Pulsar subscriptions.
 
 
