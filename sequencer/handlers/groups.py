@@ -414,13 +414,13 @@ class ConsumerGroupHandler:
 
     async def _show_holds(self, message: GetHolds) -> Message:
         await self._scanned_tail(self.holds.queue_groups())
+        kinds = frozenset(message.kinds or HoldKind)
         if message.end is None:
             found = self.holds.refresh()
         elif message.stream is None:
-            found = self.holds.of_log(message.end)
+            found = self.holds.of_log(message.end, kinds)
         else:
-            found = self.holds.of_streams({message.stream: message.end})
-        kinds = message.kinds or tuple(HoldKind)
+            found = self.holds.of_streams({message.stream: message.end}, kinds)
         found = [e for e in found if e.kind in kinds and message.holder in ("", e.holder)]
         # Tables are usually the oldest holds, and would hide those that an operator can end.
         found.sort(key=lambda each: each.kind is HoldKind.TABLE)

@@ -6,12 +6,13 @@ so the leader needs no queue's table (rule `jobs-hold-retention`).
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Iterator, Mapping
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping
+from functools import cache, partial
 from itertools import chain
 
 from msgspec.structs import replace
 
-from corfu.cluster.holds import OWN_POLICY_KINDS, policy_hold
+from corfu.cluster.holds import CONSUMER_KINDS, OWN_POLICY_KINDS, policy_hold
 from corfu.cluster.trim_holds import needs_all_rows
 from corfu.messages import QUEUE_GROUP_SUFFIX, Hold, HoldKind, PolicyOwner, StreamState
 from corfu.sequencer.state.directory import Kind
@@ -25,7 +26,7 @@ from corfu.sequencer.state.holds import (
     mirror_rows,
     subscription_row,
 )
-from corfu.sequencer.state.policies import state_of
+from corfu.sequencer.state.policies import has_state, state_of
 from corfu.sequencer.state.retention import retention_of
 from corfu.sequencer.state.table_trim import trimmable_streams
 from corfu.sequencer.state.trim_holds import trim_holds_of
@@ -39,6 +40,8 @@ _LAGGING_S = 60
 
 _MIRROR_SILENT_MS = 10_000
 """A mirror counts as stopped after this long without a request."""
+
+_ALL_KINDS = frozenset(HoldKind)
 
 Ends = Mapping[StreamId, Offset]
 """The offset below which a deletion would remove the records of each stream."""
@@ -80,44 +83,51 @@ class HoldList:
 
     # The list.
 
-    def of_log(self, end: Offset) -> list[Hold]:
-        """Return the holds on a trim of the log up to `end`, the lowest offset first."""
+    def of_log(self, end: Offset, kinds: Collection[HoldKind] = _ALL_KINDS) -> list[Hold]:
+        """Return the holds on a trim of the log up to `end`, the lowest offset first.
+
+        The leader grants no token meanwhile, so a periodic caller names the kinds that it needs.
+        """
         directory, start = self._core.directory, self._core.log_start
         if end <= start:
             return []
         tables = [
             Hold(max(each.start, start), HoldKind.TABLE, each.id)
-            for each in all_tables(directory)
+            for each in (all_tables(directory) if HoldKind.TABLE in kinds else ())
             if needs_all_rows(each.name, each.kind) and each.start < end
         ]
         # A table's own hold covers that of its policy, and those of its readers.
-        others = self.of_streams(dict.fromkeys(trimmable_streams(directory), end))
+        others = self.of_streams(dict.fromkeys(trimmable_streams(directory), end), kinds)
         return sorted(tables + others, key=_by_age)
 
-    def of_streams(self, ends: Ends) -> list[Hold]:
+    def of_streams(self, ends: Ends, kinds: Collection[HoldKind] = _ALL_KINDS) -> list[Hold]:
         """Return the holds on trims of streams that are not tables, the lowest offset first."""
-        return self._below(ends, self._of_groups(ends, only_queues=True))
+        return self._below(ends, self._of_groups(ends, only_queues=True), kinds)
 
-    def _below(self, ends: Ends, of_groups: Iterable[Hold]) -> list[Hold]:
-        directory, log_start = self._core.directory, self._core.log_start
-        states = {stream: state_of(directory, stream) for stream in ends}
-        holds = self._of_policies(states), self._of_mirrors(), self._of_subscriptions(ends)
+    def _below(
+        self, ends: Ends, of_groups: Iterable[Hold], kinds: Collection[HoldKind] = _ALL_KINDS
+    ) -> list[Hold]:
+        log_start, state = self._core.log_start, cache(partial(state_of, self._core.directory))
+        holds = [of_groups, self._of_mirrors(), self._of_subscriptions(ends)]
+        if not OWN_POLICY_KINDS.isdisjoint(kinds):
+            holds.append(self._of_policies(ends, state))
         found = []
-        for hold in chain(of_groups, *holds):
-            if hold.stream in ends:
+        for hold in chain(*holds):
+            if hold.kind in kinds and hold.stream in ends:
                 # Nothing holds the records that are already deleted.
-                offset = max(hold.offset, states[hold.stream].start, log_start)
+                offset = max(hold.offset, state(hold.stream).start, log_start)
                 if offset < ends[hold.stream]:
                     found.append(replace(hold, offset=offset))
         return sorted(found, key=_by_age)
 
-    def _of_policies(self, states: Mapping[StreamId, StreamState]) -> Iterator[Hold]:
+    def _of_policies(self, ends: Ends, state: Callable[[StreamId], StreamState]) -> Iterator[Hold]:
         directory, topics = self._core.directory, self._kept_topics()
         kinds = {
             stream: kind
-            for stream, state in states.items()
-            if (kind := policy_hold(state.policy))
-            or (state.owner is PolicyOwner.NOBODY and (kind := topics.get(stream)))
+            for stream in ends
+            if stream in topics or has_state(directory, stream)
+            if (kind := policy_hold(state(stream).policy))
+            or (state(stream).owner is PolicyOwner.NOBODY and (kind := topics.get(stream)))
         }
         starts = {each.id: each.start for each in all_guarded(directory)} if kinds else {}
         for stream, kind in kinds.items():
@@ -175,11 +185,11 @@ class HoldList:
             if isinstance(each, ChangeSubscriptionHolds)
             for hold in each.topics
         ]
-        for stream in ends:
-            if (row := subscription_row(directory, stream)) is not None:
-                holds.append((row.revision, row.hold))
-            elif has_pulsar_state(directory, stream):
+        for stream in filter(partial(has_pulsar_state, directory), ends):
+            if (row := subscription_row(directory, stream)) is None:
                 yield Hold(Offset(0), HoldKind.UNKNOWN_SUBSCRIPTIONS, stream)
+            else:
+                holds.append((row.revision, row.hold))
         for revision, each in holds:
             if name := each.subscription:
                 kind = HoldKind.SUBSCRIPTION
@@ -290,10 +300,8 @@ class HoldList:
             if each.kind is HoldKind.GROUP or self._stops_retention(each)
         ]
         self._retained = {each.stream: retained[each.stream] for each in holds}
-        of_trim = self.of_log(self._trim_end)
-        if self._core.state.trim_mark >= self._trim_end:
-            # The archive has these records, which are meant to stay.
-            of_trim = [each for each in of_trim if each.holder]
-        if not of_trim:
+        # Once the units have evicted them, the records that are meant to stay are no obstacle.
+        kinds = CONSUMER_KINDS if self._core.state.trim_mark >= self._trim_end else _ALL_KINDS
+        if not (of_trim := self.of_log(self._trim_end, kinds)):
             self._trim_end = Offset(0)
         return sorted({*holds, *of_trim}, key=_by_age)

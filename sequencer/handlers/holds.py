@@ -13,13 +13,12 @@ from corfu.messages import (
     LimitRetention,
     Message,
     ReleaseHold,
-    name_problem,
 )
 from corfu.sequencer.state.holds import ChangeMirrorHold, ChangeSubscriptionHolds, RemoveHold
 
 from .context import HandlerContext
 from .hold_list import HoldList, oldest_by_stream
-from .requests import LeaderRequests, RejectedError, RequestHandler
+from .requests import LeaderRequests, RejectedError, RequestHandler, check_names
 
 _TOO_LARGE = (
     f"a request has at most {HOLDS_PER_MESSAGE_MAX} streams, and a holder's name at most "
@@ -52,8 +51,7 @@ class HoldHandler:
         name, streams = message.mirror, message.streams
         if len(streams) > HOLDS_PER_MESSAGE_MAX or len(name) > HOLDER_LENGTH_MAX:
             raise RejectedError(_TOO_LARGE)
-        if problem := next(filter(None, map(name_problem, (name, *streams))), None):
-            raise RejectedError(problem)
+        check_names((name, *streams))
         self._leader.require_upgrade()
         digest = hashlib.sha256(message.secret).digest()
         self._holds.record_mirror(digest)

@@ -122,7 +122,7 @@ async def prepare_job_holds(context: TermContext, mark: Offset) -> None:
 async def scan_for_jobs(context: TermContext, stream: StreamId, end: Offset) -> None:
     """Find the first unfinished job below `end` of each queue that holds a stream."""
     holds, backoff = context.core.group_handler.holds, RetryBackoff(context)
-    queues = [each for each in holds.of_streams({stream: end}) if each.kind is HoldKind.QUEUE]
+    queues = holds.of_streams({stream: end}, [HoldKind.QUEUE])
     for batch in _batches(context, [each.holder + QUEUE_GROUP_SUFFIX for each in queues]):
         while not await _scan_forward(context, batch, end):
             await backoff.wait()

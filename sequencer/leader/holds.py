@@ -55,12 +55,12 @@ def stream_rejection(
 
     Call `scan_for_jobs` first, and propose the deletion before the next wait.
     """
-    core, ignored = context.core, set(OWN_POLICY_KINDS if drops else ())
+    core, kinds = context.core, set(HoldKind) - (OWN_POLICY_KINDS if drops else set())
     if drops and not core.directory.is_enabled(ClusterFeature.RELEASE_0_7):
         # A Pulsar gateway could not end the hold of the topic that it deletes.
-        ignored.add(HoldKind.UNKNOWN_SUBSCRIPTIONS)
+        kinds.remove(HoldKind.UNKNOWN_SUBSCRIPTIONS)
     all_holds = core.group_handler.holds
-    if not (holds := [e for e in all_holds.of_streams({stream: end}) if e.kind not in ignored]):
+    if not (holds := all_holds.of_streams({stream: end}, kinds)):
         return None
     all_holds.wanted = max(all_holds.wanted, end)
     start = max(core.log_start, state_of(core.directory, stream).start)

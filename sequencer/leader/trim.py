@@ -254,7 +254,7 @@ class TrimOperation:
         context = self._context
         if request.is_forced:
             return None
-        if not (holds := [e for e in self._holds.of_log(mark) if e.kind in PERMANENT_KINDS]):
+        if not (holds := self._holds.of_log(mark, PERMANENT_KINDS)):
             return None
         if (problem := await archive_problem(context, self._activator, mark)) is None:
             return None

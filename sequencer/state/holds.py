@@ -16,7 +16,7 @@ from corfu.messages import PolicyOwner, SubscriptionHold, pulsar_state_table
 from corfu.types import Offset, StreamId
 
 from .directory import Directory, DirectoryCommand, Kind
-from .guarded_rows import find_guarded, readable_id
+from .guarded_rows import readable_id
 from .policies import state_of, store_state
 
 MIRROR_HOLDS_MAX = 256
@@ -58,7 +58,7 @@ def subscription_row(directory: Directory, stream: StreamId) -> SubscriptionRow 
 
 def has_pulsar_state(directory: Directory, stream: StreamId) -> bool:
     """Return True if a stream has ever been loaded as a Pulsar topic."""
-    return find_guarded(directory, pulsar_state_table(stream)) is not None
+    return pulsar_state_table(stream).encode() in directory.entries(Kind.GUARDED)
 
 
 def _next_revision(directory: Directory) -> int:

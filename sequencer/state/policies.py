@@ -70,6 +70,11 @@ def _decode(row: bytes) -> StreamState:
     return schema.unpack(StreamState, row[_REVISION_BYTES:])
 
 
+def has_state(directory: Directory, stream: StreamId) -> bool:
+    """Return False if a stream has the default state. This decodes nothing."""
+    return _key(stream) in directory.entries(Kind.POLICY)
+
+
 def state_of(directory: Directory, stream: StreamId) -> StreamState:
     """Return a stream's state. One that was never changed has the defaults."""
     row = directory.get(Kind.POLICY, _key(stream))
