@@ -85,9 +85,13 @@ class GetIdleArchive(NamedRequest, SequencerMessage, frozen=True):
 
 @numbered(431, Role.READER)
 class GetErasures(NamedRequest, SequencerMessage, frozen=True):
-    """Like `GetArchive`, but the reply also has `ArchiveStatus.erasures`."""
+    """Like `GetArchive`, but the reply also has `ArchiveStatus.erasures`.
+
+    The old form is not `with_sources`, because release 0.6 cannot decode `Erasure.source`.
+    """
 
     confirmed: bool = True
+    with_sources: bool = True
 
     def to_wire(self) -> GetArchive:
         return GetArchive(self.request, self.confirmed, _ERASURES_GROUP)
@@ -311,11 +315,9 @@ class RunTaskStep(NamedRequest, ArchiveQuery, frozen=True):
 
 
 def _from_get_archive(message: GetArchive) -> NamedRequest | None:
-    kind = {
-        _IDLE_GROUP: GetIdleArchive,
-        _ERASURES_GROUP: GetErasures,
-        _MEMBERS_GROUP: GetArchiveMembers,
-    }.get(message.group)
+    if message.group == _ERASURES_GROUP:
+        return GetErasures(message.request, message.confirmed, with_sources=False)
+    kind = {_IDLE_GROUP: GetIdleArchive, _MEMBERS_GROUP: GetArchiveMembers}.get(message.group)
     return None if kind is None else kind(message.request, message.confirmed)
 
 

@@ -287,7 +287,8 @@ class ArchiveHandler:
                 case GetIdleArchive():
                     return replace(reply, status=self._status(now, idle_config_of(directory)))
                 case GetErasures():
-                    erasures = erasures_reply(directory, {each.id for each in reply.archivers})
+                    live = {each.id for each in reply.archivers}
+                    erasures = erasures_reply(directory, live, with_sources=message.with_sources)
                     status = reply.status and replace(reply.status, erasures=erasures)
                     return replace(reply, status=status)
                 case GetArchiveMembers():

@@ -34,12 +34,17 @@ def erasures_of(directory: Directory) -> ErasureStatus:
     return ErasureStatus(pending, finished, mark_of(directory, ERASED_UNTIL), departed)
 
 
-def erasures_reply(directory: Directory, live: Container[Incarnation]) -> tuple[ErasureStatus, ...]:
+def erasures_reply(
+    directory: Directory, live: Container[Incarnation], *, with_sources: bool = True
+) -> tuple[ErasureStatus, ...]:
     """Return the value of `ArchiveStatus.erasures`. `live` has the running archivers."""
+    status = erasures_of(directory)
+    if not with_sources:
+        status = replace(status, pending=tuple(replace(e, source=()) for e in status.pending))
     removed = (e for e in departed_archivers(directory) if e.is_retiring and e.id not in live)
     if skipped := tuple(dict.fromkeys(each.address for each in removed)):
-        return erasures_of(directory), ErasureStatus(departed_archivers=skipped)
-    return (erasures_of(directory),)
+        return status, ErasureStatus(departed_archivers=skipped)
+    return (status,)
 
 
 def restore_erasures(directory: Directory) -> None:

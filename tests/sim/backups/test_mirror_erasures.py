@@ -3,9 +3,11 @@
 import asyncio
 
 import pytest
+from msgspec.structs import replace
 
 from corfu.client.settings import ClientSettings
 from corfu.errors import UnavailableError, UsageError
+from corfu.messages.overloads import GetErasures
 from corfu.refusals import MirrorCopyError
 from corfu.tools.lab.sim.gateway.kafka_transactions import TOPIC
 from corfu.tools.mirror import commit_queue, copier, erasures
@@ -144,6 +146,21 @@ async def test_erasure_during_the_first_copy_arrives_before_that_ends(east, west
     monkeypatch.setattr(commit_queue, "_COMMITS_MAX", 1)
     await catch_up(east, west, spec_of("a"))
     assert await data_of(await erased(west), "a") == [b"kept", *[bytes(4000)] * 20]
+
+
+@both_archived
+async def test_client_of_the_previous_release_gets_a_copied_erasure_in_its_format(east, west):
+    log, copy = await east.archive_on(), await west.archive_on()
+    await write_both(log)
+    await catch_up(east, west, spec_of("a"))
+    await log.stream("a").erase_key("ann")
+    west.archivers[0].kill()
+    await catch_up(east, west)
+    (erasure,) = (await copy.archive.erasures(west.deadline())).pending
+    request = GetErasures(copy.endpoint.new_request()).to_wire()
+    reply = await copy.archive.expect_report(request, west.deadline(), "get the erasures")
+    assert erasure.source
+    assert reply.status.erasures[0].pending == (replace(erasure, source=()),)
 
 
 @pytest.mark.parametrize("why", ["unfinished", "writer key", "submitted"])

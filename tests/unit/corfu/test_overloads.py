@@ -27,7 +27,7 @@ TASK = m.StoredFile("task-1", 3, 0x78AF5F94892F3950)
 
 NAMED = [
     (o.GetIdleArchive(ID), m.GetArchive(ID, True, "\0idle")),
-    (o.GetErasures(ID), m.GetArchive(ID, True, "\0erasures")),
+    (o.GetErasures(ID, with_sources=False), m.GetArchive(ID, True, "\0erasures")),
     (o.GetArchiveMembers(ID, False), m.GetArchive(ID, False, "\0members")),
     (o.ActivateArchiveAsAdmin(ID), m.RunArchive(ID, m.ArchiveRun(0, 0))),
     (o.ActivateArchiveAsGateway(ID), m.SetTopicPolicies(ID, ())),
