@@ -4,6 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
+from itertools import product
 
 from xxhash import xxh3_64_intdigest
 
@@ -23,7 +24,7 @@ from corfu.errors import WireError
 from corfu.formats.archived_entry import Row
 from corfu.formats.compression import EntryCodec, MissingCodec
 from corfu.formats.labels import BATCH_COPY, Headers, has_batch_column, summary_of, unlisted_runs
-from corfu.formats.letter_origins import is_letter_below, origin_with_hash
+from corfu.formats.letter_origins import is_letter_below, origin_streams
 from corfu.messages import UNKNOWN_STREAM, ErasedKey, Erasure
 from corfu.types import OFFSET_MAX, Offset, Position, StreamId
 
@@ -43,11 +44,15 @@ class ErasedRecords:
         codec: EntryCodec,
         erasures: Sequence[Erasure],
         names: Mapping[StreamId, str],
+        prefixes: Sequence[str] = (),
     ) -> None:
-        """`names` has those of the erasures' streams, by which dead letters name their origin."""
+        """`names` has those of the streams, by which dead letters name their origin.
+
+        A copied letter's origin lacks the prefix of its mirror. `prefixes` has the promoted ones.
+        """
         self._view = view
         self._codec = codec
-        self._names = names
+        self._names, self._prefixes = names, prefixes
         self._erasures = {each.key: each for each in sorted(erasures, key=lambda e: e.reach)}
         self._by_hash: dict[int, list[Erasure]] = {}
         for key, erasure in self._erasures.items():
@@ -121,24 +126,36 @@ class ErasedRecords:
             return is_own and not self._is_later(group, erasure)
         if is_own and Position(entry.row.offset, entry.original_index(index)) < erasure.end:
             return True
-        if is_letter := self._is_letter(erasure, entry.columns.headers[index], entry.row.offset):
+        headers, offset = entry.columns.headers[index], entry.row.offset
+        if is_letter := self._is_letter(erasure, group.stream, headers, offset):
             self.letter_streams.add(group.stream)
         return is_letter
 
-    def _is_letter(self, erasure: Erasure, headers: Headers, offset: Offset) -> bool:
+    def _is_letter(
+        self, erasure: Erasure, stream: StreamId, headers: Headers, offset: Offset
+    ) -> bool:
         """Return True for a dead letter of an erased record. A copied one names the original."""
-        for source in erasure.source:
-            if (name := origin_with_hash(headers, source.name_hash)) is not None:
+        name, origins = self._names.get(erasure.key.stream, ""), origin_streams(headers)
+
+        def has_prefix(origin: str) -> bool:
+            """Distinguish a mirror's copy from the letter of another stream of the same name."""
+            prefix = name.removesuffix(origin) if name.endswith(origin) else ""
+            # The letter of a letter also names the stream of the first one.
+            streams = *origins[origins.index(origin) + 1 :], self._names.get(stream, "")
+            return any(each.startswith(prefix) for each in streams)
+
+        for source, origin in product(erasure.source, origins):
+            if xxh3_64_intdigest(origin.encode()) == source.name_hash and has_prefix(origin):
                 is_earlier = offset < erasure.until
-                return is_earlier or is_letter_below(headers, OFFSET_MAX, name, source.until)
-        name = self._names.get(erasure.key.stream)
-        return name is not None and is_letter_below(headers, offset, name, erasure.until)
+                return is_earlier or is_letter_below(headers, OFFSET_MAX, origin, source.until)
+        own = (e for e in origins for p in ("", *self._prefixes) if p + e == name and has_prefix(e))
+        return any(is_letter_below(headers, offset, each, erasure.until) for each in own)
 
     def _is_later(self, group: BatchGroup, erasure: Erasure) -> bool:
         """Return True if a batch was written after an erasure (rule `erasure-covers-copies`)."""
         if group.entry.row.offset < erasure.until:
             return False
-        if group.partition is None:
+        if group.partition is None or not erasure.until:
             return True
         name = erasure.key, group.partition
         if group.label.flags & BATCH_COPY:

@@ -27,7 +27,7 @@ from corfu.cluster.trim_holds import OldestTransaction
 from corfu.core.steps import Steps
 from corfu.formats.archived_entry import Row
 from corfu.formats.compression import EntryCodec
-from corfu.messages import UNKNOWN_STREAM, Erasure
+from corfu.messages import PROMOTED_COPIES_PREFIX, UNKNOWN_STREAM, Erasure
 from corfu.types import Offset, StreamId
 
 from .erased_records import ErasedRecords
@@ -150,7 +150,13 @@ class Eraser:
         if not erasures:
             return {}
         names = await self._log.internals.backend.list_streams(request_deadline(self._log))
-        records = {s: ErasedRecords(view, self._codec, own, names) for s, own in erasures.items()}
+        guarded = (e.name for e in await self._log.guarded.list_all(request_deadline(self._log)))
+        start = PROMOTED_COPIES_PREFIX
+        prefixes = [each.removeprefix(start) for each in guarded if each.startswith(start)]
+        records = {
+            stream: ErasedRecords(view, self._codec, own, names, prefixes)
+            for stream, own in erasures.items()
+        }
         rewrites: dict[DataFile, dict[StreamId, Offset]] = {}
         failed: set[StreamId] = set()
         for stream, own in erasures.items():

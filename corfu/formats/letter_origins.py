@@ -5,8 +5,6 @@ from __future__ import annotations
 from contextlib import suppress
 from itertools import pairwise
 
-from xxhash import xxh3_64_intdigest
-
 from corfu.formats.labels import Headers
 from corfu.types import Offset, Position
 
@@ -27,9 +25,6 @@ def is_letter_below(headers: Headers, offset: Offset, stream: str, until: Offset
     return False
 
 
-def origin_with_hash(headers: Headers, name_hash: int) -> str | None:
-    """Return the stream that a dead letter names, if that name has this XXH3 hash."""
-    names = (value for name, value in headers if name == STREAM_HEADER and value)
-    return next(
-        (e.decode(errors="replace") for e in names if xxh3_64_intdigest(e) == name_hash), None
-    )
+def origin_streams(headers: Headers) -> list[str]:
+    """Return the streams that a dead letter names, and none for another record."""
+    return [v.decode(errors="replace") for name, v in headers if name == STREAM_HEADER and v]

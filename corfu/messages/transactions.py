@@ -37,6 +37,9 @@ MIRROR_PREFIX = "mirror:"
 MIRROR_REGISTRY = "mirror:.targets"
 """The table that maps each stream that a mirror writes to that mirror's name."""
 
+PROMOTED_COPIES_PREFIX = "mirror:.prefix."
+"""With a promoted mirror's prefix, the name of an empty stream (rule `erasure-covers-letters`)."""
+
 QUEUE_PREFIX = "queue:"
 """With a work queue's name, the name of its table. A trim or a retention cannot make that wrong."""
 

@@ -18,8 +18,11 @@ from corfu.admin.waiting import Waiter
 from corfu.client.archive.erasure_list import ErasureCursor, read_erasures
 from corfu.client.log_client import LogClient
 from corfu.errors import UsageError
+from corfu.formats.labels import BATCH_COPY, BatchLabel
+from corfu.formats.letter_origins import origin_streams
 from corfu.gateway.kafka.broker.checkpoints import request_deadline
-from corfu.messages import ERASURES_MAX, ErasedKey, Erasure
+from corfu.gateway.kafka.broker.state_reader import KafkaState
+from corfu.messages import ERASURES_MAX, NAME_LENGTH_MAX, ErasedKey, Erasure, GuardedKind
 from corfu.stream_records import StreamRecord
 from corfu.text.display import counted
 from corfu.transactional.table_reader import Rows
@@ -27,14 +30,19 @@ from corfu.types import Offset, Position, StreamId
 
 from .positions import PositionMap, scan_kept
 from .promoted import PromotedMirror
+from .records import EntryDetails
 from .state import (
     BEGINNING,
     ERASED_PREFIX,
     ERASING_PREFIX,
     ERASURE_CURSOR_KEY,
+    ORIGIN_PREFIX,
     MirrorState,
+    in_commits,
+    internal_table,
     row_key,
     rows_under,
+    write_rows,
 )
 from .store import MirrorStore
 
@@ -50,15 +58,57 @@ class ErasureCopier:
 
     def __init__(self, source: LogClient, store: MirrorStore, *, is_admin: bool) -> None:
         self._source, self._store, self._is_admin = source, store, is_admin
+        self._pending: tuple[Offset, Mapping[ErasedKey, Erasure]] = Offset(0), {}
+        """A tail of the source, and the unfinished erasures that were read after it."""
 
     @property
     def _cursor(self) -> ErasureCursor:
         row = self._store.rows.get(ERASURE_CURSOR_KEY)
         return ErasureCursor() if row is None else msgpack.decode(row, type=ErasureCursor)
 
+    async def store_origins(self, records: Iterable[StreamRecord]) -> None:
+        """Before dead letters are copied, store those of their streams that are not mirrored."""
+        store, directory = self._store, self._source.directory
+        names = {name for each in records if each.headers for name in origin_streams(each.headers)}
+        keys = {row_key(ORIGIN_PREFIX, n): n for n in names.difference(store.state.spec.streams)}
+        if new := sorted(key for key in keys if key not in store.rows):
+            await directory.learn_new_streams(self._deadline())
+            await store.put((key, b"") for key in new if keys[key] in directory.known)
+
+    async def without_erased(
+        self, records: list[StreamRecord], details: EntryDetails, kafka: KafkaState, tail: Offset
+    ) -> list[StreamRecord]:
+        """Omit what Kafka transactions wrote before unfinished erasures, but committed later.
+
+        Such records may follow later ones of their key, so no end in the target could cover them.
+        """
+        if self._pending[0] < tail:
+            status = await self._source.archive.erasures(self._deadline())
+            self._pending = tail, {each.key: each for each in status.pending}
+        if not (pending := self._pending[1]):
+            return records
+
+        async def is_erased(record: StreamRecord) -> bool:
+            label = details.batch_of(record.position)
+            if record.key is None or type(label) is not BatchLabel or not label.flags & BATCH_COPY:
+                return False
+            erasure = pending.get(ErasedKey.of(label.topic, record.key))
+            if erasure is None or (topic := kafka.state.topics.get(label.generation)) is None:
+                return False
+            return label.origin < await kafka.offset_of(topic, label.partition, erasure.end)
+
+        return [each for each in records if not await is_erased(each)]
+
+    async def _with_origins(self, streams: Mapping[StreamId, str]) -> dict[StreamId, str]:
+        directory = self._source.directory
+        if origins := rows_under(self._store.rows, ORIGIN_PREFIX, tuple[str]):
+            await directory.learn_new_streams(self._deadline())
+        return {directory.known[n]: n for (n,) in origins if n in directory.known} | {**streams}
+
     async def has_changed(self, streams: Mapping[StreamId, str]) -> bool:
         """Return True if the source's list differs from what `copy` has stored."""
         found = await read_erasures(self._source.archive, self._cursor, self._deadline())
+        streams = await self._with_origins(streams)
         stored = {k: v for k, v in self._store.rows.items() if k.startswith(ERASING_PREFIX)}
         pending = _rows(ERASING_PREFIX, named(found.pending, streams))
         return found.cursor != self._cursor or pending != stored
@@ -72,11 +122,15 @@ class ErasureCopier:
         store, is_complete = self._store, False
         while not is_complete:
             found = await read_erasures(self._source.archive, self._cursor, self._deadline())
+            streams = await self._with_origins(streams)
             # A blocked erasure has removed every record that can be decoded.
             blocked = (each for each in found.pending if each.blocked_at is not None)
             done = named([*found.finished, *blocked], streams)
             if done and store.state.listed_until != BEGINNING:
-                translated = [*_stored(store.rows, ERASED_PREFIX), *await self._translate(done)]
+                positions = await store.positions()
+                translated = await self._translate(done, positions)
+                await _delete_rows(store, translated, positions.end)
+                translated += _stored(store.rows, ERASED_PREFIX)
                 await store.put(_rows(ERASED_PREFIX, translated).items())
             if found.cursor != self._cursor:
                 await store.put([(ERASURE_CURSOR_KEY, msgpack.encode(found.cursor))])
@@ -102,19 +156,23 @@ class ErasureCopier:
         await prepare_to_erase(log)
         pending = (await log.archive.erasures(request_deadline(log))).pending
         part = waiting[: max(0, _UNFINISHED_MAX - len(pending))]
-        if part and (erasures := await in_streams(log, _renamed(part, store.state))):
+        if part and (erasures := await in_streams(log, await _for_target(store, part))):
             await log.archive.add_erasures(erasures, request_deadline(log))
         await store.put((key, None) for key in _rows(ERASED_PREFIX, part))
 
     def _deadline(self) -> float:
         return request_deadline(self._source)
 
-    async def _translate(self, erasures: Sequence[NamedErasure]) -> list[NamedErasure]:
+    async def _translate(
+        self, erasures: Sequence[NamedErasure], positions: PositionMap
+    ) -> list[NamedErasure]:
         """Translate finished erasures, with the help of the records that the source has kept."""
         source, log, state = self._source, self._store.log, self._store.state
-        positions = await self._store.positions()
         known_from, result = await positions.known_from(), []
         for name, own in by_stream(erasures).items():
+            if name not in state.spec.streams:
+                result += [(name, each.for_copy(name, BEGINNING)) for each in own]
+                continue
             old = [each for each in own if each.end < known_from]
             recent = [each for each in own if each.end >= known_from]
             ends = [each.end for each in recent]
@@ -151,7 +209,7 @@ class ErasureCopier:
         return ends
 
 
-async def finish_erasures(mirror: PromotedMirror, waiter: Waiter) -> None:
+async def finish_erasures(mirror: PromotedMirror, store: MirrorStore, waiter: Waiter) -> None:
     """Return once the copies lack the records of every erasure that the mirror has seen.
 
     Raises:
@@ -163,11 +221,16 @@ async def finish_erasures(mirror: PromotedMirror, waiter: Waiter) -> None:
         return
     unfinished = _stored(mirror.rows, ERASING_PREFIX)
     ends = await _copies_of(mirror.positions, state, [each.end for _, each in unfinished])
-    erasures = _stored(mirror.rows, ERASED_PREFIX)
-    erasures += [(n, e.for_copy(n, end)) for (n, e), end in zip(unfinished, ends, strict=True)]
+    erasures = [
+        (name, each.for_copy(name, end if name in state.spec.streams else BEGINNING))
+        for (name, each), end in zip(unfinished, ends, strict=True)
+    ]
+    await _delete_rows(store, erasures, mirror.positions.end)
+    erasures += _stored(mirror.rows, ERASED_PREFIX)
     if erasures or (ERASURE_CURSOR_KEY in mirror.rows and await log.archive.is_on()):
-        names = map(state.spec.target_name, state.spec.streams)
-        await erase_all(log, _renamed(erasures, state), names, waiter)
+        origins = (name for (name,) in rows_under(mirror.rows, ORIGIN_PREFIX, tuple[str]))
+        names = (_target_name(state, name) for name in (*state.spec.streams, *origins))
+        await erase_all(log, await _for_target(store, erasures), names, waiter)
     await mirror.complete("erasures", "", [])
 
 
@@ -255,8 +318,34 @@ async def _copies_of(
     return [min(found[e], history.diverged_from) if e < history.until else found[e] for e in ends]
 
 
-def _renamed(erasures: Iterable[NamedErasure], state: MirrorState) -> list[NamedErasure]:
-    return [(state.spec.target_name(name), each) for name, each in erasures]
+async def _delete_rows(store: MirrorStore, erasures: Iterable[NamedErasure], end: Offset) -> None:
+    """Delete the erased rows whose tombstones are not among the copies below `end`.
+
+    The source's tombstone may never arrive, and running readers of a table would keep the value.
+    """
+    log = store.log
+    for name, own in by_stream(e for e in erasures if e[1].until >= end).items():
+        await log.guarded.find([table := store.state.spec.target_name(name)], request_deadline(log))
+        if (info := log.directory.guarded.get(table)) and info.kind is GuardedKind.TABLE:
+            found = await records_of(log, table, own, BEGINNING, Position(await log.tail(), 0))
+            last = [records[-1] for records in found.values() if records]
+            for part in in_commits((e.key or b"", None) for e in last if e.position.offset < end):
+                async with store.commit(large=len(part) == 1) as tx:
+                    write_rows(tx, internal_table(log, table), part)
+
+
+async def _for_target(store: MirrorStore, erasures: Sequence[NamedErasure]) -> list[NamedErasure]:
+    """Give erasures the target's names. One that covers only dead letters gets an empty stream."""
+    log, state = store.log, store.state
+    names = {_target_name(state, name) for name, _ in erasures if name not in state.spec.streams}
+    if missing := sorted(names.difference((await stream_ids(log, sorted(names))).values())):
+        await log.directory.stream_ids(missing, request_deadline(log), create=True)
+    return [(_target_name(state, name), each) for name, each in erasures]
+
+
+def _target_name(state: MirrorState, name: str) -> str:
+    # Only the names of the mirrored streams were checked with the prefix.
+    return state.spec.target_name(name)[:NAME_LENGTH_MAX]
 
 
 def _rows(prefix: bytes, erasures: Iterable[NamedErasure]) -> Rows:

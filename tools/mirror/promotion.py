@@ -15,10 +15,13 @@ from corfu.errors import UsageError
 from corfu.gateway.kafka.broker.offset_skip import skip_kafka_offsets
 from corfu.messages import (
     MIRROR_REGISTRY,
+    PROMOTED_COPIES_PREFIX,
     QUEUE_GROUP_SUFFIX,
+    GuardedKind,
     ReleaseCopies,
     SkipOffsets,
 )
+from corfu.transactional.guarded import open_guarded
 from corfu.transactional.table_reader import Rows
 from corfu.transactional.transactions import Transaction
 from corfu.types import Offset
@@ -83,7 +86,13 @@ class Promotion:
         first_offset = store.state.first_offset
         assert first_offset is not None
         waiter = waiter or Waiter(log.endpoint.now, log.internals.deadline(None))
-        await finish_erasures(mirror, waiter)
+        await finish_erasures(mirror, store, waiter)
+        if store.state.spec.prefix:
+            name, deadline = (
+                PROMOTED_COPIES_PREFIX + store.state.spec.prefix,
+                waiter.request_deadline(),
+            )
+            await open_guarded(log.internals.backend, name, GuardedKind.STREAM, deadline)
         await _set_policies(mirror)
         if is_upgraded:
             # Rule `skip-lost-numbers`. This also raises the fences of the groups that follow.

@@ -18,6 +18,7 @@ from corfu.formats.compression import EntryCodec, MissingCodec
 from corfu.formats.conditions import Condition
 from corfu.formats.entry import ENTRY_HEAD_BYTES, RECORD_LENGTH_BYTES
 from corfu.formats.labels import (
+    BATCH_COPY,
     HEADERS_BYTES_MAX,
     BatchLabel,
     NewRecord,
@@ -84,6 +85,12 @@ class EntryDetails:
         taken._batches = self._batches
         self._batches = {at: each for at, each in self._batches.items() if at >= reached.offset}
         return taken
+
+    @property
+    def has_transactions(self) -> bool:
+        """Whether an entry has the copies of committed Kafka transactions."""
+        batches = (each for _, own in self._batches.values() for each in own)
+        return any(type(each) is BatchLabel and each.flags & BATCH_COPY for each in batches)
 
     def batch_of(self, position: Position) -> BatchLabel | BatchOrigin | None:
         """Return the Kafka or Pulsar batch of a record, if it has one."""

@@ -33,7 +33,7 @@ CURSOR_PREFIX, PARKED_PREFIX, PASSED_PREFIX = b"cursor:", b"parked:", b"passed:"
 LETTERS_PREFIX, REPLAYED_PREFIX = b"letters:", b"replayed:"
 KAFKA_PREFIX, PULSAR_PREFIX = b"kafka:", b"pulsar:"
 FENCE_PREFIX, PROMOTED_PREFIX = b"fence:", b"promoted:"
-ERASING_PREFIX, ERASED_PREFIX = b"erasing:", b"erased:"
+ERASING_PREFIX, ERASED_PREFIX, ORIGIN_PREFIX = b"erasing:", b"erased:", b"origin:"
 
 _ROWS_MAX, _KEY_BYTES_MAX, _VALUE_BYTES_MAX = 800, 30_000, 500_000
 """Limits on the rows of one commit."""

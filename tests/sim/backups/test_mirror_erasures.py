@@ -1,6 +1,7 @@
 """Erasures reach the copies of mirrors, promotions and failbacks, and nothing else goes."""
 
 import asyncio
+from contextlib import nullcontext
 
 import pytest
 from msgspec.structs import replace
@@ -16,7 +17,7 @@ from corfu.tools.mirror.positions import PositionMap
 from corfu.tools.mirror.state import MirrorSpec
 from tests.sim.archive.erasure import SECRET, write_both
 from tests.sim.kafka_transactions import started
-from tests.sim.mirrors import catch_up, data_of, mirror_test, promote, running
+from tests.sim.mirrors import catch_up, data_of, mirror_test, opened, promote, running
 
 pytestmark = [pytest.mark.more, pytest.mark.rule("erasure-follows-copies")]
 
@@ -78,26 +79,107 @@ async def test_mirror_erases_only_the_dead_letters_of_erased_records(east, west,
         await copy.append(b"")
     old, new = [await log.stream("a").append(data, key="ann") for data in (SECRET, b"later")]
     for data, at in ((b"later", new), (SECRET, old)):
-        headers = [("corfu.stream", "a"), ("corfu.position", str(at))]
-        await log.stream("g.dead").append(data, key="ann", headers=headers)
+        await append_letter(log, data, "a", at)
     await catch_up(east, west, spec_of("a", "g.dead", prefix=prefix))
     await log.stream("a").erase_key("ann", before=new.offset)
     await catch_up(east, west)
     assert await data_of(await erased(west), prefix + "g.dead") == [b"later"]
 
 
+async def append_letter(log, data, origin, at):
+    headers = [("corfu.stream", origin), ("corfu.position", str(at))]
+    await log.stream("g.dead").append(data, key="ann", headers=headers)
+
+
+@pytest.mark.parametrize("is_finished", [False, True])
+@both_archived
+async def test_erasure_reaches_the_letters_of_streams_that_are_not_mirrored(
+    east, west, is_finished
+):
+    log, copy = await east.archive_on(), await west.archive_on()
+    for origin, data in (("a", SECRET), ("b", SECRET), ("c", b"other stream")):
+        await append_letter(log, data, origin, await log.stream(origin).append(data, key="ann"))
+    await append_letter(copy, b"own", "a", await copy.stream("a").append(b"own", key="ann"))
+    await catch_up(east, west, spec_of("g.dead", prefix="east."))
+    await log.stream("a").erase_key("ann")
+    if is_finished:
+        await log.stream("b").erase_key("ann")
+    else:
+        await catch_up(east, west)
+        await store_without_finishing(east, log, "b", "ann")
+    assert await catch_up(east, west) == []
+    await promote(west)
+    copy = await west.log()
+    assert await data_of(copy, "east.g.dead") == [b"other stream"]
+    assert await data_of(copy, "a") == await data_of(copy, "g.dead") == [b"own"]
+
+
+@both_archived
+async def test_erasure_after_a_promotion_with_a_prefix_reaches_the_copied_letters(east, west):
+    log, copy = await east.archive_on(), await west.archive_on()
+    for each, data in ((log, SECRET), (copy, b"own")):
+        await append_letter(each, data, "a", await each.stream("a").append(data, key="ann"))
+    await catch_up(east, west, spec_of("a", "g.dead", prefix="east."))
+    await promote(west)
+    await copy.stream("east.a").erase_key("ann")
+    assert await data_of(copy, "east.g.dead") == []
+    assert await data_of(copy, "g.dead") == [b"own"]
+
+
+@pytest.mark.parametrize("is_finished", [False, True])
+@both_archived
+async def test_promotion_deletes_an_erased_row_whose_tombstone_was_not_copied(
+    east, west, is_finished
+):
+    log, copy = await east.archive_on(), await west.archive_on()
+    for key in ("ann", "bob"):
+        await log.table("users").put(key, SECRET)
+    await catch_up(east, west, spec_of("users"))
+    assert await copy.table("users").get("ann") == SECRET
+    if not is_finished:
+        east.archivers[0].kill()
+    with nullcontext() if is_finished else pytest.raises(UnavailableError):
+        await log.table("users").erase_key("ann", timeout=10)
+    mirror = await opened(east, west, None)
+    await mirror._erasures.copy(mirror._streams)
+    await promote(west)
+    assert await copy.table("users").items() == [(b"bob", SECRET)]
+    assert await data_of(await west.log(), "users") == [SECRET, None]
+
+
+@pytest.mark.parametrize("is_finished", [False, True])
 @mirror_test(archivers=1, east_archivers=1, gateways=(1, 1))
-async def test_mirror_erases_a_kafka_transaction_that_was_open_at_the_erasure(east, west):
+async def test_mirror_omits_a_kafka_transaction_that_was_open_at_the_erasure(
+    east, west, is_finished
+):
     log, producer, _ = await east.archive_on(), await started(east), await west.archive_on()
     await producer.write_rows(0, [(b"ann", SECRET, (), 0)])
     await store_without_finishing(east, log, TOPIC, "ann")
+    await log.stream(TOPIC).append(b"later", key="ann")
+    await producer.write_rows(0, [(b"ann", b"later batch", (), 0)])
+    await producer.end(commits=True)
+    await asyncio.sleep(1)
+    assert await data_of(log, TOPIC) == [b"later", SECRET, b"later batch"]
+    await catch_up(east, west, spec_of(TOPIC))
+    if is_finished:
+        east.archivers[0].start()
+        await erased(east)
+        await catch_up(east, west)
+    await promote(west)
+    assert await data_of(await west.log(), TOPIC) == [b"later", b"later batch"]
+
+
+@mirror_test(archivers=1, east_archivers=1, gateways=(1, 1))
+async def test_mirror_erases_a_copied_kafka_transaction_that_ends_above_the_erasure(east, west):
+    log, producer, _ = await east.archive_on(), await started(east), await west.archive_on()
+    await producer.write_rows(0, [(b"ann", SECRET, (), 0)])
+    before = await log.tail()
     await producer.end(commits=True)
     await asyncio.sleep(1)
     await log.stream(TOPIC).append(b"later", key="ann")
     await catch_up(east, west, spec_of(TOPIC))
     assert await data_of(await west.log(), TOPIC) == [SECRET, b"later"]
-    east.archivers[0].start()
-    await erased(east)
+    await log.stream(TOPIC).erase_key("ann", before=before, timeout=60)
     await catch_up(east, west)
     assert await data_of(await erased(west), TOPIC) == [b"later"]
 
