@@ -43,6 +43,7 @@ class ClusterLimit(enum.Enum):
     ARCHIVERS = "archivers", "start no further ones"
     ABANDONED_FILES = "archive files waiting to be abandoned", "start an archiver"
     ERASURES = "unfinished erasures", "run corfu archive run --purge, which names any obstacle"
+    MIRROR_HOLDS = "holds of mirrors", "end those of retired mirrors (corfu retention release)"
     KINESIS_GATEWAYS = "listed Kinesis gateways", "start no further ones"
     PULSAR_GATEWAYS = "listed Pulsar gateways", "start no further ones"
 

@@ -21,6 +21,7 @@ from corfu.sequencer.state.archive import ABANDONED_MAX, progress_of
 from corfu.sequencer.state.directory import HIDDEN_STREAMS, Directory, Kind
 from corfu.sequencer.state.gateways import cell_of
 from corfu.sequencer.state.groups import room_for_ranges
+from corfu.sequencer.state.holds import MIRROR_HOLDS_MAX
 from corfu.sequencer.state.machine import GOALS_MAX, LOST_RANGES_MAX, REGISTERED_MAX
 from corfu.sequencer.state.model import ReplicaState
 
@@ -54,6 +55,9 @@ def limit_usage(
         ClusterLimit.ARCHIVERS: Usage(archivers, ARCHIVERS_MAX),
         ClusterLimit.ABANDONED_FILES: Usage(len(progress_of(directory).abandoned), ABANDONED_MAX),
         ClusterLimit.ERASURES: Usage(len(directory.entries(Kind.ERASURE)), ERASURES_MAX),
+        ClusterLimit.MIRROR_HOLDS: Usage(
+            len(directory.entries(Kind.MIRROR_HOLD)), MIRROR_HOLDS_MAX
+        ),
         ClusterLimit.KINESIS_GATEWAYS: Usage(kinesis, REPORTS_MAX),
         ClusterLimit.PULSAR_GATEWAYS: Usage(pulsar, REPORTS_MAX),
     }
