@@ -145,8 +145,8 @@ class Deleter:
             waiter.on_progress()
             with unfinished("the deletion is stored, and takes effect after the eviction"):
                 await wait.until_evicted(plan.start)
-            # The cache must not serve the deleted records either.
             self._archive.prefer_archive_below(plan.start)
+            await wait.until_caches_expire(self._directory)
         return state
 
     async def _store(self, plan: Deletion, wait: DeletionWait, waiter: Waiter) -> StreamState:
@@ -211,12 +211,15 @@ class Deleter:
             await cluster.unconfirmed_tail(deadline)  # finds the leader
         options = (TrimOption.FORCE,) if force else ()
         message = Trim(cluster.endpoint.new_request(), end, count_freed, options)
-        reached = await self._send_trim(message, DeletionWait(cluster, waiter))
+        wait = DeletionWait(cluster, waiter)
+        reached = await self._send_trim(message, wait)
         cluster.trim_mark = max(cluster.trim_mark, reached.mark)
         mark = max(reached.mark, reached.mark_before, end)
         if reached.mark < mark:
-            # The trim has kept tables. The cache must not serve the other records any more.
+            # The trim has kept tables, which only the archive has.
             self._archive.prefer_archive_below(mark)
+        if end:
+            await wait.until_caches_expire(self._directory)
         return replace(reached, mark=mark)
 
     async def _send_trim(self, message: Trim, wait: DeletionWait) -> TrimReached:

@@ -11,10 +11,12 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from corfu.client.cluster import Cluster
+from corfu.client.directory.client import DirectoryClient
 from corfu.cluster.features import ClusterFeature
 from corfu.cluster.version_skew import replica_version
 from corfu.errors import UnavailableError
 from corfu.messages import WORK_COUNTERS, AwaitDeletion, DeletionProgress
+from corfu.messages.gateways import CACHE_LEASE_S
 from corfu.ports import ask_counters
 from corfu.types import Offset
 
@@ -24,6 +26,9 @@ _POLL_S = 0.25
 _LASTING_S = 2.0
 _REQUEST_S = 1.0
 """A request gets at least this long, so that the last one can still name the obstacle."""
+
+_CACHE_WAIT_S = 1.1 * CACHE_LEASE_S
+"""The margin is for clocks that run at different rates."""
 
 _SILENT_ARCHIVERS = "no archiver is running, or none answers in time: see corfu status"
 _OLD_LEADER = "the leader runs release 0.6: upgrade the replicas, and repeat the deletion"
@@ -99,6 +104,15 @@ class DeletionWait:
                 return
             self._waiter.on_wait(_activity(progress, until), progress.obstacle)
             await self._endpoint.sleep(max(0.0, began + _POLL_S - self._endpoint.now()))
+
+    async def until_caches_expire(self, directory: DirectoryClient) -> None:
+        """Return once no gateway serves what is deleted now (rule `deletion-outwaits-caches`)."""
+        until = self._endpoint.now() + _CACHE_WAIT_S
+        with unfinished("the records are deleted, but gateways may serve them for a few seconds"):
+            if await directory.has_any_gateways(self._waiter.request_deadline()):
+                while self._endpoint.now() < until:
+                    self._waiter.on_progress()
+                    await self.pause("waiting for the gateways' caches")
 
     async def pause(
         self, activity: str, problem: str = "", until: int = 0, *, rewrites: bool = False

@@ -11,7 +11,7 @@ from corfu.messages.directory import NamedStream, name_problem
 from corfu.messages.groups import GROUP_SLOTS
 from corfu.messages.kinds import numbered
 from corfu.messages.sequencer import SequencerMessage
-from corfu.messages.transactions import PULSAR_PREFIX
+from corfu.messages.transactions import KINESIS_PREFIX, PULSAR_PREFIX
 
 COMMANDS_STREAM = "kafka:notes"
 CHECKPOINTS_STREAM = "kafka:checkpoints"
@@ -29,6 +29,11 @@ EXTENDED_LEVEL = 4
 
 PULSAR_CATALOG = f"{PULSAR_PREFIX}topics"
 """The table of Pulsar's topics. Creating it also creates `PULSAR_GROUP`."""
+
+KINESIS_CATALOG = f"{KINESIS_PREFIX}streams"
+
+CACHE_LEASE_S = 2.0
+"""A gateway serves no cached record later than this after its deletion has finished."""
 
 PARTITIONS_MAX = GROUP_SLOTS
 SHAPES_PER_COMMAND_MAX = 50

@@ -19,6 +19,7 @@ from corfu.formats.value import Value
 from corfu.places import end_of, time_us
 from corfu.types import Offset, Position, State, StreamId
 
+from .cache_lease import CacheLease, CacheVersion
 from .tasks import LOG
 
 CACHE_BYTES = 128 << 20
@@ -52,13 +53,18 @@ class ChunkStore(Generic[C]):
     """Keeps the newest chunks, under a key for their stream.
 
     Attributes:
+        lease: Reports which chunks may have deleted records. The owner of the store runs it.
         size_bytes: The approximate memory of the cached chunks.
         lost_entries: How often a read has skipped an offset without an intact copy.
     """
 
-    def __init__(self, now: Callable[[], float], bytes_max: int = CACHE_BYTES) -> None:
+    def __init__(self, log: LogClient, bytes_max: int = CACHE_BYTES) -> None:
+        self.lease = CacheLease(log)
         self.size_bytes = self.lost_entries = 0
-        self._now = now
+        self._log = log
+        self._now = log.internals.now
+        self._version = self.lease.version()
+        """No cached chunk was stale at this version."""
         self._bytes_max = bytes_max
         self._by_key: dict[Hashable, list[C]] = {}
         """Sorted by start. Chunks may overlap."""
@@ -89,28 +95,49 @@ class ChunkStore(Generic[C]):
         after = bisect_right(chunks, position, key=_START)
         return min(end, end_of(chunks[after].start)) if after < len(chunks) else end
 
-    def add(self, key: Hashable, chunk: C) -> None:
-        """Cache a chunk, whose size must not change afterwards."""
+    def add(self, key: Hashable, chunk: C, version: CacheVersion) -> bool:
+        """Cache a chunk, whose size must not change afterwards. Return False if it is stale.
+
+        `version` is that at the start of its scan, which may have read ahead.
+        """
+        self._drop_stale()
+        if self.lease.is_stale(version, chunk.start.offset):
+            return False
         insort(self._by_key.setdefault(key, []), chunk, key=_START)
         self._by_age.append((self._now(), key, chunk))
         self.size_bytes += chunk.size_bytes
         self.evict()
+        return True
 
     def evict(self) -> None:
-        """Drop the oldest chunks, until the others are within the limits of age and size.
+        """Drop the stale chunks, and the oldest ones beyond the limits of age and size.
 
         The newest chunk may exceed the size, or its readers would decode it for each delivery.
         """
+        self._drop_stale()
         by_age, oldest = self._by_age, self._now() - CACHE_S
         while by_age and (
             (self.size_bytes > self._bytes_max and len(by_age) > 1) or by_age[0][0] < oldest
         ):
             _, key, chunk = by_age.popleft()
-            chunks = self._by_key[key]
-            del chunks[chunks.index(chunk, bisect_left(chunks, chunk.start, key=_START))]
-            self.size_bytes -= chunk.size_bytes
-            if not chunks:
-                del self._by_key[key]
+            self._remove(key, chunk)
+
+    def _drop_stale(self) -> None:
+        if (version := self.lease.version()) is not self._version:
+            before, self._by_age = self._by_age, deque()
+            for added_at, key, chunk in before:
+                if self.lease.is_stale(self._version, chunk.start.offset):
+                    self._remove(key, chunk)
+                else:
+                    self._by_age.append((added_at, key, chunk))
+            self._version = version
+
+    def _remove(self, key: Hashable, chunk: C) -> None:
+        chunks = self._by_key[key]
+        del chunks[chunks.index(chunk, bisect_left(chunks, chunk.start, key=_START))]
+        self.size_bytes -= chunk.size_bytes
+        if not chunks:
+            del self._by_key[key]
 
     def count_lost(self, offset: Offset) -> None:
         """Count a skipped offset that has no intact copy, and log it at growing intervals."""

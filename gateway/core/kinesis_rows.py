@@ -12,12 +12,12 @@ import msgspec
 from msgspec import Meta, Struct, field
 from msgspec.structs import replace
 
-from corfu.messages.transactions import KINESIS_PREFIX
+from corfu.messages.gateways import KINESIS_CATALOG
 from corfu.types import Offset
 
 from .json_rows import decode_json_row
 
-TABLE = f"{KINESIS_PREFIX}streams"
+TABLE = KINESIS_CATALOG
 
 RETENTION_HOURS_MIN, RETENTION_HOURS_MAX = 24, 8760
 RECORD_KIB_MIN, RECORD_KIB_MAX = 1024, 10240

@@ -21,6 +21,7 @@ from msgspec import Struct, field
 from corfu.api.backend import FollowerHandle
 from corfu.client.log_client import LogClient
 from corfu.formats.value import Value
+from corfu.gateway.core.cache_lease import CacheVersion
 from corfu.gateway.core.chunks import CACHE_BYTES, CHUNK_BYTES, ChunkStore, scan_kept
 from corfu.messages import NamedStream
 from corfu.runtime.event_loop import shared_task, shielded
@@ -84,10 +85,9 @@ class ChunkCache(ChunkStore[Chunk]):
     def __init__(
         self, log: LogClient, catalog: StreamCatalog, bytes_max: int = CACHE_BYTES
     ) -> None:
-        super().__init__(log.internals.now, bytes_max)
-        self._log = log
+        super().__init__(log, bytes_max)
         self._catalog = catalog
-        self._loads: dict[tuple[StreamId, Position, bool], asyncio.Task[Chunk]] = {}
+        self._loads: dict[tuple[StreamId, Position, bool, CacheVersion], asyncio.Task[Chunk]] = {}
         self._load_semaphore = asyncio.Semaphore(_LOADS_MAX)
 
     async def chunk_at(
@@ -100,24 +100,31 @@ class ChunkCache(ChunkStore[Chunk]):
         """
         if (cached := self.find(stream.id, start)) is not None:
             return cached
-        key = stream.id, start, waits
-        if (load := self._loads.get(key)) is None:
-            loading = self._load(stream, start, self.gap_end(stream.id, start, tail), waits)
-            load = self._loads[key] = shared_task(loading)
+        version = self.lease.version()
+        if (load := self._loads.get(key := (stream.id, start, waits, version))) is None:
+            end = self.gap_end(stream.id, start, tail)
+            load = self._loads[key] = shared_task(self._load(stream, start, end, waits, version))
         return await shielded(load)
 
     async def follow(
         self, stream: NamedStream, start: Offset, handle: FollowerHandle
     ) -> AsyncGenerator[Offset, None]:
         """Cache a stream's entries as they are appended. Yield the end of each new chunk."""
-        scan = scan_kept(self._log, (stream.id, self._catalog.table.id), start, None, handle=handle)
-        chunks = self._chunks(stream, Position(start, 0), scan, lambda: handle.has_own_scan)
-        async with aclosing(chunks):
-            async for chunk in chunks:
-                self.add(stream.id, chunk)
-                yield chunk.end.offset
+        streams, position = (stream.id, self._catalog.table.id), Position(start, 0)
+        while True:
+            version = self.lease.version()
+            scan = scan_kept(self._log, streams, position.offset, None, handle=handle)
+            chunks = self._chunks(stream, position, scan, lambda: handle.has_own_scan)
+            async with aclosing(chunks):
+                async for chunk in chunks:
+                    position, is_cached = chunk.end, self.add(stream.id, chunk, version)
+                    yield position.offset
+                    if not is_cached:
+                        break
 
-    async def _load(self, stream: NamedStream, start: Position, end: Offset, waits: bool) -> Chunk:
+    async def _load(
+        self, stream: NamedStream, start: Position, end: Offset, waits: bool, version: CacheVersion
+    ) -> Chunk:
         whole = Chunk(stream.id, start, start)
         streams = stream.id, self._catalog.table.id
         scan = scan_kept(self._log, streams, start.offset, end, waits=waits)
@@ -132,9 +139,9 @@ class ChunkCache(ChunkStore[Chunk]):
                     if whole.size_bytes >= CHUNK_BYTES or self._log.internals.now() >= until:
                         break
         finally:
-            del self._loads[stream.id, start, waits]
+            del self._loads[stream.id, start, waits, version]
         if whole.end > start:
-            self.add(stream.id, whole)
+            self.add(stream.id, whole, version)
         return whole
 
     async def _chunks(

@@ -77,7 +77,7 @@ class KinesisService:
 
     async def run(self) -> None:
         """Maintain the cache and the catalog, until cancelled."""
-        await run_until_first(self._maintain(), self.registry.run())
+        await run_until_first(self._maintain(), self.registry.run(), self.cache.lease.run())
 
     async def _maintain(self) -> None:
         """Free old chunks, and keep the catalog near the tail so that requests read little."""

@@ -330,6 +330,7 @@ class PulsarService:
             self._watch_lease(),
             self._maintain_topics(),
             self.batches.run(),
+            self.batches.lease.run(),
         )
 
     async def _catch_up(self) -> None:

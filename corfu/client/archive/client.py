@@ -127,6 +127,11 @@ class ArchiveClient:
         """The connection to the cluster."""
         return self._cluster
 
+    @property
+    def directory(self) -> DirectoryClient:
+        """The client of the cluster's directory."""
+        return self._directory
+
     # The archive's state.
 
     async def is_on(self, *, fresh: bool = True) -> bool:
@@ -179,6 +184,10 @@ class ArchiveClient:
     async def report_members(self, deadline: float) -> ArchiveIs:
         """Like `report`, but the reply also has the membership of the archivers."""
         return await self._report_as(GetArchiveMembers, deadline)
+
+    async def report_erasures(self, deadline: float) -> ArchiveIs:
+        """Like `report`, but the status also has the erasures."""
+        return await self._report_as(GetErasures, deadline)
 
     async def _report_as(
         self, kind: type[GetArchiveMembers | GetErasures | GetIdleArchive], deadline: float
@@ -325,7 +334,7 @@ class ArchiveClient:
 
     async def erasures(self, deadline: float) -> ErasureStatus:
         """Return the state of the erasures."""
-        status = (await self._report_as(GetErasures, deadline)).status
+        status = (await self.report_erasures(deadline)).status
         return status.erasures[0] if status and status.erasures else ErasureStatus()
 
     async def has_erasure_list(self, deadline: float) -> bool:
@@ -357,7 +366,7 @@ class ArchiveClient:
         # Members are read first, so that one that leaves the placement meanwhile is not missed.
         reply = await self.report_members(deadline)
         retired = stopped_retired(reply.members.placement, reply.archivers)
-        status = (await self._report_as(GetErasures, deadline)).status
+        status = (await self.report_erasures(deadline)).status
         items = status.erasures[1:] if status else ()
         departed = (address for each in items for address in each.departed_archivers)
         return list(dict.fromkeys((*departed, *retired)))

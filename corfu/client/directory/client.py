@@ -53,6 +53,7 @@ from corfu.messages import (
     name_problem,
     pulsar_state_table,
 )
+from corfu.messages.gateways import KINESIS_CATALOG, PULSAR_CATALOG
 from corfu.messages.overloads import EnableGateways, EnableRemoval, LookUpShapes
 from corfu.refusals import GuardedStreamError, error_of
 from corfu.runtime.loggers import LOG
@@ -222,10 +223,18 @@ class DirectoryClient:
     # Methods for gateways. Each raises the errors of `ask`.
 
     async def has_gateways(self, deadline: float) -> bool:
-        """Return True if a gateway has ever run in this cluster."""
+        """Return True if a Kafka gateway has ever run in this cluster."""
         if COMMANDS_STREAM not in self.known:
             await self._find((), deadline, "look for gateways", create=False)
         return COMMANDS_STREAM in self.known
+
+    async def has_any_gateways(self, deadline: float) -> bool:
+        """Like `has_gateways`, but also for those of Kinesis and Pulsar."""
+        if await self.has_gateways(deadline):
+            return True
+        assert self.find_guarded is not None
+        await self.find_guarded(catalogs := (KINESIS_CATALOG, PULSAR_CATALOG), deadline)
+        return any(name in self.guarded for name in catalogs)
 
     async def open_gateways(self, deadline: float) -> None:
         """Create the gateways' stream and group."""

@@ -15,11 +15,13 @@ from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError
 from corfu.formats.archive_results import ArchiveProblem, FoundOffset, PartitionPage
 from corfu.formats.batches import batch_bounds
+from corfu.gateway.core.cache_lease import CacheLease, CacheVersion
 from corfu.gateway.core.tasks import run_until_first
 from corfu.gateway.kafka.state.errors import RefusedError
 from corfu.gateway.kafka.state.partitions import PartitionKey
 from corfu.gateway.kafka.state.topics import PARTITIONS_MAX
 from corfu.messages import PartitionRead, PartitionSeek
+from corfu.messages.gateways import CACHE_LEASE_S
 
 from .partition_queries import PartitionQueries
 
@@ -29,7 +31,7 @@ _SLOW_S, _SLOW_TOPICS_MAX = 1.0, 1000
 """Topics whose last read took this long are read separately, so that they delay no others."""
 
 _KEPT_BYTES_MAX, _KEPT_S = 64 << 20, 2.0
-"""Limits on the pages that wait for their consumer. A deletion is noticed after that time."""
+"""Limits on the pages that wait for their consumer."""
 
 
 class ArchivedPage(NamedTuple):
@@ -41,6 +43,7 @@ class ArchivedPage(NamedTuple):
         reached: The offset at which to continue.
         loaded_at: When the page arrived.
         aborted: The end of each aborted batch, and its transaction's producer id and first offset.
+        requested: When its query was sent, and the lease's version at that time.
     """
 
     start: int
@@ -48,10 +51,11 @@ class ArchivedPage(NamedTuple):
     reached: int
     loaded_at: float
     aborted: list[tuple[int, tuple[int, int]]]
+    requested: tuple[float, CacheVersion]
 
     def split(self, bytes_max: int) -> tuple[ArchivedPage, ArchivedPage | None]:
         """Return the batches that fit in `bytes_max`, or else the first one, and the rest."""
-        start, batches, reached, loaded_at, aborted = self
+        batches, aborted = self.batches, self.aborted
         if len(batches) <= max(bytes_max, 0):
             return self, None
         size, end = batch_bounds(batches)
@@ -61,8 +65,8 @@ class ArchivedPage(NamedTuple):
             size, end = following
         count = bisect_right(aborted, end, key=lambda each: each[0])
         return (
-            ArchivedPage(start, batches[:size], end, loaded_at, aborted[:count]),
-            ArchivedPage(start, batches[size:], reached, loaded_at, aborted[count:]),
+            self._replace(batches=batches[:size], reached=end, aborted=aborted[:count]),
+            self._replace(batches=batches[size:], aborted=aborted[count:]),
         )
 
     def aborted_transactions(self) -> list[tuple[int, int]]:
@@ -99,8 +103,9 @@ class PageRequests(NamedTuple):
 class ArchivedPartitions:
     """The reads from archivers that are in progress, and the pages that wait for their consumer."""
 
-    def __init__(self, log: LogClient) -> None:
+    def __init__(self, log: LogClient, lease: CacheLease) -> None:
         self._log = log
+        self._lease = lease
         self._queries = PartitionQueries(log)
         self._queue: asyncio.Queue[PageRequests] = asyncio.Queue()
         self._slow_queue: asyncio.Queue[PageRequests] = asyncio.Queue()
@@ -148,10 +153,14 @@ class ArchivedPartitions:
         return await self._queries.ask_all(FoundOffset, seeks)
 
     def page(self, key: PartitionKey, offset: int) -> ArchivedPage | None:
-        """Return the page from an offset on, if it was loaded recently."""
+        """Return the page from an offset on, if it is recent and has no deleted records."""
         since, page = self._expire(), self._pages.get((key, offset))
         # The rest of a split page may be listed after newer pages.
-        return page if page is not None and page.loaded_at >= since else None
+        if page is None or page.loaded_at < since:
+            return None
+        sent, version = page.requested
+        is_recent = self._log.endpoint.now() < sent + CACHE_LEASE_S
+        return page if is_recent or not self._lease.has_deletions_since(version) else None
 
     def put(self, key: PartitionKey, offset: int, page: ArchivedPage) -> None:
         """Keep a page for the consumer that will fetch from `offset`."""
@@ -214,6 +223,7 @@ class ArchivedPartitions:
         # This comes first: the archive has everything that was evicted before it is asked.
         units_starts = await batch.units_starts([each.key for each in batch.requests])
         reads = [PartitionRead(*e.key, e.offset, e.end, e.bytes_max) for e in batch.requests]
+        requested = self._log.endpoint.now(), self._lease.version()
         outcomes, failed = await self._queries.ask(PartitionPage, reads), []
         for request, found in zip(batch.requests, outcomes, strict=True):
             units_start, error = units_starts[request.key], None
@@ -224,20 +234,26 @@ class ArchivedPartitions:
                 error = found if isinstance(found, CorfuError) else units_start
                 batch.on_error(request.key, error)
             elif isinstance(found, PartitionPage):
-                self._keep(request, found, units_start)
+                self._keep(request, found, units_start, requested)
             self._pending.pop((request.key, request.offset)).set_result(error is None)
         self._expire()
         if failed:
             # Without the others, the whole query fails, and so goes to the next archiver.
             self._slow_queue.put_nowait(batch._replace(requests=failed))
 
-    def _keep(self, request: PageRequest, found: PartitionPage, units_start: int) -> None:
+    def _keep(
+        self,
+        request: PageRequest,
+        found: PartitionPage,
+        units_start: int,
+        requested: tuple[float, CacheVersion],
+    ) -> None:
         # Records from `request.end` on may have been evicted while the request was queued.
         reached = found.reached or min(units_start, request.end)
         now = self._log.endpoint.now()
         aborted = [(batch_bounds(e.data)[1], (e.producer, e.first_offset)) for e in found.aborted]
         start = self._learn_start(request.key, found.start)
-        page = ArchivedPage(start, found.all_batches(), reached, now, aborted)
+        page = ArchivedPage(start, found.all_batches(), reached, now, aborted, requested)
         self.put(request.key, request.offset, page)
 
     def _learn_start(self, key: PartitionKey, start: int) -> int:

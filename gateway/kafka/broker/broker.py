@@ -21,6 +21,7 @@ from corfu.formats.labels import (
     SLOTS,
 )
 from corfu.gateway.core.archiver_monitor import monitor_archivers
+from corfu.gateway.core.cache_lease import CacheLease
 from corfu.gateway.core.catalog_entries import Interface
 from corfu.gateway.core.membership import GatewayMembership, live_gateways
 from corfu.gateway.core.reachability import ReachabilityMonitor
@@ -92,6 +93,7 @@ class Broker:
         node: This gateway's node id, valid once `ready` is set.
         member: A random id of this process, used as its member id in the gateways' group.
         ready: Set when the gateway has caught up and leads its first slots, or is on standby.
+        cache_lease: Reports whether cached records may have been deleted.
         scheduler: Limits the work that clients cause in one turn of the event loop.
         shape_requests: Limits concurrent directory requests about topics.
         on_slots: Callbacks that receive the gained and the lost slots. One of the sets is empty.
@@ -132,6 +134,7 @@ class Broker:
         """
         self.log, self.host, self.port, self.rng = log, host, port, rng
         self.wall_ms = log.clock.unix_ms
+        self.cache_lease = CacheLease(log)
         plain = Listener(default_listener_name(tls=False), host, port, tls=False)
         self.listeners = tuple(listeners) or (plain,)
         self.label = member_label(label or f"{host}:{port}", [e.title for e in self.listeners])
@@ -194,7 +197,7 @@ class Broker:
 
     @property
     def trim_mark(self) -> Offset:
-        """The lowest log offset on the units. Without an archive, `catch_up` updates it."""
+        """The lowest log offset on the units."""
         return self.log.internals.backend.archived_until
 
     @property
@@ -371,7 +374,7 @@ class Broker:
             monitor_archivers(self.log, self._membership.set_lacks_archivers),
             retry_until_available(self.log, self._claim),
             retry_until_available(self.log, self._run_maintenance),
-            retry_until_available(self.log, lambda: watch_archive(self)),
+            retry_until_available(self.log, lambda: watch_archive(self, self.cache_lease)),
             run_stream_removal(self),
             run_topic_expiry(self, lambda: self.fence(0) is not None),
             self.registry.run(),

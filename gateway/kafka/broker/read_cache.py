@@ -217,13 +217,21 @@ class ReadCache:
         self._pending_reads: dict[_CacheKey, PendingRead] = {}
         self._jobs: asyncio.Queue[tuple[_Read, _Misses, _LoadJob]] = asyncio.Queue()
         self._warned = ""
-        self.archived = ArchivedPartitions(broker.log)
+        self._expirations = 0
+        self.archived = ArchivedPartitions(broker.log, broker.cache_lease)
         broker.on_applied.append(self._on_applied)
 
     async def run(self) -> None:
         """Execute the reads that `load` queues, until cancelled."""
         loops = [self._read_loop() for _ in range(_READS_IN_FLIGHT_MAX)]
         await run_until_first(self.archived.run(), *loops)
+
+    def drop_expired(self) -> None:
+        """Drop all records if the lease has expired, because the broker's trim mark may be old."""
+        if (expirations := self._broker.cache_lease.version().expirations) != self._expirations:
+            self._expirations = expirations
+            for name in [n for n, item in self._items.items() if type(item) is not _CachedPage]:
+                self._remove(name)
 
     def walk(self, led: LedPartition, offset: int) -> Iterator[Extent]:
         """Yield extents from the one that contains `offset` on. Cached pages are expanded."""
@@ -532,9 +540,11 @@ class ReadCache:
         bytes_max = CACHE_BYTES + next(reversed(self._items.values())).cost
         while self._bytes > bytes_max:
             is_served_first = self._served_bytes > CACHE_BYTES // _SERVED_SHARE
-            name = next(iter(self._served if is_served_first else self._items))
-            self._served_bytes -= self._served.pop(name, 0)
-            self._bytes -= self._items.pop(name).cost
+            self._remove(next(iter(self._served if is_served_first else self._items)))
+
+    def _remove(self, name: _CacheKey) -> None:
+        self._served_bytes -= self._served.pop(name, 0)
+        self._bytes -= self._items.pop(name).cost
 
     def _pack(self, led: LedPartition, entry: _CachedEntry) -> bytes:
         value, (generation, number), cost = entry.value, led.key, 0

@@ -482,6 +482,7 @@ class FetchHandler:
         """
         cost_us = _PARTITION_US
         led, cache, trim_mark = part.led, self._cache, self._broker.trim_mark
+        cache.drop_expired()
         if part.offset < led.partition.start:
             raise RefusedError(Code.OFFSET_OUT_OF_RANGE)
         end = led.partition.last_stable_offset if fetch.read_committed else led.partition.end

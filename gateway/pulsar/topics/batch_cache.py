@@ -20,6 +20,7 @@ from msgspec import Struct, field
 from corfu.api.backend import FollowerHandle
 from corfu.client.log_client import LogClient
 from corfu.formats.value import Value
+from corfu.gateway.core.cache_lease import CacheVersion
 from corfu.gateway.core.chunks import CACHE_BYTES, CHUNK_BYTES, ChunkStore, scan_kept
 from corfu.gateway.core.pulsar_rows import TopicRow
 from corfu.messages import NamedStream
@@ -77,6 +78,7 @@ class _Range(NamedTuple):
 
 class _Load(Struct):
     task: asyncio.Task[BatchChunk]
+    version: CacheVersion
     waiters: int = 0
 
 
@@ -91,12 +93,11 @@ class BatchCache(ChunkStore[BatchChunk]):
     """
 
     def __init__(self, log: LogClient, bytes_max: int = CACHE_BYTES) -> None:
-        super().__init__(log.internals.now, bytes_max)
+        super().__init__(log, bytes_max)
         self.followers = log.internals.backend.followers
-        self._log = log
         self._loads: dict[_Range, _Load] = {}
-        self._idle: dict[_Range, tuple[float, _Scan]] = {}
-        """The open scans by their remaining ranges, with the time of their last use."""
+        self._idle: dict[_Range, tuple[float, _Scan, CacheVersion]] = {}
+        """The open scans by their remaining ranges, with their last use and their first version."""
 
     async def chunk_at(
         self, source: TopicSource, start: Position, end: Offset | None
@@ -109,9 +110,12 @@ class BatchCache(ChunkStore[BatchChunk]):
         if (cached := self.find(source, start)) is not None:
             return cached
         range_ = _Range(source, start, end)
-        if (load := self._loads.get(range_)) is None:
-            task = shared_task(self._load(range_))
-            load = self._loads[range_] = _Load(task)
+        load = self._loads.get(range_)
+        if load is None or self.lease.is_stale(load.version, start.offset):
+            idle = self._idle.get(range_)
+            is_continued = idle is not None and not self.lease.is_stale(idle[2], start.offset)
+            version = idle[2] if idle and is_continued else self.lease.version()
+            load = self._loads[range_] = _Load(shared_task(self._load(range_, version)), version)
         load.waiters += 1
         try:
             return await shielded(load.task)
@@ -119,7 +123,8 @@ class BatchCache(ChunkStore[BatchChunk]):
             load.waiters -= 1
             if not load.waiters:
                 load.task.cancel()
-                del self._loads[range_]
+                if self._loads.get(range_) is load:
+                    del self._loads[range_]
 
     async def run(self) -> None:
         """Free old chunks and close idle scans, until cancelled."""
@@ -137,16 +142,18 @@ class BatchCache(ChunkStore[BatchChunk]):
     async def _close_oldest(self) -> None:
         await self._idle.pop(next(iter(self._idle)))[1].aclose()
 
-    async def _load(self, range_: _Range) -> BatchChunk:
-        idle = self._idle.pop(range_, None)
-        scan = self._scan(range_) if idle is None else idle[1]
+    async def _load(self, range_: _Range, version: CacheVersion) -> BatchChunk:
+        """Continue the idle scan that has this version, or else start a new one."""
+        idle = self._idle.get(range_)
+        scan = self._idle.pop(range_)[1] if idle and idle[2] is version else self._scan(range_)
         chunk = await anext(scan)
-        self.add(range_.source, chunk)
+        is_cached = self.add(range_.source, chunk, version)
         rest = range_._replace(start=chunk.end)
-        if rest.start.offset == rest.end or rest in self._idle or rest in self._loads:
+        is_needless = rest.start.offset == rest.end or rest in self._idle or rest in self._loads
+        if is_needless or not is_cached:
             await scan.aclose()
         else:
-            self._idle[rest] = self._now(), scan
+            self._idle[rest] = self._now(), scan, version
             if len(self._idle) > _IDLE_SCANS_MAX:
                 await self._close_oldest()
         return chunk

@@ -153,6 +153,28 @@ async def test_erasure_whose_client_has_gone_is_purged(scenario):
 
 
 @pytest.mark.rule("erasures-purge")
+@pytest.mark.parametrize("role", ["units", "archivers", "replicas"])
+@pytest.mark.parametrize("delay_s", [30, 60])
+@archive_test(archivers=2)
+async def test_default_purge_outlasts_a_restart_of_servers(scenario, monkeypatch, role, delay_s):
+    monkeypatch.undo()
+    log = await scenario.archive_on(hot_s=3600)
+    await write_both(log)
+    await log.stream("a").erase_key("ann")
+    assert holders(scenario)
+    await asyncio.sleep(delay_s - scenario.loop.time() % 30)
+    for host in getattr(scenario, role):
+        host.kill()
+    await asyncio.sleep(5)
+    for host in getattr(scenario, role):
+        host.start()
+    await asyncio.sleep(purger.PURGE_DELAY_S + 20)
+    assert not holders(scenario)
+    assert (await log.archive.purge_status(scenario.deadline())).purged == 1
+    assert await data_of(log, "a") == [b"kept"]
+
+
+@pytest.mark.rule("erasures-purge")
 @archive_test(units_per_chain=3)
 async def test_overdue_purge_is_a_problem_that_names_its_obstacle(scenario, monkeypatch):
     async def problems():

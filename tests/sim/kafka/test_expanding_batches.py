@@ -127,7 +127,6 @@ async def test_batch_with_many_records_and_headers_is_read_in_parts(scenario, mo
             found, _ = await all_pages(log, {"stream": "s"}, backwards=backwards)
             assert found == [data for _, data in wanted]
         await stream.erase_key("k4", timeout=120)
-        await asyncio.sleep(CACHE_S + 1)
 
 
 @archive_test()

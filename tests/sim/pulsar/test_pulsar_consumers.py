@@ -409,7 +409,6 @@ async def test_deleted_records_are_skipped_counted_and_no_longer_the_last_messag
     consumer = await gateway.subscribe(permits=1)
     assert (await consumer.data(), (await consumer.last_id())[0]) == (b"a", (*last, 1))
     await log.stream(TOPIC).trim(await log.tail(), force=True)
-    await asyncio.sleep(CACHE_S + 2)
     assert (await consumer.last_id())[0] == EARLIEST
     await gateway.send(b"d")
     consumer.flow(10)

@@ -62,8 +62,6 @@ _CONFIGS = (
 )
 _PARTITIONS = 2
 _TIMEOUT_S = 4.0
-_CACHED_S = 15.0
-"""How long the manual allows a gateway to serve an erased record."""
 
 
 class _Fetch(NamedTuple):
@@ -226,7 +224,7 @@ class ArchivedTopic:
             key = client.rng.choice([*filter(None, KEYS)])
             names = [name for name in self._places if self._sent[name][0] == key]
             with suppress(UnavailableError, UsageError):
-                await log.stream(TOPIC).erase_key(key, timeout=_TIMEOUT_S)
+                await log.stream(TOPIC).erase_key(key, timeout=2 * _TIMEOUT_S)
                 self._erased_at = dict.fromkeys(names, self._world.loop.now) | self._erased_at
                 self._world.count("Kafka keys erased")
 
@@ -312,6 +310,7 @@ class ArchivedTopic:
             request = kind(
                 50, 1, isolation_level=isolation_level, topics=[kind.Topic(TOPIC, [asked])]
             )
+            began = loop.now
             (found,) = await client.ask(
                 (TOPIC, partition), [request], lambda r: r.responses[0].partitions[0],
                 allowed=[Code.OFFSET_OUT_OF_RANGE], wait_s=5,
@@ -323,11 +322,17 @@ class ArchivedTopic:
                     return
             else:
                 end, offsets = self._on_response(found, partition, offset, isolation_level)
+                self._check_erased(partition, offsets, began)
             is_error = bool(found.error_code)
             self._fetches.append(_Fetch(loop.now, partition, offset, end, offsets, is_error))
             limit = found.last_stable_offset if isolation_level else found.high_watermark
             if (offset := end) >= limit and not is_error:
                 return
+
+    def _check_erased(self, partition: int, offsets: frozenset[int], began: float) -> None:
+        for offset in offsets:
+            if self._erased_at.get(name := self._names[partition, offset], math.inf) < began:
+                raise RuleBroken(f"erased: a fetch of {TOPIC} at {began:.3f} s gets {name!r}")
 
     def _on_response(
         self, found: m.FetchResponse.Partition, partition: int, offset: int, isolation_level: int
@@ -347,8 +352,6 @@ class ArchivedTopic:
                 name = dict(headers).get(NAME_HEADER) or b""
                 if self._sent.get(name) != (key, data):
                     raise RuleBroken(f"position: {name!r} is fetched as {key!r} and {data!r}")
-                if self._erased_at.get(name, math.inf) + _CACHED_S < self._world.loop.now:
-                    raise RuleBroken(f"erased: a consumer of {TOPIC} gets {name!r}")
                 if isolation_level and name in self._uncommitted:
                     raise RuleBroken(f"aborted: a consumer of {TOPIC} gets {name!r}")
                 self._place(name, partition, first + delta)
@@ -362,8 +365,6 @@ class ArchivedTopic:
     async def finish(self) -> None:
         """Read every partition, and check what all consumers have missed."""
         client = self._gateways.client("table-last")
-        if self._erased_at:
-            await asyncio.sleep(max(self._erased_at.values()) + _CACHED_S - self._world.loop.now)
         for partition in range(_PARTITIONS if self._is_damaged() else self._partitions):
             await retry(partial(self._read, client, partition, 0, 0))
         stored = {}
