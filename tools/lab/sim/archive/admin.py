@@ -14,6 +14,7 @@ from corfu.api.policy_arguments import checked_policy
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError, UsageError
 from corfu.messages import DEFAULT_ARCHIVE, ArchiveConfig, Retention, SetRetention, StreamPolicy
+from corfu.messages.gateways import CACHE_LEASE_S
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
 from corfu.tools.lab.sim.fault.client_processes import open_log
 from corfu.tools.lab.sim.machine.object_store import STORE_URL
@@ -37,6 +38,8 @@ class ArchiveAdmin:
 
     def __init__(self, world: World, model: ArchiveModel, auditor: ArchiveAuditor) -> None:
         self._world = world
+        has_gateways = world.options.gateways or world.options.pulsar_gateways
+        self._deletion_s = _TIMEOUT_S + (CACHE_LEASE_S if has_gateways else 0)
         self._model = model
         self._auditor = auditor
         self._rng = generator("archive-admin", world.seed)
@@ -173,7 +176,7 @@ class ArchiveAdmin:
         name, offset = self._rng.choice(STREAMS), await self._any_offset(log)
         stream = self._model.ids[name]
         self._requested[stream] = max(self._requested[stream], offset)
-        await log.stream(name).trim(offset, force=True, timeout=_TIMEOUT_S)
+        await log.stream(name).trim(offset, force=True, timeout=self._deletion_s)
         self._model.deletions.append((self._world.loop.now, name, offset))
 
     async def delete_stream(self, log: LogClient) -> None:
@@ -181,7 +184,7 @@ class ArchiveAdmin:
         name, tail = STREAMS[-1], await log.tail(timeout=_TIMEOUT_S)
         self._deleting = self._model.ids[name], log
         try:
-            await log.stream(name).delete(timeout=_TIMEOUT_S)
+            await log.stream(name).delete(timeout=self._deletion_s)
         finally:
             self._note_deletion()
             self._deleting = None
@@ -194,20 +197,20 @@ class ArchiveAdmin:
         """Erase a key that the writers go on using, sometimes with a purge."""
         name, key = self._rng.choice(STREAMS), self._rng.choice([*filter(None, KEYS)])
         purge = self._rng.random() < 0.3
-        until = await log.stream(name).erase_key(key, purge=purge, timeout=_TIMEOUT_S)
+        until = await log.stream(name).erase_key(key, purge=purge, timeout=self._deletion_s)
         self._model.erasures.append((self._world.loop.now, name, key, until))
 
     async def trim_log(self, log: LogClient) -> None:
         """Delete a prefix of the whole log."""
         options = self._world.options
         if not (options.archive_table or options.holds):
-            await log.trim(await self._any_offset(log), force=True, timeout=_TIMEOUT_S)
+            await log.trim(await self._any_offset(log), force=True, timeout=self._deletion_s)
             return
         if options.archive_table:
             await self.table.add_row(log, _TIMEOUT_S)
         offset = await self._any_offset(log)
         self._trimmed = max(self._trimmed, offset)
-        await log.trim(offset, timeout=_TIMEOUT_S)
+        await log.trim(offset, timeout=self._deletion_s)
         unheld = sorted(self._model.ids.keys() - self._kept)
         self._model.deletions += [(self._world.loop.now, name, offset) for name in unheld]
         await self.table.check(_TIMEOUT_S)
