@@ -31,6 +31,7 @@ from corfu.messages import (
     not_guarded_refusal,
 )
 from corfu.refusals import NameTakenError
+from corfu.scans.internal_rows import RunLookup
 from corfu.stats import AppendStats
 from corfu.types import Offset, Position, Range, State, StreamId
 
@@ -512,7 +513,7 @@ class Backend(abc.ABC):
 
     @abc.abstractmethod
     def without_internal(
-        self, lists: AsyncGenerator[list[Value], None]
+        self, lists: AsyncGenerator[list[Value], None], run: RunLookup
     ) -> AsyncGenerator[list[Value], None]:
         """Hide internal records and the parts of large appends. See `PartlyInternalValue`."""
 

@@ -41,7 +41,7 @@ from corfu.messages import (
 )
 from corfu.refusals import reader_refusal
 from corfu.runtime.event_loop import retrieve_error, shielded, wait_until_done
-from corfu.scans.internal_rows import label_streams, streams_of, without_streams
+from corfu.scans.internal_rows import RunLookup, label_streams, streams_of, without_streams
 from corfu.stats import AppendStats
 from corfu.types import Offset, Position, StreamId
 
@@ -304,7 +304,7 @@ class LocalBackend(Backend):
         self._appender.condition_lock.release()
 
     async def without_internal(
-        self, lists: AsyncGenerator[list[Value], None]
+        self, lists: AsyncGenerator[list[Value], None], run: RunLookup
     ) -> AsyncGenerator[list[Value], None]:
         """See `Backend`."""
         internal = self._names.internal

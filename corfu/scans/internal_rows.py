@@ -6,7 +6,7 @@ An entry with only such records is dropped. One that also has others, such as th
 
 from __future__ import annotations
 
-from collections.abc import Collection, Iterator, Sequence, Set
+from collections.abc import Awaitable, Callable, Collection, Coroutine, Iterator, Sequence, Set
 
 from msgspec.structs import asdict
 
@@ -22,6 +22,9 @@ from corfu.formats.labels import (
 from corfu.formats.large import is_part
 from corfu.formats.value import Value
 from corfu.types import State, StreamId
+
+RunLookup = Callable[[Callable[[float], Awaitable[None]]], Coroutine[object, object, None]]
+"""Calls a lookup of streams with a deadline. It repeats a failed one for a reader that follows."""
 
 
 class PartlyInternalValue(Value, frozen=True, gc=False):

@@ -11,6 +11,7 @@ from collections import deque
 from collections.abc import Iterator
 from contextlib import aclosing, suppress
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import chain, repeat
 from typing import NamedTuple
 
@@ -216,7 +217,9 @@ class RecordSearch:
         found: deque[Match] = deque(maxlen=count)
         scan = self._backend.scan(first, last, _TIMEOUT_S, self._unit_filter, KEPT)
         if self._hides_internal:
-            scan = self._backend.without_internal(scan)
+            ask = self._log.internals.ask_until_available
+            run = partial(ask, timeout_s=_TIMEOUT_S, waits=False)
+            scan = self._backend.without_internal(scan, run)
         async with aclosing(scan) as lists:
             async for values in lists:
                 for value in values:

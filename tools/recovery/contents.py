@@ -8,15 +8,17 @@ from typing import NamedTuple
 
 from msgspec import DecodeError
 
-from corfu.client.reads.internal_streams import COMMAND_MAGIC, has_gateway_format
 from corfu.errors import WireError
 from corfu.formats.compression import Compression, EntryCodec, MissingCodec
 from corfu.formats.generations import stream_of
 from corfu.formats.labels import (
     NO_STREAM,
     Columns,
+    Label,
     batch_labels,
+    counted_headers,
     decode_columns,
+    encode_headers,
     only_stream_of,
     summary_of,
 )
@@ -30,6 +32,10 @@ _SAMPLE_BYTES = 40
 _PARTS_MAX = 256
 """The most parts of unfinished checkpoints that are remembered."""
 _COMMANDS_MAX = 100_000
+
+_COMMAND_MAGIC = b"\xc0\xfa"
+_CHECKPOINT_MAGIC_AT, _CHECKPOINT_MAGIC = 8, b"\x78\x01"
+"""A checkpoint's record has an offset and then zlib data, which starts with these bytes."""
 
 
 class Checkpoint(NamedTuple):
@@ -75,11 +81,11 @@ class LogContents:
         stream = only_stream_of(value.headers)
         if stream == NO_STREAM or not value.records:
             return
-        if value.records[0].startswith(COMMAND_MAGIC):
+        if value.records[0].startswith(_COMMAND_MAGIC):
             is_wanted = self.checkpoint is None or stream == self.checkpoint.state.streams.notes
             if is_wanted and len(self._commands) < _COMMANDS_MAX:
                 self._commands.append(value)
-        elif self._checkpoints_stream in (None, stream) and has_gateway_format(value, stream):
+        elif self._checkpoints_stream in (None, stream) and _has_gateway_format(value, stream):
             self._add_part(value, stream)
 
     def _count(self, value: Value) -> None:
@@ -142,3 +148,20 @@ class LogContents:
             if only_stream_of(value.headers) == state.streams.notes:
                 apply_entry(state, state.parse_entry(value, self._codec))
         return state
+
+
+def _has_gateway_format(value: Value, stream: StreamId) -> bool:
+    """Return True if an entry of one stream is formatted like commands or a checkpoint."""
+    records = value.records
+    if not records:
+        return False
+    is_checkpoint = len(records) == 1 and records[0].startswith(
+        _CHECKPOINT_MAGIC, _CHECKPOINT_MAGIC_AT
+    )
+    if not (is_checkpoint or all(record.startswith(_COMMAND_MAGIC) for record in records)):
+        return False
+    try:
+        # Gateways write both in hash slot 0, and without timestamps.
+        return counted_headers(value.headers) == encode_headers([Label(stream)] * len(records))
+    except WireError:
+        return False

@@ -69,8 +69,8 @@ async def test_read_of_a_group_that_is_stuck_in_another_member_times_out(log, wo
     assert failure.value.status is Status.UNAVAILABLE
 
 
-async def labelled(log, *bounds, warn=pytest.fail):
-    batches = RecordLabeller(log, warn, waits=False).labelled(log.scan_batches(*bounds))
+async def labelled(log, *bounds):
+    batches = RecordLabeller(log, pytest.fail, waits=False).labelled(log.scan_batches(*bounds))
     return [record async for batch in batches for record in batch]
 
 
@@ -99,12 +99,12 @@ async def test_whole_log_has_the_labels_that_readers_of_its_streams_get(scenario
     assert wanted[-1] == of_streams[wanted[-1].position]
     assert await labelled(log) == wanted
     assert await labelled(log, mixed[1], mixed[3]) == wanted[2:4]
-    late, warnings = await scenario.log(), []
+    late = await scenario.log()
     tail = await late.tail()
+    assert len([each async for each in late.scan(0, tail)]) == len(wanted)
     scenario.replicas[0].kill()
-    found = await labelled(late, 0, tail, warn=warnings.append)
-    assert [each.position for each in found] == [each.position for each in wanted]
-    assert len(warnings) == 1
+    with pytest.raises(corfu.UnavailableError):
+        await labelled(late, 0, tail)
 
 
 @pytest.mark.more

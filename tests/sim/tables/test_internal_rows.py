@@ -104,3 +104,25 @@ async def test_rows_are_hidden_without_a_leader(scenario):
         host.kill()
     await asyncio.sleep(3)
     assert [each.data async for each in log.scan(0, tail)] == VISIBLE
+
+
+@archive_test(archivers=0)
+async def test_no_row_is_delivered_while_no_replica_answers(scenario):
+    log = await with_dead_letter(scenario)
+    tail, (replica,), followed = await log.tail(), scenario.replicas, []
+
+    async def follow():
+        async for record in log.follow(0):
+            followed.append(record.data)
+            if len(followed) == len(VISIBLE):
+                return
+
+    await asyncio.sleep(1)
+    replica.kill()
+    following = asyncio.create_task(follow())
+    with pytest.raises(corfu.UnavailableError):
+        await anext(log.scan(0, tail, timeout=5))
+    await asyncio.sleep(70)
+    replica.start()
+    await asyncio.wait_for(following, 60)
+    assert followed == VISIBLE

@@ -7,10 +7,13 @@ the cluster nor Ctrl-C.
 from __future__ import annotations
 
 import asyncio
+import os
 import queue
+import stat
 import threading
 from collections.abc import Iterable
 
+from corfu.runtime.portability import sync_data
 from corfu.runtime.standard_streams import write_fully
 
 _CHUNK_BYTES = 256 << 10
@@ -58,6 +61,16 @@ class Output:
             written = self._loop.create_future()
             self._jobs.put((data, written))
             await written
+
+    async def sync(self) -> None:
+        """Flush, and make the bytes durable if the descriptor is a regular file.
+
+        Raises:
+            OSError: The write or the sync failed.
+        """
+        await self.flush()
+        if stat.S_ISREG(os.fstat(self._descriptor).st_mode):
+            await asyncio.to_thread(sync_data, self._descriptor)
 
     def _work(self) -> None:
         while True:

@@ -6,7 +6,7 @@ from collections.abc import AsyncGenerator, Callable, Sequence
 from contextlib import aclosing
 
 from corfu.client.log_client import LogClient
-from corfu.errors import ConflictError, UnavailableError
+from corfu.errors import ConflictError
 from corfu.places import EARLIEST
 from corfu.read_batch import Batch, EntrySlice
 from corfu.stats import ThroughputCounter
@@ -23,14 +23,13 @@ class RecordLabeller:
     """
 
     def __init__(self, log: LogClient, warn: Callable[[str], None], *, waits: bool) -> None:
-        """Unless it `waits` for a leader to name the streams, it warns and omits the labels."""
+        """Unless it `waits` for a leader to name the streams, it raises UnavailableError."""
         self._log = log
         self._warn = warn
         self._waits = waits
         self._names: dict[StreamId, str] = {}
         self._listed_until = Offset(0)
         """The streams of all entries below this offset were created before the last listing."""
-        self._has_leader = True
 
     async def labelled(
         self, batches: AsyncGenerator[Batch, None]
@@ -47,8 +46,9 @@ class RecordLabeller:
         if part.value is None:
             return Batch([part])
         found = self._select(part)
-        if len(found) < len(part.data) and part.offset >= self._listed_until and self._has_leader:
-            await self._list_streams()
+        if len(found) < len(part.data) and part.offset >= self._listed_until:
+            internals, timeout_s = self._log.internals, self._log.settings.timeout_s
+            await internals.ask_until_available(self._list_streams, timeout_s, waits=self._waits)
             found = self._select(part)
         if len(found) == len(part.data):
             return found
@@ -74,21 +74,8 @@ class RecordLabeller:
             self._warn(f"{error}: its records are printed without stream, key and headers")
         return selector.batch(ThroughputCounter(), 0.0).records
 
-    async def _list_streams(self) -> None:
-        log = self._log
-        while True:
-            try:
-                tail = await log.tail()
-                found = await log.stream_ids(log.endpoint.now() + log.settings.timeout_s)
-            except UnavailableError:
-                if self._waits:
-                    continue
-                self._has_leader = False
-                self._warn(
-                    "no leader answered with the names of the streams, so records are printed "
-                    "without stream, key and headers"
-                )
-            else:
-                self._names.update({id_: name for name, id_ in found.items()})
-                self._listed_until = tail
-            return
+    async def _list_streams(self, deadline: float) -> None:
+        tail = await self._log.tail()
+        found = await self._log.stream_ids(deadline)
+        self._names.update({id_: name for name, id_ in found.items()})
+        self._listed_until = tail

@@ -340,9 +340,9 @@ class _RecordPrinter:
                 raise result
 
     async def write(self, batch: Sequence[AnyRecord]) -> None:
-        """Print one batch, and return when it has been written."""
+        """Print one batch, and return when it may be committed."""
         await self._output.put(self._encoded(batch))
-        await self._output.flush()
+        await self._output.sync()
 
     async def end(self) -> None:
         """Print the format's closing bytes, and flush."""

@@ -75,9 +75,9 @@ On a terminal, control characters, except the tabs in values, are printed as esc
 A pipe or file gets the exact bytes. Only --raw prints the internal records of queues, groups,
 mirrors and gateways.
 
-If a majority of the replicas is down, everything that the units have is printed. If a whole chain
-is down, the records before its first entry are printed. In both cases, exit status 3 indicates that
-there may be more.
+If a majority of the replicas is down, everything that the units have is printed, unless the output
+needs the names of streams. If a whole chain is down, the records before its first entry are
+printed. In both cases, exit status 3 indicates that there may be more.
 """
 )
 @click.option(

@@ -2,13 +2,16 @@
 
 from __future__ import annotations
 
+import sys
 from pathlib import Path
 
 import pytest
 
 import corfu
+from corfu.tools.cli.common import output
 from corfu.tools.cli.data import reading
 from corfu.tools.cli.data.reading import end_at_time, last_place
+from corfu.tools.cli.data.record_formats import RecordFormat
 
 
 @pytest.mark.more
@@ -40,3 +43,18 @@ async def test_end_at_a_time_is_exact_even_if_seek_is_early(tmp_path, monkeypatc
             monkeypatch.setattr(log, "seek", earliest)
         ends = [await end_at_time(log, time) for time in (*times, times[-1] + 1)]
     assert ends == [*map(times.index, times), 3]
+
+
+async def test_batch_of_a_group_is_synced_to_its_file_before_the_commit(
+    tmp_path: Path, monkeypatch
+) -> None:
+    path, synced = tmp_path / "out", []
+    monkeypatch.setattr(output, "sync_data", lambda _: synced.append(path.read_bytes()))
+    form = RecordFormat(lambda records: b"".join(each.data for each in records))
+    options = reading.ReadOptions(None, None, None, None, None, False, "raise", False, (), form)
+    async with corfu.local(tmp_path / "log") as log:
+        record = await log.read(await log.append(b"mug"))
+    with path.open("w") as file, monkeypatch.context() as patch:
+        patch.setattr(sys, "stdout", file)
+        await reading._RecordPrinter(options, {}).write([record])
+    assert synced == [b"mug"]
