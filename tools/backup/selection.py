@@ -8,6 +8,7 @@ from typing import NamedTuple
 
 from corfu.archiver.stores.store import ArchiveStore
 from corfu.errors import UsageError
+from corfu.messages import DONE_PREFIX
 from corfu.sequencer.state.dropped_tables import dropped_tables
 from corfu.sequencer.state.guarded_rows import all_tables
 from corfu.sequencer.state.policies import state_of
@@ -92,6 +93,16 @@ class Selector:
                 "a clock was wrong, and the writers' times were used"
             )
         return found._replace(warnings=[*found.warnings, *notes])
+
+    async def may_skip_inputs(self, plan: RestorePlan) -> bool:
+        """Return True if a group that uses `process` gets cursors that are later than the entries.
+
+        It may have finished a restored record in a commit that is not restored.
+        """
+        if not plan.is_rewound or plan.end >= plan.point.end:
+            return False
+        tables = all_tables(await read_image(self._store, plan.point.image))
+        return any(each.name.startswith(DONE_PREFIX) for each in tables)
 
     async def _interval(
         self, time_us: int, wrong: list[RestorePoint]

@@ -11,6 +11,9 @@ from corfu.cluster.skips import first_number
 from corfu.errors import LostError, UsageError
 from corfu.formats.archived_entry import NO_DETAILS, TransactionSpan
 from corfu.gateway.kafka import messages as m
+from corfu.tools.backup.catalog import read_catalog
+from corfu.tools.cli.common.failure import CommandError
+from corfu.tools.cli.local import restoring
 from corfu.tools.lab.sim.gateway.kafka_transactions import TOPIC
 from tests.sim.archive.cluster import fill, read, whole
 from tests.sim.archived_topics import consume, produce
@@ -320,3 +323,35 @@ def test_deleted_topic_is_told_apart_from_one_whose_records_have_expired():
         assert gaps == {"deleted": True, "expired": False}
 
     Source(1).play(write)
+
+
+async def planned(source, monkeypatch, **end):
+    async def open_backup(*_):
+        return source.store, await read_catalog(source.store)
+
+    monkeypatch.setattr(restoring, "open_backup", open_backup)
+    return await restoring.plan_restore("backup", restoring.RestoreEnd(**end), lambda _: None)
+
+
+@pytest.mark.parametrize("cause", ["deletion", "process"])
+def test_command_restores_with_missing_records_only_on_request(cause, monkeypatch):
+    async def write(source):
+        log = await source.archive_on(hot_s=3600)
+        if cause == "deletion":
+            await source.back_up()
+        await log.stream("b").append(b"in")
+        time = await source.moment()
+        await log.append(b"too late")
+        if cause == "deletion":
+            await log.stream("b").delete(timeout=100)
+            await source.run_archive(log)
+        else:
+            async with log.group("g", streams=["b"], idle_timeout=1) as member:
+                await member.process(lambda tx, record: tx.append("out", record.data))
+        await source.back_up()
+        await planned(source, monkeypatch)
+        with pytest.raises(CommandError, match="--skip-lost"):
+            await planned(source, monkeypatch, time=time)
+        await planned(source, monkeypatch, time=time, skips_lost=True)
+
+    Source().play(write)

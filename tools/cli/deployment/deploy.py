@@ -19,7 +19,7 @@ from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import json_option, key_option, output_option, warn
 from corfu.tools.cli.common.runner import run
 from corfu.tools.cli.local.formatting import ADMIN_KEY_FILE
-from corfu.tools.cli.local.restoring import RestoreEnd, check_restore_options, restore_options
+from corfu.tools.cli.local.restoring import RestoreEnd, requested_end, restore_options
 from corfu.types import ClusterId
 
 from .apply import apply
@@ -177,10 +177,11 @@ def init(
     dry_run: bool,
     restore_url: str | None,
     restore_end: RestoreEnd | None,
+    skip_lost: bool,
     as_json: bool,
 ) -> None:
     """Validate a cluster file and write the files that each machine needs."""
-    check_restore_options(restore_url, restore_end)
+    end = requested_end(restore_url, restore_end, skip_lost=skip_lost)
     folder = output or file.with_suffix("")
     plan, placement = load_cluster_file(file, how, folder.name)
     for text in (
@@ -194,7 +195,7 @@ def init(
         raise CommandError(text, Status.USAGE)
     source = None
     if restore_url is not None:
-        source = run(choose_restore(restore_url, restore_end, plan, placement, how))
+        source = run(choose_restore(restore_url, end, plan, placement, how))
     if not as_json:
         click.echo("\n".join(placement_lines(plan, placement) + _mirror_lines(plan, how)))
     if dry_run:

@@ -94,7 +94,7 @@ def restore_in(bootstrap_text: str) -> RestoreSource | None:
 
 
 async def choose_restore(
-    url: str, end: RestoreEnd | None, plan: ClusterPlan, placement: Placement, how: str
+    url: str, end: RestoreEnd, plan: ClusterPlan, placement: Placement, how: str
 ) -> RestoreSource:
     """Decide what to restore. Raises CommandError if the planned cluster cannot take it."""
     if (folder := folder_of(url)) is not None and how != "systemd":

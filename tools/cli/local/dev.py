@@ -46,7 +46,7 @@ from corfu.types import SyncMode
 
 from .local_cluster import SERVING_S_MAX, LocalCluster, Shape, open_cluster, set_option
 from .processes import exit_text, last_line
-from .restoring import RestoreEnd, local_restore, restore_options
+from .restoring import RestoreEnd, local_restore, requested_end, restore_options
 
 DEFAULT_FOLDER = Path("corfu-dev")
 KAFKA_VARIABLE = "KAFKA_BOOTSTRAP_SERVERS"
@@ -189,6 +189,7 @@ def dev(
     store: str | None,
     restore_url: str | None,
     restore_end: RestoreEnd | None,
+    skip_lost: bool,
     settings: tuple[str, ...],
     output: str,
     command: tuple[str, ...],
@@ -205,7 +206,8 @@ def dev(
     if archive is False and requested != ArchiveChange():
         text = "--no-archive cannot be combined with --archivers, --hot or --store"
         raise CommandError(text, Status.USAGE)
-    restore = local_restore(restore_url, restore_end, store, archivers or 1)
+    end = requested_end(restore_url, restore_end, skip_lost=skip_lost)
+    restore = local_restore(restore_url, end, store, archivers or 1)
     cluster = open_cluster(
         folder.absolute(), lambda known: _shape(folder, known, shape_options), settings, restore,
         archive=archive is not False,

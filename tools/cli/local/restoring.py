@@ -49,6 +49,8 @@ class RestoreEnd(NamedTuple):
     time: float | None = None
     ambiguous: str = ""
     """The text of a Unix time from JSON output. In a very long log, it is also a position."""
+    skips_lost: bool = False
+    """Whether the operator accepts that records before this end are missing."""
 
 
 def parse_end(text: str) -> RestoreEnd:
@@ -72,7 +74,12 @@ def parse_end(text: str) -> RestoreEnd:
 
 
 def restore_options(command: Command) -> Command:
-    """Add `--restore`, passed as `restore_url`, and `--to`, passed as `restore_end`."""
+    """Add `--restore` and `--to`, passed as `restore_url` and `restore_end`, and `--skip-lost`."""
+    command = click.option(
+        "--skip-lost",
+        is_flag=True,
+        help="Restore although the backup lacks records from before the requested end.",
+    )(command)
     command = click.option(
         "--to",
         "restore_end",
@@ -88,22 +95,20 @@ def restore_options(command: Command) -> Command:
     )(command)
 
 
-def check_restore_options(url: str | None, end: RestoreEnd | None) -> None:
-    """Raise CommandError for `--to` without `--restore`."""
-    if url is None and end is not None:
-        raise CommandError("--to needs --restore URL", Status.USAGE)
+def requested_end(url: str | None, end: RestoreEnd | None, *, skip_lost: bool) -> RestoreEnd:
+    """Combine `--to` and `--skip-lost`. Raises CommandError for either without `--restore`."""
+    if url is None and (end is not None or skip_lost):
+        raise CommandError(f"{'--to' if end else '--skip-lost'} needs --restore URL", Status.USAGE)
+    return (end or RestoreEnd())._replace(skips_lost=skip_lost)
 
 
-async def plan_restore(url: str, end: RestoreEnd | None, progress: Progress) -> Restorer:
+async def plan_restore(url: str, end: RestoreEnd, progress: Progress) -> Restorer:
     """Open a backup, and decide what to restore. Raises CommandError and UsageError."""
     progress("reading the backup")
     store, catalog = await open_backup(url, progress)
     for problem in catalog.problems:
         warn(f"{problem}, so the restore points and entries that only it lists cannot be used")
-    selector, (offset, end_time, ambiguous) = (
-        Selector(store, catalog, progress),
-        end or RestoreEnd(),
-    )
+    selector, (offset, end_time, ambiguous, skips_lost) = Selector(store, catalog, progress), end
     if ambiguous and float(ambiguous) < catalog.points()[-1].end + 1:
         raise CommandError(
             f"--to {ambiguous} can be a position or a Unix time: give an offset, or a time such as "
@@ -117,6 +122,14 @@ async def plan_restore(url: str, end: RestoreEnd | None, progress: Progress) -> 
     progress("")
     for text in found.warnings:
         warn(text)
+    if skips_inputs := await selector.may_skip_inputs(found.plan):
+        warn("groups that use process may skip records whose outputs are not restored")
+    if (found.gaps or skips_inputs or catalog.problems) and not skips_lost:
+        raise CommandError(
+            "the restored cluster may lack records, and its readers would get no error: choose an "
+            "intact restore point (see corfu backup show), or accept that with --skip-lost",
+            Status.NO,
+        )
     first_offset = first_offset_after(catalog.points(), time.time())
     newest = await _newest_intact(store, found.plan.point, catalog.points())
     restorer = Restorer(store, replace(found.plan, newest=newest), first_offset, progress)
@@ -182,10 +195,9 @@ async def restore_archive_into(restorer: Restorer, url: str, cluster: ClusterId)
 
 
 def local_restore(
-    url: str | None, end: RestoreEnd | None, store: str | None, archivers: int
+    url: str | None, end: RestoreEnd, store: str | None, archivers: int
 ) -> Restore | None:
     """Return what formats the folder of `corfu dev` from a backup; None without a `url`."""
-    check_restore_options(url, end)
     return None if url is None else _LocalRestore(url, end, store, archivers)
 
 
@@ -202,7 +214,7 @@ class _LocalRestore:
     """
 
     url: str
-    end: RestoreEnd | None
+    end: RestoreEnd
     store: str | None
     archivers: int
     has_archive: bool = False
