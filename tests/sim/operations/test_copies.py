@@ -11,7 +11,7 @@ from corfu.errors import UnavailableError
 from corfu.sequencer.leader.replication_factor import CopiesDriver
 from corfu.sequencer.settings import SequencerSettings
 from corfu.tools.cli.clients.goal_client import newest_status, set_goal, watch
-from corfu.tools.cli.cluster.copies import previous_values
+from corfu.tools.cli.cluster.copies import default_min_copies, previous_values
 from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.lab.sim.fault.bit_rot import BitRot
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
@@ -160,6 +160,17 @@ async def test_change_whose_spare_fails_keeps_appends_going_and_can_be_undone(wo
         assert world.segments == [((1,),)]
     with pytest.raises(CommandError, match="last change"):
         previous_values(await newest_status(world.tool), (2, 2))
+
+
+@copies_test(spares=2, replicas=1)
+async def test_omitted_minimum_falls_only_with_the_copies(world):
+    async def defaults():
+        status = await newest_status(world.tool)
+        return [default_min_copies(status, count) for count in (1, 2, 3, 5)]
+
+    assert await defaults() == [1, 2, 2, 2]
+    await world.change(3, 3)
+    assert await defaults() == [1, 2, 3, 3]
 
 
 @pytest.mark.parametrize("values", [(2, 1), (1, 1)])

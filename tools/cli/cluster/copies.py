@@ -37,7 +37,8 @@ Examples:
     "--min-copies",
     type=_COUNT,
     metavar="M",
-    help="Require M units in a chain that takes appends. The default is 2, or 1 with one copy.",
+    help="Require M units in a chain that takes appends.  "
+    "[default: the current value, but at least 2 and at most N]",
 )
 @click.option("--undo", is_flag=True, help="Return to the values before the change to N copies.")
 @goal_options
@@ -50,17 +51,25 @@ def copies(
     keeps its best-placed units, and the others become spares. A new change replaces one that is in
     progress. Without N, show the current values.
     """
-    if count is None:
-        if undo or min_copies is not None:
-            raise click.UsageError("--min-copies and --undo need the number of copies, N")
-        _show(current_status(opts), opts)
-        return
-    values = (count, min_copies or min(count, MIN_REPLICAS_DEFAULT))
-    if values[1] > count:
+    if count is None and (undo or min_copies is not None):
+        raise click.UsageError("--min-copies and --undo need the number of copies, N")
+    if count and min_copies and min_copies > count:
         raise click.UsageError(f"--min-copies is {min_copies}, but must not exceed N ({count})")
+    status = current_status(opts)
+    if count is None:
+        _show(status, opts)
+        return
+    values = (count, min_copies or default_min_copies(status, count))
     if undo:
-        values = previous_values(current_status(opts), values)
+        values = previous_values(status, values)
     run_goals([new_goal(GoalKind.SET_COPIES, parameters=values)], opts, no_wait=no_wait)
+
+
+def default_min_copies(status: StatusIs, count: int) -> int:
+    """Return `min_copies` for `count` copies. It falls only as far as that number requires."""
+    active = (each.goal for each in _records(status) if each.status is GoalStatus.ACTIVE)
+    wanted = [CopiesChange(*goal.parameters).min_replicas for goal in active]
+    return min(count, max(MIN_REPLICAS_DEFAULT, status.layout.min_replicas, *wanted))
 
 
 def _records(status: StatusIs) -> list[GoalRecord]:
