@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import cache
+
 from corfu.codec import decode_body, encode
 from corfu.errors import WireError
 from corfu.keys import Role
@@ -23,6 +25,7 @@ _NO_CHANGES = (AdminChange, GetImage, GetState, ListAllKeys, ReportBackup)
 """The envelope, the admin's queries, and a report of which each replica keeps only the newest."""
 
 
+@cache
 def is_change_type(kind: type[Message]) -> bool:
     """Return True if requests of this type are admin changes, unless they are dry runs."""
     is_for_leader = issubclass(kind, SequencerMessage | GroupMessage)

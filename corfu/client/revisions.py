@@ -9,7 +9,7 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
-from corfu.admin_changes import is_admin_change, pack_message
+from corfu.admin_changes import is_admin_change, is_change_type, pack_message
 from corfu.errors import UnavailableError
 from corfu.messages import (
     FEATURE_RELEASE_0_7,
@@ -54,8 +54,8 @@ def planning(revisions: PlanRevisions) -> Iterator[None]:
 
 
 def needs_revision(message: Message) -> bool:
-    """Return True if a request must go through `ChangeSender.ask`."""
-    return _PLAN.get() is not None or is_admin_change(message)
+    """Return True if a request may need a revision. Appends call this, so it must be cheap."""
+    return _PLAN.get() is not None or is_change_type(type(message))
 
 
 class ChangeSender:
