@@ -14,7 +14,7 @@ from msgspec import msgpack, to_builtins
 
 from corfu.api.backend import KEPT
 from corfu.client.log_client import LogClient
-from corfu.messages import MIRROR_PREFIX, GuardedInfo
+from corfu.messages import MIRROR_PREFIX, PURGE_S_MAX, GuardedInfo
 from corfu.places import EARLIEST
 from corfu.stream_records import StreamRecord
 from corfu.text.display import duration_text
@@ -58,6 +58,15 @@ class MirrorStatus(NamedTuple):
     def is_late(self) -> bool:
         """Whether it has missed two heartbeats."""
         return (self.lag_s or 0) > 2 * HEARTBEAT_S
+
+    @property
+    def erasure_problem(self) -> str:
+        """Why the copies may have records that the source has erased, or ""."""
+        if self.state is None or self.phase == "promoted":
+            return ""
+        if (self.lag_s or 0) > PURGE_S_MAX:
+            return f"its copies may have erased records, because it {self.progress}, or promote it"
+        return self.state.erasure_problem
 
     @property
     def progress(self) -> str:

@@ -218,6 +218,51 @@ async def test_servers_of_a_deployment_are_restored_separately(tmp_path):
         await stop_all(processes)
 
 
+async def test_restored_deployment_admits_clients_once_its_archiver_has_erased(tmp_path):
+    backup, plan = tmp_path / "backup", tmp_path / "new.toml"
+    write = f"""
+        printf 'ann:ann\\nbob:bob\\n' | corfu append --stream a --key-sep : > /dev/null
+        corfu tail; corfu backup {backup} > /dev/null
+        corfu stream erase a ann --yes > /dev/null; echo later | corfu append > /dev/null
+        corfu backup {backup} > /dev/null"""
+    (end,) = await asyncio.to_thread(dev_shell, tmp_path / "old", write, "--archive")
+    port = free_base_port(3)
+    plan.write_text(
+        f"chains = 1\ncopies = 1\njournal_mb = 8\nreplica_port = {port}\nunit_port = {port + 1}\n"
+        f'archiver_port = {port + 2}\n[machines]\n"127.0.0.1" = {{replica = true, units = 1}}\n'
+    )
+    status, text = outcome("deploy", "init", plan, "--restore", backup, "--to", end)
+    assert (status, "repeated the erasures" in text) == (0, True), text
+    machine, cluster = tmp_path / "new" / "127.0.0.1", f"127.0.0.1:{port}"
+    for name in ("sequencer-1", "storage-1", "archiver-1"):
+        arguments = "--journal-mb", "8", machine / "bootstrap.json", name, tmp_path / name
+        assert outcome("deploy", "format", *arguments)[0] == 0
+    at, data = [Address("127.0.0.1", port + n) for n in range(3)], tmp_path / "archiver-1"
+    key, admin = f"--key={machine / 'cluster.key'}", tmp_path / "new" / "admin.key"
+    joins = key, "--cluster", cluster
+    serve = command("archive", "start", f"--data={data}", f"--listen={at[2]}", *joins)
+    programs = [
+        server_program(tmp_path, "sequencer", 1, at[0], (key,)),
+        server_program(tmp_path, "storage", 1, at[1], (*joins, "--journal-mb", "8")),
+    ]
+    processes = [Process(each, tmp_path / f"{each.name}.log") for each in programs]
+    try:
+        await wait_until_serving(cluster, tmp_path, key=admin)
+        status, text = outcome("status", "--key", admin, cluster=cluster)
+        assert (status, "no client is admitted" in text) == (1, True), text
+        assert (
+            outcome("key", "create", "writer", "gateway", "--key", admin, cluster=cluster)[0] == 0
+        )
+        with pytest.raises(corfu.UnavailableError, match="admits no client"):
+            await corfu.connect(cluster, key=admin, timeout=3)
+        archiver = Program("archiver", 1, at[2], data, tuple(serve))
+        processes.append(Process(archiver, tmp_path / "archiver.log"))
+        async with corfu.connect(cluster, key=admin, timeout=DEADLINE_S) as log:
+            assert [each.data async for each in log.stream("a").scan()] == [b"bob"]
+    finally:
+        await stop_all(processes)
+
+
 @pytest.mark.long
 def test_destroyed_cluster_is_restored_from_s3_and_its_groups_continue(tmp_path, bucket):  # noqa: F811
     write = f"""

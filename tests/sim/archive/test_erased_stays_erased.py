@@ -357,6 +357,9 @@ async def test_recovery_with_only_a_unit_that_missed_the_eviction_repeats_the_er
     kill(*world.replicas, *others)
     old.start()
     assert await recover(world) == {"erased", "dropped"}
+    # This client was connected before the recovery.
+    with pytest.raises(TrimmedError):
+        await log.read(world.secrets[0], timeout=90)
     # The erasure must first evict the 2^30 offsets that the recovery skips, which takes about 25 s.
     await (await world.client()[0].open(timeout=90)).close()
     assert not await returned(world)

@@ -15,6 +15,7 @@ from corfu.tools.mirror import commit_queue, copier, erasures
 from corfu.tools.mirror.history import Predecessor
 from corfu.tools.mirror.positions import PositionMap
 from corfu.tools.mirror.state import MirrorSpec
+from corfu.tools.mirror.status import MirrorMonitor
 from tests.sim.archive.erasure import SECRET, write_both
 from tests.sim.kafka_transactions import started
 from tests.sim.mirrors import catch_up, data_of, mirror_test, opened, promote, running
@@ -243,6 +244,21 @@ async def test_client_of_the_previous_release_gets_a_copied_erasure_in_its_forma
     reply = await copy.archive.expect_report(request, west.deadline(), "get the erasures")
     assert erasure.source
     assert reply.status.erasures[0].pending == (replace(erasure, source=()),)
+
+
+@mirror_test()
+async def test_mirror_that_is_an_hour_behind_is_a_problem_until_its_promotion(east, west):
+    await write_both(await east.log())
+    await catch_up(east, west, spec_of("a"))
+
+    async def problem_after(seconds):
+        (status,) = await MirrorMonitor(await west.log()).poll()
+        return status._replace(now=status.now + seconds).erasure_problem
+
+    assert not await problem_after(3500)
+    assert "may have erased records" in await problem_after(3700)
+    await promote(west)
+    assert not await problem_after(3700)
 
 
 @pytest.mark.parametrize("why", ["unfinished", "writer key", "submitted"])

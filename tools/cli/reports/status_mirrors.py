@@ -34,8 +34,8 @@ async def read_mirrors(
         remark = f"the mirrors could not be read: {error}"
         return replace(health, remarks=(*health.remarks, remark)), ()
     problems = (
-        f"mirror {name}: {escape_name(state.erasure_problem)}"
-        for name, state, _ in mirrors
-        if state is not None and state.erasure_problem and state.promoted_at is None
+        f"mirror {each.name}: {escape_name(each.erasure_problem)}"
+        for each in mirrors
+        if each.erasure_problem
     )
     return replace(health, problems=(*health.problems, *problems)), mirrors
