@@ -151,8 +151,12 @@ class Deleter:
 
     async def _store(self, plan: Deletion, wait: DeletionWait, waiter: Waiter) -> StreamState:
         change, empty_from = plan.change, plan.start
-        if plan.as_admin or await self._archive.is_on(fresh=False):
-            empty_from = await self.empty_from(plan.state, plan.start, waiter)
+        # One Kafka request may delete thousands of topics, so only a refusal starts their search.
+        is_searched = plan.as_admin or (
+            change.owner is not PolicyOwner.TOPIC and await self._archive.is_on(fresh=False)
+        )
+        if is_searched:
+            empty_from = await self._empty_from(plan.state, plan.start, waiter)
         while True:
             # A refusal is final for its request id, so a delayed copy cannot delete anything.
             request = self._cluster.endpoint.new_request()
@@ -166,6 +170,10 @@ class Deleter:
                 return reply.states[0]
             if not isinstance(reply, DeletionHeld):
                 raise UnavailableError(f"the leader answered {type(reply).__name__}", "unknown")
+            if not is_searched:
+                empty_from = await self._empty_from(plan.state, plan.start, waiter)
+                is_searched = True
+                continue
             text = f"nothing was deleted: the deletion is {reply.text}"
             held = TrimHeldError(text, plan.state.start)
             if not reply.is_active:
@@ -175,7 +183,7 @@ class Deleter:
             except UnavailableError:
                 raise held from None
 
-    async def empty_from(self, state: StreamState, end: Offset, waiter: Waiter) -> Offset:
+    async def _empty_from(self, state: StreamState, end: Offset, waiter: Waiter) -> Offset:
         """Search briefly for the offset after a stream's last record below `end`."""
         only, start = Filter(frozenset([state.stream])), end
         search_s = min(_SEARCH_S, waiter.left_s / 4)

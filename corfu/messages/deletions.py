@@ -28,7 +28,8 @@ class DeleteStream(SequencerMessage, frozen=True):
 class DeleteGatewayStream(SequencerMessage, frozen=True):
     """Marked key to leader: an unforced `DeleteStream` of a stream with `PolicyOwner.GATEWAY`.
 
-    It activates no archive. Without one, it only records the deletion.
+    It activates no archive. Without one, it only records the deletion. With `PolicyOwner.TOPIC`, a
+    change that does not hide the stream precedes the deletion of its topic, and counts as a drop.
     """
 
     change: StreamChange

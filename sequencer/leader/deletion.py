@@ -32,12 +32,18 @@ from corfu.messages import (
     StreamStatesAre,
     Trim,
 )
+from corfu.refusals import reader_refusal
 from corfu.sequencer.handlers.requests import RejectedError
 from corfu.sequencer.state.closing import open_ranges
 from corfu.sequencer.state.directory import STREAMS_REVISION, Kind
 from corfu.sequencer.state.gateways import ChangeCell, cell_of
 from corfu.sequencer.state.marks import ARCHIVED, mark_of
-from corfu.sequencer.state.policies import ChangeGatewayStream, ChangeStream, state_of
+from corfu.sequencer.state.policies import (
+    ChangeGatewayStream,
+    ChangeStream,
+    state_of,
+    streams_of_groups,
+)
 from corfu.types import OFFSET_MAX, Offset, Range
 
 from .archive_activation import ArchiveActivator
@@ -86,27 +92,21 @@ class DeletionHandler:
         if not is_forced:
             await scan_for_jobs(context, change.stream, change.start)
         async with self._storing:
-            is_own = state_of(context.core.directory, change.stream).owner is PolicyOwner.GATEWAY
+            owner = state_of(context.core.directory, change.stream).owner
+            is_own = owner in (PolicyOwner.GATEWAY, PolicyOwner.TOPIC)
             if isinstance(request, _Planned) and (is_admin or is_own):
                 await self._store_empty_range(request)
-            command = ChangeStream if is_admin else ChangeGatewayStream
-            return await self._store_start(request, command, is_forced=is_forced)
+            return await self._store_start(request, is_admin=is_admin, is_forced=is_forced)
 
     async def _store_empty_range(self, request: _Planned) -> None:
         """This comes first, so that no mirror sees the start without it."""
         directory, change = self._context.core.directory, request.change
         empty = Range(request.empty_from, change.start)
         cell = with_empty_range(cell_of(directory, EMPTY_RANGES_CELL), change.stream, empty)
-        if directory.has_archive and cell is not None:
+        if directory.has_policies and cell is not None:
             await self._context.decide(ChangeCell(cell))
 
-    async def _store_start(
-        self,
-        request: _Deletion,
-        command: type[ChangeStream | ChangeGatewayStream],
-        *,
-        is_forced: bool,
-    ) -> Message:
+    async def _store_start(self, request: _Deletion, *, is_admin: bool, is_forced: bool) -> Message:
         context, change = self._context, request.change
         # A trim keeps the policy, so its order among concurrent changes does not matter.
         keeps_policy = isinstance(request, _Planned) and not change.hides
@@ -114,8 +114,15 @@ class DeletionHandler:
             old = state_of(context.core.directory, change.stream)
             if keeps_policy:
                 change = replace(change, based_on=old.version, owner=old.owner, policy=old.policy)
-            if not is_forced and change.start > old.start and (held := self._held(request)):
+            deletes_topic = keeps_policy and not is_admin and old.owner is PolicyOwner.TOPIC
+            if deletes_topic and (
+                group := streams_of_groups(context.core.directory).get(change.stream)
+            ):
+                raise RejectedError(reader_refusal(group, "stream"))
+            drops = change.hides or deletes_topic
+            if not is_forced and change.start > old.start and (held := self._held(request, drops)):
                 return held
+            command = ChangeStream if is_admin or deletes_topic else ChangeGatewayStream
             outcome = await context.decide(command(change))
             new = state_of(context.core.directory, change.stream)
             if outcome.accepted:
@@ -124,13 +131,11 @@ class DeletionHandler:
             if not keeps_policy or new.version == old.version:
                 raise RejectedError(outcome.reason)
 
-    def _held(self, request: _Deletion) -> Message | None:
+    def _held(self, request: _Deletion, drops: bool) -> Message | None:
         change = request.change
         # An idle subscription or mirror may be far behind, although it has missed no record.
         end = min(change.start, request.empty_from if isinstance(request, _Planned) else OFFSET_MAX)
-        rejected = stream_rejection(
-            self._context, request.request, change.stream, end, drops=change.hides
-        )
+        rejected = stream_rejection(self._context, request.request, change.stream, end, drops=drops)
         if rejected is None or not isinstance(request, _Planned):
             return rejected
         # BUSY would not be final, and a delayed copy of the request could then delete the records.

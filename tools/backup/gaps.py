@@ -8,11 +8,10 @@ from corfu.archiver.files.manifest import Manifest
 from corfu.cluster.empty_ranges import EMPTY_RANGES_CELL, decode_empty_ranges
 from corfu.formats.generations import stream_of
 from corfu.formats.labels import NO_STREAM
-from corfu.messages import PolicyOwner, StreamPolicy, StreamState
 from corfu.sequencer.state.directory import Directory, Kind
 from corfu.sequencer.state.gateways import cell_of
 from corfu.sequencer.state.guarded_rows import all_guarded
-from corfu.sequencer.state.policies import state_of
+from corfu.sequencer.state.policies import is_deleted_topic, state_of
 from corfu.types import Offset, Range, StreamId
 
 from .files import StreamGap
@@ -42,19 +41,9 @@ def stream_gaps(directory: Directory, offsets: Range, manifest: Manifest | None)
         if id_ in empty and end <= empty[id_].end:
             end = min(end, empty[id_].start)
         if end > offsets.start:
-            gaps.append(StreamGap(name, offsets.start, end, _is_deleted(state)))
+            is_deleted = state.is_hidden or is_deleted_topic(directory, state)
+            gaps.append(StreamGap(name, offsets.start, end, is_deleted))
     return gaps
-
-
-def _is_deleted(state: StreamState) -> bool:
-    """Return True if a user has deleted a whole stream, or its Kafka topic.
-
-    DeleteTopics hides no stream. In one change, it resets the policy and raises the start to an
-    offset that the gateways had reached then.
-    """
-    is_reset = state.owner is PolicyOwner.TOPIC and state.policy == StreamPolicy()
-    is_one_change = state.start_revision == state.revision and state.start <= state.topic_revision
-    return state.is_hidden or (is_reset and is_one_change)
 
 
 def range_text(start: Offset, end: Offset) -> str:

@@ -13,16 +13,15 @@ from contextlib import suppress
 
 from msgspec.structs import replace
 
-from corfu.admin.holds import wait_for_holders
 from corfu.admin.stream_policies import discard_idle_policy
 from corfu.admin.waiting import Waiter
 from corfu.api.policy_arguments import TOMBSTONES_S
 from corfu.client.log_client import LogClient
-from corfu.cluster.holds import hold_text
-from corfu.errors import NotMarkedError
+from corfu.errors import NotMarkedError, TrimHeldError, UsageError
 from corfu.gateway.core.catalog_entries import Interface
 from corfu.gateway.core.ownership import Limits, RetentionRight, StreamOwnership, limits_in_force
 from corfu.gateway.core.stream_registry import StreamRegistry
+from corfu.gateway.core.tasks import LOG
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.gateway.kafka.state.topics import Topic
@@ -177,24 +176,45 @@ async def accepted_configs(
     raise RefusedError(Code.POLICY_VIOLATION, str(stream.retention_refusal(actor)))
 
 
-async def check_deletion(registry: StreamRegistry, topic: Topic) -> None:
-    """Raise RefusedError if deleting a topic must delete its records, and this gateway cannot."""
+async def delete_topic_records(registry: StreamRegistry, topic: Topic, end: Offset) -> None:
+    """Delete a topic's records below `end` for all clients, if its configs decide its policy.
+
+    Raises RefusedError, and deletes nothing, if they are held or a native group reads them.
+    """
     log = registry.log
     stream = await registry.ownership(topic.name, request_deadline(log))
     if stream.deletes_records(registry.actor()):
         await require_mark(log, f"delete the records of the topic {topic.name}")
-
-
-async def check_holds(log: LogClient, topic: Topic, end: Offset) -> None:
-    """Raise RefusedError if deleting a topic would delete held records below `end`."""
-    state = await log.archive.state_of(topic.stream, request_deadline(log))
-    waiter = Waiter(log.endpoint.now, request_deadline(log))
-    if state.owner is PolicyOwner.TOPIC and (
-        hold := await wait_for_holders(log, state, end, waiter)
-    ):
+    state = stream.state or await log.archive.state_of(topic.stream, request_deadline(log))
+    if stream.id != topic.stream or state.owner is not PolicyOwner.TOPIC:
+        return
+    deadline = request_deadline(log)
+    plan = await log.deleter.plan_deletion(topic.name, end, deadline, as_admin=False, state=state)
+    try:
+        # An idle archive needs no mark: `store_policy` then discards the topic's policy.
+        with suppress(NotMarkedError):
+            await log.deleter.apply(plan, Waiter(log.endpoint.now, deadline), waits=False)
+    except TrimHeldError as error:
         drop = command_text("corfu stream drop", topic.name, options="--force")
-        text = f"{hold_text(hold)}. To delete the held records too, first run {drop}"
-        raise RefusedError(Code.POLICY_VIOLATION, text)
+        raise RefusedError(Code.POLICY_VIOLATION, f"{error}: first run {drop}") from error
+    except UsageError as error:
+        raise RefusedError(Code.POLICY_VIOLATION, str(error)) from error
+
+
+async def activate_for_deletion(log: LogClient, streams: list[StreamId]) -> None:
+    """Activate an idle archive, which must free what DeleteRecords has deleted from these streams.
+
+    Kafka Streams cannot do without that request, so it succeeds even if no archiver runs.
+    """
+    archive = log.archive
+    if await archive.is_on(fresh=False) or not await archive.has_policies(fresh=False):
+        return
+    states = await archive.states_of(streams, request_deadline(log))
+    if any(each.owner is PolicyOwner.TOPIC for each in states):
+        try:
+            await archive.activate(request_deadline(log), as_admin=False)
+        except UsageError as error:
+            LOG.info("DeleteRecords frees no space yet: %s", error)
 
 
 async def _set_policy(log: LogClient, wanted: TopicPolicy) -> None:

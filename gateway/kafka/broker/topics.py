@@ -44,8 +44,7 @@ from .stream_removal import StreamRemover, remove_streams
 from .topic_policies import (
     POLICY_CONFIGS,
     accepted_configs,
-    check_deletion,
-    check_holds,
+    delete_topic_records,
     hold_records,
     policy_of,
     store_policy,
@@ -264,12 +263,12 @@ async def delete_topic(broker: StateWriter, topic: Topic) -> None:
     """
     _check_changeable(topic)
     if has_policies := await broker.log.archive.has_policies():
-        await check_deletion(broker.registry, topic)
         await broker.catch_up()
-    # If the command succeeds, no record below this offset belongs to a later topic of that name.
+    # While the topic exists, no record below this offset belongs to a later topic of that name.
     deleted_at = broker.state.at
-    if has_policies:
-        await check_holds(broker.log, topic, Offset(deleted_at))
+    if has_policies and topic.generation in broker.state.topics:
+        # The records go first, so that a client that repeats its request still finds the topic.
+        await delete_topic_records(broker.registry, topic, Offset(deleted_at))
     if not await broker.write(DeleteTopic(topic.generation)):
         raise _deleted_error(topic.name)
     await _publish(broker, topic.stream, topic.configs, {}, deleted_at)

@@ -16,6 +16,7 @@ from corfu.formats.batches import BadBatchError
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.read_cache import LedPartition, ReadCache, find_led_partition
 from corfu.gateway.kafka.broker.scheduler import WorkBudget
+from corfu.gateway.kafka.broker.topic_policies import activate_for_deletion
 from corfu.gateway.kafka.messages import (
     DeleteRecordsRequest,
     DeleteRecordsResponse,
@@ -139,6 +140,8 @@ class OffsetHandler:
             topics.append(DeleteRecordsResponse.Topic(topic.name, parts))
         deletions = [(name, offset, part) for (name, _, offset), part in responses.items()]
         leds = await context.budget.gather(lambda e: self._delete(*e), deletions, _DELETION_US)
+        streams = sorted({led.topic.stream for led in leds if led is not None})
+        await activate_for_deletion(self._broker.log, streams)
         starts = await self._cache.read_starts(list(filter(None, leds)))
         for led, (_, _, response) in zip(leds, deletions, strict=True):
             if led is None:

@@ -11,9 +11,9 @@ from corfu.formats.batches import Codec
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.kafka.state.errors import Code
-from corfu.messages import PolicyOwner, StreamChange
+from corfu.messages import OpenGroup, PolicyOwner, StreamChange
 from corfu.tools.lab.sim.gateway.kafka_transactions import TOPIC
-from tests.sim.archive.cluster import archive_test
+from tests.sim.archive.cluster import ArchiveScenario, archive_test, read
 from tests.sim.archived_topics import consume, produce
 from tests.sim.kafka_admin import SET, alter, configs
 from tests.sim.kafka_transactions import consumed, native, started
@@ -238,3 +238,42 @@ async def test_lookup_by_time_finds_the_records_that_compaction_has_kept(scenari
     assert list(await consume(scenario)) == [1, 2, 4, 5, 6, 7]
     times = 0, 2000, 4000, 5000, 7000, 9000, MAX_TIMESTAMP
     assert [await list_offset(scenario, time_ms) for time_ms in times] == [1, 2, 4, 5, 6, -1, 6]
+
+
+@pytest.mark.more
+@pytest.mark.parametrize("is_idle", [False, True])
+def test_deleted_topic_has_the_result_of_a_dropped_stream(is_idle):
+    async def run(scenario):
+        log = await (scenario.log() if is_idle else scenario.archive_on(hot_s=3600))
+        await scenario.create("t")
+        assert not await alter(scenario.gateways[0].connect(), "t", ("retention.ms", SET, "-1"))
+        await fill(scenario, batches=1)
+        request = OpenGroup(log.endpoint.new_request(), "g", ("t",), None)
+        await log.directory.ask(request, scenario.deadline(), "open a group")
+        delete = m.DeleteTopicsRequest([m.DeleteTopicsRequest.Topic("t")])
+        (refused,) = (await scenario.ask(delete)).responses
+        assert refused.error_code is Code.POLICY_VIOLATION
+        assert "the group g reads the stream" in refused.error_message
+        assert len(await read(log, "t")) == len(await consume(scenario)) == 3
+        await log.drop_group("g")
+        assert not (await scenario.ask(delete)).responses[0].error_code
+        await asyncio.sleep(30 if is_idle else 5)
+        assert await read(await scenario.log(), "t") == []
+
+    ArchiveScenario(1, idle_archive=is_idle).play(run)
+
+
+@pytest.mark.more
+@archive_test(gateways=1, idle_archive=True)
+async def test_deleted_records_activate_an_idle_archive(scenario):
+    log = await scenario.log()
+    await scenario.create("t")
+    await fill(scenario, batches=2)
+    await asyncio.sleep(20)
+    assert not await log.archive.is_on()
+    kind = m.DeleteRecordsRequest
+    reply = await scenario.ask(kind([kind.Topic("t", [kind.Partition(0, 3)])]))
+    assert not reply.topics[0].partitions[0].error_code
+    assert await log.archive.is_on()
+    await scenario.run_archive(log)
+    assert len(await read(await scenario.log(), "t")) == 3
