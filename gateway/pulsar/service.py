@@ -304,6 +304,10 @@ class PulsarService:
             raise not_ready(f"the state of {name} was compacted while it was loaded") from error
         # Compaction may have removed a row in favour of one that a later owner has written.
         fence = await self._confirmed_fence(name, fence.number)
+        if not rows:
+            # Until its first report, a new topic would hold all records of its stream.
+            hold = SubscriptionHold(stream.id, (fence.offset, 0))
+            await hold_for_subscriptions(log, [hold], log.internals.deadline(None))
         state = TopicState(rows, range_, fence.offset)
         topic = LoadedTopic(self, name, (stream, table), row, fence, state)
         self.refresh_topic(topic)
