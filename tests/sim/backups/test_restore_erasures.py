@@ -5,6 +5,7 @@ import asyncio
 import pytest
 
 from corfu.errors import UnavailableError
+from corfu.places import LATEST
 from corfu.tools.lab.sim.gateway.kafka_transactions import TOPIC
 from tests.sim.archive.erasure import SECRET, purge, write_both
 from tests.sim.backup import Restored, Source
@@ -53,6 +54,24 @@ def test_restore_to_any_point_lacks_the_erased_records_and_then_their_bytes(arch
     source = Source()
     for end in source.play(write):
         Restored(source, offset=end).play(check)
+
+
+def test_restore_that_undoes_a_trim_lacks_only_the_record_that_was_erased_afterwards():
+    async def write(source):
+        log = await source.archive_on(hot_s=3600)
+        await write_both(log)
+        end = (await source.back_up()).end
+        await log.stream("b").append(b"moves the tail")
+        await log.trim(LATEST, timeout=60)
+        await log.stream("a").erase_key("ann", timeout=60)
+        await source.back_up()
+        return end
+
+    async def check(restored):
+        assert await data_of(await restored.log(), "a") == [b"kept"]
+
+    source = Source()
+    Restored(source, offset=source.play(write)).play(check)
 
 
 @pytest.mark.parametrize("is_finished", [False, True])

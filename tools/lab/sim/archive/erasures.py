@@ -51,6 +51,8 @@ class ErasureAuditor:
         self._world = world
         self._pending: dict[ErasedKey, Erasure] = {}
         self._until: dict[ErasedKey, int] = {}
+        self._stored: dict[ErasedKey, list[tuple[float, int]]] = {}
+        """For each key, the times at which the end of its erasures has risen, and each new end."""
         self._may_be_unlisted = False
         self.destroyed_archivers: list[str] = []
         """The addresses of the machines that the operator has lost or switched off."""
@@ -59,13 +61,20 @@ class ErasureAuditor:
         """Return True if an erasure of a record was ever stored."""
         return key is not None and offset < self._until.get(ErasedKey.of(stream, key), 0)
 
+    def stored_at(self, stream: StreamId, key: bytes | None, offset: int) -> float:
+        """Return when the first erasure of a record was stored; infinity if there is none."""
+        stored = () if key is None else self._stored.get(ErasedKey.of(stream, key), ())
+        return next((time for time, until in stored if offset < until), math.inf)
+
     def follow(self, directory: Directory, records: Iterable[StoredRecord], trim_mark: int) -> None:
         """Raise RuleBroken if an erasure has finished while one of its records is readable."""
         if self._pending and not directory.is_enabled(ClusterFeature.RELEASE_0_7):
             self._may_be_unlisted = True
         before, self._pending = self._pending, {e.key: e for e in erasures_of(directory).pending}
         for key, erasure in self._pending.items():
-            self._until[key] = max(erasure.until, self._until.get(key, 0))
+            if erasure.until > self._until.setdefault(key, 0):
+                self._until[key] = erasure.until
+                self._stored.setdefault(key, []).append((self._world.loop.now, erasure.until))
         if not (ended := {k: each.until for k, each in before.items() if k not in self._pending}):
             return
         self._world.count("erasures finished")

@@ -148,11 +148,15 @@ class ArchiveModel:
         return {record.position: at for record, at in self._auditor.compacted_at.items()}
 
     def was_erased(self, written: Written, time: float) -> bool:
-        """Return True if an erasure had removed a record by a time."""
-        if (at := written.position) is None or (removed := self.compacted().get(at)) is None:
+        """Return True if an erasure had removed a record by a time, or covered a deleted one."""
+        if (at := written.position) is None:
             return False
         stream = self.ids[written.stream]
-        return removed <= time and self._auditor.erasures.covers(stream, written.key, at.offset)
+        # The archive cannot remove a record that a trim has deleted, but a backup may have it.
+        removed = self._auditor.erasures.stored_at(stream, written.key, at.offset)
+        if removed < math.inf and at.offset >= self.start_of(written.stream, time):
+            removed = self.compacted().get(at, math.inf)
+        return removed < math.inf and removed <= time
 
     def placed(self) -> Iterator[tuple[Position, Written]]:
         """Yield the records whose position is known, in log order."""
