@@ -74,7 +74,7 @@ class Replica:
     async def snapshot(self) -> None:
         """Store the state, and then delete the commands that it includes."""
         await self.log.transact(self._store, state := await self.read())
-        await self.commands.trim(state.offset, timeout=120)
+        await self.commands.trim(state.offset, force=True, timeout=120)
 
     async def _store(self, tx: corfu.Transaction, state: State) -> None:
         old = await tx.get(self.snapshots, "state")

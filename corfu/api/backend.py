@@ -274,13 +274,13 @@ class Backend(abc.ABC):
     async def history_bounds(self, stream: StreamId, deadline: float) -> HistoryBounds:
         """Return where a stream's history begins."""
 
-    async def keep_history(self, _name: str, _deadline: float, /) -> None:
-        """Exempt a stream from the log's retention, if there can be one. See `KeepHistory`.
+    @abc.abstractmethod
+    async def keep_history(self, name: str, deadline: float) -> None:
+        """Exempt a stream without a policy from trims and the log's retention. See `KeepHistory`.
 
         Raises:
             UsageError: The retention is set, and cannot skip the stream.
         """
-        return
 
     def is_expired(self, _name: str, /) -> bool:
         """Return True if a stream in `guarded` must be looked up again before it is used."""

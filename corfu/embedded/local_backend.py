@@ -337,6 +337,15 @@ class LocalBackend(Backend):
         created = min(created, catalog.start_of(stream))
         return HistoryBounds(created, catalog.manifest.state_of(stream).deleted_at)
 
+    async def keep_history(self, name: str, deadline: float) -> None:
+        """See `Backend`."""
+        stream = self._names.known.get(name)
+        if stream is None or stream in self._names.internal:
+            return
+        first = (await self.history_bounds(stream, deadline)).first_needed(Offset(0))
+        if self._changes.needs_keeping(stream, first):
+            await self._change("keep a history", self._changes.keep(stream, first), deadline)
+
     async def erasures(self, deadline: float) -> ErasureStatus:
         """See `Backend`. There are none, because an erasure waits for the members instead."""
         return ErasureStatus()

@@ -22,7 +22,7 @@ from corfu.errors import TrimHeldError, UsageError
 from corfu.formats.filters import Filter
 from corfu.formats.labels import NO_STREAM
 from corfu.formats.record_keys import key_hash
-from corfu.messages import QUEUE_GROUP_SUFFIX, Hold, HoldKind, StreamPolicy
+from corfu.messages import KEEP_FOREVER, QUEUE_GROUP_SUFFIX, Hold, HoldKind, StreamPolicy
 from corfu.refusals import reader_refusal
 from corfu.types import Offset, StreamId
 
@@ -69,6 +69,22 @@ class StreamChanges:
         def edit(manifest: LocalManifest) -> None:
             if policy != manifest.state_of(stream).policy:
                 manifest.update(stream, policy=policy, is_hidden=False)
+
+        await self._catalog.commit(edit)
+
+    def needs_keeping(self, stream: StreamId, first: Offset) -> bool:
+        """Return True if a stream has no policy, and all of a history that begins at `first`."""
+        catalog = self._catalog
+        if self._is_table(stream) or catalog.manifest.state_of(stream).policy != StreamPolicy():
+            return False
+        return catalog.start_of(stream) <= first
+
+    async def keep(self, stream: StreamId, first: Offset) -> None:
+        """Keep a stream forever, unless `needs_keeping` has become False meanwhile."""
+
+        def edit(manifest: LocalManifest) -> None:
+            if self.needs_keeping(stream, first):
+                manifest.update(stream, policy=KEEP_FOREVER, is_hidden=False)
 
         await self._catalog.commit(edit)
 

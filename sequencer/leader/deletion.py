@@ -115,12 +115,14 @@ class DeletionHandler:
             if keeps_policy:
                 change = replace(change, based_on=old.version, owner=old.owner, policy=old.policy)
             deletes_topic = keeps_policy and not is_admin and old.owner is PolicyOwner.TOPIC
-            if deletes_topic and (
+            drops = change.hides or deletes_topic
+            held = None if is_forced or change.start <= old.start else self._held(request, drops)
+            # A reader's refusal comes first, because neither waiting nor `--force` would end it.
+            if (deletes_topic or (drops and held)) and (
                 group := streams_of_groups(context.core.directory).get(change.stream)
             ):
                 raise RejectedError(reader_refusal(group, "stream"))
-            drops = change.hides or deletes_topic
-            if not is_forced and change.start > old.start and (held := self._held(request, drops)):
+            if held:
                 return held
             command = ChangeStream if is_admin or deletes_topic else ChangeGatewayStream
             outcome = await context.decide(command(change))

@@ -1,5 +1,7 @@
 """Stored folders with a list of erasures, a recorded purge and an erased dead letter."""
 
+import pytest
+
 import corfu.sync
 from corfu.archiver.files.erasure_list import read_erasure_files
 from corfu.archiver.files.manifest import Manifest
@@ -7,6 +9,8 @@ from corfu.messages import ErasedKey
 from corfu.sequencer.state.archive import ReplaceManifest
 from corfu.sequencer.state.erasures import AddErasuresAt, RecordPurge
 from tests.integration.releases import read_replica, unpacked
+
+pytestmark = pytest.mark.more
 
 
 async def test_archive_lists_two_erasures_of_which_the_first_is_purged(tmp_path):

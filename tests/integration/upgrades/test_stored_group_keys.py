@@ -1,10 +1,14 @@
 """The stored folder of a replica whose groups belong to access keys."""
 
+import pytest
+
 from corfu.cluster.rights import Operation, ResourceType
 from corfu.sequencer.state.directory import DirectoryCommand
 from corfu.sequencer.state.groups import SetGroupKey, find_group, group_key_of
 from corfu.sequencer.state.tenants import rules_for
 from tests.integration.releases import read_replica, unpacked
+
+pytestmark = pytest.mark.more
 
 
 def test_replica_keeps_the_keys_of_its_groups_and_a_readers_rule(tmp_path):

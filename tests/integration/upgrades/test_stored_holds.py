@@ -7,6 +7,7 @@ from tests.integration.releases import on_free_ports, read_replica, unpacked
 from tests.integration.running import run_dev
 
 
+@pytest.mark.more
 def test_replica_has_the_commands_of_holds(tmp_path):
     _, _, commands = read_replica(unpacked("holds", tmp_path) / "log" / "sequencer-1")
     assert {ChangeMirrorHold, ChangeSubscriptionHolds, RemoveHold} <= set(map(type, commands))

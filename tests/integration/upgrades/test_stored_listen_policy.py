@@ -7,7 +7,7 @@ from corfu.sequencer.listen_policy import read_policy
 from corfu.sequencer.state.model import decode_bootstrap
 from tests.integration.releases import disk_of, unpacked
 
-pytestmark = pytest.mark.rule("closed-by-default")
+pytestmark = [pytest.mark.more, pytest.mark.rule("closed-by-default")]
 
 
 @pytest.mark.parametrize("policy", [ListenPolicy.OPEN, ListenPolicy.CLOSED])

@@ -63,6 +63,8 @@ async def test_orders_outlast_the_retention_of_the_log(scenario):
         orders = await opened(scenario, Orders)
     assert len(await read(orders.log, "order-events")) == 2
     await orders.log.trim(corfu.LATEST, timeout=60)
+    assert len(await read(orders.log, "order-events")) == 2
+    await orders.log.trim(corfu.LATEST, force=True, timeout=60)
     await orders.open()
     with pytest.raises(corfu.TrimmedError):
         await orders.execute("1", PLACED)
@@ -99,6 +101,8 @@ async def test_counter_outlasts_retention_and_reports_deleted_commands(scenario)
     follower = await opened(scenario, Replica)
     assert ((await follower.read()).total, await follower.add(1)) == (3, None)
     await leader.log.trim(corfu.LATEST, timeout=60)
+    assert (await Replica(await scenario.log()).read()).total == 3
+    await leader.commands.trim(corfu.LATEST, force=True, timeout=60)
     with pytest.raises(corfu.TrimmedError):
         await Replica(await scenario.log()).read()
 

@@ -265,6 +265,22 @@ async def test_trim_below_the_creation_of_a_stream_leaves_its_history_whole(plac
     assert [each.data for each in history] == [b"event"]
 
 
+@pytest.mark.rule("history-outlasts-retention")
+@on_both
+async def test_only_a_forced_trim_deletes_a_history_that_a_transaction_has_read(place, log):
+    for name in ("read", "unread"):
+        await log.stream(name).append("event")
+    await log.transact(lambda tx: tx.scan("read"))
+    await (log := await place.log()).trim(corfu.LATEST)
+    with pytest.raises(corfu.TrimHeldError, match="stream read is kept forever"):
+        await log.stream("read").trim(corfu.LATEST)
+    assert [each.data for each in await log.transact(lambda tx: tx.scan("read"))] == [b"event"]
+    await log.stream("read").trim(corfu.LATEST, force=True)
+    for name in ("read", "unread"):
+        with pytest.raises(corfu.TrimmedError):
+            await log.transact(lambda tx, name=name: tx.scan(name))
+
+
 @on_both
 async def test_creation_of_a_stream_is_known_after_a_restart(place, log):
     await log.append("earlier")

@@ -61,7 +61,7 @@ from corfu.tools.__main__ import main
 main()
 """
 HELP_MODULES = """
-errors text text.escaping types version
+errors text text.commands text.escaping types version
 runtime runtime.startup runtime.standard_streams tools
 tools.cli tools.cli.main tools.cli.command_list tools.cli.common
 tools.cli.common.failure tools.__main__
