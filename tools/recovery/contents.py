@@ -24,6 +24,7 @@ from corfu.formats.labels import (
 )
 from corfu.formats.large import head_of_main, is_main, is_part
 from corfu.formats.value import Value, head_value
+from corfu.gateway.kafka.broker.checkpoints import decompress_part
 from corfu.gateway.kafka.state.commands import apply_entry
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.types import Offset, StreamId
@@ -121,7 +122,7 @@ class LogContents:
         if previous >= 0 and previous not in self._parts:
             return
         try:
-            packed = self._parts.pop(previous, b"") + zlib.decompress(record[8:])
+            packed = self._parts.pop(previous, b"") + decompress_part(record[8:])
         except zlib.error:
             # An application's record only resembles a checkpoint.
             return

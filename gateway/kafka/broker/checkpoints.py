@@ -38,6 +38,9 @@ _POINTER = struct.Struct(">HQQQqQ")
 _PREVIOUS = struct.Struct(">q")
 _NO_PART = -1
 
+_PART_BYTES_MAX = 1 << 20
+"""The maximum decompressed size of a part. Any writer can append one, and move the pointer."""
+
 _SLICE_US = 4000
 """Writing or reading a checkpoint yields to other tasks after about this much work."""
 
@@ -136,6 +139,7 @@ class CheckpointStore:
         reserve: Reserve,
     ) -> int:
         """Append a serialized state; return its last part's offset. May raise AppendError."""
+        assert part_bytes <= _PART_BYTES_MAX, part_bytes
         size = 0
         previous, headers = _NO_PART, encode_headers([Label(stream, headers=reserve.headers)])
         async for part, length in _compressed_parts(pieces, part_bytes):
@@ -192,11 +196,20 @@ async def _run_in_slices(steps: Steps[GatewayState]) -> GatewayState:
             await asyncio.sleep(0)
 
 
+def decompress_part(part: bytes) -> bytes:
+    """Return the contents of a checkpoint's part. Raises zlib.error."""
+    frame = zlib.decompressobj()
+    data = frame.decompress(part, _PART_BYTES_MAX + 1)
+    if len(data) > _PART_BYTES_MAX or not frame.eof:
+        raise zlib.error(f"a part is cut short, or expands beyond {_PART_BYTES_MAX:,} bytes")
+    return data
+
+
 def _unpack_parts(parts: list[bytes], *, with_producers: bool) -> Steps[GatewayState]:
     """Deserialize a state from its compressed parts, last part first. This empties the list."""
     packed = bytearray()
     while parts:
-        packed += zlib.decompress(part := parts.pop())
+        packed += decompress_part(part := parts.pop())
         yield len(part) // _COMPRESSED_BYTES_PER_US
     return (yield from unpack_state(packed, with_producers=with_producers))
 
