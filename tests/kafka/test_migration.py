@@ -285,7 +285,7 @@ class Migration:
 
 @pytest.mark.parametrize("delivery", ["default", "exactly_once"])
 async def test_guide_moves_topics_groups_and_schemas(kafka, tmp_path, delivery):
-    async with archived_cluster(tmp_path / "log", gateways=2) as cluster:
+    async with archived_cluster(tmp_path / "log", replicas=3, gateways=2) as cluster:
         migration = Migration(kafka, cluster.kafka, tmp_path, delivery == "exactly_once")
         await asyncio.to_thread(migration.fill_kafka)
         await asyncio.to_thread(migration.copy_and_cut_over)

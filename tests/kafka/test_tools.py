@@ -37,7 +37,7 @@ def brokers(tmp_path_factory):
         yield given
         return
     folder = tmp_path_factory.mktemp("tools") / "data"
-    with small_cluster(folder, "--gateways", "3", "--kafka-port", "0") as running:
+    with small_cluster(folder, "--gateways", "3", "--kafka-port", "0", replicas=3) as running:
         yield running.kafka
 
 

@@ -6,6 +6,7 @@ from collections.abc import Mapping
 
 from corfu.client.log_client import LogClient
 from corfu.gateway.kafka.state.errors import Code, RefusedError
+from corfu.messages import GetStatus, StatusIs
 from corfu.types import SyncMode
 
 _COPIES = "min.insync.replicas"
@@ -16,6 +17,13 @@ def with_kept_copies(log: LogClient, configs: Mapping[str, str]) -> Mapping[str,
     """Lower a stored min.insync.replicas that the cluster has stopped keeping, or never has."""
     kept, stored = log.internals.backend.cluster.layout.min_replicas, configs.get(_COPIES, "")
     return {**configs, _COPIES: str(kept)} if stored.isdecimal() and int(stored) > kept else configs
+
+
+async def fetch_copies(log: LogClient) -> int:
+    """Return how many copies the cluster keeps with all units up. May raise UnavailableError."""
+    request, deadline = GetStatus(log.endpoint.new_request()), log.internals.deadline(None)
+    status = await log.directory.expect(StatusIs, request, deadline, "read the number of copies")
+    return status.wanted_replicas
 
 
 async def check_durability(

@@ -13,7 +13,7 @@ from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.topics import Topic
 
-REPLICAS_MAX = 3
+_REPLICAS_MAX = 3
 """The maximum number of gateways that are listed as a partition's replicas."""
 
 _NAME = re.compile(r"[A-Za-z0-9._-]{1,249}")
@@ -71,3 +71,9 @@ def require_topic(broker: Broker, name: str) -> Topic:
     if (topic := broker.state.topic(name)) is None:
         raise RefusedError(Code.UNKNOWN_TOPIC_OR_PARTITION, f"there is no topic {name}")
     return topic
+
+
+def listed_replicas(broker: Broker) -> int:
+    """Return the replication factor to report. Clients ask for the same one for their topics."""
+    chains = broker.log.internals.backend.cluster.layout.open_segment.chains
+    return max(1, min(_REPLICAS_MAX, len(broker.live_nodes), *map(len, chains)))

@@ -35,8 +35,8 @@ from corfu.messages import Retention, StreamState
 from corfu.types import StreamId
 
 from .admin_common import (
-    REPLICAS_MAX,
     check_topic_name,
+    listed_replicas,
     report_errors,
     require_topic,
 )
@@ -168,7 +168,7 @@ class ConfigHandler:
         own = {
             "auto.create.topics.enable": self._defaults.auto_create,
             "broker.id": self._broker.node,
-            "default.replication.factor": min(REPLICAS_MAX, len(self._broker.live_nodes)),
+            "default.replication.factor": listed_replicas(self._broker),
             "delete.topic.enable": True,
             "max.connections": CONNECTIONS_MAX,
             "node.id": self._broker.node,

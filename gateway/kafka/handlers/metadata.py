@@ -24,6 +24,7 @@ from corfu.gateway.kafka.broker.auto_create_blocks import (
     unblock_auto_create,
 )
 from corfu.gateway.kafka.broker.broker import Broker
+from corfu.gateway.kafka.broker.durability import fetch_copies
 from corfu.gateway.kafka.broker.partition_quota import take_partitions, topic_allowance
 from corfu.gateway.kafka.broker.partition_sizes import PartitionSizes
 from corfu.gateway.kafka.broker.topic_policies import get_retention
@@ -69,9 +70,9 @@ from corfu.messages import KeyHash
 from corfu.types import StreamId
 
 from .admin_common import (
-    REPLICAS_MAX,
     check_topic_name,
     is_topic_name,
+    listed_replicas,
     report_controller_errors,
     report_errors,
     require_topic,
@@ -295,9 +296,11 @@ class MetadataHandler:
         broker = self._broker
         if self._cached_nodes is not broker.live_nodes:
             self._caches, self._cached_nodes = {}, broker.live_nodes
-        ids = [node.id for node in self._brokers(context)]
-        if (key := (context.version, *ids)) not in self._caches:
-            self._caches[key] = TopicMetadataCache(context.version, ids, broker.state.leaders)
+        ids, replicas = [node.id for node in self._brokers(context)], listed_replicas(broker)
+        if (key := (context.version, replicas, *ids)) not in self._caches:
+            self._caches[key] = TopicMetadataCache(
+                context.version, ids, broker.state.leaders, replicas
+            )
         return self._caches[key]
 
     def _brokers(self, context: RequestContext) -> list[GatewayNode]:
@@ -395,13 +398,15 @@ class MetadataHandler:
             raise RefusedError(Code.POLICY_VIOLATION, text)
         with report_controller_errors():
             retention = await get_retention(self._broker.log)
+            is_replicated = any(each.replication_factor > 1 for each in request.topics)
+            copies = await fetch_copies(self._broker.log) if is_replicated else 1
         named = Counter(each.name for each in request.topics)
 
         async def create(requested: CreateTopicsRequest.Topic) -> CreateTopicsResponse.Topic:
             reply = CreateTopicsResponse.Topic(requested.name)
             with report_controller_errors(reply):
                 _check_not_duplicate(named[requested.name])
-                self._check_new(requested)
+                self._check_new(requested, copies)
                 partitions = self._partitions(requested)
                 given = {each.name: each.value for each in requested.configs}
                 configs, hash_ = new_topic_configs(given, self._defaults, retention)
@@ -414,7 +419,7 @@ class MetadataHandler:
                     topic = await self._create(requested.name, partitions, configs, hash_)
                     reply.topic_id = topic.id
                 reply.num_partitions = partitions
-                reply.replication_factor = min(REPLICAS_MAX, len(self._broker.live_nodes))
+                reply.replication_factor = listed_replicas(self._broker)
                 reply.configs = [
                     CreateTopicsResponse.Config(c.name, c.value, c.read_only, c.config_source)
                     for c in describe_topic_configs(configs, hash_, retention)
@@ -437,7 +442,7 @@ class MetadataHandler:
             return requested.num_partitions
         return len(requested.assignments) or self._defaults.partitions
 
-    def _check_new(self, requested: CreateTopicsRequest.Topic) -> None:
+    def _check_new(self, requested: CreateTopicsRequest.Topic, copies: int) -> None:
         check_topic_name(requested.name)
         if self._find(requested.name):
             raise RefusedError(
@@ -459,6 +464,12 @@ class MetadataHandler:
         if requested.replication_factor < 1 and requested.replication_factor != -1:
             text = "the replication factor must be at least 1, or -1"
             raise RefusedError(Code.INVALID_REPLICATION_FACTOR, text)
+        if requested.replication_factor > copies:
+            raise RefusedError(
+                Code.INVALID_REPLICATION_FACTOR,
+                f"the replication factor {requested.replication_factor} is above the cluster's "
+                f"number of copies, {copies}: use -1, or raise that with `corfu chain copies`",
+            )
         if not 1 <= self._partitions(requested) <= SLOTS:
             raise RefusedError(
                 Code.INVALID_PARTITIONS, f"a topic must have 1 to {SLOTS} partitions"

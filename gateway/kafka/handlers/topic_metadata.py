@@ -11,8 +11,6 @@ from corfu.gateway.kafka.state.model import GatewayState
 from corfu.gateway.kafka.state.topics import Topic
 from corfu.gateway.kafka.wire import write_item
 
-from .admin_common import REPLICAS_MAX
-
 _LISTING_BYTES_MAX = 8 << 20
 """Limit on the cached lists of all topics. Each tenant has its own."""
 
@@ -24,11 +22,13 @@ _CACHED_US, _TOPIC_US, _PARTITION_US = 2, 15, 4
 class TopicMetadataCache:
     """Encodes topics for one API version, one list of brokers and one assignment of slots."""
 
-    def __init__(self, version: int, brokers: Sequence[int], leaders: Sequence[int]) -> None:
+    def __init__(
+        self, version: int, brokers: Sequence[int], leaders: Sequence[int], replicas: int
+    ) -> None:
         self._version, self._leaders = version, tuple(leaders)
         # The real replicas are on the storage units. List the gateways that could take over.
         self._replicas = {
-            id_: [*brokers[at:], *brokers[:at]][:REPLICAS_MAX] for at, id_ in enumerate(brokers)
+            id_: [*brokers[at:], *brokers[:at]][:replicas] for at, id_ in enumerate(brokers)
         }
         self._topics: dict[int, tuple[int, int, bytes]] = {}
         """The partition count, the authorized operations and the encoding, by generation."""

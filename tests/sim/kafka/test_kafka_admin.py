@@ -29,7 +29,7 @@ from tests.sim.kafka_admin import (
 
 
 @pytest.mark.more
-@scenario_test(gateways=3)
+@scenario_test(gateways=3, units_per_chain=3)
 async def test_metadata_is_the_same_everywhere_and_follows_deaths_and_stops(scenario):
     topic_id = await scenario.create("t", 12)
     by_id = m.MetadataRequest([m.MetadataRequest.Topic(topic_id)])
@@ -88,7 +88,7 @@ async def test_create_topics_validates_each_topic_separately(scenario):
     await (await scenario.log()).stream("native").append(b"x")
     config, place = m.CreateTopicsRequest.Config, m.CreateTopicsRequest.Assignment
     cases = [
-        (New("good", 1024, 3, configs=[config("corfu.key.hash", "crc32")]), Code.NONE),
+        (New("good", 1024, 1, configs=[config("corfu.key.hash", "crc32")]), Code.NONE),
         (New("placed", -1, -1, [place(1, [1]), place(0, [1])]), Code.NONE),
         (New("native", 1, 1), Code.TOPIC_ALREADY_EXISTS),
         (New("a b", 1, 1), Code.INVALID_TOPIC_EXCEPTION),

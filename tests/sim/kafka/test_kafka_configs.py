@@ -119,6 +119,21 @@ async def creation_error(scenario, name, given):
     return (await scenario.ask(m.CreateTopicsRequest([topic]))).topics[0].error_code
 
 
+@scenario_test(3, units_per_chain=2)
+async def test_replication_factor_above_the_number_of_copies_is_refused(scenario):
+    topics = [New(f"t{factor}", 1, factor) for factor in (1, 2, 3)]
+    for is_dry in (True, False):
+        reply = await scenario.ask(m.CreateTopicsRequest(topics, validate_only=is_dry))
+        assert codes(reply.topics) == [Code.NONE, Code.NONE, Code.INVALID_REPLICATION_FACTOR]
+    assert await names(scenario) == ["t1", "t2"]
+    node = str(scenario.gateways[0].gateway.broker.node)
+    described = await values(scenario, node, ConfigResourceType.BROKER)
+    assert described["default.replication.factor"] == "2"
+    # Some programs give their topics the factor of an existing one.
+    reply = await scenario.ask(m.MetadataRequest([m.MetadataRequest.Topic(name="t1")]))
+    assert len(reply.topics[0].partitions[0].replica_nodes) == 2
+
+
 @scenario_test(sync=SyncMode.OS)
 async def test_durability_that_the_cluster_does_not_provide_is_refused(scenario):
     kept = (await scenario.log()).internals.backend.cluster.layout.min_replicas
