@@ -152,11 +152,16 @@ class StreamChanges:
     ) -> None:
         """See `Backend`. After `purge_consumers`, no erased record becomes a dead letter."""
         erasure = PendingErasure(stream, key_digest(key), key_hash(key), until)
+        # The letters go first. After a crash, the remaining records show that the call has failed.
+        await self._erase_letters(name, erasure)
         if not await self._erase(erasure):
             # Records that were deleted earlier may still be in a file.
             await self._catalog.commit(lambda new: new.unpurged.update({stream: new.revision}))
         await purge_consumers()
-        letters = replace(erasure, until=self._context.tail, origin=(name, until))
+        await self._erase_letters(name, erasure)
+
+    async def _erase_letters(self, name: str, erasure: PendingErasure) -> None:
+        letters = replace(erasure, until=self._context.tail, origin=(name, erasure.until))
         tables = {each.id for each in self._names.tables}
         for other in sorted({*self._names.known.values()} - tables):
             await self._erase(replace(letters, stream=other))

@@ -8,9 +8,10 @@ import asyncio
 import pytest
 
 import corfu
+from corfu.embedded.local_backend import LocalBackend
 from corfu.tools.lab.sim.clients.guarded_streams import guarded_stream
 from tests.sim.archive.cluster import fill, read, whole
-from tests.sim.embedded.logs import Folder, all_bytes
+from tests.sim.embedded.logs import Folder, all_bytes, embedded_test
 from tests.sim.parity import on_both
 
 
@@ -415,3 +416,22 @@ async def test_erasure_removes_the_dead_letters_of_its_records(place, log):
             job.reject("bad")
     await jobs.erase_key("ann", before=later.offset)
     assert [each.data async for each in log.stream("q.dead").scan()] == [b"other stream", b"later"]
+
+
+@pytest.mark.rule("erasure-covers-letters")
+@embedded_test()
+async def test_erasure_that_stops_after_the_records_has_left_no_dead_letter(folder, monkeypatch):
+    async def stop(_):
+        raise corfu.UnavailableError("stopped")
+
+    log = await folder.log()
+    await log.stream("jobs").append("erased", key="ann")
+    async with log.queue("q", streams=["jobs"], idle_timeout=1) as queue:
+        async for job in queue:
+            job.reject("bad")
+    assert len(await read(log, "q.dead")) == 1
+    with monkeypatch.context() as patch:
+        patch.setattr(LocalBackend, "_purge_consumers", stop)
+        with pytest.raises(corfu.UnavailableError, match="stopped"):
+            await log.stream("jobs").erase_key("ann")
+    assert await read(await folder.log(), "jobs", "q.dead") == []
