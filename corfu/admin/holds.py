@@ -1,12 +1,39 @@
-"""Ends the holds of abandoned mirrors and Pulsar subscriptions."""
+"""Finds the subscriptions that hold nothing, and ends the holds of abandoned consumers."""
 
 from __future__ import annotations
+
+import asyncio
+from contextlib import aclosing
+from itertools import compress
 
 from corfu.client.directory.holds import read_holds
 from corfu.client.log_client import LogClient
 from corfu.errors import UsageError
-from corfu.messages import HoldKind, HoldsAre, ReleaseHold
+from corfu.formats.filters import Filter
+from corfu.messages import Hold, HoldKind, HoldsAre, ReleaseHold
 from corfu.types import OFFSET_MAX
+
+
+async def without_idle_subscriptions(log: LogClient, found: HoldsAre, timeout_s: float) -> HoldsAre:
+    """Omit the subscriptions that have no backlog. The leader knows only their offsets.
+
+    Raises:
+        CorfuError: The log cannot be read.
+    """
+    tail = await log.tail(timeout=timeout_s)
+
+    async def holds_records(hold: Hold) -> bool:
+        if hold.kind is not HoldKind.SUBSCRIPTION:
+            return True
+        only = Filter(frozenset([hold.stream]))
+        async with aclosing(log.internals.backend.scan(hold.offset, tail, timeout_s, only)) as scan:
+            async for values in scan:
+                if any(each.headers and only.wants(each.headers) for each in values):
+                    return True
+        return False
+
+    kept = tuple(compress(found.holds, await asyncio.gather(*map(holds_records, found.holds))))
+    return HoldsAre(found.request, kept, found.total - len(found.holds) + len(kept))
 
 
 async def release_holds(log: LogClient, mirror: str | None, stream: str | None) -> bool:

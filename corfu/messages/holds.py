@@ -63,7 +63,8 @@ class GetHolds(SequencerMessage, frozen=True):
     """Client to leader: return the oldest holds below `end`. Empty filters match all holds.
 
     They are those of one stream, or of the log if `stream` is None. If `end` is None, they are
-    those that have stopped a trim or a retention, and still would.
+    those that have stopped a trim or a retention, and still would. A request for one mirror
+    returns all its holds, even those of removed streams, so that they can be released.
     """
 
     end: Offset | None = None

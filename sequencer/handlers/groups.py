@@ -417,6 +417,8 @@ class ConsumerGroupHandler:
         kinds = frozenset(message.kinds or HoldKind)
         if message.end is None:
             found = self.holds.refresh()
+        elif message.holder and kinds == {HoldKind.MIRROR}:
+            found = list(self.holds.of_mirrors())
         elif message.stream is None:
             found = self.holds.of_log(message.end, kinds)
         else:

@@ -14,7 +14,14 @@ from msgspec.structs import replace
 
 from corfu.cluster.holds import CONSUMER_KINDS, OWN_POLICY_KINDS, policy_hold
 from corfu.cluster.trim_holds import needs_all_rows
-from corfu.messages import QUEUE_GROUP_SUFFIX, Hold, HoldKind, PolicyOwner, StreamState
+from corfu.messages import (
+    QUEUE_GROUP_SUFFIX,
+    UNKNOWN_STREAM,
+    Hold,
+    HoldKind,
+    PolicyOwner,
+    StreamState,
+)
 from corfu.sequencer.state.directory import Kind
 from corfu.sequencer.state.groups import consumer_groups
 from corfu.sequencer.state.guarded_rows import all_guarded, all_tables, readable_id
@@ -108,7 +115,7 @@ class HoldList:
         self, ends: Ends, of_groups: Iterable[Hold], kinds: Collection[HoldKind] = _ALL_KINDS
     ) -> list[Hold]:
         log_start, state = self._core.log_start, cache(partial(state_of, self._core.directory))
-        holds = [of_groups, self._of_mirrors(), self._of_subscriptions(ends)]
+        holds = [of_groups, self.of_mirrors(), self._of_subscriptions(ends)]
         if not OWN_POLICY_KINDS.isdisjoint(kinds):
             holds.append(self._of_policies(ends, state))
         found = []
@@ -117,7 +124,7 @@ class HoldList:
                 # Nothing holds the records that are already deleted.
                 offset = max(hold.offset, state(hold.stream).start, log_start)
                 if offset < ends[hold.stream]:
-                    found.append(replace(hold, offset=offset))
+                    found.append(hold if offset == hold.offset else replace(hold, offset=offset))
         return sorted(found, key=_by_age)
 
     def _of_policies(self, ends: Ends, state: Callable[[StreamId], StreamState]) -> Iterator[Hold]:
@@ -160,7 +167,8 @@ class HoldList:
             for stream in covered:
                 yield Hold(offset, kind, stream, name.removesuffix(QUEUE_GROUP_SUFFIX), is_active)
 
-    def _of_mirrors(self) -> Iterator[Hold]:
+    def of_mirrors(self) -> Iterator[Hold]:
+        """Yield the holds of all mirrors. No deletion includes a removed stream's placeholder."""
         directory, now_ms = self._core.directory, self._core.ages.now_ms
         holds = [
             (digest, row.revision, row.mirror, row.streams, row.offset)
@@ -174,7 +182,7 @@ class HoldList:
         for digest, revision, mirror, names, offset in holds:
             heard_ms = self._mirror_heard_ms.get(digest)
             is_active = heard_ms is not None and now_ms - heard_ms < _MIRROR_SILENT_MS
-            for stream in filter(None, (readable_id(directory, name) for name in names)):
+            for stream in (readable_id(directory, name) or UNKNOWN_STREAM for name in names):
                 yield Hold(offset, HoldKind.MIRROR, stream, mirror, is_active, revision)
 
     def _of_subscriptions(self, ends: Ends) -> Iterator[Hold]:

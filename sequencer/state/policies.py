@@ -7,6 +7,7 @@ next revision and moves its row to the end, so the rows are sorted by revision.
 from __future__ import annotations
 
 from collections.abc import Iterable
+from functools import lru_cache
 
 from msgspec.structs import replace
 
@@ -14,10 +15,12 @@ from corfu.cluster.features import ClusterFeature
 from corfu.formats import schema
 from corfu.messages import (
     ARCHIVE_IS_OFF,
+    GUARDED_MAX,
     KEEP_FOREVER,
     KEEP_NOTHING,
     MIRROR_PREFIX,
     STREAM_HAS_CHANGED,
+    STREAMS_MAX,
     GuardedInfo,
     GuardedKind,
     HistoryBounds,
@@ -66,6 +69,8 @@ def _key(stream: StreamId) -> bytes:
     return stream.to_bytes(8, "little")
 
 
+# Each list of holds needs the states of all streams, and the leader grants no token meanwhile.
+@lru_cache(maxsize=STREAMS_MAX + GUARDED_MAX)
 def _decode(row: bytes) -> StreamState:
     return schema.unpack(StreamState, row[_REVISION_BYTES:])
 

@@ -5,7 +5,7 @@ import asyncio
 import pytest
 
 import corfu
-from corfu.admin.holds import release_holds
+from corfu.admin.holds import release_holds, without_idle_subscriptions
 from corfu.client.directory.holds import read_holds
 from corfu.cluster.holds import hold_text
 from corfu.gateway.kafka import messages as m
@@ -46,6 +46,8 @@ async def kept(place, *streams):
 async def status(log):
     message = GetHolds(log.endpoint.new_request())
     reply = await log.directory.expect(HoldsAre, message, log.internals.deadline(None), "")
+    reply = await without_idle_subscriptions(log, reply, 10)
+    assert reply.total == len(reply.holds)
     return "; ".join(map(hold_text, reply.holds))
 
 
@@ -154,6 +156,18 @@ async def test_stopped_mirror_holds_only_its_streams_until_it_is_released(east, 
     await east.run_archive(log)
     assert (await kept(east, "carts"), await status(log)) == ([], "")
     assert not await release_holds(log, hold.holder, None)
+
+
+@archive_test(archivers=0)
+async def test_mirror_is_released_although_its_streams_no_longer_exist(scenario):
+    log = await scenario.log()
+    await log.append(b"old")
+    message = HoldForMirror(log.endpoint.new_request(), b"secret", "m", ("removed",), 0)
+    await log.directory.expect(HoldsAre, message, scenario.deadline(), "")
+    await log.trim(corfu.LATEST)
+    await asyncio.sleep(11)
+    assert await release_holds(log, "m", None)
+    assert not scenario.leaders()[0].process.core.directory.entries(Kind.MIRROR_HOLD)
 
 
 @mirror_test()
@@ -283,6 +297,22 @@ async def test_subscription_holds_its_backlog_without_a_gateway_until_it_is_rele
     assert await release_holds(log, None, "t")
     await scenario.run_archive(log)
     assert (await kept(scenario, "t"), await status(log)) == ([], "")
+
+
+@pytest.mark.more
+@archive_test(**FAST)
+async def test_status_after_a_trim_names_only_a_subscription_with_a_backlog(scenario):
+    log, pulsar, consumer, _ = await with_backlog(scenario)
+    await consumer.request(Command.CLOSE_CONSUMER)
+    await log.trim(corfu.LATEST)
+    assert "the Pulsar subscription s holds stream t" in await status(log)
+    await pulsar.admin("skip", "s", None)
+    await asyncio.sleep(3)
+    pulsar.host.kill()
+    await log.append(b"other")
+    await log.trim(corfu.LATEST)
+    assert (await holds(log, HoldKind.SUBSCRIPTION))[0].offset < await log.tail()
+    assert await status(log) == ""
 
 
 @pytest.mark.more

@@ -2,10 +2,19 @@
 
 from __future__ import annotations
 
+import asyncio
+from contextlib import suppress
+
+import corfu
+from corfu.admin.holds import without_idle_subscriptions
+from corfu.errors import CorfuError
 from corfu.health.summary import Health
-from corfu.messages import HOLDS_COUNTER, GetHolds, HoldsAre
+from corfu.messages import HOLDS_COUNTER, GetHolds, HoldKind, HoldsAre
 from corfu.tools.cli.clients.admin_client import SERVER_TIMEOUT_S, AdminClient, Counts, leader_with
 from corfu.tools.cli.reports.trim_text import hold_lines
+
+_SEARCH_S = 1.0
+"""Limit on the search for the subscriptions' backlogs."""
 
 
 async def read_hold_remarks(client: AdminClient, health: Health, counts: Counts) -> tuple[str, ...]:
@@ -15,4 +24,14 @@ async def read_hold_remarks(client: AdminClient, health: Health, counts: Counts)
     reply = await client.ask(leader, GetHolds(client.new_request()), SERVER_TIMEOUT_S)
     if not isinstance(reply, HoldsAre):
         return ("the holds on trims and retention could not be read",)
+    # Without an archive, even a subscription without a backlog stops a trim of the log.
+    has_archive = counts[leader].get("has_archive")
+    if has_archive and any(each.kind is HoldKind.SUBSCRIPTION for each in reply.holds):
+        # If the search fails, the status names all of the leader's holds.
+        with suppress(CorfuError, TimeoutError):
+            async with (
+                asyncio.timeout(_SEARCH_S),
+                corfu.connect(str(leader), key=client.key) as log,
+            ):
+                reply = await without_idle_subscriptions(log, reply, _SEARCH_S)
     return tuple(f"a deletion is held back: {each}" for each in hold_lines(reply))
