@@ -10,6 +10,7 @@ from contextlib import suppress
 from pathlib import Path
 
 from corfu.archiver.stores.s3 import open_s3
+from corfu.archiver.stores.s3_environment import http_endpoints
 from corfu.archiver.stores.store import (
     ArchiveStore,
     BadFileError,
@@ -19,7 +20,9 @@ from corfu.archiver.stores.store import (
     require_room_for_copy,
 )
 from corfu.cluster.capacity import missing_for_copy
+from corfu.cluster.exposure import exposure_of, refusal_text
 from corfu.errors import UsageError
+from corfu.runtime.listen_check import resolved
 from corfu.runtime.portability import sync_file, sync_folder
 from corfu.runtime.private_files import make_private, open_private
 from corfu.text.display import size_text
@@ -40,6 +43,14 @@ def open_store(url: str) -> ArchiveStore:
     """Return the store at a URL. Nothing is created or changed."""
     folder = folder_of(url)
     return open_s3(url) if folder is None else SharedFolder(folder)
+
+
+async def require_tls(*urls: str | None) -> None:
+    """Raise UsageError if records of a cluster with keys would travel unencrypted to or from S3."""
+    if any(url and folder_of(url) is None for url in urls):
+        for endpoint in http_endpoints("command"):
+            if (exposure := exposure_of(await resolved(endpoint))) is not None:
+                raise UsageError(refusal_text(endpoint, exposure))
 
 
 def require_room_to_restore(server: str, size: int, free_bytes: float) -> None:

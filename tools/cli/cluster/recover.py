@@ -13,9 +13,10 @@ import click
 from corfu.archiver.stores.store import ArchiveStore
 from corfu.cluster.addresses import parse_addresses
 from corfu.messages import OffsetRun
+from corfu.runtime.key_files import find_cluster_keys
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.archive import config_of
-from corfu.tools.backup.stores import open_store
+from corfu.tools.backup.stores import open_store, require_tls
 from corfu.tools.cli.common.common_options import dry_run_option, yes_option
 from corfu.tools.cli.common.failure import CommandError, SilentExit, Status
 from corfu.tools.cli.common.options import output_option, replicas_option, warn
@@ -128,6 +129,8 @@ def replicas(folder: Path, sources: DirectoryOptions, options: OnlineOptions) ->
         peers = (*options.units, *(unit.address for unit in state.active.units))
 
         async def work(plan: ReplicaPlan | None) -> ReplicaPlan:
+            if find_cluster_keys(options.key, warn):
+                await require_tls(*urls)
             async with options.connect(peers, state.cluster) as servers:
                 stores = list(map(open_store, urls))
                 recovery = ReplicaRecovery(
@@ -268,6 +271,8 @@ def salvage(
         target = None if dry_run else stack.enter_context(writable_store(url, leaves_room=False))
 
         async def work(store: ArchiveStore | None) -> SalvageResult:
+            if units.requires_keys:
+                await require_tls(url, directory, *sources.archives)
             known = await read_directory(directory, units.layout.cluster) if directory else None
             stores, time_ms = list(map(open_store, sources.archives)), int(1000 * time.time())
             job = Salvage(units, store, progress, skips_lost=skip_lost, warn=warn)

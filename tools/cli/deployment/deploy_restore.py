@@ -17,7 +17,7 @@ import msgspec
 from corfu.tools.backup.catalog import Progress
 from corfu.tools.backup.plan import Planner
 from corfu.tools.backup.restore import Restorer
-from corfu.tools.backup.stores import folder_of
+from corfu.tools.backup.stores import folder_of, require_tls
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.progress import progress_line
 from corfu.tools.cli.common.runner import run
@@ -102,6 +102,8 @@ async def choose_restore(
             f"containers cannot read the folder {url}: copy its files to S3, and restore those",
             Status.USAGE,
         )
+    if plan.keys:
+        await require_tls(url, plan.archive_store)
     with progress_line() as progress:
         restorer = await plan_restore(url, end, progress)
         archive_digest = await restorer.archive_digest()
@@ -157,6 +159,8 @@ def restore_with(
                 "an earlier release has planned this restore: run corfu deploy init again",
                 Status.USAGE,
             )
+        if not source.allows_open:
+            await require_tls(source.url)
         store, catalog = await open_backup(source.url)
         planner = Planner(catalog)
         plan = planner.repeat(source.point_ms, source.end)

@@ -15,7 +15,7 @@ from corfu.errors import UsageError
 from corfu.keys import Role
 from corfu.text.escaping import escape_name
 from corfu.tools.backup.files import PREFIX
-from corfu.tools.backup.stores import open_store
+from corfu.tools.backup.stores import open_store, require_tls
 from corfu.tools.cli.common.common_options import (
     CommonOptions,
     common_options,
@@ -23,7 +23,7 @@ from corfu.tools.cli.common.common_options import (
     request_deadline,
 )
 from corfu.tools.cli.common.failure import CommandError, Status
-from corfu.tools.cli.common.options import require_role, warn
+from corfu.tools.cli.common.options import own_key, require_role, warn
 from corfu.tools.cli.common.progress import progress_line
 from corfu.tools.cli.common.prompts import confirm_or_fail, on_terminal
 from corfu.tools.cli.common.tables import counted, offset_range_text
@@ -68,6 +68,8 @@ def rebuild_archive(opts: CommonOptions, url: str | None, *, assumes_complete: b
     """Plan a rebuild, have its risks confirmed, apply it and report it."""
 
     async def make_plan(log: LogClient) -> tuple[RebuildPlan, list[str], list[str]]:
+        if own_key():
+            await require_tls(url)
         backup = None if url is None else await backup_source(open_store(url), log.cluster)
         with progress_line() as progress:
             plan = await ManifestRebuild(log, backup, progress).plan(

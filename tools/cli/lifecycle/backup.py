@@ -24,7 +24,7 @@ from corfu.tools.backup.catalog import Catalog, Progress, read_catalog, verify
 from corfu.tools.backup.files import PREFIX, RestorePoint
 from corfu.tools.backup.gaps import gaps_text
 from corfu.tools.backup.plan import Planner
-from corfu.tools.backup.stores import SharedFolder, folder_of, open_store
+from corfu.tools.backup.stores import SharedFolder, folder_of, open_store, require_tls
 from corfu.tools.backup.writer import BackupSettings, BackupWriter
 from corfu.tools.cli.common.arguments import TIME
 from corfu.tools.cli.common.common_options import CommonOptions, common_options
@@ -243,6 +243,8 @@ async def open_backup(
     """Return a backup's store and contents. Raises CommandError if it has no restore point."""
     store = open_store(url)
     catalog = await read_catalog(store, progress)
+    if any(point.requires_keys for point in catalog.points()):
+        await require_tls(url)
     if catalog.points() or (allows_only_damage and catalog.problems):
         return store, catalog
     why = "its first backup has not finished" if catalog.listing.count else "check the URL"

@@ -27,7 +27,7 @@ from corfu.tools.backup.gaps import names_text
 from corfu.tools.backup.plan import first_offset_after
 from corfu.tools.backup.restore import Restorer
 from corfu.tools.backup.selection import Selector
-from corfu.tools.backup.stores import SharedFolder, open_store
+from corfu.tools.backup.stores import SharedFolder, open_store, require_tls
 from corfu.tools.cli.common.arguments import ParsedType, parse_place, parse_time, position_of
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import Command, warn
@@ -222,10 +222,13 @@ class _LocalRestore:
 
     def prepare(self, shape: Shape) -> Shape:
         """Decide what to restore. Return the shape, with keys if the old cluster required them."""
+        if shape.keys:
+            run(require_tls(self.url, self.store))
         with progress_line() as progress:
             self._planned = run(plan_restore(self.url, self.end, progress))
         if not self._planned.plan.requires_keys or shape.keys:
             return shape
+        run(require_tls(self.store))
         click.echo("the backed-up cluster required keys, so the new one does too", err=True)
         return replace(shape, keys=True)
 
