@@ -19,6 +19,7 @@ from corfu.client.archive.client import ArchiveClient
 from corfu.client.directory.client import DirectoryClient
 from corfu.client.directory.guarded import GuardedDirectory
 from corfu.client.directory.name_release import DeletedNames
+from corfu.cluster.empty_ranges import EMPTY_RANGES_CELL, with_empty_range
 from corfu.errors import LogStateError, TrimHeldError, UnavailableError
 from corfu.formats.filters import Filter
 from corfu.messages import (
@@ -27,6 +28,7 @@ from corfu.messages import (
     DeletionHeld,
     Message,
     PolicyOwner,
+    RaiseArchiveCell,
     Rejected,
     Rejection,
     StreamChange,
@@ -38,7 +40,7 @@ from corfu.messages import (
     TrimReached,
 )
 from corfu.refusals import TrimLimitError, error_of
-from corfu.types import Offset, State, StreamId
+from corfu.types import Offset, Range, State, StreamId
 
 TRIM_BUDGET_S = 2.0
 """Timeout for each replica during a deletion, which goes through Paxos and to every unit."""
@@ -144,7 +146,7 @@ class Deleter:
         if waits:
             waiter.on_progress()
             with unfinished("the deletion is stored, and takes effect after the eviction"):
-                await wait.until_evicted(plan.start)
+                await wait.until_evicted(self._archive, plan.start)
             self._archive.prefer_archive_below(plan.start)
             await wait.until_caches_expire(self._directory)
         return state
@@ -157,6 +159,9 @@ class Deleter:
         )
         if is_searched:
             empty_from = await self._empty_from(plan.state, plan.start, waiter)
+        await self._cluster.check_leader_version()
+        if self._cluster.has_previous_leader:
+            return await self._store_in_steps(plan, empty_from, waiter.request_deadline())
         while True:
             # A refusal is final for its request id, so a delayed copy cannot delete anything.
             request = self._cluster.endpoint.new_request()
@@ -182,6 +187,25 @@ class Deleter:
                 await wait.pause("waiting for a hold", reply.text)
             except UnavailableError:
                 raise held from None
+
+    async def _store_in_steps(
+        self, plan: Deletion, empty_from: Offset, deadline: float
+    ) -> StreamState:
+        """Run the leader's steps for a leader of release 0.6, which checks no holds."""
+        change = plan.change
+        if plan.as_admin:
+            await self._archive.activate(deadline)
+            old = (await self._directory.cells(deadline)).get(EMPTY_RANGES_CELL)
+            if cell := with_empty_range(old, change.stream, Range(empty_from, plan.start)):
+                await self._directory.raise_cell(cell, deadline, RaiseArchiveCell)
+        elif change.owner is PolicyOwner.TOPIC:
+            raise UnavailableError("a topic's deletion needs a leader of release 0.7: upgrade it")
+        if not plan.hides:
+            # A trim keeps the policy, so it need not be based on the plan's version.
+            state = await self._archive.state_of(change.stream, deadline)
+            change = replace(change, based_on=state.version, owner=state.owner, policy=state.policy)
+        with unfinished("the deletion may or may not be stored"):
+            return await self._archive.change_stream(change, deadline, as_admin=plan.as_admin)
 
     async def _empty_from(self, state: StreamState, end: Offset, waiter: Waiter) -> Offset:
         """Search briefly for the offset after a stream's last record below `end`."""

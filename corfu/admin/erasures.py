@@ -172,7 +172,8 @@ class ErasureClient:
                     )
                 until = max(each.tail for each in own)
                 await self._wait.pause("removing the records", until=until, rewrites=True)
-            await self._wait.until_evicted((await self._archive.status(self._deadline())).trim_mark)
+            evicted = (await self._archive.status(self._deadline())).trim_mark
+            await self._wait.until_evicted(self._archive, evicted)
         await self._wait.until_caches_expire(self._archive.directory)
 
     async def _purge_units(self, wiped: Collection[str]) -> None:

@@ -10,12 +10,11 @@ from typing import TypeVar
 
 from msgspec.structs import replace
 
+from corfu.client.archive.client import ArchiveClient
 from corfu.client.cluster import Cluster
 from corfu.client.directory.client import DirectoryClient
-from corfu.cluster.features import ClusterFeature
-from corfu.cluster.version_skew import replica_version
 from corfu.errors import UnavailableError
-from corfu.messages import WORK_COUNTERS, AwaitDeletion, DeletionProgress
+from corfu.messages import WORK_COUNTERS, AwaitDeletion, DeletionProgress, Trim, TrimReached
 from corfu.messages.gateways import CACHE_LEASE_S
 from corfu.ports import ask_counters
 from corfu.types import Offset
@@ -31,7 +30,6 @@ _CACHE_WAIT_S = 1.1 * CACHE_LEASE_S
 """The margin is for clocks that run at different rates."""
 
 _SILENT_ARCHIVERS = "no archiver is running, or none answers in time: see corfu status"
-_OLD_LEADER = "the leader runs release 0.6: upgrade the replicas, and repeat the deletion"
 
 
 class Waiter:
@@ -95,15 +93,29 @@ class DeletionWait:
         self._highest: dict[Hashable, int] = {}
         """The highest value so far of each measure of progress."""
 
-    async def until_evicted(self, until: Offset) -> None:
+    async def until_evicted(self, archive: ArchiveClient, until: Offset) -> None:
         """Return once no unit serves an offset below `until`."""
         while True:
             began = self._endpoint.now()
             progress = await self._observe(until, min(_POLL_S, self._waiter.left_s))
             if progress.marks and min(progress.marks) >= until:
                 return
+            if self._cluster.has_previous_leader and await self._confirm_eviction(archive, until):
+                return
             self._waiter.on_wait(_activity(progress, until), progress.obstacle)
             await self._endpoint.sleep(max(0.0, began + _POLL_S - self._endpoint.now()))
+
+    async def _confirm_eviction(self, archive: ArchiveClient, until: Offset) -> bool:
+        """Check the eviction at a leader of release 0.6, which reports no progress."""
+        deadline = self._waiter.request_deadline()
+        evicted = (await archive.status(deadline)).trim_mark
+        self._record("evicted", evicted)
+        if evicted < until:
+            return False
+        # The reply to an empty trim follows once all units have the trim mark.
+        trim = Trim(self._endpoint.new_request(), Offset(0), count_freed=False)
+        reply = await self._cluster.ask_leader(trim, deadline, "trim", 2 * _REQUEST_S)
+        return isinstance(reply, TrimReached)
 
     async def until_caches_expire(self, directory: DirectoryClient) -> None:
         """Return once no gateway serves what is deleted now (rule `deletion-outwaits-caches`)."""
@@ -171,6 +183,9 @@ class DeletionWait:
         """Return the progress. If the leader reports none, that is the obstacle."""
         cluster, endpoint = self._cluster, self._endpoint
         request = AwaitDeletion(endpoint.new_request(), until, int(1000 * wait_s))
+        await cluster.check_leader_version()
+        if cluster.has_previous_leader:
+            return DeletionProgress(request.request, (), "", ())
         deadline = min(self._waiter.request_deadline(), endpoint.now() + 3 * _REQUEST_S)
         try:
             reply = await cluster.ask_leader(request, deadline, "ask the leader", 2 * _REQUEST_S)
@@ -178,14 +193,8 @@ class DeletionWait:
                 return reply
             problem = "the leader is busy"
         except UnavailableError as error:
-            problem = _OLD_LEADER if await self._is_leader_old() else str(error)
+            problem = str(error)
         return DeletionProgress(request.request, (), problem, ())
-
-    async def _is_leader_old(self) -> bool:
-        layout = self._cluster.layout
-        leader = next((e.address for e in layout.replicas if e.id == layout.leader.replica), None)
-        version = leader and await replica_version(self._endpoint, leader)
-        return isinstance(version, int) and version < ClusterFeature.RELEASE_0_7.version
 
     def _record(self, measure: Hashable, value: int, first: int | None = None) -> None:
         """Count a rise as progress. The first value of a measure is compared with `first`."""

@@ -1,6 +1,8 @@
 """Runs the program of a release, from `released/`, with the two clusters that it needs."""
 
 import contextlib
+import json
+import re
 import runpy
 import sys
 
@@ -43,6 +45,15 @@ def _start(folder, shape, *options, env):
     return dev(folder, "--base-port", port, *shape.split(), *options, env=env)
 
 
+def problems_of(cluster):
+    """Return the problems of the status, except that a stored mirror has not run for an hour."""
+    done = cluster.with_key("admin", "status -o json")
+    if not done.stdout:
+        return [done.stderr.decode()]
+    is_stale = re.compile(r"mirror \w+: its copies may have erased records, because it ").match
+    return [each for each in json.loads(done.stdout)["problems"] if not is_stale(each)]
+
+
 @contextlib.contextmanager
 def clusters(folder, *options, env=None):
     """Run the two clusters that the program needs, and yield the main one and the source."""
@@ -50,7 +61,7 @@ def clusters(folder, *options, env=None):
         _start(folder / "source", SOURCE, env=env) as source,
         _start(folder / "cluster", CLUSTER, *GATEWAYS.split(), *options, env=env) as cluster,
     ):
-        eventually(lambda: cluster.with_key("admin", "status"), lambda done: done.returncode == 0)
+        eventually(lambda: problems_of(cluster), lambda problems: not problems)
         yield cluster, source
         assert (cluster.stop(), source.stop()) == (0, 0)
     remove_journals(folder)

@@ -4,7 +4,6 @@ The expected values are in each release's program, in `released/`. test_stored_f
 folders of the first two releases.
 """
 
-import json
 import re
 
 import pytest
@@ -19,7 +18,7 @@ from tests.integration.releases import (
     unpacked,
 )
 from tests.integration.running import dev, eventually, output_of
-from tests.integration.upgrades.programs import clusters, features_of, run_step
+from tests.integration.upgrades.programs import clusters, features_of, problems_of, run_step
 
 pytest.importorskip("pulsar")
 
@@ -69,9 +68,8 @@ def test_folder_that_the_last_release_has_used_without_an_upgrade_opens_whole(tm
     assert version_of(folder / "cluster") == 11
 
 
-def lacks_only_gateways(status):
+def lacks_only_gateways(problems):
     """Accept the problem that a stored cluster reports once its gateways' leases have expired."""
-    problems = json.loads(status.stdout)["problems"]
     return all(each.startswith("no Kafka gateway is running") for each in problems)
 
 
@@ -80,7 +78,7 @@ def test_folder_of_the_third_release_is_read_by_key_at_once_and_gains_indexes(tm
     # The archiver lacks this dictionary, so it cannot decode all entries.
     options = {"key": folder / "admin.key", "dictionary": tmp_path / "pages.dict"}
     with dev(folder) as cluster, corfu.sync.connect(cluster.cluster, **options) as log:
-        eventually(lambda: cluster.with_key("admin", "status -o json"), lacks_only_gateways)
+        eventually(lambda: problems_of(cluster), lacks_only_gateways)
         records = list(log.scan(streams=log.streams()))
         first_keys = {each.stream: each.key for each in reversed(records) if each.key}
         assert len(first_keys) > 5
