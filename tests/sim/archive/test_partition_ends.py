@@ -60,9 +60,9 @@ async def test_archived_abort_does_not_apply_to_the_later_transactions_of_its_pr
 async def test_removed_end_of_a_batch_gets_a_marker_only_until_a_record_follows(scenario):
     log = await scenario.archive_on(hot_s=HOUR_S)
     await scenario.create("t", configs=COMPACTED)
-    await produce(scenario, (b"a", b"kept", 0), (b"b", b"old", 0), (b"b", None, 0))
-    for _ in range(2):
-        await scenario.run_archive(log)
+    await produce(scenario, (b"a", b"kept", 0), (b"b", b"old", 0), (b"b", b"last", 0))
+    await log.stream("t").erase_key(b"b", timeout=30)
+    await scenario.run_archive(log)
     assert await consume(scenario) == {0: (b"a", b"kept")}
     assert await consume(scenario, 2) == {}
     await produce(scenario, (b"c", b"new", 0))

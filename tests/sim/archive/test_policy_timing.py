@@ -52,8 +52,10 @@ async def test_topic_configs_act_on_time(scenario):
             await produce(scenario, (b"k", data, 0), topic=topic)
         await asyncio.sleep(LATE_S)
         assert len(await read(await scenario.log(), topic)) == kept, topic
+    # A tombstone stays while it is the last record of its partition.
+    await produce(scenario, (b"later", b"data", 0), topic="compacted")
     await asyncio.sleep(70 + LATE_S / 2)
-    assert not await read(await scenario.log(), "compacted")
+    assert [each.key for each in await read(await scenario.log(), "compacted")] == [b"later"]
 
 
 def test_worker_keeps_the_samples_that_the_sequencer_drops():

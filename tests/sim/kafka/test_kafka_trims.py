@@ -18,6 +18,7 @@ from corfu.gateway.kafka.broker.commit_copier import CommitCopier, next_copies
 from corfu.gateway.kafka.broker.trim_limit import TrimLimitPublisher
 from corfu.gateway.kafka.state.commands import ConfigureTopic
 from corfu.gateway.kafka.state.errors import Code
+from corfu.messages.gateways import CACHE_LEASE_S
 from corfu.sequencer.settings import SequencerSettings
 from corfu.storage_units.handlers.full_chain import FullChainReporter
 from corfu.tools.lab.sim.gateway.kafka_transactions import TOPIC, stable_offset
@@ -113,7 +114,7 @@ async def test_trim_with_a_running_gateway_reaches_the_tail_and_survives_its_dea
     log, began = await scenario.log(), scenario.loop.time()
     tail = (await log.append(b"in no stream")).offset + 1
     assert await log.trim(tail) == tail
-    assert scenario.loop.time() - began < 1.5
+    assert scenario.loop.time() - began < CACHE_LEASE_S + 1.5
     scenario.gateways[0].kill()
     await restart(scenario)
     assert (await produce(scenario)).base_offset == 1

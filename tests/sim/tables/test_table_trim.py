@@ -79,7 +79,7 @@ async def test_trim_below_all_tables_leaves_the_archive_idle(scenario):
 async def test_reply_does_not_make_an_older_client_skip_the_rows(scenario):
     log, tail = await with_table(scenario)
     request = Trim(log.endpoint.new_request(), tail, False)
-    reached = await log.internals.backend._trim(request, scenario.deadline())
+    reached = await log.archive.cluster.ask_leader(request, scenario.deadline(), "trim")
     assert reached.mark <= log.internals.backend.guarded["users"].start
 
 
