@@ -27,16 +27,19 @@ def run(tmp_path, monkeypatch, capfd):
     return lambda main, words: (main(words.split()), *capfd.readouterr())
 
 
-def test_bootstrap_beyond_loopback_warns_unless_it_has_a_key_or_is_meant_to_be_open(run):
+def test_bootstrap_beyond_loopback_is_refused_unless_it_has_a_key_or_is_meant_to_be_open(run):
     write_key_file("cluster.key", ClusterKey.new(bytes(8), os.urandom))
     near = f"bootstrap --chain 1 --replica 1=127.0.0.1:1 --unit 1:{'ab' * 16}=127.0.0.1:2"
     far, cluster = near.replace("127.0.0.1:2", "192.0.2.1:2"), f"--cluster-id {'00' * 8}"
-    status, plain, warning = run(sequencer, f"{far} {cluster}")
-    assert (status, "WARNING" in warning, "--open" in warning) == (0, True, True)
-    assert run(sequencer, f"{far} {cluster} --open") == (0, plain, "")
+    status, output, complaint = run(sequencer, f"{far} {cluster}")
+    assert (status, output, "--open" in complaint) == (1, "", True)
+    status, opened, complaint = run(sequencer, f"{far} {cluster} --open")
+    assert (status, complaint) == (0, "")
+    common = json.loads(opened)
+    assert common.pop("open") is True
     assert run(sequencer, f"{near} {cluster}")[::2] == (0, "")
-    _, keyed, warning = run(sequencer, f"{far} --key cluster.key")
-    assert (json.loads(keyed), warning) == ({**json.loads(plain), "keys": True}, "")
+    _, keyed, complaint = run(sequencer, f"{far} --key cluster.key")
+    assert (json.loads(keyed), complaint) == ({**common, "keys": True}, "")
     with pytest.raises(SystemExit, match="2"):
         run(sequencer, far)
 
