@@ -62,6 +62,19 @@ def _check_names(spec: MirrorSpec) -> None:
             checked_name(spec.target_name(checked_name(name, what)), what)
 
 
+async def _copies_in(log: LogClient) -> dict[str, str]:
+    """Return the mirror that writes each copy in a cluster.
+
+    A forced trim can delete the registry's rows, but a mirror's state is in each of its commits.
+    """
+    return {
+        state.spec.target_name(stream): name
+        for name, state in (await mirror_states(log)).items()
+        if state.promoted_at is None
+        for stream in state.spec.streams
+    }
+
+
 class MirrorCreator:
     """Opens the mirror `name` from `source` to `target`."""
 
@@ -134,7 +147,8 @@ class MirrorCreator:
             listed = await exchange_erasures(source, target, earlier, waiter)
             await self._prepare([(ERASURE_CURSOR_KEY, msgpack.encode(listed))], None)
             state, options = await self._share_history(earlier, until, state, options)
-        await target.transact(self._register, state, options, choices)
+        taken = await _copies_in(target) if is_new else {}
+        await target.transact(self._register, state, options, choices, taken)
         # Of two mirrors that register at once, at least one sees the other's targets now.
         await self._refuse_copies(spec)
 
@@ -300,6 +314,7 @@ class MirrorCreator:
         state: MirrorState,
         options: MirrorOptions,
         choices: Mapping[str, bool],
+        copies: Mapping[str, str],
     ) -> None:
         if await tx.get(self._table, SECRET_KEY) is None:
             tx.put(self._table, SECRET_KEY, self._target.entropy(SECRET_BYTES))
@@ -313,8 +328,8 @@ class MirrorCreator:
         else:
             registry = internal_table(self._target, MIRROR_REGISTRY)
             for own in map(state.spec.target_name, state.spec.streams):
-                if (other := await tx.get(registry, own)) is not None:
-                    raise UsageError(f"mirror {other.decode()} already writes to the stream {own}")
+                if other := (await tx.get(registry, own, b"")).decode() or copies.get(own):
+                    raise UsageError(f"mirror {other} already writes to the stream {own}")
                 tx.put(registry, own, self._name)
         tx.put(self._table, OPTIONS_KEY, msgpack.encode(options))
         tx.put(self._table, STATE_KEY, msgpack.encode(state))
@@ -330,11 +345,11 @@ class MirrorCreator:
         """Rule `copies-are-not-copied`."""
         if self._source.cluster == self._target.cluster and not spec.prefix:
             raise UsageError("the source is the target cluster, so the copies need a prefix")
-        targets = dict(await internal_table(self._source, MIRROR_REGISTRY).items())
+        copies = await _copies_in(self._source)
         for name in spec.streams:
-            if (mirror := targets.get(name.encode())) is not None:
+            if (mirror := copies.get(name)) is not None:
                 raise UsageError(
-                    f"the source's stream {name} is written by its mirror {mirror.decode()}, and "
+                    f"the source's stream {name} is written by its mirror {mirror}, and "
                     "copies are not copied again: mirror the original"
                 )
 

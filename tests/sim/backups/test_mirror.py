@@ -148,6 +148,27 @@ async def test_opposite_mirrors_continue_after_a_trim_unless_their_cursor_is_gon
 
 
 @pytest.mark.more
+@pytest.mark.rule("copies-are-not-copied")
+@two_clusters
+async def test_copies_stay_known_after_a_trim_of_their_registration(east, west):
+    log, copy, spec = await east.log(), await west.log(), MirrorSpec(("a",), (), "east.")
+    await log.stream("a").append(b"first")
+    async with running(east, west, spec):
+        await asyncio.sleep(2)
+        mark = await copy.tail()
+        await log.stream("a").append(b"second")
+        await asyncio.sleep(2)
+    await copy.trim(mark, force=True)
+    back = MirrorSpec(("east.a",), (), "west.")
+    with pytest.raises(UsageError, match="copies are not copied again"):
+        await opened(west, east, back, "back")
+    with pytest.raises(UsageError, match="mirror east already writes"):
+        await opened(east, west, spec, "second")
+    await Promotion(await west.log(), "east").run()
+    await opened(west, east, back, "back")
+
+
+@pytest.mark.more
 @two_clusters
 async def test_mirror_restarts_and_is_promoted_after_its_target_has_lost_offsets(east, west):
     log, copy, warnings = await east.log(), await west.log(), []
