@@ -116,7 +116,7 @@ def test_log_without_replicas_is_salvaged_and_restored(tmp_path):
     assert files_in(*units, data / "archiver-1") == before
 
     sources = "--archive", data / "archiver-1", "--directory", tmp_path / "older"
-    partial = run_corfu("recover", "salvage", tmp_path / "partial", units[1], *sources)
+    partial = run_corfu("recover", "salvage", tmp_path / "partial", units[1], *sources, "--yes")
     assert partial.returncode == 1
     assert b"no folder of the chain 1 was given" in partial.stdout
     assert b"recovered-1" not in partial.stdout

@@ -445,7 +445,7 @@ def test_salvage_writes_nothing_before_it_is_confirmed(monkeypatch, tmp_path, er
         return has_files
 
     lose_replicas()
-    assert is_written("script")
+    assert not is_written("script")
     assert is_written("forced", "--yes")
     assert not is_written("declined", answer="n")
     assert is_written("confirmed", answer="y")

@@ -236,7 +236,7 @@ Examples:
 Stop the units, and give at least one folder of each chain. The folders are only read. Restore the
 result like any backup, with corfu deploy init --restore or corfu dev --restore.
 
-On a terminal and without --yes, it reads the folders twice, and asks before it writes records that
+Without --yes, it reads the folders twice, and needs a confirmation before it writes records that
 may have been erased or deleted.
 
 The exit status is 1 if offsets are LOST or a chain is missing. That backup can be restored too.
@@ -278,7 +278,7 @@ def salvage(
             job = Salvage(units, store, progress, skips_lost=skip_lost, warn=warn)
             return await job.run(known, stores, sources.hints, time_ms)
 
-        if not (dry_run or yes) and on_terminal() and (plan := run(work(None))).may_revive:
+        if not (dry_run or yes) and (plan := run(work(None))).may_revive:
             progress("")
             _confirm(_salvage_report(plan), yes=False)
         result = run(work(target))
