@@ -223,9 +223,11 @@ async def test_restored_deployment_admits_clients_once_its_archiver_has_erased(t
     write = f"""
         printf 'ann:ann\\nbob:bob\\n' | corfu append --stream a --key-sep : > /dev/null
         corfu tail; corfu backup {backup} > /dev/null
-        corfu stream erase a ann --yes > /dev/null; echo later | corfu append > /dev/null
+        corfu stream erase a ann --yes > {tmp_path / "erased"}
+        echo later | corfu append > /dev/null
         corfu backup {backup} > /dev/null"""
     (end,) = await asyncio.to_thread(dev_shell, tmp_path / "old", write, "--archive")
+    assert "the backup's older files keep the bytes" in (tmp_path / "erased").read_text()
     port = free_base_port(3)
     plan.write_text(
         f"chains = 1\ncopies = 1\njournal_mb = 8\nreplica_port = {port}\nunit_port = {port + 1}\n"

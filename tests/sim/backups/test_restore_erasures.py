@@ -6,6 +6,7 @@ import pytest
 
 from corfu.errors import UnavailableError
 from corfu.places import LATEST
+from corfu.tools.cli.lifecycle.deletion_progress import warn_of_backup
 from corfu.tools.lab.sim.gateway.kafka_transactions import TOPIC
 from tests.sim.archive.erasure import SECRET, purge, write_both
 from tests.sim.backup import Restored, Source
@@ -121,3 +122,18 @@ def test_restore_with_gateways_erases_the_records_of_a_kafka_transaction():
 
     source = Source(gateways=1)
     Restored(source, offset=source.play(write)).play(check)
+
+
+def test_commands_warn_of_a_backup_that_any_replica_knows(capsys):
+    async def check(source):
+        log = await source.log()
+        await write_both(log)
+        assert not await warn_of_backup(log)
+        assert not capsys.readouterr().err
+        await source.back_up()
+        source.replicas[0].kill()
+        assert await warn_of_backup(log)
+        assert "corfu backup --keep" in capsys.readouterr().err
+        source.replicas[0].start()
+
+    Source(replicas=3).play(check)

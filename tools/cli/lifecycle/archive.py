@@ -45,7 +45,12 @@ from .archive_settings import (
 )
 from .archive_show import show
 from .archive_start import start
-from .deletion_progress import command_waiter, warn_of_skipped_archivers, wiped_option
+from .deletion_progress import (
+    command_waiter,
+    warn_of_backup,
+    warn_of_skipped_archivers,
+    wiped_option,
+)
 
 _EVERY_STREAM = "*"
 
@@ -249,4 +254,5 @@ async def _run(log: LogClient, purge: str | None, wiped: tuple[str, ...]) -> Arc
             await client.purge_deleted(stream, wiped)
     if purge is not None:
         await warn_of_skipped_archivers(log, wiped)
+        await warn_of_backup(log)
     return await log.archive.status(request_deadline(log))

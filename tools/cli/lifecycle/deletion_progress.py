@@ -2,17 +2,21 @@
 
 from __future__ import annotations
 
+import asyncio
 from collections.abc import Collection, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 
 import click
 
 from corfu.admin.waiting import Waiter
 from corfu.client.log_client import LogClient
+from corfu.messages import CountsAre, GetCounts
+from corfu.ports import UnansweredError
 from corfu.text.escaping import escape_name
 from corfu.tools.cli.common.common_options import request_deadline
 from corfu.tools.cli.common.options import warn
 from corfu.tools.cli.common.progress import progress_line
+from corfu.types import Address
 
 wiped_option = click.option(
     "--wiped",
@@ -45,3 +49,24 @@ async def warn_of_skipped_archivers(log: LogClient, wiped: Collection[str]) -> l
             "Their folders may hold the purged records: wipe each once its retirement has finished"
         )
     return skipped
+
+
+async def warn_of_backup(log: LogClient) -> bool:
+    """If a backup has reported to any replica, warn that no purge reaches it, and return True."""
+
+    async def knows_backup(replica: Address) -> bool:
+        # A backup reports to every replica, so those that answer are very likely to know it.
+        with suppress(UnansweredError):
+            reply = await log.endpoint.ask(replica, GetCounts(log.endpoint.new_request()), 1.0)
+            if isinstance(reply, CountsAre):
+                return any(each.name == "backup_offset" for each in reply.counts)
+        return False
+
+    replicas = log.internals.backend.cluster.layout.replicas
+    if has_backup := any(await asyncio.gather(*(knows_backup(e.address) for e in replicas))):
+        warn(
+            "this cluster has a backup, whose older files keep erased and deleted bytes. "
+            "`corfu backup --keep` deletes those files once their restore points have expired. To "
+            "remove them sooner, back up to a new URL afterwards, and delete the old backup"
+        )
+    return has_backup

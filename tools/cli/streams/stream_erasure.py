@@ -21,6 +21,7 @@ from corfu.tools.cli.common.prompts import confirm_or_fail
 from corfu.tools.cli.completion import complete_stream
 from corfu.tools.cli.lifecycle.deletion_progress import (
     command_waiter,
+    warn_of_backup,
     warn_of_skipped_archivers,
     wiped_option,
 )
@@ -37,7 +38,8 @@ Examples:
   corfu stream erase users ann bob --yes           delete two rows of a table, with their history
 
 Other keys, and records that are appended later, stay. The records' dead letters are erased too, and
-mirrors and restores repeat the erasure. Without --purge, the values leave all files within an hour.
+mirrors and restores repeat the erasure. Without --purge, the values leave the servers' folders
+within an hour. A backup's older files keep them until `corfu backup --keep` or you delete those.
 
 The command waits for as long as the work takes. After --timeout seconds without progress, it names
 the obstacle and exits with status 4. The archivers finish and purge a stored erasure, also after
@@ -53,6 +55,9 @@ def erase(
     name: str, keys: tuple[str, ...], purge: bool, wiped: tuple[str, ...], opts: CommonOptions
 ) -> None:
     """Permanently remove all records of some keys from a stream or a table."""
+
+    async def plan(log: LogClient) -> tuple[int, bool]:
+        return await _count_present(log, checked_name(name), encoded), await warn_of_backup(log)
 
     async def apply(log: LogClient) -> tuple[Offset, list[str]]:
         stream = await log.deleter.prepare_erasure(name, request_deadline(log))
@@ -73,7 +78,7 @@ def erase(
         raise click.UsageError("--wiped needs --purge")
     if not opts.dry_run:
         require_role(Role.ADMIN, "erasing a key")
-    found = opts.run(lambda log: _count_present(log, checked_name(name), encoded))
+    found, has_backup = opts.run(plan)
     what = f"{counted(len(encoded), 'key')} in {name} ({found} with readable records)"
     if opts.must_confirm:
         confirm_or_fail(f"This permanently erases {what}.\nErase them?", "nothing was erased")
@@ -92,6 +97,9 @@ def erase(
     if skipped:
         report["skipped_archivers"] = skipped
         text += f", except on {counted(len(skipped), 'removed archiver')}"
+    if has_backup:
+        report["kept_in_backup"] = True
+        text += "; the backup's older files keep the bytes"
     opts.report(report, text)
 
 
