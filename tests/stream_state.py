@@ -221,7 +221,7 @@ KINESIS_CONSUMERS = StateKind(
 )
 MIRROR_CURSORS = StateKind(
     "mirror cursors",
-    "mirror: mirror:.targets mirror:.prefix. directory.COPY",
+    "mirror: mirror:.targets mirror:.prefix. mirror:.letters. directory.COPY",
     backup=_COPIED,
     restore=_AS_OF_END,
     mirror=Treatment(StateAction.REFUSED, "while another mirror writes the stream"),

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
 from contextlib import suppress
-from itertools import product
+from itertools import product, takewhile
 
 from xxhash import xxh3_64_intdigest
 
@@ -26,7 +26,7 @@ from corfu.formats.compression import EntryCodec, MissingCodec
 from corfu.formats.labels import BATCH_COPY, Headers, has_batch_column, summary_of, unlisted_runs
 from corfu.formats.letter_origins import is_letter_below, origin_streams
 from corfu.messages import UNKNOWN_STREAM, ErasedKey, Erasure
-from corfu.types import OFFSET_MAX, Offset, Position, StreamId
+from corfu.types import OFFSET_MAX, Offset, Position, Range, StreamId
 
 
 class ErasedRecords:
@@ -45,14 +45,16 @@ class ErasedRecords:
         erasures: Sequence[Erasure],
         names: Mapping[StreamId, str],
         prefixes: Sequence[str] = (),
+        copied: Sequence[tuple[StreamId, Range]] = (),
     ) -> None:
         """`names` has those of the streams, by which dead letters name their origin.
 
-        A copied letter's origin lacks the prefix of its mirror. `prefixes` has the promoted ones.
+        A copied letter's origin lacks the prefix of its mirror. `prefixes` has the promoted ones,
+        and `copied` has the streams and offsets at which all letters lack one.
         """
         self._view = view
         self._codec = codec
-        self._names, self._prefixes = names, prefixes
+        self._names, self._prefixes, self._copied = names, prefixes, copied
         self._erasures = {each.key: each for each in sorted(erasures, key=lambda e: e.reach)}
         self._by_hash: dict[int, list[Erasure]] = {}
         for key, erasure in self._erasures.items():
@@ -148,8 +150,26 @@ class ErasedRecords:
             if xxh3_64_intdigest(origin.encode()) == source.name_hash and has_prefix(origin):
                 is_earlier = offset < erasure.until
                 return is_earlier or is_letter_below(headers, OFFSET_MAX, origin, source.until)
-        own = (e for e in origins for p in ("", *self._prefixes) if p + e == name and has_prefix(e))
+        own = [e for e in origins for p in self._prefixes if p + e == name and has_prefix(e)]
+        if name in origins and not self._lacks_prefix(name, stream, headers, offset):
+            own.append(name)
         return any(is_letter_below(headers, offset, each, erasure.until) for each in own)
+
+    def _lacks_prefix(
+        self, origin: str, stream: StreamId, headers: Headers, offset: Offset
+    ) -> bool:
+        """Return True if a letter's origin is a stream of a mirror's source, and not this log's."""
+        # The letter of a copied letter has that one's headers, followed by its position.
+        later = [*takewhile(origin.__ne__, reversed(origin_streams(headers)))]
+        return any(
+            (copy == stream and start <= offset < end)
+            or (
+                (name := self._names.get(copy, "")) in later
+                and is_letter_below(headers, offset, name, end)
+                and not is_letter_below(headers, offset, name, start)
+            )
+            for copy, (start, end) in self._copied
+        )
 
     def _is_later(self, group: BatchGroup, erasure: Erasure) -> bool:
         """Return True if a batch was written after an erasure (rule `erasure-covers-copies`)."""

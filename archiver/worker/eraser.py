@@ -27,6 +27,7 @@ from corfu.cluster.trim_holds import OldestTransaction
 from corfu.core.steps import Steps
 from corfu.formats.archived_entry import Row
 from corfu.formats.compression import EntryCodec
+from corfu.formats.letter_origins import copied_letters
 from corfu.messages import PROMOTED_COPIES_PREFIX, UNKNOWN_STREAM, Erasure
 from corfu.types import Offset, StreamId
 
@@ -150,11 +151,11 @@ class Eraser:
         if not erasures:
             return {}
         names = await self._log.internals.backend.list_streams(request_deadline(self._log))
-        guarded = (e.name for e in await self._log.guarded.list_all(request_deadline(self._log)))
-        start = PROMOTED_COPIES_PREFIX
+        guarded = [e.name for e in await self._log.guarded.list_all(request_deadline(self._log))]
+        start, copied = PROMOTED_COPIES_PREFIX, copied_letters(guarded)
         prefixes = [each.removeprefix(start) for each in guarded if each.startswith(start)]
         records = {
-            stream: ErasedRecords(view, self._codec, own, names, prefixes)
+            stream: ErasedRecords(view, self._codec, own, names, prefixes, copied)
             for stream, own in erasures.items()
         }
         rewrites: dict[DataFile, dict[StreamId, Offset]] = {}

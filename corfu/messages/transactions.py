@@ -40,6 +40,9 @@ MIRROR_REGISTRY = "mirror:.targets"
 PROMOTED_COPIES_PREFIX = "mirror:.prefix."
 """With a promoted mirror's prefix, the name of an empty stream (rule `erasure-covers-letters`)."""
 
+COPIED_LETTERS_PREFIX = "mirror:.letters."
+"""The prefix of the empty streams whose names say where a mirror has copied dead letters."""
+
 QUEUE_PREFIX = "queue:"
 """With a work queue's name, the name of its table. A trim or a retention cannot make that wrong."""
 

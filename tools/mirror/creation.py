@@ -30,7 +30,6 @@ from .shared_erasures import exchange_erasures
 from .source_hold import SourceHold
 from .state import (
     BEGINNING,
-    ERASURE_CURSOR_KEY,
     OPTIONS_KEY,
     SECRET_KEY,
     STATE_KEY,
@@ -138,14 +137,14 @@ class MirrorCreator:
             GuardedKind.STREAM,
             target.internals.deadline(None),
         )
-        state = replace(state, since=await source.tail())
+        state = replace(state, since=await source.tail(), copied_at=target.internals.wall_time())
         if await source.archive.is_on():
             # From here on, the client also reads no evicted offset from a unit that still has it.
             status = await source.archive.status(source.internals.deadline(None))
             state = replace(state, first_manifest=status.number)
         if earlier is not None:
-            listed = await exchange_erasures(source, target, earlier, waiter)
-            await self._prepare([(ERASURE_CURSOR_KEY, msgpack.encode(listed))], None)
+            for part in in_commits(await exchange_erasures(source, target, earlier, waiter)):
+                await self._prepare(part, None)
             state, options = await self._share_history(earlier, until, state, options)
         taken = await _copies_in(target) if is_new else {}
         await target.transact(self._register, state, options, choices, taken)

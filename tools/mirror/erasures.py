@@ -22,7 +22,7 @@ from corfu.formats.labels import BATCH_COPY, BatchLabel
 from corfu.formats.letter_origins import origin_streams
 from corfu.gateway.kafka.broker.checkpoints import request_deadline
 from corfu.gateway.kafka.broker.state_reader import KafkaState
-from corfu.messages import ERASURES_MAX, NAME_LENGTH_MAX, ErasedKey, Erasure, GuardedKind
+from corfu.messages import ERASURES_MAX, ErasedKey, Erasure, GuardedKind
 from corfu.stream_records import StreamRecord
 from corfu.text.display import counted
 from corfu.transactional.table_reader import Rows
@@ -67,9 +67,11 @@ class ErasureCopier:
         return ErasureCursor() if row is None else msgpack.decode(row, type=ErasureCursor)
 
     async def store_origins(self, records: Iterable[StreamRecord]) -> None:
-        """Before dead letters are copied, store those of their streams that are not mirrored."""
+        """Before dead letters are copied, store where they go, and their unmirrored origins."""
         store, directory = self._store, self._source.directory
-        names = {name for each in records if each.headers for name in origin_streams(each.headers)}
+        pairs = {(e.stream, n) for e in records if e.headers for n in origin_streams(e.headers)}
+        await store.mark_letters(sorted({stream for stream, _ in pairs}))
+        names = {name for _, name in pairs}
         keys = {row_key(ORIGIN_PREFIX, n): n for n in names.difference(store.state.spec.streams)}
         if new := sorted(key for key in keys if key not in store.rows):
             await directory.learn_new_streams(self._deadline())
@@ -229,7 +231,7 @@ async def finish_erasures(mirror: PromotedMirror, store: MirrorStore, waiter: Wa
     erasures += _stored(mirror.rows, ERASED_PREFIX)
     if erasures or (ERASURE_CURSOR_KEY in mirror.rows and await log.archive.is_on()):
         origins = (name for (name,) in rows_under(mirror.rows, ORIGIN_PREFIX, tuple[str]))
-        names = (_target_name(state, name) for name in (*state.spec.streams, *origins))
+        names = map(state.spec.origin_name, (*state.spec.streams, *origins))
         await erase_all(log, await _for_target(store, erasures), names, waiter)
     await mirror.complete("erasures", "", [])
 
@@ -336,16 +338,16 @@ async def _delete_rows(store: MirrorStore, erasures: Iterable[NamedErasure], end
 
 async def _for_target(store: MirrorStore, erasures: Sequence[NamedErasure]) -> list[NamedErasure]:
     """Give erasures the target's names. One that covers only dead letters gets an empty stream."""
-    log, state = store.log, store.state
-    names = {_target_name(state, name) for name, _ in erasures if name not in state.spec.streams}
+    spec = store.state.spec
+    origins = {spec.origin_name(name) for name, _ in erasures if name not in spec.streams}
+    await create_missing(store.log, origins)
+    return [(spec.origin_name(name), each) for name, each in erasures]
+
+
+async def create_missing(log: LogClient, names: set[str]) -> None:
+    """Create a stream for each name that no stream or table has."""
     if missing := sorted(names.difference((await stream_ids(log, sorted(names))).values())):
         await log.directory.stream_ids(missing, request_deadline(log), create=True)
-    return [(_target_name(state, name), each) for name, each in erasures]
-
-
-def _target_name(state: MirrorState, name: str) -> str:
-    # Only the names of the mirrored streams were checked with the prefix.
-    return state.spec.target_name(name)[:NAME_LENGTH_MAX]
 
 
 def _rows(prefix: bytes, erasures: Iterable[NamedErasure]) -> Rows:

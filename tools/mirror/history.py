@@ -36,14 +36,18 @@ from .positions import (
 )
 from .state import (
     BEGINNING,
+    ORIGIN_PREFIX,
+    STATE_KEY,
     MirrorSpec,
     MirrorState,
     SharedHistory,
     UncopiedRecords,
+    decode_state,
     done_prefix,
     in_commits,
     internal_table,
     positions_stream,
+    rows_under,
     state_table,
     write_rows,
 )
@@ -104,6 +108,26 @@ class EarlierMirror:
         """Return the rows of the earlier mirror's table."""
         name = state_table(self._standby, self.name).name
         return (await read_tables(self._standby, [name]))[1][name]
+
+    async def unmirrored_origins(self) -> list[tuple[LogClient, str, str]]:
+        """Return the unmirrored streams that the letters of this and all earlier mirrors name.
+
+        Each item has the cluster with the copied letters, and the stream's name in the other
+        cluster and in that one.
+        """
+        log, other, name = self._standby, self._primary, self.name
+        found: dict[tuple[LogClient, str, str], None] = {}
+        for _ in range(self.generation + 1):
+            rows = dict(await state_table(log, name).items())
+            if STATE_KEY not in rows:
+                break
+            state = decode_state(rows[STATE_KEY])
+            for (origin,) in rows_under(rows, ORIGIN_PREFIX, tuple[str]):
+                found[log, origin, state.spec.origin_name(origin)] = None
+            if state.history is not None:
+                name = state.history.mirror
+                log, other = (other, log) if state.history.is_failback else (log, other)
+        return [*found]
 
     async def to_source(self, ends: Iterable[Position]) -> dict[Position, Position]:
         """Translate the ends of the target's erasures. Those before all lists are `BEGINNING`."""

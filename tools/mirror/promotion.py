@@ -18,7 +18,6 @@ from corfu.messages import (
     PROMOTED_COPIES_PREFIX,
     QUEUE_GROUP_SUFFIX,
     GuardedKind,
-    ReleaseCopies,
     SkipOffsets,
 )
 from corfu.transactional.guarded import open_guarded
@@ -79,12 +78,13 @@ class Promotion:
         is_upgraded = await log.directory.is_upgraded(log.internals.deadline(None))
         if is_upgraded and await self._table.get(STATE_KEY) is None:
             # The promotion fails without this row, but the copies must not stay read-only.
-            await store.ask(ReleaseCopies(log.endpoint.new_request(), self._name))
+            await store.release_copies(Offset(0))
         await log.transact(self._fence)
         await store.load()
         mirror, queues = PromotedMirror(store), decode_queues(store.rows)
-        first_offset = store.state.first_offset
+        first_offset, promoted_at = store.state.first_offset, store.state.promoted_at
         assert first_offset is not None
+        assert promoted_at is not None
         waiter = waiter or Waiter(log.endpoint.now, log.internals.deadline(None))
         await finish_erasures(mirror, store, waiter)
         if store.state.spec.prefix:
@@ -101,7 +101,7 @@ class Promotion:
         results += await promote_kafka_groups(mirror)
         if is_upgraded:
             await _skip_kafka_offsets(mirror, first_offset)
-            await store.ask(ReleaseCopies(log.endpoint.new_request(), self._name))
+            await store.release_copies(promoted_at)
         results += await _promote_pulsar_topics(mirror, queues)
         return store.state, [e._replace(problem=e.problem or _LOSS * has_loss) for e in results]
 

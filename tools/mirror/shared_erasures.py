@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import NamedTuple
 
+from msgspec import msgpack
 from msgspec.structs import replace
 
 from corfu.admin.waiting import Waiter
@@ -18,13 +19,22 @@ from corfu.errors import UsageError
 from corfu.formats.labels import NO_STREAM
 from corfu.gateway.kafka.broker.checkpoints import request_deadline
 from corfu.messages import ErasedKey, Erasure, GuardedKind
+from corfu.queues.rows import Row
 from corfu.text.display import counted
 from corfu.transactional.transactions import Transaction
 from corfu.types import Position
 
-from .erasures import NamedErasure, by_stream, erase_all, named, records_of, stream_ids
+from .erasures import (
+    NamedErasure,
+    by_stream,
+    create_missing,
+    erase_all,
+    named,
+    records_of,
+    stream_ids,
+)
 from .history import EarlierMirror
-from .state import BEGINNING
+from .state import BEGINNING, ERASURE_CURSOR_KEY, ORIGIN_PREFIX, row_key
 
 _Translate = Callable[[Iterable[Position]], Awaitable[Mapping[Position, Position]]]
 
@@ -39,8 +49,8 @@ class _Missing(NamedTuple):
 
 async def exchange_erasures(
     source: LogClient, target: LogClient, earlier: EarlierMirror, waiter: Waiter
-) -> ErasureCursor:
-    """Erase in each cluster what the other has erased. Return the end of the source's list.
+) -> list[Row]:
+    """Erase in each cluster what the other has erased. Return the rows for the new mirror.
 
     Raises:
         UnavailableError: The archivers have not finished in time.
@@ -49,21 +59,43 @@ async def exchange_erasures(
     spec = earlier.next_spec
     to_target = {name: spec.target_name(name) for name in spec.streams}
     to_source = {own: name for name, own in to_target.items()}
-    theirs, cursor = await _read_all(source, to_target)
-    ours, _ = await _read_all(target, to_source)
+    origins = await earlier.unmirrored_origins()
+    source_origins = {name: own for log, name, own in origins if log is target}
+    target_origins = {name: own for log, name, own in origins if log is source}
+    theirs, cursor = await _read_all(
+        source, [*to_target, *source_origins, *target_origins.values()]
+    )
+    ours, _ = await _read_all(target, [*to_source, *target_origins, *source_origins.values()])
     missing = await _find_missing(source, ours, theirs, to_source, earlier.to_source)
-    if missing and not source.has_admin_key:
+    letters = _for_letters(ours, theirs, target_origins)
+    if (count := len(missing) + len(letters)) and not source.has_admin_key:
         raise UsageError(
-            f"the source still has {counted(len(missing), 'key')} that this cluster has erased: "
+            f"the source still has {counted(count, 'key')} that this cluster has erased: "
             "start the mirror once with an admin key of the source as --from-key"
         )
     for each in missing:
         await _delete_row(source, each)
     own = await _find_missing(target, theirs, ours, to_target, earlier.to_target)
-    for log, found in ((source, missing), (target, own)):
-        if found:
-            await erase_all(log, [(each.name, each.erasure) for each in found], (), waiter)
-    return cursor
+    own_letters = _for_letters(theirs, ours, source_origins)
+    for log, found, of_letters in ((source, missing, letters), (target, own, own_letters)):
+        await create_missing(log, {name for name, _ in of_letters})
+        if erasures := [*((each.name, each.erasure) for each in found), *of_letters]:
+            await erase_all(log, erasures, (), waiter)
+    followed = [(row_key(ORIGIN_PREFIX, name), b"") for name in source_origins]
+    return [*followed, (ERASURE_CURSOR_KEY, msgpack.encode(cursor))]
+
+
+def _identify(name: str, erasure: Erasure) -> tuple[str, ErasedKey]:
+    return name, replace(erasure.key, stream=NO_STREAM)
+
+
+def _for_letters(
+    others: Sequence[NamedErasure], own: Sequence[NamedErasure], origins: Mapping[str, str]
+) -> list[NamedErasure]:
+    """Return the erasures that a cluster lacks for its copied letters of unmirrored streams."""
+    done = {(*_identify(name, each), each.source) for name, each in own}
+    wanted = ((origins[n], each.for_copy(n, BEGINNING)) for n, each in others if n in origins)
+    return [(n, each) for n, each in wanted if (*_identify(n, each), each.source) not in done]
 
 
 async def _read_all(
@@ -86,16 +118,13 @@ async def _find_missing(
     translate: _Translate,
 ) -> list[_Missing]:
     """Return those of the other cluster's erasures for which `log` still has records."""
-
-    def identify(name: str, erasure: Erasure) -> tuple[str, ErasedKey]:
-        return name, replace(erasure.key, stream=NO_STREAM)
-
+    others = [(name, each) for name, each in others if name in names]
     ends = await translate(each.end for _, each in others)
-    done = {identify(*each): each[1].end for each in sorted(own, key=lambda each: each[1].end)}
+    done = {_identify(*each): each[1].end for each in sorted(own, key=lambda each: each[1].end)}
     wanted = [
         (names[name], each.for_copy(name, ends[each.end]))
         for name, each in others
-        if ends[each.end] > done.get(identify(names[name], each), BEGINNING)
+        if ends[each.end] > done.get(_identify(names[name], each), BEGINNING)
     ]
     missing = []
     for name, erasures in by_stream(wanted).items():

@@ -15,7 +15,7 @@ from msgspec import Struct, msgpack
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError, LostError, TrimmedError, UsageError
 from corfu.log import Log
-from corfu.messages import MIRROR_PREFIX, PolicyOwner, StreamPolicy, name_problem
+from corfu.messages import MIRROR_PREFIX, NAME_LENGTH_MAX, PolicyOwner, StreamPolicy, name_problem
 from corfu.queues.rows import Row
 from corfu.transactional.tables import Table
 from corfu.transactional.transactions import Transaction
@@ -34,6 +34,7 @@ LETTERS_PREFIX, REPLAYED_PREFIX = b"letters:", b"replayed:"
 KAFKA_PREFIX, PULSAR_PREFIX = b"kafka:", b"pulsar:"
 FENCE_PREFIX, PROMOTED_PREFIX = b"fence:", b"promoted:"
 ERASING_PREFIX, ERASED_PREFIX, ORIGIN_PREFIX = b"erasing:", b"erased:", b"origin:"
+MARKED_PREFIX = b"marked:"
 
 _ROWS_MAX, _KEY_BYTES_MAX, _VALUE_BYTES_MAX = 800, 30_000, 500_000
 """Limits on the rows of one commit."""
@@ -64,6 +65,10 @@ class MirrorSpec(Struct, frozen=True):
     def target_name(self, name: str) -> str:
         """Return the target's name for a stream or a group of the source."""
         return self.prefix + name.removeprefix(self.source_prefix)
+
+    def origin_name(self, name: str) -> str:
+        """Like `target_name`, for any stream that a dead letter names, which may be too long."""
+        return self.target_name(name)[:NAME_LENGTH_MAX]
 
 
 class MirrorOptions(Struct, frozen=True):
@@ -161,6 +166,8 @@ class MirrorState(Struct, frozen=True):
         history: What the clusters shared before this mirror, if anything.
         first_offset: The result of `skip_end` for the source, which the promotion sets.
         erasure_problem: Why the target does not take the source's erasures, or "".
+        copied_at: The target's time of the last copy, or of the creation. A first copy follows the
+            source's erasures for as long as this advances.
     """
 
     source: str
@@ -177,6 +184,7 @@ class MirrorState(Struct, frozen=True):
     history: SharedHistory | None = None
     first_offset: Offset | None = None
     erasure_problem: str = ""
+    copied_at: float = 0.0
 
 
 class MirroredGroup(Struct, frozen=True):

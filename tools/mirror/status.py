@@ -66,6 +66,11 @@ class MirrorStatus(NamedTuple):
             return ""
         if (self.lag_s or 0) > PURGE_S_MAX:
             return f"its copies may have erased records, because it {self.progress}, or promote it"
+        if self.phase == "first_copy" and self.now - self.state.copied_at > PURGE_S_MAX:
+            return (
+                "its copies may have erased records, because its first copy has stopped: check "
+                "that it is running with this release, or promote it"
+            )
         return self.state.erasure_problem
 
     @property

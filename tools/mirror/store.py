@@ -10,22 +10,27 @@ from msgspec.structs import replace
 
 from corfu.client.log_client import LogClient
 from corfu.errors import ChangedError
+from corfu.formats.labels import NO_STREAM
+from corfu.formats.letter_origins import letters_marker
 from corfu.messages import (
     COPIES_PER_MESSAGE_MAX,
+    GuardedKind,
     MirrorUpdated,
     ProtectCopies,
     ReleaseCopies,
     SkipOffsets,
 )
 from corfu.queues.rows import Row
+from corfu.transactional.guarded import open_guarded
 from corfu.transactional.table_reader import Rows
 from corfu.transactional.transactions import Transaction
-from corfu.types import StreamId
+from corfu.types import Offset, StreamId
 
 from .positions import PositionMap
 from .records import CopyTransaction
 from .state import (
     DIFFERENCES_KEY,
+    MARKED_PREFIX,
     STATE_KEY,
     STREAM_PREFIX,
     MirroredStream,
@@ -70,6 +75,26 @@ class MirrorStore:
                 part = tuple(new[at : at + COPIES_PER_MESSAGE_MAX])
                 await self.ask(ProtectCopies(log.endpoint.new_request(), self.name, part))
             self._protected.update(new)
+
+    async def mark_letters(self, streams: Iterable[str]) -> None:
+        """Before letters are copied, record that the streams that they name lack the prefix.
+
+        This needs protected copies, because an erasure would miss the letters of another writer.
+        """
+        spec, known = self.state.spec, self.log.directory.known
+        for id_ in (known.get(spec.target_name(name)) for name in streams if spec.prefix):
+            if id_ in self._protected and (key := row_key(MARKED_PREFIX, id_)) not in self.rows:
+                await self._create_marker(id_, await self.log.tail())
+                await self.put([(key, b"")])
+
+    async def release_copies(self, end: Offset) -> None:
+        """Let others write to the copies, whose letters from `end` on are this cluster's own."""
+        await self._create_marker(NO_STREAM, end)
+        await self.ask(ReleaseCopies(self.log.endpoint.new_request(), self.name))
+
+    async def _create_marker(self, stream: StreamId, offset: Offset) -> None:
+        internals, name = self.log.internals, letters_marker(self.name, stream, offset)
+        await open_guarded(internals.backend, name, GuardedKind.STREAM, internals.deadline(None))
 
     async def ask(self, message: ProtectCopies | ReleaseCopies | SkipOffsets) -> None:
         """Send a request to the target's leader. Raises UnavailableError and UsageError."""

@@ -87,9 +87,9 @@ async def test_mirror_erases_only_the_dead_letters_of_erased_records(east, west,
     assert await data_of(await erased(west), prefix + "g.dead") == [b"later"]
 
 
-async def append_letter(log, data, origin, at):
-    headers = [("corfu.stream", origin), ("corfu.position", str(at))]
-    await log.stream("g.dead").append(data, key="ann", headers=headers)
+async def append_letter(log, data, origin, at, stream="g.dead", earlier=()):
+    headers = [*earlier, ("corfu.stream", origin), ("corfu.position", str(at))]
+    await log.stream(stream).append(data, key="ann", headers=headers)
 
 
 @pytest.mark.parametrize("is_finished", [False, True])
@@ -125,6 +125,55 @@ async def test_erasure_after_a_promotion_with_a_prefix_reaches_the_copied_letter
     await copy.stream("east.a").erase_key("ann")
     assert await data_of(copy, "east.g.dead") == []
     assert await data_of(copy, "g.dead") == [b"own"]
+
+
+@pytest.mark.parametrize("prefix", ["", "east."])
+@pytest.mark.parametrize("is_failback", [False, True])
+@both_archived
+async def test_later_mirrors_erase_the_letters_of_streams_that_are_not_mirrored(
+    east, west, is_failback, prefix
+):
+    log, copy, letters = await east.archive_on(), await west.archive_on(), prefix + "g.dead"
+    for origin in "abcde":
+        data = origin.encode()
+        await append_letter(log, data, origin, await log.stream(origin).append(data, key="ann"))
+    await catch_up(east, west, spec_of("g.dead", prefix=prefix))
+    await promote(west)
+    await copy.stream(prefix + "a").create()
+    await copy.stream(prefix + "a").erase_key("ann")
+    await log.stream("b").erase_key("ann")
+    route = (west, east) if is_failback else (east, west)
+    await catch_up(*route, name="next", predecessor=Predecessor("east", is_failback))
+    assert await data_of(await erased(west), letters) == [b"c", b"d", b"e"]
+    await promote(route[1], "next")
+    await log.stream("c").erase_key("ann")
+    await catch_up(east, west, name="last", predecessor=Predecessor("next", is_failback))
+    assert await data_of(await erased(west), letters) == [b"d", b"e"]
+    # Each erasure has been repeated once.
+    assert (await copy.archive.erasures(west.deadline())).finished == 3
+    await log.stream("d").erase_key("ann")
+    await catch_up(east, west, name="last")
+    assert await data_of(await erased(west), letters) == [b"e"]
+    assert await data_of(await east.log(), "a") == [b"a"]
+
+
+@pytest.mark.parametrize("is_promoted", [False, True])
+@both_archived
+async def test_erasure_in_the_own_stream_of_a_target_keeps_the_copied_letters(
+    east, west, is_promoted
+):
+    log, copy, letters = await east.archive_on(), await west.archive_on(), "east.g.dead"
+    own = await copy.stream("a").append(SECRET, key="ann")
+    await append_letter(copy, SECRET, "a", own, letters)
+    await append_letter(log, b"copy", "a", await log.stream("a").append(b"copy", key="ann"))
+    await catch_up(east, west, spec_of("a", "g.dead", prefix="east."))
+    if is_promoted:
+        await promote(west)
+        await append_letter(copy, SECRET, "a", own, letters)
+    for each in [record async for record in copy.stream(letters).scan()]:
+        await append_letter(copy, each.data, letters, each.position, "h.dead", each.headers)
+    await copy.stream("a").erase_key("ann")
+    assert await data_of(copy, letters) == await data_of(copy, "h.dead") == [b"copy"]
 
 
 @pytest.mark.parametrize("is_finished", [False, True])
@@ -246,10 +295,18 @@ async def test_client_of_the_previous_release_gets_a_copied_erasure_in_its_forma
     assert reply.status.erasures[0].pending == (replace(erasure, source=()),)
 
 
+@pytest.mark.parametrize("has_caught_up", [False, True])
 @mirror_test()
-async def test_mirror_that_is_an_hour_behind_is_a_problem_until_its_promotion(east, west):
+async def test_mirror_that_is_an_hour_behind_is_a_problem_until_its_promotion(
+    east, west, has_caught_up, monkeypatch
+):
     await write_both(await east.log())
-    await catch_up(east, west, spec_of("a"))
+    await opened(east, west, spec_of("a"))
+    await asyncio.sleep(120)
+    if not has_caught_up:
+        monkeypatch.setattr(copier.Mirror, "_end_step", lambda *_: asyncio.sleep(0))
+    async with running(east, west, None):
+        await asyncio.sleep(2)
 
     async def problem_after(seconds):
         (status,) = await MirrorMonitor(await west.log()).poll()
