@@ -225,7 +225,7 @@ def timestamp_defaults(configs: Mapping[str, str]) -> dict[str, str]:
 
 
 def new_topic_configs(
-    given: Mapping[str, str | None], defaults: TopicDefaults, retention: Retention
+    given: Mapping[str, str | None], defaults: TopicDefaults
 ) -> tuple[dict[str, str], KeyHash]:
     """Validate and return the configs and the key hash of a new topic, or raise RefusedError."""
     values = {
@@ -237,38 +237,18 @@ def new_topic_configs(
     if hash_ not in KeyHash.__members__:
         text = f"{KEY_HASH} must be murmur2, crc32 or native, not {given[KEY_HASH]!r:.60}"
         raise RefusedError(Code.INVALID_CONFIG, text)
-    inherited = _inherited(values, {}, retention)
-    return {name: value for name, value in values.items() if name not in inherited}, KeyHash[hash_]
+    return values, KeyHash[hash_]
 
 
 def topic_config_changes(
-    configs: Mapping[str, str], hash_: KeyHash, changes: Sequence[Change], retention: Retention
+    configs: Mapping[str, str], hash_: KeyHash, changes: Sequence[Change]
 ) -> dict[str, str | None]:
     """Validate changes to a topic's configs and return the new values, or raise RefusedError."""
     same_hash = (KEY_HASH, ConfigOperation.SET, hash_.name)
-    values = {
+    return {
         each.name: apply_change(_ACCEPTED_DEFS, configs, each)
         for each in changes
         if (each.name, each.config_operation, (each.value or "").strip().upper()) != same_hash
-    }
-    return values | dict.fromkeys(_inherited(values, configs, retention))
-
-
-def _inherited(
-    values: Mapping[str, str | None], configs: Mapping[str, str], retention: Retention
-) -> set[str]:
-    """Return the configs that a request only repeats from a description, and that stay unset.
-
-    A tool that writes back all configs must not turn the log's retention into the topic's own.
-    A request that sets only a few configs does so on purpose, even to their defaults. MirrorMaker's
-    requests are of that kind, although they also delete all other configs.
-    """
-    given = {name: value for name, value in values.items() if value is not None}
-    if 2 * len(given) <= len(TOPIC_DEFS):
-        return set()
-    defaults = TOPIC_CONFIGS | limit_configs(retention) | timestamp_defaults({**configs, **given})
-    return {
-        name for name, value in given.items() if name not in configs and value == defaults.get(name)
     }
 
 

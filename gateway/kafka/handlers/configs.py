@@ -317,7 +317,7 @@ class ConfigHandler:
         match kind:
             case ConfigResourceType.TOPIC:
                 topic = require_topic(broker, name)
-                values = topic_config_changes(topic.configs, topic.hash, changes, retention)
+                values = topic_config_changes(topic.configs, topic.hash, changes)
                 if validate_only:
                     command = ConfigureTopic(topic.generation, values, replace)
                     after = command.apply_to(topic.configs)

@@ -409,7 +409,7 @@ class MetadataHandler:
                 self._check_new(requested, copies)
                 partitions = self._partitions(requested)
                 given = {each.name: each.value for each in requested.configs}
-                configs, hash_ = new_topic_configs(given, self._defaults, retention)
+                configs, hash_ = new_topic_configs(given, self._defaults)
                 take_partitions(allowance, requested.name, partitions)
                 if request.validate_only:
                     await check_new_configs(

@@ -2,6 +2,7 @@
 
 import pytest
 
+from corfu.errors import UsageError
 from corfu.formats.large import LARGE_BYTES_MAX
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker.topics import RESERVED_TOPICS
@@ -43,31 +44,31 @@ async def copy(scenario, name, given):
 @pytest.mark.more
 @pytest.mark.parametrize("write", [replace_all, set_each, copy])
 @scenario_test()
-async def test_written_back_description_changes_one_config_and_pins_no_retention(scenario, write):
+async def test_request_with_all_configs_keeps_its_retention_when_the_logs_changes(scenario, write):
     log = await scenario.log()
     await log.stream("native").create()
     await scenario.create("topic")
-    # Without a retention, the described -1 would otherwise promise to keep the records forever.
-    for name, next_retention_s in (("topic", 7200), ("native", 60)):
-        given = await values(scenario, name) | {"segment.ms": "5"}
+    for name in ("topic", "native"):
+        given = await values(scenario, name) | {"segment.ms": "5", "retention.ms": "-1"}
         written = await write(scenario, name, given)
         assert await values(scenario, written) == given
-        assert await own_values(scenario, written) == {"segment.ms": "5"}
-        await log.directory.set_retention(next_retention_s, 0, scenario.loop.time() + 10)
-        assert (await values(scenario, written))["retention.ms"] == f"{next_retention_s}000"
+        assert (await own_values(scenario, written))["retention.ms"] == "-1"
+    with pytest.raises(UsageError, match="topic"):
+        await log.directory.set_retention(60, 0, scenario.loop.time() + 10)
 
 
 @pytest.mark.more
-@scenario_test()
-async def test_retention_that_is_set_on_purpose_is_stored_and_survives_a_write_back(scenario):
-    await scenario.create("created", configs={"retention.ms": "-1"})
-    await scenario.create("altered")
-    await set_each(scenario, "altered", {"retention.ms": "-1"})
-    await scenario.create("edited", configs={"retention.ms": "5"})
-    await replace_all(scenario, "edited", await values(scenario, "edited") | {"retention.ms": "-1"})
-    for name in ("created", "altered", "edited"):
-        await replace_all(scenario, name, await values(scenario, name))
-        assert await own_values(scenario, name) == {"retention.ms": "-1"}
+@archive_test(1)
+async def test_description_can_be_written_back_under_a_retention_of_the_log(scenario):
+    log = await scenario.archive_on()
+    await log.directory.set_retention(7200, 1 << 30, scenario.deadline())
+    await log.stream("native").create()
+    await scenario.create("topic")
+    for name in ("topic", "native"):
+        given = await values(scenario, name)
+        assert await values(scenario, await replace_all(scenario, name, given)) == given
+    await log.directory.set_retention(60, 0, scenario.deadline())
+    assert (await values(scenario, "topic"))["retention.ms"] == "7200000"
 
 
 @pytest.mark.more
@@ -90,7 +91,7 @@ async def test_oversized_limit_of_an_earlier_version_is_described_as_it_applies(
     changes = {"max.message.bytes": str(100 << 20)}
     await broker.write(ConfigureTopic(broker.state.names["t"], changes, False))
     await replace_all(scenario, "t", await values(scenario, "t"))
-    assert await own_values(scenario, "t") == {"max.message.bytes": str(LARGE_BYTES_MAX)}
+    assert (await own_values(scenario, "t"))["max.message.bytes"] == str(LARGE_BYTES_MAX)
 
 
 @scenario_test()
