@@ -26,21 +26,24 @@ class _Boundary(NamedTuple):
 
 
 class DeletedRecords:
-    """Finds what DeleteRecords has deleted below the trim mark."""
+    """Finds what DeleteRecords has deleted in the archive."""
 
     def __init__(self) -> None:
         self._known: dict[PartitionKey, _Boundary] = {}
-        """The boundaries that a later eviction cannot move."""
+        """The boundaries that a higher limit cannot move."""
 
-    async def cutoffs(self, inventory: Inventory, topics: Collection[Topic]) -> Cutoffs:
-        """Return the cutoffs of these topics, except those that may have an unreadable file."""
+    async def cutoffs(
+        self, inventory: Inventory, topics: Collection[Topic], limit: Offset
+    ) -> Cutoffs:
+        """Return the cutoffs up to `limit`, except in topics that may have an unreadable file."""
         view, starts = inventory.view, _start_offsets(inventory, topics)
         found = {
             key: known
             for key, known in self._known.items()
-            if known.start == starts.get(key) and known.first_kept >= view.cutoff_of(key)
+            if known.start == starts.get(key) and view.cutoff_of(key) <= known.first_kept < limit
         }
-        first_kept = await _first_kept(inventory, {k: starts[k] for k in starts if k not in found})
+        unknown = {key: start for key, start in starts.items() if key not in found}
+        first_kept = await _first_kept(inventory, unknown, limit)
         ends = await _ends_below(inventory, first_kept)
         found |= {key: _Boundary(starts[key], ends[key], at) for key, at in first_kept.items()}
         cutoffs, self._known = Cutoffs({}, {}), {}
@@ -52,7 +55,7 @@ class DeletedRecords:
             if boundary.start and boundary.cutoff > view.cutoff_of(key):
                 assert boundary.cutoff <= boundary.first_kept
                 cutoffs.partitions.setdefault(stream, {})[key] = boundary.cutoff
-            if boundary.first_kept < view.status.trim_mark:
+            if boundary.first_kept < limit:
                 self._known[key] = boundary
         return cutoffs
 
@@ -73,11 +76,11 @@ def _log_range(contents: Contents, key: PartitionKey) -> StreamRange | Contents:
 
 
 async def _first_kept(
-    inventory: Inventory, starts: Mapping[PartitionKey, int]
+    inventory: Inventory, starts: Mapping[PartitionKey, int], limit: Offset
 ) -> dict[PartitionKey, Offset]:
-    """Return the log offset of each partition's first kept batch, at most the trim mark."""
+    """Return the log offset of each partition's first kept batch, at most `limit`."""
     view = inventory.view
-    found = dict.fromkeys(starts, view.status.trim_mark)
+    found = dict.fromkeys(starts, limit)
 
     def visit(contents: Contents, key: PartitionKey) -> bool:
         offsets, rows = contents.partitions.get(key), _log_range(contents, key)

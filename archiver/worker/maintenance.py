@@ -52,6 +52,9 @@ _DEAD_SHARE, _DEAD_SHARE_IF_FULL = 0.5, 0.1
 
 _REVISIONS_IN_FLIGHT_MAX = 64
 
+_DELETED_AGE_S_MIN = 300
+"""DeleteRecords evicts only entries of this age, because Kafka Streams sends it constantly."""
+
 
 def pending_run(status: ArchiveStatus) -> ArchiveRun | None:
     """Return the operator's request that is not yet carried out, once its offsets are ready."""
@@ -181,10 +184,21 @@ class Maintenance:
         await self._log.archive.request_eviction(target, request_deadline(self._log))
         return await inventory.cutoffs(ages, status.trim_mark, self._checkpoints, finished)
 
+    async def _deleted_cutoffs(self, inventory: Inventory, ages: AgesAre) -> Cutoffs:
+        """Like `_evicted_cutoffs`, for the records that Kafka's DeleteRecords has deleted."""
+        status, topics = inventory.view.status, await self._topics_with_deleted_records(inventory)
+        limit = max(status.trim_mark, min(status.archived, older_than(ages, _DELETED_AGE_S_MIN)))
+        due = await self._deleted.cutoffs(inventory, topics, limit)
+        target = max((max(own.values()) for own in due.partitions.values()), default=Offset(0))
+        if target <= status.trim_mark:
+            streams = {stream: min(at, status.trim_mark) for stream, at in due.streams.items()}
+            return Cutoffs(streams, due.partitions)
+        await self._log.archive.request_eviction(target, request_deadline(self._log))
+        return await self._deleted.cutoffs(inventory, topics, status.trim_mark)
+
     async def _raise_starts(self, inventory: Inventory, ages: AgesAre) -> None:
         view = inventory.view
-        topics = await self._topics_with_deleted_records(inventory)
-        deleted = await self._deleted.cutoffs(inventory, topics)
+        deleted = await self._deleted_cutoffs(inventory, ages)
         finished = await read_finished(self._log, view, ages, self._readers)
         cutoffs, partitions = await self._evicted_cutoffs(inventory, ages, finished)
         cutoffs |= {s: max(at, cutoffs.get(s, at)) for s, at in deleted.streams.items()}

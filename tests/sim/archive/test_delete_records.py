@@ -7,6 +7,7 @@ import pytest
 
 from corfu import EARLIEST
 from corfu.archiver.files.data_file import Contents
+from corfu.archiver.worker import maintenance
 from corfu.backlog import counter
 from corfu.errors import TrimmedError
 from corfu.gateway.core.chunks import scan_kept
@@ -189,3 +190,22 @@ async def test_quiet_cluster_with_a_large_state_frees_evicted_records(scenario, 
     await asyncio.sleep(40)
     assert await values(log) == [b"waiting"]
     assert len(scenario.stored_bytes()) < 2000
+
+
+@archive_test(gateways=1, archiver={"policy_s": 2})
+async def test_native_readers_lose_deleted_records_before_the_ordinary_eviction(
+    scenario, monkeypatch
+):
+    monkeypatch.setattr(maintenance, "_DELETED_AGE_S_MIN", 50)
+    log = await scenario.archive_on(hot_s=3600)
+    await scenario.create("t", 2)
+    await produce(scenario, (None, b"waiting", 0), partition=1)
+    for data in (b"deleted", b"kept"):
+        await produce(scenario, (None, data, 0))
+    last = (await read(log, "t"))[-1].position.offset
+    await delete_records(scenario, 1)
+    await asyncio.sleep(45)
+    assert (await log.archive.status(scenario.deadline())).trim_mark == 0
+    await asyncio.sleep(30)
+    assert await values(log) == [b"waiting", b"kept"]
+    assert (await log.archive.status(scenario.deadline())).trim_mark <= last
