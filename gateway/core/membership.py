@@ -223,7 +223,7 @@ class GatewayMembership:
         while True:
             try:
                 deadline = self.now() + _REQUEST_TIMEOUT_S
-                return (await _get_group(self._log, deadline, self.group)).summary.group
+                return (await get_group(self._log, deadline, self.group)).summary.group
             except UnavailableError as error:
                 LOG.warning("%s", error)
 
@@ -232,7 +232,7 @@ async def live_gateways(
     log: LogClient, deadline: float, group: str = GATEWAYS_GROUP
 ) -> tuple[MemberStatus, ...]:
     """Return the live gateways. One that a new sequencer leader has not heard from has no label."""
-    members = (await _get_group(log, deadline, group)).members
+    members = (await get_group(log, deadline, group)).members
     return tuple(each for each in members if not each.label.endswith(STANDBY_SUFFIX))
 
 
@@ -241,7 +241,7 @@ async def report_standby(log: LogClient, member: int, label: str) -> None:
 
     `member` must not be the id under which the gateway joins later. May raise UnavailableError.
     """
-    group = (await _get_group(log, log.endpoint.now() + _REQUEST_TIMEOUT_S)).summary.group
+    group = (await get_group(log, log.endpoint.now() + _REQUEST_TIMEOUT_S)).summary.group
     identity = GATEWAYS_GROUP, group, MemberId(member)
     for number in count(first_heartbeat_number(0)):
         heartbeat = GroupHeartbeat(
@@ -252,7 +252,8 @@ async def report_standby(log: LogClient, member: int, label: str) -> None:
         await log.endpoint.sleep(_WITHDRAWN_HEARTBEAT_S)
 
 
-async def _get_group(log: LogClient, deadline: float, group: str = GATEWAYS_GROUP) -> GroupIs:
+async def get_group(log: LogClient, deadline: float, group: str = GATEWAYS_GROUP) -> GroupIs:
+    """Return the status of a group of gateways. Raises UsageError if none has run."""
     message = GetGroup(log.endpoint.new_request(), group)
     reply = await log.directory.ask(message, deadline, "find the gateways")
     if not isinstance(reply, GroupIs):

@@ -22,7 +22,7 @@ from functools import partial
 from msgspec.structs import replace
 
 from corfu.client.log_client import LogClient
-from corfu.cluster.skips import first_number
+from corfu.cluster.skips import SKIPPED_MIN, first_number
 from corfu.errors import UnavailableError
 from corfu.formats.compression import dictionary_id
 from corfu.formats.disk_reserve import Reserve
@@ -31,7 +31,7 @@ from corfu.formats.generations import stream_of
 from corfu.formats.labels import BatchLabel, Label, encode_headers
 from corfu.formats.large import LARGE_BYTES_MAX
 from corfu.formats.value import Value
-from corfu.gateway.core.membership import live_gateways
+from corfu.gateway.core.membership import get_group, live_gateways
 from corfu.gateway.core.tasks import LOG, POLL_INTERVAL_S, retry_until_available, run_until_first
 from corfu.gateway.kafka.state.commands import (
     AppliedEntry,
@@ -403,7 +403,8 @@ class RecoveringReplayer(StateReplayer):
         await log.append_entry(entry, timeout=REQUEST_TIMEOUT_S)
         if self.deferred.by_offset:
             await self._complete_at_floor(draft, pointer.floor)
-        rebuild = _StateRebuild(self, draft, pointer)
+        skips = [] if pointer.era else await retry_until_available(log, partial(_find_skips, log))
+        rebuild = _StateRebuild(self, draft, pointer, skips)
         await retry_until_available(log, rebuild.advance)
         for _ in range(int(_REBUILD_WAIT_S / POLL_INTERVAL_S)):
             live_nodes = await retry_until_available(
@@ -428,11 +429,25 @@ class RecoveringReplayer(StateReplayer):
         complete(draft, self.deferred.unapplied())
 
 
+async def _find_skips(log: LogClient) -> list[tuple[Offset, int]]:
+    """Return the end of each skipped range and its Kafka floor, ascending."""
+    if skipped := log.connection.layout.skipped:
+        return [(each.end, first_number(each.end)) for each in skipped]
+    # The layout forgets a range below the trim mark, but new groups' fences begin at its floor.
+    fence = (await get_group(log, request_deadline(log))).fence
+    floor = min(fence, first_number(await log.tail(timeout=REQUEST_TIMEOUT_S)))
+    return [(Offset(0), floor)] if floor >= first_number(Offset(SKIPPED_MIN)) else []
+
+
 class _StateRebuild:
     """Replays past unreadable entries, and infers lost topics from the directory's shapes."""
 
     def __init__(
-        self, replayer: RecoveringReplayer, draft: GatewayState, pointer: CheckpointPointer
+        self,
+        replayer: RecoveringReplayer,
+        draft: GatewayState,
+        pointer: CheckpointPointer,
+        skips: list[tuple[Offset, int]],
     ) -> None:
         self.reached: dict[int, int] = {}
         """How far each gateway that requested this rebuild has replayed, by member id."""
@@ -443,8 +458,8 @@ class _StateRebuild:
         self._has_missed = True
         self._lacks_checkpoint = pointer.era > 0 and not draft.at
         self._inferred: set[int] = set()
-        self._skipped = [] if pointer.era else [*replayer.log.connection.layout.skipped]
-        """The ranges ahead that were skipped before the first gateway, and so have no command."""
+        self._skips = skips
+        """The skips ahead that precede the first gateway, and so have no command."""
 
     async def advance(self) -> None:
         log, draft = self._replayer.log, self._draft
@@ -471,9 +486,9 @@ class _StateRebuild:
         self._draft.first_offset = 0
 
     def _apply(self, value: Value) -> None:
-        while self._skipped and self._skipped[0].end <= value.offset:
+        while self._skips and self._skips[0][0] <= value.offset:
             # Rule `skip-lost-numbers`: the old cluster may have had gateways.
-            floor = first_number(self._skipped.pop(0).end)
+            _, floor = self._skips.pop(0)
             SkipKafkaOffsets(floor, ()).apply(self._draft, self._context())
         self._has_missed |= value.state is not State.DATA
         parsed = self._draft.parse_entry(value, self._replayer._codec)

@@ -366,3 +366,31 @@ def test_first_gateway_of_a_restored_cluster_continues_above_the_old_ones():
             await restored.run_archive(log)
 
     Restored(source, archiver={"cut_s": 3600}).play(check)
+
+
+@pytest.mark.more
+@pytest.mark.rule("skip-lost-numbers")
+@pytest.mark.parametrize("removal", ["eviction", "trim"])
+def test_first_gateway_continues_above_the_old_ones_after_new_records_left_the_units(removal):
+    async def write(source):
+        log = await (source.archive_on(hot_s=3600) if removal == "eviction" else source.log())
+        await log.stream("t").append(b"old", key="k")
+        await source.back_up()
+
+    source = Source()
+    source.play(write)
+
+    async def check(restored):
+        log, floor = await restored.log(), first_number(restored.first_offset)
+        await log.stream("t").append(b"first", key="k")
+        await (restored.run_archive(log) if removal == "eviction" else log.trim(await log.tail()))
+        await asyncio.sleep(60)
+        await log.stream("t").append(b"second", key="k")
+        await start_gateway(restored)
+        assert not restored.gateways[0].gateway.broker.log.connection.layout.skipped
+        await restored.create("later")
+        await produce(restored, (None, b"new", 1), topic="later")
+        assert await consume(restored, floor) == {floor: (b"k", b"second")}
+        assert await consume(restored, floor, topic="later") == {floor: (None, b"new")}
+
+    Restored(source, archiver={"cut_s": 3600}).play(check)
