@@ -139,6 +139,8 @@ class Broker:
         self.listeners = tuple(listeners) or (plain,)
         self.label = member_label(label or f"{host}:{port}", [e.title for e in self.listeners])
         self.now = log.endpoint.now
+        self.is_upgraded = False
+        """Whether the cluster is known to have run `corfu sequencer upgrade`."""
         self.node = NO_NODE
         self.member = rng.randrange(1, 2**64)
         self.ready = asyncio.Event()
@@ -407,10 +409,15 @@ class Broker:
             # The pointer changes last: it permits large appends, which must follow the commands.
             await checkpoints.update(raised)
 
+    async def _learn_upgrade(self) -> None:
+        if not self.is_upgraded:
+            self.is_upgraded = await self.log.directory.is_upgraded(request_deadline(self.log))
+
     async def _join(self) -> None:
         while True:
             await self.catch_up()
             await self._raise_level()
+            await self._learn_upgrade()
             id_, seen = self._choose_node_id(), self.state.at
             if (old := self.state.nodes.get(id_)) is not None and old.member != self.member:
                 await self._wait_for_previous_holder(old)
@@ -527,6 +534,7 @@ class Broker:
         due, stale = self.now() + settings.maintenance_s, frozenset[str]()
         while True:
             await self.log.endpoint.sleep(settings.checkpoint_poll_s)
+            await self._learn_upgrade()
             if self.fence(0) is None:
                 continue
             if replayer.needs_checkpoint():
@@ -539,6 +547,6 @@ class Broker:
                 before, stale = stale, stale_shapes(self)
                 await repair_shapes(self, sorted(before & stale))
                 await publish_deleted_topics(self)
-                await report_partitions(self.log, self.state.partition_count)
+                await report_partitions(self.log, self.state)
                 if await replayer.checkpoint_is_due():
                     await replayer.checkpoint()

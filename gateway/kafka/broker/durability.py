@@ -6,17 +6,11 @@ from collections.abc import Mapping
 
 from corfu.client.log_client import LogClient
 from corfu.gateway.kafka.state.errors import Code, RefusedError
+from corfu.gateway.kafka.state.topic_copies import COPIES_CONFIG, required_copies
 from corfu.messages import GetStatus, StatusIs
 from corfu.types import SyncMode
 
-_COPIES = "min.insync.replicas"
 _FLUSH_EACH_WRITE = {"flush.messages": "1", "flush.ms": "0"}
-
-
-def with_kept_copies(log: LogClient, configs: Mapping[str, str]) -> Mapping[str, str]:
-    """Lower a stored min.insync.replicas that the cluster has stopped keeping, or never has."""
-    kept, stored = log.internals.backend.cluster.layout.min_replicas, configs.get(_COPIES, "")
-    return {**configs, _COPIES: str(kept)} if stored.isdecimal() and int(stored) > kept else configs
 
 
 async def fetch_copies(log: LogClient) -> int:
@@ -31,15 +25,15 @@ async def check_durability(
 ) -> None:
     """Raise RefusedError if a change of validated configs asks for more copies or for fsync."""
     changed = {name: value for name, value in after.items() if value != before.get(name)}
-    cluster, copies = log.internals.backend.cluster, int(changed.get(_COPIES, 1))
+    cluster, copies = log.internals.backend.cluster, required_copies(changed)
     if copies > 1:
         # An operator may just have changed the number.
         await cluster.refresh()
     if copies > (kept := cluster.layout.min_replicas):
         raise RefusedError(
             Code.INVALID_CONFIG,
-            f"{_COPIES}={copies} would not apply, because the cluster acknowledges a record with "
-            f"{kept}: lower it, or raise --min-copies with `corfu chain copies`",
+            f"{COPIES_CONFIG}={copies} would not apply, because the cluster acknowledges a record "
+            f"with {kept}: lower it, or raise --min-copies with `corfu chain copies`",
         )
     for name, value in _FLUSH_EACH_WRITE.items():
         if changed.get(name) == value and cluster.layout.sync is not SyncMode.ALWAYS:

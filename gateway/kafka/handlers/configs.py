@@ -7,7 +7,7 @@ from collections.abc import Sequence
 
 from corfu.gateway.core.connections import CONNECTIONS_MAX, RESERVED_BYTES_MAX
 from corfu.gateway.kafka.broker.broker import Broker
-from corfu.gateway.kafka.broker.durability import check_durability, with_kept_copies
+from corfu.gateway.kafka.broker.durability import check_durability
 from corfu.gateway.kafka.broker.scheduler import WorkBudget
 from corfu.gateway.kafka.broker.topic_policies import (
     configs_in_force,
@@ -115,7 +115,6 @@ class ConfigHandler:
                 topic = require_topic(self._broker, name)
                 partitions, state = len(topic.partitions), states.get(topic.stream)
                 configs = configs_in_force(topic.configs, partitions, state, retention)
-                configs = with_kept_copies(self._broker.log, configs)
                 defaults = defaults_in_force(partitions, state, retention)
                 return describe_topic_configs(configs, topic.hash, defaults)
             case ConfigResourceType.GROUP:

@@ -298,7 +298,7 @@ class ProduceHandler:
             return code
         if request.acks not in (-1, 0, 1):
             return Code.INVALID_REQUIRED_ACKS
-        return self.routes.find((topic, data.index))
+        return self.routes.find((topic, data.index), request.acks)
 
     def _find_all(
         self, request: ProduceRequest, tenant: Principal | None, refusals: dict[str, Code]

@@ -11,6 +11,7 @@ from corfu.formats.labels import BATCH_JOINS, BATCH_TRANSACTIONAL, BatchLabel, f
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.read_cache import LedPartition, find_led_partition
 from corfu.gateway.kafka.state.errors import Code
+from corfu.gateway.kafka.state.topic_copies import required_copies
 from corfu.types import StreamId
 
 from .config_defs import TOPIC_CONFIGS, timestamp_defaults
@@ -67,6 +68,7 @@ class ProduceRoute(Struct, frozen=True):
     configs: dict[str, str]
     """The source of `limits`. A change of configs gives the topic another dict."""
     limits: BatchLimits
+    copies_min: int
 
     @property
     def shared_fields(self) -> tuple[StreamId, int, StreamId, int, int, int]:
@@ -94,7 +96,7 @@ class ProduceRoutes:
         # This covers a replaced or rolled-back state too: the gateway then leads no slot.
         broker.on_slots.append(lambda _gained, _lost: self._routes.clear())
 
-    def find(self, partition: tuple[str, int]) -> ProduceRoute | Code:
+    def find(self, partition: tuple[str, int], acks: int = -1) -> ProduceRoute | Code:
         """Return the route of a topic name and partition number, or the client's error code."""
         broker = self._broker
         if (revision := broker.state.topics_revision) != self._topics_revision:
@@ -107,6 +109,15 @@ class ProduceRoutes:
             topic = led.topic
             slot = first_slot(partition[1], len(topic.partitions))
             limits = _limits_from(*topic.configs.items())
-            route = ProduceRoute(led, topic.stream, slot, topic.configs, limits)
+            copies_min = required_copies(topic.configs)
+            route = ProduceRoute(led, topic.stream, slot, topic.configs, limits, copies_min)
             self._routes[partition] = route
+        if (
+            route.copies_min > 1
+            and route.copies_min > broker.log.connection.layout.min_replicas
+            and acks == -1
+            # Release 0.6 has stored any value, and a rolling upgrade must not stop producers.
+            and broker.is_upgraded
+        ):
+            return Code.NOT_ENOUGH_REPLICAS
         return route

@@ -1,14 +1,21 @@
 """Described configs are accepted back, and accepted configs read back as they were set."""
 
+import asyncio
+from unittest.mock import AsyncMock
+
 import pytest
 
 from corfu.errors import UsageError
+from corfu.formats.batches import make_batch
 from corfu.formats.large import LARGE_BYTES_MAX
 from corfu.gateway.kafka import messages as m
+from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.kafka.broker.topics import RESERVED_TOPICS
 from corfu.gateway.kafka.handlers.config_defs import TOPIC_DEFS, ConfigResourceType, ConfigSource
 from corfu.gateway.kafka.state.commands import ConfigureTopic
 from corfu.gateway.kafka.state.errors import Code
+from corfu.health.summary import Health
+from corfu.tools.cli.reports.gateway_status import with_topic_copies
 from corfu.types import SyncMode
 from tests.sim.archive.cluster import archive_test
 from tests.sim.gateways import scenario_test
@@ -143,11 +150,47 @@ async def test_durability_that_the_cluster_does_not_provide_is_refused(scenario)
         assert await creation_error(scenario, "u", {name: value}) is Code.INVALID_CONFIG
         assert await alter(scenario, "t", (name, SET, value)) is Code.INVALID_CONFIG
     assert await names(scenario) == ["t"]
+
+
+async def produce_error(scenario, acks):
+    part = m.ProduceRequest.Partition(0, make_batch([(None, b"x", (), 0)]))
+    request = m.ProduceRequest(acks=acks, topic_data=[m.ProduceRequest.Topic("t", [part])])
+    return (await scenario.ask(request)).responses[0].partition_responses[0].error_code
+
+
+@pytest.mark.parametrize("is_upgraded", [True, False])
+@scenario_test(settings=BrokerSettings(maintenance_s=1))
+async def test_topic_that_requires_more_copies_refuses_writes_and_degrades_the_status(
+    scenario, monkeypatch, is_upgraded
+):
+    log, broker = await scenario.log(), scenario.gateways[0].gateway.broker
+    kept = log.connection.layout.min_replicas
+    if not is_upgraded:
+        monkeypatch.setattr(broker.log.directory, "is_upgraded", AsyncMock(return_value=False))
+        broker.is_upgraded = False
+
+    async def problems(min_copies):
+        await asyncio.sleep(3)
+        cells = await log.directory.cells(scenario.loop.time() + 10)
+        return with_topic_copies(Health(None, None, (), ()), [*cells.values()], min_copies).problems
+
+    await scenario.create("t", configs={"min.insync.replicas": str(kept)})
+    assert await produce_error(scenario, -1) is Code.NONE
     # Release 0.6 has stored any value, and an operator may lower min_copies.
-    broker = scenario.gateways[0].gateway.broker
     stored = {"min.insync.replicas": str(kept + 1)}
     await broker.write(ConfigureTopic(broker.state.names["t"], stored, False))
-    assert (await configs(scenario, "t"))["min.insync.replicas"].value == str(kept)
+    assert await own_values(scenario, "t") == stored
+    expected = Code.NOT_ENOUGH_REPLICAS if is_upgraded else Code.NONE
+    assert [await produce_error(scenario, acks) for acks in (-1, 1)] == [expected, Code.NONE]
+    assert broker.state.topic("t").partitions[0].end == 3 - is_upgraded
+    monkeypatch.undo()
+    (problem,) = await problems(kept)
+    assert await produce_error(scenario, -1) is Code.NOT_ENOUGH_REPLICAS
+    assert f"topic 't' has min.insync.replicas={kept + 1}" in problem
+    assert not await problems(kept + 1)
+    await set_each(scenario, "t", {"min.insync.replicas": str(kept)})
+    assert await produce_error(scenario, -1) is Code.NONE
+    assert not await problems(kept)
 
 
 @pytest.mark.more

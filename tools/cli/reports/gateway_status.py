@@ -5,11 +5,14 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
+from corfu.client.directory.gateway_level import gateway_level
 from corfu.cluster.trim_holds import TrimHolds
 from corfu.gateway.kafka.state.levels import listeners_in_label, name_in_label
+from corfu.gateway.kafka.state.topic_copies import COPIES_CONFIG, stored_copies
 from corfu.health.summary import Health
 from corfu.messages import (
     CUT_OFF_SUFFIX,
+    EXTENDED_LEVEL,
     GATEWAYS_GROUP,
     NO_ARCHIVER_SUFFIX,
     STANDBY_SUFFIX,
@@ -124,6 +127,20 @@ async def read_cells(
         return None
     reply = await client.ask(leader, GetCells(client.new_request()), _CELLS_TIMEOUT_S)
     return reply.cells if isinstance(reply, CellsAre) else None
+
+
+def with_topic_copies(health: Health, cells: Sequence[Cell], min_copies: int) -> Health:
+    """Return `health` with the topics that require more copies than the cluster guarantees."""
+    is_refused = (gateway_level(cells) or 0) >= EXTENDED_LEVEL
+    effect = "are refused" if is_refused else "will be refused after `corfu sequencer upgrade`"
+    found = [
+        f"topic {name!r} has {COPIES_CONFIG}={copies}, but min_copies is {min_copies}, so its "
+        f"writes with acks=all {effect}: lower that config, or raise --min-copies with "
+        "`corfu chain copies`"
+        for name, copies in stored_copies(cells).items()
+        if copies > min_copies
+    ]
+    return replace(health, problems=(*health.problems, *found))
 
 
 def with_trim_holds(health: Health, counts: Counts, cells: Sequence[Cell] | None) -> Health:

@@ -85,6 +85,7 @@ from .gateway_status import (
     read_gateways,
     with_gateway_absence,
     with_gateways,
+    with_topic_copies,
     with_trim_holds,
 )
 from .limit_status import with_limits
@@ -303,6 +304,7 @@ _CHECKS: tuple[Callable[[Health, ClusterSnapshot], Health], ...] = (
     lambda health, of: with_refused(health, of.refused),
     lambda health, of: with_slow(health, of.probes.answer_s, of.commit_s),
     lambda health, of: with_gateways(health, of.gateways),
+    lambda health, of: with_topic_copies(health, of.cells or (), health.best.layout.min_replicas),
     lambda health, of: with_gateway_absence(health, of.counts, is_absent=of.lacks_gateway),
     lambda health, of: replace(health, problems=(*health.problems, *of.exposures)),
     lambda health, of: with_certificates(health, of.counts, time.time()),
