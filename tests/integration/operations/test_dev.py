@@ -66,7 +66,7 @@ def test_folder_without_an_archive_stays_so_and_trims_tables_only_by_force(tmp_p
     run_dev(tmp_path / "log", *free_shape(), "--no-archive", "--", "true")
     script = f"{TRIM} 2>&1 || corfu trim $(corfu tail) --yes --force"
     output = run_dev(tmp_path / "log", "--", "sh", "-ec", script)
-    assert re.search(r"archive: off.*rows of tables \(users\).*trimmed below", output, re.S)
+    assert re.search(r"archive: off.*table users keeps its rows.*trimmed below", output, re.S)
     assert not [*tmp_path.glob("log/archiver*")]
 
 
