@@ -41,7 +41,7 @@ spec:
             readOnlyRootFilesystem: true
             capabilities: {drop: [ALL]}
       volumes:
-        # corfu.key is a writer key of this cluster, and source.key a reader key of the source.
+        # corfu.key is an admin key of this cluster, and source.key a reader key of the source.
         - name: keys
           projected:
             defaultMode: 0440

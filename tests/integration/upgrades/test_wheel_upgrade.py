@@ -343,7 +343,7 @@ def add_mirror(site, load):
     """The cluster is both the source and the target."""
     start = int(site.old("corfu tail"))
     options = "--from $CORFU_CLUSTER --from-key viewer.key --streams native,kafka --groups billing"
-    argv, env = site.invocation(site.servers[1], f"corfu mirror start east {options}", "shop")
+    argv, env = site.invocation(site.servers[1], f"corfu mirror start east {options}", "admin")
     load.mirror = load.stack.enter_context(background(argv, site.folder / "mirror.log", env=env))
     written = {name: load.output(name).decode() for name in ("producer", "kafka-producer")}
     eventually(
