@@ -24,6 +24,7 @@ def test_seeds_with_released_clients_break_no_rule():
             counts.update(report.faults)
     for event in ("released appends", "released reads", "transactions cancelled"):
         assert counts[event], event
+    assert counts["peer late admin change"], "a mirror's target gets its own duplicates"
 
 
 def test_unit_that_passes_the_tokens_of_released_clients_is_found():

@@ -93,6 +93,8 @@ class World:
         self.faults: dict[str, int] = {}
         self.events: list[str] = []
         self.cluster = ClusterId(self.entropy(8))
+        self.clusters = {self.cluster: self}
+        """This world, and those of the mirrors' targets, which share its event loop."""
         first = None if options.keys == "off" else ClusterKey.new(self.cluster, self.entropy)
         self.cluster_keys: tuple[ClusterKey, ...] = () if first is None else (first,)
         self.clients_key = first if options.keys in ("open", "on") else None

@@ -37,7 +37,8 @@ class LateChanges:
         self._rng = generator("late changes", world.seed)
         self._group = world.loop.group("late changes")
         self._attempts: dict[RequestId, list[AdminChange]] = {}
-        self._answered: dict[RequestId, None] = {}
+        self._answered: dict[RequestId, World] = {}
+        """The cluster of each. A link drops the messages of other clusters."""
         self._executed_in: dict[RequestId, Ballot] = {}
 
     async def record(self, ask: Ask, message: Message) -> Message:
@@ -46,10 +47,10 @@ class LateChanges:
             self._attempts.setdefault(message.request, []).append(message)
         return await ask(message)
 
-    def on_answered(self, request: RequestId) -> None:
+    def on_answered(self, request: RequestId, cluster: ClusterId) -> None:
         """Record that a sender has had a final result, and schedule a duplicate."""
         if request in self._attempts and request not in self._answered:
-            self._answered[request] = None
+            self._answered[request] = self._world.clusters[cluster]
             if len(self._answered) == 1:
                 self._schedule()
 
@@ -74,13 +75,14 @@ class LateChanges:
     def _deliver(self) -> None:
         if not self._answered:
             return
-        envelope = self._rng.choice(self._attempts[self._rng.choice(list(self._answered))])
+        request, world = self._rng.choice(list(self._answered.items()))
+        envelope = self._rng.choice(self._attempts[request])
         # This bypasses the link, whose encryption would drop a duplicate in a cluster with keys.
-        for host in self._world.leaders():
+        for host in world.leaders():
             if isinstance(process := host.process, ReplicaProcess) and not host.paused:
                 assert host.group is not None
                 host.group.run(_handle, process, envelope)
-                self._world.count("late admin change")
+                world.count("late admin change")
         self._schedule()
 
 
@@ -97,20 +99,18 @@ def late_changes(world: World) -> Iterator[None]:
         try:
             reply = await send(sender, message, id_, partial(late.record, ask))
         except PlanOutdatedError:
-            late.on_answered(message.request)
+            late.on_answered(message.request, id_)
             raise
         if not (isinstance(reply, Rejected) and reply.reason is Rejection.BUSY):
-            late.on_answered(message.request)
+            late.on_answered(message.request, id_)
         return reply
 
     def audited(
         changes: AdminChanges, requests: dict[type[Message], RequestHandler]
     ) -> dict[type[Message], Handler]:
         async def execute(handler: RequestHandler, message: Message) -> Message:
-            cores = (
-                h.process.core for h in world.leaders() if isinstance(h.process, ReplicaProcess)
-            )
-            for core in cores:
+            leaders = (host for each in world.clusters.values() for host in each.leaders())
+            for core in (h.process.core for h in leaders if isinstance(h.process, ReplicaProcess)):
                 if core.admin_changes is changes:
                     late.on_executed(message, core.ballot)
             return await handler(message)

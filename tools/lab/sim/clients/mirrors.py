@@ -91,6 +91,7 @@ class _Peer(World):
             first_offset=0, partial_kinds=(),
         )  # fmt: skip
         super().__init__(-1 - first.seed, options, first.loop)
+        first.clusters[self.cluster] = self
 
     def note(self, *parts: str) -> None:
         self._first.note("peer", *parts)
