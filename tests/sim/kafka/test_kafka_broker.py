@@ -282,10 +282,14 @@ async def test_trim_ahead_of_all_gateways_keeps_the_most_advanced_state(world, l
     b.freeze()
     await configure_topic(a.broker, a.broker.state.topic("t"), {"a": "c"})
     a.freeze()
-    await release_and_trim(log, (await log.stream("t").append(b"unseen")).offset + 1)
+    mark = (await log.stream("t").append(b"unseen")).offset + 1
+    # The trim also waits for the gateways' caches, during which their sessions would end.
+    trim = asyncio.ensure_future(release_and_trim(log, mark))
+    await asyncio.sleep(0.3)
     b.wake()
     await asyncio.sleep(1)
     a.wake()
+    await trim
     await agree(a, b)
     assert (b.ends(), b.broker.state.topic("t").configs) == ([SETTINGS.floor_step], {"a": "c"})
 

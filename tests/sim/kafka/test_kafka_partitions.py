@@ -540,7 +540,8 @@ async def test_isolated_gateway_redirects_its_consumers(scenario):
     await produce(line, batch(0))
     scenario.network.isolate(host.address)
     await asyncio.sleep(4)
-    assert offsets_in(await fetch(line, 0)) == [0]
+    # The cached record may have been deleted meanwhile. Both errors make clients refresh metadata.
+    assert (await fetch(line, 0)).error_code is Code.KAFKA_STORAGE_ERROR
     assert (await fetch(line, 1)).error_code is Code.NOT_LEADER_OR_FOLLOWER
     told = await line.ask(about_t)
     assert [each.node_id for each in told.brokers] == [told.controller_id] == [other]

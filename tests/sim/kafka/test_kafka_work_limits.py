@@ -122,7 +122,7 @@ async def test_broker_configs_are_limited_per_request_and_in_total(scenario):
     kind = m.IncrementalAlterConfigsRequest
 
     async def set_configs(numbers):
-        resource = kind.Resource(4, "", [kind.Config(f"c{n}", 0, "v") for n in numbers])
+        resource = kind.Resource(4, "", [kind.Config(f"threads{n}", 0, "v") for n in numbers])
         return (await scenario.ask(kind([resource]))).responses[0].error_code
 
     assert await set_configs(range(CONFIGS_MAX + 1)) is Code.INVALID_REQUEST
