@@ -16,6 +16,7 @@ from corfu.tools.cli.local.free_ports import free_base_port
 from tests.integration.running import (
     DEADLINE_S,
     Dev,
+    background,
     command,
     complaint,
     corfu,
@@ -24,6 +25,7 @@ from tests.integration.running import (
     eventually,
     free_shape,
     json_of,
+    output_of,
     small_cluster,
     wait_until_gone,
 )
@@ -133,6 +135,23 @@ def test_interrupted_verify_checks_the_partial_history_and_leaves_no_process(clu
     assert found["interrupted"]
     assert found["operations"] > 0
     wait_until_gone(clients)
+
+
+def test_verify_accepts_the_compaction_of_other_users_records(tmp_path: Path) -> None:
+    history, output = tmp_path / "run.jsonl", tmp_path / "verify.log"
+    argv = command("verify", "--seconds", "600", "--rate", "20", "--history", str(history))
+    with (
+        small_cluster(tmp_path / "log", "--archive") as own,
+        background(argv, output, env=environment(own)) as verifying,
+    ):
+        _clients_of(verifying)
+        for value in ("old", "new"):
+            output_of(own, "table", "put", "prices", "mug", value)
+        output_of(own, "archive", "run", "--purge")
+        assert output_of(own, "read", "--stream", "prices") == "new\n"
+        verifying.send_signal(signal.SIGINT)
+        assert verifying.wait(100) == 130, output.read_text()
+    output_of(None, "check", history)
 
 
 @pytest.mark.long

@@ -51,10 +51,10 @@ Examples:
 The command is safe to run beside other users of the log. It starts at the tail and reads nothing
 older. It trims, or fills other users' holes, only with --trim or --fill. Its records (`verify-...`)
 stay in the log, so choose --rate and --seconds with care on a production cluster. Records that
-others append during the run are read too, and must never change. The appends, reads, scans,
-follows, tails and fills of all clients are checked together. A cancelled or unanswered call may or
-may not take effect. Half of the appends come in bursts, and each client's records must be in the
-order of its calls.
+others append during the run are read too. They must never change, unless the archive is on, which
+may compact or delete them. The appends, reads, scans, follows, tails and fills of all clients are
+checked together. A cancelled or unanswered call may or may not take effect. Half of the appends
+come in bursts, and each client's records must be in the order of its calls.
 
 --transactions creates two tables (`verify.accounts-...`), which stay until you delete them with
 `corfu table drop`.
@@ -157,9 +157,7 @@ def verify(
     finally:
         shutil.rmtree(folder, ignore_errors=True)
     if history_path is not None:
-        write_recording(
-            history_path, verification.history, verification.final, verification.options
-        )
+        write_recording(history_path, *verification.to_check(), verification.options)
     if output == "json":
         click.echo(json.dumps(_as_json(verification, request), indent=2))
     else:

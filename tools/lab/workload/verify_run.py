@@ -11,6 +11,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 import corfu
+from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError, UnavailableError
 from corfu.formats.compression import CodecName
 from corfu.runtime.event_loop import wait_until_set
@@ -20,6 +21,7 @@ from corfu.tools.lab.garbage_collection import without_gc
 from corfu.tools.lab.history.checker import check
 from corfu.tools.lab.history.operations import FinalLog, Operation
 from corfu.tools.lab.history.options import CheckOptions
+from corfu.tools.lab.history.own_entries import with_own_entries
 from corfu.tools.lab.history.violations import Violation
 from corfu.types import Offset
 
@@ -98,6 +100,7 @@ class VerifyRun:
         self._request = request
         self._folder = folder
         self._show_progress = show_progress
+        self._has_archive = False
 
     @property
     def status(self) -> Status:
@@ -115,6 +118,12 @@ class VerifyRun:
     def options(self) -> CheckOptions:
         """Checker options: other users may append and trim, but never append our records."""
         return CheckOptions(appends_complete=False, own_prefix=self.prefix, trims_complete=False)
+
+    def to_check(self) -> tuple[list[Operation], FinalLog | None]:
+        """Return the history and the final log, without the entries that an archive may remove."""
+        if self.final is None or not self._has_archive:
+            return self.history, self.final
+        return with_own_entries(self.history, self.final)
 
     async def run(self) -> None:
         """Run the workload and the check. One Ctrl-C ends the workload early, a second aborts.
@@ -137,7 +146,7 @@ class VerifyRun:
             self.interrupted = stop.is_set()
         self._show_progress(f"checking {len(self.history):,} operations")
         with without_gc():
-            self.violations = check(self.history, self.final, options=self.options)
+            self.violations = check(*self.to_check(), options=self.options)
 
     def _bank(self, log: corfu.Log) -> Bank:
         return Bank(log, self._recorder(), f"{self.prefix}admin", self.prefix)
@@ -217,7 +226,7 @@ class VerifyRun:
             if stop.is_set():
                 return
 
-    async def _read(self, log: corfu.Log) -> None:
+    async def _read(self, log: LogClient) -> None:
         """Read all entries appended since the start of the run, including those of others."""
         self._show_progress(f"reading the log from offset {self.start}")
         try:
@@ -227,7 +236,8 @@ class VerifyRun:
                         log, self._recorder(), self.prefix, self.start
                     )
                     await self._bank(log).close_accounts()
-                self.final = await read_final_log(log, self.start)
+                final = await read_final_log(log, self.start)
+                self.final, self._has_archive = final, await log.archive.is_on()
         except TimeoutError:
             self.unavailable = f"the log was not read in {FINAL_READ_S_MAX:.0f} s"
         except UnavailableError as error:
