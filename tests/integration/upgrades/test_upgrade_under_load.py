@@ -13,6 +13,9 @@ from functools import partial
 import pytest
 
 from corfu.tools.cli.local.local_cluster import open_cluster
+from corfu.tools.lab.history.checker import check
+from corfu.tools.lab.history.own_entries import with_own_entries
+from corfu.tools.lab.history.recording import Recording
 from corfu.tools.lab.nemesis.services import GatewayLoad, add_servers
 from tests.integration.deployments import ROLLOUT_CLIENT, appending
 from tests.integration.ports import cluster_base_port
@@ -68,13 +71,26 @@ async def old_cluster(folder, old):
             await cluster.stop()
 
 
+def violations_in(history):
+    """Check the history of the old `corfu verify` as the new one does.
+
+    The new archivers purge once for the earlier erasures, and so evict and compact the tables.
+    The old command reports those rows as lost.
+    """
+    (recording := Recording()).read([history], lambda _count: None)
+    assert recording.final is not None
+    return check(*with_own_entries(recording.history, recording.final), options=recording.options)
+
+
 @contextlib.contextmanager
 def native_load(cluster, other, folder, old):
     """Run old clients during a block, and check their results. `other` is the mirror's target."""
     old = old | {"CORFU_CLUSTER": cluster.cluster, "CORFU_KEY": str(cluster.key)}
     client, log = (sys.executable, ROLLOUT_CLIENT), folder / "clients.log"
+    history = folder / "history.jsonl"
     lines = (
-        f"verify --seconds 3600 --processes 1 --rate {VERIFY_RATE} --transactions 1",
+        f"verify --seconds 3600 --processes 1 --rate {VERIFY_RATE} --transactions 1 "
+        f"--history {history}",
         f"backup {folder / 'backup'} --follow",
         f"mirror start west --from {cluster.cluster} --from-key {cluster.key} --streams outputs "
         f"--cluster {other.cluster} --key {other.key_file('admin')}",
@@ -87,7 +103,9 @@ def native_load(cluster, other, folder, old):
             )
             yield
             verify.send_signal(signal.SIGINT)
-            assert verify.wait(STEP_S_MAX) == 130, log.read_text()
+            assert verify.wait(STEP_S_MAX) in (1, 130), log.read_text()
+            assert "PROBLEM" not in log.read_text()
+            assert violations_in(history) == []
         outputs = output_of(cluster, "read", "--stream", "outputs")
         copied = partial(other.with_key, "admin", "read --stream west.outputs")
         eventually(copied, lambda done: succeeded(done) == outputs)
