@@ -151,7 +151,9 @@ class SharedStreamWorkload:
 
     async def _check_trimmed_history(self, last: StreamRecord) -> None:
         async with await connect(self._world) as log:
-            await until_available(partial(log.stream(STREAM).trim, last.position.offset + 1))
+            # A stream is kept forever once a transaction has read its whole history.
+            end = last.position.offset + 1
+            await until_available(partial(log.stream(STREAM).trim, end, force=True))
             with suppress(TrimmedError):
                 await until_available(partial(log.transact, self._scan, [last.key]))
                 raise RuleBroken(f"key-history: a transaction missed the trim of {last.data!r}")
