@@ -12,6 +12,10 @@ from pathlib import Path
 import pytest
 
 from corfu import sync
+from corfu.tools.cli.clients import sequencer_client
+from corfu.tools.cli.clients.admin_client import ask_replicas
+from corfu.tools.cli.clients.goal_client import open_leader_client
+from corfu.tools.cli.common.common_options import CommonOptions
 from corfu.tools.cli.local.free_ports import HOST, free_base_port
 from corfu.tools.cli.local.local_cluster import LocalCluster
 from corfu.tools.cli.local.processes import Process, Program
@@ -57,6 +61,24 @@ async def test_replica_that_joins_fetches_a_directory_of_many_parts(tmp_path):
                 await run_json(cluster, "sequencer", *words)
             listed = await run_json(cluster, "stream", "ls")
             assert [(each["id"], each["name"]) for each in listed] == list(enumerate(names, 1))
+
+
+async def test_transfer_finds_a_leader_that_its_first_layout_lacks(tmp_path, monkeypatch):
+    """A removed replica returns its last layout until it learns of its removal."""
+    async with (
+        local_cluster(tmp_path / "log", chains=1, replicas=1) as cluster,
+        _joined(cluster, 4, tmp_path / "replica-4") as new,
+        open_leader_client(CommonOptions(cluster.cluster)) as outdated,
+    ):
+        # The layout poll, or a redirect to another leader, would fetch the new layout.
+        outdated._polling.cancel()
+        follower = (await status_of(cluster)).replica % 3 + 1
+        await run_json(cluster, "sequencer", "replace", str(follower), str(new.program.address))
+        opened = contextlib.nullcontext(outdated)
+        monkeypatch.setattr(sequencer_client, "open_leader_client", lambda _: opened)
+        await sequencer_client.transfer_leadership(cluster.cluster, 4, DEADLINE_S, dry_run=False)
+        (status,) = await ask_replicas((new.program.address,), DEADLINE_S)
+        assert status.granting
 
 
 async def test_replica_replaced_under_appends_counts_for_a_majority(tmp_path: Path) -> None:

@@ -95,6 +95,8 @@ async def transfer_leadership(
                 GetFeatures(connected.endpoint.new_request()), deadline, "transfer"
             )
             return before, leader.layout.epoch
+        # Neither the cluster string nor a removed replica's layout lists a replacement replica.
+        members = tuple({*parse_addresses(cluster), *(each.address for each in health.replicas)})
         while loop.time() < until:
             # Ask each leader in turn, because another replica may win an election first.
             if leader is not None and leader.replica == to:
@@ -104,9 +106,7 @@ async def transfer_leadership(
                 with suppress(UnavailableError):
                     await connected.ask_leader(request, deadline, "transfer", _TRANSFER_ASK_S)
             await asyncio.sleep(_TRANSFER_POLL_S)
-            leader = leader_of(
-                await statuses(connected.endpoint, connected.replicas, _TRANSFER_ASK_S)
-            )
+            leader = leader_of(await statuses(connected.endpoint, members, _TRANSFER_ASK_S))
     raise CommandError(f"replica {to} does not lead after {timeout_s:g} s", Status.UNKNOWN)
 
 
