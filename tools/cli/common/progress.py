@@ -12,6 +12,8 @@ from typing import TYPE_CHECKING
 
 import click
 
+from corfu.text.escaping import escape_name
+
 from .tables import new_console
 
 if TYPE_CHECKING:
@@ -62,8 +64,9 @@ def progress_line() -> Iterator[Callable[[str], None]]:
         shown_at = min(shown_at, now) if text else math.inf
         is_due = now - shown_at >= (_TERMINAL_S if is_terminal else _LOG_S)
         if is_terminal and (is_due or not text):
-            line = text[: shutil.get_terminal_size().columns - 1]
-            click.echo(f"\r\x1b[K{line}\r", err=True, nl=False)
+            line = escape_name(text)[: shutil.get_terminal_size().columns - 1]
+            terminal = getattr(sys.stderr, "unescaped", sys.stderr)
+            click.echo(f"\r\x1b[K{line}\r", terminal, nl=False)
         elif is_due:
             click.echo(text, err=True)
         if is_due:

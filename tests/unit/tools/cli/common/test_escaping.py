@@ -20,6 +20,7 @@ from rich.text import Text
 from corfu.runtime.standard_streams import TerminalWriter
 from corfu.text.commands import command_text
 from corfu.text.escaping import escape_bytes, escape_label, escape_name, escape_text
+from corfu.tools.cli.common import progress
 from corfu.tools.cli.common.tables import name_cell, new_console, plain_table
 from corfu.tools.cli.streams.table import _print_rows
 
@@ -69,6 +70,18 @@ def test_terminal_gets_the_colors_of_a_console_but_no_other_escapes(stream, monk
         monkeypatch.undo()
         assert screen.readline() == b"a\\x1b]0;title\\x07\r\n"
         assert screen.readline() == b"\x1b[1mb\\u009b\x1b[0m\r\n"
+
+
+def test_progress_line_is_overwritten_on_a_terminal_and_its_text_is_escaped(monkeypatch):
+    ours, theirs = pty.openpty()
+    with open(ours, "rb") as screen, open(theirs, "w") as plain, TerminalWriter(plain) as writer:
+        monkeypatch.setattr(sys, "stderr", writer)
+        monkeypatch.setattr(progress, "_TERMINAL_S", 0)
+        with progress.progress_line() as show:
+            show("a\x1b[2J\n")
+        click.echo("done", err=True)
+        monkeypatch.undo()
+        assert screen.readline() == b"\r\x1b[Ka\\x1b[2J\\x0a\r\r\x1b[K\rdone\r\n"
 
 
 def test_console_does_not_turn_names_into_emoji(capsys):
