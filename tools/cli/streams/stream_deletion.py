@@ -12,6 +12,7 @@ from corfu.client.log_client import LogClient
 from corfu.errors import TrimHeldError
 from corfu.keys import Role
 from corfu.messages import KEEP_FOREVER, PolicyOwner
+from corfu.refusals import PolicyChangedError
 from corfu.text.display import size_text
 from corfu.tools.cli.clients.room_checks import check_deletion_room
 from corfu.tools.cli.clients.stream_policy import (
@@ -144,5 +145,5 @@ async def _apply(log: LogClient, plan: Deletion) -> None:
     try:
         with command_waiter(log) as waiter:
             await log.deleter.apply(plan, waiter)
-    except TrimHeldError as error:
+    except (TrimHeldError, PolicyChangedError) as error:
         raise CommandError(str(error), Status.NO) from error

@@ -14,7 +14,9 @@ import click
 from corfu.client.log_client import LogClient
 from corfu.errors import TableDroppedError
 from corfu.formats.large import LARGE_BYTES_MAX
+from corfu.refusals import PlanOutdatedError
 from corfu.text.escaping import escape_bytes, escape_key, escape_value
+from corfu.tools.cli.clients.group_client import GroupClient
 from corfu.tools.cli.clients.table_client import find_table, table_names
 from corfu.tools.cli.common.common_options import CommonOptions, change_options, common_options
 from corfu.tools.cli.common.compression_options import dictionary_option
@@ -165,14 +167,18 @@ def drop(name: str, opts: CommonOptions) -> None:
 
     A program that still writes to the table creates a new, empty one.
     """
-    opts.run(lambda log: find_table(log, name))
-    execute_change(
-        opts,
-        lambda groups: groups.log.table(name).drop(),
-        ("drop", "dropped"),
-        f"table {name}, with all its rows",
-        {"name": name},
-    )
+    planned = opts.run(lambda log: find_table(log, name))
+
+    async def apply(groups: GroupClient) -> None:
+        if (await find_table(groups.log, name)).id != planned.id:
+            raise PlanOutdatedError(
+                f"the table {name} was dropped and created again meanwhile, so the new table was "
+                "not dropped: run the command again"
+            )
+        await groups.log.table(name).drop()
+
+    what = f"table {name}, with all its rows"
+    execute_change(opts, apply, ("drop", "dropped"), what, {"name": name})
 
 
 async def _existing(log: LogClient, name: str, *, skip_lost: bool = False) -> Table:
