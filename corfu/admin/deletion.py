@@ -47,6 +47,9 @@ TRIM_BUDGET_S = 2.0
 
 _SEARCH_S = 3.0
 
+_RETRY_S = 1.0
+"""A held deletion is repeated only with this much time left, so that its outcome is known."""
+
 
 class Deletion(Struct, frozen=True):
     """A planned deletion of a stream's records below `start`.
@@ -179,14 +182,10 @@ class Deleter:
                 empty_from = await self._empty_from(plan.state, plan.start, waiter)
                 is_searched = True
                 continue
-            text = f"nothing was deleted: the deletion is {reply.text}"
-            held = TrimHeldError(text, plan.state.start)
-            if not reply.is_active:
-                raise held
-            try:
-                await wait.pause("waiting for a hold", reply.text)
-            except UnavailableError:
-                raise held from None
+            if not reply.is_active or waiter.left_s < _RETRY_S:
+                text = f"nothing was deleted: the deletion is {reply.text}"
+                raise TrimHeldError(text, plan.state.start)
+            await wait.pause("waiting for a hold", reply.text)
 
     async def _store_in_steps(
         self, plan: Deletion, empty_from: Offset, deadline: float

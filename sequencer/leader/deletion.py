@@ -23,6 +23,7 @@ from corfu.messages import (
     DeleteStream,
     DeletionHeld,
     DeletionProgress,
+    GuardedKind,
     Message,
     PolicyOwner,
     Rejected,
@@ -37,6 +38,7 @@ from corfu.sequencer.handlers.requests import RejectedError
 from corfu.sequencer.state.closing import open_ranges
 from corfu.sequencer.state.directory import STREAMS_REVISION, Kind
 from corfu.sequencer.state.gateways import ChangeCell, cell_of
+from corfu.sequencer.state.guarded_rows import guarded_by_id
 from corfu.sequencer.state.marks import ARCHIVED, mark_of
 from corfu.sequencer.state.policies import (
     ChangeGatewayStream,
@@ -135,6 +137,10 @@ class DeletionHandler:
 
     def _held(self, request: _Deletion, drops: bool) -> Message | None:
         change = request.change
+        guarded = guarded_by_id(self._context.core.directory, change.stream)
+        if isinstance(request, DeleteStream) and guarded and guarded.kind is GuardedKind.TABLE:
+            # The command refuses a table, even with `--force`, which a hold's text would advise.
+            return None
         # An idle subscription or mirror may be far behind, although it has missed no record.
         end = min(change.start, request.empty_from if isinstance(request, _Planned) else OFFSET_MAX)
         rejected = stream_rejection(self._context, request.request, change.stream, end, drops=drops)

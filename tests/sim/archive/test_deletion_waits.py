@@ -6,7 +6,7 @@ import pytest
 
 from corfu.admin.erasures import ErasureClient
 from corfu.admin.waiting import Waiter
-from corfu.errors import AppendError, TrimHeldError, UnavailableError
+from corfu.errors import AppendError, TrimHeldError, UnavailableError, UsageError
 from corfu.messages import KEEP_FOREVER, QUEUE_PREFIX, DeleteStream, DeletionHeld
 from corfu.refusals import PolicyChangedError
 from corfu.tools.mirror.state import internal_table
@@ -138,6 +138,37 @@ async def test_held_trim_fails_and_its_delayed_copy_deletes_nothing(scenario):
     assert len(await read(log, "a")) == 1
     await stream.retain(forever=True)
     assert await stream.trim(tail := await log.tail(), force=True) == tail
+
+
+@archive_test()
+async def test_trim_names_a_running_holder_although_the_leader_is_slow_to_refuse(scenario):
+    log = await scenario.archive_on()
+    stream, ask = log.stream("a"), log.directory.ask
+    await stream.append(b"kept", delay=3600)
+
+    async def ask_slowly(message, *rest):
+        if isinstance(message, DeleteStream):
+            await asyncio.sleep(0.3)
+        return await ask(message, *rest)
+
+    log.directory.ask = ask_slowly
+    async with log.queue("q", streams=["a"]):
+        await asyncio.sleep(1)
+        for tenths in range(30, 36):
+            began = log.endpoint.now()
+            with pytest.raises(TrimHeldError, match=r"nothing was deleted.*queue q"):
+                await stream.trim(await log.tail(), timeout=tenths / 10)
+            assert 1.5 < log.endpoint.now() - began < tenths / 10 + 0.5
+
+
+@archive_test()
+async def test_trim_of_a_table_does_not_advise_force(scenario):
+    log = await scenario.archive_on()
+    await log.table("users").put("ada", "1")
+    for force in (False, True):
+        with pytest.raises(UsageError, match="is a table"):
+            await log.stream("users").trim(await log.tail(), force=force)
+    assert await (await scenario.log()).table("users").get("ada") == b"1"
 
 
 @archive_test()
