@@ -20,11 +20,13 @@ from corfu.messages import (
     GetFeatures,
     GetRevision,
     Message,
+    Rejected,
+    Rejection,
     RevisionIs,
 )
 from corfu.ports import Clock, Network
 from corfu.refusals import PlanOutdatedError
-from corfu.types import ClusterId
+from corfu.types import ClusterId, RequestId
 
 Ask = Callable[[Message], Awaitable[Message]]
 """Sends a request to the leader as it is. It raises UnavailableError at its deadline."""
@@ -35,6 +37,9 @@ PlanRevisions = dict[ClusterId, ChangeBasis | None]
 _Reply = TypeVar("_Reply", bound=Message)
 
 _BUSY_S = 0.05
+
+_BUSY_CHANGES_MAX = 16_384
+"""A change counts as abandoned once this many others have had a BUSY reply since its last one."""
 
 _PLAN: ContextVar[PlanRevisions | None] = ContextVar("plan", default=None)
 
@@ -65,9 +70,11 @@ class ChangeSender:
         self._network = network
         self._clock = clock
         self._is_upgraded = False
+        self._first_sent_at: dict[RequestId, int] = {}
+        """For the changes whose last reply was BUSY, which their callers may send again."""
 
     async def ask(self, message: Message, cluster: ClusterId, ask: Ask) -> Message:
-        """Send a request, and return its reply.
+        """Send a request, and return its reply. A change may be sent again only after BUSY.
 
         Raises:
             PlanOutdatedError: The plan is outdated, and the change will never be applied.
@@ -77,10 +84,16 @@ class ChangeSender:
         if plan is not None and cluster not in plan:
             plan.setdefault(cluster, await self._read_revision(ask))
         planned = None if plan is None else plan[cluster]
+        first = self._first_sent_at.pop(message.request, None)
         # Before its upgrade, a cluster may have a leader that ignores the envelope.
         while is_admin_change(message) and (current := await self._read_revision(ask)):
             basis = replace(planned or current, sent_at=current.sent_at)
-            reply = await ask(AdminChange(message.request, basis, pack_message(message)))
+            first = current.sent_at if first is None else first
+            reply = await ask(AdminChange(message.request, basis, pack_message(message), first))
+            if isinstance(reply, Rejected) and reply.reason is Rejection.BUSY:
+                self._first_sent_at[message.request] = first
+                if len(self._first_sent_at) > _BUSY_CHANGES_MAX:
+                    del self._first_sent_at[next(iter(self._first_sent_at))]
             if not isinstance(reply, ChangeOutdated):
                 return reply
             text = f"another command has changed {reply.subject} meanwhile"

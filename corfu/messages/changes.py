@@ -52,10 +52,12 @@ class AdminChange(SequencerMessage, frozen=True):
     """Admin to leader: execute a request once, unless its subject has changed since the plan.
 
     The reply is that of the request, or `ChangeOutdated`. It needs `ClusterFeature.RELEASE_0_7`.
+    `first_sent_at` is the `sent_at` of the request's first attempt, which precedes any outcome.
     """
 
     basis: ChangeBasis
     change: PackedMessage
+    first_sent_at: int
 
 
 @numbered(517, reply=True)

@@ -27,7 +27,12 @@ from corfu.messages import (
 )
 from corfu.messages.overloads import named_request
 from corfu.sequencer.paxos.context import SMALL_VALUE_BYTES
-from corfu.sequencer.state.changes import RecordChange, admin_revision, outcome_of
+from corfu.sequencer.state.changes import (
+    RecordChange,
+    admin_revision,
+    last_dropped_outcome,
+    outcome_of,
+)
 from corfu.sequencer.state.directory import Directory
 from corfu.sequencer.state.model import encode
 from corfu.types import Address, RequestId
@@ -36,13 +41,10 @@ from .context import Handler, HandlerContext
 from .requests import BusyError, LeaderRequests, RequestHandler
 from .subjects import subjects_of
 
-_CONFLICT_POLL_S = 0.005
+_POLL_S = 0.005
 
 _RECORDS_MAX = 8
-"""No change begins while this many `RecordChange` are in flight.
-
-Tokens need open slots too, and a change must begin before `OUTCOMES_MAX` others have overtaken it.
-"""
+"""No change begins while this many `RecordChange` are in flight. Tokens need open slots too."""
 
 
 class AdminChanges:
@@ -53,8 +55,8 @@ class AdminChanges:
         self._core = core
         self._leader = leader
         self._dispatch = dispatch
-        self._basis: ChangeBasis | None = None
-        """The basis of the request that is being dispatched."""
+        self._envelope: AdminChange | None = None
+        """The envelope of the request that is being dispatched."""
         self._changing: set[str] = set()
         self._repeated: set[RequestId] = set()
         self._recording = 0
@@ -83,17 +85,17 @@ class AdminChanges:
         except WireError as error:
             self._leader.refuse(envelope, sender, str(error))
             return
-        self._basis = envelope.basis
+        self._envelope = envelope
         try:
             self._dispatch(message, sender, now)
         finally:
-            self._basis = None
+            self._envelope = None
 
     def _start(
         self, handler: RequestHandler, message: Message, sender: Address, now: float
     ) -> None:
         if is_admin_change(message):
-            handler = partial(self._execute, handler, self._basis)
+            handler = partial(self._execute, handler, self._envelope)
         self._leader.start(handler, message, sender, now)
 
     @property
@@ -102,28 +104,29 @@ class AdminChanges:
         return directory if directory.is_enabled(ClusterFeature.RELEASE_0_7) else self._unreplicated
 
     async def _execute(
-        self, handler: RequestHandler, basis: ChangeBasis | None, message: Message
+        self, handler: RequestHandler, envelope: AdminChange | None, message: Message
     ) -> Message:
-        subjects = subjects_of(message, self._core.directory)
-        while not self._changing.isdisjoint(subjects):
-            await self._leader.sleep(_CONFLICT_POLL_S)
-        # A request without an envelope has no plan. Only its duplicates are recognized.
-        revision, request = admin_revision(self._directory), message.request
-        begin = RecordChange(request, basis or ChangeBasis(request, revision, revision), subjects)
-        if (reply := self._earlier_reply(begin)) is not None:
+        request = message.request
+        # The leader runs one copy of a request at a time, so the result still holds after the wait.
+        if (reply := self._earlier_reply(request, envelope)) is not None:
             return reply
-        if self._recording >= _RECORDS_MAX:
-            raise BusyError("too many admin changes are in progress")
+        earlier = outcome_of(self._directory, request)
+        is_repeated = earlier is not None and earlier.reply is None
+        while self._recording >= _RECORDS_MAX or not self._changing.isdisjoint(
+            subjects := subjects_of(message, self._core.directory)
+        ):
+            await self._leader.sleep(_POLL_S)
+        begin = RecordChange(request, self._basis(request, envelope), subjects)
         if not self._fits(begin):
             raise BusyError("it has no recent snapshot: check the replicas' disk space")
-        if (earlier := outcome_of(self._directory, request)) and earlier.reply is None:
+        if is_repeated:
             self._repeated.add(request)
         self._changing.update(subjects)
         try:
             if not await self._record(begin):
                 if (conflict := begin.conflict(self._directory)) is None:
                     raise BusyError("the change names a revision that had not been reached")
-                return conflict
+                return replace(conflict, may_be_applied=conflict.may_be_applied or is_repeated)
             reply = await self._leader.reply_of(handler, message)
             # Backups contain the directory. The handler can derive a new key again.
             has_key = isinstance(reply, KeysChanged) and reply.key
@@ -136,14 +139,22 @@ class AdminChanges:
             self._changing.difference_update(subjects)
             self._repeated.discard(request)
 
-    def _earlier_reply(self, change: RecordChange) -> Message | None:
+    def _basis(self, request: RequestId, envelope: AdminChange | None) -> ChangeBasis:
+        """A request without an envelope has no plan. Only its duplicates are recognized."""
+        revision = admin_revision(self._directory)
+        return ChangeBasis(request, revision, revision) if envelope is None else envelope.basis
+
+    def _earlier_reply(self, request: RequestId, envelope: AdminChange | None) -> Message | None:
         """Return the reply to a duplicate. Only a later attempt may follow one that was BUSY."""
-        if (earlier := outcome_of(self._directory, change.request)) is None:
+        if (earlier := outcome_of(self._directory, request)) is None:
+            if envelope and envelope.first_sent_at < last_dropped_outcome(self._directory):
+                return ChangeOutdated(request, "the cluster", may_be_applied=True)
             return None
-        reply = None if earlier.reply is None else unpack_message(earlier.reply, change.request)
-        if _is_busy(reply) and change.basis.sent_at > earlier.basis.sent_at:
+        sent_at = self._basis(request, envelope).sent_at
+        reply = None if earlier.reply is None else unpack_message(earlier.reply, request)
+        if _is_busy(reply) and sent_at > earlier.basis.sent_at:
             return None
-        if reply is None and change.basis.sent_at < earlier.basis.sent_at:
+        if reply is None and sent_at < earlier.basis.sent_at:
             raise BusyError("a later attempt has begun")
         return reply
 

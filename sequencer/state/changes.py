@@ -16,7 +16,7 @@ from corfu.types import RequestId
 from .directory import Directory, DirectoryCommand, Kind
 
 OUTCOMES_MAX = 512
-"""The changes whose outcome is kept. A request that was sent before the oldest is refused."""
+"""The changes whose outcome is kept. A request that was first sent before the oldest is refused."""
 
 SUBJECTS_MAX = 4096
 """The subjects whose revision is kept. The others count as changed when the last was dropped."""
@@ -42,6 +42,11 @@ def admin_revision(directory: Directory) -> int:
 def outcome_of(directory: Directory, request: RequestId) -> ChangeRecord | None:
     """Return the record of a request; None if it has not begun, or was dropped."""
     return _record(directory, Kind.CHANGE_OUTCOME, schema.pack(request))
+
+
+def last_dropped_outcome(directory: Directory) -> int:
+    """Return the revision of the newest outcome that was dropped; 0 if none was."""
+    return directory.number(Kind.OWN, _DROPPED_AT[Kind.CHANGE_OUTCOME])
 
 
 def _record(directory: Directory, kind: Kind, name: bytes) -> ChangeRecord | None:
@@ -73,14 +78,11 @@ class RecordChange(DirectoryCommand, frozen=True):
 
     def conflict(self, directory: Directory) -> ChangeOutdated | None:
         """Return why the change must not begin; None if it may."""
-        basis, earlier = self.basis, outcome_of(directory, self.request)
-        dropped_at = directory.number(Kind.OWN, _DROPPED_AT[Kind.CHANGE_OUTCOME])
-        if earlier is None and not dropped_at <= basis.sent_at <= admin_revision(directory):
+        if self.basis.sent_at > admin_revision(directory):
             return ChangeOutdated(self.request, "the cluster", may_be_applied=True)
         for subject in self.subjects:
             if self._has_changed(directory, subject):
-                is_unknown = earlier is not None and earlier.reply is None
-                return ChangeOutdated(self.request, subject, is_unknown)
+                return ChangeOutdated(self.request, subject, may_be_applied=False)
         return None
 
     def _has_changed(self, directory: Directory, subject: str) -> bool:

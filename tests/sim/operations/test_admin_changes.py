@@ -28,6 +28,7 @@ from corfu.messages import (
     Transfer,
     Transferring,
     Trim,
+    TrimReached,
 )
 from corfu.messages.kinds import ROLES
 from corfu.refusals import PlanOutdatedError
@@ -146,6 +147,29 @@ async def test_duplicate_whose_outcome_was_dropped_is_refused(world, sent, monke
     for _ in range(2):
         await drain(cluster)
     assert (await deliver(world, cluster, late)).may_be_applied
+
+
+@with_spares
+async def test_duplicate_of_a_retry_is_refused_once_the_first_attempts_outcome_was_dropped(
+    world, sent, monkeypatch
+):
+    monkeypatch.setattr(changes, "OUTCOMES_MAX", 2)
+    cluster, log = await admin(world), await world.log()
+    await log.append(b"x")
+    message = Trim(cluster.endpoint.new_request(), 1, False)
+    with monkeypatch.context() as patch:
+        patch.setattr(AdminChanges, "_fits", lambda *_: False)
+        assert (await cluster.ask_leader(message, world.within(), "")).reason is Rejection.BUSY
+    reached = await deliver(world, cluster, sent[-1])
+    assert isinstance(reached, TrimReached)
+    assert await cluster.ask_leader(message, world.within(), "") == reached
+    attempts = sent[-2:]
+    for _ in range(2):
+        await drain(cluster)
+    for late in attempts:
+        assert await deliver(world, cluster, late) == ChangeOutdated(
+            message.request, "the cluster", may_be_applied=True
+        )
 
 
 @with_spares
@@ -351,7 +375,8 @@ async def test_envelope_carries_only_admin_changes(world):
     request = cluster.endpoint.new_request()
     basis = ChangeBasis(request, 0, 0)
     for message in (GetLogBounds(request), GetState(request)):
-        reply = await deliver(world, cluster, AdminChange(request, basis, pack_message(message)))
+        envelope = AdminChange(request, basis, pack_message(message), 0)
+        reply = await deliver(world, cluster, envelope)
         assert isinstance(reply, Rejected)
         assert "is not an admin change" in reply.detail
 
