@@ -164,6 +164,12 @@ def test_final_log_passes_a_skipped_range_that_the_units_have_evicted():
 
 
 @pytest.mark.more
+def test_restore_to_a_time_allows_for_the_error_of_a_corrected_clock():
+    choices = SeedChoices("both", (), mixed=True)
+    assert simulate(9111112, choices.options(9111112)).problem is None
+
+
+@pytest.mark.more
 def test_spare_with_tentative_entries_of_its_former_chain_counts_as_recovered() -> None:
     """An old copy of its folder lacks the confirmations, and a spare cannot receive any."""
     choices = SeedChoices("safety", (*UNSTRESSED, "keys=off", "seconds=2"))

@@ -89,6 +89,8 @@ class BackupChecker:
         self._rng = generator("restores", world.seed)
         self._known: dict[Position, _Known] = {}
         self._final: Mapping[Position, str] = {}
+        self._stamp_error_s = world.delay_error_s_max / 2
+        """Timestamps decide a restore to a time. One has the error of one clock, a delay of two."""
 
     async def finish(self, history: Sequence[Operation]) -> None:
         """Add the last point, collect the run's records, and check all points."""
@@ -209,7 +211,8 @@ class BackupChecker:
             return selector.to_end() if offset is None else await selector.to_offset(offset)
         except UsageError as error:
             if time is not None:
-                has_records = any(self._known[at].acknowledged < time for at in self._final)
+                before = time - self._stamp_error_s
+                has_records = any(self._known[at].acknowledged < before for at in self._final)
             else:
                 has_records = offset is None or offset >= points[-1].log_start
             options = self._world.options
@@ -268,13 +271,13 @@ class BackupChecker:
         return bool(world.options.disasters) or not world.faults.keys().isdisjoint(_LOSS_FAULTS)
 
     def _check_time(self, found: Selection, time: float) -> None:
-        plan = found.plan
+        plan, error_s = found.plan, self._stamp_error_s
         for at, known in self._known.items():
             if at.offset >= plan.end:
                 is_kept = at in self._final
                 is_named = _is_named(found.gaps, at.offset, known) or self._has_losses
-                if known.acknowledged < time and (is_kept or not is_named):
+                if known.acknowledged < time - error_s and (is_kept or not is_named):
                     raise RuleBroken(f"restore-time: the restore to {time:.4f} s lacks {at}")
             # Of a point whose clock was behind, only the last entry's time is compared.
-            elif known.sent > time and at in self._final and plan.point.time_ms > 0:
+            elif known.sent > time + error_s and at in self._final and plan.point.time_ms > 0:
                 raise RuleBroken(f"restore-time: the restore to {time:.4f} s has {at}")
