@@ -40,8 +40,10 @@ from corfu.sequencer.paxos.node import PaxosNode
 from corfu.sequencer.paxos.proposer import Proposals
 from corfu.sequencer.state import changes
 from corfu.tools.cli.clients.goal_client import new_goal, set_goal
+from corfu.tools.lab.sim.clients.mirrors import _Peer
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.seed import simulate
+from corfu.tools.lab.sim.world import World
 from tests.sim.cluster import cluster_test, keyed_test
 from tests.unit.corfu.arbitrary import messages_of
 from tests.unit.sequencer.leader.term_harness import leader, until
@@ -388,6 +390,14 @@ async def test_new_key_is_not_stored_and_a_writer_learns_which_action_is_denied(
     tool = world.tool(key)
     with pytest.raises(UsageError, match="trimming takes an admin's key"):
         await tool.ask_leader(Trim(tool.endpoint.new_request(), 1, False), world.within(), "")
+
+
+def test_seeds_can_tell_the_targets_of_two_mirrors_apart():
+    """With equal cluster ids, one target got the other's old changes, and executed them."""
+    world = World(1, Options())
+    targets = [_Peer(world), _Peer(world)]
+    assert [world.clusters[each.cluster] for each in targets] == targets
+    world.loop.close()
 
 
 @pytest.mark.more

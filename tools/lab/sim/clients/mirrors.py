@@ -90,7 +90,9 @@ class _Peer(World):
             fault_gap_s=max(1.0, first.options.fault_gap_s), only_faults=None,
             first_offset=0, partial_kinds=(),
         )  # fmt: skip
-        super().__init__(-1 - first.seed, options, first.loop)
+        # The seed determines the cluster id, and a run may have several peers.
+        super().__init__(-len(first.clusters) - first.seed, options, first.loop)
+        assert self.cluster not in first.clusters
         first.clusters[self.cluster] = self
 
     def note(self, *parts: str) -> None:
