@@ -247,16 +247,19 @@ class DirectoryUpdate:
                 "no archiver has every file, so each file keeps as many copies as the chains have"
             )
         progress = progress_of(directory)
+        config = config_of(directory)
+        assert config is not None
+        source = config.store or "the folders of all archivers"
         if manifest.number < progress.number:
             raise RecoveryError(
                 f"the archive has manifest {progress.number} or a later one, but the newest found "
-                f"is {manifest.number}: give the folders of all archivers, with --archive"
+                f"is {manifest.number}: give {source}, with --archive"
             )
         if (end := max(manifest.end, mark_of(directory, LOG_START))) < trim_mark:
             if not self._hints.is_trimmed:
                 raise RecoveryError(
                     f"the archive ends at offset {end:,}, but the units begin at {trim_mark:,}: "
-                    "give the folders of all archivers, with --archive. Only if corfu trim has "
+                    f"give {source}, with --archive. Only if corfu trim has "
                     f"deleted everything below {trim_mark:,}, add --trimmed"
                 )
             self._execute(RaiseLogStart(trim_mark))

@@ -170,6 +170,12 @@ def test_restore_to_a_time_allows_for_the_error_of_a_corrected_clock():
 
 
 @pytest.mark.more
+def test_recovery_uses_the_store_of_an_archive_move_that_the_survivor_has_only_accepted():
+    choices = SeedChoices("both", (), mixed=True)
+    assert simulate(9111153, choices.options(9111153)).problem is None
+
+
+@pytest.mark.more
 def test_spare_with_tentative_entries_of_its_former_chain_counts_as_recovered() -> None:
     """An old copy of its folder lacks the confirmations, and a spare cannot receive any."""
     choices = SeedChoices("safety", (*UNSTRESSED, "keys=off", "seconds=2"))

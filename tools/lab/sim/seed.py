@@ -563,7 +563,7 @@ async def _work_under_faults(
     # The recovery replaces the replicas, so the two operators would undo each other's work.
     async with expect_recovery(world, "the replicas have not changed"):
         await replica_changes.finish()
-    disasters = Disasters(world, lambda: None if archive is None else archive.object_store)
+    disasters = Disasters(world, None if archive is None else archive.object_store)
     await disasters.run()
     nemesis.begin()
     await _work(world, history)

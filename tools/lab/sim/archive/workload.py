@@ -109,8 +109,8 @@ class SimulatedArchive:
 
     @property
     def object_store(self) -> SimObjectStore | None:
-        """The object store, while the archive is in it."""
-        return self._files.store
+        """The object store that the archive is in or may move to, if any."""
+        return self._object_store
 
     def kinds(self) -> dict[str, FaultFunction]:
         """Return the fault functions by name."""
@@ -151,7 +151,7 @@ class SimulatedArchive:
             await self._topic.begin()
         writing = [self._admin.run(), *(writer.run() for writer in self._writers)]
         changes = None
-        if world.options.archiver_changes and self.object_store is None:
+        if world.options.archiver_changes and self._files.store is None:
             changes = ArchiverOperator(world, self._files, self.auditor).run()
         if world.options.archive_moves:
             writing.append(move_archive(world, self._files, changes))

@@ -137,8 +137,8 @@ class Disasters:
         lost_chains: The offsets whose loss a recovery has announced.
     """
 
-    def __init__(self, world: World, object_store: Callable[[], ArchiveStore | None]) -> None:
-        """`object_store` returns the store that the archive is in, if any."""
+    def __init__(self, world: World, object_store: ArchiveStore | None) -> None:
+        """`object_store` is the store that the archive is in or may move to, if any."""
         self.lost_chains: list[LostChain] = []
         self._world = world
         self._object_store = object_store
@@ -202,7 +202,11 @@ class Disasters:
             host.kill()
         archives = list(map(operator.folder_of, world.archiver_hosts))
         hints = DirectoryHints(is_trimmed=True)
-        if (store := self._object_store()) is not None:
+        # The recovery also applies a move that the survivor has only accepted.
+        config = config_of(operator.replica_recovery(survivor).survivor.directory)
+        if (store := self._object_store) is not None and (
+            world.options.object_store or (config and config.store)
+        ):
             archives, hints = [store], DirectoryHints(is_trimmed=True, store=STORE_URL)
         # A lease must have ended before its slots get a new owner, as after any real disaster.
         await asyncio.sleep(world.options.member_dead_s if self._has_services else 0)
