@@ -176,6 +176,12 @@ def test_recovery_uses_the_store_of_an_archive_move_that_the_survivor_has_only_a
 
 
 @pytest.mark.more
+def test_replica_with_a_wrong_clock_does_not_become_the_only_one():
+    choices = SeedChoices("both", (), mixed=True)
+    assert simulate(9111294, choices.options(9111294)).problem is None
+
+
+@pytest.mark.more
 def test_spare_with_tentative_entries_of_its_former_chain_counts_as_recovered() -> None:
     """An old copy of its folder lacks the confirmations, and a spare cannot receive any."""
     choices = SeedChoices("safety", (*UNSTRESSED, "keys=off", "seconds=2"))

@@ -119,7 +119,9 @@ class World:
         self.fastest_replica_clock = 1.0
         self.clock_errors: dict[Address, float] = {}
         """The seconds by which the wall clocks of replicas and clients are ahead, by address."""
-        if options.wrong_wall_clocks == "replica" and options.replicas >= 3:
+        # Rule `one-clock-measures` needs a majority of right clocks during the whole run.
+        fewest = min([options.replicas, *options.replica_counts])
+        if options.wrong_wall_clocks == "replica" and fewest >= 3:
             # Virtual time starts at 0, so a replica cannot report a clock that is behind.
             wrong = self._clock_rng.choice(self.replicas)
             self.clock_errors[wrong.address] = abs(self._clock_error_s())
