@@ -17,7 +17,6 @@ from corfu.archiver.worker.kafka_offsets import KafkaOffsets
 from corfu.client.cluster_backend import ClusterBackend
 from corfu.client.settings import ClientSettings
 from corfu.groups.group_readers import GroupReaders
-from corfu.sequencer.handlers.archive import ArchiveHandler
 from corfu.sequencer.handlers.changes import AdminChanges
 from corfu.sequencer.leader.archive import ArchiveManager
 from corfu.sequencer.settings import SequencerSettings
@@ -257,19 +256,14 @@ BUGS = (
         broken="A retransmitted request to delete a stream also deletes the records since.",
         edits=(
             edit(
-                ArchiveHandler,
-                "_on_set_policy",
+                AdminChanges,
+                "_execute",
                 (
-                    "change = message.change",
-                    "change, tail = message.change, self._core.tail\n"
-                    "    version = state_of(self._core.directory, change.stream).version\n"
-                    "    if tail and change.hides and planted.when(version != change.based_on):\n"
-                    "        from msgspec.structs import replace\n"
-                    "        change = replace(change, based_on=version, start=tail)",
+                    "envelope)) is not None:",
+                    "envelope)) is not None and not planted.when(\n"
+                    "        type(message).__name__ == 'DeleteStream'\n"
+                    "    ):",
                 ),
-            ),
-            edit(
-                AdminChanges, "_earlier_reply", ("request)) is None:", "request)) is None or True:")
             ),
         ),
         options=archive_options(
