@@ -7,6 +7,7 @@ import shlex
 import shutil
 import subprocess
 import sys
+from contextlib import contextmanager
 from pathlib import Path
 
 FOLDER = Path(os.environ.get("CORFU_DOWNLOADS") or Path(__file__).parents[2] / "build/downloads")
@@ -27,6 +28,15 @@ JAVA = ("java", "-XX:TieredStopAtLevel=1", "-XX:+UseSerialGC")
 """JVM options for fast startup and low CPU use."""
 
 
+@contextmanager
+def _locked(name):
+    """Exclude other test processes, which may need the same download at the same time."""
+    FOLDER.mkdir(parents=True, exist_ok=True)
+    with (FOLDER / f"{name}.lock").open("w") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        yield
+
+
 def _run(folder, command):
     sys.stderr.write(f"{folder}: {command}\n")
     folder.mkdir(parents=True, exist_ok=True)
@@ -36,6 +46,7 @@ def _run(folder, command):
     return done.stdout
 
 
+@_locked("maven")
 def jars(name, *artifacts, without=()):
     """Return a class path with these artifacts (`group:name:version`) and all they need.
 
@@ -64,6 +75,7 @@ def compile_java(source, class_path, folder):
     subprocess.check_call(["javac", *fast, "-proc:none", "-cp", class_path, "-d", folder, source])
 
 
+@_locked("pip")
 def python_packages(name, *requirements):
     """Return a folder for `PYTHONPATH` with these packages and all they need."""
     folder = FOLDER / name
@@ -73,6 +85,7 @@ def python_packages(name, *requirements):
     return folder / "lib"
 
 
+@_locked("npm")
 def node_modules(name, *packages):
     """Return a `node_modules` folder with these packages and all they need."""
     folder = FOLDER / name
@@ -103,6 +116,7 @@ def kafka_go_reader():
     return program
 
 
+@_locked("go")
 def _go_suite(module, program, package, version):
     """Return a program with the tests of a Go package, and the folder to run it in."""
     if not program.exists():
@@ -123,6 +137,7 @@ def pulsar_go_suite():
     return _go_suite(module, module / "suite.test", package, PULSAR_GO)
 
 
+@_locked("pulsar-client-python")
 def pulsar_python_suite():
     """Return the folder with the tests of Pulsar's Python client, and the one with its packages."""
     sources = FOLDER / "pulsar-client-python"
@@ -134,6 +149,7 @@ def pulsar_python_suite():
     return sources / "tests", python_packages("pulsar-client", client, "requests")
 
 
+@_locked("librdkafka")
 def librdkafka_suite():
     """Return the folder of librdkafka's tests, with `test-runner` built."""
     sources = FOLDER / "librdkafka"
@@ -150,15 +166,12 @@ def librdkafka_suite():
     return sources / "tests"
 
 
+@_locked("conda")
 def _conda_environment(name, program, packages):
     """Return a folder with packages from conda-forge, which include `bin/PROGRAM`."""
-    FOLDER.mkdir(parents=True, exist_ok=True)
-    # Several test processes may need it at the same time.
-    with (FOLDER / f"{name}.lock").open("w") as lock:
-        fcntl.flock(lock, fcntl.LOCK_EX)
-        if not (FOLDER / name / "bin" / program).exists():
-            source = f"--override-channels -c conda-forge {packages}"
-            _run(FOLDER, f"micromamba create -y -q -p ./{name} {source}")
+    if not (FOLDER / name / "bin" / program).exists():
+        source = f"--override-channels -c conda-forge {packages}"
+        _run(FOLDER, f"micromamba create -y -q -p ./{name} {source}")
     return FOLDER / name
 
 
