@@ -6,6 +6,7 @@ import random
 import pytest
 
 from corfu.formats.due_times import due_header
+from corfu.gateway.core import chunks
 from corfu.gateway.pulsar.protocol.wire import SubType
 from corfu.queues.read_planner import ReadPlanner
 from corfu.queues.reading import QueueReader
@@ -75,7 +76,7 @@ async def test_overdue_messages_share_their_reads_even_without_a_cache(gateway, 
     consumer = await gateway.subscribe(SubType.SHARED)
     assert await consumer.data() == b""
     consumer.connection.close()
-    gateway.host.service.batches._bytes_max = 0
+    monkeypatch.setattr(chunks, "CACHE_S", -1)
     await asyncio.sleep(6)
     found = await (await gateway.subscribe(SubType.SHARED)).deliveries()
     assert [int(each.data[0]) for each in found] == [*range(500)]

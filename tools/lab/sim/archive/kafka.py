@@ -63,6 +63,9 @@ _CONFIGS = (
 _PARTITIONS = 2
 _TIMEOUT_S = 4.0
 
+_ERASURE_S = 30.0
+"""Fetches are checked only against the erasures that have returned, which takes long under loss."""
+
 
 class _Fetch(NamedTuple):
     """A response that has moved a consumer from `start` to `end`, and the offsets in it."""
@@ -224,7 +227,7 @@ class ArchivedTopic:
             key = client.rng.choice([*filter(None, KEYS)])
             names = [name for name in self._places if self._sent[name][0] == key]
             with suppress(UnavailableError, UsageError):
-                await log.stream(TOPIC).erase_key(key, timeout=2 * _TIMEOUT_S)
+                await log.stream(TOPIC).erase_key(key, timeout=_ERASURE_S)
                 self._erased_at = dict.fromkeys(names, self._world.loop.now) | self._erased_at
                 self._world.count("Kafka keys erased")
 
