@@ -23,7 +23,6 @@ from corfu.messages import (
     DeleteStream,
     DeletionHeld,
     DeletionProgress,
-    GuardedKind,
     Message,
     PolicyOwner,
     Rejected,
@@ -38,11 +37,11 @@ from corfu.sequencer.handlers.requests import RejectedError
 from corfu.sequencer.state.closing import open_ranges
 from corfu.sequencer.state.directory import STREAMS_REVISION, Kind
 from corfu.sequencer.state.gateways import ChangeCell, cell_of
-from corfu.sequencer.state.guarded_rows import guarded_by_id
 from corfu.sequencer.state.marks import ARCHIVED, mark_of
 from corfu.sequencer.state.policies import (
     ChangeGatewayStream,
     ChangeStream,
+    is_table_stream,
     state_of,
     streams_of_groups,
 )
@@ -136,10 +135,9 @@ class DeletionHandler:
                 raise RejectedError(outcome.reason)
 
     def _held(self, request: _Deletion, drops: bool) -> Message | None:
-        change = request.change
-        guarded = guarded_by_id(self._context.core.directory, change.stream)
-        if isinstance(request, DeleteStream) and guarded and guarded.kind is GuardedKind.TABLE:
-            # The command refuses a table, even with `--force`, which a hold's text would advise.
+        change, directory = request.change, self._context.core.directory
+        if isinstance(request, DeleteStream) and is_table_stream(directory, change.stream):
+            # `ChangeStream` refuses a table, even with `--force`, which a hold's text would advise.
             return None
         # An idle subscription or mirror may be far behind, although it has missed no record.
         end = min(change.start, request.empty_from if isinstance(request, _Planned) else OFFSET_MAX)

@@ -308,7 +308,8 @@ def streams_of_groups(directory: Directory) -> dict[StreamId, str]:
     }
 
 
-def _is_table(directory: Directory, stream: StreamId) -> bool:
+def is_table_stream(directory: Directory, stream: StreamId) -> bool:
+    """Return True if a stream holds the rows of a table."""
     found = guarded_by_id(directory, stream)
     return found is not None and found.kind is GuardedKind.TABLE
 
@@ -318,7 +319,7 @@ def sets_table_lag(directory: Directory, change: StreamChange) -> bool:
     old = state_of(directory, change.stream)
     policy = replace(old.policy, lag_s_max=change.policy.lag_s_max)
     only_lag = StreamChange(change.stream, change.based_on, old.owner, policy)
-    return change == only_lag and _is_table(directory, change.stream)
+    return change == only_lag and is_table_stream(directory, change.stream)
 
 
 def keeping_change(stream: StreamId, based_on: int) -> StreamChange:
@@ -354,7 +355,7 @@ class ChangeStream(DirectoryCommand, frozen=True):
         sets_lag = directory.is_enabled(ClusterFeature.TABLE_POLICIES) and sets_table_lag(
             directory, change
         )
-        if _is_table(directory, change.stream) and not sets_lag:
+        if is_table_stream(directory, change.stream) and not sets_lag:
             return "the stream is a table, which keeps each row until that row is deleted"
         if old.version != change.based_on:
             is_done = (old.owner, old.policy) == (change.owner, change.policy)
