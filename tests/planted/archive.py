@@ -252,8 +252,8 @@ BUGS = (
         options=archive_options(steps=("delete_stream",)),
     ),
     Bug(
-        name="repeated-delete-takes-new-tail",
-        broken="A retransmitted request to delete a stream also deletes the records since.",
+        name="repeated-delete-runs-again",
+        broken="The leader executes an answered request to delete a stream again.",
         edits=(
             edit(
                 AdminChanges,
