@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Collection, Iterator, Mapping, Sequence
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from statistics import median
 
@@ -14,6 +14,7 @@ from corfu.cluster.maintenance import RELEASED_COUNTER, detached_units
 from corfu.cluster.placement import Chain, UnitLocation
 from corfu.cluster.retirement import retired_units
 from corfu.config import RECEIVE_BUFFER_BYTES_MIN, RECEIVE_BUFFER_COUNTER
+from corfu.health.problems import Problem, Severity
 from corfu.link.path_mtu import REDUCED_PATHS_COUNTER
 from corfu.messages import (
     NO_FAULTS,
@@ -106,6 +107,16 @@ class Health:
     def leader_counts(self, counts: Mapping[Address, Mapping[str, int]]) -> Mapping[str, int]:
         """Return the leader's counters; empty if there is no leader, or it has not sent them."""
         return {} if self.leader_address is None else counts.get(self.leader_address, {})
+
+
+def with_problems(health: Health, found: Iterable[Problem]) -> Health:
+    """Return `health` with the results of a check."""
+    for each in found:
+        if each.code.severity is Severity.NOTE:
+            health = replace(health, remarks=(*health.remarks, str(each)))
+        else:
+            health = replace(health, problems=(*health.problems, str(each)))
+    return health
 
 
 def leader_of(answers: Sequence[StatusIs]) -> StatusIs | None:
