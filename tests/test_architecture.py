@@ -109,7 +109,7 @@ LAYERS = {
     "corfu.storage_units": ("storage", "handlers", "repair"),
     "corfu": ("formats", "scans", "client.appends", "client.reads", "groups"),
     "corfu.tools.cli": (
-        *("common", "clients", "completion", "reports", "data", "lifecycle", "streams", "cluster"),
+        *("common", "completion", "reports", "data", "lifecycle", "streams", "cluster"),
         *("gateways", "local", "keys", "deployment", "command_list", "main"),
     ),
 }
@@ -481,7 +481,7 @@ def test_gateway_imports_no_other_protocol(one, other):
 
 
 def test_console_imports_no_command():
-    shared = _inside(*(f"corfu.tools.cli.{name}" for name in ("common", "clients", "reports")))
+    shared = _inside(*(f"corfu.tools.cli.{name}" for name in ("common", "reports")))
     commands = _inside("corfu.tools.cli") - shared
     assert _imports_between(_inside("corfu.tools.console"), commands) == []
 

@@ -14,6 +14,7 @@ from collections.abc import Awaitable, Callable
 from dataclasses import dataclass, field, replace
 
 from corfu import codec
+from corfu.admin.goal_client import set_goal
 from corfu.client.log_client import LogClient
 from corfu.cluster.goals import Goal, GoalKind
 from corfu.errors import CorfuError
@@ -25,7 +26,6 @@ from corfu.sequencer.state.model import decode_image
 from corfu.storage_units.process import UnitProcess
 from corfu.storage_units.settings import UnitSettings
 from corfu.storage_units.storage.identity import IDENTITY_NAME
-from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.lab.sim.machine.network import SimNetwork
 from corfu.tools.lab.sim.operators.operator import newest_core
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK, Options

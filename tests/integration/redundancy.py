@@ -7,7 +7,7 @@ from collections.abc import Callable
 from corfu.cluster.addresses import parse_addresses
 from corfu.health.summary import leader_of
 from corfu.messages import StatusIs
-from corfu.tools.cli.clients.admin_client import ask_replicas
+from corfu.tools.cli.common.connections import ask_replicas
 from corfu.tools.cli.local.local_cluster import LocalCluster
 from corfu.tools.cli.local.processes import Process
 from tests.integration.running import until

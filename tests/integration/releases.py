@@ -23,7 +23,7 @@ from corfu.journal.planner import replace_file
 from corfu.sequencer.paxos import storage
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.model import decode
-from corfu.tools.cli.clients.admin_client import ask_replicas
+from corfu.tools.cli.common.connections import ask_replicas
 from corfu.tools.cli.local.free_ports import free_base_port
 from corfu.tools.cli.local.local_cluster import server_program
 from corfu.tools.cli.local.processes import Process, stop_all

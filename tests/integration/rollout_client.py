@@ -85,7 +85,7 @@ async def fill(megabytes):
 async def copied():
     """Print the bytes that rebuilds copy. A replica's counter is reset by its restart."""
     from corfu.cluster.addresses import parse_addresses
-    from corfu.tools.cli.clients.admin_client import connect_admin
+    from corfu.tools.cli.common.connections import connect_admin
 
     replicas, total, last = parse_addresses(CLUSTER), 0, {}
     async with connect_admin(replicas) as client:

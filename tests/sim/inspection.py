@@ -2,7 +2,7 @@
 
 import base64
 
-from corfu.tools.cli.clients.stream_stats import StreamMeter
+from corfu.admin.stream_stats import StreamMeter
 from corfu.tools.console.records import records_json
 
 

@@ -9,12 +9,12 @@ import click
 from click.shell_completion import get_completion_class
 
 import corfu
+from corfu.admin.group_client import GroupClient
+from corfu.admin.queue_client import queue_names
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError
 from corfu.runtime.key_files import find_key
 
-from .clients.group_client import GroupClient
-from .clients.queue_client import queue_names
 from .common.failure import CommandError
 
 LOOKUP_S = 1.0

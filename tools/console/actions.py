@@ -17,6 +17,9 @@ from typing import Annotated, Any, assert_never
 
 from msgspec import Meta, Struct
 
+from corfu.admin.goal_client import WATCH_TIMEOUT_S, set_goal, watch
+from corfu.admin.scrub_client import scrub_text, start_scrub
+from corfu.admin.sequencer_client import transfer_plan
 from corfu.admin.waiting import Waiter
 from corfu.client.revisions import PlanRevisions, planning
 from corfu.cluster.addresses import parse_addresses
@@ -25,20 +28,16 @@ from corfu.errors import CorfuError
 from corfu.messages import StatusIs
 from corfu.runtime.event_loop import cancel_and_wait
 from corfu.text.display import timestamp_text
-from corfu.tools.cli.clients.admin_client import connect_admin
-from corfu.tools.cli.clients.goal_client import (
-    WATCH_TIMEOUT_S,
+from corfu.tools.cli.common.common_options import CommonOptions
+from corfu.tools.cli.common.connections import (
+    connect_admin,
     new_goal,
     open_leader_client,
-    set_goal,
-    watch,
+    transfer_leader,
 )
-from corfu.tools.cli.clients.goal_text import outcome_text, progress
-from corfu.tools.cli.clients.scrub_client import scrub_text, start_scrub
-from corfu.tools.cli.clients.sequencer_client import transfer_leadership, transfer_plan
-from corfu.tools.cli.common.common_options import CommonOptions
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import TIMEOUT_S
+from corfu.tools.cli.reports.goal_text import outcome_text, progress
 from corfu.tools.cli.reports.scrub_result import ALL_INTACT, scrub_result
 from corfu.tools.cli.reports.trim_text import (
     plan_sentence,
@@ -183,7 +182,7 @@ class ActionRunner:
                 )
             case TransferLeader(replica):
                 to = ReplicaId(replica)
-                before, _ = await transfer_leadership(
+                before, _ = await transfer_leader(
                     self._monitor.cluster, to, TIMEOUT_S, dry_run=True
                 )
                 if before == to:
@@ -245,7 +244,7 @@ class ActionRunner:
                 return await self._scrub(await self._units(request), action)
             case TransferLeader(replica):
                 to, cluster = ReplicaId(replica), self._monitor.cluster
-                before, epoch = await transfer_leadership(cluster, to, TIMEOUT_S, dry_run=False)
+                before, epoch = await transfer_leader(cluster, to, TIMEOUT_S, dry_run=False)
                 return f"replica {to} leads, epoch {epoch}; the previous leader was {before}"
             case Fill(offset):
                 state = await (await self._monitor.log()).fill(offset)
@@ -277,7 +276,7 @@ class ActionRunner:
         replicas = parse_addresses(self._monitor.cluster)
         async with connect_admin(replicas) as client:
             trackers = await start_scrub(client, replicas, units, TIMEOUT_S)
-            while left := [each for each in trackers if not each.is_finished(time.monotonic())]:
+            while left := [each for each in trackers if not each.is_finished]:
                 action.message = ", ".join(map(scrub_text, trackers))
                 await asyncio.sleep(_SCRUB_POLL_S)
                 await asyncio.gather(*(each.poll(client) for each in left))

@@ -21,13 +21,13 @@ from starlette.requests import Request
 from starlette.responses import JSONResponse, PlainTextResponse, Response, StreamingResponse
 from starlette.routing import Route
 
+from corfu.admin.table_client import table_names
 from corfu.errors import AccessError, CorfuError, UnavailableError, UsageError
 from corfu.gateway.tls import TlsContext
 from corfu.messages import QUEUE_GROUP_SUFFIX
 from corfu.runtime.event_loop import wait_until_set
-from corfu.tools.cli.clients.group_listing import NATIVE
-from corfu.tools.cli.clients.table_client import table_names
 from corfu.tools.cli.common.failure import CommandError
+from corfu.tools.cli.reports.group_listing import NATIVE
 
 from .access import AccessMiddleware
 from .actions import ActionRequest, ActionRunner

@@ -8,6 +8,14 @@ import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from operator import attrgetter
 
+from corfu.admin.group_client import GroupClient
+from corfu.admin.queue_client import (
+    QueueReport,
+    queue_of_group,
+    queue_status,
+    running_jobs,
+)
+from corfu.admin.record_lag import NOT_COUNTED, record_lag
 from corfu.backlog.counter import CountProblem
 from corfu.backlog.statistics import RecordLag
 from corfu.client.log_client import LogClient
@@ -15,14 +23,6 @@ from corfu.errors import CorfuError
 from corfu.messages import GroupSummary
 from corfu.queues.table import QueueTable
 from corfu.runtime.event_loop import background_task, wait_until_done
-from corfu.tools.cli.clients.group_client import GroupClient
-from corfu.tools.cli.clients.queue_client import (
-    QueueStatus,
-    queue_of_group,
-    queue_status,
-    running_jobs,
-)
-from corfu.tools.cli.clients.record_lag import NOT_COUNTED, record_lag
 from corfu.tools.cli.common.failure import CommandError
 
 from .metric_types import Metric
@@ -60,14 +60,14 @@ class BacklogMonitor:
         self._log = log
         self._cpu_time = cpu_time
         self._groups: Sequence[GroupSummary] = ()
-        self._queues: dict[str, QueueStatus] = {}
+        self._queues: dict[str, QueueReport] = {}
         self._running: dict[str, list[dict[str, object]]] = {}
         self._round: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._fresh_until = self._requested_at = -math.inf
 
     @property
-    def queues(self) -> list[QueueStatus]:
+    def queues(self) -> list[QueueReport]:
         """The latest status of each queue, sorted by name."""
         return sorted(self._queues.values(), key=attrgetter("name"))
 
@@ -134,7 +134,7 @@ class BacklogMonitor:
             self._queues[group] = self._queues[group]._replace(problem=problem)
 
 
-async def _running_jobs_as_json(log: LogClient, queue: QueueStatus) -> list[dict[str, object]]:
+async def _running_jobs_as_json(log: LogClient, queue: QueueReport) -> list[dict[str, object]]:
     if not queue.stats.running or (group := await GroupClient(log).find(queue.group.name)) is None:
         return []
     names: dict[int, str] = {each.member: each.label for each in group.members}
@@ -154,10 +154,10 @@ _QUEUE_GAUGES = {
     "retried_jobs": ("retried", "Unfinished jobs that have used at least one try."),
     "dropped_jobs": ("dropped", "Parked jobs whose records were deleted, since the queue began."),
 }
-"""The attribute of `QueueStatus` and the help text of each gauge."""
+"""The attribute of `QueueReport` and the help text of each gauge."""
 
 
-def backlog_gauges(queues: Sequence[QueueStatus], lags: Mapping[str, RecordLag]) -> list[Metric]:
+def backlog_gauges(queues: Sequence[QueueReport], lags: Mapping[str, RecordLag]) -> list[Metric]:
     """Return the counts of each queue's jobs, and each group's lag in records."""
     gauges: list[Metric] = [
         (f"corfu_queue_{name}", text, [({"queue": q.name}, attrgetter(field)(q)) for q in queues])

@@ -11,14 +11,14 @@ from dataclasses import dataclass, field
 from math import isinf
 from typing import TYPE_CHECKING
 
+from corfu.admin.group_starts import PassedStart
+from corfu.admin.queue_client import QueueReport
 from corfu.backlog.statistics import RecordLag
 from corfu.cluster.limits import usage_in
 from corfu.health.summary import down_chains, is_detached, is_retired, is_up
 from corfu.link.path_mtu import REDUCED_PATHS_COUNTER
 from corfu.messages import GroupSummary, KeysAre, RebuildStatus
 from corfu.text.escaping import escape_label
-from corfu.tools.cli.clients.group_starts import PassedStart
-from corfu.tools.cli.clients.queue_client import QueueStatus
 from corfu.tools.cli.reports.certificate_status import certificate_expiries
 from corfu.tools.cli.reports.polling import DROPPED, ClusterSnapshot
 from corfu.tools.cli.reports.status_archive import ArchiveSizes
@@ -92,7 +92,7 @@ def exposition(
     kafka: GatewaySnapshot | None = None,
     sizes: ArchiveSizes | None = None,
     mirrors: Iterable[MirrorStatus] = (),
-    queues: Iterable[QueueStatus] = (),
+    queues: Iterable[QueueReport] = (),
     own_expiry_s: int | None = None,
     lags: Mapping[str, RecordLag] | None = None,
 ) -> str:

@@ -11,6 +11,11 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, Any
 
 import corfu
+from corfu.admin.admin_client import KEYS_TIMEOUT_S, SERVER_TIMEOUT_S, AdminClient
+from corfu.admin.group_client import GroupClient
+from corfu.admin.group_starts import passed_starts
+from corfu.admin.record_lag import NOT_COUNTED, lag_fields
+from corfu.admin.stream_stats import ReadBudget, StreamMeter, StreamReport
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError, UnavailableError
 from corfu.keys import AccessKey, Role
@@ -22,9 +27,9 @@ from corfu.messages import (
     ListGroups,
     is_internal,
 )
-from corfu.tools.cli.clients.admin_client import KEYS_TIMEOUT_S, SERVER_TIMEOUT_S, AdminClient
-from corfu.tools.cli.clients.group_client import GroupClient
-from corfu.tools.cli.clients.group_listing import (
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.options import STATUS_TIMEOUT_S
+from corfu.tools.cli.reports.group_listing import (
     KAFKA,
     NATIVE,
     GroupListing,
@@ -32,11 +37,6 @@ from corfu.tools.cli.clients.group_listing import (
     kafka_group_json,
     summary_json,
 )
-from corfu.tools.cli.clients.group_starts import passed_starts
-from corfu.tools.cli.clients.record_lag import NOT_COUNTED, lag_fields
-from corfu.tools.cli.clients.stream_stats import ReadBudget, StreamMeter, StreamReport
-from corfu.tools.cli.common.failure import CommandError, Status
-from corfu.tools.cli.common.options import STATUS_TIMEOUT_S
 from corfu.tools.cli.reports.key_status import has_keys, key_lines, listed_json
 from corfu.tools.cli.reports.layout_history import epoch_details, history_json
 from corfu.tools.cli.reports.polling import (

@@ -9,8 +9,8 @@ from itertools import islice
 from corfu.client.log_client import LogClient
 from corfu.errors import TrimmedError, UnwrittenError
 from corfu.formats.batches import BadBatchError, decode_records, expand_batch
+from corfu.text.position_json import position_fields, time_text
 from corfu.tools.cli.common.arguments import log_time, parse_place, parse_time, position_of
-from corfu.tools.cli.common.position_json import position_fields, time_text
 from corfu.types import Position
 
 from .search import Match, RecordFilter, RecordPage, RecordSearch, log_edges

@@ -15,6 +15,7 @@ from functools import partial
 from itertools import chain, repeat
 from typing import NamedTuple
 
+from corfu.admin.record_counts import stream_runs
 from corfu.api.backend import KEPT, Edges
 from corfu.client.log_client import LogClient
 from corfu.errors import (
@@ -34,7 +35,6 @@ from corfu.places import end_of
 from corfu.scans.internal_rows import marked_like, visible_streams
 from corfu.stats import ThroughputCounter
 from corfu.stream_records import RecordSelector, StreamRecord
-from corfu.tools.cli.clients.record_counts import stream_runs
 from corfu.types import Offset, Position, State, StreamId
 
 SEARCH_COST_MAX = 64 << 20

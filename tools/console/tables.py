@@ -11,6 +11,7 @@ import heapq
 from collections.abc import Mapping
 from contextlib import suppress
 
+from corfu.admin.table_client import find_table
 from corfu.api.backend import TombstoneCheck
 from corfu.client.log_client import LogClient
 from corfu.errors import LostError, MissedTombstoneError, TrimmedError
@@ -18,7 +19,6 @@ from corfu.messages import GuardedInfo
 from corfu.runtime.event_loop import background_task, retrieve_error
 from corfu.stream_records import StreamRecord
 from corfu.text.commands import command_text
-from corfu.tools.cli.clients.table_client import find_table
 from corfu.transactional.table_reader import GAP_ERRORS, TableReader, explain_loss
 
 from .records import RECORDS_MAX, match_json

@@ -34,7 +34,7 @@ from corfu.cluster.addresses import parse_addresses
 from corfu.errors import CorfuError
 from corfu.fastpath import native
 from corfu.health.summary import leader_of
-from corfu.tools.cli.clients.admin_client import ask_replicas
+from corfu.tools.cli.common.connections import ask_replicas
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import use_key
 from corfu.tools.cli.common.tables import new_console

@@ -15,7 +15,7 @@ import corfu
 from corfu.cluster.addresses import parse_addresses
 from corfu.config import LinkSettings
 from corfu.errors import AppendUnknownError, NotAppendedError
-from corfu.tools.cli.clients.admin_client import connect_admin
+from corfu.tools.cli.common.connections import connect_admin
 from corfu.tools.cli.local.local_cluster import LocalCluster
 from corfu.tools.cli.local.processes import terminate_with_parent
 from corfu.tools.lab.history.checker import check

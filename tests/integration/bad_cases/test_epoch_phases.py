@@ -27,7 +27,7 @@ from corfu.messages import (
     Seal,
     Sealed,
 )
-from corfu.tools.cli.clients.admin_client import ask_replicas
+from corfu.tools.cli.common.connections import ask_replicas
 from corfu.tools.cli.local.local_cluster import LocalCluster
 from corfu.tools.cli.local.processes import Process
 from corfu.tools.lab.history.options import CheckOptions

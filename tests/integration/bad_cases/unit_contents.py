@@ -6,7 +6,7 @@ import asyncio
 
 from corfu.cluster.addresses import parse_addresses
 from corfu.messages import Inspect, Inspected, InspectedOffset
-from corfu.tools.cli.clients.admin_client import connect_admin
+from corfu.tools.cli.common.connections import connect_admin
 from corfu.tools.cli.local.local_cluster import LocalCluster
 from corfu.types import Offset, State
 

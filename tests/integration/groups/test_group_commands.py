@@ -7,8 +7,8 @@ from contextlib import asynccontextmanager
 import pytest
 
 from corfu import connect
+from corfu.admin.group_client import GroupClient
 from corfu.messages import OpenGroup
-from corfu.tools.cli.clients.group_client import GroupClient
 from tests.integration.browser import CHROMIUM, browser
 from tests.integration.consoles import console, get
 from tests.integration.running import DEADLINE_S, attempt, complaint, local_cluster, run, until

@@ -12,10 +12,9 @@ from pathlib import Path
 import pytest
 
 from corfu import sync
-from corfu.tools.cli.clients import sequencer_client
-from corfu.tools.cli.clients.admin_client import ask_replicas
-from corfu.tools.cli.clients.goal_client import open_leader_client
+from corfu.admin import sequencer_client
 from corfu.tools.cli.common.common_options import CommonOptions
+from corfu.tools.cli.common.connections import ask_replicas, open_leader_client, transfer_leader
 from corfu.tools.cli.local.free_ports import HOST, free_base_port
 from corfu.tools.cli.local.local_cluster import LocalCluster
 from corfu.tools.cli.local.processes import Process, Program
@@ -75,8 +74,8 @@ async def test_transfer_finds_a_leader_that_its_first_layout_lacks(tmp_path, mon
         follower = (await status_of(cluster)).replica % 3 + 1
         await run_json(cluster, "sequencer", "replace", str(follower), str(new.program.address))
         opened = contextlib.nullcontext(outdated)
-        monkeypatch.setattr(sequencer_client, "open_leader_client", lambda _: opened)
-        await sequencer_client.transfer_leadership(cluster.cluster, 4, DEADLINE_S, dry_run=False)
+        monkeypatch.setattr(sequencer_client, "leader_client", lambda *_: opened)
+        await transfer_leader(cluster.cluster, 4, DEADLINE_S, dry_run=False)
         (status,) = await ask_replicas((new.program.address,), DEADLINE_S)
         assert status.granting
 

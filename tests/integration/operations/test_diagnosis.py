@@ -23,7 +23,7 @@ TAKE_A_TOKEN = """
 import asyncio, os
 from corfu.cluster.addresses import parse_addresses
 from corfu.messages import GetToken, Grant
-from corfu.tools.cli.clients.admin_client import connect_admin
+from corfu.tools.cli.common.connections import connect_admin
 
 async def take(cluster):
     async with connect_admin(parse_addresses(cluster)) as asker:

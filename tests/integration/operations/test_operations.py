@@ -16,7 +16,7 @@ from corfu.cluster.addresses import parse_addresses
 from corfu.health.summary import Health, assess
 from corfu.runtime.disk import FileDisk
 from corfu.storage_units.storage.identity import read_identity, write_identity
-from corfu.tools.cli.clients.admin_client import ask_replicas
+from corfu.tools.cli.common.connections import ask_replicas
 from corfu.tools.cli.local.local_cluster import LocalCluster
 from corfu.tools.cli.local.processes import Process
 from corfu.types import SyncMode, UnitId

@@ -8,8 +8,8 @@ import asyncio
 import pytest
 
 import corfu
+from corfu.admin.stream_stats import ReadBudget
 from corfu.storage_units.storage.posting_file import read_footer
-from corfu.tools.cli.clients.stream_stats import ReadBudget
 from tests.integration.releases import disk_of, on_free_ports, unpacked
 from tests.integration.running import DEADLINE_S, dev
 from tests.sim.inspection import figures, meter_of

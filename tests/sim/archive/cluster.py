@@ -8,12 +8,12 @@ import zstandard
 from msgspec.structs import replace
 
 import corfu
+from corfu.admin.goal_client import set_goal
 from corfu.archiver.stores.settings import ArchiverSettings
 from corfu.client.settings import ClientSettings
 from corfu.cluster.goals import Goal, GoalKind
 from corfu.formats.compression import Compression
 from corfu.messages import ArchiveConfig
-from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.lab.sim.archive.archivers import archiver_host
 from corfu.types import GoalId
 from tests.sim.gateways import Scenario

@@ -5,11 +5,11 @@ from functools import partial
 
 from msgspec.structs import replace
 
+from corfu.admin.admin_client import AdminClient
 from corfu.admin.placement import (
     start_placement,
     wait_until_placed,
 )
-from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.cli.reports.status_archive import find_archive, with_archive
 from tests.sim.archive.cluster import archive_test, read
 from tests.sim.gateways import OPTIONS

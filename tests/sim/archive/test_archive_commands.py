@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
+from corfu.admin.stream_stats import UNLIMITED, ReadBudget
 from corfu.messages import ArchiveConfig
-from corfu.tools.cli.clients.stream_stats import UNLIMITED, ReadBudget
 from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.cli.lifecycle.archive_settings import (
     ArchiveChange,

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
+from corfu.admin.goal_client import set_goal
 from corfu.admin.placement import (
     retire_archivers,
     set_retiring,
@@ -19,7 +20,7 @@ from corfu.cluster.goals import GoalKind
 from corfu.errors import UnavailableError, UsageError
 from corfu.messages import DEFAULT_ARCHIVE
 from corfu.sequencer.settings import SequencerSettings
-from corfu.tools.cli.clients.goal_client import new_goal, set_goal
+from corfu.tools.cli.common.connections import new_goal
 from corfu.tools.lab.sim.archive.archivers import archiver_host
 from corfu.tools.lab.sim.machine.disk import SimDisk
 from corfu.tools.lab.sim.operators.disasters import RecoveryOperator

@@ -5,13 +5,13 @@ import asyncio
 import pytest
 
 import corfu
+from corfu.admin.admin_client import AdminClient
+from corfu.admin.group_client import GroupClient
+from corfu.admin.stream_stats import UNLIMITED, StreamMeter
 from corfu.scans.scanner import ScanOptions
-from corfu.tools.cli.clients.admin_client import AdminClient
-from corfu.tools.cli.clients.group_client import GroupClient
-from corfu.tools.cli.clients.group_listing import list_groups
-from corfu.tools.cli.clients.stream_stats import UNLIMITED, StreamMeter
 from corfu.tools.cli.cluster.entry import as_json, inspect_offset
 from corfu.tools.cli.data.reading import last_place
+from corfu.tools.cli.reports.group_listing import list_groups
 from corfu.tools.cli.reports.status_archive import find_archive, read_loss, read_sizes, with_archive
 from corfu.tools.console.records import record_value, records_json
 from corfu.types import Position

@@ -4,8 +4,8 @@ import asyncio
 
 import pytest
 
+from corfu.admin.admin_client import AdminClient
 from corfu.admin.placement import retire_archivers
-from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.cli.reports.polling import take_snapshot
 from tests.sim.archive.cluster import read
 from tests.sim.archive.placement import (

@@ -8,7 +8,7 @@ import pytest
 
 from corfu.archiver.stores.store import RESERVE_NAME
 from corfu.errors import AppendError, UnavailableError
-from corfu.tools.cli.clients import room_checks
+from corfu.tools.cli.reports import room_checks
 from tests.sim.archive.cluster import archive_test, read
 from tests.sim.shared_disks import Machine, SharedDisks
 

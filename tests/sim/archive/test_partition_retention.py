@@ -4,12 +4,12 @@ import asyncio
 
 import pytest
 
+from corfu.admin.stream_stats import ReadBudget
 from corfu.archiver.files.data_file import Contents
 from corfu.archiver.worker.publisher import Publisher
 from corfu.errors import TrimmedError, UnavailableError
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.state.errors import Code
-from corfu.tools.cli.clients.stream_stats import ReadBudget
 from corfu.tools.lab.sim.gateway.kafka_transactions import TOPIC
 from tests.sim.archive.cluster import archive_test, read
 from tests.sim.archived_topics import consume, produce

@@ -5,12 +5,12 @@ from statistics import median
 
 import pytest
 
+from corfu.admin.admin_client import AdminClient
 from corfu.cluster.address_map import AddressMap
 from corfu.errors import AppendUnknownError, UnavailableError
 from corfu.keys import Role
 from corfu.messages import Fill, Filled, LookUp, ReadDelayed
 from corfu.ports import UnansweredError
-from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.cli.reports.client_path import path_problems
 from corfu.tools.lab.sim.checks.recovery import newest_state, wait_for_redundancy
 from corfu.tools.lab.sim.fault.address_faults import rotate_addresses

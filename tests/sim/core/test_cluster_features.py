@@ -6,6 +6,8 @@ from dataclasses import replace
 
 import pytest
 
+from corfu.admin.admin_client import AdminClient
+from corfu.admin.goal_client import set_goal
 from corfu.cluster.features import NEWEST_VERSION, OLDEST_VERSION, ClusterFeature
 from corfu.cluster.goals import Goal, GoalKind
 from corfu.cluster.version_skew import VERSION_REPLY_S, is_old_replica, runs_old_release, skew_text
@@ -26,8 +28,6 @@ from corfu.messages import (
 from corfu.sequencer.handlers.features import INITIAL_FEATURES
 from corfu.sequencer.paxos.storage import FORMAT_VERSION_MAX, IDENTITY_NAME
 from corfu.sequencer.settings import SequencerSettings
-from corfu.tools.cli.clients.admin_client import AdminClient
-from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.lab.sim.first_offset import start_log_at
 from corfu.tools.lab.sim.machine.network import NetworkSettings
 from corfu.types import GoalId

@@ -9,6 +9,7 @@ from dataclasses import replace
 import pytest
 from msgspec import structs
 
+from corfu.admin.goal_client import set_goal
 from corfu.cluster.goals import Goal, GoalKind
 from corfu.errors import (
     LimitError,
@@ -18,7 +19,6 @@ from corfu.errors import (
 )
 from corfu.messages import STREAMS_MAX, FindStreams
 from corfu.sequencer.state.directory import Kind
-from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
 from corfu.types import GoalId
 from tests.sim.cluster import OPTIONS, ClusterScenario, cluster_test

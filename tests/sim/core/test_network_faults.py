@@ -7,9 +7,9 @@ from dataclasses import replace
 import pytest
 from msgspec import structs
 
+from corfu.admin.admin_client import AdminClient
 from corfu.messages import NO_FAULTS, MeasureLinks, Ping
 from corfu.sequencer.settings import SequencerSettings
-from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from corfu.tools.lab.sim.machine.network import PathFault
 from corfu.types import Address

@@ -5,10 +5,10 @@ from contextlib import suppress
 
 import pytest
 
+from corfu.admin.admin_client import AdminClient
 from corfu.cluster.features import OLDEST_VERSION
 from corfu.errors import OldReplicaError, UnavailableError
 from corfu.messages import FindGuarded, GetDirectory
-from corfu.tools.cli.clients.admin_client import AdminClient
 from tests.sim.cluster import cluster_test, report_version
 
 pytestmark = pytest.mark.rule("client-refuses-old-servers")

@@ -5,10 +5,10 @@ import random
 
 import pytest
 
+from corfu.admin.admin_client import AdminClient
 from corfu.health.summary import with_reduced_paths
 from corfu.link.path_mtu import RAISE_S_MAX
 from corfu.messages import Cell
-from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.lab.sim.machine.network import PathFault
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
 from tests.sim.cluster import ClusterScenario

@@ -5,6 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from corfu.admin.goal_client import set_goal
 from corfu.cluster.goals import Goal, GoalKind
 from corfu.journal.format import journal_name
 from corfu.messages import GetRetained
@@ -19,7 +20,6 @@ from corfu.storage_units.storage.incarnations import INCARNATIONS_NAME
 from corfu.storage_units.storage.index import SERIAL_AT, entry_digest
 from corfu.storage_units.storage.offline import OfflineStore
 from corfu.storage_units.storage.recovery import Replayer
-from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.lab.sim.checks.recovery import newest_state
 from corfu.tools.lab.sim.machine.network import PathFault
 from corfu.tools.lab.sim.operators.disasters import RecoveryOperator

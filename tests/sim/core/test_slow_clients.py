@@ -4,10 +4,10 @@ import asyncio
 
 import pytest
 
+from corfu.admin.admin_client import AdminClient
 from corfu.client.settings import ClientSettings
 from corfu.keys import Role
 from corfu.messages import GetToken
-from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.cli.reports.slow_clients import read_slow_clients
 from tests.sim.stalls import append, put, stalls_test
 

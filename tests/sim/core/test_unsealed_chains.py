@@ -4,6 +4,8 @@ import asyncio
 
 import pytest
 
+from corfu.admin.admin_client import AdminClient
+from corfu.admin.goal_client import set_goal
 from corfu.cluster.goals import Goal, GoalKind, GoalStatus
 from corfu.errors import AppendError, UnavailableError
 from corfu.health.summary import down_chains
@@ -13,8 +15,6 @@ from corfu.storage_units.handlers import control
 from corfu.storage_units.storage import store
 from corfu.storage_units.storage.identity import read_identity
 from corfu.storage_units.storage.offline import OfflineStore
-from corfu.tools.cli.clients.admin_client import AdminClient
-from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.lab.sim.checks.recovery import wait_for_redundancy
 from corfu.tools.lab.sim.fault.address_faults import rotate_addresses
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK

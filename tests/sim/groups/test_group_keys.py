@@ -7,11 +7,11 @@ from contextlib import contextmanager, suppress
 
 import pytest
 
+from corfu.admin.errors import AdminError
+from corfu.admin.group_client import GroupClient
 from corfu.formats.labels import slot_of
 from corfu.messages import KeyHash, SlotMapping
 from corfu.sequencer.handlers.group_sessions import GroupSessions
-from corfu.tools.cli.clients.group_client import GroupClient
-from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.cli.streams.group import _skipped
 from corfu.types import Position
 from tests.sim.members import join, produce, shape, simulated
@@ -195,7 +195,7 @@ async def test_skip_uses_the_slot_of_the_key_and_an_older_tool_is_refused(log, w
     info, after = await groups.one("g"), Position(positions[1].offset, 2)
     mapping = await groups.mapping("g")
     assert await _skipped(log, info, positions[1], mapping) == (slot_of(b"1"), 1)
-    with pytest.raises(CommandError, match="upgrade the corfu command"):
+    with pytest.raises(AdminError, match="upgrade the corfu command"):
         await groups.reset(info, after, 0)
     await groups.reset(info, after, slot_of(b"1"), mapping)
     workers = Workers(log)

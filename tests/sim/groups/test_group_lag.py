@@ -6,10 +6,10 @@ import random
 import pytest
 
 import corfu
+from corfu.admin.group_client import GroupClient
 from corfu.messages import ReadFiltered
 from corfu.sequencer.leader.context import TermContext
 from corfu.sequencer.state.groups import ChangeRanges
-from corfu.tools.cli.clients.group_client import GroupClient
 from tests.sim.members import join, produce, rest, simulated
 from tests.size import sized
 

@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from corfu.tools.cli.clients.group_client import GroupClient
+from corfu.admin.group_client import GroupClient
 from corfu.types import Position
 from tests.sim.archive.cluster import archive_test
 from tests.sim.frozen import hold_the_gil, start_process

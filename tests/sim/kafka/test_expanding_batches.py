@@ -5,6 +5,7 @@ import math
 
 import pytest
 
+from corfu.admin.record_counts import read_totals
 from corfu.archiver.files import entries
 from corfu.formats import batches
 from corfu.formats.batches import Codec, make_batch
@@ -16,7 +17,6 @@ from corfu.gateway.kafka.state.errors import Code
 from corfu.gateway.pulsar.protocol.wire import SubType
 from corfu.gateway.pulsar.topics import batches as pulsar_batches
 from corfu.stream_records import keys_in
-from corfu.tools.cli.clients.record_counts import read_totals
 from corfu.tools.console import search
 from corfu.tools.lab.sim.gateway import kafka_transactions
 from tests.sim.archive.cluster import archive_test

@@ -7,6 +7,7 @@ import random
 
 import pytest
 
+from corfu.admin.goal_client import set_goal
 from corfu.client.directory.client import SHAPES_EVERY_S
 from corfu.cluster.goals import Goal, GoalKind
 from corfu.errors import LimitError, UsageError
@@ -32,7 +33,6 @@ from corfu.messages import (
 from corfu.messages.overloads import LookUpShapes, first_heartbeat_number
 from corfu.refusals import RetentionSetError
 from corfu.sequencer.state.groups import find_group
-from corfu.tools.cli.clients.goal_client import set_goal
 from tests.sim.cluster import ClusterScenario, cluster_test, report_version
 from tests.size import sized
 

@@ -6,6 +6,7 @@ import json
 import pytest
 from rich.console import Console
 
+from corfu.admin.errors import AdminError
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker import monitor
 from corfu.gateway.kafka.broker.monitor import (
@@ -20,9 +21,8 @@ from corfu.gateway.kafka.state.groups import KafkaMember
 from corfu.gateway.kafka.state.levels import LATEST_LEVEL
 from corfu.keys import Role
 from corfu.messages import COMMANDS_STREAM, GroupIs
-from corfu.tools.cli.clients.group_listing import find_group, kafka_group_json, list_groups
 from corfu.tools.cli.cluster.top import View, screen
-from corfu.tools.cli.common.failure import CommandError
+from corfu.tools.cli.reports.group_listing import find_group, kafka_group_json, list_groups
 from corfu.tools.cli.reports.polling import GatewayPoller
 from corfu.tools.console.metrics import exposition
 from tests.sim.gateways import scenario_test
@@ -161,7 +161,7 @@ async def test_groups_of_both_kinds_are_listed_and_found_without_a_running_gatew
         assert kafka_group_json(group)["partitions"] == [
             {"topic": "clicks", "partition": 0, "member": None, **offsets}
         ]
-    with pytest.raises(CommandError, match="did you mean 'both'"):
+    with pytest.raises(AdminError, match="did you mean 'both'"):
         await find_group(log, "booth")
 
 

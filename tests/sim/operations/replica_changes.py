@@ -3,8 +3,8 @@
 import asyncio
 import contextlib
 
+from corfu.admin.goal_client import set_goal, watch
 from corfu.cluster.goals import Goal, GoalKind, GoalStatus
-from corfu.tools.cli.clients.goal_client import set_goal, watch
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
 from tests.sim.cluster import ClusterScenario
 from tests.sim.harness import as_test

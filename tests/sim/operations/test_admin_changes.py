@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from hypothesis import HealthCheck, Phase, find, settings
 
+from corfu.admin.goal_client import set_goal
 from corfu.admin_changes import is_admin_change, is_change_type, pack_message
 from corfu.client.revisions import ChangeSender, planning
 from corfu.cluster.features import ClusterFeature
@@ -39,7 +40,7 @@ from corfu.sequencer.paxos import context, node, replication
 from corfu.sequencer.paxos.node import PaxosNode
 from corfu.sequencer.paxos.proposer import Proposals
 from corfu.sequencer.state import changes
-from corfu.tools.cli.clients.goal_client import new_goal, set_goal
+from corfu.tools.cli.common.connections import new_goal
 from corfu.tools.lab.sim.clients.mirrors import _Peer
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.seed import simulate

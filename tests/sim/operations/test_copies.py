@@ -5,12 +5,12 @@ import random
 
 import pytest
 
+from corfu.admin.goal_client import newest_status, set_goal, watch
 from corfu.cluster.goals import Goal, GoalKind, GoalStatus
 from corfu.cluster.placement import UnitLocation
 from corfu.errors import UnavailableError
 from corfu.sequencer.leader.replication_factor import CopiesDriver
 from corfu.sequencer.settings import SequencerSettings
-from corfu.tools.cli.clients.goal_client import newest_status, set_goal, watch
 from corfu.tools.cli.cluster.copies import default_min_copies, previous_values
 from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.lab.sim.fault.bit_rot import BitRot

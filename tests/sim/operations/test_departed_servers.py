@@ -4,14 +4,15 @@ import asyncio
 
 import pytest
 
+from corfu.admin.admin_client import AdminClient
+from corfu.admin.goal_client import set_goal
 from corfu.admin.placement import former_members
 from corfu.cluster.goals import GoalKind
 from corfu.sequencer.state.commands import apply_command
 from corfu.sequencer.state.directory import Directory
 from corfu.sequencer.state.model import AddGoal
-from corfu.tools.cli.clients.admin_client import AdminClient
-from corfu.tools.cli.clients.goal_client import new_goal, set_goal
 from corfu.tools.cli.cluster import status
+from corfu.tools.cli.common.connections import new_goal
 from tests.sim.archive.placement import GRACE_S, placed_archive, placed_test
 from tests.sim.cluster import cluster_test
 from tests.unit.sequencer.leader.term_harness import until

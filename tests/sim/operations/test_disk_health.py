@@ -5,9 +5,9 @@ import errno
 
 import pytest
 
+from corfu.admin.admin_client import AdminClient
 from corfu.health.disks import with_degraded_units
 from corfu.sequencer.settings import SequencerSettings
-from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from tests.sim.cluster import cluster_test
 

@@ -6,12 +6,12 @@ import re
 
 import pytest
 
+from corfu.admin.goal_client import newest_status, set_goal, watch
+from corfu.admin.maintenance_client import end_maintenance, start_maintenance
 from corfu.cluster.goals import Goal, GoalKind, GoalStatus
 from corfu.errors import AppendError, NotAppendedError
 from corfu.health.capacity import capacity_of, with_chain_space
 from corfu.health.summary import assess, with_refused
-from corfu.tools.cli.clients.goal_client import newest_status, set_goal, watch
-from corfu.tools.cli.clients.maintenance_client import end_maintenance, start_maintenance
 from corfu.tools.cli.cluster.chain import chain_table
 from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from tests.sim.harness import as_test

@@ -6,6 +6,13 @@ from dataclasses import replace
 import pytest
 from msgspec import structs
 
+from corfu.admin.goal_client import set_goal
+from corfu.admin.maintenance_client import (
+    MaintenanceRefusedError,
+    end_maintenance,
+    get_maintenance,
+    start_maintenance,
+)
 from corfu.cluster.generations import next_generation_epoch
 from corfu.cluster.goals import Goal, GoalKind
 from corfu.errors import LostError, UnavailableError
@@ -14,13 +21,6 @@ from corfu.sequencer.leader.context import TermContext
 from corfu.sequencer.settings import SequencerSettings
 from corfu.sequencer.state.chain_loss import lose_offsets
 from corfu.sequencer.state.retained import final_ranges
-from corfu.tools.cli.clients.goal_client import set_goal
-from corfu.tools.cli.clients.maintenance_client import (
-    MaintenanceRefusedError,
-    end_maintenance,
-    get_maintenance,
-    start_maintenance,
-)
 from corfu.tools.lab.sim.checks.recovery import newest_state
 from corfu.tools.lab.sim.draw import draw_without_streams, with_maintenance
 from corfu.tools.lab.sim.seed import simulate

@@ -7,10 +7,10 @@ from dataclasses import replace
 
 import pytest
 
+from corfu.admin.goal_client import set_goal
 from corfu.cluster.goals import Goal, GoalKind
 from corfu.cluster.placement import UnitLocation
 from corfu.sequencer.settings import SequencerSettings
-from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.lab.sim.draw import draw_without_streams, with_machines
 from corfu.tools.lab.sim.operators.operator import newest_state
 from corfu.tools.lab.sim.options import Options

@@ -5,9 +5,9 @@ import math
 
 import pytest
 
+from corfu.admin.admin_client import AdminClient
 from corfu.messages import GetCounts
 from corfu.ports import UnansweredError
-from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from tests.sim.cluster import cluster_test
 

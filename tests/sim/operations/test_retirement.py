@@ -5,12 +5,13 @@ import re
 
 import pytest
 
+from corfu.admin.goal_client import newest_status, set_goal, watch
 from corfu.cluster.goals import GoalKind, GoalStatus
 from corfu.cluster.retirement import MOVE
 from corfu.sequencer.leader import space_monitor
 from corfu.sequencer.settings import SequencerSettings
-from corfu.tools.cli.clients.goal_client import new_goal, newest_status, set_goal, watch
-from corfu.tools.cli.clients.retirement_text import retired_chains
+from corfu.tools.cli.common.connections import new_goal
+from corfu.tools.cli.reports.retirement_text import retired_chains
 from corfu.tools.lab.sim.checks.recovery import newest_state, wait_for_redundancy
 from corfu.tools.lab.sim.clients.indexes import index_constants
 from corfu.tools.lab.sim.fault.bit_rot import BitRot

@@ -5,9 +5,9 @@ from unittest.mock import patch
 
 import pytest
 
+from corfu.admin.admin_client import AdminClient
 from corfu.runtime.driver import Driver
 from corfu.sequencer.settings import SequencerSettings
-from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.cli.reports.polling import take_snapshot
 from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from tests.sim.cluster import cluster_test

@@ -6,9 +6,9 @@ from collections import Counter
 import pytest
 from rich.console import Console
 
+from corfu.admin.admin_client import AdminClient
 from corfu.messages import GetDirectory, GetFeatures, GetServer, Inspect
 from corfu.ports import UnansweredError
-from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.cli.cluster import status, top
 from corfu.tools.cli.reports.polling import take_snapshot
 from corfu.tools.cli.reports.snapshot_json import snapshot_json

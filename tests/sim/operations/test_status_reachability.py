@@ -4,7 +4,7 @@ import asyncio
 
 import pytest
 
-from corfu.tools.cli.clients.admin_client import AdminClient
+from corfu.admin.admin_client import AdminClient
 from corfu.tools.cli.reports.unit_status import state_of
 from corfu.tools.lab.sim.machine.network import PathFault
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK

@@ -5,14 +5,14 @@ import sys
 
 import pytest
 
+from corfu.admin import index_totals
+from corfu.admin.stream_stats import UNLIMITED, ReadBudget, StreamMeter
 from corfu.formats import batches
 from corfu.formats.batches import Codec
 from corfu.formats.compression import Compression, EntryCodec
 from corfu.formats.entry import encode_entry
 from corfu.formats.labels import Label
 from corfu.storage_units.handlers import totals
-from corfu.tools.cli.clients import index_totals
-from corfu.tools.cli.clients.stream_stats import UNLIMITED, ReadBudget, StreamMeter
 from tests.sim.archive.cluster import archive_test
 from tests.sim.inspection import figures, meter_of, scanned
 from tests.sim.large_appends import KEY, run_large

@@ -5,10 +5,10 @@ import asyncio
 import pytest
 
 import corfu
+from corfu.admin.group_client import GroupClient
+from corfu.admin.record_lag import record_lags
 from corfu.backlog import blocks, counter
 from corfu.messages import SlotMapping
-from corfu.tools.cli.clients.group_client import GroupClient
-from corfu.tools.cli.clients.record_lag import record_lags
 from corfu.tools.console import backlogs
 from tests.sim.archive.cluster import archive_test
 from tests.sim.backlog import counts, create_queue, take

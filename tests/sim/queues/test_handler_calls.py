@@ -7,8 +7,8 @@ from subprocess import CalledProcessError
 
 import pytest
 
-from corfu.tools.cli.clients.group_client import GroupClient
-from corfu.tools.cli.clients.queue_client import find_queue, queue_status
+from corfu.admin.group_client import GroupClient
+from corfu.admin.queue_client import find_queue, queue_status
 from tests.sim.archive.cluster import archive_test
 from tests.sim.queues.workers import letters_of, with_jobs, worker
 

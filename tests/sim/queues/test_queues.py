@@ -6,14 +6,14 @@ from collections import Counter
 import pytest
 
 import corfu
+from corfu.admin.group_client import GroupClient
+from corfu.admin.queue_client import find_queue, queue_status, reset_queue
 from corfu.formats.table_checkpoint import CHECKPOINT_PREFIX
 from corfu.messages import GROUP_SLOTS, SlotMapping
 from corfu.queues.ranges import UNSET, stored_ranges
 from corfu.queues.requests import SlotSharing
 from corfu.queues.router import DispatcherRouter
 from corfu.queues.table import QueueTable
-from corfu.tools.cli.clients.group_client import GroupClient
-from corfu.tools.cli.clients.queue_client import find_queue, queue_status, reset_queue
 from corfu.tools.lab.sim.features import draw_with_features
 from corfu.tools.lab.sim.seed import simulate
 from corfu.types import Position

@@ -6,12 +6,12 @@ from itertools import count
 import pytest
 
 from corfu import Compression, LostError, TrimmedError, UnavailableError, UnknownStreamError
+from corfu.admin.goal_client import set_goal
 from corfu.client.settings import ClientSettings
 from corfu.cluster.goals import Goal, GoalKind
 from corfu.formats.batches import Codec
 from corfu.formats.entry import encode_entry
 from corfu.formats.labels import Label, encode_headers, slot_of
-from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.cli.data.reading import last_place
 from corfu.tools.console.records import records_json
 from corfu.tools.lab.sim.gateway import kafka_transactions

@@ -5,6 +5,7 @@ import asyncio
 import pytest
 from msgspec import structs
 
+from corfu.admin.goal_client import set_goal
 from corfu.client.directory.keys import KeyAdmin, key_status
 from corfu.cluster.features import ClusterFeature
 from corfu.cluster.goals import Goal, GoalKind
@@ -23,7 +24,6 @@ from corfu.messages import (
 from corfu.runtime.key_manager import OPEN, RULES_NAME, rules_operations
 from corfu.sequencer.paxos.storage import FORMAT_VERSION_MAX
 from corfu.sequencer.state import credentials
-from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from corfu.types import GoalId
 from tests.sim.cluster import Keyed, keyed_test

@@ -5,11 +5,12 @@ from dataclasses import replace
 
 import pytest
 
+from corfu.admin.goal_client import set_goal
 from corfu.cluster.goals import GoalKind
 from corfu.health import summary
 from corfu.sequencer.leader import abandonment
 from corfu.storage_units.storage.journal_files import JournalFiles
-from corfu.tools.cli.clients.goal_client import new_goal, set_goal
+from corfu.tools.cli.common.connections import new_goal
 from corfu.tools.lab.sim.checks.copy_auditor import CopyAuditor
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
 from corfu.tools.lab.sim.operators.advice import wait_for_advice

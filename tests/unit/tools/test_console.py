@@ -12,9 +12,9 @@ import pytest
 import yaml
 from msgspec import structs
 
+from corfu.admin.hole_search import Age, Diagnosis, HoleRun, HoleState
 from corfu.gateway.kafka.broker.monitor import GatewaySnapshot
 from corfu.messages import LossyServer, NetworkFaults, RebuildStatus, ServerId, ServerLink
-from corfu.tools.cli.clients.hole_search import Age, Diagnosis, HoleRun, HoleState
 from corfu.tools.cli.reports.snapshot_json import snapshot_json
 from corfu.tools.console.metrics import exposition
 from corfu.types import Offset, UnitId

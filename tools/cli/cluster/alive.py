@@ -91,7 +91,7 @@ def alive(
         require_all_copies(cluster, key, timeout)
     if whole and cluster:
         # Imported here to keep the plain probe cheap: it runs every few seconds.
-        from corfu.tools.cli.clients.admin_client import with_any_key
+        from corfu.tools.cli.common.connections import with_any_key
         from corfu.tools.cli.common.options import use_key
         from corfu.tools.cli.common.runner import run
 

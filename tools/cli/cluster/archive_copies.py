@@ -2,8 +2,9 @@
 
 from __future__ import annotations
 
+from corfu.admin.admin_client import AdminClient
 from corfu.cluster.addresses import parse_addresses
-from corfu.tools.cli.clients.admin_client import AdminClient, with_any_key
+from corfu.tools.cli.common.connections import with_any_key
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import use_key
 from corfu.tools.cli.common.runner import run

@@ -10,17 +10,16 @@ from functools import partial
 import click
 from rich.table import Table
 
+from corfu.admin.admin_client import AdminClient
+from corfu.admin.chain_compare import ChainDifference, compare
 from corfu.cluster.goals import GoalKind
 from corfu.cluster.retirement import MOVE
 from corfu.health.summary import Health, all_chains, percent, read_only_chains
 from corfu.messages import RebuildStatus, StatusIs
 from corfu.text.display import duration_text
-from corfu.tools.cli.clients.admin_client import AdminClient, cluster_health, run_admin
-from corfu.tools.cli.clients.chain_compare import Difference, compare
-from corfu.tools.cli.clients.goal_client import new_goal
-from corfu.tools.cli.clients.retirement_text import retired_chains
 from corfu.tools.cli.common.arguments import OFFSET, range_options
 from corfu.tools.cli.common.common_options import CommonOptions, common_options
+from corfu.tools.cli.common.connections import cluster_health, new_goal, run_admin
 from corfu.tools.cli.common.failure import CommandError, SilentExit, Status
 from corfu.tools.cli.common.progress import progress_bar
 from corfu.tools.cli.common.prompts import prompt
@@ -33,6 +32,7 @@ from corfu.tools.cli.common.tables import (
     plain_table,
     table_console,
 )
+from corfu.tools.cli.reports.retirement_text import retired_chains
 from corfu.tools.cli.reports.status_archive import find_archive
 from corfu.tools.cli.reports.unit_status import Rebuilds, chain_units, rebuilds_of
 from corfu.types import Offset, Range, UnitId
@@ -254,7 +254,7 @@ async def _check(
     end: Offset | None,
     client: AdminClient,
     health: Health,
-) -> tuple[Range, list[Difference], list[UnitId]]:
+) -> tuple[Range, list[ChainDifference], list[UnitId]]:
     status, archive = health.best, await find_archive(client, health)
     last = min(status.closed_until, status.closed_until if end is None else end)
     newest = Offset(max(0, last - CHECKED_OFFSETS))

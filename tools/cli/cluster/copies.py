@@ -9,10 +9,10 @@ import click
 from corfu.cluster.goals import CopiesChange, GoalKind, GoalRecord, GoalStatus
 from corfu.config import CHAIN_UNITS_MAX, MIN_REPLICAS_DEFAULT
 from corfu.messages import StatusIs
-from corfu.tools.cli.clients.goal_client import new_goal
-from corfu.tools.cli.clients.goal_text import goal_as_json, goal_progress
 from corfu.tools.cli.common.common_options import CommonOptions
+from corfu.tools.cli.common.connections import new_goal
 from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.reports.goal_text import goal_as_json, goal_progress
 
 from .goals import GOAL_HELP, current_status, goal_options, run_goals
 

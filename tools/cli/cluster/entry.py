@@ -10,6 +10,8 @@ from dataclasses import dataclass, field, replace
 
 import click
 
+from corfu.admin.admin_client import AdminClient
+from corfu.admin.hole_search import Age, Diagnosis, HoleState, age_of, diagnose, inspect
 from corfu.client.directory.stream_listing import StreamListing
 from corfu.cluster.addresses import parse_addresses
 from corfu.cluster.layout import Layout, Unit
@@ -47,10 +49,9 @@ from corfu.messages import (
 )
 from corfu.text.display import exact_time_text
 from corfu.text.escaping import escape_name
-from corfu.tools.cli.clients.admin_client import AdminClient, connect_admin
-from corfu.tools.cli.clients.hole_search import Age, Diagnosis, HoleState, age_of, diagnose, inspect
 from corfu.tools.cli.common.arguments import PLACE, OffsetCommand, PlaceArgument
 from corfu.tools.cli.common.common_options import CommonOptions, common_options
+from corfu.tools.cli.common.connections import connect_admin
 from corfu.tools.cli.common.runner import run
 from corfu.tools.cli.common.tables import (
     counted,

@@ -7,22 +7,17 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 import click
 
+from corfu.admin.goal_client import WATCH_TIMEOUT_S, newest_status, set_goal, watch
 from corfu.client.cluster import Cluster
 from corfu.cluster.goals import Goal, GoalRecord, GoalStatus
 from corfu.messages import GoalIs, StatusIs
-from corfu.tools.cli.clients.goal_client import (
-    WATCH_TIMEOUT_S,
-    newest_status,
-    open_leader_client,
-    set_goal,
-    watch,
-)
-from corfu.tools.cli.clients.goal_text import goal_as_json, goal_progress, outcome_text
 from corfu.tools.cli.common.common_options import CommonOptions, common_options, dry_run_option
+from corfu.tools.cli.common.connections import open_leader_client
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.progress import spinner
 from corfu.tools.cli.common.runner import Result, run
 from corfu.tools.cli.common.tables import numbered_steps
+from corfu.tools.cli.reports.goal_text import goal_as_json, goal_progress, outcome_text
 
 GOAL_HELP = """\
 Exit status: 0 done (for a dry run: possible), 1 refused or cancelled, 2 invalid usage, 3 no leader

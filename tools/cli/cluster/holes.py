@@ -10,13 +10,14 @@ from dataclasses import dataclass
 import click
 from rich.text import Text
 
+from corfu.admin.admin_client import AdminClient
+from corfu.admin.hole_search import HoleRun, HoleSearch, HoleState
 from corfu.cluster.addresses import parse_addresses
 from corfu.cluster.layout import Layout
 from corfu.messages import GetHoles, HolesAre, SlowClient
-from corfu.tools.cli.clients.admin_client import AdminClient, connect_admin
-from corfu.tools.cli.clients.hole_search import HoleRun, HoleSearch, HoleState
 from corfu.tools.cli.common.arguments import OFFSET, range_options
 from corfu.tools.cli.common.common_options import CommonOptions, common_options
+from corfu.tools.cli.common.connections import connect_admin
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.progress import progress_bar
 from corfu.tools.cli.common.runner import run

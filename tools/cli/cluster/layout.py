@@ -7,12 +7,13 @@ import json
 import click
 from msgspec.structs import replace
 
+from corfu.admin.admin_client import AdminClient
 from corfu.cluster.layout import Layout
 from corfu.health.summary import Health
 from corfu.messages import StatusIs
 from corfu.text.display import timestamp_text
-from corfu.tools.cli.clients.admin_client import AdminClient, run_admin
 from corfu.tools.cli.common.common_options import CommonOptions, common_options
+from corfu.tools.cli.common.connections import run_admin
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.tables import (
     chain_text,

@@ -7,20 +7,20 @@ from collections.abc import Callable, Sequence
 
 import click
 
+from corfu.admin.maintenance_client import (
+    end_maintenance,
+    get_maintenance,
+    start_maintenance,
+)
 from corfu.cluster.addresses import parse_addresses
 from corfu.cluster.maintenance import DURATION_S_MAX
 from corfu.cluster.placement import location_of
 from corfu.health.summary import is_retired
 from corfu.messages import MaintenanceIs, UnitMaintenance
 from corfu.text.display import duration_text, size_text
-from corfu.tools.cli.clients.admin_client import connect_admin
-from corfu.tools.cli.clients.maintenance_client import (
-    end_maintenance,
-    get_maintenance,
-    start_maintenance,
-)
 from corfu.tools.cli.common.arguments import TIME, wait_option
 from corfu.tools.cli.common.common_options import CommonOptions, common_options, dry_run_option
+from corfu.tools.cli.common.connections import connect_admin
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.progress import progress_line
 from corfu.tools.cli.common.runner import run

@@ -15,9 +15,9 @@ from corfu.errors import UsageError
 from corfu.health.summary import Health, even_size_remarks
 from corfu.messages import StatusIs
 from corfu.sequencer.state.membership import REPLICAS_MAX
-from corfu.tools.cli.clients.admin_client import ask_replicas, cluster_health
 from corfu.tools.cli.common.arguments import ParsedType
 from corfu.tools.cli.common.common_options import CommonOptions
+from corfu.tools.cli.common.connections import ask_replicas, cluster_health
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.runner import run
 from corfu.types import Address, GoalId, ReplicaId

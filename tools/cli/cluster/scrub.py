@@ -14,11 +14,12 @@ from rich.live import Live
 from rich.progress_bar import ProgressBar
 from rich.table import Table
 
+from corfu.admin.admin_client import AdminClient
+from corfu.admin.scrub_client import ScrubProgress, scrub_text, start_scrub
 from corfu.cluster.addresses import parse_addresses
 from corfu.messages import ScrubIs
-from corfu.tools.cli.clients.admin_client import AdminClient, connect_admin
-from corfu.tools.cli.clients.scrub_client import ScrubProgress, scrub_text, start_scrub
 from corfu.tools.cli.common.common_options import CommonOptions, common_options
+from corfu.tools.cli.common.connections import connect_admin
 from corfu.tools.cli.common.failure import Status
 from corfu.tools.cli.common.runner import run
 from corfu.tools.cli.common.tables import new_console, plain_table
@@ -84,9 +85,7 @@ async def _watch(client: AdminClient, trackers: list[ScrubProgress]) -> None:
     console = new_console(stderr=True, highlight=False)
     with Live(console=console, transient=True, auto_refresh=False) as live:
         line_at = time.monotonic() + _TEXT_LINE_S
-        while left := [
-            tracker for tracker in trackers if not tracker.is_finished(time.monotonic())
-        ]:
+        while left := [tracker for tracker in trackers if not tracker.is_finished]:
             await asyncio.gather(*(tracker.poll(client) for tracker in left))
             if console.is_terminal:
                 live.update(_progress_table(trackers), refresh=True)

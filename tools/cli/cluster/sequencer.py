@@ -6,6 +6,11 @@ import json
 
 import click
 
+from corfu.admin.sequencer_client import (
+    ReplicaRow,
+    replica_rows,
+    transfer_plan,
+)
 from corfu.client.log_client import LogClient
 from corfu.cluster.features import NEWEST_VERSION
 from corfu.gateway.kafka.state.levels import LATEST_LEVEL, level_in_label, name_in_label
@@ -13,19 +18,13 @@ from corfu.health.summary import Health
 from corfu.keys import Role
 from corfu.messages import GATEWAYS_GROUP, DirectoryIs, GetDirectory, GetGroup, GroupIs
 from corfu.text.escaping import escape_name
-from corfu.tools.cli.clients.admin_client import cluster_health
-from corfu.tools.cli.clients.sequencer_client import (
-    ReplicaRow,
-    replica_rows,
-    transfer_leadership,
-    transfer_plan,
-)
 from corfu.tools.cli.common.common_options import (
     CommonOptions,
     common_options,
     dry_run_option,
     request_deadline,
 )
+from corfu.tools.cli.common.connections import cluster_health, transfer_leader
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import require_role
 from corfu.tools.cli.common.runner import run
@@ -174,7 +173,7 @@ usage, 3 no leader responds, 4 the transfer was requested but did not finish in 
 def transfer(replica: int, opts: CommonOptions) -> None:
     """Transfer leadership to REPLICA."""
     before, epoch = run(
-        transfer_leadership(opts.cluster, ReplicaId(replica), opts.timeout, dry_run=opts.dry_run)
+        transfer_leader(opts.cluster, ReplicaId(replica), opts.timeout, dry_run=opts.dry_run)
     )
     if opts.as_json:
         row = {

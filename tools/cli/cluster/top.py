@@ -27,7 +27,6 @@ from corfu.health.departures import departure_text
 from corfu.health.summary import rebuild_problems
 from corfu.messages import StatusIs
 from corfu.text.display import duration_text
-from corfu.tools.cli.clients.goal_text import goal_progress
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.cli.common.options import TIMEOUT_S, cluster_option, output_option
@@ -40,6 +39,7 @@ from corfu.tools.cli.common.tables import (
     plain_table,
     table_console,
 )
+from corfu.tools.cli.reports.goal_text import goal_progress
 from corfu.tools.cli.reports.hole_text import hole_text
 from corfu.tools.cli.reports.polling import (
     DROPPED,

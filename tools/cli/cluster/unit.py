@@ -8,9 +8,8 @@ import click
 
 from corfu.cluster.goals import GoalKind
 from corfu.messages import StatusIs
-from corfu.tools.cli.clients.admin_client import cluster_health
-from corfu.tools.cli.clients.goal_client import new_goal
 from corfu.tools.cli.common.common_options import CommonOptions, common_options
+from corfu.tools.cli.common.connections import cluster_health, new_goal
 from corfu.tools.cli.common.tables import gigabytes, place_text, plain_table, short, table_console
 from corfu.tools.cli.reports.unit_status import ChainPlace, chain_places, state_of
 

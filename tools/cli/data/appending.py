@@ -18,8 +18,8 @@ import corfu
 from corfu.client.appends.packing import Submitted
 from corfu.errors import AccessError, AppendError, CorfuError, UsageError
 from corfu.runtime.standard_streams import read_blocking
+from corfu.text.position_json import position_fields
 from corfu.tools.cli.common.failure import CommandError, Status, status_of
-from corfu.tools.cli.common.position_json import position_fields
 from corfu.tools.cli.common.progress import spinner
 from corfu.tools.cli.common.tables import counted
 from corfu.types import Position

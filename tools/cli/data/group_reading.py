@@ -11,11 +11,11 @@ from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass
 
 import corfu
+from corfu.admin.group_client import GroupClient
 from corfu.client.log_client import LogClient
 from corfu.messages import GroupSummary
 from corfu.places import Edge, OnLost, Place
 from corfu.text.commands import command_text
-from corfu.tools.cli.clients.group_client import GroupClient
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.types import Offset
 

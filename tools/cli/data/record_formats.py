@@ -12,7 +12,7 @@ from typing import cast
 from corfu.errors import UsageError
 from corfu.streams import StreamRecord
 from corfu.text.escaping import escape_key, escape_value
-from corfu.tools.cli.common.position_json import time_text
+from corfu.text.position_json import time_text
 from corfu.types import Record
 
 from .record_json import json_objects, mark_as_rows

@@ -16,7 +16,7 @@ from json.encoder import encode_basestring
 from corfu.fastpath import native
 from corfu.formats.labels import Headers
 from corfu.streams import StreamRecord
-from corfu.tools.cli.common.position_json import time_text
+from corfu.text.position_json import time_text
 from corfu.types import Record
 
 _NUMBERS_COUNT = 2048

@@ -36,7 +36,7 @@ from corfu.storage_units.process import format_unit
 from corfu.storage_units.settings import JOURNAL_MB_DEFAULT, UnitSettings
 from corfu.storage_units.storage import identity as unit_identity
 from corfu.tools.backup.stores import SharedFolder
-from corfu.tools.cli.clients.admin_client import with_any_key
+from corfu.tools.cli.common.connections import with_any_key
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import STATUS_TIMEOUT_S, own_key, warn
 from corfu.tools.cli.common.runner import run

@@ -9,6 +9,7 @@ from typing import NamedTuple, Protocol, TypeVar
 
 import msgspec
 
+from corfu.errors import UnavailableError
 from corfu.health.summary import SILENT_MS
 from corfu.messages import REPORT_VALID_S
 from corfu.refusals import reports_loss
@@ -330,12 +331,12 @@ class RollingRestart:
             raise CommandError(text, status) from error
 
     def wait(self, check: Callable[[], T]) -> T:
-        """Repeat a check until it raises no CommandError, and report each new reason."""
+        """Repeat a check until it passes, and report each new reason."""
         deadline, reason = self.now() + self.wait_s, ""
         while True:
             try:
                 return check()
-            except CommandError as error:
+            except (CommandError, UnavailableError) as error:
                 if self.now() >= deadline:
                     text = f"stopped after waiting for {duration_text(self.wait_s)}: {error}"
                     raise CommandError(text, Status.NO) from error

@@ -22,13 +22,13 @@ from corfu.messages import KeysAre, KeysChanged
 from corfu.runtime.key_files import find_cluster_keys, write_key_file
 from corfu.runtime.private_files import make_private
 from corfu.text.commands import command_text
-from corfu.tools.cli.clients.admin_client import connect_admin_with_key
 from corfu.tools.cli.common.common_options import (
     CommonOptions,
     change_options,
     common_options,
     dry_run_option,
 )
+from corfu.tools.cli.common.connections import connect_admin_with_key
 from corfu.tools.cli.common.failure import CommandError, Status, text_of
 from corfu.tools.cli.common.options import (
     STATUS_TIMEOUT_S,

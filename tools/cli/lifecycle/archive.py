@@ -13,7 +13,6 @@ from corfu.client.directory.client import checked_name
 from corfu.client.log_client import LogClient
 from corfu.keys import Role
 from corfu.messages import ARCHIVERS_MAX, ArchiveStatus
-from corfu.tools.cli.clients.stream_policy import PAUSED, read_state, warn_of_few_copies
 from corfu.tools.cli.common.aliases import AliasedGroup
 from corfu.tools.cli.common.common_options import (
     CommonOptions,
@@ -27,6 +26,7 @@ from corfu.tools.cli.common.progress import progress_line
 from corfu.tools.cli.common.prompts import confirm_or_fail
 from corfu.tools.cli.common.tables import counted
 from corfu.tools.cli.completion import complete_stream
+from corfu.tools.cli.reports.stream_policy import PAUSED, read_state, warn_of_few_copies
 
 from .archive_abandon import abandon
 from .archive_adopt import adopt

@@ -10,12 +10,12 @@ from corfu.client.directory.client import checked_name
 from corfu.client.log_client import LogClient
 from corfu.keys import Role
 from corfu.messages import PolicyOwner
-from corfu.tools.cli.clients.stream_policy import read_state, topic_policies
 from corfu.tools.cli.common.common_options import CommonOptions, common_options, yes_option
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import require_role
 from corfu.tools.cli.common.prompts import confirm_or_fail
 from corfu.tools.cli.completion import complete_stream
+from corfu.tools.cli.reports.stream_policy import read_state, topic_policies
 
 from .retention_archived import StreamPlan, apply_stream_plan, plan_stream
 

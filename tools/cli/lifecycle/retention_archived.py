@@ -32,8 +32,12 @@ from corfu.messages import (
 )
 from corfu.text.commands import command_text
 from corfu.text.display import retention_text, size_text
-from corfu.tools.cli.clients.room_checks import check_deletion_room
-from corfu.tools.cli.clients.stream_policy import (
+from corfu.tools.cli.common.common_options import CommonOptions, request_deadline
+from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.common.prompts import confirm_or_fail
+from corfu.tools.cli.common.tables import counted
+from corfu.tools.cli.reports.room_checks import check_deletion_room
+from corfu.tools.cli.reports.stream_policy import (
     PAUSED,
     StreamBytes,
     measure,
@@ -44,10 +48,6 @@ from corfu.tools.cli.clients.stream_policy import (
     topic_policies,
     warn_of_few_copies,
 )
-from corfu.tools.cli.common.common_options import CommonOptions, request_deadline
-from corfu.tools.cli.common.failure import CommandError, Status
-from corfu.tools.cli.common.prompts import confirm_or_fail
-from corfu.tools.cli.common.tables import counted
 from corfu.tools.cli.reports.trim_text import hold_notes
 from corfu.types import StreamId
 

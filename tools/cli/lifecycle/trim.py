@@ -10,9 +10,9 @@ import corfu
 from corfu.client.log_client import LogClient, Prefix
 from corfu.messages import StatusIs, TrimReached
 from corfu.places import trim_end
-from corfu.tools.cli.clients.admin_client import cluster_health
 from corfu.tools.cli.common.arguments import OFFSET, OffsetCommand
 from corfu.tools.cli.common.common_options import CommonOptions, change_options
+from corfu.tools.cli.common.connections import cluster_health
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import warn
 from corfu.tools.cli.common.prompts import confirm_or_fail

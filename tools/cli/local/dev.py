@@ -23,7 +23,7 @@ from corfu.cluster.addresses import parse_addresses
 from corfu.messages import ARCHIVERS_MAX, StatusIs
 from corfu.runtime.fast_path_notice import warn_if_fast_path_is_missing
 from corfu.text.display import timestamp_text
-from corfu.tools.cli.clients.admin_client import ask_replicas
+from corfu.tools.cli.common.connections import ask_replicas
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import copies_option, option, output_option, use_key
 from corfu.tools.cli.common.tables import counted

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from corfu.admin.admin_client import Counts
 from corfu.health.summary import Health
 from corfu.messages import CERTIFICATE_COUNTER_PREFIX
 from corfu.text.display import duration_text
-from corfu.tools.cli.clients.admin_client import Counts
 
 EXPIRY_WARNING_S = 14 * 86400
 """The same as in the alert CorfuCertificateExpiring."""

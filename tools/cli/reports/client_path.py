@@ -5,6 +5,7 @@ from __future__ import annotations
 import asyncio
 from collections.abc import Iterator, Mapping, Sequence
 
+from corfu.admin.admin_client import SERVER_TIMEOUT_S, AdminClient
 from corfu.cluster.address_map import ADDRESS_MAP_VARIABLE
 from corfu.health.summary import Health, is_up
 from corfu.messages import (
@@ -17,7 +18,6 @@ from corfu.messages import (
     UnitStatus,
 )
 from corfu.ports import DeniedError, UnansweredError
-from corfu.tools.cli.clients.admin_client import SERVER_TIMEOUT_S, AdminClient
 from corfu.types import Address, UnitId
 
 _REMEDY = f"allow UDP to that port, or set {ADDRESS_MAP_VARIABLE} if it is published elsewhere"

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from dataclasses import replace
 
+from corfu.admin.admin_client import Counts
 from corfu.health.summary import Health
 from corfu.messages import CLOCK_AHEAD_COUNTER, CLOCK_BEHIND_COUNTER
 from corfu.text.display import clock_difference_text
-from corfu.tools.cli.clients.admin_client import Counts
 
 
 def with_wrong_clocks(health: Health, counts: Counts) -> Health:

@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Mapping, Sequence
 from dataclasses import replace
 
+from corfu.admin.admin_client import SERVER_TIMEOUT_S, AdminClient, Counts, leader_with
 from corfu.client.directory.gateway_level import gateway_level
 from corfu.cluster.trim_holds import TrimHolds
 from corfu.gateway.kafka.state.levels import listeners_in_label, name_in_label
@@ -24,7 +25,6 @@ from corfu.messages import (
     MemberStatus,
     Retention,
 )
-from corfu.tools.cli.clients.admin_client import SERVER_TIMEOUT_S, AdminClient, Counts, leader_with
 
 _CELLS_TIMEOUT_S = 1.0
 

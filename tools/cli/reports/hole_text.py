@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from corfu.tools.cli.clients.hole_search import Age, HoleRun
+from corfu.admin.hole_search import Age, HoleRun
 from corfu.tools.cli.common.tables import offset_range_text
 
 

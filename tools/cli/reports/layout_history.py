@@ -2,12 +2,13 @@
 
 from __future__ import annotations
 
+import time
 from collections.abc import Mapping
 from typing import NamedTuple
 
+from corfu.admin.admin_client import AdminClient
 from corfu.cluster.layout import Layout, Segment
 from corfu.health.summary import Health
-from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.cli.reports.layout_changes import changes
 from corfu.types import Epoch
 
@@ -33,7 +34,9 @@ class EpochDetails(NamedTuple):
 
 async def epoch_details(client: AdminClient, health: Health) -> EpochDetails:
     """Fetch the activation times and reasons of epochs from the replicas."""
-    return EpochDetails(await client.epoch_times(health), await client.epoch_reasons(health))
+    return EpochDetails(
+        await client.epoch_times(health, time.time), await client.epoch_reasons(health)
+    )
 
 
 def history_json(past: tuple[Layout, ...], known: EpochDetails) -> list[dict[str, object]]:

@@ -5,9 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 from dataclasses import replace
 
+from corfu.admin.admin_client import Counts
 from corfu.cluster.limits import ClusterLimit, Usage, usage_in
 from corfu.health.summary import Health
-from corfu.tools.cli.clients.admin_client import Counts
 
 LimitUsage = Mapping[ClusterLimit, Usage]
 

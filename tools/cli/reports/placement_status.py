@@ -7,6 +7,7 @@ from dataclasses import replace
 
 from msgspec import structs
 
+from corfu.admin.admin_client import Counts
 from corfu.cluster.placement import (
     PINNED_COUNTER,
     REPAIR_COUNTER,
@@ -19,7 +20,6 @@ from corfu.cluster.placement import (
 )
 from corfu.health.summary import Health, is_up
 from corfu.text.display import size_text
-from corfu.tools.cli.clients.admin_client import Counts
 from corfu.types import Address, UnitId
 
 

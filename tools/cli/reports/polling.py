@@ -15,6 +15,8 @@ from dataclasses import dataclass, field, replace
 from typing import TYPE_CHECKING
 
 import corfu
+from corfu.admin.admin_client import COMMIT_US, SERVER_TIMEOUT_S, AdminClient, Counts
+from corfu.admin.hole_search import HoleRun, HoleSearch, age_of
 from corfu.client.directory.gateway_level import gateway_level
 from corfu.client.log_client import LogClient
 from corfu.cluster.addresses import parse_addresses
@@ -48,14 +50,7 @@ from corfu.messages import (
     SlowClient,
     TailIs,
 )
-from corfu.tools.cli.clients.admin_client import (
-    COMMIT_US,
-    SERVER_TIMEOUT_S,
-    AdminClient,
-    Counts,
-    connect_admin,
-)
-from corfu.tools.cli.clients.hole_search import HoleRun, HoleSearch, age_of
+from corfu.tools.cli.common.connections import connect_admin
 from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.cli.common.options import STATUS_TIMEOUT_S
 from corfu.tools.cli.reports.placement_status import with_placement

@@ -5,10 +5,10 @@ from __future__ import annotations
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from corfu.admin.admin_client import AdminClient
+from corfu.admin.scrub_client import ScrubProgress, best_status
 from corfu.health.summary import assess
 from corfu.messages import StatusIs
-from corfu.tools.cli.clients.admin_client import AdminClient
-from corfu.tools.cli.clients.scrub_client import ScrubProgress, best_status
 from corfu.tools.cli.common.failure import Status
 from corfu.tools.cli.common.tables import offset_range_text
 from corfu.tools.cli.reports.status_archive import lost_ranges

@@ -4,9 +4,9 @@ from __future__ import annotations
 
 from collections.abc import Mapping
 
+from corfu.admin.admin_client import AdminClient
 from corfu.messages import SLOW_CLIENTS_COUNTER, GetSlowClients, SlowClient, SlowClientsAre
 from corfu.text.escaping import escape_name
-from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.tools.cli.common.tables import counted
 from corfu.types import Address
 

@@ -7,11 +7,11 @@ from dataclasses import asdict
 from itertools import pairwise
 from typing import Any
 
+from corfu.admin.sequencer_client import replica_rows
 from corfu.cluster.goals import GoalStatus
 from corfu.health.departures import departure_text
 from corfu.messages import UnitStatus
-from corfu.tools.cli.clients.goal_text import goal_progress
-from corfu.tools.cli.clients.sequencer_client import replica_rows
+from corfu.tools.cli.reports.goal_text import goal_progress
 from corfu.tools.cli.reports.hole_text import hole_text
 from corfu.tools.cli.reports.slow_clients import (
     slow_client_json,

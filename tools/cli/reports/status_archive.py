@@ -5,6 +5,7 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping
 from dataclasses import dataclass, field, replace
 
+from corfu.admin.admin_client import SERVER_TIMEOUT_S, AdminClient, Counts, leader_with
 from corfu.archiver_connection import ArchiverConnection, MakeQuery
 from corfu.client.settings import ClientSettings
 from corfu.cluster.archive_counts import COUNTS_CELL, missing_offsets_warning
@@ -47,10 +48,9 @@ from corfu.messages.overloads import GetArchiveMembers, GetErasures
 from corfu.ports import UnansweredError
 from corfu.text.display import duration_text, size_text
 from corfu.text.escaping import escape_name
-from corfu.tools.cli.clients.admin_client import SERVER_TIMEOUT_S, AdminClient, Counts, leader_with
-from corfu.tools.cli.clients.stream_policy import PAUSED, few_copies_text
 from corfu.tools.cli.common.tables import counted, offset_range_text
 from corfu.tools.cli.reports.client_path import archiver_link_problems
+from corfu.tools.cli.reports.stream_policy import PAUSED, few_copies_text
 from corfu.types import OFFSET_MAX, Address, Epoch, Offset, Range, RequestId, StreamId
 
 LAG_S_MAX = 20 * 60

@@ -6,11 +6,11 @@ import asyncio
 from contextlib import suppress
 
 import corfu
+from corfu.admin.admin_client import SERVER_TIMEOUT_S, AdminClient, Counts, leader_with
 from corfu.admin.holds import without_idle_subscriptions
 from corfu.errors import CorfuError
 from corfu.health.summary import Health
 from corfu.messages import HOLDS_COUNTER, GetHolds, HoldKind, HoldsAre
-from corfu.tools.cli.clients.admin_client import SERVER_TIMEOUT_S, AdminClient, Counts, leader_with
 from corfu.tools.cli.reports.trim_text import hold_lines
 
 _SEARCH_S = 1.0

@@ -6,10 +6,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import corfu
+from corfu.admin.admin_client import AdminClient, Counts, leader_with
 from corfu.errors import CorfuError
 from corfu.health.summary import Health
 from corfu.text.escaping import escape_name
-from corfu.tools.cli.clients.admin_client import AdminClient, Counts, leader_with
 from corfu.tools.cli.common.options import STATUS_TIMEOUT_S
 
 if TYPE_CHECKING:

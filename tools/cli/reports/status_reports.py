@@ -8,6 +8,7 @@ from typing import TypeVar
 
 from msgspec.structs import asdict
 
+from corfu.admin.admin_client import SERVER_TIMEOUT_S, AdminClient, Counts, leader_with
 from corfu.health.summary import Health
 from corfu.messages import (
     GetKinesisGateways,
@@ -17,7 +18,6 @@ from corfu.messages import (
     PulsarGatewaysAre,
     PulsarGatewayStatus,
 )
-from corfu.tools.cli.clients.admin_client import SERVER_TIMEOUT_S, AdminClient, Counts, leader_with
 from corfu.tools.cli.common.tables import counted
 
 S = TypeVar("S", KinesisGatewayStatus, PulsarGatewayStatus)

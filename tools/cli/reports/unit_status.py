@@ -2,13 +2,14 @@
 
 from __future__ import annotations
 
+import time
 from dataclasses import dataclass
 
+from corfu.admin.admin_client import AdminClient
 from corfu.health.departures import Departure, departures
 from corfu.health.network import affected_units
 from corfu.health.summary import Health, all_chains, is_detached, is_up, percent, silent_state
 from corfu.messages import RebuildStatus, StatusIs, UnitStatus
-from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.types import Offset, UnitId
 
 
@@ -110,5 +111,5 @@ async def missing_units(
     if not gone:
         return ()
     found = departures(await client.past(health, budget_s), gone)
-    times = await client.epoch_times(health)
+    times = await client.epoch_times(health, time.time)
     return tuple((each, times.get(each.epoch)) for each in found)

@@ -6,13 +6,13 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, replace
 from typing import NamedTuple
 
+from corfu.admin.admin_client import Counts, leader_with
 from corfu.cluster.version_skew import package_version, skew_text
 from corfu.gateway.kafka.state.levels import name_in_label
 from corfu.gateway.kafka.state.versions import stored_versions
 from corfu.health.summary import Health, is_up
 from corfu.messages import ArchiverInfo, Cell, MemberStatus
 from corfu.text.escaping import escape_name
-from corfu.tools.cli.clients.admin_client import Counts, leader_with
 from corfu.types import Address
 from corfu.version import UNKNOWN_VERSION, is_too_old
 

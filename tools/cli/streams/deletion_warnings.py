@@ -4,14 +4,14 @@ from __future__ import annotations
 
 from collections.abc import AsyncIterator, Iterator, Mapping
 
+from corfu.admin.queue_client import queue_of_group
 from corfu.client.log_client import LogClient
 from corfu.cluster.holds import CONSUMER_KINDS
 from corfu.errors import CorfuError
 from corfu.text.commands import command_text
 from corfu.text.escaping import escape_name
-from corfu.tools.cli.clients.group_listing import GroupListing, list_groups
-from corfu.tools.cli.clients.queue_client import queue_of_group
 from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.reports.group_listing import GroupListing, list_groups
 from corfu.tools.cli.reports.trim_text import hold_notes
 from corfu.tools.mirror.catalogs import CatalogReader
 from corfu.tools.mirror.subscriptions import SubscriptionReader

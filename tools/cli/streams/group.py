@@ -11,33 +11,22 @@ from typing import TYPE_CHECKING, Any
 
 import click
 
+from corfu.admin.group_client import GroupClient
+from corfu.admin.group_starts import PassedStart
+from corfu.admin.queue_client import queue_of_group
+from corfu.admin.record_lag import count_text, lag_fields, record_lags
 from corfu.backlog.statistics import RecordLag
 from corfu.client.log_client import LogClient
 from corfu.messages import GROUP_SLOTS, GroupIs, GroupSummary, MemberId, SlotMapping
 from corfu.text.commands import command_text
 from corfu.text.display import duration_text
 from corfu.text.escaping import escape_name
-from corfu.tools.cli.clients.group_client import GroupClient
-from corfu.tools.cli.clients.group_listing import (
-    KAFKA,
-    NATIVE,
-    GroupListing,
-    find_group,
-    group_json,
-    kafka_group_json,
-    kafka_lag_text,
-    kafka_summary_json,
-    list_groups,
-)
-from corfu.tools.cli.clients.group_starts import PassedStart
-from corfu.tools.cli.clients.queue_client import queue_of_group
-from corfu.tools.cli.clients.record_lag import count_text, lag_fields, record_lags
+from corfu.text.position_json import position_fields
 from corfu.tools.cli.common.arguments import PLACE, PlaceArgument, position_of
 from corfu.tools.cli.common.common_options import CommonOptions, change_options, common_options
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import warn
-from corfu.tools.cli.common.position_json import position_fields
 from corfu.tools.cli.common.progress import spinner
 from corfu.tools.cli.common.tables import (
     counted,
@@ -48,6 +37,17 @@ from corfu.tools.cli.common.tables import (
     table_console,
 )
 from corfu.tools.cli.completion import complete_group
+from corfu.tools.cli.reports.group_listing import (
+    KAFKA,
+    NATIVE,
+    GroupListing,
+    find_group,
+    group_json,
+    kafka_group_json,
+    kafka_lag_text,
+    kafka_summary_json,
+    list_groups,
+)
 from corfu.types import Offset, Position
 
 from .group_options import (

@@ -7,11 +7,11 @@ from contextlib import suppress
 
 import click
 
+from corfu.admin.group_client import GroupClient
 from corfu.backlog.counter import CountProblem
 from corfu.client.log_client import LogClient
 from corfu.messages import GroupIs
 from corfu.text.display import duration_text
-from corfu.tools.cli.clients.group_client import GroupClient
 from corfu.tools.cli.common.arguments import log_time, parse_place, parse_time, position_of
 from corfu.tools.cli.common.common_options import CommonOptions
 from corfu.tools.cli.common.failure import CommandError, Status

@@ -17,7 +17,6 @@ from corfu.gateway.core.tasks import run_until_first
 from corfu.keys import Role
 from corfu.refusals import without_remedy
 from corfu.runtime.key_files import CREDENTIALS_VARIABLE, KEY_VARIABLE, find_credential_key
-from corfu.tools.cli.clients.room_checks import check_mirror_room
 from corfu.tools.cli.common.aliases import AliasedGroup
 from corfu.tools.cli.common.common_options import CommonOptions, common_options, yes_option
 from corfu.tools.cli.common.compression_options import dictionary_option
@@ -33,6 +32,7 @@ from corfu.tools.cli.common.prompts import confirm_or_fail
 from corfu.tools.cli.common.runner import run
 from corfu.tools.cli.common.single_option import SingleOption
 from corfu.tools.cli.lifecycle.deletion_progress import command_waiter
+from corfu.tools.cli.reports.room_checks import check_mirror_room
 from corfu.tools.mirror.copier import SOURCE_SETTINGS, Mirror
 from corfu.tools.mirror.history import Predecessor
 from corfu.tools.mirror.promoted import PromotedGroup

@@ -7,28 +7,28 @@ from collections.abc import Awaitable, Callable
 
 import click
 
-from corfu.errors import AccessError
-from corfu.keys import Role
-from corfu.messages import GroupIs, GroupSummary
-from corfu.queues.context import queue_group
-from corfu.queues.stream_change import RemovedStream, removed_streams
-from corfu.text.display import duration_text
-from corfu.tools.cli.clients.group_client import GroupClient
-from corfu.tools.cli.clients.queue_client import (
+from corfu.admin.group_client import GroupClient
+from corfu.admin.queue_client import (
     Progress,
-    QueueStatus,
+    QueueReport,
     find_queue,
     list_queues,
     queue_of_group,
     queue_status,
     reset_queue,
 )
-from corfu.tools.cli.clients.record_lag import count_text
+from corfu.admin.record_lag import count_text
+from corfu.errors import AccessError
+from corfu.keys import Role
+from corfu.messages import GroupIs, GroupSummary
+from corfu.queues.context import queue_group
+from corfu.queues.stream_change import RemovedStream, removed_streams
+from corfu.text.display import duration_text
+from corfu.text.position_json import position_fields
 from corfu.tools.cli.common.common_options import CommonOptions, change_options, common_options
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import option, own_key
-from corfu.tools.cli.common.position_json import position_fields
 from corfu.tools.cli.common.progress import spinner
 from corfu.tools.cli.common.tables import (
     counted,
@@ -88,7 +88,7 @@ def ls(count_s: int, opts: CommonOptions) -> None:
     waiting job became due. No worker has to be running.
     """
 
-    async def find(groups: GroupClient) -> list[QueueStatus]:
+    async def find(groups: GroupClient) -> list[QueueReport]:
         return await list_queues(groups.log, await groups.all(), count_s)
 
     with spinner("counting jobs"):
@@ -131,7 +131,7 @@ def show(name: str, jobs: int, count_s: int, opts: CommonOptions) -> None:
     that have timed out hold all its slots: restart it, and run its handler with processes=True.
     """
 
-    async def find(groups: GroupClient) -> tuple[GroupIs, QueueStatus, list[RemovedStream]]:
+    async def find(groups: GroupClient) -> tuple[GroupIs, QueueReport, list[RemovedStream]]:
         log, found = groups.log.internals, await _find(groups, name, jobs, count_s)
         return *found, await removed_streams(log, name, log.now() + count_s)
 
@@ -161,12 +161,12 @@ def show(name: str, jobs: int, count_s: int, opts: CommonOptions) -> None:
 
 async def _find(
     groups: GroupClient, name: str, jobs: int = 0, count_s: float = 0
-) -> tuple[GroupIs, QueueStatus]:
+) -> tuple[GroupIs, QueueReport]:
     info = await find_queue(groups, name)
     return info, await queue_status(groups.log, info.summary, jobs, count_s)
 
 
-def _print_queue(info: GroupIs, status: QueueStatus, names: dict[int, str]) -> None:
+def _print_queue(info: GroupIs, status: QueueReport, names: dict[int, str]) -> None:
     group, stats, now = info.summary, status.stats, status.now
     counts = (f"{count_text(getattr(stats, state), status.problem)} {state}" for state in _STATES)
     dead = f"; dead letters in {', '.join(status.dead_streams)}" if status.dead_streams else ""
@@ -225,7 +225,7 @@ def reset(name: str, to: ResetTarget, opts: CommonOptions) -> None:
     Acknowledgements, retry delays and tries are forgotten. Workers can keep running.
     """
 
-    async def plan(groups: GroupClient) -> tuple[GroupIs, QueueStatus, Position]:
+    async def plan(groups: GroupClient) -> tuple[GroupIs, QueueReport, Position]:
         info, status = await _find(groups, name)
         return info, status, await cursor_for(groups.log, info, to)
 

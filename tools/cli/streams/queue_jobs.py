@@ -7,20 +7,20 @@ import json
 
 import click
 
+from corfu.admin.group_client import GroupClient
+from corfu.admin.queue_client import find_queue
 from corfu.backlog.cancellation import CancelResult, cancel_job
 from corfu.backlog.editor import QueueEditor
 from corfu.backlog.queue_lookup import queue_info
 from corfu.backlog.replay import Replay
 from corfu.client.directory.client import checked_name
 from corfu.errors import CorfuError
-from corfu.tools.cli.clients.group_client import GroupClient
-from corfu.tools.cli.clients.queue_client import find_queue
+from corfu.text.position_json import position_fields
 from corfu.tools.cli.common.arguments import PLACE, PlaceArgument, position_of
 from corfu.tools.cli.common.common_options import CommonOptions, change_options
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import CommandError, SilentExit, Status
 from corfu.tools.cli.common.options import warn
-from corfu.tools.cli.common.position_json import position_fields
 from corfu.tools.cli.common.progress import progress_line
 from corfu.tools.cli.common.prompts import confirm_or_fail
 from corfu.tools.cli.common.tables import counted

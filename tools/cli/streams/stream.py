@@ -10,6 +10,7 @@ from typing import Any
 
 import click
 
+from corfu.admin.stream_stats import UNLIMITED, ReadBudget, StreamMeter, StreamReport
 from corfu.client.directory.client import checked_name
 from corfu.client.log_client import LogClient
 from corfu.errors import TrimmedError, UnknownStreamError
@@ -18,22 +19,21 @@ from corfu.scans.scanner import ScanOptions
 from corfu.stream_records import StreamRecord
 from corfu.text.display import duration_text, exact_time_text, retention_text, size_text
 from corfu.text.escaping import escape_name
-from corfu.tools.cli.clients.group_listing import (
+from corfu.text.position_json import position_fields
+from corfu.tools.cli.common.common_options import CommonOptions, common_options, request_deadline
+from corfu.tools.cli.common.compression_options import dictionary_option
+from corfu.tools.cli.common.options import warn
+from corfu.tools.cli.common.progress import progress_bars
+from corfu.tools.cli.common.tables import counted, plain_table, table_console
+from corfu.tools.cli.completion import complete_stream
+from corfu.tools.cli.reports.group_listing import (
     KAFKA,
     NATIVE,
     GroupListing,
     kafka_lag_text,
     list_groups,
 )
-from corfu.tools.cli.clients.stream_policy import policy_json, policy_text, read_state
-from corfu.tools.cli.clients.stream_stats import UNLIMITED, ReadBudget, StreamMeter, StreamReport
-from corfu.tools.cli.common.common_options import CommonOptions, common_options, request_deadline
-from corfu.tools.cli.common.compression_options import dictionary_option
-from corfu.tools.cli.common.options import warn
-from corfu.tools.cli.common.position_json import position_fields
-from corfu.tools.cli.common.progress import progress_bars
-from corfu.tools.cli.common.tables import counted, plain_table, table_console
-from corfu.tools.cli.completion import complete_stream
+from corfu.tools.cli.reports.stream_policy import policy_json, policy_text, read_state
 from corfu.types import Offset
 
 from .stream_deletion import drop, trim

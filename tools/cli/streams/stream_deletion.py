@@ -14,12 +14,6 @@ from corfu.keys import Role
 from corfu.messages import KEEP_FOREVER, PolicyOwner
 from corfu.refusals import PolicyChangedError
 from corfu.text.display import size_text
-from corfu.tools.cli.clients.room_checks import check_deletion_room
-from corfu.tools.cli.clients.stream_policy import (
-    StreamBytes,
-    measure,
-    warn_of_few_copies,
-)
 from corfu.tools.cli.common.arguments import OFFSET, OffsetCommand
 from corfu.tools.cli.common.common_options import (
     CommonOptions,
@@ -32,6 +26,12 @@ from corfu.tools.cli.common.options import require_role, warn
 from corfu.tools.cli.common.prompts import confirm_or_fail
 from corfu.tools.cli.completion import complete_stream
 from corfu.tools.cli.lifecycle.deletion_progress import command_waiter
+from corfu.tools.cli.reports.room_checks import check_deletion_room
+from corfu.tools.cli.reports.stream_policy import (
+    StreamBytes,
+    measure,
+    warn_of_few_copies,
+)
 from corfu.types import Offset
 
 from .deletion_warnings import deletion_warnings

@@ -14,7 +14,6 @@ from corfu.errors import ConflictError, MissingCodecError
 from corfu.keys import Role
 from corfu.messages import ERASURES_MAX, GuardedKind
 from corfu.text.display import counted
-from corfu.tools.cli.clients.stream_policy import read_state, warn_of_few_copies
 from corfu.tools.cli.common.common_options import CommonOptions, change_options, request_deadline
 from corfu.tools.cli.common.options import require_role, warn
 from corfu.tools.cli.common.prompts import confirm_or_fail
@@ -25,6 +24,7 @@ from corfu.tools.cli.lifecycle.deletion_progress import (
     warn_of_skipped_archivers,
     wiped_option,
 )
+from corfu.tools.cli.reports.stream_policy import read_state, warn_of_few_copies
 from corfu.transactional.tables import delete_for_erasure
 from corfu.types import Offset
 

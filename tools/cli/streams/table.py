@@ -11,17 +11,17 @@ from contextlib import aclosing
 
 import click
 
+from corfu.admin.group_client import GroupClient
+from corfu.admin.table_client import find_table, table_names
 from corfu.client.log_client import LogClient
 from corfu.errors import TableDroppedError
 from corfu.formats.large import LARGE_BYTES_MAX
 from corfu.refusals import PlanOutdatedError
 from corfu.text.escaping import escape_bytes, escape_key, escape_value
-from corfu.tools.cli.clients.group_client import GroupClient
-from corfu.tools.cli.clients.table_client import find_table, table_names
+from corfu.text.position_json import position_fields
 from corfu.tools.cli.common.common_options import CommonOptions, change_options, common_options
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import CommandError, Status
-from corfu.tools.cli.common.position_json import position_fields
 from corfu.transactional.tables import Table
 from corfu.types import Position
 

@@ -12,7 +12,7 @@ from pathlib import Path
 from corfu.cluster.addresses import parse_addresses
 from corfu.health.summary import Health
 from corfu.storage_units.settings import JOURNAL_MB_DEFAULT
-from corfu.tools.cli.clients.admin_client import ask_health
+from corfu.tools.cli.common.connections import ask_health
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import own_key, use_key
 from corfu.tools.cli.common.runner import exit_on_sigterm

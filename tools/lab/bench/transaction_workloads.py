@@ -13,7 +13,7 @@ from dataclasses import dataclass, replace
 import corfu
 from corfu.client.log_client import LogClient
 from corfu.stream_records import StreamRecord
-from corfu.tools.cli.clients.admin_client import ask_health
+from corfu.tools.cli.common.connections import ask_health
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import own_key
 from corfu.transactional.transactions import Transaction

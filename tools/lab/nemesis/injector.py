@@ -12,7 +12,7 @@ import signal
 import time
 from collections.abc import Iterable
 
-from corfu.tools.cli.clients.admin_client import ask_health
+from corfu.tools.cli.common.connections import ask_health
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.local.local_cluster import LocalCluster
 from corfu.tools.cli.local.processes import GATEWAY_ROLES, Process, exit_text, last_line

@@ -16,6 +16,7 @@ from pathlib import Path
 
 import click
 
+from corfu.errors import UnavailableError
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, SilentExit, Status
 from corfu.tools.cli.common.options import POSITIVE, copies_option, option, output_option, use_key
 from corfu.tools.cli.common.runner import run
@@ -309,7 +310,7 @@ def _run_in(folder: Path | None, run_at: Callable[[Path], NemesisReport]) -> Nem
     temporary = Path(tempfile.mkdtemp(prefix="corfu-nemesis-"))
     try:
         report = run_at(temporary)
-    except (KeyboardInterrupt, SilentExit, CommandError):
+    except (KeyboardInterrupt, SilentExit, CommandError, UnavailableError):
         shutil.rmtree(temporary, ignore_errors=True)
         raise
     if report.violations:

@@ -15,7 +15,7 @@ import corfu
 from corfu.cluster.addresses import parse_addresses
 from corfu.errors import CorfuError, UnavailableError
 from corfu.health.summary import Health, assess
-from corfu.tools.cli.clients.admin_client import ask_replicas, connect_admin
+from corfu.tools.cli.common.connections import ask_replicas, connect_admin
 from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.cli.local.local_cluster import LocalCluster
 from corfu.tools.lab.history.operations import FinalLog, Operation
@@ -373,5 +373,5 @@ async def _wait(
         await asyncio.wait_for(recovery, budget_s)
     except TimeoutError:
         raise ViolationError(f"{failure} after {budget_s:.0f} s") from None
-    except CommandError as error:
+    except (CommandError, UnavailableError) as error:
         raise ViolationError(str(error)) from error

@@ -8,11 +8,11 @@ from typing import Any
 
 import pytest
 
+from corfu.admin.goal_client import set_goal, watch
 from corfu.client.cluster import Cluster
 from corfu.cluster.goals import Goal, GoalKind, GoalStatus
 from corfu.errors import UnavailableError
 from corfu.messages import GoalIs
-from corfu.tools.cli.clients.goal_client import set_goal, watch
 from corfu.tools.lab.sim.options import Options
 from corfu.tools.lab.sim.world import World
 from corfu.types import Offset

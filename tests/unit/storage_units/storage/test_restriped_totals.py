@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
+from corfu.admin import index_totals
 from corfu.cluster.layout import Segment
 from corfu.formats.stream_totals import COUNT_ESTIMATED
-from corfu.tools.cli.clients import index_totals
 from tests.unit.storage_units.indexed_unit import IndexedUnit
 from tests.unit.storage_units.unit_bench import layout, request
 

@@ -19,7 +19,7 @@ import corfu.sync
 from corfu.client.appends.packing import Submitted
 from corfu.formats.compression import CodecName, Compression, EntryCodec
 from corfu.formats.labels import Label, slot_of
-from corfu.tools.cli.clients.admin_client import ask_health
+from corfu.tools.cli.common.connections import ask_health
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.common.options import number_option, output_option, own_key
 from corfu.tools.cli.common.tables import plain_table

@@ -17,7 +17,7 @@ from rich.table import Table
 import corfu
 from corfu.client.settings import ClientSettings
 from corfu.storage_units.settings import UnitSettings
-from corfu.tools.cli.clients.admin_client import ask_health
+from corfu.tools.cli.common.connections import ask_health
 from corfu.tools.cli.common.failure import STATUS_HELP, CommandError, Status
 from corfu.tools.cli.common.options import number_option, option, output_option
 from corfu.tools.cli.common.tables import plain_table

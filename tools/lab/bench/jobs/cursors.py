@@ -7,6 +7,7 @@ import secrets
 import time
 from itertools import count, pairwise
 
+from corfu.admin.group_client import GroupClient, expected
 from corfu.errors import CorfuError
 from corfu.messages import (
     GROUP_SLOTS,
@@ -20,7 +21,6 @@ from corfu.messages import (
 )
 from corfu.messages.overloads import first_heartbeat_number
 from corfu.runtime.event_loop import wait_until_set
-from corfu.tools.cli.clients.group_client import GroupClient, expected
 from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.lab.bench.stats.meter import Meter
 from corfu.types import Offset, Position

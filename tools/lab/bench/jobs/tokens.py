@@ -29,7 +29,7 @@ from corfu.messages import (
 )
 from corfu.runtime.committer import CommitLog
 from corfu.runtime.endpoint import ClientEndpoint, open_client_endpoint
-from corfu.tools.cli.clients.admin_client import ask_health
+from corfu.tools.cli.common.connections import ask_health
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import own_key
 from corfu.tools.lab.bench.stats.meter import Meter
@@ -286,7 +286,7 @@ class TokenJob:
             return
         try:
             leader_info = await self._find_leader()
-        except CommandError:
+        except (CommandError, UnavailableError):
             # An election is in progress. Requests that fail until it ends are counted.
             return
         for session in stale:

@@ -4,10 +4,10 @@ from __future__ import annotations
 
 import math
 
+from corfu.admin.index_totals import UnitTotals
+from corfu.admin.record_counts import read_totals
 from corfu.formats.stream_totals import COUNT_ESTIMATED
 from corfu.storage_units.settings import UnitSettings
-from corfu.tools.cli.clients.index_totals import UnitTotals
-from corfu.tools.cli.clients.record_counts import read_totals
 from corfu.tools.lab.sim.world import World
 
 from .invariants import RuleBroken

@@ -6,13 +6,13 @@ import asyncio
 import contextlib
 import random
 
-from corfu.client.cluster import Cluster
-from corfu.errors import AccessError, UnavailableError
-from corfu.tools.cli.clients.maintenance_client import (
+from corfu.admin.maintenance_client import (
     MaintenanceRefusedError,
     end_maintenance,
     start_maintenance,
 )
+from corfu.client.cluster import Cluster
+from corfu.errors import AccessError, UnavailableError
 from corfu.tools.lab.sim.world import Host
 from corfu.types import UnitId
 

@@ -5,12 +5,12 @@ from __future__ import annotations
 import asyncio
 from dataclasses import replace
 
+from corfu.admin.goal_client import set_goal
 from corfu.cluster.goals import Goal, GoalKind
 from corfu.cluster.retirement import retired_units
 from corfu.errors import UnavailableError
 from corfu.sequencer.state.model import ReplicaState
 from corfu.sequencer.state.replication_factor import copies_change
-from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
 from corfu.tools.lab.sim.fault.client_processes import repeat_on_error
 from corfu.tools.lab.sim.machine.randomness import generator

@@ -9,6 +9,7 @@ from typing import TypeVar
 
 from msgspec import structs
 
+from corfu.admin.goal_client import set_goal
 from corfu.archiver.stores.store import ArchiveStore, FolderStore
 from corfu.cluster.goals import Goal, GoalKind
 from corfu.errors import UnavailableError, UsageError
@@ -18,7 +19,6 @@ from corfu.runtime.endpoint import open_endpoint
 from corfu.sequencer.process import ReplicaProcess
 from corfu.sequencer.state.archive import config_of
 from corfu.sequencer.state.idle_archive import idle_config_of
-from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.lab.history.options import LostChain
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
 from corfu.tools.lab.sim.checks.link_auditor import RECOVERY_ADDRESS

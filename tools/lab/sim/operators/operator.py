@@ -13,6 +13,7 @@ from collections.abc import Callable, Coroutine, Sequence
 
 from msgspec.structs import replace
 
+from corfu.admin.goal_client import set_goal, watch
 from corfu.cluster.goals import Goal, GoalKind, GoalStatus
 from corfu.cluster.layout import Layout
 from corfu.errors import UnavailableError
@@ -20,7 +21,6 @@ from corfu.messages import GoalIs, Transfer, Transferring
 from corfu.sequencer.process import ReplicaProcess
 from corfu.sequencer.replica import ReplicaCore
 from corfu.sequencer.state.model import ReplicaState
-from corfu.tools.cli.clients.goal_client import set_goal, watch
 from corfu.tools.lab.history.options import LostChain
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
 from corfu.tools.lab.sim.fault.machine_faults import agreed_layout, is_serving

@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 from dataclasses import replace
 
+from corfu.admin.goal_client import set_goal
 from corfu.client.cluster import Cluster
 from corfu.cluster.goals import REPLICA_GOAL_KINDS, Goal, GoalKind
 from corfu.cluster.layout import Replica
@@ -14,7 +15,6 @@ from corfu.sequencer.replica import ReplicaCore
 from corfu.sequencer.state.goal_rules import active_goals
 from corfu.sequencer.state.membership import is_listed, planned_changes
 from corfu.sequencer.state.model import ReplicaState
-from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.lab.sim.fault.client_processes import repeat_on_error
 from corfu.tools.lab.sim.machine.randomness import generator
 from corfu.tools.lab.sim.options import ADDRESS_KINDS, Options

@@ -6,12 +6,12 @@ import asyncio
 from collections.abc import Iterable
 from dataclasses import replace
 
+from corfu.admin.goal_client import set_goal
 from corfu.cluster.goals import Goal, GoalKind
 from corfu.cluster.retirement import MOVE, REMOVED, is_retirement, retired_units, retirements
 from corfu.errors import UnavailableError
 from corfu.sequencer.state.model import ReplicaState
 from corfu.sequencer.state.retirement import newest_chains
-from corfu.tools.cli.clients.goal_client import set_goal
 from corfu.tools.lab.sim.fault.client_processes import repeat_on_error
 from corfu.tools.lab.sim.machine.randomness import generator
 from corfu.tools.lab.sim.options import Options

@@ -7,13 +7,13 @@ import asyncio
 import pytest
 from msgspec import structs
 
+from corfu.admin.chain_compare import ChainDifference, compare, differences
 from corfu.cluster.layout import Segment
 from corfu.messages import InspectedOffset, RebuildStatus
-from corfu.tools.cli.clients.chain_compare import Difference, compare, differences
 from corfu.tools.cli.cluster.chain import rebuild_text
 from corfu.tools.cli.reports.unit_status import rebuilds_of
 from corfu.types import JUNK_ID, Digest, EntryId, Offset, Range, State, UnitId
-from tests.unit.tools.cli.clients.fake_units import Units, units_layout
+from tests.unit.corfu.admin.fake_units import Units, units_layout
 from tests.unit.tools.statuses import HEALTHY
 
 A, B, C = UnitId(1), UnitId(2), UnitId(3)
@@ -57,7 +57,7 @@ def test_units_differ_where_one_holds_another_value_or_none(
 def test_difference_names_what_each_unit_that_answers_holds() -> None:
     by_unit = {A: {Offset(4): data(255)}, C: {Offset(4): value(State.JUNK)}}
     assert differences((A, B, C), range(4, 5), by_unit, 2) == [
-        Difference(Offset(4), 2, {A: "69696969 00000000000000ff", C: "junk"})
+        ChainDifference(Offset(4), 2, {A: "69696969 00000000000000ff", C: "junk"})
     ]
 
 

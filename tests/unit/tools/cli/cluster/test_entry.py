@@ -6,12 +6,12 @@ from dataclasses import replace
 
 import pytest
 
+from corfu.admin.hole_search import Age
 from corfu.cluster.layout import Segment
 from corfu.formats.compression import CodecName, Compression, EntryCodec
 from corfu.formats.entry import encode_entry
 from corfu.formats.entry_ids import ClientId, EntryIds
 from corfu.messages import InspectedOffset
-from corfu.tools.cli.clients.hole_search import Age
 from corfu.tools.cli.cluster.entry import (
     EntryInfo,
     OffsetReport,

@@ -21,8 +21,8 @@ from corfu.sequencer.state.directory import Directory, Kind
 from corfu.sequencer.state.gateways import ChangeCell, ChangeShapes, OpenGateways, cell_of, shape_of
 from corfu.sequencer.state.retention import RecordTailSample, samples_of
 from corfu.text.display import exact_time_text
+from corfu.text.position_json import time_text
 from corfu.tools.backup.directory import adapt_to_new_cluster, drop_keys, gateway_era, merge_later
-from corfu.tools.cli.common.position_json import time_text
 from corfu.tools.cli.deployment.deploy import _WRITERS
 from corfu.tools.cli.deployment.deploy_file import load_cluster_file
 from corfu.tools.cli.deployment.deploy_restore import RestoreSource, restore_in

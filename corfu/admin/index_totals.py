@@ -6,6 +6,7 @@ import asyncio
 from contextlib import suppress
 from typing import NamedTuple
 
+from corfu.admin.record_counts import RangeTotals
 from corfu.client.log_client import LogClient
 from corfu.cluster.chain_span import ChainSpan, spans_of
 from corfu.cluster.layout import overlap
@@ -23,8 +24,6 @@ from corfu.formats.stream_totals import (
 from corfu.messages import UNKNOWN_STREAM, GetTotals, TotalsAre
 from corfu.ports import UnansweredError
 from corfu.types import Address, Epoch, Offset, Range, StreamId
-
-from .record_counts import RangeTotals
 
 _CACHED_REPLIES = 32
 """The sum of this many replies about closed offsets is cached, so a refresh asks for few files."""

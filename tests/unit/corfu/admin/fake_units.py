@@ -4,10 +4,10 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from corfu.admin.admin_client import AdminClient
 from corfu.cluster.layout import Layout, Segment, Unit
 from corfu.config import BLOCK_OFFSETS
 from corfu.messages import Inspect, Inspected, InspectedOffset, Message
-from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.types import (
     JUNK_ID,
     NO_INCARNATION,

@@ -2,10 +2,11 @@
 
 from __future__ import annotations
 
-import secrets
 from collections.abc import Sequence
 from typing import TypeVar
 
+from corfu.admin.errors import AdminError
+from corfu.admin.group_starts import PassedStart, passed_starts
 from corfu.client.directory.client import checked_name, nearest
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError
@@ -30,11 +31,7 @@ from corfu.messages import (
     SlotMapping,
 )
 from corfu.messages.overloads import reset_nonce
-from corfu.tools.cli.common.common_options import request_deadline
-from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.types import Offset, Position
-
-from .group_starts import PassedStart, passed_starts
 
 Reply = TypeVar("Reply", bound=Message)
 
@@ -42,7 +39,7 @@ _RESET_TRIES = 10
 
 
 class GroupClient:
-    """Sends consumer group requests to the leader. A refusal raises CommandError."""
+    """Sends consumer group requests to the leader. A refusal raises AdminError."""
 
     def __init__(self, log: LogClient) -> None:
         self.log = log
@@ -81,17 +78,17 @@ class GroupClient:
         counts = reply.counts if isinstance(reply, CountsAre) else ()
         if not any(each.name == "has_archive" and each.value for each in counts):
             return {}
-        ids = await self.log.stream_ids(request_deadline(self.log))
+        ids = await self.log.stream_ids(self.log.internals.deadline(None))
         found = await passed_starts(
             lambda message: self.ask(message, "get the streams' starts"), self._request, groups, ids
         )
         if found is None:
-            raise CommandError("the leader did not report the streams' starts", Status.NO)
+            raise AdminError("the leader did not report the streams' starts")
         return found
 
     async def mapping(self, name: str) -> SlotMapping:
         """Return how a group maps records to hash slots."""
-        if not await self.log.directory.has_gateways(request_deadline(self.log)):
+        if not await self.log.directory.has_gateways(self.log.internals.deadline(None)):
             return SlotMapping.STORED
         reply = await self.ask(GetGroupMapping(self._request(), name), f"find group {name!r}")
         return expected(reply, GroupMappingIs).mapping.current
@@ -105,7 +102,7 @@ class GroupClient:
     ) -> None:
         """Set all cursors of a group, or move the cursor of one slot of `mapping` forwards."""
         name, id_ = current.summary.name, current.summary.group
-        nonce = reset_nonce(secrets.randbits(62) + 1, mapping)
+        nonce = reset_nonce(int.from_bytes(self.log.entropy(8)) // 4 + 1, mapping)
         first, end = (0, GROUP_SLOTS) if slot is None else (slot, slot + 1)
         for _ in range(_RESET_TRIES):
             to = RangeCursor(first, end, current.fence, cursor)
@@ -117,7 +114,7 @@ class GroupClient:
             current = await self.one(name)
             if slot is not None and await self.mapping(name) is not mapping:
                 break
-        raise CommandError(f"the slots of group {name} keep being reassigned: try again", Status.NO)
+        raise AdminError(f"the slots of group {name} keep being reassigned: try again")
 
     async def remove(self, current: GroupSummary) -> None:
         """Remove a group."""
@@ -126,7 +123,7 @@ class GroupClient:
 
     async def ask(self, message: Message, operation: str) -> Message:
         """Send a request to the leader and return its reply."""
-        return await self.log.directory.ask(message, request_deadline(self.log), operation)
+        return await self.log.directory.ask(message, self.log.internals.deadline(None), operation)
 
     async def _change(self, message: Message, operation: str) -> Message:
         try:
@@ -135,11 +132,11 @@ class GroupClient:
             raise UnavailableError(f"{error}; it may have been done", "unknown") from error
 
 
-def no_such_group(name: str, names: list[str]) -> CommandError:
+def no_such_group(name: str, names: list[str]) -> AdminError:
     """Return the error for an unknown group, which suggests a similar one of `names`."""
     similar = nearest(name, names)
     hint = "corfu group ls lists them" if similar is None else f"did you mean {similar!r}?"
-    return CommandError(f"there is no group {name!r}: {hint}", Status.NO)
+    return AdminError(f"there is no group {name!r}: {hint}")
 
 
 def _is_refused(reply: Message, reason: GroupRefusal) -> bool:
@@ -147,9 +144,9 @@ def _is_refused(reply: Message, reason: GroupRefusal) -> bool:
 
 
 def expected(reply: Message, kind: type[Reply]) -> Reply:
-    """Return `reply` if it has the type `kind`; otherwise raise CommandError."""
+    """Return `reply` if it has the type `kind`; otherwise raise AdminError."""
     if isinstance(reply, kind):
         return reply
     if isinstance(reply, GroupRefused):
-        raise CommandError(reply.detail, Status.NO)
-    raise CommandError(f"unexpected reply from the leader: {type(reply).__name__}", Status.NO)
+        raise AdminError(reply.detail)
+    raise AdminError(f"unexpected reply from the leader: {type(reply).__name__}")

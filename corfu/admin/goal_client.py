@@ -7,21 +7,16 @@ cluster, so the submitter may disconnect. Submitting the same goal again finds t
 from __future__ import annotations
 
 import contextlib
-import os
 import random
 from collections.abc import AsyncIterator, Callable
 
+from corfu.admin.admin_client import AdminClient, statuses
 from corfu.client.cluster import Cluster
 from corfu.client.settings import ClientSettings
-from corfu.cluster.addresses import parse_addresses
-from corfu.cluster.goals import Goal, GoalKind, GoalRecord, GoalStatus
+from corfu.cluster.goals import Goal, GoalRecord, GoalStatus
 from corfu.errors import UnavailableError
 from corfu.messages import GoalIs, Rejected, SetGoal, StatusIs
-from corfu.tools.cli.clients.admin_client import connect_admin
-from corfu.tools.cli.common.common_options import CommonOptions
-from corfu.types import ClusterId, GoalId, UnitId
-
-from .admin_client import statuses
+from corfu.types import Address, ClusterId, GoalId
 
 _REPLY_TIMEOUT_S = 3.0
 """Timeout per request. A new leader first waits a second to learn which units are alive."""
@@ -88,26 +83,18 @@ WATCH_TIMEOUT_S = 30.0
 """How long to keep waiting for a goal while no replica responds. Elections take less."""
 
 
-def new_goal(kind: GoalKind, *units: int, parameters: tuple[int, ...] = ()) -> Goal:
-    """Return a goal with a new random id."""
-    return Goal(
-        GoalId(os.urandom(16)), kind, tuple(UnitId(id_) for id_ in units), parameters=parameters
-    )
-
-
 @contextlib.asynccontextmanager
-async def open_leader_client(opts: CommonOptions) -> AsyncIterator[Cluster]:
-    """Yield a `Cluster` that is connected to the replicas and has fetched a layout."""
-    replicas = parse_addresses(opts.cluster)
-    async with connect_admin(replicas) as client:
+async def leader_client(
+    client: AdminClient, replicas: tuple[Address, ...], timeout_s: float, rng: random.Random
+) -> AsyncIterator[Cluster]:
+    """Yield a `Cluster` that uses an admin client's socket, and has fetched a layout."""
 
-        def learn(cluster: ClusterId) -> None:
-            client.driver.link.cluster = cluster
+    def learn(cluster: ClusterId) -> None:
+        client.driver.link.cluster = cluster
 
-        rng = random.Random()  # noqa: S311 - jitter
-        cluster = Cluster(client.driver, ClientSettings(), rng, replicas, learn)
-        try:
-            await cluster.open(opts.timeout)
-            yield cluster
-        finally:
-            cluster.close()
+    cluster = Cluster(client.driver, ClientSettings(), rng, replicas, learn)
+    try:
+        await cluster.open(timeout_s)
+        yield cluster
+    finally:
+        cluster.close()

@@ -3,14 +3,13 @@
 from __future__ import annotations
 
 import asyncio
-import time
 from collections.abc import Sequence
 from dataclasses import dataclass
 
+from corfu.admin.admin_client import AdminClient
+from corfu.errors import UnavailableError, UsageError
 from corfu.health.summary import leader_of
 from corfu.messages import Scrub, ScrubIs, StatusIs, UnitStatus
-from corfu.tools.cli.clients.admin_client import AdminClient
-from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.types import Address
 
 _REQUEST_TIMEOUT_S = 2.0
@@ -27,6 +26,7 @@ class ScrubProgress:
     timeout_s: float
     reply: ScrubIs | None = None
     passes_before: int = -1
+    polled_at: float = 0.0
     heard_at: float = 0.0
     progress_at: float = 0.0
     silent: bool = False
@@ -42,9 +42,10 @@ class ScrubProgress:
         """Whether the unit currently reports no damage."""
         return self.reply is not None and not self.reply.left and not self.reply.doubt
 
-    def is_finished(self, now: float) -> bool:
-        """Return True if the unit is unresponsive, or its pass and repair have ended."""
-        repaired = self.intact or now - self.progress_at >= _REPAIR_TIMEOUT_S
+    @property
+    def is_finished(self) -> bool:
+        """Whether the unit is unresponsive, or its pass and repair have ended."""
+        repaired = self.intact or self.polled_at - self.progress_at >= _REPAIR_TIMEOUT_S
         return self.silent or (self.checked and repaired)
 
     async def poll(self, client: AdminClient) -> None:
@@ -55,7 +56,7 @@ class ScrubProgress:
         answer = await client.ask(
             self.unit.address, request, min(_REQUEST_TIMEOUT_S, self.timeout_s)
         )
-        now = time.monotonic()
+        now = self.polled_at = client.driver.now()
         if not isinstance(answer, ScrubIs):
             # The unit is down, or has a new incarnation.
             self.silent = now - self.heard_at >= self.timeout_s
@@ -73,28 +74,26 @@ async def start_scrub(
     """Start a scrub on the `wanted` units, or on all if it is empty. Return a tracker for each.
 
     Raises:
-        CommandError: A unit is not in the cluster, or no replica responds.
+        AdminError: A unit is not in the cluster, or no replica responds.
     """
     status = await best_status(client, replicas)
     await client.require_supported(status, timeout_s)
     known = {unit.unit: unit for unit in status.units}
     for number in wanted:
         if number not in known:
-            raise CommandError(f"the cluster has no unit {number}", Status.USAGE)
+            raise UsageError(f"the cluster has no unit {number}")
     chosen = [unit for id_, unit in sorted(known.items()) if not wanted or id_ in wanted]
-    begun = time.monotonic()
+    begun = client.driver.now()
     trackers = [ScrubProgress(unit, timeout_s, heard_at=begun) for unit in chosen]
     await asyncio.gather(*(tracker.poll(client) for tracker in trackers))
     return trackers
 
 
 async def best_status(client: AdminClient, replicas: tuple[Address, ...]) -> StatusIs:
-    """Return the most current status that a replica reports. Raises CommandError if none does."""
+    """Return the most current status that a replica reports. Raises AdminError if none does."""
     answers = await client.statuses(replicas, _REQUEST_TIMEOUT_S)
     if not answers:
-        raise CommandError(
-            f"no replica answers at {', '.join(map(str, replicas))}", Status.UNAVAILABLE
-        )
+        raise UnavailableError(f"no replica answers at {', '.join(map(str, replicas))}")
     return leader_of(answers) or max(answers, key=lambda answer: answer.applied)
 
 

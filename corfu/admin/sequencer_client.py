@@ -2,20 +2,20 @@
 
 from __future__ import annotations
 
-import asyncio
+import random
 from contextlib import suppress
 from dataclasses import dataclass
 
+from corfu.admin.admin_client import AdminClient, statuses
+from corfu.admin.errors import AdminError
+from corfu.admin.goal_client import leader_client
 from corfu.cluster.addresses import parse_addresses
 from corfu.errors import UnavailableError
 from corfu.health.summary import Health, leader_of
 from corfu.messages import GetFeatures, ReplicaRole, ReplicaStatus, StatusIs, Transfer
-from corfu.tools.cli.clients.admin_client import connect_admin, statuses
-from corfu.tools.cli.clients.goal_client import open_leader_client
-from corfu.tools.cli.common.common_options import CommonOptions
-from corfu.tools.cli.common.failure import CommandError, Status
-from corfu.tools.cli.common.options import STATUS_TIMEOUT_S
 from corfu.types import Epoch, ReplicaId, Slot
+
+_STATUS_S = 2.0
 
 _TRANSFER_ASK_S = 0.5
 
@@ -62,52 +62,56 @@ def replica_rows(health: Health) -> tuple[ReplicaRow, ...]:
 
 
 async def transfer_leadership(
-    cluster: str, to: ReplicaId, timeout_s: float, *, dry_run: bool
+    client: AdminClient,
+    cluster: str,
+    to: ReplicaId,
+    timeout_s: float,
+    rng: random.Random,
+    *,
+    dry_run: bool,
 ) -> tuple[ReplicaId, Epoch]:
     """Make replica `to` the leader. Return the previous leader and the current epoch.
 
     Raises:
-        CommandError: The replica is unknown, does not respond, or did not become leader in time.
+        AdminError: The replica is unknown, or does not respond.
+        UnavailableError: There is no leader, or the replica did not become it in time.
     """
-    loop = asyncio.get_running_loop()
-    until = loop.time() + timeout_s
-    async with connect_admin(parse_addresses(cluster)) as client:
-        health = await client.health(cluster, min(timeout_s, STATUS_TIMEOUT_S))
-        leader = health.leader
-        if leader is None:
-            raise CommandError(health.no_leader_text, Status.UNAVAILABLE)
-        await client.require_supported(leader, timeout_s)
-        before = leader.replica
-        if before == to:
-            return before, leader.layout.epoch
-        line = next((each for each in replica_rows(health) if each.member.replica == to), None)
-        if line is None:
-            raise CommandError(
-                f"replica {to} is not a member: see corfu sequencer status", Status.NO
-            )
-        if line.answer is None or not line.answer.votes:
-            raise CommandError(f"replica {to} does not answer, or does not vote", Status.NO)
-    async with open_leader_client(CommonOptions(cluster, timeout_s)) as connected:
-        deadline = connected.endpoint.now() + until - loop.time()
+    now = client.driver.now
+    until = now() + timeout_s
+    health = await client.health(cluster, min(timeout_s, _STATUS_S))
+    leader = health.leader
+    if leader is None:
+        raise UnavailableError(health.no_leader_text)
+    await client.require_supported(leader, timeout_s)
+    before = leader.replica
+    if before == to:
+        return before, leader.layout.epoch
+    line = next((each for each in replica_rows(health) if each.member.replica == to), None)
+    if line is None:
+        raise AdminError(f"replica {to} is not a member: see corfu sequencer status")
+    if line.answer is None or not line.answer.votes:
+        raise AdminError(f"replica {to} does not answer, or does not vote")
+    listed = parse_addresses(cluster)
+    # Neither the cluster string nor a removed replica's layout lists a replacement replica.
+    members = tuple({*listed, *(each.address for each in health.replicas)})
+    async with leader_client(client, listed, timeout_s, rng) as connected:
         if dry_run:
             # A plan gets its revision with its first request to the leader.
             await connected.ask_leader(
-                GetFeatures(connected.endpoint.new_request()), deadline, "transfer"
+                GetFeatures(connected.endpoint.new_request()), until, "transfer"
             )
             return before, leader.layout.epoch
-        # Neither the cluster string nor a removed replica's layout lists a replacement replica.
-        members = tuple({*parse_addresses(cluster), *(each.address for each in health.replicas)})
-        while loop.time() < until:
+        while now() < until:
             # Ask each leader in turn, because another replica may win an election first.
             if leader is not None and leader.replica == to:
                 return before, leader.layout.epoch
             if leader is not None:
                 request = Transfer(connected.endpoint.new_request(), to)
                 with suppress(UnavailableError):
-                    await connected.ask_leader(request, deadline, "transfer", _TRANSFER_ASK_S)
-            await asyncio.sleep(_TRANSFER_POLL_S)
+                    await connected.ask_leader(request, until, "transfer", _TRANSFER_ASK_S)
+            await client.driver.sleep(_TRANSFER_POLL_S)
             leader = leader_of(await statuses(connected.endpoint, members, _TRANSFER_ASK_S))
-    raise CommandError(f"replica {to} does not lead after {timeout_s:g} s", Status.UNKNOWN)
+    raise UnavailableError(f"replica {to} does not lead after {timeout_s:g} s", "unknown")
 
 
 def transfer_plan(before: int, to: int) -> str:

@@ -6,10 +6,7 @@ import asyncio
 
 import pytest
 
-from corfu.cluster.layout import Layout, Segment
-from corfu.config import BLOCK_OFFSETS
-from corfu.messages import HolesAre, TailSample
-from corfu.tools.cli.clients.hole_search import (
+from corfu.admin.hole_search import (
     Age,
     Diagnosis,
     HoleRun,
@@ -18,10 +15,13 @@ from corfu.tools.cli.clients.hole_search import (
     age_of,
     diagnose,
 )
+from corfu.cluster.layout import Layout, Segment
+from corfu.config import BLOCK_OFFSETS
+from corfu.messages import HolesAre, TailSample
 from corfu.tools.cli.cluster.holes import advice, wanted_span
 from corfu.tools.cli.reports.hole_text import age_text
 from corfu.types import NO_INCARNATION, Epoch, Incarnation, Offset, Range, RequestId, State, UnitId
-from tests.unit.tools.cli.clients.fake_units import UNITS, Units, units_layout
+from tests.unit.corfu.admin.fake_units import UNITS, Units, units_layout
 
 A, B, C = UnitId(1), UnitId(2), UnitId(3)
 EMPTY, DATA, JUNK, TRIMMED, DAMAGED, LOST = (

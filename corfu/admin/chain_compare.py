@@ -6,16 +6,15 @@ import asyncio
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 
+from corfu.admin.admin_client import AdminClient
+from corfu.admin.hole_search import blocks_of, inspect
 from corfu.cluster.layout import Layout, overlap
 from corfu.messages import InspectedOffset
 from corfu.types import Offset, Range, State, UnitId
 
-from .admin_client import AdminClient
-from .hole_search import blocks_of, inspect
-
 
 @dataclass(frozen=True, slots=True)
-class Difference:
+class ChainDifference:
     """An offset at which the units of a chain disagree, with the value at each unit."""
 
     offset: Offset
@@ -28,18 +27,18 @@ def differences(
     offsets: range,
     by_unit: Mapping[UnitId, Mapping[Offset, InspectedOffset]],
     number: int = 0,
-) -> list[Difference]:
+) -> list[ChainDifference]:
     """Compare the values of units at closed offsets, which can no longer change.
 
     A unit that has trimmed an offset does not count as different.
     """
-    found: list[Difference] = []
+    found: list[ChainDifference] = []
     for place in offsets:
         offset = Offset(place)
         texts = {id_: _value_text(by_unit[id_].get(offset)) for id_ in chain if id_ in by_unit}
         values = {text for text in texts.values() if text != "trimmed"}
         if len(values) > 1 or values & {"damaged", "empty"}:
-            found.append(Difference(offset, number, texts))
+            found.append(ChainDifference(offset, number, texts))
     return found
 
 
@@ -57,9 +56,9 @@ async def compare(
     span: Range,
     number: int | None,
     on_block: Callable[[int], None],
-) -> tuple[list[Difference], set[UnitId]]:
+) -> tuple[list[ChainDifference], set[UnitId]]:
     """Return the differences in a range below `closed_until`, and the unresponsive units."""
-    found: list[Difference] = []
+    found: list[ChainDifference] = []
     silent: set[UnitId] = set()
     for block in blocks_of(layout, span):
         for segment in layout.segments:

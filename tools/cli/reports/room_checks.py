@@ -9,6 +9,8 @@ import asyncio
 from collections.abc import AsyncIterator, Sequence
 from contextlib import asynccontextmanager, suppress
 
+from corfu.admin.index_totals import UnitTotals, archive_totals
+from corfu.admin.record_counts import RangeTotals
 from corfu.client.journal_usage import COUNTERS_TIMEOUT_S, read_journal_usage
 from corfu.client.log_client import LogClient
 from corfu.cluster.archive_room import RESERVE_BYTES, reserve_size
@@ -24,9 +26,6 @@ from corfu.text.display import size_text
 from corfu.tools.cli.common.common_options import request_deadline
 from corfu.tools.cli.common.options import warn
 from corfu.types import Offset
-
-from .index_totals import UnitTotals, archive_totals
-from .record_counts import RangeTotals
 
 _CHECK_S = 3.0
 

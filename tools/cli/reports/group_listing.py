@@ -7,18 +7,17 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any
 
+from corfu.admin.group_client import GroupClient, no_such_group
+from corfu.admin.group_starts import PassedStart
+from corfu.admin.record_lag import NOT_COUNTED, lag_fields
 from corfu.backlog.statistics import RecordLag
 from corfu.client.directory.client import checked_name
 from corfu.client.log_client import LogClient
 from corfu.messages import NO_MEMBER, GroupIs, GroupSummary, MemberId, name_problem
+from corfu.text.position_json import position_fields
 from corfu.tools.cli.common.failure import CommandError, Status
-from corfu.tools.cli.common.position_json import position_fields
 from corfu.tools.cli.common.tables import counted
 from corfu.types import Offset
-
-from .group_client import GroupClient, no_such_group
-from .group_starts import PassedStart
-from .record_lag import NOT_COUNTED, lag_fields
 
 if TYPE_CHECKING:
     from corfu.gateway.kafka.broker.monitor import GatewaySnapshot, KafkaGroupStatus
@@ -82,7 +81,8 @@ async def find_group(
     """Fetch one group. If both kinds have the name and `kind` is None, return the native one.
 
     Raises:
-        CommandError: There is no such group, or the Kafka groups are unknown.
+        AdminError: There is no such group.
+        CommandError: The Kafka groups are unknown.
     """
     client = GroupClient(log)
     if kind != KAFKA and name_problem(name, "group") is None and (info := await client.find(name)):

@@ -13,8 +13,7 @@ from corfu.cluster.goals import (
     GoalStatus,
 )
 from corfu.messages import StatusIs
-
-from .retirement_text import move_progress
+from corfu.tools.cli.reports.retirement_text import move_progress
 
 
 def _membership_progress(status: StatusIs, goal: Goal) -> str | None:

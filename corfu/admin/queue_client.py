@@ -7,6 +7,9 @@ import math
 from collections.abc import Callable, Collection, Iterable, Mapping
 from typing import NamedTuple
 
+from corfu.admin.errors import AdminError
+from corfu.admin.group_client import GroupClient
+from corfu.admin.record_lag import time_shares
 from corfu.backlog.queue_lookup import queue_info
 from corfu.backlog.statistics import QueueStats, queue_stats
 from corfu.client.directory.client import nearest
@@ -20,12 +23,8 @@ from corfu.messages import (
 from corfu.queues.context import queue_group
 from corfu.queues.table import QueueTable
 from corfu.queues.view import QueueView
-from corfu.tools.cli.common.failure import CommandError, Status
-from corfu.tools.cli.common.position_json import position_fields
+from corfu.text.position_json import position_fields
 from corfu.types import Position
-
-from .group_client import GroupClient
-from .record_lag import time_shares
 
 Progress = Callable[[int, int], None]
 """Receives the number of rows that are deleted so far, and their total."""
@@ -55,7 +54,7 @@ class ParkedJob(NamedTuple):
         }
 
 
-class QueueStatus(NamedTuple):
+class QueueReport(NamedTuple):
     """The status of one queue.
 
     Attributes:
@@ -124,7 +123,7 @@ async def queue_names(log: LogClient) -> list[str]:
 
 async def queue_status(
     log: LogClient, group: GroupSummary, jobs_max: int = 0, seconds: float = math.inf
-) -> QueueStatus:
+) -> QueueReport:
     """Return the status of the queue of a group. Its records are counted for about `seconds`."""
     queue = await queue_info(log.internals, group.name.removesuffix(QUEUE_GROUP_SUFFIX))
     view = await queue.table.view()
@@ -136,7 +135,7 @@ async def queue_status(
         _first_jobs(view, queue.group.members, jobs_max, log.internals.wall_time()),
     )
     stats, problem = await queue_stats(log.internals, queue, log.internals.now() + seconds)
-    return QueueStatus(queue.name, group, stats, problem, *from_rows, log.internals.wall_time())
+    return QueueReport(queue.name, group, stats, problem, *from_rows, log.internals.wall_time())
 
 
 def running_jobs(
@@ -163,7 +162,7 @@ def _first_jobs(
 
 async def list_queues(
     log: LogClient, groups: Iterable[GroupSummary], seconds: float = math.inf
-) -> list[QueueStatus]:
+) -> list[QueueReport]:
     """Return the status of the queues among some groups, sorted by name."""
     queues = [each for each in groups if await queue_of_group(log, each.name)]
     for each in queues:
@@ -175,13 +174,13 @@ async def list_queues(
 
 
 async def find_queue(groups: GroupClient, name: str) -> GroupIs:
-    """Return the group of a queue. Raises CommandError, with a similar name, if there is none."""
+    """Return the group of a queue. Raises AdminError, with a similar name, if there is none."""
     group = queue_group(name)
     if await queue_of_group(groups.log, group) and (info := await groups.find(group)):
         return info
     similar = nearest(name, await queue_names(groups.log))
     hint = "corfu queue ls lists them" if similar is None else f"did you mean {similar!r}?"
-    raise CommandError(f"there is no queue {name!r}: {hint}", Status.NO)
+    raise AdminError(f"there is no queue {name!r}: {hint}")
 
 
 async def reset_queue(groups: GroupClient, info: GroupIs, to: Position, progress: Progress) -> None:

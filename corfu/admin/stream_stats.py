@@ -15,6 +15,8 @@ from typing import Any
 
 from msgspec import to_builtins
 
+from corfu.admin.index_totals import UnitTotals, archive_totals
+from corfu.admin.record_counts import RangeTotals, read_totals, scan_kept
 from corfu.archiver_connection import NO_ARCHIVER
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError
@@ -22,11 +24,8 @@ from corfu.formats.labels import NO_STREAM
 from corfu.formats.stream_totals import COUNT_ESTIMATED, ESTIMATED, add_totals, total_within
 from corfu.formats.value import Value
 from corfu.messages import StreamState
-from corfu.tools.cli.common.tables import counted
+from corfu.text.display import counted
 from corfu.types import OFFSET_MAX, Offset, State, StreamId
-
-from .index_totals import UnitTotals, archive_totals
-from .record_counts import RangeTotals, read_totals, scan_kept
 
 RATE_WINDOW_S = 60.0
 """Rates are averages over this time, by the timestamps of the entries."""

@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 import asyncio
-import contextlib
-import time
-from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from itertools import compress
 from statistics import median
@@ -15,7 +13,7 @@ from corfu.client.directory.stream_listing import StreamListing
 from corfu.cluster.addresses import UDP_HINT, format_tried, parse_addresses
 from corfu.cluster.layout import Layout
 from corfu.cluster.version_skew import is_old_replica
-from corfu.errors import OldReplicaError, UsageError
+from corfu.errors import OldReplicaError, UnavailableError, UsageError
 from corfu.health.disks import is_check_pending, with_replica_disks
 from corfu.health.network import with_network_faults
 from corfu.health.summary import (
@@ -29,7 +27,7 @@ from corfu.health.summary import (
     with_lagging_replicas,
     with_vacancies,
 )
-from corfu.keys import OWN_NUMBER, AccessKey, Role, number_of
+from corfu.keys import AccessKey
 from corfu.messages import (
     CountsAre,
     GetCounts,
@@ -55,13 +53,7 @@ from corfu.messages import (
 )
 from corfu.ports import DeniedError, Network, UnansweredError
 from corfu.runtime.driver import Driver
-from corfu.runtime.endpoint import client_driver
-from corfu.runtime.key_files import find_cluster_keys
-from corfu.tools.cli.common.common_options import CommonOptions
-from corfu.tools.cli.common.failure import CommandError, Status
-from corfu.tools.cli.common.options import own_key, warn
-from corfu.tools.cli.common.runner import Result, run
-from corfu.types import OFFSET_MAX, Address, ClusterId, Epoch, Offset, RequestId
+from corfu.types import OFFSET_MAX, Address, Epoch, Offset, RequestId
 
 SERVER_TIMEOUT_S = 0.3
 """Timeout of a request for details, without which a report is still useful."""
@@ -161,7 +153,7 @@ class AdminClient:
 
         Raises:
             OldReplicaError: It is more than one release older.
-            CommandError: It does not report its version in time.
+            UnavailableError: It does not report its version in time.
         """
         deadline = self._driver.now() + timeout_s
         for listed in (each.address for each in status.replicas if each.replica == status.replica):
@@ -169,7 +161,7 @@ class AdminClient:
             at = next((to for to, each in self._listed_as.items() if each == listed), listed)
             while (is_old := await is_old_replica(self._driver, at)) is None:
                 if self._driver.now() >= deadline:
-                    raise CommandError(f"{name} has stopped answering", Status.UNAVAILABLE)
+                    raise UnavailableError(f"{name} has stopped answering")
                 await self._driver.sleep(_HEALTH_POLL_S)
             if is_old:
                 raise OldReplicaError((name,))
@@ -187,14 +179,14 @@ class AdminClient:
         async def one(to: Address) -> float | None:
             took: list[float] = []
             for _ in range(_LATENCY_PROBES):
-                began = time.monotonic()
+                began = self._driver.now()
                 if (
                     await self.ask(to, GetServer(self.new_request()), LATENCY_PROBE_TIMEOUT_S)
                     is None
                 ):
                     return None
-                took.append(time.monotonic() - began)
-                await asyncio.sleep(_PROBE_INTERVAL_S)
+                took.append(self._driver.now() - began)
+                await self._driver.sleep(_PROBE_INTERVAL_S)
             return median(took)
 
         found = zip(servers, await asyncio.gather(*map(one, servers)), strict=True)
@@ -235,7 +227,7 @@ class AdminClient:
         """Return the retained history of activated layouts, oldest first.
 
         Raises:
-            CommandError: No replica returns the history.
+            UnavailableError: No replica returns the history.
         """
         # Prefer the replica that `health` is based on: another may have applied fewer slots.
         best = health.best.replica
@@ -245,14 +237,14 @@ class AdminClient:
             reply = await self.ask(replica.address, GetHistory(self.new_request()), budget_s)
             if isinstance(reply, HistoryIs):
                 return reply.layouts
-        raise CommandError("no replica returned the layout history", Status.UNAVAILABLE)
+        raise UnavailableError("no replica returned the layout history")
 
-    async def epoch_times(self, health: Health) -> dict[Epoch, float]:
+    async def epoch_times(self, health: Health, wall: Callable[[], float]) -> dict[Epoch, float]:
         """Return the Unix time at which each epoch became active, where a replica knows it."""
 
         async def one(to: Address) -> None:
             answer = await self.ask(to, GetTimes(self.new_request()), SERVER_TIMEOUT_S)
-            now = time.time()
+            now = wall()
             if isinstance(answer, TimesAre):
                 for each in answer.epochs:
                     # Take the earliest: a partitioned replica learned of the epoch late.
@@ -278,14 +270,13 @@ class AdminClient:
 
         Raises:
             UsageError: `cluster` is not a list of addresses.
-            CommandError: No replica responds.
+            UnavailableError: No replica responds.
         """
         asked = parse_addresses(cluster)
         answers = await self.statuses(asked, budget_s)
         if not answers:
-            raise CommandError(
-                f"no replica answers at {format_tried(asked, self._driver.resolve)}; {UDP_HINT}",
-                Status.UNAVAILABLE,
+            raise UnavailableError(
+                f"no replica answers at {format_tried(asked, self._driver.resolve)}; {UDP_HINT}"
             )
         # Also query replacement replicas that the cluster string does not list.
         members = {each.address for answer in answers for each in answer.replicas}
@@ -373,92 +364,12 @@ class AdminClient:
         )
 
 
-def connect_admin(
-    replicas: tuple[Address, ...], cluster: ClusterId | None = None
-) -> contextlib.AbstractAsyncContextManager[AdminClient]:
-    """Open an admin client for these replicas and their units, with the command's access key."""
-    return connect_admin_with_key(own_key(), replicas, cluster)
-
-
-@contextlib.asynccontextmanager
-async def connect_admin_with_key(
-    key: AccessKey | None, replicas: tuple[Address, ...], cluster: ClusterId | None = None
-) -> AsyncIterator[AdminClient]:
-    """Open an admin client with the given access key, or none, ignoring the command's key."""
-    async with client_driver(replicas, cluster, key=key) as driver:
-        yield AdminClient(driver, key)
-
-
-async def with_any_key(
-    replicas: tuple[Address, ...], query: Callable[[AdminClient], Awaitable[Result]]
-) -> Result:
-    """Run `query` against a cluster whose replicas may not have our cluster key yet.
-
-    While a replica lacks the key, this retries with the older cluster keys in the file, and finally
-    with no key. An attacker on the network path could force that fallback and forge the reply. Use
-    it only for the health checks of a rolling restart, never for records or admin requests.
-
-    Raises:
-        DeniedError: Every attempt was denied. The error is that of the first attempt.
-    """
-    key = own_key()
-    keys = [] if key is None else [key]
-    if key is not None and number_of(key.name) == OWN_NUMBER:
-        keys = [each.key(Role.ADMIN) for each in reversed(find_cluster_keys(warn=warn))]
-    partial: list[Result] = []
-    errors: list[DeniedError | CommandError] = []
-    for each in (*keys, None):
-        async with connect_admin_with_key(each, replicas) as client:
-            try:
-                found = await query(client)
-            except (DeniedError, CommandError) as error:
-                errors.append(error)
-            else:
-                if not client.denials:
-                    return found
-                partial.append(found)
-            if not client.may_lack_key:
-                break
-    if partial:
-        return partial[0]
-    raise errors[0]
-
-
 async def statuses(
     network: Network, replicas: tuple[Address, ...], budget_s: float
 ) -> list[StatusIs]:
     """Return the status from each replica that responds within `budget_s`."""
     answers = await asyncio.gather(*(_ask(network, to, budget_s, {}) for to in replicas))
     return [answer for answer in answers if answer is not None]
-
-
-async def ask_replicas(replicas: tuple[Address, ...], budget_s: float) -> list[StatusIs]:
-    """Open an admin client and return the status from each replica that responds."""
-    async with connect_admin(replicas) as client:
-        return await client.statuses(replicas, budget_s)
-
-
-async def ask_health(cluster: str, budget_s: float) -> Health:
-    """Open an admin client and assess the cluster once. See `AdminClient.health`."""
-    async with connect_admin(parse_addresses(cluster)) as client:
-        return await client.health(cluster, budget_s)
-
-
-def run_admin(
-    opts: CommonOptions, work: Callable[[AdminClient, Health], Awaitable[Result]]
-) -> Result:
-    """Open an admin client, assess the cluster, and return the result of `work`."""
-
-    async def connected() -> Result:
-        async with connect_admin(parse_addresses(opts.cluster)) as client:
-            return await work(client, await client.health(opts.cluster, opts.status_timeout_s))
-
-    return run(connected())
-
-
-def cluster_health(opts: CommonOptions) -> Health:
-    """Assess the cluster of a command once."""
-    return run(ask_health(opts.cluster, opts.status_timeout_s))
 
 
 def leader_with(health: Health, counts: Counts, counter: str) -> Address | None:

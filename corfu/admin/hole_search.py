@@ -7,12 +7,11 @@ import enum
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 
+from corfu.admin.admin_client import AdminClient
 from corfu.cluster.layout import Layout, Segment, Unit, overlap
 from corfu.config import BLOCK_OFFSETS
 from corfu.messages import Inspect, Inspected, InspectedOffset, TailSample
 from corfu.types import JUNK_ID, Digest, Offset, Range, State, UnitId
-
-from .admin_client import AdminClient
 
 INSPECT_S = 1.0
 """Timeout of an Inspect request. A unit that exceeds it is skipped for the rest of a search."""

@@ -8,10 +8,10 @@ from typing import cast
 import pytest
 from msgspec.structs import replace
 
+from corfu.admin.admin_client import AdminClient
 from corfu.errors import UsageError
 from corfu.messages import Message, StatusIs
 from corfu.runtime.driver import Driver
-from corfu.tools.cli.clients.admin_client import AdminClient
 from corfu.types import NO_INCARNATION, Address, ClusterId, RequestId
 from tests.unit.tools.statuses import ASKED, HEALTHY
 

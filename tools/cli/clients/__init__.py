@@ -1,1 +1,0 @@
-"""Queries and admin actions that the commands and the console share."""
