@@ -32,7 +32,6 @@ from corfu.archiver.files.view import ArchiveView
 from corfu.archiver.reads.partition_reads import PartitionReader
 from corfu.archiver.reads.reads import find_last, read, seek
 from corfu.archiver.reads.row_reducer import RowReducer
-from corfu.archiver.stores.problems import Problems
 from corfu.archiver.stores.settings import ArchiverSettings
 from corfu.archiver.stores.store import BadFileError, FileError, StoreError
 from corfu.archiver.worker.consumers import read_finished
@@ -49,6 +48,7 @@ from corfu.archiver.worker.scheduler import TaskScheduler
 from corfu.archiver.worker.task_runner import TaskRunner
 from corfu.client.directory.deleted_streams import REMOVAL_DELAY_S, remove_deleted_streams
 from corfu.client.log_client import LogClient
+from corfu.client.tasks import TaskTracker
 from corfu.errors import ConflictError, CorfuError, UnavailableError
 from corfu.formats.archive_results import (
     ArchiveResult,
@@ -110,7 +110,7 @@ class Archive:
         codec: EntryCodec,
         follower: StateFollower,
         copies: Copies,
-        problems: Problems,
+        problems: TaskTracker,
         settings: ArchiverSettings,
         own: Callable[[], Address],
         open_copies: Callable[[str], Copies],
@@ -234,7 +234,7 @@ class Archive:
             result = await verification.run(Range(query.start, query.end))
         except StoreError as error:
             if self._last_verification is query:
-                self._problems.failed(_EVICTION, error)
+                self._record_failure(_EVICTION, error)
             raise
         self._problems.succeeded(_EVICTION)
         return result
@@ -545,6 +545,11 @@ class Archive:
                 except CorfuError as error:
                     self._problems.warn(f"cannot free the names of deleted streams: {error}")
 
+    def _record_failure(self, task: str, error: Exception) -> int:
+        # A former worker's tasks do not run again, so only another task notices a file's repair.
+        bad_file = error.name if isinstance(error, BadFileError) else None
+        return self._problems.failed(task, error, bad_file)
+
     async def _repeat(self, task: str, step: Callable[[], Awaitable[float]]) -> None:
         """Run a step that returns the pause before the next one, and report its failures."""
         while True:
@@ -553,7 +558,7 @@ class Archive:
             except OutdatedError:
                 pause_s = self._settings.heartbeat_s
             except _FAILURES as error:
-                pause_s = self._settings.heartbeat_s * min(self._problems.failed(task, error), 5)
+                pause_s = self._settings.heartbeat_s * min(self._record_failure(task, error), 5)
             else:
                 self._problems.succeeded(task)
             await asyncio.sleep(pause_s)

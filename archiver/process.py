@@ -19,7 +19,6 @@ from corfu.archiver.copies.old_folder import OldFolder
 from corfu.archiver.files.follower import StateFollower, request_deadline
 from corfu.archiver.files.view import ArchiveView
 from corfu.archiver.stores.identity import ArchiverIdentity
-from corfu.archiver.stores.problems import Problems
 from corfu.archiver.stores.settings import REQUEST_TIMEOUT_S, ArchiverSettings
 from corfu.archiver.stores.store import (
     RESERVE_NAME,
@@ -31,6 +30,8 @@ from corfu.archiver.stores.store import (
 from corfu.archiver.worker.checkpointer import Checkpointer
 from corfu.archiver.worker.purger import Purger
 from corfu.client.log_client import LogClient
+from corfu.client.services import send_final_error
+from corfu.client.tasks import TaskTracker
 from corfu.core.effects import Effect, Notify
 from corfu.errors import UnavailableError, UsageError
 from corfu.formats.archive_results import ArchiveResult, Completed
@@ -47,6 +48,8 @@ from corfu.messages import (
     GetKeyUses,
     KeyRulesStored,
     Message,
+    ServiceKind,
+    ServiceReport,
     SetKeyRules,
 )
 from corfu.ports import Datagrams, Disk, DiskWorker
@@ -122,7 +125,7 @@ class ArchiverProcess:
         self._keys = keys
         self._wall = wall
         self._version = installed_version()
-        self._problems = Problems(loop.time, log)
+        self._problems = TaskTracker(loop.time, log)
         self._tasks: dict[asyncio.Task[None], None] = {}
         self._archive_tasks: dict[asyncio.Task[None], None] = {}
         """Those of `_tasks` that use `archive`."""
@@ -217,6 +220,9 @@ class ArchiverProcess:
             self._fail(error)
 
     def _fail(self, error: Exception) -> None:
+        if self.ready.is_set():
+            report = ServiceReport(ServiceKind.ARCHIVER, str(self.address), self._version)
+            send_final_error(self.log, report, error)
         self.kill()
         self._on_fatal(error)
 

@@ -84,6 +84,7 @@ from corfu.messages import (
     ReportClient,
     ReportExposure,
     ReportLatency,
+    ServiceKind,
     SetGoal,
     SetKeyRules,
     SetMaintenance,
@@ -158,6 +159,7 @@ from .handlers.queue_calls import QueueCallHandler
 from .handlers.relay import RelayHandler
 from .handlers.requests import LeaderRequests, RejectedError, RequestHandler
 from .handlers.server_ids import ServerIdHandler
+from .handlers.services import ServiceHandler
 from .handlers.slow_clients import SlowClients
 from .handlers.status import EpochTimes, history_of, layout_is, registered, status_of
 from .handlers.tail_history import TailHistory
@@ -304,6 +306,7 @@ class ReplicaCore:
             self.identity.incarnation, self._out, self._paxos.new_request, self.timers
         )
         self.group_handler = ConsumerGroupHandler(self, self._out, self._settings)
+        self.services = ServiceHandler(self, leader)
         self.archive_handler = ArchiveHandler(
             self, leader, accepts_few_archivers=self._settings.accept_few_archivers
         )
@@ -311,7 +314,7 @@ class ReplicaCore:
         self.maintenance_handler = MaintenanceHandler(self, self._out, leader, self.tracker)
         self.tenant_handler = TenantHandler(self, self._out, leader)
         self._server_ids = ServerIdHandler(self, leader, self.feature_handler)
-        self.gateway_reports = GatewayReportHandler(leader)
+        self.gateway_reports = GatewayReportHandler()
         self.exposures = ExposureHandler(self)
         self._handlers = self._table()
         directory_table = self._directory_table()
@@ -374,8 +377,8 @@ class ReplicaCore:
             **self.archive_handler.requests,
             **self.tenant_handler.requests,
             **HoldHandler(self, leader, groups.holds).requests,
-            **MirrorHandler(self, self._out, leader).requests,
-            **self.gateway_reports.requests,
+            **MirrorHandler(self, self._out, leader, self.services).requests,
+            **self.services.requests,
             **self._server_ids.requests,
             **HistoryBoundsHandler(self, leader, self.archive_handler.archivers).requests,
             **guarded.requests,
@@ -462,12 +465,10 @@ class ReplicaCore:
         )
         retention = retention_of(self.directory)
         holds = trim_holds_of(self.directory, self.state.trim_mark)
-        kinesis = len(self.gateway_reports.kinesis.live(now))
-        pulsar = len(self.gateway_reports.pulsar.live(now))
+        kinesis = len(self.services.live(ServiceKind.KINESIS, now))
+        pulsar = len(self.services.live(ServiceKind.PULSAR, now))
         archivers = len(self.archive_handler.archivers(now))
-        usage = limit_usage(
-            self.state, self.directory, archivers=archivers, kinesis=kinesis, pulsar=pulsar
-        )
+        usage = limit_usage(self.state, self.directory, archivers=archivers)
         is_upgraded = self.directory.is_enabled(ClusterFeature.RELEASE_0_7)
         return {
             **usage_counters(usage if self.leads else {}),
@@ -682,6 +683,7 @@ class ReplicaCore:
         self._out.notify(TermEnded())
         self.requests.on_deposed()
         self.group_handler.on_deposed()
+        self.services.on_deposed()
         if self._token_handler is not None:
             for request, sender in self._token_handler.waiting():
                 self.not_leader(request.request, sender)
@@ -720,6 +722,7 @@ class ReplicaCore:
     def on_confirmed(self, now: float) -> None:
         """Answer the requests that waited for a majority to confirm this leader."""
         self.group_handler.mark_leading(now)
+        self.services.mark_leading(now)
         self.requests.on_confirmed(now)
         if self._token_handler is None:
             return

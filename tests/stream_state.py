@@ -256,7 +256,7 @@ STATE_KINDS = (
 
 CLUSTER_STATE = """
     directory.OWN directory.RETENTION directory.KEY directory.KEY_RULES directory.KEY_ORDER
-    directory.CHANGE_OUTCOME directory.CHANGE_SUBJECT
+    directory.CHANGE_OUTCOME directory.CHANGE_SUBJECT directory.SERVICE
     directory.CELL directory.ARCHIVE kafka:gateways pulsar:gateways GatewayState.cluster
     GatewayState.streams GatewayState.at GatewayState.era GatewayState.level
     GatewayState.level_offsets GatewayState.is_closed GatewayState.work GatewayState.highest

@@ -12,8 +12,8 @@ import random
 from collections.abc import Mapping
 
 from corfu.archiver.files.follower import request_deadline
-from corfu.archiver.stores.problems import Problems
 from corfu.client.log_client import LogClient
+from corfu.client.tasks import TaskTracker
 from corfu.cluster.archive_counts import COUNTS_CELL
 from corfu.cluster.trim_holds import LIMIT_CELL, POINTER_CELL, REQUEST_CELL, TrimLimit, is_released
 from corfu.errors import CorfuError
@@ -39,7 +39,7 @@ class Checkpointer:
     """Serves the requests for a checkpoint that no gateway serves."""
 
     def __init__(
-        self, log: LogClient, own: Incarnation, problems: Problems, rng: random.Random
+        self, log: LogClient, own: Incarnation, problems: TaskTracker, rng: random.Random
     ) -> None:
         self._log = log
         self._own = own

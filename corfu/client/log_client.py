@@ -30,6 +30,7 @@ from corfu.client.process_info import ProcessInfo
 from corfu.client.reads.single_entries import OnValue
 from corfu.client.sequencer_time import SequencerTime
 from corfu.client.settings import ClientSettings
+from corfu.client.tasks import TaskTracker
 from corfu.errors import UnavailableError, UsageError
 from corfu.formats.entry_ids import EntryIds, new_client_id
 from corfu.formats.filters import Filter
@@ -122,6 +123,8 @@ class LogClient(Log):
         self._heartbeat_runner = heartbeat_runner or HeartbeatRunner(endpoint.now)
         self.entropy = entropy
         self._endpoint = endpoint
+        self.tasks = TaskTracker(endpoint.now)
+        """The unfinished tasks of the service that uses this client."""
         native = None if compiled is None else compiled.native
         self.clock = SequencerTime(self._heartbeat_runner.now, wall or endpoint.now)
         """The clock of timestamps and due times, exposed for gateways."""

@@ -44,8 +44,7 @@ class ClusterLimit(enum.Enum):
     ABANDONED_FILES = "archive files waiting to be abandoned", "start an archiver"
     ERASURES = "unfinished erasures", "run corfu archive run --purge, which names any obstacle"
     MIRROR_HOLDS = "holds of mirrors", "end those of retired mirrors (corfu retention release)"
-    KINESIS_GATEWAYS = "listed Kinesis gateways", "start no further ones"
-    PULSAR_GATEWAYS = "listed Pulsar gateways", "start no further ones"
+    SERVICES = "expected services", "remove those that are gone (corfu service remove)"
 
     def __init__(self, title: str, remedy: str) -> None:
         self.title = title

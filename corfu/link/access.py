@@ -177,6 +177,8 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.ReportKinesisGateway: "running a gateway",
     messages.ReportCertificate: "running a gateway",
     messages.ReportLogins: "running a gateway",
+    messages.ServiceHeartbeat: "running a gateway, a mirror or a backup",
+    messages.RemoveService: "removing a service",
     messages.ReportPulsarGateway: "running a gateway",
     messages.ListRights: "listing rights and quotas",
     messages.ChangeRights: "changing rights and quotas",

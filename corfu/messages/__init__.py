@@ -26,8 +26,9 @@ request id, and a reply has the id of its request. This package re-exports its m
 - `holds`: what holds back trims and retention.
 - `mirrors`: the protection of a mirror's copies, and its promotion.
 - `tenants`: rights, quotas and gateway marks.
-- `kinesis`: signing keys and heartbeats of Kinesis gateways.
-- `pulsar`: heartbeats of Pulsar gateways. `gateway_reports` has what both kinds share.
+- `services`: the heartbeats of gateways, mirrors and backups, and the services that are expected.
+- `kinesis`: signing keys and counters of Kinesis gateways.
+- `pulsar`: counters of Pulsar gateways. `gateway_reports` has what both kinds share.
 
 `overloads`, which is not re-exported, has the requests that release 0.6 sends as special values.
 """
@@ -61,6 +62,7 @@ from corfu.messages.queues import *
 from corfu.messages.recovery import *
 from corfu.messages.retained import *
 from corfu.messages.sequencer import *
+from corfu.messages.services import *
 from corfu.messages.slow_clients import *
 from corfu.messages.tenants import *
 from corfu.messages.totals import *

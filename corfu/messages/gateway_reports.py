@@ -11,17 +11,17 @@ from corfu.messages.sequencer import SequencerMessage
 from corfu.types import Address
 
 REPORTS_MAX = 64
-"""The leader lists this many gateways of each protocol."""
+"""The leader lists this many certificates, login counters and exposures."""
 
 REPORT_TEXT_BYTES_MAX = 300
-"""The limit on a gateway's URL and version together. All reports then fit in one burst."""
+"""The limit on a name, a version or an error in a report."""
 
 REPORT_KEYS_MAX = 128
 """A gateway reports the counters of this many keys, which fit in one burst."""
 
 REPORT_INTERVAL_S = 2.0
 REPORT_VALID_S = 10.0
-"""The leader forgets a gateway that has not reported for this long."""
+"""A service that has not reported for this long counts as silent."""
 
 CERTIFICATE_COUNTER_PREFIX = "certificate_expiry_"
 """With a listener's address, the name of the leader's counter for a `ReportCertificate`."""

@@ -73,4 +73,4 @@ class CacheLease:
 
     async def run(self) -> None:
         """Renew the lease, until cancelled."""
-        await run_periodically(self._log, RENEWAL_S, self.renew, "cannot renew the cache's lease")
+        await run_periodically(self._log, RENEWAL_S, self.renew, "renew the cache's lease")

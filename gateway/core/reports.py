@@ -1,22 +1,16 @@
-"""The heartbeats with which Kinesis and Pulsar gateways report their counters to the leader."""
+"""The parts that the heartbeats of Kinesis and Pulsar gateways have in common."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from contextlib import suppress
+from urllib.parse import urlsplit
 
 from msgspec.structs import astuple
 
-from corfu import messages
-from corfu.client.log_client import LogClient
-from corfu.errors import UnavailableError
 from corfu.gateway.core.usage import KeyUsage, add_usage
-from corfu.messages import REPORT_INTERVAL_S, REPORT_KEYS_MAX, GatewayKeyCounters
+from corfu.messages import REPORT_KEYS_MAX, GatewayKeyCounters
+from corfu.types import Address
 
 from .access import AccessControl
-from .tasks import run_periodically
-
-_Status = messages.KinesisGatewayStatus | messages.PulsarGatewayStatus
 
 
 def key_counters(
@@ -28,24 +22,7 @@ def key_counters(
     return tuple(GatewayKeyCounters(label, *astuple(usage)) for label, usage in recent)
 
 
-async def run_reports(log: LogClient, status: Callable[[], _Status]) -> None:
-    """Send the leader a heartbeat periodically, until cancelled. Failures are only logged."""
-    warning = "corfu status cannot show this gateway"
-    await run_periodically(log, REPORT_INTERVAL_S, lambda: _report(log, status()), warning)
-
-
-async def report_stop(log: LogClient, status: _Status) -> None:
-    """Send the last heartbeat. Without it, the leader forgets the gateway a few seconds later."""
-    with suppress(UnavailableError):
-        await _report(log, status, is_stopping=True)
-
-
-async def _report(log: LogClient, status: _Status, *, is_stopping: bool = False) -> None:
-    request, deadline = log.endpoint.new_request(), log.internals.deadline(REPORT_INTERVAL_S)
-    expect, doing = log.directory.expect, "report to the leader"
-    if isinstance(status, messages.KinesisGatewayStatus):
-        kinesis = messages.ReportKinesisGateway(request, status, is_stopping)
-        await expect(messages.KinesisGatewaysAre, kinesis, deadline, doing)
-    else:
-        pulsar = messages.ReportPulsarGateway(request, status, is_stopping)
-        await expect(messages.PulsarGatewaysAre, pulsar, deadline, doing)
+def address_in(url: str) -> Address:
+    """Return the host and port of a URL. The port is 0 if the URL has none."""
+    parts = urlsplit(url)
+    return Address(parts.hostname or "", parts.port or 0)

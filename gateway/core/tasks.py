@@ -45,16 +45,21 @@ async def retry_until_available(log: LogClient, work: Callable[[], Awaitable[T]]
 
 
 async def run_periodically(
-    log: LogClient, interval_s: float, work: Callable[[], Awaitable[object]], warning: str
+    log: LogClient, interval_s: float, work: Callable[[], Awaitable[object]], task: str
 ) -> None:
-    """Call `work` now and after each pause, until cancelled. Log the first failure of a series."""
-    has_failed = False
-    while True:
-        try:
-            await work()
-            has_failed = False
-        except PortableError as error:
-            if not has_failed:
-                LOG.warning("%s: %s", warning, error)
-            has_failed = True
-        await log.endpoint.sleep(interval_s)
+    """Call `work` now and after each pause, until cancelled. Log the first failure of a series.
+
+    `task` is a verb phrase. The heartbeats report it while a call lasts, or after it has failed.
+    """
+    try:
+        while True:
+            log.tasks.progressed(task)
+            try:
+                await work()
+                log.tasks.succeeded(task)
+            except PortableError as error:
+                if log.tasks.failed(task, error) == 1:
+                    LOG.warning("cannot %s: %s", task, error)
+            await log.endpoint.sleep(interval_s)
+    finally:
+        log.tasks.forget(task)

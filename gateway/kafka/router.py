@@ -9,6 +9,7 @@ import asyncio
 from collections.abc import Awaitable, Callable
 from typing import Any
 
+from corfu.client.services import reporting
 from corfu.gateway.core.access import AccessControl
 from corfu.gateway.core.tasks import run_until_first
 from corfu.gateway.kafka.broker.broker import Broker
@@ -238,12 +239,13 @@ class RequestRouter:
             CorfuError: The gateway cannot continue.
         """
         await self.access.refresh(self.broker.log.settings.timeout_s)
-        tasks = [self.broker.run(), *map(self._when_ready, self._background_tasks)]
-        try:
-            await run_until_first(*tasks, self.access.run())
-        finally:
-            for connection in self.connections.open:
-                connection.close()
+        async with reporting(self.broker.log, self.broker.report):
+            tasks = [self.broker.run(), *map(self._when_ready, self._background_tasks)]
+            try:
+                await run_until_first(*tasks, self.access.run())
+            finally:
+                for connection in self.connections.open:
+                    connection.close()
 
     async def _when_ready(self, work: Callable[[], Awaitable[None]]) -> None:
         await self.broker.ready.wait()

@@ -18,10 +18,10 @@ from corfu.gateway.core.http_exchange import (
     Send,
     refuse_web_pages,
 )
-from corfu.gateway.core.reports import key_counters
+from corfu.gateway.core.reports import address_in, key_counters
 from corfu.gateway.core.tasks import LOG, run_until_first
 from corfu.gateway.core.usage import KeyUsage
-from corfu.messages import KinesisCounters, KinesisGatewayStatus
+from corfu.messages import KinesisCounters, KinesisGatewayStatus, ServiceKind, ServiceReport
 
 from .authentication import Authenticator
 from .calls import ACCOUNT, KinesisCall, KinesisCaller, KinesisReply
@@ -81,12 +81,14 @@ class KinesisApp:
         self._logs_failure_at = 0.0
         self._usage: dict[str, KeyUsage] = {}
 
-    def status(self, url: str, version: str) -> KinesisGatewayStatus:
+    def report(self, url: str, version: str) -> ServiceReport:
         """Return the gateway's report to the leader, with its totals since the start."""
         service, authenticator = self.service, self._authenticator
         counters = KinesisCounters(**service.counts, lost_entries=service.cache.lost_entries)
         keys = () if authenticator is None else key_counters(self._usage, authenticator.access)
-        return KinesisGatewayStatus(url, version, service.followers.subscriptions, counters, keys)
+        status = KinesisGatewayStatus(url, version, service.followers.subscriptions, counters, keys)
+        address = address_in(url)
+        return ServiceReport(ServiceKind.KINESIS, str(address), version, (address,), kinesis=status)
 
     def end_subscriptions(self) -> None:
         """End all subscriptions, so that their clients continue at another gateway."""

@@ -4,12 +4,12 @@ from __future__ import annotations
 
 import asyncio
 from collections.abc import Iterator
-from contextlib import aclosing, contextmanager
+from contextlib import aclosing, contextmanager, suppress
 
 from corfu.api.backend import FollowerHandle
 from corfu.client.log_client import LogClient
 from corfu.client.reads.followers import FollowerPool
-from corfu.gateway.core.tasks import run_periodically
+from corfu.errors import PortableError
 from corfu.messages import NamedStream
 from corfu.runtime.event_loop import retrieve_error, wait_until_done
 from corfu.types import Offset, StreamId
@@ -98,9 +98,7 @@ class StreamFollowers:
             follower = StreamFollower(self._pool, self._cache, stream, tail)
             self._followers[stream.id] = follower
         if self._watch is None:
-            warning = "cannot follow the shards of streams"
-            watching = run_periodically(self._log, _RETRY_S, self._watch_catalog, warning)
-            self._watch = asyncio.get_running_loop().create_task(watching)
+            self._watch = asyncio.get_running_loop().create_task(self._watch_catalog())
         follower.subscribers += 1
         self.subscriptions += 1
         try:
@@ -118,7 +116,11 @@ class StreamFollowers:
 
     async def _watch_catalog(self) -> None:
         """Wake the subscribers of an idle stream when its shards or consumers change."""
-        async with aclosing(self._catalog.changed_streams()) as names:
-            async for name in names:
-                if (stream := self._log.directory.known.get(name)) is not None:
-                    self._pool.wake(stream)
+        while True:
+            # The gateway's maintenance reads the same catalog, and reports its errors.
+            with suppress(PortableError):
+                async with aclosing(self._catalog.changed_streams()) as names:
+                    async for name in names:
+                        if (stream := self._log.directory.known.get(name)) is not None:
+                            self._pool.wake(stream)
+            await self._log.endpoint.sleep(_RETRY_S)

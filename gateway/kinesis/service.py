@@ -90,7 +90,7 @@ class KinesisService:
             await self.catalog.catch_up(log.internals.deadline(None))
 
         await log.endpoint.sleep(_MAINTENANCE_S)
-        await run_periodically(log, _MAINTENANCE_S, maintain, "cannot read the shards of streams")
+        await run_periodically(log, _MAINTENANCE_S, maintain, "read the shards of streams")
 
     async def find(self, name: str, deadline: float) -> tuple[KinesisStream, Offset]:
         """Return a stream as of a tail that is confirmed during this call, and that tail.

@@ -12,9 +12,9 @@ from typing import cast
 
 from corfu.gateway.core.connections import CONNECTIONS_MAX, SMALL_BYTES_MAX, ConnectionSet
 from corfu.gateway.core.quotas import TokenBucket
-from corfu.gateway.core.reports import key_counters
+from corfu.gateway.core.reports import address_in, key_counters
 from corfu.gateway.core.usage import KeyUsage
-from corfu.messages import PulsarGatewayStatus
+from corfu.messages import PulsarGatewayStatus, ServiceKind, ServiceReport
 
 from .dispatch import CommandDispatcher, lost_right
 from .protocol.errors import ProtocolError
@@ -70,11 +70,12 @@ class PulsarConnections(ConnectionSet["PulsarConnection"]):
         for connection in list(self.open):
             connection.close()
 
-    def status(self) -> PulsarGatewayStatus:
+    def report(self) -> ServiceReport:
         """Return the gateway's report to the leader, with its totals since the start."""
         service, sessions = self.dispatcher.service, [each.session for each in self.open]
-        return PulsarGatewayStatus(
-            url=service.ownership.urls.service,
+        urls = service.ownership.urls
+        status = PulsarGatewayStatus(
+            url=urls.service,
             version=self.dispatcher.version,
             topics=len(service.loaded_topics()),
             connections=len(sessions),
@@ -82,6 +83,10 @@ class PulsarConnections(ConnectionSet["PulsarConnection"]):
             consumers=sum(len(each.consumers) for each in sessions),
             counters=service.counters(),
             keys=key_counters(self._usage, self.dispatcher.authenticator.access),
+        )
+        addresses = tuple(address_in(url) for url in urls if url)
+        return ServiceReport(
+            ServiceKind.PULSAR, str(addresses[0]), status.version, addresses, pulsar=status
         )
 
     def hold(self, size: int) -> None:

@@ -351,12 +351,9 @@ class PulsarService:
                     topic.close("the gateway is cut off from the cluster")
 
     async def _maintain_topics(self) -> None:
-        interval_s, warning = (
-            self.defaults.maintenance_s,
-            "cannot read the catalog of Pulsar topics",
-        )
+        interval_s, task = self.defaults.maintenance_s, "read the catalog of Pulsar topics"
         await self.log.endpoint.sleep(interval_s)
-        await run_periodically(self.log, interval_s, self._maintain_once, warning)
+        await run_periodically(self.log, interval_s, self._maintain_once, task)
 
     async def _maintain_once(self) -> None:
         await self.refresh()

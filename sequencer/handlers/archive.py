@@ -51,6 +51,8 @@ from corfu.messages import (
     RemoveDeletedStreams,
     ReportPurge,
     RunArchive,
+    ServiceKind,
+    ServiceReport,
     SetArchive,
     SetGatewayPolicy,
     SetStreamPolicy,
@@ -121,6 +123,7 @@ from corfu.version import is_previous_release, is_too_old
 from .context import Handler, HandlerContext
 from .groups import ConsumerGroupHandler
 from .requests import LeaderRequests, RejectedError, RequestHandler, check_count, check_names
+from .services import ServiceHandler
 from .wiped_servers import forget_command
 
 ARCHIVER_DEAD_S = 5.0
@@ -139,6 +142,7 @@ class ArchiveContext(HandlerContext, Protocol):
     """The replica as the archive's handler sees it."""
 
     group_handler: ConsumerGroupHandler
+    services: ServiceHandler
 
     def ages_at(self, now: float) -> OffsetAges:
         """Return the ages of the log's offsets."""
@@ -328,12 +332,21 @@ class ArchiveHandler:
             self._leader.refuse(message, sender, f"a cluster has at most {ARCHIVERS_MAX} archivers")
         else:
             self._heard[info.id] = info, now
+            self._record_service(info, now)
             self.reports.pop(info.id, None)
             self.reports.update((info.id, each) for each in message.report)
             if message.confirmed:
                 self._leader.confirm_and_reply(lambda _: answer(), message, sender, now)
             else:
                 self._leader.send(sender, answer())
+
+    def _record_service(self, info: ArchiverInfo, now: float) -> None:
+        """Record an archiver as a running service, which is expected until it retires."""
+        placement = placement_of(self._core.directory)
+        is_expected = placement is None or any(each.id == info.id for each in placement.active)
+        name = str(info.address)
+        report = ServiceReport(ServiceKind.ARCHIVER, name, info.version, is_expected=is_expected)
+        self._core.services.record(report, now)
 
     def _make_room(self, info: ArchiverInfo, now: float) -> bool:
         """Return True if the list has this archiver or room for it.

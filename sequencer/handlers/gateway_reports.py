@@ -1,77 +1,27 @@
-"""The leader's lists of live gateways, certificates and login counters. They are not replicated."""
+"""The leader's lists of the gateways' certificates and login counters. They are not replicated."""
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from typing import Generic, TypeVar
+from typing import TypeVar
 
-from msgspec.structs import asdict, replace
+from msgspec.structs import asdict
 
 from corfu.messages import (
     CERTIFICATE_COUNTER_PREFIX,
     REPORT_TEXT_BYTES_MAX,
     REPORT_VALID_S,
     REPORTS_MAX,
-    GetKinesisGateways,
-    GetPulsarGateways,
-    KinesisGatewaysAre,
-    KinesisGatewayStatus,
     LoginCounters,
     Message,
-    PulsarGatewaysAre,
-    PulsarGatewayStatus,
     ReportCertificate,
-    ReportKinesisGateway,
     ReportLogins,
-    ReportPulsarGateway,
     login_counter_prefix,
 )
-from corfu.types import Address, RequestId
+from corfu.types import Address
 
 from .context import Handler
-from .requests import LeaderRequests, RejectedError, RequestHandler
 
 T = TypeVar("T")
-S = TypeVar("S", KinesisGatewayStatus, PulsarGatewayStatus)
-
-
-class _GatewayList(Generic[S]):
-    """The latest report of each gateway of one protocol."""
-
-    def __init__(
-        self, leader: LeaderRequests, reply: Callable[[RequestId, tuple[S, ...]], Message]
-    ) -> None:
-        self._leader = leader
-        self._reply: Callable[[RequestId, tuple[S, ...]], Message] = reply
-        self._reports: dict[str, tuple[float, S]] = {}
-
-    def live(self, now: float) -> tuple[S, ...]:
-        """Return the gateways that have reported recently, and forget the others."""
-        oldest = now - REPORT_VALID_S
-        self._reports = {url: each for url, each in self._reports.items() if each[0] > oldest}
-        return tuple(self._reports[url][1] for url in sorted(self._reports))
-
-    async def on_report(
-        self, message: ReportKinesisGateway | ReportPulsarGateway, status: S
-    ) -> Message:
-        now = self._leader.now
-        if not is_valid_text(status.url + status.version):
-            why = f"a gateway's URL and version are at most {REPORT_TEXT_BYTES_MAX} bytes of text"
-            raise RejectedError(why)
-        self._reports.pop(status.url, None)
-        if not message.is_stopping:
-            if len(self.live(now)) >= REPORTS_MAX:
-                raise RejectedError(
-                    f"the leader lists at most {REPORTS_MAX} gateways of one protocol"
-                )
-            self._reports[status.url] = now, status
-        return self._reply(message.request, ())
-
-    async def on_get(self, message: GetKinesisGateways | GetPulsarGateways) -> Message:
-        live = self.live(self._leader.now)
-        if message.url:
-            return self._reply(message.request, tuple(e for e in live if e.url == message.url))
-        return self._reply(message.request, tuple(replace(each, keys=()) for each in live))
 
 
 class CertificateList:
@@ -126,20 +76,12 @@ def _recent(reports: dict[str, tuple[T, float]], now: float) -> dict[str, tuple[
 
 
 class GatewayReportHandler:
-    """Handles the reports of gateways, and the requests that list them."""
+    """Handles the gateways' reports of certificates and logins."""
 
-    def __init__(self, leader: LeaderRequests) -> None:
-        kinesis = self.kinesis = _GatewayList[KinesisGatewayStatus](leader, KinesisGatewaysAre)
-        pulsar = self.pulsar = _GatewayList[PulsarGatewayStatus](leader, PulsarGatewaysAre)
+    def __init__(self) -> None:
         self.certificates = CertificateList()
         self.logins = LoginCounterList()
         self.handlers: dict[type[Message], Handler] = {
             ReportCertificate: self.certificates.on_report,
             ReportLogins: self.logins.on_report,
-        }
-        self.requests: dict[type[Message], RequestHandler] = {
-            ReportKinesisGateway: lambda message: kinesis.on_report(message, message.status),
-            ReportPulsarGateway: lambda message: pulsar.on_report(message, message.status),
-            GetKinesisGateways: kinesis.on_get,
-            GetPulsarGateways: pulsar.on_get,
         }

@@ -13,7 +13,7 @@ from corfu.messages import (
     GUARDED_MAX,
     HIDDEN_STREAMS_MAX,
     KEYS_MAX,
-    REPORTS_MAX,
+    SERVICES_MAX,
     SLOT_RANGES_MAX,
     STREAMS_MAX,
 )
@@ -30,9 +30,9 @@ _IDS_MAX = 999_999_999
 
 
 def limit_usage(
-    state: ReplicaState, directory: Directory, *, archivers: int, kinesis: int, pulsar: int
+    state: ReplicaState, directory: Directory, *, archivers: int
 ) -> dict[ClusterLimit, Usage]:
-    """Return the usage of all limits, given the numbers of live archivers and gateways."""
+    """Return the usage of all limits, given the number of live archivers."""
     cell = cell_of(directory, PARTITIONS_CELL)
     kafka = b"" if cell is None else cell.value
     deleted = directory.number(Kind.ARCHIVE, HIDDEN_STREAMS)
@@ -58,8 +58,7 @@ def limit_usage(
         ClusterLimit.MIRROR_HOLDS: Usage(
             len(directory.entries(Kind.MIRROR_HOLD)), MIRROR_HOLDS_MAX
         ),
-        ClusterLimit.KINESIS_GATEWAYS: Usage(kinesis, REPORTS_MAX),
-        ClusterLimit.PULSAR_GATEWAYS: Usage(pulsar, REPORTS_MAX),
+        ClusterLimit.SERVICES: Usage(directory.count(Kind.SERVICE), SERVICES_MAX),
     }
     assert len(usage) == len(ClusterLimit)
     return usage

@@ -10,6 +10,7 @@ from corfu.messages import (
     MirrorUpdated,
     ProtectCopies,
     ReleaseCopies,
+    ServiceKind,
     SkipOffsets,
 )
 from corfu.refusals import copy_refusal
@@ -17,6 +18,7 @@ from corfu.sequencer.events import PendingEffects, SkipRequested
 from corfu.sequencer.state.commands import has_skipped
 from corfu.sequencer.state.guarded_rows import internal_ids
 from corfu.sequencer.state.mirror_copies import ChangeCopies, is_copy, protected_copies
+from corfu.sequencer.state.services import ServiceId
 from corfu.types import StreamId
 
 from .context import HandlerContext
@@ -28,17 +30,23 @@ from .requests import (
     check_count,
     check_names,
 )
+from .services import ServiceHandler
 
 
 class MirrorHandler:
     """Handles `ProtectCopies`, `ReleaseCopies`, `SkipOffsets` and `CheckNotCopy`."""
 
     def __init__(
-        self, core: HandlerContext, outbox: PendingEffects, leader: LeaderRequests
+        self,
+        core: HandlerContext,
+        outbox: PendingEffects,
+        leader: LeaderRequests,
+        services: ServiceHandler,
     ) -> None:
         self._core = core
         self._out = outbox
         self._leader = leader
+        self._services = services
         self.requests: dict[type[Message], RequestHandler] = {
             ProtectCopies: self._on_protect,
             ReleaseCopies: self._on_release,
@@ -61,6 +69,7 @@ class MirrorHandler:
         self._leader.require_upgrade()
         check_names([message.mirror])
         await self._leader.decide(ChangeCopies(message.mirror, (), True))
+        await self._services.remove(ServiceId(ServiceKind.MIRROR, message.mirror))
         return MirrorUpdated(message.request)
 
     async def _on_skip(self, message: SkipOffsets) -> Message:

@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from corfu.cluster.exposure import exposure_problems
 from corfu.cluster.features import NEWEST_VERSION, OLDEST_VERSION, ClusterFeature
 from corfu.cluster.version_skew import replica_version, skew_text
-from corfu.messages import CountsAre, GetCounts
+from corfu.messages import CountsAre, GetCounts, ServiceKind
 from corfu.ports import ask_or_none
 from corfu.sequencer.state.directory import OpenDirectory
 from corfu.sequencer.state.idle_archive import OpenIdleArchive
@@ -72,8 +72,8 @@ async def enable_newest_features(context: TermContext) -> None:
     archivers = context.core.archive_handler.archivers(context.now())
     old = [f"the archiver at {e.address}" for e in archivers if is_previous_release(e.version)]
     # Such a gateway reports no holds, so retention would pass its later subscriptions.
-    pulsar = context.core.gateway_reports.pulsar.live(context.now())
-    old += [f"the Pulsar gateway {e.url}" for e in pulsar if is_previous_release(e.version)]
+    pulsar = context.core.services.live(ServiceKind.PULSAR, context.now())
+    old += [f"the Pulsar gateway {e.name}" for e in pulsar if is_previous_release(e.version)]
     if old := _below(versions, NEWEST_VERSION) + old:
         handler.upgrade_obstacle = f"first upgrade {' and '.join(old)}"
     elif silent := [name for name, version in versions.items() if version is None]:

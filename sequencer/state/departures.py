@@ -12,10 +12,11 @@ from msgspec.structs import replace
 
 from corfu.cluster.features import ClusterFeature
 from corfu.formats import schema
-from corfu.messages import ArchiveMember, ArchivePlacement
+from corfu.messages import ArchiveMember, ArchivePlacement, ServiceKind
 from corfu.types import Incarnation, UnitId
 
 from .directory import Directory, Kind
+from .services import ServiceId
 
 _DEPARTED, _WIPED_UNITS = b"departed", b"wiped-units"
 
@@ -47,6 +48,7 @@ def record_departures(directory: Directory, old: ArchivePlacement, new: ArchiveP
     """Record the archivers that leave, until they return.
 
     A new folder at the same address replaces the record too, unless the archiver was retired.
+    An archiver that retires or leaves is no longer an expected service.
     """
     ids, addresses = {each.id for each in new.members}, {each.address for each in new.members}
     # Replicas of release 0.5 forget retired archivers, and all must store the same row.
@@ -57,6 +59,8 @@ def record_departures(directory: Directory, old: ArchivePlacement, new: ArchiveP
         if gone.id not in ids and (gone.is_retiring or gone.address not in addresses)
     )
     _store_departed(directory, departed)
+    for address in {each.address for each in old.members} - {each.address for each in new.active}:
+        directory.remove(Kind.SERVICE, ServiceId(ServiceKind.ARCHIVER, str(address)).key)
 
 
 def retire_departed(directory: Directory, ids: Sequence[Incarnation]) -> None:

@@ -73,6 +73,7 @@ class Kind(enum.IntEnum):
     MIRROR_HOLD = 55
     SUBSCRIPTION_HOLD = 56
     GROUP_KEY = 61
+    SERVICE = 65
 
 
 _LIMITS = {

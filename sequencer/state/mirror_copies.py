@@ -33,6 +33,12 @@ def is_copy(directory: Directory, stream: StreamId) -> bool:
     return directory.number(Kind.COPY, _key(stream)) != _PROMOTED
 
 
+def is_promoted(directory: Directory, mirror: str) -> bool:
+    """Return True if a promotion has released a mirror's copies."""
+    table = find_guarded(directory, MIRROR_PREFIX + mirror)
+    return table is not None and _key(table.id) in directory.entries(Kind.COPY)
+
+
 def protected_copies(directory: Directory) -> dict[StreamId, ProtectedCopy]:
     """Return the existing copies of all mirrors that have not been promoted."""
     tables = {

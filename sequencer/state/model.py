@@ -90,6 +90,7 @@ from .policies import (
 from .removal import DeleteStreams, KeepStreams, OpenRemoval, StartRemoval
 from .retention import ChangeRetention, RecordTailSample
 from .server_ids import ReserveIds
+from .services import ExpectService, ForgetService
 from .table_trim import TrimStreams
 from .tenants import ChangeKeyRights, ChangeMark, OpenTenants
 from .wiped_servers import ForgetServers
@@ -659,6 +660,8 @@ KINDS: dict[int, type[Command]] = {
     126: AddErasuresAt,
     127: RecordPurge,
     132: RecordChange,
+    137: ExpectService,
+    138: ForgetService,
 }
 KIND_OF: dict[type[Command], int] = {command: number for number, command in KINDS.items()}
 

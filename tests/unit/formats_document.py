@@ -20,6 +20,7 @@ import corfu.link.control
 import corfu.messages
 import corfu.sequencer.paxos.storage
 import corfu.sequencer.state.model
+import corfu.sequencer.state.services
 import corfu.storage_units.storage.identity
 import corfu.storage_units.storage.index
 import corfu.storage_units.storage.index_file
@@ -60,6 +61,7 @@ MODULES = (
     corfu.messages,
     corfu.sequencer.paxos.storage,
     corfu.sequencer.state.model,
+    corfu.sequencer.state.services,
     corfu.storage_units.storage.identity,
     corfu.storage_units.storage.recovery,
     corfu.storage_units.storage.index,

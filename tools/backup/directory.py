@@ -74,6 +74,7 @@ from corfu.sequencer.state.policies import (
     store_state,
 )
 from corfu.sequencer.state.retention import limit_samples
+from corfu.sequencer.state.services import forget_services
 from corfu.sequencer.state.tenants import keep_rights_revision
 from corfu.types import Offset, Position, StreamId
 
@@ -319,6 +320,7 @@ def adapt_to_new_cluster(directory: Directory, end: Offset, first_offset: Offset
     # No mirror continues from a restored cluster.
     forget_holds(directory, Kind.MIRROR_HOLD)
     forget_holds(directory, Kind.SUBSCRIPTION_HOLD)
+    forget_services(directory)
     restore_erasures(directory)
     pause_idle_archive(directory)
     forget_move(directory)

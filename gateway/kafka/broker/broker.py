@@ -42,8 +42,10 @@ from corfu.gateway.kafka.state.levels import member_label
 from corfu.gateway.kafka.state.listeners import Listener, default_listener_name
 from corfu.gateway.kafka.state.model import NO_NODE, GatewayNode, GatewayState
 from corfu.gateway.kafka.state.partitions import PartitionKey
+from corfu.messages import ServiceKind, ServiceReport
 from corfu.runtime.event_loop import wait_until_set
-from corfu.types import Offset
+from corfu.types import Address, Offset
+from corfu.version import installed_version
 
 from .archive_watch import watch_archive
 from .archived_offsets import prefer_archive
@@ -293,6 +295,18 @@ class Broker:
     async def write(self, command: GatewayCommand[V], slot: int | None = None) -> V:
         """Append a command and return its result; see `LogWriter.write`."""
         return await self.writer.write(command, slot)
+
+    def report(self) -> ServiceReport:
+        """Update the gateway's unfinished tasks, and return its report to the leader."""
+        tasks, is_ready = self.log.tasks, self.ready.is_set()
+        tasks.observe("start", None if is_ready else 0)
+        tasks.observe("replay the log", self._replayer.waits_at)
+        tasks.observe("append an entry", self.writer.oldest_in_flight)
+        name = str(Address(self.host, self.port))
+        addresses = tuple(Address(each.host, each.port) for each in self.listeners if is_ready)
+        return ServiceReport(
+            ServiceKind.KAFKA, name, installed_version(), addresses, is_expected=is_ready
+        )
 
     async def run(self) -> None:
         """Replay the log, hold slots and write commands until `stop` is called.

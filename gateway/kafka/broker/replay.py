@@ -259,6 +259,11 @@ class StateReplayer:
             self._replay_deferred(),
         )
 
+    @property
+    def waits_at(self) -> Offset | None:
+        """The next offset to replay, if a caller waits for a later one."""
+        return self.state.at if self.state.at < self._target else None
+
     async def _replay_to_target(self) -> None:
         """Replay up to a tail that a caller waits for.
 

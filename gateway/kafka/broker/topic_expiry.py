@@ -27,9 +27,7 @@ async def run_topic_expiry(broker: StateWriter, is_responsible: Callable[[], boo
         if broker.log.directory.expects_removals and is_responsible():
             await _expire_topics(broker)
 
-    await run_periodically(
-        broker.log, _INTERVAL_S, expire, "cannot free the names of deleted topics"
-    )
+    await run_periodically(broker.log, _INTERVAL_S, expire, "free the names of deleted topics")
 
 
 async def _expire_topics(broker: StateWriter) -> None:

@@ -387,6 +387,11 @@ class LogWriter:
         finally:
             self._untrack(sent)
 
+    @property
+    def oldest_in_flight(self) -> int | None:
+        """The key of the oldest entry that has been sent and is not applied, if any."""
+        return next(iter(self._in_flight), None)
+
     async def run(self) -> None:
         """Append the commands that `write` has queued, until cancelled."""
         queue = self._queue

@@ -13,7 +13,7 @@ import cbor2
 import pytest
 from msgspec import structs
 
-from corfu.gateway.core.reports import run_reports
+from corfu.client.services import reporting
 from corfu.gateway.core.tasks import retry_until_available
 from corfu.gateway.kinesis.app import BUFFER_BYTES_MAX, KinesisApp
 from corfu.gateway.kinesis.authentication import Authenticator
@@ -263,8 +263,12 @@ class KinesisHost:
         )
         app = self.app = KinesisApp(service, authenticator, buffer_bytes_max)
         polls = [] if authenticator is None else [authenticator.access.run()]
-        reports = run_reports(app.service.log, lambda: app.status(f"http://{self.name}", "1.0"))
-        work = app.service.run(), reports, *polls
+
+        async def serve():
+            async with reporting(log, lambda: app.report(f"http://{self.name}", "1.0")):
+                await service.run()
+
+        work = serve(), *polls
         self._tasks = [asyncio.ensure_future(each) for each in work]
         for task in self._tasks:
             task.add_done_callback(self._check)

@@ -279,4 +279,4 @@ async def test_lost_entry_is_skipped_and_counted(scenario):
 
     log.internals.scanner.joined_scan = scan_with_loss
     assert await client.data() == [b"1", b"2"]
-    assert client.host.app.status("", "").counters.lost_entries == 1
+    assert client.host.app.report("", "").kinesis.counters.lost_entries == 1

@@ -405,7 +405,7 @@ async def test_quotas_delay_sends_and_deliveries_and_appear_in_the_metrics(scena
     await producers[0].expect(Command.SEND_RECEIPT)
     assert scenario.loop.now - began > 1.9
 
-    status = site.all.status()
+    status = site.all.report().pulsar
     assert (status.topics, status.producers, status.consumers) == (1, 2, 1)
     metrics = {name: samples for name, _, samples in pulsar_counters([status])}
     assert metrics["corfu_pulsar_messages_in_total"] == [({"gateway": status.url}, 12)]

@@ -7,6 +7,7 @@ import itertools
 from collections.abc import Iterable
 from typing import Any, NamedTuple
 
+from corfu.client.services import reporting
 from corfu.gateway.core.tasks import retry_until_available
 from corfu.gateway.pulsar.connection import PulsarConnections
 from corfu.gateway.pulsar.dispatch import CommandDispatcher
@@ -84,7 +85,8 @@ class PulsarHost(GatewayMachine):
 
         self.service = await retry_until_available(log, open_service)
         self._connections = PulsarConnections(CommandDispatcher(self.service))
-        await self.service.run()
+        async with reporting(log, self._connections.report):
+            await self.service.run()
 
     def _begin_stop(self) -> None:
         assert self.service is not None

@@ -1,0 +1,61 @@
+"""Lists and removes the services that a cluster expects, and contacts their addresses."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import Awaitable, Callable, Iterable
+from typing import TYPE_CHECKING
+
+from corfu.messages import (
+    GetServices,
+    RemoveService,
+    ServiceKind,
+    ServicesAre,
+    ServiceState,
+    ServiceStatus,
+    ServiceUpdated,
+)
+from corfu.ports import Network, ask_or_none
+from corfu.types import Address
+
+if TYPE_CHECKING:
+    from corfu.client.log_client import LogClient
+
+_REPLY_S = 1.5
+
+Connect = Callable[[Address], Awaitable[str | None]]
+"""Opens and closes a TCP connection. Returns "", the error, or None if the host is unknown."""
+
+
+async def list_services(network: Network, leader: Address) -> tuple[ServiceStatus, ...] | None:
+    """Return the expected and the running services; None if the leader does not reply."""
+    found: tuple[ServiceStatus, ...] = ()
+    while True:
+        request = GetServices(network.new_request(), len(found))
+        reply = await ask_or_none(network, leader, request, _REPLY_S)
+        if not isinstance(reply, ServicesAre):
+            return None
+        found += reply.services
+        if not reply.has_more:
+            return found
+
+
+async def contact_services(
+    services: Iterable[ServiceStatus], connect: Connect
+) -> dict[Address, str | None]:
+    """Return the result of `connect` for each address of the running services."""
+    running = (each.report for each in services if each.state is ServiceState.RUNNING)
+    addresses = sorted({address for each in running for address in each.addresses})
+    return dict(zip(addresses, await asyncio.gather(*map(connect, addresses)), strict=True))
+
+
+async def remove_service(log: LogClient, kind: ServiceKind, name: str) -> None:
+    """Stop expecting a service, if it is expected.
+
+    Raises:
+        UsageError: The service is running, or was killed in the last 10 s.
+        UnavailableError: The service may or may not have been removed.
+    """
+    request = RemoveService(log.endpoint.new_request(), kind, name)
+    deadline = log.internals.deadline(None)
+    await log.directory.expect(ServiceUpdated, request, deadline, "remove a service")

@@ -1,0 +1,105 @@
+"""The heartbeats with which a gateway, a mirror or a backup reports to the leader."""
+
+from __future__ import annotations
+
+import asyncio
+from collections.abc import AsyncIterator, Callable
+from contextlib import asynccontextmanager, suppress
+
+from msgspec.structs import replace
+
+from corfu.errors import CorfuError, UnavailableError
+from corfu.messages import (
+    REPORT_INTERVAL_S,
+    REPORT_TEXT_BYTES_MAX,
+    GetTail,
+    Rejected,
+    ServiceHeartbeat,
+    ServiceReport,
+    ServiceUpdated,
+)
+from corfu.ports import ask_or_none
+from corfu.refusals import error_of
+from corfu.runtime.loggers import LOG
+
+from .log_client import LogClient
+
+_REPLY_S = 1.0
+_TASK = "reach the leader"
+
+
+@asynccontextmanager
+async def reporting(log: LogClient, describe: Callable[[], ServiceReport]) -> AsyncIterator[None]:
+    """Send heartbeats, with the oldest of `log.tasks`, while the block runs.
+
+    The last one reports the block's end or its error. There is none after a cancellation.
+    """
+
+    async def send(*, is_stopping: bool = False, error: str = "") -> None:
+        report = replace(describe(), task=log.tasks.oldest)
+        await _send(log, ServiceHeartbeat(log.endpoint.new_request(), report, is_stopping, error))
+
+    async def repeat() -> None:
+        has_warned = False
+        while True:
+            try:
+                await send()
+                log.tasks.succeeded(_TASK)
+            except CorfuError as error:
+                # The leader may still receive the heartbeats, if only its replies are lost.
+                log.tasks.failed(_TASK, error)
+                if not (has_warned or isinstance(error, UnavailableError)):
+                    LOG.warning("corfu status cannot show this service: %s", error)
+                    has_warned = True
+            await log.endpoint.sleep(REPORT_INTERVAL_S)
+
+    heartbeats, last_error = asyncio.create_task(repeat()), None
+    try:
+        yield
+        last_error = ""
+    except Exception as error:
+        last_error = _error_text(error)
+        raise
+    finally:
+        if not heartbeats.cancel() and not heartbeats.cancelled():
+            heartbeats.result()
+        if last_error is not None:
+            # Without it, the leader reports the silence.
+            with suppress(CorfuError):
+                await send(is_stopping=True, error=last_error)
+
+
+def send_final_error(log: LogClient, report: ServiceReport, error: Exception) -> None:
+    """Send the last heartbeat once, for a process that must stop without waiting."""
+    if (leader := log.internals.backend.cluster.leader) is not None:
+        request = log.endpoint.new_request()
+        log.endpoint.send(leader, ServiceHeartbeat(request, report, True, _error_text(error)))
+
+
+def _error_text(error: Exception) -> str:
+    return report_text(str(error) or type(error).__name__)
+
+
+def report_text(text: str) -> str:
+    """Return a text as a name or an error in a heartbeat: printable, and not too long."""
+    printable = "".join(each if each.isprintable() else " " for each in text)
+    return printable.encode()[:REPORT_TEXT_BYTES_MAX].decode(errors="ignore")
+
+
+async def _send(log: LogClient, heartbeat: ServiceHeartbeat) -> None:
+    """Send a heartbeat to the leader. Raises CorfuError.
+
+    A leader of release 0.6 ignores it, so the search for the leader uses another request. The
+    client would otherwise take that leader for dead.
+    """
+    endpoint, cluster = log.endpoint, log.internals.backend.cluster
+    reply, asked = None, cluster.leader
+    if asked is not None:
+        reply = await ask_or_none(endpoint, asked, heartbeat, _REPLY_S)
+    if not isinstance(reply, ServiceUpdated | Rejected):
+        search = GetTail(endpoint.new_request(), False)
+        await cluster.ask_leader(search, endpoint.now() + REPORT_INTERVAL_S, "find the leader")
+        if cluster.leader is not None and cluster.leader != asked:
+            reply = await ask_or_none(endpoint, cluster.leader, heartbeat, _REPLY_S)
+    if isinstance(reply, Rejected):
+        raise error_of(reply)

@@ -1,0 +1,145 @@
+"""Messages about the services that a cluster expects: gateways, archivers, mirrors and backups."""
+
+from __future__ import annotations
+
+import enum
+
+from msgspec import Struct
+
+from corfu.keys import Role
+from corfu.messages.kinds import numbered
+from corfu.messages.kinesis import KinesisGatewayStatus
+from corfu.messages.pulsar import PulsarGatewayStatus
+from corfu.messages.sequencer import SequencerMessage
+from corfu.types import Address
+
+SERVICES_MAX = 512
+"""A cluster expects at most this many services."""
+
+SERVICE_REPORT_BYTES_MAX = 56_000
+"""The limit on an encoded `ServiceHeartbeat`, and on a `ServicesAre` with several services."""
+
+
+class ServiceKind(enum.IntEnum):
+    """A kind of service. The numbers are stored on disk and must never change."""
+
+    KAFKA = 1
+    PULSAR = 2
+    KINESIS = 3
+    ARCHIVER = 4
+    MIRROR = 5
+    BACKUP = 6
+
+    @property
+    def label(self) -> str:
+        """The kind in commands, JSON and metrics."""
+        return self.name.lower()
+
+    @property
+    def is_gateway(self) -> bool:
+        """Whether services of this kind are gateways."""
+        return self <= ServiceKind.KINESIS
+
+    @property
+    def noun(self) -> str:
+        """The kind in a sentence."""
+        return f"{self.name.capitalize()} gateway" if self.is_gateway else self.label
+
+
+class UnfinishedTask(Struct, frozen=True):
+    """Work that a service has begun.
+
+    Attributes:
+        name: A verb phrase, such as "copy records".
+        age_s: The time since it last made progress.
+        obstacle: Its last error, or "".
+    """
+
+    name: str
+    age_s: int
+    obstacle: str = ""
+
+
+class ServiceReport(Struct, frozen=True):
+    """What a service reports about itself.
+
+    Attributes:
+        name: The first advertised address, a mirror's name, or a backup's URL.
+        addresses: The TCP addresses at which it accepts clients now.
+        task: Its oldest unfinished task.
+        is_expected: Whether the cluster should expect it from now on. This is false until its start
+            has succeeded, so that a mistyped command leaves nothing behind.
+        pulsar, kinesis: The counters of such a gateway.
+    """
+
+    kind: ServiceKind
+    name: str
+    version: str = ""
+    addresses: tuple[Address, ...] = ()
+    task: UnfinishedTask | None = None
+    is_expected: bool = True
+    pulsar: PulsarGatewayStatus | None = None
+    kinesis: KinesisGatewayStatus | None = None
+
+
+@numbered(540, Role.WRITER)
+class ServiceHeartbeat(SequencerMessage, frozen=True):
+    """Heartbeat of a service. Its last one has `is_stopping`, and the `error` if it has failed."""
+
+    report: ServiceReport
+    is_stopping: bool = False
+    error: str = ""
+
+
+@numbered(541, Role.ADMIN)
+class RemoveService(SequencerMessage, frozen=True):
+    """Stop expecting a service, if it is expected. This is refused while it runs."""
+
+    kind: ServiceKind
+    name: str
+
+
+@numbered(542, reply=True)
+class ServiceUpdated(SequencerMessage, frozen=True):
+    """Reply to `ServiceHeartbeat` and `RemoveService`."""
+
+
+class ServiceState(enum.IntEnum):
+    """What the leader knows about a service's process."""
+
+    RUNNING = 1
+    UNKNOWN = 2
+    """The leader is new, and has had no heartbeat yet."""
+    SILENT = 3
+    STOPPED = 4
+    FAILED = 5
+
+
+class ServiceStatus(Struct, frozen=True):
+    """A service as the leader sees it.
+
+    Attributes:
+        report: Its last report. It has only the kind and the name if this leader has had none.
+        silent_s: The time since that report, or since the leader's election.
+        error: The error with which it has failed.
+    """
+
+    report: ServiceReport
+    state: ServiceState
+    silent_s: int = 0
+    error: str = ""
+
+
+@numbered(543, Role.READER)
+class GetServices(SequencerMessage, frozen=True):
+    """List the expected and the running services by kind and name, after the first `skip`."""
+
+    skip: int = 0
+
+
+@numbered(544, reply=True)
+class ServicesAre(SequencerMessage, frozen=True):
+    """Reply to `GetServices`."""
+
+    services: tuple[ServiceStatus, ...]
+    has_more: bool

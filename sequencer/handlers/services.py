@@ -1,0 +1,276 @@
+"""The leader's view of the services: the replicated table, and the heartbeats of its term.
+
+No I/O and no timer: silence is measured when a heartbeat or a query arrives.
+"""
+
+from __future__ import annotations
+
+from msgspec import Struct
+from msgspec.structs import replace
+
+from corfu.cluster.addresses import is_loopback, is_unspecified
+from corfu.cluster.features import ClusterFeature
+from corfu.errors import LimitError
+from corfu.formats import schema
+from corfu.messages import (
+    REPORT_INTERVAL_S,
+    REPORT_TEXT_BYTES_MAX,
+    REPORT_VALID_S,
+    SERVICE_REPORT_BYTES_MAX,
+    SERVICES_MAX,
+    GetKinesisGateways,
+    GetPulsarGateways,
+    GetServices,
+    KinesisGatewaysAre,
+    Message,
+    PulsarGatewaysAre,
+    RemoveService,
+    ReportKinesisGateway,
+    ReportPulsarGateway,
+    ServiceHeartbeat,
+    ServiceKind,
+    ServiceReport,
+    ServicesAre,
+    ServiceState,
+    ServiceStatus,
+    ServiceUpdated,
+)
+from corfu.sequencer.state.directory import Kind
+from corfu.sequencer.state.model import ApplyResult
+from corfu.sequencer.state.services import (
+    ExpectService,
+    ForgetService,
+    ServiceId,
+    expected_services,
+)
+from corfu.types import Address
+
+from .context import HandlerContext
+from .gateway_reports import is_valid_text
+from .requests import LeaderRequests, RejectedError, RequestHandler
+
+_REPLACEABLE_S = 3 * REPORT_INTERVAL_S
+"""The silence after which a new service takes the place of another, before that is reported."""
+
+
+class _Heard(Struct):
+    """A service's last heartbeat, with the times of that and of the first one in this term."""
+
+    report: ServiceReport
+    first_at: float
+    at: float
+    is_stopping: bool
+    error: str
+
+
+class ServiceHandler:
+    """Handles the heartbeats of services, and the requests that list and remove them."""
+
+    def __init__(self, core: HandlerContext, leader: LeaderRequests) -> None:
+        self._core = core
+        self._leader = leader
+        self._heard: dict[ServiceId, _Heard] = {}
+        self._leads_since: float | None = None
+        self.requests: dict[type[Message], RequestHandler] = {
+            ServiceHeartbeat: self._on_heartbeat,
+            GetServices: self._on_get,
+            GetKinesisGateways: self._on_get_gateways,
+            GetPulsarGateways: self._on_get_gateways,
+            RemoveService: self._on_remove,
+            ReportKinesisGateway: self._on_old_report,
+            ReportPulsarGateway: self._on_old_report,
+        }
+
+    def mark_leading(self, now: float) -> float:
+        """Record that this replica leads at `now`, and return when its term began."""
+        if self._leads_since is None:
+            self._leads_since = now
+        return self._leads_since
+
+    def on_deposed(self) -> None:
+        """Discard the heartbeats of the term."""
+        self._heard, self._leads_since = {}, None
+
+    def live(self, kind: ServiceKind, now: float) -> list[ServiceReport]:
+        """Return the reports of the running services of one kind."""
+        running = (each for each in self._heard.values() if _is_running(each, now))
+        return [each.report for each in running if each.report.kind is kind]
+
+    def statuses(self, now: float) -> list[ServiceStatus]:
+        """Return the expected and the running services, by kind and name."""
+        self._forget_unexpected(now)
+        errors = expected_services(self._core.directory)
+        ids = sorted({*errors, *self._heard})
+        return [self._status(id_, errors.get(id_, ""), now) for id_ in ids]
+
+    def _status(self, id_: ServiceId, error: str, now: float) -> ServiceStatus:
+        if (heard := self._heard.get(id_)) is None:
+            report, silent_s = ServiceReport(*id_), now - self.mark_leading(now)
+            state = ServiceState.UNKNOWN
+        else:
+            report, silent_s, error = heard.report, now - heard.at, heard.error
+            state = ServiceState.STOPPED if heard.is_stopping else ServiceState.RUNNING
+        if error:
+            state = ServiceState.FAILED
+        elif silent_s >= REPORT_VALID_S and state is not ServiceState.STOPPED:
+            state = ServiceState.SILENT
+        return ServiceStatus(report, state, int(silent_s), error)
+
+    def _forget_unexpected(self, now: float) -> None:
+        """Forget the services without a row that have ended, except gateways that have failed.
+
+        Such a gateway has no row only because the cluster is not upgraded, or it has just started.
+        """
+        rows = self._core.directory.entries(Kind.SERVICE)
+
+        def has_failed(heard: _Heard) -> bool:
+            is_clean = heard.is_stopping and not heard.error
+            return heard.report.kind.is_gateway and heard.report.is_expected and not is_clean
+
+        self._heard = {
+            id_: heard
+            for id_, heard in self._heard.items()
+            if id_.key in rows or _is_running(heard, now) or has_failed(heard)
+        }
+
+    # Heartbeats.
+
+    def record(
+        self, report: ServiceReport, now: float, *, is_stopping: bool = False, error: str = ""
+    ) -> None:
+        """Record a heartbeat, and propose the service's row if that is missing or outdated."""
+        id_, directory = ServiceId(report.kind, report.name), self._core.directory
+        before = self._heard.get(id_)
+        first_at = now if before is None else before.first_at
+        self._heard[id_] = _Heard(report, first_at, now, is_stopping, error)
+        if (row := directory.get(Kind.SERVICE, id_.key)) is not None:
+            if row != error.encode():
+                self._propose(ExpectService(id_, error), now)
+        elif report.is_expected and not is_stopping and self._is_upgraded:
+            self._add(id_, first_at, now)
+
+    @property
+    def _is_upgraded(self) -> bool:
+        return self._core.directory.is_enabled(ClusterFeature.RELEASE_0_7)
+
+    def _add(self, id_: ServiceId, first_at: float, now: float) -> None:
+        """Add a row. A gateway or an archiver at a new address replaces one that has ended.
+
+        That is undecided while one of its kind has sent no heartbeat since `first_at`.
+        """
+        is_undecided = False
+        if id_.kind not in (ServiceKind.MIRROR, ServiceKind.BACKUP):
+            for other in expected_services(self._core.directory):
+                if other.kind is not id_.kind:
+                    continue
+                heard = self._heard.get(other)
+                at = self.mark_leading(now) if heard is None else heard.at
+                if now - at >= _REPLACEABLE_S or (heard is not None and heard.is_stopping):
+                    self._propose(ExpectService(id_, replaces=other.name), now)
+                    return
+                is_undecided |= at <= first_at
+        if not is_undecided:
+            self._propose(ExpectService(id_), now)
+
+    def _propose(self, command: ExpectService, now: float) -> None:
+        """Propose a row. If that fails, the next heartbeat repeats it."""
+
+        def done(result: ApplyResult | None) -> None:
+            if result is not None and result.accepted:
+                self._heard.pop(ServiceId(command.service.kind, command.replaces), None)
+
+        if command.problem(self._core.directory) is None:
+            self._leader.propose_then(command, done, now)
+
+    async def _on_heartbeat(self, message: ServiceHeartbeat) -> Message:
+        report, now = _as_reached(message.report, self._leader.sender_of(message)), self._leader.now
+        self._check(report, message.error)
+        self.record(report, now, is_stopping=message.is_stopping, error=message.error)
+        is_unnamed = report.name != message.report.name
+        if is_unnamed and message.is_stopping and not message.error and self.live(report.kind, now):
+            # Nothing identifies a pod behind a load balancer, whose successor may run already.
+            await self.remove(ServiceId(report.kind, report.name))
+        return ServiceUpdated(message.request)
+
+    async def _on_old_report(self, message: ReportKinesisGateway | ReportPulsarGateway) -> Message:
+        """List a gateway of release 0.6 while it runs."""
+        name, version = message.status.url, message.status.version
+        reply: Message
+        if isinstance(message, ReportKinesisGateway):
+            report = ServiceReport(ServiceKind.KINESIS, name, version, kinesis=message.status)
+            reply = KinesisGatewaysAre(message.request, ())
+        else:
+            report = ServiceReport(ServiceKind.PULSAR, name, version, pulsar=message.status)
+            reply = PulsarGatewaysAre(message.request, ())
+        self._check(report, "")
+        report = replace(report, is_expected=False)
+        self.record(report, self._leader.now, is_stopping=message.is_stopping)
+        return reply
+
+    def _check(self, report: ServiceReport, error: str) -> None:
+        """Refuse an invalid report, or one for which the list has no room."""
+        if not (report.name and all(map(is_valid_text, (report.name, report.version, error)))):
+            raise RejectedError(
+                f"a service's name, version and error are at most {REPORT_TEXT_BYTES_MAX} bytes of "
+                "text each"
+            )
+        if len(schema.pack(report)) > SERVICE_REPORT_BYTES_MAX:
+            raise RejectedError(f"a service's report has at most {SERVICE_REPORT_BYTES_MAX} bytes")
+        id_ = ServiceId(report.kind, report.name)
+        is_new = id_ not in self._heard and self._core.directory.get(Kind.SERVICE, id_.key) is None
+        if is_new and len(self.statuses(self._leader.now)) >= SERVICES_MAX:
+            raise RejectedError(str(LimitError("services", SERVICES_MAX)))
+
+    # Requests of tools.
+
+    async def _on_get(self, message: GetServices) -> Message:
+        rest = self.statuses(self._leader.now)[message.skip :]
+        count = size = 0
+        for status in rest:
+            size += len(schema.pack(status))
+            if count and size > SERVICE_REPORT_BYTES_MAX:
+                break
+            count += 1
+        return ServicesAre(message.request, tuple(rest[:count]), count < len(rest))
+
+    async def _on_get_gateways(self, message: GetKinesisGateways | GetPulsarGateways) -> Message:
+        now, url = self._leader.now, message.url
+        if isinstance(message, GetKinesisGateways):
+            kinesis = [e.kinesis for e in self.live(ServiceKind.KINESIS, now) if e.kinesis]
+            kinesis = [e if url else replace(e, keys=()) for e in kinesis if url in ("", e.url)]
+            return KinesisGatewaysAre(message.request, tuple(sorted(kinesis, key=lambda e: e.url)))
+        pulsar = [e.pulsar for e in self.live(ServiceKind.PULSAR, now) if e.pulsar]
+        pulsar = [e if url else replace(e, keys=()) for e in pulsar if url in ("", e.url)]
+        return PulsarGatewaysAre(message.request, tuple(sorted(pulsar, key=lambda e: e.url)))
+
+    async def _on_remove(self, message: RemoveService) -> Message:
+        id_ = ServiceId(message.kind, message.name)
+        if (heard := self._heard.get(id_)) is not None and _is_running(heard, self._leader.now):
+            raise RejectedError(
+                f"{id_.kind.noun} {id_.name} is running, or was until {REPORT_VALID_S:.0f} s ago: "
+                "stop it first"
+            )
+        await self.remove(id_)
+        return ServiceUpdated(message.request)
+
+    async def remove(self, id_: ServiceId) -> None:
+        """Stop expecting a service. Only a request's coroutine may call this."""
+        if self._is_upgraded and is_valid_text(id_.name):
+            await self._leader.decide(ForgetService(id_))
+        self._heard.pop(id_, None)
+
+
+def _is_running(heard: _Heard, now: float) -> bool:
+    return not heard.is_stopping and now - heard.at < REPORT_VALID_S
+
+
+def _as_reached(report: ServiceReport, sender: Address) -> ServiceReport:
+    """Omit the addresses that mean nothing here. The sender's host names a wildcard address."""
+    if report.addresses and is_unspecified(first := report.addresses[0]):
+        report = replace(report, name=str(Address(sender.host, first.port)))
+    addresses = tuple(
+        each
+        for each in report.addresses
+        if not is_unspecified(each) and (is_loopback(sender) or not is_loopback(each))
+    )
+    return replace(report, addresses=addresses)
