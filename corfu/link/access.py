@@ -121,6 +121,7 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.HoldForSubscriptions: "running a gateway",
     messages.ReleaseHold: "releasing a hold",
     messages.DropTable: "dropping a table",
+    messages.ReleaseTable: "dropping a table",
     messages.AllowMixedWriters: "appending",
     messages.KeepHistory: "keeping a history",
     messages.ReportHistoryGap: "marking a history as incomplete",

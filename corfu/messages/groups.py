@@ -14,7 +14,7 @@ from msgspec import Struct
 
 from corfu.keys import Role
 from corfu.messages.kinds import Message, numbered
-from corfu.types import Offset, Position, Range
+from corfu.types import Offset, Position, Range, StreamId
 
 GroupId = NewType("GroupId", int)
 """The id of a consumer group: a u32 from the same sequence as stream ids, never reused."""
@@ -415,6 +415,16 @@ class HoldLetters(GroupMessage, frozen=True):
 
     name: str
     hold: LetterHold
+
+
+@numbered(590, Role.ADMIN)
+class ReleaseTable(GroupMessage, frozen=True):
+    """Client to leader: stop the members of the groups that read a table, and remove that input.
+
+    The reply is `GroupDone`, or HAS_MEMBERS until they have left. The client then repeats it.
+    """
+
+    table: StreamId
 
 
 ANNOUNCES_PURGES_COUNTER = "announces_purges"

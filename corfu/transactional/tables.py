@@ -95,26 +95,10 @@ class Table:
             UsageError: A group reads the table, a mirror writes it, or a stream has its name.
             UnavailableError: The table may or may not have been dropped.
         """
-        log, backend, name = self._log, self._log.backend, self._name
-        deadline = log.deadline(timeout, writes=True)
-        await backend.refresh_guarded((name,), deadline)
-        if (stream := await find_table(backend, name, deadline)) is None:
-            return
-        await self._check_not_mirrored("table", deadline)
-        await backend.drop_table(stream, None, deadline)
-        while backend.guarded.get(name) == stream:
-            # Rule `marker-before-drop`. This table may be what has filled the cluster.
-            condition = Condition.always({stream.id: [DROP_MARKER_KEY]})
-            marker = new_record(name, None, DROP_MARKER_KEY, Reserve.TRIM.headers, None)
-            try:
-                (position,) = await backend.append_if((marker,), condition, deadline)
-                await backend.drop_table(stream, position.offset, deadline)
-            except TableDroppedError:
-                await backend.refresh_guarded((name,), deadline)
-            except AppendError as error:
-                raise UnavailableError(f"the table {name} was not dropped: {error}") from error
-            except UnavailableError as error:
-                raise UnavailableError(str(error), "unknown") from error
+        backend, deadline = self._log.backend, self._log.deadline(timeout, writes=True)
+        await backend.refresh_guarded((self._name,), deadline)
+        if (table := await find_table(backend, self._name, deadline)) is not None:
+            await drop_table(self._log, table, deadline)
 
     @overload
     async def get(
@@ -240,17 +224,10 @@ class Table:
         except NameTakenError:
             if await find_table(backend, name, deadline) is None:
                 # A mirror needs its target streams, even after it has copied their deletion.
-                await self._check_not_mirrored("stream", deadline)
+                await check_not_mirrored(self._log, name, "stream", deadline)
                 await backend.release_name(name, deadline)
             stream = await open_guarded(backend, name, GuardedKind.TABLE, deadline)
         return TableSource(stream, self._on_lost)
-
-    async def _check_not_mirrored(self, noun: str, deadline: float) -> None:
-        targets, name = await read_rows(self._log, MIRROR_REGISTRY, "skip", deadline), self._name
-        if mirror := targets.get(name.encode()):
-            raise UsageError(
-                f"the mirror {mirror.decode()} writes the {noun} {name}: promote it first"
-            )
 
     async def _open_current(self, deadline: float) -> TableSource:
         """Like `_open`, but do not trust a cached id."""
@@ -442,3 +419,30 @@ async def delete_for_erasure(
                 "delete the row in the original, let the mirror catch up, and repeat the erasure"
             ) from refusal
         return until
+
+
+async def drop_table(log: LogInternals, table: GuardedInfo, deadline: float) -> None:
+    """Drop exactly this table, and no later one of its name. See `Table.drop`."""
+    backend, name = log.backend, table.name
+    await check_not_mirrored(log, name, "table", deadline)
+    await backend.drop_table(table, None, deadline)
+    while backend.guarded.get(name) == table:
+        # Rule `marker-before-drop`. This table may be what has filled the cluster.
+        condition = Condition.always({table.id: [DROP_MARKER_KEY]})
+        marker = new_record(name, None, DROP_MARKER_KEY, Reserve.TRIM.headers, None)
+        try:
+            (position,) = await backend.append_if((marker,), condition, deadline)
+            await backend.drop_table(table, position.offset, deadline)
+        except TableDroppedError:
+            await backend.refresh_guarded((name,), deadline)
+        except AppendError as error:
+            raise UnavailableError(f"the table {name} was not dropped: {error}") from error
+        except UnavailableError as error:
+            raise UnavailableError(str(error), "unknown") from error
+
+
+async def check_not_mirrored(log: LogInternals, name: str, noun: str, deadline: float) -> None:
+    """Raise UsageError if a mirror writes the table."""
+    targets = await read_rows(log, MIRROR_REGISTRY, "skip", deadline)
+    if mirror := targets.get(name.encode()):
+        raise UsageError(f"the mirror {mirror.decode()} writes the {noun} {name}: promote it first")

@@ -38,6 +38,7 @@ from corfu.messages import (
     HoldKind,
     HoldLetters,
     HoldsAre,
+    InputChange,
     IsolatedHeartbeat,
     ListGroups,
     MemberStatus,
@@ -46,6 +47,7 @@ from corfu.messages import (
     PurgeAnnounced,
     RangeCursor,
     RangeStatus,
+    ReleaseTable,
     RemoveGroup,
     ResetGroup,
     SlotMapping,
@@ -72,12 +74,14 @@ from corfu.sequencer.state.groups import (
     mapping_of,
     refusal_of,
 )
-from corfu.sequencer.state.guarded_rows import all_guarded, readable_id
+from corfu.sequencer.state.guarded_rows import all_guarded, guarded_by_id, readable_id
+from corfu.sequencer.state.policies import streams_of_groups
 from corfu.types import Address, Offset, Position, StreamId
 
+from .closed_tables import ClosedTables
 from .context import Handler
 from .group_coordinator import GroupCoordinator, GroupHandlerContext
-from .group_keys import GroupChange, GroupKeys
+from .group_keys import GroupChange, GroupKeys, Refusal
 from .group_sessions import GroupSessions
 from .hold_list import HoldList
 from .requests import BusyError, RequestHandler
@@ -128,6 +132,7 @@ class ConsumerGroupHandler:
         self._current_coordinator: GroupCoordinator | None = None
         self.holds = HoldList(core, self.sessions)
         self.keys = GroupKeys(core)
+        self._closed = ClosedTables(core)
         self._stream_names: dict[int, str] = {}
         self._requests: dict[type[Message], RequestHandler] = {
             OpenGroup: self._open,
@@ -142,6 +147,7 @@ class ConsumerGroupHandler:
             AnnouncePurge: self._announce_purge,
             ResetGroup: self._reset,
             RemoveGroup: self._remove,
+            ReleaseTable: self._release_table,
         }
         self.requests: dict[type[Message], RequestHandler] = dict.fromkeys(
             self._requests, self._on_request
@@ -203,7 +209,7 @@ class ConsumerGroupHandler:
         if not self._leader.admits(message, sender):
             return
         self.mark_leading(now)
-        checked = _name_refusal(message) or self.keys.check(message)
+        checked = _name_refusal(message) or self._check(message, now)
         if isinstance(checked, SetGroupKey):
             # The retry is checked again, because another key may take the group first.
             self._leader.propose_then(
@@ -218,13 +224,16 @@ class ConsumerGroupHandler:
         await self._leader.confirm()
         if refusal := _name_refusal(message):
             return GroupRefused(message.request, *refusal)
-        if isinstance(message, GroupChange) and (checked := self.keys.check(message)):
+        if isinstance(message, GroupChange) and (checked := self._check(message, self._leader.now)):
             assert not isinstance(checked, SetGroupKey), "only a heartbeat takes a group"
             return GroupRefused(message.request, *checked)
         try:
             return await self._requests[type(message)](message)
         except _GroupRefusedError as error:
             return GroupRefused(message.request, *error.args)
+
+    def _check(self, message: GroupChange, now: float) -> Refusal | SetGroupKey | None:
+        return self._closed.refusal(message, now) or self.keys.check(message)
 
     async def _decide(self, command: DirectoryCommand) -> None:
         if not (result := await self._leader.propose(command)).accepted:
@@ -344,6 +353,29 @@ class ConsumerGroupHandler:
             await self._decide(DeleteGroup(message.name, message.group))
             self._coordinator.group(message.group)  # evicts the removed group
         return GroupDone(message.request, message.group)
+
+    async def _release_table(self, message: ReleaseTable) -> Message:
+        directory = self._core.directory
+        while (table := guarded_by_id(directory, message.table)) is not None:
+            self._closed.close(table, self._leader.now)
+            name = streams_of_groups(directory).get(table.id)
+            if name is None or (group := self.sessions(name)) is None:
+                break
+            if group.targets or group.has_owners:
+                raise _GroupRefusedError(GroupRefusal.HAS_MEMBERS, f"group {name} has members")
+            inputs, start = self._inputs(group), self._core.log_start
+            if not (others := tuple(each for each in inputs.streams if each != table.name)):
+                await self._decide(DeleteGroup(name, group.id))
+            elif inputs.previous:
+                text = (
+                    f"{name} is changing its streams: let a worker finish that, or drop the queue"
+                )
+                raise _GroupRefusedError(GroupRefusal.MALFORMED, text)
+            else:
+                change = InputChange(inputs.version, others, Position(start, 0), group.of_queue)
+                await self._decide(ChangeInputs(name, group.id, inputs.streams, change, start))
+            self._coordinator.group(group.id)  # evicts the outdated view
+        return GroupDone(message.request, GroupId(0))
 
     # Reports for operators.
 

@@ -12,16 +12,16 @@ from contextlib import aclosing
 import click
 
 from corfu.admin.group_client import GroupClient
-from corfu.admin.table_client import find_table, table_names
+from corfu.admin.table_client import apply_drop, find_table, table_names
 from corfu.client.log_client import LogClient
 from corfu.errors import TableDroppedError
 from corfu.formats.large import LARGE_BYTES_MAX
-from corfu.refusals import PlanOutdatedError
 from corfu.text.escaping import escape_bytes, escape_key, escape_value
 from corfu.text.position_json import position_fields
 from corfu.tools.cli.common.common_options import CommonOptions, change_options, common_options
 from corfu.tools.cli.common.compression_options import dictionary_option
 from corfu.tools.cli.common.failure import CommandError, Status
+from corfu.tools.cli.lifecycle.deletion_progress import command_waiter
 from corfu.transactional.tables import Table
 from corfu.types import Position
 
@@ -161,21 +161,20 @@ def watch(name: str, prefix: str, skip_lost: bool, opts: CommonOptions) -> None:
 
 @table.command(epilog="\b\nExamples:\n  corfu table drop trial --dry-run\n  corfu table drop trial")
 @click.argument("name")
+@click.option("--force", is_flag=True, help="Stop the groups and queues that read the table.")
 @change_options
-def drop(name: str, opts: CommonOptions) -> None:
+def drop(name: str, force: bool, opts: CommonOptions) -> None:
     """Delete a table with all its rows, and free its name. This needs an admin key.
 
-    A program that still writes to the table creates a new, empty one.
+    A program that still writes to the table creates a new, empty one. With --force, the members of
+    the groups that read it end with an error. A group keeps its progress in its other streams, or
+    is deleted if it has none.
     """
     planned = opts.run(lambda log: find_table(log, name))
 
     async def apply(groups: GroupClient) -> None:
-        if (await find_table(groups.log, name)).id != planned.id:
-            raise PlanOutdatedError(
-                f"the table {name} was dropped and created again meanwhile, so the new table was "
-                "not dropped: run the command again"
-            )
-        await groups.log.table(name).drop()
+        with command_waiter(groups.log) as waiter:
+            await apply_drop(groups.log, planned, waiter, force=force)
 
     what = f"table {name}, with all its rows"
     execute_change(opts, apply, ("drop", "dropped"), what, {"name": name})

@@ -1,0 +1,102 @@
+"""Drops of a table as `corfu table drop` runs them, also while groups read it."""
+
+import asyncio
+
+import pytest
+
+import corfu
+from corfu.admin.table_client import apply_drop, find_table
+from corfu.admin.waiting import Waiter
+from corfu.errors import UnavailableError
+from corfu.refusals import PlanOutdatedError
+from corfu.transactional.tables import drop_table
+from tests.sim.archive.cluster import archive_test
+
+
+async def drop(log, *, force, renews=True):
+    waiter = Waiter(log.endpoint.now, log.endpoint.now() + 3, renews=renews)
+    await apply_drop(log, await find_table(log, "users"), waiter, force=force)
+
+
+async def consume(member, seen):
+    async with member:
+        async for record in member:
+            seen.append(record.data)
+            if isinstance(record, corfu.Job):
+                record.ack()
+
+
+async def reader(scenario, kind, streams):
+    """Start a member that has received one record of each stream. Return the admin's log too."""
+    log, seen = await scenario.log(), []
+    await log.table("users").put("ada", "row")
+    await log.stream("clicks").append(b"first")
+    member = getattr(await scenario.log(), kind)("g", streams=streams, start=0)
+    task = asyncio.create_task(consume(member, seen))
+    await asyncio.sleep(10)
+    assert len(seen) == len(streams)
+    return log, task
+
+
+@pytest.mark.parametrize("kind", ["group", "queue"])
+@archive_test()
+async def test_forced_drop_stops_a_reader_which_keeps_its_other_progress(scenario, kind):
+    log, task = await reader(scenario, kind, ["clicks", "users"])
+    with pytest.raises(corfu.UsageError, match=r"reads the table.*--force"):
+        await drop(log, force=False)
+    await drop(log, force=True)
+    with pytest.raises(corfu.UsageError, match="users, which is being dropped"):
+        await task
+    assert await log.table("users").items() == []
+    await log.stream("clicks").append(b"second")
+    seen = []
+    await consume(getattr(log, kind)("g", streams=["clicks"], idle_timeout=3), seen)
+    assert seen == [b"second"]
+
+
+@archive_test()
+async def test_member_that_is_restarted_at_once_cannot_prevent_a_forced_drop(scenario):
+    log, task = await reader(scenario, "group", ["users"])
+    other, refusals = await scenario.log(), []
+
+    async def supervise(task):
+        while True:
+            with pytest.raises(corfu.UsageError) as refused:
+                await task
+            refusals.append(refused.value)
+            await asyncio.sleep(0.01)
+            task = asyncio.create_task(consume(other.group("g", streams=["users"]), []))
+
+    supervisor = asyncio.create_task(supervise(task))
+    await drop(log, force=True)
+    supervisor.cancel()
+    assert len(refusals) > 10
+    assert await log.table("users").items() == []
+
+
+@archive_test()
+async def test_abandoned_drop_names_the_group_and_opens_the_table_again(scenario):
+    log, task = await reader(scenario, "group", ["users"])
+    with pytest.raises(UnavailableError, match="group g has members"):
+        await drop(log, force=True, renews=False)
+    with pytest.raises(corfu.UsageError):
+        await task
+    await asyncio.sleep(20)
+    await log.table("users").put("bob", "later")
+    seen = []
+    await consume(log.group("g", streams=["users"], idle_timeout=3), seen)
+    assert seen[-1] == b"later"
+
+
+@archive_test()
+async def test_drop_never_reaches_a_later_table_of_the_name(scenario):
+    log, other = await scenario.log(), await scenario.log()
+    await log.table("users").put("ada", "old")
+    planned = await find_table(log, "users")
+    await other.table("users").drop()
+    await other.table("users").put("bob", "new")
+    # The table is created again after the plan's last check.
+    await drop_table(log.internals, planned, scenario.deadline())
+    with pytest.raises(PlanOutdatedError):
+        await apply_drop(log, planned, Waiter(log.endpoint.now, scenario.deadline()), force=True)
+    assert await other.table("users").items() == [(b"bob", b"new")]
