@@ -18,7 +18,7 @@ from corfu.archiver.copies.leases import FileLeases
 from corfu.archiver.copies.old_folder import OldFolder
 from corfu.archiver.files.follower import StateFollower, request_deadline
 from corfu.archiver.files.view import ArchiveView
-from corfu.archiver.stores.identity import ArchiverIdentity
+from corfu.archiver.stores.identity import IDENTITY_NAME, ArchiverIdentity
 from corfu.archiver.stores.settings import REQUEST_TIMEOUT_S, ArchiverSettings
 from corfu.archiver.stores.store import (
     RESERVE_NAME,
@@ -53,6 +53,7 @@ from corfu.messages import (
     SetKeyRules,
 )
 from corfu.ports import Datagrams, Disk, DiskWorker
+from corfu.runtime.disk_check import CheckedDiskWorker
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint
 from corfu.runtime.key_manager import KeyManager
@@ -116,7 +117,8 @@ class ArchiverProcess:
     ) -> None:
         """Create a process. `open_store` opens an object store by its URL, or raises StoreError."""
         self.identity = identity
-        self._disk, self._worker, self._datagrams, self._loop = disk, worker, datagrams, loop
+        self._disk, self._datagrams, self._loop = disk, datagrams, loop
+        self._worker = CheckedDiskWorker(worker, loop.time)
         self._rng, self._entropy, self._settings = rng, entropy, settings
         self._open_store = open_store
         self._log_line = log
@@ -176,6 +178,7 @@ class ArchiverProcess:
             driver, driver, self._answer, self._spawn_work, settings.cache_bytes
         )
         self._spawn(self._send_heartbeats())
+        self._spawn(self._worker.check_periodically(driver, IDENTITY_NAME))
         checkpointer = Checkpointer(self.log, id_, self._problems, self._rng)
         self._spawn(checkpointer.run(self.ready, settings.heartbeat_s))
 
@@ -229,6 +232,10 @@ class ArchiverProcess:
     # Heartbeats.
 
     def _describe(self) -> ArchiverInfo:
+        """Return the content of a heartbeat. Raises UnavailableError while the disk hangs."""
+        if self._worker.is_hung():
+            # Rule `disk-is-checked`: the others would wait for a live archiver's copy of each file.
+            raise UnavailableError("its disk hangs, so it counts as down until the disk responds")
         number = missing = stored = 0
         if self.archive is not None:
             local = self.archive.copies.local
@@ -421,7 +428,7 @@ class ArchiverProcess:
             self._queries.on_get_parts(message, sender)
         elif isinstance(message, GetKeyUses):
             self._key_manager.handle(message, sender)
-        elif self._serves:
+        elif self._serves and not self._worker.is_hung():
             self._queries.on_query(message, sender)
 
     async def _answer(self, query: ArchiveQuery, page_bytes: int) -> ArchiveResult:

@@ -38,8 +38,17 @@ RECEIVE_BUFFER_BYTES_MIN = 2 << 20
 COMMIT_WAIT_COUNTER = "commit_wait_us"
 """Counter of a server: the age of the journal commit that its disk worker is executing, or 0."""
 
+CHECK_WAIT_COUNTER = "disk_check_wait_us"
+"""Counter of a server: for how long its disk has finished no work. It is absent if none waits."""
+
+CHECK_ERROR_COUNTER = "disk_check_errno"
+"""Counter of a server: the error number of its last disk check, if that has failed."""
+
 HUNG_S = 3.0
-"""A disk counts as hung once a write has taken this long."""
+"""A replica's disk counts as hung once a write has taken this long."""
+
+DISK_DOWN_S = 10.0
+"""A unit or an archiver counts as down once its disk has finished no work for this long."""
 
 RECEIVE_BUFFER_COUNTER = "receive_buffer_bytes"
 """The name of the server counter with the receive buffer size that the kernel granted."""

@@ -72,6 +72,14 @@ class Disk(Protocol):
         """Remove a file."""
         ...
 
+    def check_folder(self, name: str) -> None:
+        """Verify that the next process would find this folder, and the file `name` in it.
+
+        Raises:
+            FolderRemovedError: One of them, or a file that is being written, has left its path.
+        """
+        ...
+
     def total_bytes(self) -> int:
         """Return the usable size of the file system in bytes: used plus available."""
         ...
@@ -135,7 +143,17 @@ class Allocate(Struct, frozen=True):
     written: bool = True
 
 
-DiskOperation = WriteAt | Sync | SyncFolder | Rename | Remove | Allocate
+class CheckFolder(Struct, frozen=True):
+    """Disk operation: verify the folder and its file `name`; see `Disk.check_folder`."""
+
+    name: str
+
+
+DiskOperation = WriteAt | Sync | SyncFolder | Rename | Remove | Allocate | CheckFolder
+
+
+class FolderRemovedError(OSError):
+    """Another program has removed or replaced a data folder, or a file that the server needs."""
 
 
 class Datagrams(Protocol):

@@ -96,10 +96,6 @@ class BackupChanged(Struct, frozen=True):
     """A newer backup was reported, and the report should be stored."""
 
 
-class DiskCheckDue(Struct, frozen=True):
-    """The process must run a test write, and pass its result to the core's `DiskCheck`."""
-
-
 class ReplicaRemoved(Struct, frozen=True):
     """This replica has been replaced by another, so its process must exit."""
 
@@ -136,7 +132,6 @@ ReplicaEvent = (
     | WallClockRequested
     | OrderReceived
     | BackupChanged
-    | DiskCheckDue
     | ReplicaRemoved
     | FolderOutdated
     | Alarm

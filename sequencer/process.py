@@ -17,7 +17,9 @@ from corfu.errors import UsageError
 from corfu.journal.execute import execute_all
 from corfu.journal.planner import replace_file
 from corfu.keys import ClusterKey
-from corfu.ports import Datagrams, Disk, DiskOperation, DiskWorker
+from corfu.ports import Datagrams, Disk, DiskWorker
+from corfu.runtime.background_disk import try_execute
+from corfu.runtime.disk_check import CheckedDiskWorker
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint
 from corfu.runtime.key_manager import KeyManager
@@ -26,11 +28,9 @@ from corfu.types import Address, Epoch, Incarnation, ReplicaId, Slot
 
 from .address_updater import AddressUpdater
 from .clock_monitor import ClockMonitor
-from .disk_check import CHECK_OPERATIONS
 from .events import (
     Alarm,
     BackupChanged,
-    DiskCheckDue,
     FolderOutdated,
     GroupScanRequested,
     KeysRequested,
@@ -55,6 +55,7 @@ from .leader.features import enable_features
 from .leader.term import LeaderTerm
 from .paxos.acceptor import AcceptorDoubt
 from .paxos.storage import (
+    IDENTITY_NAME,
     ExpelledError,
     OutdatedFolderError,
     ReplicaIdentity,
@@ -225,7 +226,7 @@ class ReplicaProcess:
             keys: The cluster keys, oldest first.
         """
         self._disk = disk
-        self._worker = worker
+        self._worker = CheckedDiskWorker(worker, loop.time)
         self._datagrams = datagrams
         self._loop = loop
         self._rng = rng
@@ -347,6 +348,8 @@ class ReplicaProcess:
             log=self._log,
         )
         self._spawn(self._save_snapshots(), "snapshots")
+        checks = self._worker.check_periodically(self._driver, IDENTITY_NAME, core.journal)
+        self._spawn(checks, "disk check")
         self._clock_monitor = ClockMonitor(self._context(), self._wall)
         self._spawn(self._clock_monitor.run(), "clocks")
         if self._keeps_dated_files:
@@ -457,8 +460,6 @@ class ReplicaProcess:
                 self._clock_monitor.answer(query, sender)
             case OrderReceived(order, sender):
                 self._key_handler.log_order(order, sender)
-            case DiskCheckDue():
-                self._spawn(self._check_disk(), "disk check")
             case BackupChanged():
                 self._backup_changed.set()
             case ReplicaRemoved():
@@ -552,7 +553,7 @@ class ReplicaProcess:
                 continue
             slot, state = wanted
             operations = core.directory_operations() + snapshot_operations(slot, state)
-            error = await self._run_disk_operations(operations)
+            error = await try_execute(self._worker, *operations)
             if error is None:
                 # Only now: the votes up to the slot are needed until the snapshot is durable.
                 driver.run(core.snapshot_saved(slot, driver.now()))
@@ -574,7 +575,7 @@ class ReplicaProcess:
             self._epoch_begins.clear()
             past = core.epoch_times.export(driver.now() - wall())
             # A failed write is made up for with the next epoch.
-            await self._run_disk_operations(past_operations(past))
+            await try_execute(self._worker, *past_operations(past))
 
     async def _save_last_backup(self, wall: Callable[[], float]) -> None:
         """Save each report of a backup, so that its age survives a restart."""
@@ -582,7 +583,7 @@ class ReplicaProcess:
             await self._backup_changed.wait()
             self._backup_changed.clear()
             last = self.core.backup_handler.export(self._loop.time() - wall())
-            if error := await self._run_disk_operations(last_backup_operations(last)):
+            if error := await try_execute(self._worker, *last_backup_operations(last)):
                 self._log(
                     f"the time of the last backup could not be written: {error}; "
                     "check the disk space"
@@ -595,20 +596,5 @@ class ReplicaProcess:
             await self._maintenance_changed.wait()
             self._maintenance_changed.clear()
             operations = windows.save_operations(self._loop.time() - wall())
-            if error := await self._run_disk_operations(operations):
+            if error := await try_execute(self._worker, *operations):
                 self._log(f"the maintenance windows could not be written: {error}; check the disk")
-
-    async def _check_disk(self) -> None:
-        error = await self._run_disk_operations(CHECK_OPERATIONS)
-        self.core.disk_check.finish(error, self._loop.time())
-
-    async def _run_disk_operations(self, operations: tuple[DiskOperation, ...]) -> OSError | None:
-        """Run disk operations alongside the journal's; return the error, or None."""
-        written: asyncio.Future[OSError | None] = self._loop.create_future()
-
-        def done(error: OSError | None) -> None:
-            if not written.done():
-                written.set_result(error)
-
-        self._worker.background(operations, done)
-        return await written

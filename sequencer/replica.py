@@ -119,10 +119,8 @@ from corfu.types import (
     UnitId,
 )
 
-from .disk_check import DiskCheck
 from .events import (
     Alarm,
-    DiskCheckDue,
     FolderOutdated,
     KeysRequested,
     OrderReceived,
@@ -247,7 +245,6 @@ class ReplicaCore:
         self.clock_counts: dict[str, int] = {}
         self.capacity = CapacityReport()
         """The leader's counters about degraded units."""
-        self.disk_check = DiskCheck()
         self._settings = settings
         self._out = PendingEffects()
         self._scheduler = Scheduler(WorkLimits())
@@ -504,7 +501,6 @@ class ReplicaCore:
                 f"{REPLICA_LAG_COUNTER}{id_}": round(1000 * lag_s)
                 for id_, lag_s in self._paxos.follower_lags().items()
             },
-            **self.disk_check.counts(now),
             **self.slow_disk_counts,
             **self.capacity.counts,
             **fault_counters(self.network_handler.faults(now)),
@@ -1063,8 +1059,6 @@ class ReplicaCore:
                     is_withheld=withholds_layout(self.directory),
                 )
             case GetStatus():
-                if self.disk_check.begin(now):
-                    self._out.notify(DiskCheckDue())
                 return status_of(
                     message.request,
                     self._paxos,

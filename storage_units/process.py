@@ -37,6 +37,8 @@ from corfu.ports import (
     Sync,
     SyncFolder,
 )
+from corfu.runtime.background_disk import try_execute
+from corfu.runtime.disk_check import CheckedDiskWorker
 from corfu.runtime.driver import Driver
 from corfu.runtime.endpoint import open_endpoint
 from corfu.runtime.key_manager import OPEN, REQUIRED, KeyManager, rules_operations
@@ -48,7 +50,6 @@ from corfu.types import Address, ClusterId, Incarnation, Offset, SyncMode, UnitI
 from .hand_over import HandOver
 from .registrar import Registrar
 from .settings import UnitSettings
-from .storage.background_disk import execute
 from .storage.identity import (
     FORMAT_VERSION,
     IDENTITY_NAME,
@@ -216,7 +217,7 @@ class UnitProcess:
         self._resolver = resolver
         self._source_towards = source_towards
         self._disk = disk
-        self._worker = worker
+        self._worker = CheckedDiskWorker(worker, loop.time)
         self._datagrams = datagrams
         self._loop = loop
         self._rng = rng
@@ -234,6 +235,7 @@ class UnitProcess:
         self._free_bytes: int | None = None
         self._registrar: asyncio.Task[None] | None = None
         self._housekeeping: asyncio.Task[None] | None = None
+        self._disk_checks: asyncio.Task[None] | None = None
         self._index_writing: asyncio.Task[None] | None = None
         self._file_indexing: asyncio.Task[None] | None = None
         self._identity: UnitIdentity | None = None
@@ -322,6 +324,11 @@ class UnitProcess:
         self._start_driver(core, self._worker if synced else UnsyncedWorker(self._worker))
         self._housekeeping = self._spawn(self._run_housekeeping(), "housekeeping")
         self._registrar = self._spawn(self._register(), "register")
+        checks = self._worker.check_periodically(self.driver, IDENTITY_NAME, core.journal)
+        self._disk_checks = self._spawn(checks, "disk check")
+        if synced:
+            # Otherwise replies do not need the disk, whose syncs may wait for a full page cache.
+            core.is_disk_hung = self._worker.is_hung
 
     def _enable_fast_commits(self, core: StorageUnit, native: ModuleType, *, synced: bool) -> None:
         if not isinstance(self._disk, DirectDisk):
@@ -479,7 +486,12 @@ class UnitProcess:
     # Housekeeping.
 
     def _stop_housekeeping(self) -> None:
-        for task in (self._housekeeping, self._index_writing, self._file_indexing):
+        for task in (
+            self._housekeeping,
+            self._disk_checks,
+            self._index_writing,
+            self._file_indexing,
+        ):
             if task is not None:
                 task.cancel()
 
@@ -697,11 +709,7 @@ class UnitProcess:
         return error
 
     async def _execute(self, operations: Sequence[DiskOperation]) -> OSError | None:
-        try:
-            await execute(self._worker, *operations)
-        except OSError as error:
-            return error
-        return None
+        return await try_execute(self._worker, *operations)
 
     def _layout(self) -> Layout | None:
         return None if self._core is None else self._core.store.unit_state.layout

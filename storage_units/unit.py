@@ -174,6 +174,8 @@ class StorageUnit:
         self._store = store
         self._loads = loads
         self._session = session
+        self.is_disk_hung: Callable[[], bool] = lambda: False
+        """Returns True while probes get no reply, so that the unit counts as down."""
         timers = self.timers = Timers()
         self._copier = EntryCopier(store, loads, settings, session, timers)
         self._step_at: float | None = 0.0
@@ -660,6 +662,8 @@ class StorageUnit:
         match message:
             case Probe():
                 self.probed_at = now
+                if self.is_disk_hung():
+                    return []
                 # Send pings now: the probe has woken this unit anyway, and its successor too.
                 return [
                     *self._control.probe(message, sender, now),

@@ -81,7 +81,7 @@ SHELLS = (
 LAYERS = {
     "corfu.archiver": ("stores", "files", "reads", "copies", "worker"),
     "corfu.sequencer": (
-        "settings events disk_check",
+        "settings events",
         "state",
         "paxos",
         "units",

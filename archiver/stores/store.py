@@ -4,14 +4,15 @@ from __future__ import annotations
 
 import asyncio
 import errno
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Protocol
 
 from corfu.cluster.archive_room import reserve_size
 from corfu.cluster.capacity import missing_for_copy
 from corfu.errors import CorfuError
 from corfu.journal.planner import replace_file
-from corfu.ports import Allocate, Disk, DiskOperation, DiskWorker, Remove
+from corfu.ports import Allocate, Disk, DiskWorker, Remove
+from corfu.runtime.background_disk import try_execute
 from corfu.text.display import size_text
 
 RESERVE_NAME = "reserve"
@@ -150,7 +151,9 @@ class FolderStore:
         async with self._reserving:
             if not self.can_reserve(size):
                 return None
-            return await self._run([Allocate(RESERVE_NAME, self._reserve_bytes, written=False)])
+            return await try_execute(
+                self._worker, Allocate(RESERVE_NAME, self._reserve_bytes, written=False)
+            )
 
     async def put(self, name: str, data: bytes, *, frees_space: bool = False) -> None:
         """See `ArchiveStore`."""
@@ -165,7 +168,7 @@ class FolderStore:
             async with self._reserving:
                 if self.reserved_bytes > kept:
                     shrink = Allocate(RESERVE_NAME, kept, written=False)
-                    await self._run([shrink if kept else Remove(RESERVE_NAME)])
+                    await try_execute(self._worker, shrink if kept else Remove(RESERVE_NAME))
                 error = await self._write(name, data)
         self._raise(error, f"write {name}", len(data))
 
@@ -179,7 +182,7 @@ class FolderStore:
         return min(kept, (sum(stored.values()) + size) // 4)
 
     async def _write(self, name: str, data: bytes) -> OSError | None:
-        error = await self._run(replace_file(name, data))
+        error = await try_execute(self._worker, *replace_file(name, data))
         if error is not None:
             await self.delete(name + _TEMPORARY)
         return error
@@ -215,17 +218,7 @@ class FolderStore:
 
     async def delete(self, name: str) -> None:
         """See `ArchiveStore`."""
-        self._raise(await self._run([Remove(name)]), f"delete {name}")
-
-    async def _run(self, operations: Sequence[DiskOperation]) -> OSError | None:
-        done: asyncio.Future[OSError | None] = asyncio.get_running_loop().create_future()
-
-        def finished(error: OSError | None) -> None:
-            if not done.done():
-                done.set_result(error)
-
-        self._worker.background(operations, finished)
-        return await done
+        self._raise(await try_execute(self._worker, Remove(name)), f"delete {name}")
 
     def _full_error(self, doing: str, size: int) -> DiskFullError:
         # Room for one file would not be enough to finish a deletion.

@@ -24,7 +24,7 @@ from corfu.formats.compression import EntryCodec
 from corfu.formats.labels import Headers
 from corfu.journal.planner import replace_file
 from corfu.ports import DiskWorker, Remove, SyncFolder
-from corfu.storage_units.storage.background_disk import execute
+from corfu.runtime.background_disk import execute
 from corfu.types import Offset, StreamId
 
 

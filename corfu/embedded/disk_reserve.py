@@ -8,7 +8,7 @@ from typing import TypeVar
 
 from corfu.embedded.store import LocalStore
 from corfu.ports import Allocate, DiskWorker, Remove
-from corfu.storage_units.storage.background_disk import execute
+from corfu.runtime.background_disk import execute
 
 RESERVE_NAME = "reserve"
 

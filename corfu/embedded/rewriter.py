@@ -11,7 +11,7 @@ from corfu.embedded.row_reader import RowReader
 from corfu.embedded.rows import indexed_entry, stream_sizes
 from corfu.embedded.segment import LocalSegment
 from corfu.ports import DiskWorker, Sync, SyncFolder
-from corfu.storage_units.storage.background_disk import execute
+from corfu.runtime.background_disk import execute
 from corfu.types import Offset
 
 _WRITE_BYTES = 1 << 20

@@ -6,7 +6,17 @@ from collections.abc import Iterable
 from contextlib import suppress
 from typing import assert_never
 
-from corfu.ports import Allocate, Disk, DiskOperation, Remove, Rename, Sync, SyncFolder, WriteAt
+from corfu.ports import (
+    Allocate,
+    CheckFolder,
+    Disk,
+    DiskOperation,
+    Remove,
+    Rename,
+    Sync,
+    SyncFolder,
+    WriteAt,
+)
 
 
 def execute(disk: Disk, operation: DiskOperation) -> None:
@@ -29,6 +39,8 @@ def execute(disk: Disk, operation: DiskOperation) -> None:
                 disk.remove(name)
         case Allocate(name, length, written):
             disk.allocate(name, length, written=written)
+        case CheckFolder(name):
+            disk.check_folder(name)
         case _:
             assert_never(operation)
 

@@ -94,6 +94,10 @@ class OverlayDisk:
         del self._files[name]
         self._operations.append(Remove(name))
 
+    def check_folder(self, name: str) -> None:
+        """See `Disk`."""
+        self._disk.check_folder(name)
+
     def total_bytes(self) -> int:
         """See `Disk`."""
         return self._disk.total_bytes()

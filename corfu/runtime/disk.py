@@ -11,6 +11,7 @@ from pathlib import Path
 from typing import TypeVar
 
 from corfu.fastpath import native
+from corfu.ports import FolderRemovedError
 from corfu.runtime.portability import sync_data, sync_file
 from corfu.runtime.private_files import open_private
 from corfu.runtime.threads import new_reentrant_lock
@@ -28,6 +29,11 @@ _READ_ONLY_FILES_MAX = 8
 
 _OPEN_FILES_DIVISOR = 4
 """The cache uses at most 1/N of the descriptor limit: sockets, threads and the loop need some."""
+
+_WRITTEN_FILES_MAX = 4
+"""`check_folder` covers this many of the files written last. The scrub finds older ones missing."""
+
+_TEMPORARY = ".tmp"
 
 _OUT_OF_DESCRIPTORS = (errno.EMFILE, errno.ENFILE)
 
@@ -54,6 +60,8 @@ class FileDisk:
         # Reentrant, because opening a file under the lock may have to evict a cached descriptor.
         self._lock = new_reentrant_lock()
         self._open: dict[str, _OpenFile] = {}
+        self._written: dict[str, os.stat_result] = {}
+        """The inodes of the files that were last opened for writes, other than temporary ones."""
 
     def close(self) -> None:
         """Close all descriptors; nothing is synced."""
@@ -110,11 +118,12 @@ class FileDisk:
 
     def write(self, name: str, position: int, data: bytes) -> None:
         """See `Disk`."""
-        file = self._file(name, os.O_RDWR | os.O_CREAT)
+        file = self._file_to_write(name, os.O_RDWR | os.O_CREAT)
         _write_all(file.descriptor, position, data)
 
     def allocate(self, name: str, length: int, *, written: bool = True) -> None:
         """See `Disk`. After an error the file does not exist."""
+        self._forget_written(name)
         self._evict(name)
         descriptor = self._open_descriptor(name, os.O_RDWR | os.O_CREAT | os.O_TRUNC)
         try:
@@ -138,7 +147,7 @@ class FileDisk:
 
     def descriptor(self, name: str) -> int:
         """Return a new descriptor for reading and writing the file. The caller must close it."""
-        file = self._file(name, os.O_RDWR)
+        file = self._file_to_write(name, os.O_RDWR)
         return self._open_with_eviction(lambda: os.dup(file.descriptor))
 
     def sync(self, name: str) -> None:
@@ -152,14 +161,30 @@ class FileDisk:
 
     def rename(self, old: str, new: str) -> None:
         """See `Disk`."""
+        self._forget_written(old, new)
         os.rename(old, new, src_dir_fd=self._folder, dst_dir_fd=self._folder)
         self._evict(old)
         self._evict(new)
 
     def remove(self, name: str) -> None:
         """See `Disk`."""
+        self._forget_written(name)
         os.unlink(name, dir_fd=self._folder)
         self._evict(name)
+
+    def check_folder(self, name: str) -> None:
+        """See `Disk`."""
+        if not _is_at(self._path, os.fstat(self._folder)):
+            raise FolderRemovedError("the data folder was removed or replaced while the server ran")
+        gone = [] if (self._path / name).exists() else [name]
+        for written, inode in self._written.copy().items():
+            # Another thread forgets a file before it renames or removes it.
+            if not _is_at(self._path / written, inode) and self._written.get(written) is inode:
+                gone.append(written)
+        if gone:
+            raise FolderRemovedError(
+                f"the file {gone[0]} was removed from the data folder while the server ran"
+            )
 
     def total_bytes(self) -> int:
         """See `Disk`."""
@@ -182,6 +207,22 @@ class FileDisk:
             evicted = self._pop_oldest() if len(self._open) > self._open_max else None
         del evicted
         return file
+
+    def _file_to_write(self, name: str, flags: int) -> _OpenFile:
+        """Like `_file`. Writes to an unlinked file succeed, so this records it for the check."""
+        file = self._file(name, flags)
+        if name not in self._written and not name.endswith(_TEMPORARY):
+            inode = os.fstat(file.descriptor)
+            with self._lock:
+                self._written[name] = inode
+                if len(self._written) > _WRITTEN_FILES_MAX:
+                    del self._written[next(iter(self._written))]
+        return file
+
+    def _forget_written(self, *names: str) -> None:
+        with self._lock:
+            for name in names:
+                self._written.pop(name, None)
 
     def _open_descriptor(self, name: str, flags: int) -> int:
         return self._open_with_eviction(lambda: open_private(name, flags, dir_fd=self._folder))
@@ -223,6 +264,14 @@ class _OpenFile:
 
     def __del__(self) -> None:
         os.close(self.descriptor)
+
+
+def _is_at(path: Path, inode: os.stat_result) -> bool:
+    """Return True if a path leads to an inode."""
+    try:
+        return os.path.samestat(path.stat(), inode)
+    except (FileNotFoundError, NotADirectoryError):
+        return False
 
 
 def _reserve(descriptor: int, length: int) -> bool:

@@ -234,6 +234,8 @@ class Driver:
         self._kept_alive: tuple[Address, ...] = ()
         self.on_address_change: Callable[[], None] = _no_op
         """Called whenever a host name has a new address."""
+        self.disk_counts: Callable[[], dict[str, int]] = dict
+        """Returns the counters of a server's disk check."""
         self._log = log
         self._on_event = on_event
         self._asks: dict[RequestId, asyncio.Future[Message | ForeignPeer | Denial | None]] = {}
@@ -932,6 +934,7 @@ class Driver:
             totals["commits"] = self._core.journal.commits_done
             totals["commit_us"] = self._commit_us()
             totals |= self._commit_times()
+        totals |= self.disk_counts()
         if isinstance(self._core, CountingCore):
             totals |= self._core.counts(self._loop.time())
         return tuple(Count(name, value) for name, value in totals.items())

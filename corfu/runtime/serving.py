@@ -18,11 +18,17 @@ from typing import Protocol, TypedDict
 from corfu.cluster.addresses import is_loopback
 from corfu.config import LOOPBACK_DATAGRAM_BYTES_MAX, LinkSettings
 from corfu.fastpath import native
+from corfu.ports import FolderRemovedError
 from corfu.runtime.disk import FileDisk
 from corfu.runtime.disk_worker import ThreadDiskWorker
 from corfu.runtime.event_loop import wait_until_set
 from corfu.runtime.private_files import open_private
-from corfu.runtime.server_command import STATUS_DISK_FAILED, STATUS_REFUSED, ExitError
+from corfu.runtime.server_command import (
+    STATUS_DISK_FAILED,
+    STATUS_FOLDER,
+    STATUS_REFUSED,
+    ExitError,
+)
 from corfu.runtime.server_log import ServerLog
 from corfu.runtime.sockets import overflows
 from corfu.runtime.udp import BoundDatagrams, bind_udp
@@ -258,6 +264,8 @@ class ServerRun:
             self.close()
             return
         process.kill()
+        if isinstance(failure, FolderRemovedError):
+            raise ExitError(f"{self._folder}: {failure}", STATUS_FOLDER) from failure
         if isinstance(failure, OSError):
             # Never retry: after a failed fsync, the kernel may mark the lost pages as clean.
             text = f"{self._folder}: it cannot be written: {failure}"

@@ -9,8 +9,8 @@ from typing import TypeVar
 
 from corfu.journal.execute import execute_all
 from corfu.ports import Disk, DiskWorker, Remove
+from corfu.runtime.background_disk import execute, fetch
 
-from .background_disk import execute, fetch
 from .index import PagedOutError
 from .index_pages import IndexPages, Page
 

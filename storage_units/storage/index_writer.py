@@ -28,9 +28,9 @@ from corfu.ports import (
     SyncFolder,
     WriteAt,
 )
+from corfu.runtime.background_disk import execute, fetch
 from corfu.types import OFFSET_MAX, Offset, State, SyncMode
 
-from .background_disk import execute, fetch
 from .extents import Extent, extents_of
 from .index import SERIAL_AT, STATE_MASK, cell_length
 from .index_pager import IndexPager

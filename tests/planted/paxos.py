@@ -236,10 +236,10 @@ BUGS = (
                 ReplicaProcess,
                 "_save_snapshots",
                 (
-                    "error = await self._run_disk_operations(operations)",
+                    "error = await try_execute(self._worker, *operations)",
                     "driver.run(core.snapshot_saved(planted(slot), driver.now()))\n"
                     "        await driver.sleep(0.2)\n"
-                    "        error = await self._run_disk_operations(operations)",
+                    "        error = await try_execute(self._worker, *operations)",
                 ),
             ),
         ),

@@ -6,7 +6,9 @@ import errno
 import pytest
 
 from corfu.admin.admin_client import AdminClient
+from corfu.config import HUNG_S
 from corfu.health.disks import with_degraded_units
+from corfu.runtime.disk_check import CHECK_INTERVAL_S
 from corfu.sequencer.settings import SequencerSettings
 from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from tests.sim.cluster import cluster_test
@@ -40,10 +42,11 @@ async def append_for(world, seconds, slow_units):
 async def test_hung_disk_of_an_idle_replica_is_a_problem_until_it_recovers(world, role):
     await asyncio.sleep(4)
     host = getattr(world, role)
-    host.worker.pause()
+    host.hang_disk()
+    await asyncio.sleep(2 * CHECK_INTERVAL_S + HUNG_S)
     (problem,) = (await health_of(world)).missing
-    assert f"at {host.address} has not finished a write for 3 s" in problem
-    host.worker.resume()
+    assert f"at {host.address} has not finished a write for " in problem
+    host.heal()
     await asyncio.sleep(0.5)
     assert (await health_of(world)).missing == ()
 
@@ -51,15 +54,17 @@ async def test_hung_disk_of_an_idle_replica_is_a_problem_until_it_recovers(world
 @cluster_test(latency=FAST)
 async def test_failing_disk_of_an_idle_replica_is_a_problem(world):
     await asyncio.sleep(4)
-    world.follower.disk.fail_next_sync()
+    world.follower.disk.fail_next_sync(times=3)
+    await asyncio.sleep(2 * CHECK_INTERVAL_S)
     (problem,) = (await health_of(world)).missing
     assert "failed a write (EIO)" in problem
-    await asyncio.sleep(2)
-    world.follower.disk.fail_next_sync(errno.ENOSPC)
+    world.follower.disk.clear_sync_failures()
+    world.follower.disk.fail_next_sync(errno.ENOSPC, times=2)
+    await asyncio.sleep(CHECK_INTERVAL_S + 0.1)
     (problem,) = (await health_of(world)).missing
     assert "is full" in problem
     assert "replace" not in problem
-    await asyncio.sleep(2)
+    await asyncio.sleep(2 * CHECK_INTERVAL_S + 0.1)
     assert (await health_of(world)).missing == ()
 
 

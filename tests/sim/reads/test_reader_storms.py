@@ -5,10 +5,8 @@ from dataclasses import replace
 
 import pytest
 
-from corfu.core.effects import Notify
 from corfu.core.scheduler import Scheduler
 from corfu.messages import GetStatus, Read, StatusIs
-from corfu.sequencer.events import DiskCheckDue
 from corfu.storage_units.handlers.selection import Selector
 from corfu.tools.lab.sim.draw import READ_BYTE_S, with_storms
 from corfu.tools.lab.sim.seed import simulate
@@ -92,7 +90,6 @@ def test_replica_serves_a_flood_of_status_requests_over_several_turns():
         turns = [[each for one in requests for each in replica.handle(one, driver.address, 0.0)]]
         while replica.has_work:
             turns.append(replica.work(0.0))
-        turns[0].remove(Notify(DiskCheckDue()))
         assert max(map(len, turns)) <= 4
         assert [type(each.message) for turn in turns for each in turn] == [StatusIs] * 50
 

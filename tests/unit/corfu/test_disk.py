@@ -5,6 +5,7 @@ from __future__ import annotations
 import errno
 import os
 import resource
+import shutil
 from collections.abc import Callable, Iterator
 from pathlib import Path
 from typing import Any
@@ -17,6 +18,7 @@ from corfu.journal.recovery import create, recover
 from corfu.ports import (
     Allocate,
     Disk,
+    FolderRemovedError,
     Remove,
     Rename,
     Sync,
@@ -277,3 +279,54 @@ def test_file_disk_keeps_no_more_open_than_a_low_limit_allows(
         disk.write(f"file-{number}", 0, b"x")
     assert len(os.listdir("/proc/self/fd")) - before == 28 // 4
     disk.close()
+
+
+@pytest.fixture
+def served(tmp_path: Path) -> Iterator[tuple[FileDisk, Path]]:
+    """A folder with an identity file and a journal file that is being written."""
+    (folder := tmp_path / "data").mkdir()
+    (folder / "identity").touch()
+    disk = FileDisk(folder)
+    disk.write("journal", 0, b"entry")
+    yield disk, folder
+    disk.close()
+
+
+REMOVALS: dict[str, Callable[[Path], object]] = {
+    "folder removed": shutil.rmtree,
+    "folder moved": lambda folder: folder.rename(folder.with_name("old")),
+    "folder replaced by a copy": lambda folder: shutil.copytree(
+        folder.rename(folder.with_name("old")), folder
+    ),
+    "identity removed": lambda folder: (folder / "identity").unlink(),
+    "journal removed": lambda folder: (folder / "journal").unlink(),
+    "journal replaced": lambda folder: shutil.copy(
+        (folder / "journal").rename(folder / "old"), folder / "journal"
+    ),
+}
+
+
+@pytest.mark.rule("disk-is-checked")
+@pytest.mark.parametrize("removal", REMOVALS)
+def test_check_finds_what_writes_to_open_files_do_not(served, removal):
+    disk, folder = served
+    disk.check_folder("identity")
+    REMOVALS[removal](folder)
+    disk.write("journal", 5, b"more")
+    with pytest.raises(FolderRemovedError):
+        disk.check_folder("identity")
+
+
+def test_check_accepts_own_changes_and_the_removal_of_files_that_can_be_restored(served):
+    disk, folder = served
+    for name in ("pages.tmp", "identity.tmp", "removed", "replaced"):
+        disk.write(name, 0, b"x")
+    (folder / "copy").touch()
+    disk.read("copy", 0, 1)
+    disk.rename("identity.tmp", "identity")
+    disk.rename("journal", "replaced")
+    disk.remove("removed")
+    (folder / "pages.tmp").unlink()
+    (folder / "copy").unlink()
+    disk.check_folder("identity")
+    assert disk.names() == ["identity", "replaced"]

@@ -724,15 +724,30 @@ class Host:
             self.worker.resume()
             self.world.network.resume(self.address)
 
+    def hang_disk(self) -> None:
+        """Make the disk finish no operation until `heal`. The process keeps running."""
+        self.world.note(self.name, "disk hangs")
+        self.disk.is_hung = True
+
+    def remove_folder(self) -> None:
+        """Remove the data folder under the running process, whose open files stay usable."""
+        assert self.running
+        self.world.note(self.name, "folder is removed")
+        self.disk.is_removed = self.may_crash = True
+
     def heal(self) -> None:
         """End all faults of the machine and its process. Data lost from the disk stays lost."""
         if self.stopping is self.group:
             self.kill()
         self.resume()
+        was_hung, self.disk.is_hung = self.disk.is_hung, False
+        if was_hung and self.worker is not None:
+            self.worker.resume()
         self.disk.before_operation = None
         self.disk.capacity_bytes = None
         self.disk.clear_sync_failures()
-        self.may_crash = False
+        # A process whose folder is removed exits at its next disk check.
+        self.may_crash = self.disk.is_removed
         self.set_disk_latency(self.world.options.latency)
         if self.group is not None and self.group.clock is not None:
             self.set_clock(1.0)

@@ -12,7 +12,7 @@ from collections import deque
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 
-from corfu.ports import Remove, Rename
+from corfu.ports import FolderRemovedError, Remove, Rename
 
 SECTOR_BYTES = 512
 """Unit of atomic writes: a sector is written completely or not at all."""
@@ -150,6 +150,10 @@ class SimDisk:
         """The share of unsynced sectors that survive a power cut; None draws it for each file."""
         self.reports_full = False
         """Whether `free_bytes` returns 0, although files can still be created."""
+        self.is_removed = False
+        """Whether the folder has left its path. The running process can still use its files."""
+        self.is_hung = False
+        """Whether a worker's operations wait. Calls outside of a worker are not affected."""
         self.before_operation: Callable[[str, str], None] | None = None
         self.counters = DiskCounters()
         self._files: dict[str, _File] = {}
@@ -238,6 +242,11 @@ class SimDisk:
         self._file(name)
         self._change_name(Remove(name))
 
+    def check_folder(self, name: str) -> None:
+        """Raise FolderRemovedError if the folder or its file `name` was removed."""
+        if self.is_removed or name not in self._files:
+            raise FolderRemovedError("the data folder was removed while the server ran")
+
     @property
     def used_bytes(self) -> int:
         """Total size of all files."""
@@ -259,8 +268,11 @@ class SimDisk:
     # Faults.
 
     def kill(self) -> None:
-        """Record a process kill. The page cache survives, so no data is lost."""
+        """Record a process kill. The page cache survives, but a removed folder does not."""
         self.counters.kills += 1
+        if self.is_removed:
+            self.is_removed = False
+            self.wipe()
 
     def power_cut(self, rng: random.Random) -> None:
         """Drop the page cache. Each unsynced sector and name change may or may not survive."""
@@ -316,6 +328,8 @@ class SimDisk:
             raise FileNotFoundError(errno.ENOENT, "no such file", name) from None
 
     def _create(self, name: str) -> _File:
+        if self.is_removed:
+            raise FileNotFoundError(errno.ENOENT, "no such folder", name)
         file = _File()
         self._change_name(_Create(name, file))
         return file

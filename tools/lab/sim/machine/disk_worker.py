@@ -10,7 +10,16 @@ from dataclasses import dataclass
 from functools import partial
 
 from corfu.journal.execute import execute
-from corfu.ports import Allocate, DiskOperation, Remove, Rename, Sync, SyncFolder, WriteAt
+from corfu.ports import (
+    Allocate,
+    CheckFolder,
+    DiskOperation,
+    Remove,
+    Rename,
+    Sync,
+    SyncFolder,
+    WriteAt,
+)
 
 from .disk import Crashed, SimDisk
 from .loop import VirtualLoop
@@ -115,7 +124,7 @@ class SimDiskWorker:
         self._paused = True
 
     def resume(self) -> None:
-        """Resume after `pause`, and run the deferred steps in order."""
+        """Resume after `pause` or a hang of the disk, and run the deferred steps in order."""
         self._paused = False
         deferred, self._deferred = self._deferred, []
         for step in deferred:
@@ -168,7 +177,7 @@ class SimDiskWorker:
         def due() -> None:
             if self._stopped:
                 return
-            if self._paused:
+            if self._paused or self._disk.is_hung:
                 # `resume` is called from outside the process, whose context the step must keep.
                 self._deferred.append(partial(contextvars.copy_context().run, step))
                 return
@@ -198,3 +207,5 @@ class SimDiskWorker:
                 return rng.uniform(latency.sync_s_min, latency.sync_s_max)
             case Rename() | Remove():
                 return rng.uniform(latency.write_s_min, latency.write_s_max)
+            case CheckFolder():
+                return latency.write_s_min

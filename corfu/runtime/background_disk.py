@@ -1,4 +1,4 @@
-"""Awaitable forms of the `DiskWorker` calls that a unit's background tasks use."""
+"""Awaitable forms of the `DiskWorker` calls that background tasks use."""
 
 from __future__ import annotations
 
@@ -15,11 +15,16 @@ def _resolver(future: asyncio.Future[T]) -> Callable[[T], None]:
     return lambda result: None if future.done() else future.set_result(result)
 
 
-async def execute(worker: DiskWorker, *operations: DiskOperation) -> None:
-    """Run operations in the background. Raises OSError."""
+async def try_execute(worker: DiskWorker, *operations: DiskOperation) -> OSError | None:
+    """Run operations in the background. Return the error that has ended them, or None."""
     done: asyncio.Future[OSError | None] = asyncio.get_running_loop().create_future()
     worker.background(operations, _resolver(done))
-    if (error := await done) is not None:
+    return await done
+
+
+async def execute(worker: DiskWorker, *operations: DiskOperation) -> None:
+    """Run operations in the background. Raises OSError."""
+    if (error := await try_execute(worker, *operations)) is not None:
         raise error
 
 
