@@ -37,7 +37,7 @@ from .records import record_value, records_json
 from .tables import TableBrowser
 
 EVENT_INTERVAL_S = 1.0
-"""Interval between state events to each open page."""
+"""Interval between the events of `/events`."""
 
 _SEARCHES_MAX = 2
 """Searches that read the log at the same time. Others wait, which limits the load on the units."""
@@ -74,10 +74,19 @@ def application(
     if actions is None:
         del files[_ADMIN]
 
+    async def state_json() -> dict[str, object]:
+        deeds = {} if actions is None else {"deeds": actions.as_json()}
+        return {**await monitor.state(), "page": page, **deeds}
+
+    async def state(_request: Request) -> Response:
+        return _JsonResponse(await state_json())
+
     async def events(_request: Request) -> Response:
         # A buffering proxy would never forward the events.
         headers = {"x-accel-buffering": "no"}
-        return StreamingResponse(_events(monitor, actions, page), 200, headers, "text/event-stream")
+        return StreamingResponse(
+            _events(state_json, monitor.closing), 200, headers, "text/event-stream"
+        )
 
     async def history(_request: Request) -> Response:
         return _JsonResponse(await monitor.history())
@@ -120,6 +129,7 @@ def application(
         return PlainTextResponse("ok\n")
 
     routes = [
+        Route("/state", _with_json_errors(state)),
         Route("/events", _with_json_errors(events)),
         Route("/history", _with_json_errors(history)),
         Route("/archive", _with_json_errors(archive)),
@@ -148,7 +158,12 @@ def _browser_routes(monitor: ClusterMonitor) -> list[Route]:
     async def groups(_request: Request) -> Response:
         listing = await monitor.groups()
         problems = [listing.problem] if listing.problem else []
-        return _JsonResponse({"groups": listing.as_json(), "problems": problems})
+        waits = {
+            (each.group.name, NATIVE): {"oldest_due_s": each.stats.oldest_due_s}
+            for each in (await monitor.backlogs()).queues
+        }
+        found = [each | waits.get((each["name"], each["kind"]), {}) for each in listing.as_json()]
+        return _JsonResponse({"groups": found, "problems": problems})
 
     async def group(request: Request) -> Response:
         query = request.query_params
@@ -264,11 +279,8 @@ def _file(name: str, content: bytes) -> Endpoint:
 
 
 async def _events(
-    monitor: ClusterMonitor, actions: ActionRunner | None, page: str
+    state: Callable[[], Awaitable[object]], closing: asyncio.Event
 ) -> AsyncIterator[bytes]:
-    while not monitor.closing.is_set():
-        state = {**await monitor.state(), "page": page}
-        if actions is not None:
-            state["deeds"] = actions.as_json()
-        yield b"data: " + json.dumps(state).encode() + b"\n\n"
-        await wait_until_set(monitor.closing, EVENT_INTERVAL_S)
+    while not closing.is_set():
+        yield b"data: " + json.dumps(await state()).encode() + b"\n\n"
+        await wait_until_set(closing, EVENT_INTERVAL_S)

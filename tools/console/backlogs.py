@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import asyncio
+import heapq
 import math
 import time
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -23,6 +24,7 @@ from corfu.errors import CorfuError
 from corfu.messages import GroupSummary
 from corfu.queues.table import QueueTable
 from corfu.runtime.event_loop import background_task, wait_until_done
+from corfu.text.position_json import position_fields
 from corfu.tools.cli.common.failure import CommandError
 
 from .metric_types import Metric
@@ -40,8 +42,8 @@ _PAUSE_PER_CPU_S = 3.0
 _UNATTENDED_S = 120.0
 """An unfinished count continues for this long after the last request."""
 
-_RUNNING_JOBS_MAX = 100
-"""The number of running jobs that are listed for each queue."""
+_JOBS_MAX = 100
+"""The number of running jobs, and of jobs that await a retry, that are listed for each queue."""
 
 
 class BacklogMonitor:
@@ -61,7 +63,7 @@ class BacklogMonitor:
         self._cpu_time = cpu_time
         self._groups: Sequence[GroupSummary] = ()
         self._queues: dict[str, QueueReport] = {}
-        self._running: dict[str, list[dict[str, object]]] = {}
+        self._jobs: dict[str, dict[str, object]] = {}
         self._round: asyncio.Task[None] | None = None
         self._timer: asyncio.TimerHandle | None = None
         self._fresh_until = self._requested_at = -math.inf
@@ -72,11 +74,8 @@ class BacklogMonitor:
         return sorted(self._queues.values(), key=attrgetter("name"))
 
     def queues_as_json(self) -> list[dict[str, object]]:
-        """Return the summary of each queue, with the jobs that have run longest."""
-        return [
-            each.as_json() | {"running_jobs": self._running.get(each.group.name, [])}
-            for each in self.queues
-        ]
+        """Return the summary of each queue, with some of its running and retrying jobs."""
+        return [each.as_json() | self._jobs[each.group.name] for each in self.queues]
 
     async def poll(self, groups: Sequence[GroupSummary] | None) -> None:
         """Bring the counts up to date. `groups` is None if no leader has listed them."""
@@ -88,7 +87,7 @@ class BacklogMonitor:
         has_new = any(each.name not in self.lags for each in groups)
         self.lags = {each.name: self.lags.get(each.name, NOT_COUNTED) for each in groups}
         self._queues = {name: each for name, each in self._queues.items() if name in self.lags}
-        self._running = {name: each for name, each in self._running.items() if name in self.lags}
+        self._jobs = {name: each for name, each in self._jobs.items() if name in self.lags}
         if has_new or self._requested_at >= self._fresh_until:
             await wait_until_done(self._start_round(), _WAIT_S)
 
@@ -121,8 +120,9 @@ class BacklogMonitor:
 
     async def _count(self, log: LogClient, group: GroupSummary) -> None:
         if await queue_of_group(log, group.name):
-            status = self._queues[group.name] = await queue_status(log, group, seconds=_COUNT_S)
-            self._running[group.name] = await _running_jobs_as_json(log, status)
+            status = await queue_status(log, group, seconds=_COUNT_S)
+            jobs = await _jobs_as_json(log, status)
+            self._queues[group.name], self._jobs[group.name] = status, jobs
             lag = RecordLag(status.stats.waiting + status.stats.running, status.problem)
         else:
             lag = await record_lag(log, group, _COUNT_S)
@@ -134,13 +134,27 @@ class BacklogMonitor:
             self._queues[group] = self._queues[group]._replace(problem=problem)
 
 
-async def _running_jobs_as_json(log: LogClient, queue: QueueReport) -> list[dict[str, object]]:
-    if not queue.stats.running or (group := await GroupClient(log).find(queue.group.name)) is None:
-        return []
-    names: dict[int, str] = {each.member: each.label for each in group.members}
-    view = await QueueTable(log.internals, queue.name, "skip").view()
-    jobs = running_jobs(view, names, _RUNNING_JOBS_MAX, log.internals.wall_time())
-    return [each.as_json(names) for each in jobs]
+async def _jobs_as_json(log: LogClient, queue: QueueReport) -> dict[str, object]:
+    """Return the jobs that have run longest, and the failed ones that are due first."""
+    group = await GroupClient(log).find(queue.group.name) if queue.stats.running else None
+    names: dict[int, str] = {each.member: each.label for each in group.members} if group else {}
+    view, now = (
+        await QueueTable(log.internals, queue.name, "skip").view(),
+        log.internals.wall_time(),
+    )
+    held = {at for worker in names for at in view.held.get(worker, ())}
+    failed = ((job.due, at) for at, job in view.parked.items() if job.deliveries and at not in held)
+    return {
+        "running_jobs": [each.as_json(names) for each in running_jobs(view, names, _JOBS_MAX, now)],
+        "retrying_jobs": [
+            {
+                **position_fields(at),
+                "deliveries": view.parked[at].deliveries,
+                "due_in_s": round(max(0.0, due - now), 3),
+            }
+            for due, at in heapq.nsmallest(_JOBS_MAX, failed)
+        ],
+    }
 
 
 _QUEUE_GAUGES = {

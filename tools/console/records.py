@@ -6,9 +6,12 @@ import base64
 from collections.abc import Mapping
 from itertools import islice
 
+from corfu.backlog.queue_lookup import queue_info
 from corfu.client.log_client import LogClient
 from corfu.errors import TrimmedError, UnwrittenError
 from corfu.formats.batches import BadBatchError, decode_records, expand_batch
+from corfu.queues.letter_rows import LetterRows, letter_origin
+from corfu.stream_records import StreamRecord
 from corfu.text.position_json import position_fields, time_text
 from corfu.tools.cli.common.arguments import log_time, parse_place, parse_time, position_of
 from corfu.types import Position
@@ -26,6 +29,34 @@ _PREVIEWED_BYTES_MAX = 2 << 20
 """A Kafka batch that expands further is shown as it is stored. A page may have many of them."""
 
 
+class _DeadLetterFilter(RecordFilter):
+    """Also requires that a record is among those that a queue counts as `dead`."""
+
+    def __init__(self, letters: LetterRows, start: Position, *fields: str) -> None:
+        super().__init__(*fields)
+        self._letters = letters
+        self._start = start
+
+    def matches(self, record: StreamRecord) -> bool:
+        """See `RecordFilter`."""
+        return (
+            record.stream in self._letters.streams
+            and record.position >= self._start
+            and letter_origin(record) in self._letters.origins
+            and not self._letters.is_replayed(record)
+            and super().matches(record)
+        )
+
+
+async def _record_filter(log: LogClient, query: Mapping[str, str]) -> RecordFilter:
+    fields = [query.get(name, "") for name in ("stream", "key", "text")]
+    if not query.get("queue"):
+        return RecordFilter(*fields)
+    queue = await queue_info(log.internals, query["queue"])
+    letters = queue.letters(await queue.table.view())
+    return _DeadLetterFilter(letters, queue.letters_start(letters), *fields)
+
+
 def _position(text: str) -> Position:
     return position_of(parse_place(text))
 
@@ -37,10 +68,10 @@ async def records_json(log: LogClient, query: Mapping[str, str]) -> dict[str, ob
 
     Raises:
         ValueError: A query parameter is invalid.
-        UnknownStreamError: The stream does not exist.
+        UsageError: The stream or the queue does not exist.
     """
     count = min(RECORDS_MAX, max(1, int(query.get("count", 50))))
-    only = RecordFilter(*(query.get(name, "") for name in ("stream", "key", "text")))
+    only = await _record_filter(log, query)
     raw = query.get("raw") == "true"
     search = RecordSearch(log, only, raw=raw, hides_internal=not (raw or only.stream))
     trim_mark, tail = await log_edges(log)
@@ -115,6 +146,7 @@ def match_json(match: Match) -> dict[str, object]:
         }
         for name, value in record.headers[:_SHOWN_HEADERS]
     ]
+    failure = dict(record.headers).get("corfu.error")
     return {
         **position_fields(record.position),
         "time": _time_text(match.appended),
@@ -124,6 +156,9 @@ def match_json(match: Match) -> dict[str, object]:
         "key_bytes": len(record.key or b""),
         "headers": headers,
         "header_count": len(record.headers),
+        "failure": None
+        if failure is None
+        else failure[:_SHOWN_LABEL_BYTES].decode(errors="replace"),
         "bytes": len(data),
         "data": _encoded(data, _SHOWN_BYTES),
         "is_null": record.data is None,

@@ -116,13 +116,15 @@ class _TableCopy:
                 + command_text("corfu table get", self.table.name)
             )
 
-    def page(self, text: str, skip: int, count: int) -> dict[str, object]:
-        """Return rows in the order of their keys. `text` may also be a whole key in hex."""
+    def page(self, prefix: str, text: str, skip: int, count: int) -> dict[str, object]:
+        """Return rows in key order. `prefix`, and a whole key as `text`, may also be in hex."""
         rows = self._rows
         keys = list(rows)
+        if prefixes := tuple(RecordFilter(key=prefix).keys):
+            keys = [key for key in keys if key.startswith(prefixes)]
         if text:
             has_text, is_key = RecordFilter(text=text).matches, RecordFilter(key=text).matches
-            keys = [key for key, row in rows.items() if has_text(row) or is_key(row)]
+            keys = [key for key in keys if has_text(rows[key]) or is_key(rows[key])]
         # After rows were deleted, the last page takes the place of a missing one.
         skip = min(skip, max(0, len(keys) - 1) // count * count)
         shown = [rows[key] for key in heapq.nsmallest(skip + count, keys)[skip:]]
@@ -179,7 +181,7 @@ class TableBrowser:
         async with copy.lock:
             if (loaded := await copy.catch_up()) is not None:
                 return {"loaded": round(loaded, 3)}
-            return copy.page(query.get("text", ""), skip, count)
+            return copy.page(query.get("prefix", ""), query.get("text", ""), skip, count)
 
     def _copy_of(self, log: LogClient, table: GuardedInfo) -> _TableCopy:
         name = table.name

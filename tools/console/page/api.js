@@ -1,10 +1,11 @@
 // Requests to the console, and the current view, which the address holds after "#/".
 
 const POLL_MS = 2000;
+const TIMEOUT_MS = 30000;
 
 // Fetch a route. A failure becomes an Error whose message can be shown.
 export async function request(path, query = {}) {
-  const response = await fetch(`${path}?${new URLSearchParams(query)}`).catch(() => {
+  const response = await fetch(`${path}?${new URLSearchParams(query)}`, { signal: AbortSignal.timeout(TIMEOUT_MS) }).catch(() => {
     throw new Error("The console does not respond.");
   });
   if (response.status === 401) {

@@ -1,8 +1,9 @@
-// Cluster overview, updated from the state event that the console sends once a second.
+// Cluster overview, updated once a second, and the navigation between views.
 
-import { href, route } from "./api.js";
+import { getJson, href, route } from "./api.js";
 import { showArchive } from "./archive.js";
-import { $, box, cell, counted, duration, el, number, perSecond, put, row, tiles, when } from "./dom.js";
+import { $, box, cell, counted, duration, el, messages, number, perSecond, put, row, tiles, when } from "./dom.js";
+import { followState } from "./health.js";
 import { showKafka } from "./kafka.js";
 import { refresh, turn } from "./records.js";
 import { suggestStreams } from "./streams.js";
@@ -10,40 +11,12 @@ import "./queues.js";
 import "./tables.js";
 
 const LATE_MS = 700;
-const SILENT_MS = 15000;
-const RECONNECT_MS = 2000;
 const SPAN_S = 120;
 
 let layout = "";
-let page = null;
 let admin = null;
-let stream = null;
-let heardAt = 0;
 
 function show(state) {
-  heardAt = Date.now();
-  if (page !== null && page !== state.page) {
-    // The console was upgraded while this page was open.
-    location.reload();
-  }
-  page = state.page;
-  document.body.classList.toggle("stale", "error" in state);
-  if (state.error) {
-    showHealth("bad", "unreachable");
-    put($("problems"), el("li", { textContent: state.error }),
-      el("li", { className: "note", textContent: "the console keeps retrying, and this page updates once a replica responds" }));
-    return;
-  }
-  document.body.classList.remove("new");
-  const bad = state.problems.length > 0;
-  showHealth(bad ? "bad" : "good", bad ? "degraded" : "healthy");
-  const leader = state.leader === null ? "no leader" : `replica ${state.leader} leads`;
-  $("who").textContent = `epoch ${state.epoch}, ${leader}, cluster ${state.cluster.slice(0, 8)}`;
-  put($("problems"), ...state.problems.map((text) => el("li", { textContent: text })),
-    ...[...state.holes, ...state.slow_clients.slice(0, 3).map((each) => each.text),
-      ...state.left.map((each) => each.text), ...state.remarks,
-      ...state.goals.map((each) => `in progress: ${each.text}: ${each.progress}`),
-    ].map((text) => el("li", { className: "note", textContent: text })));
   showRates(state);
   showChains(state);
   showOlderChains(state);
@@ -57,6 +30,7 @@ function show(state) {
   showPulsar(state.pulsar);
   showKeys(state.keys);
   showServers(state);
+  showSlowClients(state.slow_clients);
   if (layout !== `${state.cluster} ${state.epoch}`) {
     showHistory(`${state.cluster} ${state.epoch}`);
   }
@@ -65,12 +39,6 @@ function show(state) {
     admin ??= import("./admin.js");
     admin.then((loaded) => loaded.showActions(state));
   }
-}
-
-function showHealth(kind, text) {
-  $("health").className = `state ${kind}`;
-  $("health").textContent = text;
-  document.title = kind === "good" ? "corfu-log" : `${text}: corfu-log`;
 }
 
 // Rates.
@@ -217,20 +185,25 @@ function showServers(state) {
     cell(each.reads_queued === null ? "" : String(each.reads_queued), each.overloaded ? "count bad" : "count"))));
 }
 
+function showSlowClients(clients) {
+  $("slow-clients").hidden = !clients.length;
+  messages($("slow-client-list"), [], clients.map((each) => each.text));
+}
+
 async function showHistory(now) {
-  const answer = await fetch("history").catch(() => null);
-  if (!answer?.ok) {
-    // Retry on the next event.
+  layout = now;
+  const past = await getJson("history");
+  if (past.error) {
+    // Retry with the next state.
+    layout = "";
     return;
   }
-  const past = await answer.json();
-  layout = now;
   put($("history").tBodies[0], ...past.map((each) => row(
     cell(each.epoch), cell(each.activated_at ? when(new Date(each.activated_at * 1000)) : ""),
     cell(each.reason ?? ""), cell(each.changes.join("; "), "wide"))));
 }
 
-// Views, shortcuts, the theme, and the connection.
+// Views, shortcuts and the theme.
 
 function showView() {
   const { view } = route();
@@ -282,38 +255,4 @@ document.addEventListener("keydown", (event) => {
 $("theme").addEventListener("click", () => theme(document.documentElement.dataset.theme === "dark" ? "light" : "dark"));
 theme(localStorage.getItem("theme") ?? (matchMedia("(prefers-color-scheme: dark)").matches ? "dark" : "light"));
 
-function connect() {
-  stream?.close();
-  stream = new EventSource("events");
-  stream.onmessage = (event) => show(JSON.parse(event.data));
-  stream.onerror = showDisconnected;
-}
-
-async function showDisconnected() {
-  document.body.classList.add("stale");
-  showHealth("bad", "the console does not answer");
-  const lastUpdate = heardAt ? `last update at ${when(new Date(heardAt))}; ` : "";
-  let text = `${lastUpdate}this page reconnects automatically`;
-  try {
-    if ((await fetch("history")).status === 401) {
-      text = "the token has changed: reload this page";
-    }
-  } catch {
-    // The console is unreachable.
-  }
-  if (document.body.classList.contains("stale")) {
-    put($("problems"), el("li", { textContent: text }));
-  }
-}
-
-// Reconnect: browsers give up after some errors, and miss connections that die during sleep.
-let triedAt = Date.now();
-setInterval(() => {
-  const now = Date.now();
-  const isOver = stream.readyState === EventSource.CLOSED;
-  if (now - Math.max(heardAt, triedAt) > (isOver ? RECONNECT_MS : SILENT_MS)) {
-    triedAt = now;
-    connect();
-  }
-}, RECONNECT_MS);
-connect();
+followState(show);

@@ -18,24 +18,30 @@ export function onGroups(callback) {
   listener = callback;
 }
 
-const isSame = (a, b) => a?.name === b.name && a.kind === b.kind;
+const isSame = (a, b) => a?.name === b.name && (a.kind ?? "native") === b.kind;
 const isSelected = (group) => route().view === "groups" && isSame(route().query, group);
+
+const isQueue = (group) => "oldest_due_s" in group;
+// Delayed jobs hold back a queue's cursor, although no worker is late.
+const lagSeconds = (group) => (isQueue(group) ? group.oldest_due_s : group.lag_s);
+const isStuck = (group) => !isQueue(group) && group.member_count > 0 && group.in_hand_s >= BEHIND_S;
 
 // Return the text and class of a group's state.
 function stateOf(group) {
-  if (group.kind === "kafka") {
-    return [group.state, { Stable: "good", Empty: "" }[group.state] ?? "late"];
-  }
+  const hasLag = (group.lag_records ?? group.lag_offsets) > 0;
   if (group.trimmed) {
     return ["trimmed past its cursor", "bad"];
   }
   if (!group.member_count) {
-    return ["no members", ""];
+    return hasLag ? ["behind, no members", "late"] : ["no members", ""];
   }
-  if (group.in_hand_s >= BEHIND_S) {
+  if (group.kind === "kafka") {
+    return [group.state, group.state === "Stable" ? "good" : "late"];
+  }
+  if (isStuck(group)) {
     return [`a record in progress for ${duration(group.in_hand_s)}`, "late"];
   }
-  return group.lag_s >= BEHIND_S ? ["behind", "late"] : ["up to date", "good"];
+  return lagSeconds(group) >= BEHIND_S ? ["behind", "late"] : ["up to date", "good"];
 }
 
 const COLUMNS = [
@@ -67,7 +73,7 @@ const COLUMNS = [
     sortKey: (each) => each.lag_offsets,
     cell: (each) => [each.lag_offsets === null ? "no commits" : number(each.lag_offsets)],
   },
-  { title: "lag in time", isNumber: true, sortKey: (each) => each.lag_s, cell: (each) => (each.lag_s === null ? [] : [duration(each.lag_s)]) },
+  { title: "lag in time", isNumber: true, sortKey: lagSeconds, cell: (each) => (each.lag_s === null ? [] : [duration(lagSeconds(each))]) },
   {
     title: "state",
     sortKey: (each) => stateOf(each)[0],
@@ -109,9 +115,16 @@ function detailRows(group) {
 
 const showTable = sortableTable("groups", COLUMNS, detailRows);
 
+function notes() {
+  if (!groups?.length) {
+    return problems.length ? [] : [groups ? "There is no group yet. A Kafka consumer or `log.group(NAME, streams=[...])` creates one." : "Loading…"];
+  }
+  return groups.some(isStuck) ? ["If a record is stuck, open its group to find its position. `corfu group skip GROUP POSITION` skips it."] : [];
+}
+
 function draw() {
-  const hint = groups?.length ? [] : groups ? ["There is no group yet. A Kafka consumer or `log.group(NAME, streams=[...])` creates one."] : ["Loading…"];
-  messages($("groups-messages"), problems, problems.length ? [] : hint);
+  const isUnknown = details?.error && isSelected(details) && !groups?.some(isSelected);
+  messages($("groups-messages"), isUnknown ? [details.error, ...problems] : problems, notes());
   if (groups) {
     const ofKind = (kind) => groups.filter((each) => each.kind === kind).length;
     tiles($("groups-totals"), {
@@ -124,7 +137,7 @@ function draw() {
 }
 
 async function loadDetails() {
-  const { view, query: { name, kind } } = route();
+  const { view, query: { name, kind = "native" } } = route();
   if (view === "groups" && name) {
     details = { name, kind, ...await getJson("group", { name, kind }) };
     draw();

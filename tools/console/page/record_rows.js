@@ -2,14 +2,14 @@
 
 import { href, request } from "./api.js";
 import { cell, el, fragment, link, number, plainTable, row, size, visible, when } from "./dom.js";
-import { decode, fromBase64, labelText, render } from "./values.js";
+import { decode, fromBase64, headerText, labelText, render } from "./values.js";
 
 const PREVIEW_BYTES = 1024;
 const LOADED_BYTES_MAX = 256 << 10;
-const COLUMNS = 7;
+const COLUMNS = 8;
 
 const dim = (textContent) => el("span", { className: "dim", textContent });
-const headerValue = (header) => (header.value === null ? dim("null") : visible(labelText(header.value, header.bytes)));
+const headerValue = (header) => (header.value === null ? dim("null") : visible(headerText(header)));
 
 export function timeText(iso) {
   const date = new Date(iso ?? NaN);
@@ -40,6 +40,10 @@ function keyNodes(record, query) {
     : [visible(key)];
 }
 
+// A dead letter keeps its job's time, and is appended when the job fails.
+const failureNodes = ({ failure, time }) => (failure === null ? []
+  : [el("span", { className: "bad" }, visible(failure)), dim(`failed at ${timeText(time)}`)]);
+
 export function summaryRow(record, view, query) {
   const headers = record.headers.slice(0, 1).map((each) =>
     el("span", { className: "tag" }, visible(each.name), "=", headerValue(each)));
@@ -50,6 +54,7 @@ export function summaryRow(record, view, query) {
     el("td", { className: "stream" }, ...(record.stream === null ? [] : [link(record.stream, href("records", { stream: record.stream }))])),
     el("td", { className: "key" }, ...keyNodes(record, query)),
     el("td", { className: "data value" }, ...previewNodes(record, view)),
+    el("td", { className: "failure" }, ...failureNodes(record)),
     el("td", { className: "headers" }, ...headers, ...(more ? [dim(`+${number(more)}`)] : [])),
     cell(size(record.bytes), "count dim"));
   made.dataset.position = record.position;

@@ -9,6 +9,7 @@ import { labelText } from "./values.js";
 
 const PAGE_ROWS = 50;
 const TYPING_MS = 250;
+const FILTERS = ["prefix", "key", "text"];
 
 let page = null;
 let shownName = null;
@@ -17,6 +18,7 @@ let typing = null;
 const expanded = new Set();
 
 const selected = () => (route().view === "tables" ? route().query : {});
+const selectedFilter = () => FILTERS.find((each) => selected()[each]);
 
 const showList = sortableTable("tables", [
   { title: "table", sortKey: (each) => each.name, cell: (each) => [link(each.name, href("tables", { name: each.name }))] },
@@ -61,16 +63,16 @@ function drawRows() {
   $("rows-next").disabled = !page || page.skip + page.rows.length >= page.matching;
 }
 
-function statusText(text) {
+function statusText() {
   if (!page.matching) {
     return page.row_count !== 0 ? "No row matches the filter." : "The table is empty.";
   }
-  return `${number(page.skip + 1)} to ${number(page.skip + page.rows.length)} of ${counted(page.matching, text ? "matching row" : "row")}`;
+  return `${number(page.skip + 1)} to ${number(page.skip + page.rows.length)} of ${counted(page.matching, selectedFilter() ? "matching row" : "row")}`;
 }
 
 async function updateRows() {
-  const [address, { name, text = "", key = "", skip = 0 }] = [location.hash, selected()];
-  const answer = await getJson("table", { name, text, key, skip, count: PAGE_ROWS });
+  const [address, { name, key }] = [location.hash, selected()];
+  const answer = await getJson("table", { ...selected(), count: PAGE_ROWS });
   if (location.hash !== address) {
     return;
   }
@@ -83,11 +85,11 @@ async function updateRows() {
     });
     drawRows();
   }
-  $("rows-status").textContent = "loaded" in answer ? `Loading the table: ${Math.floor(100 * answer.loaded)} %` : page ? statusText(text || key) : "";
+  $("rows-status").textContent = "loaded" in answer ? `Loading the table: ${Math.floor(100 * answer.loaded)} %` : page ? statusText() : "";
 }
 
 function showRoute() {
-  const { name = null, text = "", key = "" } = selected();
+  const [{ name = null }, filter] = [selected(), selectedFilter()];
   $("table-list").hidden = name !== null;
   $("table-summary").hidden = $("table-rows").hidden = name === null;
   if (name !== shownName) {
@@ -99,11 +101,9 @@ function showRoute() {
     drawRows();
   }
   if (document.activeElement !== $("rows-filter")) {
-    $("rows-filter").value = key || text;
+    $("rows-filter").value = filter ? selected()[filter] : "";
   }
-  if (key || text) {
-    $("rows-exact").checked = Boolean(key);
-  }
+  $("rows-match").value = filter ?? $("rows-match").value;
 }
 
 const turn = (pages) => {
@@ -114,10 +114,10 @@ $("rows-next").addEventListener("click", () => turn(1));
 $("rows-view").addEventListener("change", drawRows);
 function applyFilter() {
   if (selected().name) {
-    location.replace(href("tables", { name: shownName, [$("rows-exact").checked ? "key" : "text"]: $("rows-filter").value }));
+    location.replace(href("tables", { name: shownName, [$("rows-match").value]: $("rows-filter").value }));
   }
 }
-$("rows-exact").addEventListener("change", applyFilter);
+$("rows-match").addEventListener("change", applyFilter);
 $("rows-filter").addEventListener("input", () => {
   clearTimeout(typing);
   typing = setTimeout(applyFilter, TYPING_MS);

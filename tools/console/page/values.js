@@ -20,12 +20,15 @@ export function decode(bytes, isTruncated = false) {
 }
 
 // A key or header value as text, or in hex if it is binary. The key filter accepts both forms.
-export function labelText(base64, size) {
+export function labelText(base64, size, controls = /[\u0000-\u001f]/) {
   const bytes = fromBase64(base64);
   const text = decode(bytes, bytes.length < size);
-  const isBinary = text === null || /[\u0000-\u001f]/.test(text);
+  const isBinary = text === null || controls.test(text);
   return `${isBinary ? `0x${hexDigits(bytes).join("")}` : text}${bytes.length < size ? "…" : ""}`;
 }
+
+// Unlike a key, which must fit the filter's input, a header's text may have tabs, line breaks and terminal escapes.
+export const headerText = ({ value, bytes }) => labelText(value, bytes, /[^\t\n\r\u001b\u0020-\uffff]/);
 
 // Return the nodes that show a value. JSON falls back to text, and text to hex.
 export function render(bytes, view, { isTruncated, isExpanded }) {
