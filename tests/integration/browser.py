@@ -43,6 +43,12 @@ class Page:
         await self.ask("Page.navigate", url=url)
         await self.until("document.readyState == 'complete' && location.href != 'about:blank'")
 
+    async def reload(self) -> None:
+        """Reload the page, and wait until the new one has loaded."""
+        await self.evaluate("window.isReplaced = true")
+        await self.ask("Page.reload")
+        await self.until("!window.isReplaced && document.readyState == 'complete'")
+
     async def resize(self, width: int, height: int) -> None:
         """Set the window size in pixels."""
         size = {"width": width, "height": height, "deviceScaleFactor": 1, "mobile": width < 600}

@@ -3,6 +3,7 @@
 import asyncio
 import json
 import os
+import re
 import signal
 import subprocess
 from collections.abc import AsyncIterator
@@ -10,7 +11,7 @@ from contextlib import asynccontextmanager
 from urllib.parse import urlsplit
 from urllib.request import Request, urlopen
 
-from tests.integration.running import DEADLINE_S, command, environment
+from tests.integration.running import DEADLINE_S, command, environment, until
 
 _TOKENS: dict[str, str] = {}
 """The generated token of each running console, by its host and port."""
@@ -21,6 +22,13 @@ MARKUP = "<b>no markup</b><script>document.title = 'taken over'</script>"
 @asynccontextmanager
 async def console(cluster: str, *options: str) -> AsyncIterator[str]:
     """Run a console, and yield its URL. `get` and `login_url` use a token that it generates."""
+    async with console_process(cluster, *options) as (url, _):
+        yield url
+
+
+@asynccontextmanager
+async def console_process(cluster: str, *options: str):
+    """Like `console`, but yield the process too."""
     process = await asyncio.create_subprocess_exec(
         *command("console", "--listen", "127.0.0.1:0", *options),
         stdout=subprocess.PIPE,
@@ -33,7 +41,7 @@ async def console(cluster: str, *options: str) -> AsyncIterator[str]:
             if ("--key" in options or os.environ.get("CORFU_KEY")) and "--token" not in options:
                 link = (await process.stdout.readline()).decode().strip()
                 _TOKENS[urlsplit(url).netloc] = link.partition("?token=")[2]
-        yield url
+        yield url, process
         _TOKENS.pop(urlsplit(url).netloc, None)
         process.send_signal(signal.SIGINT)
         async with asyncio.timeout(DEADLINE_S):
@@ -66,7 +74,21 @@ def texts(selector):
 
 
 async def shows(page, selector, expected):
-    await page.until(f"JSON.stringify({texts(selector)}) == JSON.stringify({json.dumps(expected)})")
+    await until(lambda: page.evaluate(texts(selector)), lambda found: found == expected)
+
+
+async def mentions(page, selector, pattern):
+    """Wait until the visible text of some elements matches a regular expression."""
+    found = f"[...document.querySelectorAll({json.dumps(selector)})]"
+    text = f"{found}.filter((each) => each.checkVisibility()).map((each) => each.innerText).join()"
+    await until(lambda: page.evaluate(text), re.compile(pattern, re.DOTALL).search)
+
+
+async def enter(page, selector, value, event="change"):
+    """Set the value of an input or a selection."""
+    found = f"document.querySelector({json.dumps(selector)})"
+    await page.evaluate(f"{found}.value = {json.dumps(value)}")
+    await page.evaluate(f"{found}.dispatchEvent(new Event('{event}'))")
 
 
 async def click(page, selector):

@@ -4,13 +4,11 @@ import asyncio
 import json
 import re
 import shlex
-import shutil
 from contextlib import ExitStack
 
 import pytest
 
 import corfu as library
-from tests.integration.browser import browser
 from tests.integration.consoles import console, get
 from tests.integration.deployments import (
     NETWORK,
@@ -105,16 +103,6 @@ async def test_console_serves_the_archive_as_json_and_metrics(deployed):
     assert "\ncorfu_archive_key_index_bytes " in metrics
     assert "\ncorfu_archive_unindexed_files " in metrics
     assert 'corfu_group_trimmed{group="g"} 1' in metrics
-
-
-@pytest.mark.skipif(shutil.which("chromium") is None, reason="needs chromium")
-async def test_page_shows_the_archive(deployed, tmp_path):
-    async with console(deployed[0]) as url, browser(tmp_path / "profile") as page:
-        await page.open(url)
-        await page.until("document.querySelectorAll('#archived-streams tbody tr').length === 2")
-        text = await page.evaluate("document.getElementById('archive').innerText")
-    assert "1 of 1" in text
-    assert "up, worker" in text
 
 
 @needs_unshare

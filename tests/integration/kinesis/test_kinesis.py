@@ -20,7 +20,6 @@ from botocore.exceptions import ClientError
 
 import corfu.sync
 from tests.integration import running
-from tests.integration.browser import CHROMIUM, browser
 from tests.integration.consoles import console, get
 from tests.integration.gateways import (
     ANY_PORT,
@@ -161,17 +160,11 @@ def test_second_gateway_pushes_records_and_ends_its_subscriptions_on_sigterm(sit
     assert endpoint not in running.corfu("status", cluster=site.cluster).stdout.decode()
 
 
-async def test_console_shows_the_gateway_and_its_metrics(site, tmp_path):
+async def test_console_serves_the_gateways_metrics(site):
     await asyncio.to_thread(gateway_status, site.cluster, site.kinesis, bool)
     async with console(site.cluster) as url:
         metrics = (await get(f"{url}/metrics")).decode()
         assert f'corfu_kinesis_records_put_total{{gateway="{site.kinesis}"}} ' in metrics
-        if CHROMIUM is not None:
-            async with browser(tmp_path / "profile") as page:
-                await page.open(url)
-                await page.until(
-                    f"!kinesis.hidden && kinesis.textContent.includes('{site.kinesis}')"
-                )
 
 
 def test_gateway_explains_a_used_port_a_bad_certificate_and_a_missing_extra(site):

@@ -21,7 +21,7 @@ from corfu import connect
 from corfu.tools.cli.local.free_ports import free_base_port
 from corfu.types import State
 from tests.integration.browser import CHROMIUM, browser
-from tests.integration.consoles import MARKUP, console, get
+from tests.integration.consoles import MARKUP, console, get, shows
 from tests.integration.running import (
     DEADLINE_S,
     Dev,
@@ -56,6 +56,10 @@ async def test_console_serves_records_metrics_and_layouts(tmp_path: Path) -> Non
             first = json.loads(await get(f"{url}/records?from={places[0]}&count=1"))["records"]
             assert (first[0]["data"], first[0]["bytes"]) == ("MA==", 1)
             assert await status(f"{url}/records?from=x") == 400
+            with await asyncio.to_thread(urlopen, f"{url}/events", timeout=DEADLINE_S) as events:
+                event = await asyncio.to_thread(events.readline)
+            state = json.loads(await get(f"{url}/state"))
+            assert json.loads(event.removeprefix(b"data: ")).keys() == state.keys()
             assert json.loads(await get(f"{url}/history"))[-1]["epoch"] == 1
             metrics = (await get(f"{url}/metrics")).decode()
             assert 'corfu_unit_up{unit="2"} 1' in metrics
@@ -96,7 +100,7 @@ async def test_page_shows_chains_and_records_in_a_browser(tmp_path: Path) -> Non
         async with console(cluster.cluster) as url, browser(tmp_path / "profile") as page:
             await page.open(url)
             await page.until("document.querySelectorAll('.unit').length == 4")
-            assert await page.evaluate("document.getElementById('health').textContent") == "healthy"
+            await shows(page, "#health, #copies", ["healthy", "2 copies of each record"])
             await page.press("/")
             await page.until("document.querySelectorAll('#records tbody tr').length == 2")
             # What users appended is text, newest first while it is live.
@@ -194,7 +198,7 @@ async def test_page_reconnects_after_a_console_restart(shared_cluster: Dev, tmp_
         async with console(shared_cluster.cluster) as url:
             await page.open(url)
             await page.until("health.textContent == 'healthy'")
-        await page.until("problems.textContent.includes('reconnects automatically')")
+        await page.until("problems.textContent.includes('keeps retrying')")
         listen = ("--listen", url.removeprefix("http://"))
         async with console(shared_cluster.cluster, *listen):
             await page.until("health.textContent == 'healthy'")

@@ -4,7 +4,7 @@ import pytest
 
 from corfu import connect
 from tests.integration.browser import CHROMIUM, browser
-from tests.integration.consoles import MARKUP, click, console, shows, texts
+from tests.integration.consoles import MARKUP, click, console, enter, shows, texts
 from tests.integration.running import local_cluster
 
 pytestmark = [
@@ -14,9 +14,9 @@ pytestmark = [
 ]
 
 
-async def type_filter(page, text):
-    box = "document.getElementById('rows-filter')"
-    await page.evaluate(f"{box}.value = '{text}'; {box}.dispatchEvent(new Event('input'))")
+async def type_filter(page, match, text):
+    await enter(page, "#rows-match", match)
+    await enter(page, "#rows-filter", text, "input")
 
 
 async def test_user_browses_filters_and_follows_a_table(tmp_path):
@@ -39,7 +39,7 @@ async def test_user_browses_filters_and_follows_a_table(tmp_path):
         assert await page.evaluate("document.querySelector('#rows b')") is None
         await click(page, "#rows button")
         await page.until(f"{texts('#rows pre')}[0].split('\\n').length == 100000 / 16")
-        await type_filter(page, "0x00ff")
+        await type_filter(page, "prefix", "0x00")
         await shows(page, "#rows td.key", ["0x00ff"])
 
         await page.evaluate("location.hash = '/tables?name=stock'")
@@ -48,14 +48,19 @@ async def test_user_browses_filters_and_follows_a_table(tmp_path):
         await shows(page, "#rows td.key", ["k50", "k51", "k52"])
         await log.transact(lambda tx: [tx.delete(stock, "k51"), tx.put(stock, "k52", "Sold out")])
         await shows(page, "#rows td.data", ["v50", "Sold out"])
-        await type_filter(page, "SOLD")
+        await type_filter(page, "text", "SOLD")
         await shows(page, "#rows td.key", ["k52"])
 
-        await type_filter(page, "k5")
+        for other in ("K5", "5"):
+            await type_filter(page, "prefix", "k5")
+            await shows(page, "#rows-status", ["1 to 2 of 2 matching rows"])
+            await type_filter(page, "prefix", other)
+            await shows(page, "#rows-status", ["No row matches the filter."])
+        await type_filter(page, "prefix", "k5")
         await shows(page, "#rows td.key", ["k50", "k52"])
-        await click(page, "#rows-exact")
+        await enter(page, "#rows-match", "key")
         await shows(page, "#rows-status", ["No row matches the filter."])
-        await type_filter(page, "k50")
+        await type_filter(page, "key", "k50")
         await shows(page, "#rows td.data", ["v50"])
         await stock.put("k50", "restocked")
         await shows(page, "#rows td.data", ["restocked"])

@@ -11,7 +11,6 @@ import pytest
 
 from corfu.tools.cli.local.free_ports import free_base_port
 from tests.integration import running
-from tests.integration.browser import CHROMIUM, browser
 from tests.integration.consoles import console, get
 from tests.integration.gateways import (
     certify,
@@ -72,15 +71,11 @@ def test_http_request_on_the_binary_port_is_closed(site):
         assert connection.recv(1) == b""
 
 
-async def test_console_shows_the_gateway_and_its_metrics(site, tmp_path):
+async def test_console_serves_the_gateways_metrics(site):
     listed_gateways(site, "pulsar", bool)
     async with console(site.cluster) as url:
         metrics = (await get(f"{url}/metrics")).decode()
         assert f'corfu_pulsar_messages_in_total{{gateway="{site.pulsar}"}} ' in metrics
-        if CHROMIUM is not None:
-            async with browser(tmp_path / "profile") as page:
-                await page.open(url)
-                await page.until(f"!pulsar.hidden && pulsar.textContent.includes('{site.pulsar}')")
 
 
 def test_gateway_explains_unusable_options_and_a_missing_extra(site):

@@ -7,8 +7,7 @@ from urllib.error import HTTPError
 import pytest
 
 from corfu import sync
-from tests.integration.browser import CHROMIUM, browser
-from tests.integration.consoles import console, get, login_url
+from tests.integration.consoles import console, get
 from tests.integration.running import complaint, corfu, free_shape, on_terminal, small_cluster
 
 pytestmark = [pytest.mark.processes, pytest.mark.xdist_group("key commands")]
@@ -172,15 +171,3 @@ async def test_console_with_a_readers_key_serves_records_and_changes_nothing(key
             await get(f"{url}/records", Authorization="")
     line = "console --listen 127.0.0.1:0 --token secret --allow-admin"
     assert "requires an admin's key" in complaint(keyed.with_key("reader", line))
-
-
-@pytest.mark.more
-@pytest.mark.skipif(CHROMIUM is None, reason="needs chromium")
-async def test_console_with_an_admins_key_lists_keys_by_name(keyed, tmp_path):
-    async with (
-        console(keyed.cluster, "--key", keyed.key_file("admin")) as url,
-        browser(tmp_path) as page,
-    ):
-        await page.open(login_url(url))
-        await page.until("/writer\\s+writer\\s+valid/.test(document.body.innerText)")
-        assert "corfu-key-" not in await page.evaluate("document.documentElement.outerHTML")

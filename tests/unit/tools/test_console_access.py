@@ -64,7 +64,17 @@ def post(headers: dict[str, str], body: bytes = b"{}", **more: Any) -> int:
 
 @pytest.mark.parametrize(
     "target",
-    ["/", "/console.js", "/records", "/record", "/streams", "/groups", "/metrics", "/events"],
+    [
+        "/",
+        "/console.js",
+        "/records",
+        "/record",
+        "/streams",
+        "/groups",
+        "/metrics",
+        "/events",
+        "/state",
+    ],
 )
 def test_page_requires_the_token(target: str) -> None:
     for headers in ({}, {"authorization": "Bearer other"}, {"cookie": "corfu_token_9781=secret"}):
