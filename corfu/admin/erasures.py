@@ -83,19 +83,13 @@ class ErasureClient:
     async def purge_deleted(self, stream: StreamId | None, wiped: Collection[str] = ()) -> None:
         """Apply all policies, and return once no folder has what a stream, or any, has deleted."""
         await self.run_policies(purges=True, stream=stream)
+        await self.purge_erased(stream, wiped)
+
+    async def purge_erased(self, stream: StreamId | None, wiped: Collection[str] = ()) -> None:
+        """Wait for the pending erasures of a stream or of all, and `purge`."""
         keys = {each.key for each in (await self._archive.erasures(self._deadline())).pending}
         await self._wait_until_erased(lambda e: e.key in keys and stream in (None, e.key.stream))
         await self.purge(wiped)
-
-    async def purge_erased(self, stream: StreamId | None, wiped: Collection[str] = ()) -> None:
-        """Wait for the erasures of a stream or of all, and `purge`, if a key was ever erased."""
-        before = await self._archive.erasures(self._deadline())
-        keys = {each.key for each in before.pending if stream in (None, each.key.stream)}
-        if keys or before.finished:
-            await self._wait_until_erased(lambda each: each.key in keys)
-            await self.purge(wiped)
-        else:
-            await self._declare_wiped(wiped)
 
     async def purge(self, wiped: Collection[str] = ()) -> None:
         """Return once no folder has what finished erasures removed (`purge-asks-every-folder`).

@@ -21,7 +21,21 @@ async def set_policy(
             "the stream is a Kafka topic, whose configs may ask to keep more than the log does: "
             "use `corfu retention off --stream`, which respects them"
         )
-    await archive.change_stream(StreamChange(stream, old.version, owner, policy), deadline)
+    await apply_policy(archive, old, owner, policy, deadline)
+
+
+async def apply_policy(
+    archive: ArchiveClient,
+    old: StreamState,
+    owner: PolicyOwner,
+    policy: StreamPolicy,
+    deadline: float,
+) -> None:
+    """Replace the policy `old`. Raises UsageError if it has changed since it was read."""
+    # Deletions raise the version too, as does the archiver when it applies a topic's size limit.
+    now = await archive.state_of(old.stream, deadline)
+    version = now.version if (now.owner, now.policy) == (old.owner, old.policy) else old.version
+    await archive.change_stream(StreamChange(old.stream, version, owner, policy), deadline)
 
 
 async def set_gateway_policy(

@@ -4,15 +4,10 @@ import asyncio
 
 import pytest
 
+from corfu.admin.archive_settings import ArchiveChange, HotLimits, apply_plan, plan_change
+from corfu.admin.errors import AdminError
 from corfu.admin.stream_stats import UNLIMITED, ReadBudget
 from corfu.messages import ArchiveConfig
-from corfu.tools.cli.common.failure import CommandError
-from corfu.tools.cli.lifecycle.archive_settings import (
-    ArchiveChange,
-    HotLimits,
-    apply_plan,
-    plan_change,
-)
 from corfu.tools.cli.streams import stream_deletion
 from corfu.tools.cli.streams.stream import _last
 from tests.sim.archive.cluster import archive_test, whole
@@ -27,13 +22,13 @@ async def test_wrong_store_or_too_few_archivers_leave_the_archive_off(scenario):
         await apply_plan(log, await plan_change(log, ArchiveChange(**settings), 30), 30)
         return (await log.archive.status(scenario.deadline())).config
 
-    with pytest.raises(CommandError, match="3 copies need as many archivers"):
+    with pytest.raises(AdminError, match="3 copies need as many archivers"):
         await change(copies=3)
-    with pytest.raises(CommandError, match=r"cannot use s3://wrong: .*there is no store"):
+    with pytest.raises(AdminError, match=r"cannot use s3://wrong: .*there is no store"):
         await change(store="s3://wrong")
     assert not await log.archive.is_on()
     assert await change(hot=HotLimits(60, 0)) == ArchiveConfig(1, "", 60, 0, 2)
-    with pytest.raises(CommandError, match="stays in the archivers' folders"):
+    with pytest.raises(AdminError, match="stays in the archivers' folders"):
         await change(store="s3://other")
 
     await log.archive.configure(ArchiveConfig(2, "", 60, 0, 2, True), scenario.deadline())

@@ -5,14 +5,14 @@ import asyncio
 import pytest
 from msgspec.structs import replace
 
+from corfu.admin.archive_settings import ArchiveChange, apply_plan, plan_change
+from corfu.admin.errors import AdminError
 from corfu.admin.move import report_move, set_move, wait_until_moved
 from corfu.admin.placement import set_retiring, start_placement
 from corfu.archiver.stores.store import StoreError
 from corfu.archiver.worker import mover
 from corfu.errors import UnavailableError, UsageError
 from corfu.messages import ArchiverHeartbeat, CommitArchiveMove, CommitManifest, ManifestCommit
-from corfu.tools.cli.common.failure import CommandError
-from corfu.tools.cli.lifecycle.archive_settings import ArchiveChange, apply_plan, plan_change
 from corfu.tools.lab.sim.machine.disk import SimDisk
 from tests.sim.archive.cluster import fill, whole
 from tests.sim.archive_store import URL, bucket_test, data_of
@@ -74,7 +74,7 @@ async def test_archive_moves_while_clients_append_and_read(scenario):
     await scenario.run_archive(log)
     await scenario.restart_archivers()
     assert await whole(log) == everything
-    with pytest.raises(CommandError, match="cannot be changed"):
+    with pytest.raises(UsageError, match="cannot be changed"):
         await change_store(log, "")
 
 
@@ -162,7 +162,7 @@ async def test_unusable_store_changes_nothing(scenario):
         raise StoreError("access denied")
 
     scenario.bucket.put = refuse
-    with pytest.raises(CommandError, match=r"stays in the archivers' folders.*access denied"):
+    with pytest.raises(AdminError, match=r"stays in the archivers' folders.*access denied"):
         await change_store(log, URL)
     after = await report_move(log, scenario.deadline())
     assert (after.status.config, after.members.move) == (before.status.config, ())

@@ -7,6 +7,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from corfu.admin.archive_settings import ArchiveChange, plan_change
 from corfu.admin.goal_client import set_goal
 from corfu.admin.placement import start_placement
 from corfu.archiver.stores.store import DiskFullError
@@ -16,7 +17,6 @@ from corfu.storage_units.storage.offline import OfflineStore
 from corfu.tools.backup.files import PREFIX
 from corfu.tools.backup.stores import SharedFolder
 from corfu.tools.cli.common.connections import new_goal
-from corfu.tools.cli.lifecycle.archive_settings import ArchiveChange, plan_change
 from corfu.tools.cli.lifecycle.backup import writable_store
 from corfu.tools.cli.reports import room_checks
 from corfu.tools.mirror.state import MirrorSpec

@@ -7,6 +7,13 @@ import json
 import click
 from msgspec.structs import replace
 
+from corfu.admin.archive_settings import (
+    ArchiveChange,
+    ArchivePlan,
+    HotLimits,
+    apply_plan,
+    plan_change,
+)
 from corfu.admin.erasures import ErasureClient
 from corfu.admin.move import wait_until_moved
 from corfu.client.directory.client import checked_name
@@ -32,17 +39,7 @@ from .archive_abandon import abandon
 from .archive_adopt import adopt
 from .archive_members import rebalance, retire
 from .archive_rebuild import rebuild
-from .archive_settings import (
-    ArchiveChange,
-    ArchivePlan,
-    HotLimits,
-    apply_plan,
-    archive_options,
-    config_json,
-    hot_text,
-    plan_change,
-    store_text,
-)
+from .archive_settings import archive_options, config_json, hot_text, store_text
 from .archive_show import show
 from .archive_start import start
 from .deletion_progress import (

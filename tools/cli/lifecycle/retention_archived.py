@@ -10,6 +10,7 @@ from functools import partial
 import click
 from msgspec.structs import replace
 
+from corfu.admin.stream_policies import apply_policy
 from corfu.archiver.worker.kafka_offsets import CheckpointReader
 from corfu.archiver.worker.reader_progress import ProgressReader
 from corfu.client.directory.client import checked_name
@@ -26,7 +27,6 @@ from corfu.messages import (
     PolicyOwner,
     Retention,
     RetentionIs,
-    StreamChange,
     StreamPolicy,
     StreamState,
 )
@@ -146,12 +146,9 @@ async def apply_stream_plan(log: LogClient, plan: StreamPlan) -> None:
         await log.archive.activate(request_deadline(log))
         # Activation gives tables their policies.
         plan = dataclasses.replace(plan, old=await read_state(log, plan.name))
-    # The archiver raises a topic's version whenever it applies `retention.bytes`.
-    now = await log.archive.state_of(plan.old.stream, request_deadline(log))
-    is_same = (now.owner, now.policy) == (plan.old.owner, plan.old.policy)
-    version = now.version if is_same else plan.old.version
-    change = StreamChange(plan.old.stream, version, plan.new.owner, plan.new.policy)
-    await log.archive.change_stream(change, request_deadline(log))
+    await apply_policy(
+        log.archive, plan.old, plan.new.owner, plan.new.policy, request_deadline(log)
+    )
 
 
 async def _without_own_policy(

@@ -19,6 +19,13 @@ from typing import Any
 import click
 
 import corfu
+from corfu.admin.archive_settings import (
+    COPIES_DEFAULT_MAX,
+    ArchiveChange,
+    HotLimits,
+    apply_plan,
+    plan_change,
+)
 from corfu.cluster.addresses import parse_addresses
 from corfu.messages import ARCHIVERS_MAX, StatusIs
 from corfu.runtime.fast_path_notice import warn_if_fast_path_is_missing
@@ -34,14 +41,7 @@ from corfu.tools.cli.gateways.gateway_pulsar import (
     PULSAR_PORT,
     require_pulsar_extra,
 )
-from corfu.tools.cli.lifecycle.archive_settings import (
-    COPIES_DEFAULT_MAX,
-    ArchiveChange,
-    HotLimits,
-    apply_plan,
-    archive_options,
-    plan_change,
-)
+from corfu.tools.cli.lifecycle.archive_settings import archive_options
 from corfu.types import SyncMode
 
 from .local_cluster import SERVING_S_MAX, LocalCluster, Shape, open_cluster, set_option

@@ -2,7 +2,8 @@
 
 import pytest
 
-from corfu.tools.cli.lifecycle.archive_settings import HotLimits, parse_hot
+from corfu.admin.archive_settings import HotLimits
+from corfu.tools.cli.lifecycle.archive_settings import parse_hot
 from corfu.tools.cli.main import main
 
 
