@@ -35,6 +35,7 @@ from corfu.types import Offset, StreamId
 from .compaction import due_streams
 from .consumers import find_subscriptions, read_finished
 from .deleted_records import DeletedRecords
+from .deleted_remainders import DeletedRemainders
 from .deletion_planner import DeletionPlanner
 from .eraser import Eraser
 from .eviction import eviction_target
@@ -53,7 +54,7 @@ _DEAD_SHARE, _DEAD_SHARE_IF_FULL = 0.5, 0.1
 _REVISIONS_IN_FLIGHT_MAX = 64
 
 _DELETED_AGE_S_MIN = 300
-"""DeleteRecords evicts only entries of this age, because Kafka Streams sends it constantly."""
+"""The worker evicts deleted records of this age, if no request has waited for their eviction."""
 
 
 def pending_run(status: ArchiveStatus) -> ArchiveRun | None:
@@ -133,10 +134,13 @@ class Maintenance:
         if not is_paused:
             await self._raise_starts(await self._inventory(), ages)
         await self._assign_revisions()
+        if run is not None and not is_paused:
+            await self._remove_remainders(run)
         await self._remove_deleted(run, ages)
         await self._eraser.run_once(self._on_failure)
         if not is_paused:
-            await self._compact(run)
+            # A run for DeleteRecords must not wait for a compaction of all streams.
+            await self._compact(run if run and (run.purges or run.stream is None) else None)
         inventory = await self._inventory()
         # A merge applies no policy, so its failure does not hold back a run.
         is_finished = run is not None and inventory.failure_of(run.stream) is None
@@ -324,6 +328,25 @@ class Maintenance:
         streams = sorted(archived & self._checkpoints.with_deleted_records)
         own = (stream for stream in streams if view.state_of(stream).owner is PolicyOwner.TOPIC)
         return list(filter(None, map(state.topic_of, own)))
+
+    async def _remove_remainders(self, run: ArchiveRun) -> None:
+        """Remove what DeleteRecords has deleted above the cutoffs, as far as holds allow."""
+        topics = await self._topics_with_deleted_records(await self._inventory())
+        for topic in (each for each in topics if run.stream in (None, each.stream)):
+            view, stream = await self._follower.current(), topic.stream
+            found = DeletedRemainders(view, self._codec, topic)
+            try:
+                await found.find(self._catalog)
+                if not found.offsets:
+                    continue
+                ends = {stream: Offset(max(found.offsets) + 1)}
+                end = (await limit_retention(self._log, ends, request_deadline(self._log)))[stream]
+                found.offsets = {offset for offset in found.offsets if offset < end}
+                for file in found.files(self._catalog):
+                    if edit := await self._rewriter.rewrite(view, [file], found.remove_from):
+                        await self._publisher.publish(edit)
+            except FileError as error:
+                self._on_failure(view, error)
 
     async def _remove_deleted(self, run: ArchiveRun | None, ages: AgesAre) -> None:
         inventory = await self._inventory()

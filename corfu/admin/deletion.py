@@ -7,7 +7,7 @@ from __future__ import annotations
 
 import asyncio
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from contextlib import aclosing, suppress
 
 from msgspec import Struct
@@ -23,14 +23,17 @@ from corfu.cluster.empty_ranges import EMPTY_RANGES_CELL, with_empty_range
 from corfu.errors import LogStateError, TrimHeldError, UnavailableError
 from corfu.formats.filters import Filter
 from corfu.messages import (
+    CheckPartitionDeletion,
     DeleteGatewayStream,
     DeleteStream,
     DeletionHeld,
     Message,
+    PartitionDeletionRuns,
     PolicyOwner,
     RaiseArchiveCell,
     Rejected,
     Rejection,
+    RunPartitionDeletion,
     StreamChange,
     StreamPolicy,
     StreamState,
@@ -182,10 +185,7 @@ class Deleter:
                 empty_from = await self._empty_from(plan.state, plan.start, waiter)
                 is_searched = True
                 continue
-            if not reply.is_active or waiter.left_s < _RETRY_S:
-                text = f"nothing was deleted: the deletion is {reply.text}"
-                raise TrimHeldError(text, plan.state.start)
-            await wait.pause("waiting for a hold", reply.text)
+            await _wait_for_hold(reply, wait, waiter, plan.state.start)
 
     async def _store_in_steps(
         self, plan: Deletion, empty_from: Offset, deadline: float
@@ -283,6 +283,49 @@ class Deleter:
         await self._restore_refilled([state], deadline)
         return state.stream
 
+    # Kafka's DeleteRecords, whose gateway stores the partitions' starts between these two calls.
+
+    async def check_partitions(
+        self, stream: StreamId, end: Offset, waiter: Waiter, *, waits: bool = True
+    ) -> None:
+        """Raise TrimHeldError if a topic is held below `end`, after waiting for active holds."""
+        wait = DeletionWait(self._cluster, waiter)
+        while True:
+            message = CheckPartitionDeletion(self._cluster.endpoint.new_request(), stream, end)
+            ask = self._directory.ask(message, math.inf, "check the holds", TRIM_BUDGET_S)
+            reply = await wait.during(ask, "checking the holds", end)
+            if isinstance(reply, StreamStatesAre):
+                return
+            if not isinstance(reply, DeletionHeld):
+                raise UnavailableError(f"the leader answered {type(reply).__name__}")
+            if not waits:
+                raise TrimHeldError(f"the deletion is {reply.text}", Offset(0))
+            await _wait_for_hold(reply, wait, waiter, Offset(0))
+
+    async def finish_partitions(
+        self, ends: Mapping[StreamId, Offset], until: Offset, waiter: Waiter
+    ) -> None:
+        """Return once no reader gets what the gateways' checkpoint has deleted from some topics.
+
+        `ends` were passed to `check_partitions`. The units must evict the offsets below `until`.
+        """
+        wait, only = DeletionWait(self._cluster, waiter), min(ends) if len(ends) == 1 else None
+        while True:
+            message = RunPartitionDeletion(self._cluster.endpoint.new_request(), only, until)
+            deadline, doing = waiter.request_deadline(), "delete records"
+            if run := (
+                await self._directory.expect(PartitionDeletionRuns, message, deadline, doing)
+            ).run:
+                break
+            await wait.pause("waiting for the eviction and for earlier runs", until=until)
+        await wait.until_evicted(self._archive, until)
+        while (await self._archive.status(waiter.request_deadline())).finished_run < run:
+            await wait.pause("deleting the archived records", rewrites=True)
+        # The worker has respected the holds that are newer than the first check.
+        for stream, end in ends.items():
+            await self.check_partitions(stream, end, waiter, waits=False)
+        await wait.until_caches_expire(self._directory)
+
     # Deleted streams that have new records.
 
     async def hidden_streams(self, deadline: float) -> set[StreamId]:
@@ -311,3 +354,12 @@ class Deleter:
         evicted = (await self._archive.status(deadline)).trim_mark
         starts = {each.stream: max(each.start, evicted) for each in deleted}
         return await self._names.written(starts, deadline)
+
+
+async def _wait_for_hold(
+    held: DeletionHeld, wait: DeletionWait, waiter: Waiter, start: Offset
+) -> None:
+    """Pause while a holder may move on in time. Otherwise raise TrimHeldError."""
+    if not held.is_active or waiter.left_s < _RETRY_S:
+        raise TrimHeldError(f"nothing was deleted: the deletion is {held.text}", start)
+    await wait.pause("waiting for a hold", held.text)

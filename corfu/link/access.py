@@ -147,6 +147,8 @@ _ACTIONS: dict[type[messages.Message], str] = {
     messages.DeleteStream: "deleting records",
     messages.AwaitDeletion: "deleting records",
     messages.DeleteGatewayStream: "deleting a Kinesis stream or Pulsar topic",
+    messages.CheckPartitionDeletion: "deleting a topic's records",
+    messages.RunPartitionDeletion: "deleting a topic's records",
     messages.SetTopicPolicies: "setting what a topic keeps",
     overloads.ActivateArchiveAsGateway: "setting what a topic keeps",
     messages.CreateGatewayStream: "creating a stream for Kinesis or Pulsar",

@@ -243,7 +243,8 @@ class ArchiveRun(Struct, frozen=True):
     """An operator's request to archive everything below `until`, and then apply all policies.
 
     With `purges`, units drop those offsets too, and no deleted record stays in a file. That is
-    limited to `stream`, unless it is None.
+    limited to `stream`, unless it is None. A run of one stream without `purges` is for Kafka's
+    DeleteRecords, and forces no compaction.
     """
 
     number: int = 0

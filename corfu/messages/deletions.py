@@ -6,7 +6,7 @@ from corfu.keys import Role
 from corfu.messages.archive import StreamChange
 from corfu.messages.kinds import numbered
 from corfu.messages.sequencer import SequencerMessage
-from corfu.types import Address, Offset
+from corfu.types import Address, Offset, StreamId
 
 
 @numbered(486, Role.ADMIN)
@@ -66,3 +66,34 @@ class DeletionProgress(SequencerMessage, frozen=True):
     marks: tuple[Offset, ...]
     obstacle: str
     archivers: tuple[Address, ...]
+
+
+@numbered(580, Role.WRITER)
+class CheckPartitionDeletion(SequencerMessage, frozen=True):
+    """Marked key to leader: check the holds on a topic's records below `end`, for DeleteRecords.
+
+    It deletes nothing, but activates an idle archive. The reply is a `StreamStatesAre` or
+    `DeletionHeld`. The stream must have `PolicyOwner.TOPIC`.
+    """
+
+    stream: StreamId
+    end: Offset
+
+
+@numbered(581, Role.WRITER)
+class RunPartitionDeletion(SequencerMessage, frozen=True):
+    """Marked key to leader: evict the offsets below `until`, and then start an `ArchiveRun`.
+
+    The run applies the partitions' starts from the gateways' checkpoint. `stream` is None for
+    several topics.
+    """
+
+    stream: StreamId | None
+    until: Offset
+
+
+@numbered(582, reply=True)
+class PartitionDeletionRuns(SequencerMessage, frozen=True):
+    """Reply to `RunPartitionDeletion`: the run's number, or 0 if the request must be repeated."""
+
+    run: int

@@ -9,6 +9,7 @@ from corfu.link.access import action_of
 from corfu.messages import (
     NOT_MARKED,
     ChangeRights,
+    CheckPartitionDeletion,
     CreateGatewayStream,
     DeleteGatewayStream,
     GetRightsStatus,
@@ -19,6 +20,7 @@ from corfu.messages import (
     RemoveStreams,
     RightsAre,
     RightsStatusIs,
+    RunPartitionDeletion,
     SetGatewayPolicy,
     SetTopicPolicies,
     StreamPolicy,
@@ -58,6 +60,8 @@ MARKED_REQUESTS: tuple[type[Message], ...] = (
     CreateGatewayStream,
     SetGatewayPolicy,
     DeleteGatewayStream,
+    CheckPartitionDeletion,
+    RunPartitionDeletion,
 )
 """The requests that may need a marked key: rule `mark-is-checked`."""
 

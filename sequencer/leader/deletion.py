@@ -18,15 +18,19 @@ from corfu.cluster.layout import Unit
 from corfu.cluster.maintenance import attached_units
 from corfu.messages import (
     ARCHIVE_IS_OFF,
+    ArchiveRun,
     AwaitDeletion,
+    CheckPartitionDeletion,
     DeleteGatewayStream,
     DeleteStream,
     DeletionHeld,
     DeletionProgress,
     Message,
+    PartitionDeletionRuns,
     PolicyOwner,
     Rejected,
     Rejection,
+    RunPartitionDeletion,
     SetGatewayPolicy,
     SetStreamPolicy,
     StreamStatesAre,
@@ -34,6 +38,7 @@ from corfu.messages import (
 )
 from corfu.refusals import reader_refusal
 from corfu.sequencer.handlers.requests import RejectedError
+from corfu.sequencer.state.archive import RequestRun, config_of, progress_of
 from corfu.sequencer.state.closing import open_ranges
 from corfu.sequencer.state.directory import STREAMS_REVISION, Kind
 from corfu.sequencer.state.gateways import ChangeCell, cell_of
@@ -81,8 +86,7 @@ class DeletionHandler:
     async def delete(self, request: _Deletion) -> Message:
         """Store a stream's new start, which makes the archivers and units delete its records."""
         context, change = self._context, request.change
-        if change.start > context.state.reserved_until:
-            raise RejectedError(f"offset {change.start} is above the tail")
+        self._check_granted(change.start)
         is_admin = isinstance(request, DeleteStream | SetStreamPolicy)
         if is_admin and not context.core.directory.has_policies:
             raise RejectedError(ARCHIVE_IS_OFF)
@@ -144,8 +148,52 @@ class DeletionHandler:
         rejected = stream_rejection(self._context, request.request, change.stream, end, drops=drops)
         if rejected is None or not isinstance(request, _Planned):
             return rejected
-        # BUSY would not be final, and a delayed copy of the request could then delete the records.
-        return DeletionHeld(request.request, rejected.detail, rejected.reason is Rejection.BUSY)
+        return _held_reply(rejected)
+
+    async def check_partitions(self, request: CheckPartitionDeletion) -> Message:
+        """Refuse a deletion from a topic's partitions if it is held, or no worker would apply it.
+
+        Only the worker knows the log offsets of Kafka offsets, so it stores the partitions' starts.
+        """
+        context, stream, end = self._context, request.stream, request.end
+        self._check_granted(end)
+        if not context.core.directory.has_policies:
+            raise RejectedError(ARCHIVE_IS_OFF)
+        if state_of(context.core.directory, stream).owner is not PolicyOwner.TOPIC:
+            raise RejectedError("the topic's configs do not decide what its stream keeps")
+        if problem := await self._activator.activate("a deletion"):
+            raise RejectedError(problem)
+        if (config := config_of(context.core.directory)) is not None and config.is_paused:
+            raise RejectedError("the archive's policies are paused: see corfu archive")
+        await scan_for_jobs(context, stream, end)
+        # As for a drop, the topic's own configs hold nothing against its clients.
+        if rejected := stream_rejection(context, request.request, stream, end, drops=True):
+            return _held_reply(rejected)
+        directory = context.core.directory
+        revision = directory.number(Kind.ARCHIVE, STREAMS_REVISION)
+        return StreamStatesAre(request.request, revision, (state_of(directory, stream),))
+
+    async def run_partitions(self, request: RunPartitionDeletion) -> Message:
+        """Request the eviction. After it, and after any earlier run, start a run."""
+        context, handler = self._context, self._context.core.archive_handler
+        self._check_granted(request.until)
+        if not context.core.directory.has_archive:
+            raise RejectedError(ARCHIVE_IS_OFF)
+        handler.requested_eviction = max(handler.requested_eviction, request.until)
+        async with self._storing:
+            progress = progress_of(context.core.directory)
+            # An unfinished run may have read an earlier checkpoint, or cover other streams.
+            is_running = progress.finished_run < progress.run.number
+            if is_running or context.state.trim_mark < request.until:
+                return PartitionDeletionRuns(request.request, 0)
+            run = ArchiveRun(progress.run.number + 1, request.until, stream=request.stream)
+            await context.decide(RequestRun(run))
+            is_stored = progress_of(context.core.directory).run.stream in (None, run.stream)
+            return PartitionDeletionRuns(request.request, run.number if is_stored else 0)
+
+    def _check_granted(self, offset: Offset) -> None:
+        if offset > self._context.state.reserved_until:
+            raise RejectedError(f"offset {offset} is above the tail")
 
     async def wait(self, request: AwaitDeletion) -> DeletionProgress:
         """Wait briefly for the eviction and the units, and report how far they are."""
@@ -209,6 +257,11 @@ class DeletionHandler:
             )
         problem = archivers_problem(archivers) if has_archive else ""
         return problem or (self._verification_problem() if state.trim_mark < until else "")
+
+
+def _held_reply(rejected: Rejected) -> DeletionHeld:
+    # BUSY would not be final, and a delayed copy of the request could then delete the records.
+    return DeletionHeld(rejected.request, rejected.detail, rejected.reason is Rejection.BUSY)
 
 
 def _down_text(problem: str) -> str:

@@ -18,11 +18,13 @@ from corfu.cluster.retirement import moving_units
 from corfu.messages import (
     AnnounceStop,
     AwaitDeletion,
+    CheckPartitionDeletion,
     DeleteGatewayStream,
     DeleteStream,
     GetMaintenance,
     GetRetention,
     Message,
+    RunPartitionDeletion,
     Sealed,
     SetGatewayPolicy,
     SetGoal,
@@ -479,6 +481,10 @@ class LeaderTerm:
                 change.start or change.hides
             ):
                 return await self._archive.deletions.delete(request)
+            case CheckPartitionDeletion():
+                return await self._archive.deletions.check_partitions(request)
+            case RunPartitionDeletion():
+                return await self._archive.deletions.run_partitions(request)
             case AwaitDeletion():
                 return await self._archive.deletions.wait(request)
             case SetGoal():

@@ -308,6 +308,13 @@ class Broker:
             ServiceKind.KAFKA, name, installed_version(), addresses, is_expected=is_ready
         )
 
+    async def checkpoint(self) -> None:
+        """Checkpoint the entries applied so far. May raise UnavailableError or AppendError."""
+        at = self.state.at
+        await self._replayer.checkpoint()
+        if self._replayer.checkpoints.pointer.at < at:
+            raise UnavailableError(f"the checkpoint of offset {at} waits for a slow writer")
+
     async def run(self) -> None:
         """Replay the log, hold slots and write commands until `stop` is called.
 

@@ -21,7 +21,6 @@ from corfu.errors import NotMarkedError, TrimHeldError, UsageError
 from corfu.gateway.core.catalog_entries import Interface
 from corfu.gateway.core.ownership import Limits, RetentionRight, StreamOwnership, limits_in_force
 from corfu.gateway.core.stream_registry import StreamRegistry
-from corfu.gateway.core.tasks import LOG
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.model import GatewayState
 from corfu.gateway.kafka.state.topics import Topic
@@ -199,22 +198,6 @@ async def delete_topic_records(registry: StreamRegistry, topic: Topic, end: Offs
         raise RefusedError(Code.POLICY_VIOLATION, f"{error}: first run {drop}") from error
     except UsageError as error:
         raise RefusedError(Code.POLICY_VIOLATION, str(error)) from error
-
-
-async def activate_for_deletion(log: LogClient, streams: list[StreamId]) -> None:
-    """Activate an idle archive, which must free what DeleteRecords has deleted from these streams.
-
-    Kafka Streams cannot do without that request, so it succeeds even if no archiver runs.
-    """
-    archive = log.archive
-    if await archive.is_on(fresh=False) or not await archive.has_policies(fresh=False):
-        return
-    states = await archive.states_of(streams, request_deadline(log))
-    if any(each.owner is PolicyOwner.TOPIC for each in states):
-        try:
-            await archive.activate(request_deadline(log), as_admin=False)
-        except UsageError as error:
-            LOG.info("DeleteRecords frees no space yet: %s", error)
 
 
 async def _set_policy(log: LogClient, wanted: TopicPolicy) -> None:

@@ -15,8 +15,8 @@ from corfu.formats.batch_search import TIME_MAX, find_time
 from corfu.formats.batches import BadBatchError
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.read_cache import LedPartition, ReadCache, find_led_partition
+from corfu.gateway.kafka.broker.record_deletion import RecordDeletion
 from corfu.gateway.kafka.broker.scheduler import WorkBudget
-from corfu.gateway.kafka.broker.topic_policies import activate_for_deletion
 from corfu.gateway.kafka.messages import (
     DeleteRecordsRequest,
     DeleteRecordsResponse,
@@ -29,7 +29,6 @@ from corfu.gateway.kafka.messages import (
     RequestContext,
     RequestPipeline,
 )
-from corfu.gateway.kafka.state.commands import DeleteRecords
 from corfu.gateway.kafka.state.errors import Code, RefusedError
 from corfu.gateway.kafka.state.partitions import NO_TIME, Extent, IndexPage, LeafExtent
 from corfu.messages import PartitionSeek
@@ -48,9 +47,6 @@ _NOT_FOUND = NO_TIME, -1
 
 _PARTITION_US = 10
 """Estimated cost of answering for one partition, apart from reading its records."""
-
-_DELETION_US = 50
-"""Estimated cost of starting the write of one partition's deletion."""
 
 
 class _Lookup(Struct, eq=False):
@@ -128,7 +124,7 @@ class OffsetHandler:
     async def delete_records(
         self, request: DeleteRecordsRequest, context: RequestContext
     ) -> DeleteRecordsResponse:
-        """Handle DeleteRecords: hide records from Kafka clients. The archive frees their space."""
+        """Handle DeleteRecords: delete the records below an offset in each partition."""
         await self._catch_up(each.name for each in request.topics)
         # Repetitions of a deletion share its write and its response.
         topics, responses = [], dict[tuple[str, int, int], DeleteRecordsResponse.Partition]()
@@ -138,15 +134,13 @@ class OffsetHandler:
                 part = DeleteRecordsResponse.Partition(number := each.partition_index)
                 parts.append(responses.setdefault((topic.name, number, each.offset), part))
             topics.append(DeleteRecordsResponse.Topic(topic.name, parts))
-        deletions = [(name, offset, part) for (name, _, offset), part in responses.items()]
-        leds = await context.budget.gather(lambda e: self._delete(*e), deletions, _DELETION_US)
-        streams = sorted({led.topic.stream for led in leds if led is not None})
-        await activate_for_deletion(self._broker.log, streams)
-        starts = await self._cache.read_starts(list(filter(None, leds)))
-        for led, (_, _, response) in zip(leds, deletions, strict=True):
-            if led is None:
-                continue
-            if isinstance(start := starts[led.key], RefusedError):
+        deletion = RecordDeletion(self._broker, self._cache, context.budget, request.timeout_ms)
+        results = await deletion.run(list(responses))
+        starts = await self._cache.read_starts([e for e in results if not isinstance(e, Code)])
+        for result, response in zip(results, responses.values(), strict=True):
+            if isinstance(result, Code):
+                response.error_code = result
+            elif isinstance(start := starts[result.key], RefusedError):
                 response.error_code = start.code
             else:
                 response.low_watermark = start
@@ -345,25 +339,6 @@ class OffsetHandler:
         except BadBatchError as error:
             raise self._cache.storage_error(led, error) from error
         return found_ms, extent.offset + index
-
-    async def _delete(
-        self, name: str, offset: int, response: DeleteRecordsResponse.Partition
-    ) -> LedPartition | None:
-        """Delete records and return their partition, or else set the response's error."""
-        try:
-            led = self._require_led(name, response.partition_index)
-            policy = led.topic.configs.get("cleanup.policy", "delete")
-            if led.topic.is_read_only or "delete" not in policy:
-                response.error_code = Code.POLICY_VIOLATION
-            else:
-                response.error_code = await self._broker.write(DeleteRecords(*led.key, offset))
-            if response.error_code is Code.NONE:
-                return led
-        except RefusedError as error:
-            response.error_code = error.code
-        except UnavailableError:
-            response.error_code = Code.NOT_LEADER_OR_FOLLOWER
-        return None
 
     def _producers(self, name: str, number: int) -> DescribeProducersResponse.Partition:
         if isinstance(led := find_led_partition(self._broker, name, number), Code):

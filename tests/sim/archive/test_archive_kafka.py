@@ -164,7 +164,7 @@ async def test_topic_configs_deletions_and_trims_take_effect(scenario):
     await asyncio.sleep(130)
     await scenario.run_archive(log)
     kept = [record async for record in log.scan(streams=["t", "short", "gone"])]
-    assert [record.stream for record in kept] == ["t"] * 21
+    assert [record.stream for record in kept] == ["t"] * 20
     assert (
         await list_offset(scenario, EARLIEST),
         await list_offset(scenario, EARLIEST, "short"),

@@ -13,20 +13,21 @@ from corfu.errors import TrimmedError
 from corfu.gateway.core.chunks import scan_kept
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.broker import recovery
+from corfu.gateway.kafka.state.errors import Code
 from corfu.tools.cli.data import reading
 from corfu.tools.cli.streams import stream as stream_command
 from corfu.tools.lab.sim.gateway.kafka_transactions import TOPIC
-from tests.sim.archive.cluster import archive_test, read
+from tests.sim.archive.cluster import ArchiveScenario, archive_test, read
 from tests.sim.archived_topics import consume, produce
 from tests.sim.kafka_transactions import started
 
 pytestmark = pytest.mark.more
 
 
-async def delete_records(scenario, offset, topic="t"):
+async def delete_records(scenario, offset, topic="t", code=Code.NONE, timeout_ms=0):
     kind = m.DeleteRecordsRequest
-    reply = await scenario.ask(kind([kind.Topic(topic, [kind.Partition(0, offset)])]))
-    assert not reply.topics[0].partitions[0].error_code
+    reply = await scenario.ask(kind([kind.Topic(topic, [kind.Partition(0, offset)])], timeout_ms))
+    assert reply.topics[0].partitions[0].error_code is code
 
 
 async def values(log, topic="t", **options):
@@ -51,7 +52,7 @@ async def test_emptied_partition_frees_its_space_beside_an_older_record(scenario
 
 @pytest.mark.parametrize(("policy", "has_sizes"), [("compact,delete", True), ("delete", False)])
 @archive_test(gateways=1)
-async def test_only_whole_batches_below_the_start_go(scenario, monkeypatch, policy, has_sizes):
+async def test_exactly_the_records_below_the_start_go(scenario, monkeypatch, policy, has_sizes):
     log, written = await scenario.archive_on(), [b"%03d." % n * 100 for n in range(40)]
     await scenario.create("t", 2, {"cleanup.policy": policy})
     with monkeypatch.context() as patch:
@@ -68,10 +69,10 @@ async def test_only_whole_batches_below_the_start_go(scenario, monkeypatch, poli
         await delete_records(scenario, start)
         await scenario.run_archive(log)
         stored = scenario.stored_bytes()
-        assert [data for data in written if data in stored] == written[first:]
+        assert [data for data in written if data in stored] == written[start:]
         assert list(await consume(scenario, start)) == list(range(start, 40))
-        assert await values(log) == [b"waiting", *written[first:]]
-        assert await values(log, start=offsets[first - 1] + 1) == written[first:]
+        assert await values(log) == [b"waiting", *written[start:]]
+        assert await values(log, start=offsets[first - 1] + 1) == written[start:]
         with pytest.raises(TrimmedError):
             await values(log, start=offsets[first - 1])
 
@@ -146,9 +147,87 @@ async def test_unfinished_jobs_stay(scenario):
     await produce(scenario, (None, b"job", 0))
     async with log.queue("workers", streams=["t"]):
         pass
-    await delete_records(scenario, -1)
+    await delete_records(scenario, -1, code=Code.POLICY_VIOLATION)
     await scenario.run_archive(log)
     assert await values(log) == [b"waiting", b"job"]
+    assert await consume(scenario) == {0: (None, b"job")}
+
+
+@pytest.mark.rule("jobs-hold-retention")
+@archive_test(gateways=1)
+async def test_hold_that_appears_after_the_check_keeps_its_records_and_fails_the_request(
+    scenario, monkeypatch
+):
+    log, broker = await scenario.archive_on(), scenario.gateways[0].gateway.broker
+    await scenario.create("t")
+    await produce(scenario, (None, b"a", 0), (None, b"b", 0))
+    checkpoint, has_queue = broker.checkpoint, asyncio.Event()
+
+    async def delayed():
+        await has_queue.wait()
+        await checkpoint()
+
+    monkeypatch.setattr(broker, "checkpoint", delayed)
+    deleting = asyncio.ensure_future(delete_records(scenario, 1, code=Code.POLICY_VIOLATION))
+    await asyncio.sleep(1)
+    async with log.queue("workers", streams=["t"]):
+        pass
+    has_queue.set()
+    await deleting
+    assert await values(log) == [b"a", b"b"]
+
+
+@pytest.mark.rule("partition-deletion-waits")
+@pytest.mark.parametrize("is_idle", [False, True])
+def test_no_reader_gets_the_records_once_the_request_is_answered(is_idle):
+    async def body(scenario):
+        log = await (scenario.log() if is_idle else scenario.archive_on(hot_s=3600))
+        await scenario.create("t", 2)
+        await produce(scenario, (None, b"waiting", 0), partition=1)
+        written = [b"%d" % n for n in range(9)]
+        for at in (0, 3, 6):
+            await produce(scenario, *[(b"k", data, 0) for data in written[at : at + 3]])
+        last = (await read(log, "t"))[-1].position.offset
+        for start in (3, 4, 5, 9):
+            began = scenario.loop.time()
+            await delete_records(scenario, start)
+            assert scenario.loop.time() - began < 10
+            for reader in (log, await scenario.log()):
+                assert await values(reader) == [b"waiting", *written[start:]]
+            assert list(await consume(scenario, start)) == list(range(start, 9))
+            assert (await log.archive.status(scenario.deadline())).trim_mark <= last + (start == 9)
+
+    ArchiveScenario(1, idle_archive=is_idle).play(body)
+
+
+@pytest.mark.rule("partition-deletion-waits")
+@archive_test(gateways=1)
+async def test_copies_that_follow_a_kept_batch_lose_exactly_the_deleted_records(scenario):
+    log, first = await scenario.archive_on(hot_s=3600), await started(scenario)
+    second, written = await started(scenario, "b"), [b"%d" % n for n in range(6)]
+    await first.write(0, written[0])
+    await first.write_rows(0, [(None, data, (), 0) for data in written[1:5]])
+    await second.write(0, written[5])
+    await second.end(commits=True)
+    await first.end(commits=True)
+    for start in (1, 2, 4, 5):
+        await delete_records(scenario, start, TOPIC)
+        assert await values(log, TOPIC) == [written[5], *written[start:5]]
+
+
+@pytest.mark.rule("deletion-obeys-timeout")
+@archive_test(gateways=1)
+async def test_request_times_out_without_an_archiver_and_its_repetition_succeeds(scenario):
+    log = await scenario.archive_on(hot_s=3600)
+    await scenario.create("t")
+    await produce(scenario, (None, b"deleted", 0), (None, b"kept", 0))
+    scenario.archivers[0].kill()
+    began = scenario.loop.time()
+    await delete_records(scenario, 1, code=Code.REQUEST_TIMED_OUT, timeout_ms=8000)
+    assert scenario.loop.time() - began < 10
+    scenario.archivers[0].start()
+    await delete_records(scenario, 1)
+    assert await values(log) == [b"kept"]
 
 
 @archive_test(gateways=1)
@@ -193,19 +272,17 @@ async def test_quiet_cluster_with_a_large_state_frees_evicted_records(scenario, 
 
 
 @archive_test(gateways=1, archiver={"policy_s": 2})
-async def test_native_readers_lose_deleted_records_before_the_ordinary_eviction(
-    scenario, monkeypatch
-):
+async def test_purge_of_kafka_streams_evicts_no_recent_records(scenario, monkeypatch):
     monkeypatch.setattr(maintenance, "_DELETED_AGE_S_MIN", 50)
-    log = await scenario.archive_on(hot_s=3600)
-    await scenario.create("t", 2)
-    await produce(scenario, (None, b"waiting", 0), partition=1)
+    log, topic = await scenario.archive_on(hot_s=3600), "app-counts-repartition"
+    await scenario.create(topic, 2)
+    await produce(scenario, (None, b"waiting", 0), topic=topic, partition=1)
     for data in (b"deleted", b"kept"):
-        await produce(scenario, (None, data, 0))
-    last = (await read(log, "t"))[-1].position.offset
-    await delete_records(scenario, 1)
+        await produce(scenario, (None, data, 0), topic=topic)
+    last = (await read(log, topic))[-1].position.offset
+    await delete_records(scenario, 1, topic)
     await asyncio.sleep(45)
     assert (await log.archive.status(scenario.deadline())).trim_mark == 0
     await asyncio.sleep(30)
-    assert await values(log) == [b"waiting", b"kept"]
+    assert await values(log, topic) == [b"waiting", b"kept"]
     assert (await log.archive.status(scenario.deadline())).trim_mark <= last

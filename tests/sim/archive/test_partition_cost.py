@@ -134,7 +134,7 @@ async def test_repetitions_of_a_deletion_share_a_write(scenario, monkeypatch):
     parts = [kind.Partition(0, 1), kind.Partition(0, 99), kind.Partition(1, 2)] * 5
     reply = await scenario.ask(kind([kind.Topic("t", parts)]))
     assert [each.low_watermark for each in reply.topics[0].partitions] == [1, -1, 2] * 5
-    assert len(writes) == 3
+    assert len(writes) == 2
 
 
 @archive_test(gateways=1)

@@ -97,6 +97,7 @@ class ArchiveAuditor:
         is_on: Whether the archive is on.
         permits: The deletions that users have asked for.
         partition_permits: The same for single partitions, whose number is the last argument.
+        record_permits: The same for single records, which a rewrite removes.
         audited: The streams whose starts are checked.
         states: The current state of each stream that has one.
         files: The current manifest's own file, and those that it lists, except placeholders.
@@ -121,6 +122,7 @@ class ArchiveAuditor:
         """Gets the directory after each audited command, and the chains' number of copies."""
         self.permits: list[Permit] = []
         self.partition_permits: list[Callable[[StreamId, int, int], bool]] = []
+        self.record_permits: list[Callable[[StoredRecord], bool]] = []
         self.audited: set[StreamId] = {NO_STREAM}
         self.states: dict[StreamId, StreamState] = {}
         self.files: list[StoredFile] = []
@@ -449,6 +451,10 @@ class ArchiveAuditor:
                 is_replaced = all(staying[view, record.key] for view in record.views)
                 if is_allowed and (is_replaced or record.data is None):
                     self.maybe_compacted_at[record] = self._world.loop.now
+                continue
+            if any(permit(record) for permit in self.record_permits):
+                self.compacted_at[record] = self._world.loop.now
+                self._world.count("records removed below a partition's start")
                 continue
             if not is_allowed or record.key is None:
                 raise RuleBroken(f"deletion: {record} was removed under {state}")

@@ -124,6 +124,7 @@ class ArchivedTopic:
         self._auditor.audited.update((self._stream, *others))
         self._auditor.permits.append(self._has_requested)
         self._auditor.partition_permits.append(self._has_requested)
+        self._auditor.record_permits.append(self._is_below_start)
         launch = self._gateways.launch
         launch("comparing", self._comparison.run)
         launch("table-producer", partial(self._produce, log))
@@ -274,6 +275,15 @@ class ArchivedTopic:
             with suppress(UnavailableError, UsageError):
                 await log.archive.change_stream(change, log.endpoint.now() + _TIMEOUT_S)
                 self._world.count("topic adopted")
+
+    def _is_below_start(self, record: StoredRecord) -> bool:
+        """Return True if a DeleteRecords request covers a record, or the original of a copy."""
+        if record.stream != self._stream or record.partition is None or not self._may_manage:
+            return False
+        start = self._deleted_below[record.partition[1]]
+        offsets = [at for each, _, at in self._stored() if each.name == record.name]
+        # A cut omits the originals that are already deleted.
+        return start > min(offsets, default=0)
 
     def _has_requested(self, stream: StreamId, start: int, number: int | None = None) -> bool:
         """Return True if DeleteRecords covers all that Kafka's consumers get below `start`.
