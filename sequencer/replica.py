@@ -15,16 +15,17 @@ from types import ModuleType
 from typing import TYPE_CHECKING, get_args
 
 from corfu.cluster.addresses import is_unspecified
+from corfu.cluster.exposure import POLICY_COUNTER
 from corfu.cluster.features import ClusterFeature
 from corfu.cluster.generations import generation_of
 from corfu.cluster.layout import Unit
 from corfu.cluster.limits import usage_counters
 from corfu.cluster.maintenance import COPIED_COUNTER
-from corfu.cluster.placement import PINNED_COUNTER, REPAIR_COUNTER, SPACE_COUNTER
+from corfu.cluster.placement import REPAIR_COUNTER
 from corfu.core.effects import Effect
 from corfu.core.scheduler import REPLICA_INSPECTIONS, Scheduler, WorkKind, WorkLimits
 from corfu.core.timers import Timers
-from corfu.health.network import fault_counters
+from corfu.health.summary import SLOW_DISK_S
 from corfu.journal.planner import Journal
 from corfu.messages import (
     ANNOUNCES_PURGES_COUNTER,
@@ -32,16 +33,17 @@ from corfu.messages import (
     FEATURE_RELAY,
     FEATURE_RELAY_IF,
     FEATURE_RELEASE_0_7,
+    FINDINGS_COUNTER,
     HOLDS_COUNTER,
     MOVING_COUNTER,
-    REPLICA_LAG_COUNTER,
     REQUIRED_COPIES_COUNTER,
     SLOW_CLIENTS_COUNTER,
-    VACANCY_COUNTER,
     AnyRelayAppend,
     DeclareLoss,
     FeaturesAre,
+    FindingsAre,
     GetFeatures,
+    GetFindings,
     GetHistory,
     GetHoles,
     GetImage,
@@ -80,6 +82,7 @@ from corfu.messages import (
     Rejection,
     RelayAppend,
     RelayAppendIf,
+    ReplicaFindings,
     ReportBackup,
     ReportClient,
     ReportExposure,
@@ -190,6 +193,7 @@ from .state.trim_holds import trim_holds_of
 from .state.unsealed import unsealed_units
 from .units.pins import pinned_units
 from .units.planner import NO_OUTAGE, Outage, find_outage
+from .units.slow_disks import SlowDiskDetector
 from .units.tracker import Prober, RegistrationProber, UnitLocator, UnitTracker, known_units
 
 if TYPE_CHECKING:
@@ -206,7 +210,7 @@ stops being idle.
 _UNGRANTED_MAX = 64
 """The most unused windows that are remembered, so that a chain's recovery loses fewer offsets."""
 
-_Query = GetLayout | GetStatus | GetHistory | GetTimes | GetReasons | GetState
+_Query = GetLayout | GetStatus | GetHistory | GetTimes | GetReasons | GetState | GetFindings
 
 _INSPECTION_US = 500
 """Estimated cost of one of them."""
@@ -241,7 +245,7 @@ class ReplicaCore:
         self.placement_bytes_needed: dict[UnitId, int] = {}
         """The free disk space that units need before the leader can move copies to them."""
         self.rebuild_copied_bytes = 0
-        self.slow_disk_counts: dict[str, int] = {}
+        self.slow_disks = SlowDiskDetector()
         self.clock_counts: dict[str, int] = {}
         self.capacity = CapacityReport()
         """The leader's counters about degraded units."""
@@ -456,7 +460,7 @@ class ReplicaCore:
         return self._out.drain()
 
     def counts(self, now: float) -> dict[str, int]:
-        """Return the counters for `GetCounts`: load, retention, tokens, placement, late units."""
+        """Return the counters for `GetCounts`: load, limits, retention and tokens."""
         issued = self._issued_before + (
             0 if self._token_handler is None else self._token_handler.issued
         )
@@ -475,9 +479,8 @@ class ReplicaCore:
             "last_gateway_failed": int(self.group_handler.has_last_gateway_failed()),
             "kinesis_gateways": kinesis,
             "pulsar_gateways": pulsar,
-            **self.gateway_reports.certificates.counts(now),
-            **self.gateway_reports.logins.counts(now),
-            **self.exposures.counts(now),
+            POLICY_COUNTER: int(self.exposures.policy),
+            FINDINGS_COUNTER: 1,
             **self._server_ids.counts(),
             **self.clock_counts,
             "can_upgrade": int(not is_upgraded),
@@ -496,24 +499,33 @@ class ReplicaCore:
             "tokens_issued": issued,
             "write_p50_us": self._median_latency.usual_us(now),
             **self.backup_handler.counts(now),
-            **{f"{VACANCY_COUNTER}{each.id}": 1 for each in self.state.vacancies},
-            **{
-                f"{REPLICA_LAG_COUNTER}{id_}": round(1000 * lag_s)
-                for id_, lag_s in self._paxos.follower_lags().items()
-            },
-            **self.slow_disk_counts,
             **self.capacity.counts,
-            **fault_counters(self.network_handler.faults(now)),
-            **self.maintenance_handler.counts(now),
             COPIED_COUNTER: self.rebuild_copied_bytes,
             REPAIR_COUNTER: int(self._settings.repair_placement),
-            **{f"{PINNED_COUNTER}{id_}": 1 for id_ in sorted(pinned_units(self.state))},
-            **{f"{SPACE_COUNTER}{id_}": size for id_, size in self.placement_bytes_needed.items()},
-            **{
-                f"late_reply_us_{unit}": round(1e6 * seconds)
-                for unit, seconds in self.tracker.stalled_units(now).items()
-            },
         }
+
+    def findings(self, now: float) -> ReplicaFindings:
+        """Return the reply to `GetFindings`."""
+        lags, late = self._paxos.follower_lags(), self.tracker.stalled_units(now)
+        means, degraded = self.slow_disks.means_us, self.slow_disks.degraded
+        full_chain = self._token_handler and self._token_handler.full_chain
+        return ReplicaFindings(
+            vacancies=tuple(each.id for each in self.state.vacancies),
+            released=self.maintenance_handler.unregistered(now),
+            pinned=tuple(sorted(pinned_units(self.state))),
+            replica_lag_ms=tuple((id_, round(1000 * lag_s)) for id_, lag_s in lags.items()),
+            late_reply_us=tuple((id_, round(1e6 * late_s)) for id_, late_s in late.items()),
+            mean_commit_us=tuple(each for each in means.items() if each[1] > SLOW_DISK_S * 1e6),
+            slow_commit_us=tuple((id_, own_us) for id_, (own_us, _) in degraded.items()),
+            peer_commit_us=tuple((id_, peers_us) for id_, (_, peers_us) in degraded.items()),
+            placement_bytes_needed=tuple(self.placement_bytes_needed.items()),
+            rebuild_bytes_missing=tuple(self.capacity.rebuild_bytes_missing.items()),
+            full_chain=full_chain.units if full_chain else (),
+            network=self.network_handler.faults(now),
+            certificates=self.gateway_reports.certificates.recent(now),
+            logins=self.gateway_reports.logins.recent(now),
+            exposures=self.exposures.exposed(now),
+        )
 
     def fetched(self, ticket: int, data: bytes | None, now: float) -> list[Effect]:
         """Fail, because a replica never requests a `Fetch`."""
@@ -1069,6 +1081,8 @@ class ReplicaCore:
                     now,
                     self.capacity.targets(self.state),
                 )
+            case GetFindings():
+                return FindingsAre(message.request, self.findings(now))
             case GetHistory():
                 return history_of(message.request, self.state)
             case GetTimes():

@@ -6,35 +6,28 @@ import asyncio
 from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace
 from itertools import compress
-from statistics import median
+from typing import TypeVar, TypeVarTuple
 
+from corfu.client.cluster import Endpoint
 from corfu.client.directory.keys import key_status
 from corfu.client.directory.stream_listing import StreamListing
 from corfu.cluster.addresses import UDP_HINT, format_tried, parse_addresses
 from corfu.cluster.layout import Layout
 from corfu.cluster.version_skew import is_old_replica
 from corfu.errors import OldReplicaError, UnavailableError, UsageError
-from corfu.health.disks import is_check_pending, with_replica_disks
-from corfu.health.network import with_network_faults
-from corfu.health.summary import (
-    SILENT_MS,
-    Health,
-    assess,
-    awaits_probe,
-    is_retired,
-    is_up,
-    released_problems,
-    with_lagging_replicas,
-    with_vacancies,
-)
+from corfu.health.checks import assess, checked
+from corfu.health.problems import Problem, ProblemCode
+from corfu.health.status import ClusterStatus, ReplicaHealth, ServerSample
+from corfu.health.summary import SILENT_MS, is_detached, is_retired, is_up, leads
 from corfu.keys import AccessKey
 from corfu.messages import (
+    FINDINGS_COUNTER,
     CountsAre,
+    FindingsAre,
     GetCounts,
+    GetFindings,
     GetHistory,
     GetReasons,
-    GetServer,
-    GetSpace,
     GetStatus,
     GetTimes,
     HistoryIs,
@@ -45,13 +38,13 @@ from corfu.messages import (
     Message,
     NamedStream,
     ReasonsAre,
-    SpaceIs,
     StatusIs,
     StreamsAre,
     TimesAre,
     UnitStatus,
+    findings_in,
 )
-from corfu.ports import DeniedError, Network, UnansweredError
+from corfu.ports import DeniedError, Network, UnansweredError, ask_or_none
 from corfu.runtime.driver import Driver
 from corfu.types import OFFSET_MAX, Address, Epoch, Offset, RequestId
 
@@ -61,20 +54,13 @@ SERVER_TIMEOUT_S = 0.3
 KEYS_TIMEOUT_S = 1.5
 """Timeout of a key status request, for which the replica queries every server."""
 
-_COUNTERS_TIMEOUT_S = 1.5
-"""Timeout of the second request for a replica's counters. Only they show some problems."""
+REPORT_TIMEOUT_S = 1.5
+"""Timeout of a request to a replica that has just answered, for a part of the status."""
 
-LATENCY_PROBE_TIMEOUT_S = 1.0
-_LATENCY_PROBES, _PROBE_INTERVAL_S = 5, 0.03
-
-_DISK_POLL_S_MIN = 0.005
 _HEALTH_POLL_S = 0.1
 
-COMMIT_US = "commit_us"
-"""Name of the server counter with the recent mean commit time, in microseconds."""
-
-Counts = Mapping[Address, Mapping[str, int]]
-"""The counters of each server."""
+M = TypeVar("M", bound=Message)
+Fields = TypeVarTuple("Fields")
 
 
 class AdminClient:
@@ -115,6 +101,18 @@ class AdminClient:
             return await self._driver.ask(to, message, budget_s)
         except UnansweredError:
             return None
+
+    async def fetch(
+        self,
+        to: Address | None,
+        kind: type[M],
+        request: Callable[[RequestId, *Fields], Message],
+        *fields: *Fields,
+        budget_s: float = REPORT_TIMEOUT_S,
+    ) -> M | None:
+        """Like `ask`, but also return None without an address, or for a reply of another kind."""
+        reply = to and await self.ask(to, request(self.new_request(), *fields), budget_s)
+        return reply if isinstance(reply, kind) else None
 
     async def statuses(self, replicas: tuple[Address, ...], budget_s: float) -> list[StatusIs]:
         """Return the status from each replica that responds.
@@ -166,42 +164,18 @@ class AdminClient:
             if is_old:
                 raise OldReplicaError((name,))
 
-    async def refused(self, servers: Sequence[Address]) -> dict[Address, str]:
-        """Return the servers that cannot create a journal file, each with the reason."""
-        answers = await self._ask_each(servers, GetSpace)
-        return {
-            to: each.refused for to, each in answers if isinstance(each, SpaceIs) and each.refused
-        }
-
-    async def response_times(self, servers: Sequence[Address]) -> dict[Address, float]:
-        """Return each server's median response time over several probes, in seconds."""
-
-        async def one(to: Address) -> float | None:
-            took: list[float] = []
-            for _ in range(_LATENCY_PROBES):
-                began = self._driver.now()
-                if (
-                    await self.ask(to, GetServer(self.new_request()), LATENCY_PROBE_TIMEOUT_S)
-                    is None
-                ):
-                    return None
-                took.append(self._driver.now() - began)
-                await self._driver.sleep(_PROBE_INTERVAL_S)
-            return median(took)
-
-        found = zip(servers, await asyncio.gather(*map(one, servers)), strict=True)
-        return {to: took_s for to, took_s in found if took_s is not None}
+    async def sample(
+        self, name: str, server: Address, budget_s: float = SERVER_TIMEOUT_S
+    ) -> ServerSample:
+        """Return a server's counters and response time, and its findings if it is a replica."""
+        return await sample_server(self._driver, name, server, budget_s)
 
     async def counts(
         self, servers: Sequence[Address], budget_s: float = SERVER_TIMEOUT_S
-    ) -> dict[Address, dict[str, int]]:
+    ) -> dict[Address, Mapping[str, int]]:
         """Return the counters of each server that responds."""
-        answers = await self._ask_each(servers, GetCounts, budget_s)
-        return {
-            to: {count.name: count.value for count in each.counts}
-            for to, each in answers
-            if isinstance(each, CountsAre)
-        }
+        samples = await asyncio.gather(*(self.sample("", to, budget_s) for to in servers))
+        return {each.address: each.counts for each in samples if each.counts is not None}
 
     async def streams(self, leader: Address) -> list[NamedStream] | None:
         """Return all streams, oldest first; None if the leader does not list them in time."""
@@ -214,16 +188,7 @@ class AdminClient:
             if listing.add_page(page):
                 return listing.found
 
-    async def _ask_each(
-        self,
-        servers: Sequence[Address],
-        request_type: type[GetSpace | GetCounts],
-        budget_s: float = SERVER_TIMEOUT_S,
-    ) -> list[tuple[Address, Message | None]]:
-        asked = (self.ask(to, request_type(self.new_request()), budget_s) for to in servers)
-        return list(zip(servers, await asyncio.gather(*asked), strict=True))
-
-    async def past(self, health: Health, budget_s: float) -> tuple[Layout, ...]:
+    async def past(self, health: ClusterStatus, budget_s: float) -> tuple[Layout, ...]:
         """Return the retained history of activated layouts, oldest first.
 
         Raises:
@@ -239,7 +204,9 @@ class AdminClient:
                 return reply.layouts
         raise UnavailableError("no replica returned the layout history")
 
-    async def epoch_times(self, health: Health, wall: Callable[[], float]) -> dict[Epoch, float]:
+    async def epoch_times(
+        self, health: ClusterStatus, wall: Callable[[], float]
+    ) -> dict[Epoch, float]:
         """Return the Unix time at which each epoch became active, where a replica knows it."""
 
         async def one(to: Address) -> None:
@@ -252,20 +219,20 @@ class AdminClient:
                     found[each.epoch] = min(at, found.get(each.epoch, at))
 
         found: dict[Epoch, float] = {}
-        await asyncio.gather(*map(one, _live_replicas(health)))
+        await asyncio.gather(*map(one, health.live_replicas))
         return found
 
-    async def epoch_reasons(self, health: Health) -> dict[Epoch, str]:
+    async def epoch_reasons(self, health: ClusterStatus) -> dict[Epoch, str]:
         """Return the reason for each epoch change, where a replica knows it."""
         requests = (
             self.ask(to, GetReasons(self.new_request()), SERVER_TIMEOUT_S)
-            for to in _live_replicas(health)
+            for to in health.live_replicas
         )
         answers = await asyncio.gather(*requests)
         reason_lists = [each.reasons for each in answers if isinstance(each, ReasonsAre)]
         return {reason.epoch: reason.text for reasons in reason_lists for reason in reasons}
 
-    async def health(self, cluster: str, budget_s: float) -> Health:
+    async def health(self, cluster: str, budget_s: float) -> ClusterStatus:
         """Query the replicas of a cluster string and assess the cluster's health.
 
         Raises:
@@ -292,10 +259,22 @@ class AdminClient:
         health = await self._assess(
             asked, [*answers, *await self._statuses(more, budget_s)], budget_s
         )
-        health = await self._with_replica_counters(health, budget_s)
-        return replace(health, remarks=(*health.remarks, *map(str, self.denials.values())))
+        servers = tuple(await asyncio.gather(*map(self._sample_replica, health.replicas)))
+        failed = [
+            Problem(
+                ProblemCode.STATUS_INCOMPLETE,
+                each.name,
+                f"the replica at {each.address} stopped answering during the check",
+            )
+            for each in servers
+            if each.counts is None and each.address in health.live_replicas
+        ]
+        failed += [
+            Problem(ProblemCode.KEY_REFUSED, str(at), str(e)) for at, e in self.denials.items()
+        ]
+        return checked(replace(health, servers=servers, read_problems=tuple(failed)))
 
-    async def confirmed_health(self, cluster: str, budget_s: float) -> Health:
+    async def confirmed_health(self, cluster: str, budget_s: float) -> ClusterStatus:
         """Like `health`, but give the leader time to probe a unit before reporting it."""
         deadline = self._driver.now() + SILENT_MS / 1000
         health = await self.health(cluster, budget_s)
@@ -306,12 +285,12 @@ class AdminClient:
 
     async def _assess(
         self, asked: tuple[Address, ...], answers: list[StatusIs], budget_s: float
-    ) -> Health:
+    ) -> ClusterStatus:
         """Assess the replies, after verifying what they imply about silent servers."""
         health = assess(asked, answers)
         if health.unreachable_leader is not None:
             # These replies are one timeout old, and the leader may have failed just before them.
-            live = tuple(_live_replicas(health))
+            live = tuple(health.live_replicas)
             answers = [*answers, *await statuses(self._driver, live, SERVER_TIMEOUT_S)]
             health = assess(asked, answers)
         best = health.best
@@ -330,37 +309,16 @@ class AdminClient:
         """Return a request that units of every version answer in any epoch, without a disk read."""
         return Inspect(self.new_request(), Offset(OFFSET_MAX - 1), Offset(OFFSET_MAX))
 
-    async def _with_replica_counters(self, health: Health, budget_s: float) -> Health:
-        """Wait for the test writes that the status requests began, and add the problems found."""
-        counts: dict[Address, dict[str, int]] = {}
-        pending, pause_s = _live_replicas(health), _DISK_POLL_S_MIN
-        while True:
-            replies = await self.counts(pending)
-            if late := [to for to in pending if to not in replies]:
-                # A replica that still returns its status gets more time for its counters.
-                found = await asyncio.gather(*(_ask(self._driver, to, budget_s, {}) for to in late))
-                live = [to for to, status in zip(late, found, strict=True) if status is not None]
-                replies |= await self.counts(live, _COUNTERS_TIMEOUT_S)
-                problems = [
-                    f"the replica at {to} stopped answering during the check"
-                    for to in late
-                    if to not in live
-                ]
-                health = replace(health, problems=(*health.problems, *problems))
-            counts |= replies
-            if not (pending := [to for to, each in replies.items() if is_check_pending(each)]):
-                break
-            await self._driver.sleep(pause_s)
-            pause_s = min(2 * pause_s, SERVER_TIMEOUT_S)
-        leader = health.leader_counts(counts)
-        health = replace(health, problems=(*health.problems, *released_problems(leader)))
-        health = with_lagging_replicas(with_network_faults(health, leader), counts)
-        return with_replica_disks(with_vacancies(health, counts), counts)
+    async def _sample_replica(self, replica: ReplicaHealth) -> ServerSample:
+        name = f"replica {replica.id}"
+        if replica.answer is None:
+            return ServerSample(name, replica.address, None)
+        return await self.sample(name, replica.address, REPORT_TIMEOUT_S)
 
-    async def keys(self, health: Health) -> KeysAre | None:
+    async def keys(self, health: ClusterStatus) -> KeysAre | None:
         """Return the cluster's key status; None if the queried replica does not reply."""
         return await key_status(
-            self._driver, health.leader_address or _live_replicas(health)[0], KEYS_TIMEOUT_S
+            self._driver, health.leader_address or health.live_replicas[0], KEYS_TIMEOUT_S
         )
 
 
@@ -372,9 +330,36 @@ async def statuses(
     return [answer for answer in answers if answer is not None]
 
 
-def leader_with(health: Health, counts: Counts, counter: str) -> Address | None:
-    """Return the leader's address if this counter shows that it has something to report."""
-    return health.leader_address if health.leader_counts(counts).get(counter) else None
+async def sample_server(
+    network: Endpoint, name: str, server: Address, budget_s: float
+) -> ServerSample:
+    """Return a server's sample. It has no counters unless the server has answered all requests."""
+    began = network.now()
+    reply = await ask_or_none(network, server, GetCounts(network.new_request()), budget_s)
+    if not isinstance(reply, CountsAre):
+        return ServerSample(name, server, None)
+    counts, took_s = {each.name: each.value for each in reply.counts}, network.now() - began
+    if FINDINGS_COUNTER not in counts:
+        return ServerSample(name, server, counts, took_s, findings_in(counts))
+    reply = await ask_or_none(network, server, GetFindings(network.new_request()), budget_s)
+    if not isinstance(reply, FindingsAre):
+        return ServerSample(name, server, None)
+    return ServerSample(name, server, counts, took_s, reply.findings)
+
+
+def awaits_probe(status: ClusterStatus) -> bool:
+    """Return True if the leader's next probe of a running unit may clear a problem.
+
+    The leader learns of a unit's start, and of its new epoch, only from a probe.
+    """
+    best = status.best
+    listed = {each.id for each in best.layout.units}
+    return leads(best) and any(
+        each.unit in status.reached
+        or (is_up(each) and each.unit in listed and each.epoch < best.layout.epoch)
+        for each in best.units
+        if not (is_retired(best, each) or is_detached(best, each))
+    )
 
 
 async def _ask(
@@ -389,8 +374,3 @@ async def _ask(
     except UnansweredError:
         return None
     return answer if isinstance(answer, StatusIs) else None
-
-
-def _live_replicas(health: Health) -> list[Address]:
-    """Return the addresses of the replicas that responded."""
-    return [replica.address for replica in health.replicas if replica.answer is not None]

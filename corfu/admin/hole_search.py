@@ -45,6 +45,12 @@ class Age:
     ms: int
     at_least: bool
 
+    def __str__(self) -> str:
+        """Format the age for display."""
+        seconds = self.ms / 1000
+        text = f"{seconds:.1f} s" if seconds < 600 else f"{seconds / 60:,.0f} min"
+        return f"at least {text}" if self.at_least else text
+
 
 @dataclass(frozen=True, slots=True)
 class HoleRun:
@@ -67,6 +73,15 @@ class HoleRun:
     units: tuple[UnitId, ...]
     diagnosis: Diagnosis
     age: Age
+
+    def __str__(self) -> str:
+        """Describe in one line which offsets are incomplete and what they wait for."""
+        which = f"offset {self.start:,}"
+        if self.count > 1:
+            which = f"offsets {self.start:,} to {self.end - 1:,} of chain {self.chain}"
+        waits = self.diagnosis.waits_for
+        what = "its writer, or a fill" if waits is None else f"unit {waits}"
+        return f"{which}: {self.diagnosis.state.value} for {self.age}, waits for {what}"
 
 
 def diagnose(chain: Sequence[UnitId], states: Sequence[State | None]) -> Diagnosis | None:

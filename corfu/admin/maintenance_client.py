@@ -3,27 +3,27 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 
 from corfu.client.cluster import Cluster
 from corfu.cluster.maintenance import detached_units
 from corfu.errors import CorfuError, UnavailableError
-from corfu.health.summary import all_chains, is_up, rebuild_problems, released_problems
+from corfu.health.summary import all_chains, is_up
+from corfu.health.units import rebuild_problems
 from corfu.messages import (
-    CountsAre,
-    GetCounts,
     GetMaintenance,
-    GetStatus,
     MaintenanceAction,
     MaintenanceIs,
     Message,
     Rejected,
     Rejection,
     SetMaintenance,
-    StatusIs,
 )
-from corfu.ports import UnansweredError
 from corfu.types import RequestId, UnitId
+
+from .admin_client import sample_server, statuses
+
+_NO_EPOCH = "a new epoch is being made"
 
 _POLL_S = 0.1
 
@@ -122,9 +122,12 @@ async def end_maintenance(
 
 async def _unfinished(cluster: Cluster, needed: Sequence[UnitId]) -> str | None:
     """Describe what is left to do after a maintenance; None if nothing is."""
-    status, counters = await _leader_status(cluster)
-    if status is None or not status.granting or status.pending_epoch is not None:
-        return "a new epoch is being made"
+    endpoint, leader, budget_s = cluster.endpoint, cluster.leader, cluster.settings.replica_budget_s
+    if leader is None or not (answers := await statuses(endpoint, (leader,), budget_s)):
+        return _NO_EPOCH
+    (status,), sample = answers, await sample_server(endpoint, "leader", leader, budget_s)
+    if sample.counts is None or not status.granting or status.pending_epoch is not None:
+        return _NO_EPOCH
     up = {each.unit for each in status.units if is_up(each)}
     spares = up - {unit.id for unit in status.layout.units} - {*status.drained}
     places = status.wanted_chains * status.wanted_replicas - len(detached_units(status.layout))
@@ -132,25 +135,9 @@ async def _unfinished(cluster: Cluster, needed: Sequence[UnitId]) -> str | None:
     found = [
         *(f"unit {id_} does not answer: start it" for id_ in needed if id_ not in up),
         *(f"unit {id_} is about to join a chain" for id_ in needed if has_room and id_ in spares),
-        *rebuild_problems(status),
-        *released_problems(counters),
+        *map(str, rebuild_problems(status, sample.findings.released)),
     ]
     return next(iter(found), None)
-
-
-async def _leader_status(cluster: Cluster) -> tuple[StatusIs | None, Mapping[str, int]]:
-    """Return the leader's status and counters; the status is None unless both have arrived."""
-    endpoint, leader, budget_s = cluster.endpoint, cluster.leader, cluster.settings.replica_budget_s
-    if leader is None:
-        return None, {}
-    try:
-        status = await endpoint.ask(leader, GetStatus(endpoint.new_request()), budget_s)
-        reply = await endpoint.ask(leader, GetCounts(endpoint.new_request()), budget_s)
-    except UnansweredError:
-        return None, {}
-    if not (isinstance(status, StatusIs) and isinstance(reply, CountsAre)):
-        return None, {}
-    return status, {count.name: count.value for count in reply.counts}
 
 
 async def _ask(

@@ -11,7 +11,8 @@ from corfu.admin.errors import AdminError
 from corfu.admin.goal_client import leader_client
 from corfu.cluster.addresses import parse_addresses
 from corfu.errors import UnavailableError
-from corfu.health.summary import Health, leader_of
+from corfu.health.status import ClusterStatus
+from corfu.health.summary import leader_of
 from corfu.messages import GetFeatures, ReplicaRole, ReplicaStatus, StatusIs, Transfer
 from corfu.types import Epoch, ReplicaId, Slot
 
@@ -40,7 +41,7 @@ class ReplicaRow:
     """Number of chosen Paxos slots that the replica has not applied yet."""
 
 
-def replica_rows(health: Health) -> tuple[ReplicaRow, ...]:
+def replica_rows(health: ClusterStatus) -> tuple[ReplicaRow, ...]:
     """Return a row for each replica, based on its own status reply.
 
     Replies are matched by id and incarnation, because a process with the same id but another data

@@ -30,8 +30,6 @@ ROOM_COUNTER = "room_bytes"
 GROWTH_COUNTER = "growth_bytes_per_hour"
 """Counter of the leader: the recent growth net of trims, or 0. It is absent until it is known."""
 
-REBUILD_SPACE_COUNTER = "rebuild_bytes_missing_"
-"""Prefix of the leader's counters for the space that a unit lacks to finish its rebuild."""
 
 COPY_SPACE_COUNTER = "copy_bytes_missing"
 """Counter of the leader: the space that the emptiest chain lacks for mirrors. It is never 0."""

@@ -26,10 +26,9 @@ class Exposure(enum.IntEnum):
     NO_TLS = 1
     S3_OVER_HTTP = 2
 
-    @property
-    def counter_prefix(self) -> str:
-        """What precedes a listener's description in the name of a replica's counter."""
-        return f"exposed_{self.name.lower()}_"
+
+ExposedListener = tuple[Exposure, str]
+"""What a listener lacks, and its description."""
 
 
 class ListenPolicy(enum.IntFlag):
@@ -110,12 +109,11 @@ _PROBLEMS = {
 }
 
 
-def exposure_problems(counters: Iterable[str]) -> list[str]:
-    """Return a problem for each kind of exposure among the names of the replicas' counters."""
-    names, problems = sorted({*counters}), []
+def exposure_problems(listeners: Iterable[ExposedListener]) -> list[str]:
+    """Return a problem for each kind of exposure among those that the replicas list."""
+    listed, problems = sorted({*listeners}), []
     for exposure, text in _PROBLEMS.items():
-        prefix = exposure.counter_prefix
-        if found := [each.removeprefix(prefix) for each in names if each.startswith(prefix)]:
+        if found := [name for kind, name in listed if kind is exposure]:
             more = f" and {len(found) - _NAMED_MAX} more" if len(found) > _NAMED_MAX else ""
             problems.append(text.format(", ".join(found[:_NAMED_MAX]) + more))
     return problems

@@ -257,3 +257,14 @@ def problems(layout: Layout) -> list[str]:
             found.append(f"a unit stands in two places of the segment at {segment.start}")
         found.extend(f"unit {id_} is not listed" for id_ in members if id_ not in ids)
     return found
+
+
+def join_ranges(ranges: list[Range]) -> tuple[Range, ...]:
+    """Return the union of `ranges`: ascending, and neither overlapping nor adjacent."""
+    joined: list[Range] = []
+    for found in sorted(ranges):
+        if joined and found.start <= joined[-1].end:
+            joined[-1] = Range(joined[-1].start, max(joined[-1].end, found.end))
+        else:
+            joined.append(found)
+    return tuple(joined)

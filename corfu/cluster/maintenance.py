@@ -12,8 +12,6 @@ from corfu.types import Offset
 COPIED_COUNTER = "rebuild_copied_bytes"
 """Counter of a replica: the bytes that rebuilds have copied while this process was the leader."""
 
-RELEASED_COUNTER = "released_unit_"
-"""Prefix of the leader's counters for running units that are about to register as spares."""
 
 DURATION_S_MAX = 7 * 86_400
 """The longest maintenance that one request may set."""

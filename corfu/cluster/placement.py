@@ -21,11 +21,6 @@ Chain = tuple[UnitId, ...]
 REPAIR_COUNTER = "placement_repair"
 """Counter of a replica: 1 if it repairs placement, 0 if not."""
 
-SPACE_COUNTER = "placement_bytes_needed_"
-"""Prefix of the leader's counters for the free space that a unit needs before a move can start."""
-
-PINNED_COUNTER = "placement_pinned_"
-"""Prefix of a replica's counters for the units whose place an operator has chosen."""
 
 _ZONE_COUNTER, _MACHINE_COUNTER = "zone_", "machine_"
 _NAME = re.compile(r"[A-Za-z0-9][A-Za-z0-9._-]{0,252}")

@@ -1,30 +1,39 @@
-"""A cluster's remaining space, and how tools describe it. No I/O."""
+"""A cluster's remaining space, and its checks. No I/O."""
 
 from __future__ import annotations
 
 from collections.abc import Iterator, Mapping
-from dataclasses import dataclass, replace
+from dataclasses import dataclass
 
 from corfu.cluster.capacity import (
     GROWTH_COUNTER,
     JOURNAL_ROOM_COUNTER,
     KEPT_SPACE_COUNTER,
-    REBUILD_SPACE_COUNTER,
     ROOM_COUNTER,
     SEGMENTS_MAX,
+    DiskSpace,
     SpaceLevel,
     disk_space,
 )
-from corfu.cluster.placement import Chain
 from corfu.cluster.retirement import retired_units
-from corfu.health.summary import Health, all_chains, read_only_chains
-from corfu.text.display import duration_text, size_text
-from corfu.types import Address, UnitId
+from corfu.messages import StatusIs
+from corfu.text.display import duration_text, retention_text, size_text
+from corfu.types import UnitId
+
+from .problems import CLUSTER, Problem, ProblemCode
+from .status import ClusterStatus
+from .summary import all_chains, is_retired, percent, read_only_chains
+
+DISK_WARNING_PERCENT = 60
+"""The disk usage from which to warn, while there is still time to set retention or add disks."""
+
+_FULL_REMEDY = (
+    "delete records (corfu stream drop, corfu retention set), or add space (corfu chain add, "
+    "corfu unit replace)"
+)
 
 _UNUSABLE_SHARE_MAX = 0.1
 """A chain is reported if its smallest disk leaves more than this share of its space unusable."""
-
-Counts = Mapping[Address, Mapping[str, int]]
 
 
 @dataclass(frozen=True, slots=True)
@@ -44,10 +53,7 @@ class Capacity:
 
     def __str__(self) -> str:
         if not self.room_bytes:
-            return (
-                "all chains are full: delete records (corfu stream drop, corfu retention set), or "
-                "add space (corfu chain add, corfu unit replace)"
-            )
+            return f"all chains are full: {_FULL_REMEDY}"
         room = f"room for {size_text(self.room_bytes)}"
         if self.growth_bytes_per_hour is None:
             return room
@@ -57,74 +63,94 @@ class Capacity:
         return f"{room}, full in about {duration_text(left_s)} at {rate} per hour net of trims"
 
 
-def capacity_of(health: Health, counts: Counts) -> Capacity | None:
+def capacity_of(status: ClusterStatus) -> Capacity | None:
     """Return the leader's estimate; None if no leader reports one."""
-    leader = health.leader_counts(counts)
-    if ROOM_COUNTER not in leader:
-        return None
-    return Capacity(leader[ROOM_COUNTER], leader.get(GROWTH_COUNTER))
+    room = status.leader_counts.get(ROOM_COUNTER)
+    return None if room is None else Capacity(room, status.leader_counts.get(GROWTH_COUNTER))
 
 
-def with_chain_space(health: Health, counts: Counts) -> Health:
-    """Add rebuilds that lack space, and remarks for full chains, unequal disks and segments."""
-    best = health.best
-    spaces = {
-        unit.unit: disk_space(counts[unit.address], unit.free_bytes)
-        for unit in best.units
-        if "journal_bytes" in counts.get(unit.address, {})
-    }
-    remarks = list(health.remarks)
-    for chain in filter(retired_units(best.goal_records).isdisjoint, all_chains(best)):
-        known = {id_: spaces[id_] for id_ in chain if id_ in spaces}
-        low = [id_ for id_ in known if known[id_].level(is_open=False) is not SpaceLevel.NORMAL]
-        if low and chain in read_only_chains(best):
-            remarks.append(
-                f"{_name(chain)} is read-only, because unit {low[0]} has only "
-                f"{size_text(known[low[0]].free)} free: it takes appends again when it has room"
-            )
-        remarks += _unequal_disks(chain, {id_: each.capacity for id_, each in known.items()})
-    for unit in (each for each in best.units if each.unit in spaces):
-        counters, file_bytes = counts[unit.address], spaces[unit.unit].file_bytes
+def space_problems(status: ClusterStatus) -> Iterator[Problem]:
+    """Report a full cluster, and the units and chains that lack space."""
+    best, spaces = status.best, {}
+    if status.leader_findings.full_chain or status.leader_counts.get(ROOM_COUNTER) == 0:
+        text = "appends are refused, because the disks are full"
+        yield Problem(ProblemCode.CLUSTER_FULL, CLUSTER, text, _FULL_REMEDY)
+    for id_, size in status.leader_findings.rebuild_bytes_missing:
+        is_listed = any(unit.id == id_ for unit in best.layout.units)
+        replacement = f"run corfu unit replace {id_} NEW" if is_listed else "add a spare"
+        text = f"storage unit {id_} needs {size_text(size)} more free disk to be rebuilt"
+        remedy = f"make space there, delete records, or {replacement}"
+        yield Problem(ProblemCode.DISK_FULL, f"unit {id_}", text, remedy)
+    for unit in best.units:
+        if "journal_bytes" not in (counters := status.counts.get(unit.address, {})):
+            continue
+        space = spaces[unit.unit] = disk_space(counters, unit.free_bytes)
         missing = counters.get(KEPT_SPACE_COUNTER, 0)
-        room = max(unit.free_bytes, counters.get(JOURNAL_ROOM_COUNTER, file_bytes))
-        if missing or room < file_bytes:
+        room = max(unit.free_bytes, counters.get(JOURNAL_ROOM_COUNTER, space.file_bytes))
+        if missing or room < space.file_bytes:
             # It needs a file to write to, and two as its reserve. An archiver's may take more.
-            size = size_text(missing + 3 * file_bytes)
-            remarks.append(
-                f"storage unit {unit.unit} needs at least {size} more free disk to take appends"
+            needed = size_text(missing + 3 * space.file_bytes)
+            text = (
+                f"storage unit {unit.unit} needs at least {needed} more free disk to take appends"
             )
+            yield Problem(ProblemCode.DISK_FILLING, f"unit {unit.unit}", text)
+    yield from _chain_remarks(best, spaces)
     if 2 * (count := len(best.layout.segments)) >= SEGMENTS_MAX:
-        remarks.append(
-            f"the layout has {count} segments, and from {SEGMENTS_MAX} a full chain stops appends: "
-            "trim the log, so that the trimmed segments are merged"
+        text = (
+            f"the layout has {count} segments, and from {SEGMENTS_MAX} a full chain stops appends"
         )
-    problems = (*health.problems, *_rebuilds_without_space(health, counts))
-    return replace(health, problems=problems, remarks=tuple(remarks))
+        remedy = "trim the log, so that the trimmed segments are merged"
+        yield Problem(ProblemCode.LIMIT_NEAR, "limit segments", text, remedy)
 
 
-def _rebuilds_without_space(health: Health, counts: Counts) -> Iterator[str]:
-    listed = {str(unit.id) for unit in health.best.layout.units}
-    for name, size in health.leader_counts(counts).items():
-        if (id_ := name.removeprefix(REBUILD_SPACE_COUNTER)) != name:
-            replacement = f"run corfu unit replace {id_} NEW" if id_ in listed else "add a spare"
-            yield (
-                f"storage unit {id_} needs {size_text(size)} more free disk to be rebuilt: make "
-                f"space there, delete records, or {replacement}"
+def _chain_remarks(best: StatusIs, spaces: Mapping[UnitId, DiskSpace]) -> Iterator[Problem]:
+    """Report the chains that are read-only, or have unequal disks."""
+    for chain in filter(retired_units(best.goal_records).isdisjoint, all_chains(best)):
+        name = f"the chain of unit{'s' if len(chain) > 1 else ''} {', '.join(map(str, chain))}"
+        sizes = {id_: spaces[id_].capacity for id_ in chain if id_ in spaces}
+        low = [id_ for id_ in sizes if spaces[id_].level(is_open=False) is not SpaceLevel.NORMAL]
+        if low and chain in read_only_chains(best):
+            free = size_text(spaces[low[0]].free)
+            text = f"{name} is read-only, because unit {low[0]} has only {free} free"
+            remedy = "it takes appends again when it has room"
+            yield Problem(ProblemCode.DISK_FILLING, f"unit {low[0]}", text, remedy)
+        total = sum(sizes.values())
+        unusable = total - len(sizes) * min(sizes.values(), default=0)
+        if unusable > _UNUSABLE_SHARE_MAX * total:
+            smallest = min(sizes, key=sizes.__getitem__)
+            text = (
+                f"{name} cannot use {size_text(unusable)} of its disks, because unit {smallest} "
+                f"has only {size_text(sizes[smallest])} for the log"
             )
+            remedy = f"enlarge that disk, or run corfu unit replace {smallest} NEW"
+            yield Problem(ProblemCode.DISKS_UNEQUAL, f"unit {smallest}", text, remedy)
 
 
-def _unequal_disks(chain: Chain, sizes: Mapping[UnitId, int]) -> list[str]:
-    total = sum(sizes.values())
-    unusable = total - len(sizes) * min(sizes.values(), default=0)
-    if unusable <= _UNUSABLE_SHARE_MAX * total:
-        return []
-    smallest = min(sizes, key=sizes.__getitem__)
-    return [
-        f"{_name(chain)} cannot use {size_text(unusable)} of its disks, because unit "
-        f"{smallest} has only {size_text(sizes[smallest])} for the log: enlarge that disk, or run "
-        f"corfu unit replace {smallest} NEW"
-    ]
-
-
-def _name(chain: Chain) -> str:
-    return f"the chain of unit{'s' if len(chain) > 1 else ''} {', '.join(map(str, chain))}"
+def usage_remarks(status: ClusterStatus) -> Iterator[Problem]:
+    """Report each disk that is filling up."""
+    # Units on one host that report the same disk size and usage probably share the disk.
+    disks: dict[tuple[str, int, int], dict[UnitId, int]] = {}
+    for unit in status.best.units:
+        counters = status.counts.get(unit.address, {})
+        total = counters.get("disk_bytes", 0)
+        full = percent(total - counters.get("disk_free_bytes", total), total)
+        if total and full >= DISK_WARNING_PERCENT and not is_retired(status.best, unit):
+            disk = disks.setdefault((unit.address.host, total, full), {})
+            disk[unit.unit] = counters.get("journal_bytes", 0)
+    in_folders = status.archive is not None and not status.archive.status.config.store
+    for (host, total, full), units in disks.items():
+        used = total * full // 100
+        archived = sum(
+            e.stored_bytes for e in status.archivers if in_folders and e.address.host == host
+        )
+        own = min(sum(units.values()) + archived, used)
+        subject = f"unit{'s' if len(units) > 1 else ''} {', '.join(map(str, units))}"
+        kept = retention_text(status.highest("retention_s"), status.highest("retention_bytes"))
+        text = (
+            f"the disk of {subject} at {host} is {full} % full; the log takes {size_text(own)} of "
+            f"its {size_text(total)}, and keeps {kept}"
+        )
+        remedy = "keep less (corfu retention set), or enlarge it"
+        if 2 * own < used:
+            remedy = "most of it is other files, so make space there"
+        yield Problem(ProblemCode.DISK_FILLING, subject, text, remedy)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Collection, Sequence
+from collections.abc import Collection, Mapping, Sequence
 from dataclasses import dataclass
 from itertools import pairwise
 
@@ -13,20 +13,32 @@ from corfu.types import Epoch, UnitId
 
 @dataclass(frozen=True, slots=True)
 class Departure:
-    """A unit that left the layout in `epoch`. `abandoned`: an operator abandoned its chain."""
+    """A unit that left the layout in `epoch`, at the Unix time `at` if that is known.
+
+    `abandoned` is True if an operator abandoned its chain.
+    """
 
     unit: Unit
     epoch: Epoch
     abandoned: bool
+    at: float | None = None
+
+    def __str__(self) -> str:
+        """Describe the departure and its remedy."""
+        unit = self.unit
+        when = "" if self.at is None else f" at {timestamp_text(self.at)}"
+        left = f"unit {unit.id}, at {unit.address}, left the layout{when} (epoch {self.epoch})"
+        if self.abandoned:
+            return f"{left}: it was abandoned, and comes back only if it is formatted again"
+        return (
+            f"{left}: start it again, and it comes back by itself; if its disk is lost, add a spare"
+        )
 
 
-def departures(past: Sequence[Layout], gone: Collection[UnitId]) -> tuple[Departure, ...]:
-    """Return the departures of these units, as far as the retained layouts show them.
-
-    Args:
-        past: Activated layouts, oldest first.
-        gone: The units to look for.
-    """
+def departures(
+    past: Sequence[Layout], gone: Collection[UnitId], times: Mapping[Epoch, float]
+) -> tuple[Departure, ...]:
+    """Return the departures of the units in `gone`, as far as the `past` layouts show them."""
     found: dict[UnitId, Departure] = {}
     for before, after in pairwise(past):
         stayed = {unit.id for unit in after.units}
@@ -35,7 +47,7 @@ def departures(past: Sequence[Layout], gone: Collection[UnitId]) -> tuple[Depart
                 # A later departure replaces an earlier one: the unit may have returned and left
                 # again.
                 abandoned = _was_abandoned(before, after, unit.id)
-                found[unit.id] = Departure(unit, after.epoch, abandoned)
+                found[unit.id] = Departure(unit, after.epoch, abandoned, times.get(after.epoch))
     return tuple(found[id_] for id_ in sorted(found))
 
 
@@ -49,13 +61,3 @@ def _was_abandoned(before: Layout, after: Layout, id_: UnitId) -> bool:
         and max(segment.start, now.start) < min(segment.end or now.end, now.end)
         for number, chain in enumerate(segment.chains)
     )
-
-
-def departure_text(departure: Departure, at: float | None) -> str:
-    """Describe a departure and its remedy. `at` is its Unix time, or None if unknown."""
-    unit = departure.unit
-    when = "" if at is None else f" at {timestamp_text(at)}"
-    left = f"unit {unit.id}, at {unit.address}, left the layout{when} (epoch {departure.epoch})"
-    if departure.abandoned:
-        return f"{left}: it was abandoned, and comes back only if it is formatted again"
-    return f"{left}: start it again, and it comes back by itself; if its disk is lost, add a spare"

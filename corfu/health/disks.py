@@ -1,109 +1,81 @@
-"""Hung and slow disks: what the replicas report about them, and how tools describe it. No I/O."""
+"""Checks for disks that hang, fail or stay slow. No I/O."""
 
 from __future__ import annotations
 
 import errno
-from collections.abc import Mapping
-from dataclasses import replace
+from collections.abc import Iterator, Mapping
 
 from corfu.cluster.goals import GoalStatus
-from corfu.config import COMMIT_WAIT_COUNTER, HUNG_S
-from corfu.health.summary import Health
-from corfu.types import Address
+from corfu.config import CHECK_ERROR_COUNTER, CHECK_WAIT_COUNTER, COMMIT_WAIT_COUNTER, HUNG_S
 
-CHECK_WAIT_COUNTER = "disk_check_wait_us"
-"""Counter of a replica: the age of its unfinished test write. It is absent if there is none."""
-
-CHECK_ERROR_COUNTER = "disk_check_errno"
-"""Counter of a replica: the error number of its last test write, if that has failed."""
-
-
-SLOW_COUNTER, PEERS_COUNTER = "slow_commit_us_", "peer_commit_us_"
-"""Prefixes of the leader's counters for the mean commit times of a degraded unit and its peers."""
-
-MEAN_COUNTER = "mean_commit_us_"
-"""Prefix of the leader's counters for a unit's last sampled commit time, if over `SLOW_DISK_S`."""
+from .problems import Problem, ProblemCode
+from .status import ClusterStatus
+from .summary import is_full_and_read_only, is_retired
 
 SLOW_GOAL_PREFIX = b"slowdisk"
 """Start of the id of a drain that a leader has submitted for a degraded unit."""
-
-Counts = Mapping[Address, Mapping[str, int]]
-
-
-def is_check_pending(counters: Mapping[str, int]) -> bool:
-    """Return True if it is too early to tell whether a replica's disk works."""
-    return CHECK_WAIT_COUNTER in counters and _wait_s(counters) < HUNG_S
 
 
 def _wait_s(counters: Mapping[str, int]) -> float:
     return max(counters.get(CHECK_WAIT_COUNTER, 0), counters.get(COMMIT_WAIT_COUNTER, 0)) / 1e6
 
 
-def sampled_commit_s(health: Health, counts: Counts) -> dict[Address, float]:
-    """Return the commit times of the units whose disks were slow in the leader's last sample.
-
-    A unit's own moving average lags by many commits, and may cover only those of its fast path.
-    """
-    leader = health.leader_counts(counts)
-    return {
-        unit.address: mean_us / 1e6
-        for unit in health.best.units
-        if (mean_us := leader.get(f"{MEAN_COUNTER}{unit.unit}"))
-    }
-
-
-def with_replica_disks(health: Health, counts: Counts) -> Health:
-    """Add a problem for each replica whose disk hangs, fails or is full. It still answers."""
-    found = []
-    for replica in health.replicas:
-        counters = counts.get(replica.address, {})
+def disk_problems(status: ClusterStatus) -> Iterator[Problem]:
+    """Report each server whose disk hangs, fails or is full, although it still answers."""
+    for replica in status.replicas:
+        counters, subject = status.counts.get(replica.address, {}), f"replica {replica.id}"
+        disk, error = (
+            f"the disk of {subject} at {replica.address}",
+            counters.get(CHECK_ERROR_COUNTER),
+        )
         if (wait_s := _wait_s(counters)) >= HUNG_S:
             symptom = f"has not finished a write for {wait_s:.0f} s"
-        elif counters.get(CHECK_ERROR_COUNTER) in (errno.ENOSPC, errno.EDQUOT):
-            found.append(
-                f"the disk of replica {replica.id} at {replica.address} is full, and the replica "
-                "votes only until its journal files are too: make space there"
-            )
+        elif error in (errno.ENOSPC, errno.EDQUOT):
+            text = f"{disk} is full, and the replica votes only until its journal files are too"
+            yield Problem(ProblemCode.DISK_FULL, subject, text, "make space there")
             continue
-        elif CHECK_ERROR_COUNTER in counters:
-            symptom = (
-                f"failed a write ({errno.errorcode.get(counters[CHECK_ERROR_COUNTER], 'EIO')})"
-            )
+        elif error is not None:
+            symptom = f"failed a write ({errno.errorcode.get(error, 'EIO')})"
         else:
             continue
-        found.append(
-            f"the disk of replica {replica.id} at {replica.address} {symptom}, and the replica "
-            f"cannot vote without it: repair it, or run corfu sequencer replace {replica.id} "
-            "NEW-ADDRESS"
-        )
-    return replace(health, problems=(*found, *health.problems))
+        text = f"{disk} {symptom}, and the replica cannot vote without it"
+        remedy = f"repair it, or run corfu sequencer replace {replica.id} NEW-ADDRESS"
+        yield Problem(ProblemCode.DISK_FAILING, subject, text, remedy)
+    best = status.best
+    unused = {
+        e.address for e in best.units if is_retired(best, e) or is_full_and_read_only(best, e)
+    }
+    for subject, name, address in status.server_names:
+        if address in status.refused and address not in unused:
+            stops = "stops voting" if address in status.live_replicas else "takes no entries"
+            text = (
+                f"{name} cannot make a new journal file ({status.refused[address]}), and {stops} "
+                "once its current files are full"
+            )
+            yield Problem(
+                ProblemCode.JOURNAL_BLOCKED, subject, text, "fix the cause; no restart is needed"
+            )
 
 
-def with_degraded_units(health: Health, counts: Counts) -> Health:
-    """Add a problem for each unit whose disk stays slow, and a remark once it has been replaced."""
-    leader = health.leader_counts(counts)
-    problems = [
-        f"storage unit {unit.unit} at {unit.address} is degraded: its fsyncs take "
-        f"{leader[f'{SLOW_COUNTER}{unit.unit}'] / 1e3:.0f} ms, and those of its peers "
-        f"{leader.get(f'{PEERS_COUNTER}{unit.unit}', 0) / 1e3:.1f} ms: check its disk, or add a "
-        "spare to replace it"
-        for unit in health.best.units
-        if f"{SLOW_COUNTER}{unit.unit}" in leader
-    ]
-    remarks = []
-    for record in health.best.goal_records:
-        if not record.goal.id.startswith(SLOW_GOAL_PREFIX) or not record.goal.units:
-            continue
-        id_ = record.goal.units[0]
-        if record.status is GoalStatus.ACTIVE:
-            problems.append(
-                f"storage unit {id_} is degraded by slow fsyncs: a spare is replacing it"
+def slow_disk_problems(status: ClusterStatus) -> Iterator[Problem]:
+    """Report each unit whose disk stays slow. Once it has been replaced, that is a remark."""
+    findings = status.leader_findings
+    slow_us, peers_us = dict(findings.slow_commit_us), dict(findings.peer_commit_us)
+    for unit in status.best.units:
+        if unit.unit in slow_us:
+            text = (
+                f"storage unit {unit.unit} at {unit.address} is degraded: its fsyncs take "
+                f"{slow_us[unit.unit] / 1e3:.0f} ms, and those of its peers "
+                f"{peers_us.get(unit.unit, 0) / 1e3:.1f} ms"
             )
-        elif record.status is GoalStatus.DONE and id_ in health.best.drained:
-            remarks.append(
-                f"storage unit {id_} was replaced because of slow fsyncs: repair its disk, then "
-                f"run corfu unit drain {id_} --undo"
-            )
-    return replace(
-        health, problems=(*health.problems, *problems), remarks=(*health.remarks, *remarks)
-    )
+            remedy = "check its disk, or add a spare to replace it"
+            yield Problem(ProblemCode.DISK_DEGRADED, f"unit {unit.unit}", text, remedy)
+    for record in status.best.goal_records:
+        for id_ in record.goal.units if record.goal.id.startswith(SLOW_GOAL_PREFIX) else ():
+            if record.status is GoalStatus.ACTIVE:
+                text = f"storage unit {id_} is degraded by slow fsyncs: a spare is replacing it"
+                yield Problem(ProblemCode.DISK_DEGRADED, f"unit {id_}", text)
+            elif record.status is GoalStatus.DONE and id_ in status.best.drained:
+                text = f"storage unit {id_} was replaced because of slow fsyncs"
+                remedy = f"repair its disk, then run corfu unit drain {id_} --undo"
+                yield Problem(ProblemCode.SERVER_SLOW, f"unit {id_}", text, remedy)

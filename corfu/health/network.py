@@ -1,54 +1,38 @@
-"""Broken links and lossy servers: how the leader reports them, and tools describe them. No I/O."""
+"""Checks of the network between the servers. No I/O."""
 
 from __future__ import annotations
 
-import re
-from collections.abc import Mapping
-from dataclasses import replace
+from collections.abc import Iterator
 
-from corfu.health.summary import Health, with_excluded_units
-from corfu.messages import LossyServer, NetworkFaults, ServerId, ServerLink
+from corfu.config import RECEIVE_BUFFER_BYTES_MIN, RECEIVE_BUFFER_COUNTER
+from corfu.link.path_mtu import REDUCED_PATHS_COUNTER
+from corfu.messages import ServerId, ServerLink
+from corfu.text.display import size_text
 from corfu.types import UnitId
 
-_SERVER = r"(unit|replica)_(\d{1,20})"
-_BROKEN = re.compile(f"broken_link_{_SERVER}_{_SERVER}")
-_LOSSY = re.compile(f"loss_percent_{_SERVER}")
+from .problems import CLUSTER, Problem, ProblemCode
+from .status import ClusterStatus
+
+_BUFFER_REMEDY = (
+    "on those machines, run sysctl -w net.core.rmem_max=8388608 net.core.wmem_max=8388608 (macOS: "
+    "kern.ipc.maxsockbuf=8388608), keep the setting in /etc/sysctl.d, and restart the servers one "
+    "at a time"
+)
 
 
-def fault_counters(faults: NetworkFaults) -> dict[str, int]:
-    """Return the leader's counters for its findings."""
-    counters = {f"broken_link_{link.first}_{link.second}": 1 for link in faults.broken}
-    for each in faults.lossy:
-        counters[f"loss_percent_{each.server}"] = each.loss_percent
-        counters[f"peer_loss_percent_{each.server}"] = each.others_percent
-    return {name.replace(" ", "_"): value for name, value in counters.items()}
-
-
-def faults_in(counters: Mapping[str, int]) -> NetworkFaults:
-    """Return the findings in the leader's counters."""
-    broken = []
-    lossy = []
-    for name, value in counters.items():
-        if match := _BROKEN.fullmatch(name):
-            broken.append(ServerLink(_server(match[1], match[2]), _server(match[3], match[4])))
-        elif match := _LOSSY.fullmatch(name):
-            others = counters.get(f"peer_{name}", 0)
-            lossy.append(LossyServer(_server(match[1], match[2]), value, others))
-    return NetworkFaults(tuple(broken), tuple(lossy))
-
-
-def affected_units(faults: NetworkFaults) -> set[UnitId]:
+def affected_units(status: ClusterStatus) -> set[UnitId]:
     """Return the units that are lossy or have a broken link. They are known to be running."""
+    faults = status.leader_findings.network
     servers = [each.server for each in faults.lossy]
     servers += [end for link in faults.broken for end in (link.first, link.second)]
     return {UnitId(each.id) for each in servers if not each.is_replica}
 
 
-def with_network_faults(health: Health, leader_counters: Mapping[str, int]) -> Health:
-    """Add a problem for each lossy server, and for each pair of hosts with broken links."""
-    faults = faults_in(leader_counters)
-    addresses = {ServerId(False, each.unit): each.address for each in health.best.units}
-    addresses |= {ServerId(True, each.id): each.address for each in health.replicas}
+def link_problems(status: ClusterStatus) -> Iterator[Problem]:
+    """Report each lossy server, and each pair of hosts with broken links."""
+    faults = status.leader_findings.network
+    addresses = {ServerId(False, each.unit): each.address for each in status.best.units}
+    addresses |= {ServerId(True, each.id): each.address for each in status.replicas}
 
     def name(server: ServerId) -> str:
         return f"{server} at {addresses[server]}" if server in addresses else str(server)
@@ -58,21 +42,41 @@ def with_network_faults(health: Health, leader_counters: Mapping[str, int]) -> H
         ends = (link.first, link.second)
         hosts = frozenset(addresses[end].host if end in addresses else str(end) for end in ends)
         by_hosts.setdefault(hosts, []).append(link)
-    found = [
-        f"the link between {name(link.first)} and {name(link.second)} is broken, although both run"
-        + (f" ({len(more) + 1} links between their hosts are)" if more else "")
-        + ": check the network and the firewalls between them"
-        for link, *more in by_hosts.values()
-    ] + [
-        f"{name(each.server)} is degraded: it loses {each.loss_percent} % of its pings, and other "
-        f"servers {each.others_percent} %: check the network of its machine"
-        for each in faults.lossy
-    ]
-    health = with_excluded_units(
-        health, affected_units(faults), "repair the network, or add spares"
-    )
-    return replace(health, problems=(*found, *health.problems), network_faults=faults)
+    for link, *more in by_hosts.values():
+        text = (
+            f"the link between {name(link.first)} and {name(link.second)} is broken, "
+            "although both run"
+        )
+        text += f" ({len(more) + 1} links between their hosts are)" if more else ""
+        remedy = "check the network and the firewalls between them"
+        yield Problem(ProblemCode.LINK_BROKEN, f"{link.first} and {link.second}", text, remedy)
+    for each in faults.lossy:
+        text = (
+            f"{name(each.server)} is degraded: it loses {each.loss_percent} % of its pings, and "
+            f"other servers {each.others_percent} %"
+        )
+        remedy = "check the network of its machine"
+        yield Problem(ProblemCode.PACKET_LOSS, str(each.server), text, remedy)
+    # A leader of release 0.6 has its findings in the names of counters.
+    if any(each.startswith(("broken_link_", "loss_percent_")) for each in status.leader_counts):
+        text = "the leader reports a broken link or packet loss"
+        yield Problem(ProblemCode.LINK_BROKEN, CLUSTER, text, "its log names the servers")
 
 
-def _server(kind: str, number: str) -> ServerId:
-    return ServerId(kind == "replica", int(number))
+def network_remarks(status: ClusterStatus) -> Iterator[Problem]:
+    """Report paths that drop large datagrams, and small receive buffers."""
+    counts = status.counts.items()
+    if servers := ", ".join(str(at) for at, each in counts if each.get(REDUCED_PATHS_COUNTER)):
+        text = (
+            f"the network drops large datagrams from {servers}, so smaller ones are used, "
+            "which is slower"
+        )
+        remedy = "check the MTU of the paths that these servers name in their logs"
+        yield Problem(ProblemCode.NETWORK_SETTINGS, CLUSTER, text, remedy)
+    sizes = {at: each.get(RECEIVE_BUFFER_COUNTER, RECEIVE_BUFFER_BYTES_MIN) for at, each in counts}
+    if hosts := sorted({at.host for at, size in sizes.items() if size < RECEIVE_BUFFER_BYTES_MIN}):
+        text = (
+            f"servers at {', '.join(hosts)} have socket buffers of only "
+            f"{size_text(min(sizes.values()))}, so bursts of datagrams are lost"
+        )
+        yield Problem(ProblemCode.NETWORK_SETTINGS, CLUSTER, text, _BUFFER_REMEDY)

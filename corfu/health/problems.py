@@ -16,8 +16,16 @@ class Severity(enum.IntEnum):
     OUTAGE = 2
     """Appends fail. The health endpoints report only these problems."""
 
+    @property
+    def label(self) -> str:
+        """The severity in JSON and metrics."""
+        return self.name.lower()
+
 
 _NOTE, _DEGRADED, _OUTAGE = Severity
+
+CLUSTER = "cluster"
+"""The subject of a problem that no single server has."""
 
 
 class ProblemCode(enum.Enum):
@@ -30,6 +38,7 @@ class ProblemCode(enum.Enum):
     NO_MAJORITY = _OUTAGE, "Most replicas do not vote."
     LEADER_UNREACHABLE = _OUTAGE, "The leader runs, but does not answer this machine."
     NO_WRITABLE_CHAIN = _OUTAGE, "No chain takes appends."
+    ALL_CHAINS_DOWN = _OUTAGE, "No unit of a chain answers, and no other chain takes the appends."
     CLUSTER_FULL = _OUTAGE, "Appends are refused, because the disks are full."
 
     REPLICA_DOWN = _DEGRADED, "A replica does not answer."
@@ -40,7 +49,7 @@ class ProblemCode(enum.Enum):
     EVEN_REPLICAS = _NOTE, "The number of replicas is even."
     CLOCK_SKEW = _NOTE, "A replica's clock differs from the others."
 
-    UNIT_DOWN = _DEGRADED, "A storage unit does not answer the leader."
+    UNIT_DOWN = _DEGRADED, "A storage unit does not answer the leader in time."
     UNIT_NOT_READY = _DEGRADED, "A storage unit waits for an epoch, a repair or its release."
     UNIT_IN_MAINTENANCE = _DEGRADED, "A storage unit has left its chains for maintenance."
     UNIT_REBUILDING = _DEGRADED, "A storage unit copies the entries of its chain."
@@ -52,6 +61,7 @@ class ProblemCode(enum.Enum):
 
     DISK_FAILING = _DEGRADED, "A server's disk hangs or fails."
     DISK_FULL = _DEGRADED, "A server lacks disk space."
+    JOURNAL_BLOCKED = _DEGRADED, "A server cannot create its next journal file."
     DISK_DEGRADED = _DEGRADED, "A storage unit's fsyncs stay much slower than those of its peers."
     DISK_FILLING = _NOTE, "A disk is filling up, or its chain is read-only."
     DISKS_UNEQUAL = _NOTE, "A chain's smallest disk leaves much of its space unusable."
@@ -85,7 +95,8 @@ class ProblemCode(enum.Enum):
     UPGRADE_PENDING = _NOTE, "The features of this release are not enabled."
     CERTIFICATE_EXPIRING = _NOTE, "A gateway's certificate expires within 14 days."
     LIMIT_NEAR = _NOTE, "The cluster has nearly reached a hard limit."
-    STATUS_INCOMPLETE = _NOTE, "A part of the status could not be read or authenticated."
+    STATUS_INCOMPLETE = _DEGRADED, "A replica has not answered all requests for the status."
+    KEY_REFUSED = _NOTE, "A replica does not accept the caller's key."
 
     def __init__(self, severity: Severity, meaning: str) -> None:
         self.severity = severity
@@ -95,6 +106,10 @@ class ProblemCode(enum.Enum):
     def label(self) -> str:
         """The code in JSON and metrics."""
         return self.name.lower()
+
+
+TOLERATED_BY_RESTARTS = (ProblemCode.OFFSETS_LOST.label, ProblemCode.EXPOSED.label)
+"""Lost offsets do not come back, and the remedy for missing keys or TLS is itself a restart."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,7 +138,7 @@ class Problem:
         """Return the problem as JSON values."""
         return {
             "code": self.code.label,
-            "severity": self.code.severity.name.lower(),
+            "severity": self.code.severity.label,
             "subject": self.subject,
             "text": self.text,
             "remedy": self.remedy,

@@ -9,6 +9,7 @@ request id, and a reply has the id of its request. This package re-exports its m
 - `changes`: the revision of admin changes.
 - `names`: lookup of servers' host names.
 - `clocks`: the replicas' wall clocks.
+- `findings`: what a replica has found out about the servers.
 - `network`: measurement of the links between servers.
 - `maintenance`: maintenance and clean stops of storage units.
 - `retained`: the entries that a returning unit still has.
@@ -42,6 +43,7 @@ from corfu.messages.data import *
 from corfu.messages.deletions import *
 from corfu.messages.directory import *
 from corfu.messages.erasures import *
+from corfu.messages.findings import *
 from corfu.messages.gateway_reports import *
 from corfu.messages.gateways import *
 from corfu.messages.groups import *

@@ -23,9 +23,6 @@ REPORT_INTERVAL_S = 2.0
 REPORT_VALID_S = 10.0
 """A service that has not reported for this long counts as silent."""
 
-CERTIFICATE_COUNTER_PREFIX = "certificate_expiry_"
-"""With a listener's address, the name of the leader's counter for a `ReportCertificate`."""
-
 
 class GatewayKeyCounters(Struct, frozen=True):
     """The totals of a tenant, or of a key with a quota, at one gateway."""
@@ -74,8 +71,3 @@ class ReportLogins(SequencerMessage, frozen=True):
 
     gateway: str
     counters: LoginCounters
-
-
-def login_counter_prefix(field: str) -> str:
-    """Return what precedes a gateway's address in the leader's counter for `LoginCounters`."""
-    return f"logins_{field}_"

@@ -13,9 +13,6 @@ from corfu.messages.sequencer import SequencerMessage
 from corfu.messages.units import Probe, TrimTo, UnitMessage
 from corfu.types import EntryId, Epoch, Incarnation, Offset, Range, UnitId
 
-VACANCY_COUNTER = "vacancy_"
-"""Followed by an id, the counter of a replica that a recovery removed, and that is not replaced."""
-
 
 @numbered(60, Role.SERVER)
 class GenerationProbe(Probe, frozen=True):

@@ -343,10 +343,6 @@ class UnitStatus(Struct, frozen=True):
     sync: SyncMode | None
 
 
-REPLICA_LAG_COUNTER = "replica_lag_ms_"
-"""Prefix of a leader's counter, followed by a follower's id: how long it has lacked a slot."""
-
-
 class ReplicaStatus(Struct, frozen=True):
     """A replica as the reporting replica sees it."""
 

@@ -7,7 +7,7 @@ from typing import NamedTuple
 
 from corfu.cluster.placement import Chain
 from corfu.sequencer.state.model import ReplicaState
-from corfu.types import Epoch, Offset, StreamId
+from corfu.types import Epoch, Offset, StreamId, UnitId
 
 
 class FullChain(NamedTuple):
@@ -37,6 +37,7 @@ class CapacityReport:
         self._targets: tuple[Chain, ...] = ()
         self.counts: dict[str, int] = {}
         """The counters for the remaining room and the growth."""
+        self.rebuild_bytes_missing: dict[UnitId, int] = {}
         self.held_trim = Offset(0), -math.inf
         """The end of the last trim that the gateways' trim limit has held back, and its time."""
 

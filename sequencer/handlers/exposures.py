@@ -6,7 +6,7 @@ from collections.abc import Callable
 
 from corfu.cluster.addresses import is_unspecified
 from corfu.cluster.exposure import (
-    POLICY_COUNTER,
+    ExposedListener,
     Exposure,
     ListenAddress,
     ListenPolicy,
@@ -60,11 +60,10 @@ class ExposureHandler:
             if at > now - REPORT_VALID_S and not (is_settled and key[0] is Exposure.NO_KEYS)
         }
 
-    def counts(self, now: float) -> dict[str, int]:
-        """Return the policy, and a counter for each exposed endpoint."""
+    def exposed(self, now: float) -> tuple[ExposedListener, ...]:
+        """Return the exposed endpoints."""
         found = list(self._recent(now))
         own = self.own_endpoint and self.own_endpoint()
         if own is not None and (exposure := exposure_of(own, self.policy)) is not None:
             found.append((exposure, own.role))
-        exposed = {exposure.counter_prefix + name: 1 for exposure, name in found}
-        return {POLICY_COUNTER: int(self.policy), **exposed}
+        return tuple(found)

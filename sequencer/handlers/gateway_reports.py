@@ -4,10 +4,7 @@ from __future__ import annotations
 
 from typing import TypeVar
 
-from msgspec.structs import asdict
-
 from corfu.messages import (
-    CERTIFICATE_COUNTER_PREFIX,
     REPORT_TEXT_BYTES_MAX,
     REPORT_VALID_S,
     REPORTS_MAX,
@@ -15,7 +12,6 @@ from corfu.messages import (
     Message,
     ReportCertificate,
     ReportLogins,
-    login_counter_prefix,
 )
 from corfu.types import Address
 
@@ -38,10 +34,9 @@ class CertificateList:
             if len(self._reports) > REPORTS_MAX:
                 del self._reports[max(self._reports, key=self._reports.__getitem__)]
 
-    def counts(self, now: float) -> dict[str, int]:
-        """Return a counter for each listener that has reported recently."""
-        recent = _recent(self._reports, now).items()
-        return {CERTIFICATE_COUNTER_PREFIX + name: expires_s for name, (expires_s, _) in recent}
+    def recent(self, now: float) -> tuple[tuple[str, int], ...]:
+        """Return each listener that has reported recently, with its expiry."""
+        return tuple(sorted((name, each[0]) for name, each in _recent(self._reports, now).items()))
 
 
 class LoginCounterList:
@@ -57,17 +52,13 @@ class LoginCounterList:
         if is_valid_text(name) and len(reports) <= REPORTS_MAX:
             self._reports = reports
 
-    def counts(self, now: float) -> dict[str, int]:
-        """Return the counters of each gateway that has reported recently."""
-        return {
-            login_counter_prefix(field) + name: value
-            for name, (counters, _) in _recent(self._reports, now).items()
-            for field, value in asdict(counters).items()
-        }
+    def recent(self, now: float) -> tuple[tuple[str, LoginCounters], ...]:
+        """Return each gateway that has reported recently, with its counters."""
+        return tuple((name, each[0]) for name, each in _recent(self._reports, now).items())
 
 
 def is_valid_text(text: str) -> bool:
-    """Return True if a reported name may become part of a counter's name."""
+    """Return True if a reported name is short and printable."""
     return text.isprintable() and len(text.encode()) <= REPORT_TEXT_BYTES_MAX
 
 

@@ -13,7 +13,7 @@ from collections.abc import Iterable, Mapping
 from msgspec import MsgspecError, Struct, json
 
 from corfu.cluster.layout import Unit
-from corfu.cluster.maintenance import DURATION_S_MAX, RELEASED_COUNTER
+from corfu.cluster.maintenance import DURATION_S_MAX
 from corfu.formats.schema import INTEGER_MAX
 from corfu.journal.planner import replace_file
 from corfu.messages import (
@@ -137,10 +137,10 @@ class MaintenanceHandler:
         """Return the units that were released so recently that they may not be spares yet."""
         return [id_ for id_, at in self._released_at.items() if now - at < _RELEASED_S]
 
-    def counts(self, now: float) -> dict[str, int]:
-        """Return the counters for `GetCounts`: the released units that are not spares yet."""
+    def unregistered(self, now: float) -> tuple[UnitId, ...]:
+        """Return the released units that are not spares yet."""
         known = {u.id for u in known_units(self._core.state) if self._tracker.last_reply(u)}
-        return {f"{RELEASED_COUNTER}{id_}": 1 for id_ in self.released(now) if id_ not in known}
+        return tuple(id_ for id_ in self.released(now) if id_ not in known)
 
     def is_stopping(self, unit: Unit) -> bool:
         """Return True if a unit has announced a stop, and no later process of it has replied."""

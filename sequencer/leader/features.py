@@ -11,7 +11,7 @@ from collections.abc import Mapping
 from corfu.cluster.exposure import exposure_problems
 from corfu.cluster.features import NEWEST_VERSION, OLDEST_VERSION, ClusterFeature
 from corfu.cluster.version_skew import replica_version, skew_text
-from corfu.messages import CountsAre, GetCounts, ServiceKind
+from corfu.messages import FindingsAre, GetFindings, ServiceKind
 from corfu.ports import ask_or_none
 from corfu.sequencer.state.directory import OpenDirectory
 from corfu.sequencer.state.idle_archive import OpenIdleArchive
@@ -24,7 +24,7 @@ from .context import TermContext
 _POLL_S = 0.25
 """Interval between the polls of a leader that waits for an old replica."""
 
-_COUNTS_REPLY_S = 1.0
+_FINDINGS_REPLY_S = 1.0
 
 _Versions = Mapping[str, int | None]
 """The version of each other replica, by its description. A silent one has None."""
@@ -92,14 +92,17 @@ async def _exposure_problems(context: TermContext) -> list[str]:
     others = [paxos.address_of(each) for each in context.state.replicas if each.id != paxos.id]
     replies = await asyncio.gather(
         *(
-            ask_or_none(driver, to, GetCounts(driver.new_request()), _COUNTS_REPLY_S)
+            ask_or_none(driver, to, GetFindings(driver.new_request()), _FINDINGS_REPLY_S)
             for to in others
         )
     )
-    names = [
-        each.name for reply in replies if isinstance(reply, CountsAre) for each in reply.counts
+    found = [
+        each
+        for reply in replies
+        if isinstance(reply, FindingsAre)
+        for each in reply.findings.exposures
     ]
-    return exposure_problems([*names, *context.core.exposures.counts(context.now())])
+    return exposure_problems([*found, *context.core.exposures.exposed(context.now())])
 
 
 async def _wait_for_old_replicas(context: TermContext) -> _Versions:

@@ -6,8 +6,7 @@ import asyncio
 from collections.abc import Callable, Mapping
 
 from corfu.cluster.goals import Goal, GoalKind
-from corfu.health.disks import MEAN_COUNTER, PEERS_COUNTER, SLOW_COUNTER, SLOW_GOAL_PREFIX
-from corfu.health.summary import SLOW_DISK_S
+from corfu.health.disks import SLOW_GOAL_PREFIX
 from corfu.sequencer.state.model import AddGoal
 from corfu.sequencer.units.planner import UnitSurvey, plan, preview_goal, rebuilds
 from corfu.sequencer.units.slow_disks import SAMPLES, Counters, SlowDiskDetector
@@ -28,6 +27,7 @@ class SlowDiskMonitor:
     async def run(self) -> None:
         """Take samples until cancelled. An idle cluster has no commits, and is left alone."""
         context, tail = self._context, self._context.core.tail
+        context.core.slow_disks = self._detector
         try:
             while True:
                 await context.driver.sleep_coalesced(context.settings.slow_disk_s / SAMPLES)
@@ -37,7 +37,7 @@ class SlowDiskMonitor:
                 if context.settings.replace_slow_units:
                     await self._replace_one()
         finally:
-            context.core.slow_disk_counts = {}
+            context.core.slow_disks = SlowDiskDetector()
 
     async def _sample(self) -> None:
         context, layout = self._context, self._context.state.active
@@ -52,19 +52,12 @@ class SlowDiskMonitor:
     def _add_sample(self, counters: Mapping[UnitId, Counters], copying: set[UnitId]) -> None:
         context, known = self._context, set(self._detector.degraded)
         self._detector.add_sample(context.state.active.open_segment.chains, counters, copying)
-        counts = {
-            f"{MEAN_COUNTER}{id_}": mean_us
-            for id_, mean_us in self._detector.means_us.items()
-            if mean_us > SLOW_DISK_S * 1e6
-        }
         for id_, (own_us, peers_us) in self._detector.degraded.items():
-            counts |= {f"{SLOW_COUNTER}{id_}": own_us, f"{PEERS_COUNTER}{id_}": peers_us}
             if id_ not in known:
                 context.log(
                     f"ALARM: unit {id_} is degraded: its fsyncs take {own_us / 1e3:.0f} ms, and "
                     f"those of its peers {peers_us / 1e3:.1f} ms"
                 )
-        context.core.slow_disk_counts = counts
 
     async def _replace_one(self) -> None:
         """Drain the slowest degraded unit, if there is a spare and no other change in progress."""

@@ -13,7 +13,6 @@ from corfu.cluster.capacity import (
     GROWTH_COUNTER,
     JOURNAL_ROOM_COUNTER,
     JOURNAL_USED_COUNTER,
-    REBUILD_SPACE_COUNTER,
     ROOM_COUNTER,
     DiskSpace,
     SpaceLevel,
@@ -171,7 +170,7 @@ class SpaceMonitor:
         for id_ in sorted(missing.keys() - self._missing.keys()):
             text = size_text(missing[id_])
             context.log(f"WARNING: unit {id_} needs {text} more free disk to be rebuilt")
-        self._missing = missing
+        self._missing = context.core.capacity.rebuild_bytes_missing = missing
 
     async def run(self) -> None:
         """Take samples until cancelled, more often once a disk is half full."""
@@ -190,6 +189,7 @@ class SpaceMonitor:
                 await context.driver.sleep_coalesced(pause_s)
         finally:
             context.core.capacity.counts = {}
+            context.core.capacity.rebuild_bytes_missing = {}
 
     def _check_levels(self, spaces: dict[UnitId, DiskSpace]) -> None:
         """Wake the planner if a unit's level has changed."""
@@ -216,7 +216,6 @@ class SpaceMonitor:
             counts[GROWTH_COUNTER] = growth
         if missing := min(max(spaces[id_].missing_for_mirror for id_ in chain) for chain in chains):
             counts[COPY_SPACE_COUNTER] = missing
-        counts |= {f"{REBUILD_SPACE_COUNTER}{id_}": size for id_, size in self._missing.items()}
         context.core.capacity.counts = counts
 
     async def _sample_growth(self, free_bytes: dict[UnitId, int]) -> None:

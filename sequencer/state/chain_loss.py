@@ -7,12 +7,12 @@ from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from corfu.cluster.layout import Layout, Segment, merged
+from corfu.cluster.layout import Layout, Segment, join_ranges, merged
 from corfu.cluster.maintenance import detached_units
 from corfu.messages import ChainLoss, OffsetRun
 from corfu.types import Epoch, Offset, Range
 
-from .machine import LOST_RANGES_MAX, join_ranges
+from .machine import LOST_RANGES_MAX
 from .model import ACCEPTED, ApplyResult, ReplicaState, past_layouts, rejected
 
 TOO_SCATTERED = f"the log would have more than {LOST_RANGES_MAX:,} separate lost ranges"

@@ -13,7 +13,15 @@ from msgspec.structs import replace
 from xxhash import xxh3_64_intdigest
 
 from corfu.cluster.goals import REPLICA_GOAL_KINDS, Goal, GoalKind, GoalRecord, GoalStatus
-from corfu.cluster.layout import Layout, Segment, Unit, problems, segments_in, with_skip
+from corfu.cluster.layout import (
+    Layout,
+    Segment,
+    Unit,
+    join_ranges,
+    problems,
+    segments_in,
+    with_skip,
+)
 from corfu.cluster.lineages import outside_chains
 from corfu.cluster.retirement import retired_units, retirements
 from corfu.cluster.skips import SKIP_END_MAX
@@ -733,17 +741,6 @@ def losses_of(state: ReplicaState) -> int:
         return 0
     numbers = (abandoned, *(offset for lost in state.lost for offset in lost))
     return xxh3_64_intdigest(b"".join(number.to_bytes(8, "little") for number in numbers))
-
-
-def join_ranges(ranges: list[Range]) -> tuple[Range, ...]:
-    """Return the union of `ranges`: ascending, and neither overlapping nor adjacent."""
-    joined: list[Range] = []
-    for found in sorted(ranges):
-        if joined and found.start <= joined[-1].end:
-            joined[-1] = Range(joined[-1].start, max(joined[-1].end, found.end))
-        else:
-            joined.append(found)
-    return tuple(joined)
 
 
 def _record_rebuilt(

@@ -15,12 +15,11 @@ from msgspec import Struct
 from msgspec.structs import replace
 
 from corfu.cluster.generations import generation_of
-from corfu.cluster.layout import Layout, Segment, Unit, overlap, segments_in
+from corfu.cluster.layout import Layout, Segment, Unit, join_ranges, overlap, segments_in
 from corfu.cluster.maintenance import detached_units
 from corfu.types import OFFSET_MAX, Epoch, Incarnation, Offset, Range, SyncMode, UnitId
 
 from .closing import open_ranges
-from .machine import join_ranges
 from .model import Rebuilt, ReplicaState
 
 

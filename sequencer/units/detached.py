@@ -8,10 +8,9 @@ from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
 
-from corfu.cluster.layout import Unit
+from corfu.cluster.layout import Unit, join_ranges
 from corfu.cluster.maintenance import detached_units
 from corfu.cluster.placement import Chain
-from corfu.sequencer.state.machine import join_ranges
 from corfu.sequencer.state.model import Rebuilt, ReplicaState
 from corfu.sequencer.state.retained import parts_in, ranges_at_detachment, served_ranges
 from corfu.types import Offset, Range, UnitId

@@ -7,10 +7,9 @@ from dataclasses import dataclass
 from itertools import chain, pairwise, zip_longest
 from typing import NamedTuple
 
-from corfu.cluster.layout import without_ranges
+from corfu.cluster.layout import join_ranges, without_ranges
 from corfu.cluster.skips import skip_end
 from corfu.errors import UsageError
-from corfu.sequencer.state.machine import join_ranges
 from corfu.text.display import exact_time_text
 from corfu.types import Offset, Range
 

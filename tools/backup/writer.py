@@ -25,12 +25,12 @@ from corfu.archiver.stores.store import ArchiveStore, BadFileError, DiskFullErro
 from corfu.archiver_connection import NO_ARCHIVER
 from corfu.client.journal_usage import read_journal_usage
 from corfu.client.log_client import LogClient
+from corfu.cluster.layout import join_ranges
 from corfu.errors import UnavailableError, UsageError
 from corfu.messages import ReportBackup, StoredFile
 from corfu.ports import UnansweredError
 from corfu.sequencer.state.archive import progress_of
 from corfu.sequencer.state.erasures import erasures_of
-from corfu.sequencer.state.machine import join_ranges
 from corfu.sequencer.state.marks import log_start_of
 from corfu.text.display import size_text
 from corfu.types import Address, ClusterId, Offset, Range, State

@@ -287,7 +287,7 @@ class ActionRunner:
         return ALL_INTACT
 
     async def _units(self, request: Scrub) -> list[int]:
-        known = [each.unit for each in (await self._monitor.snapshots())[-1].health.best.units]
+        known = [each.unit for each in (await self._monitor.snapshots())[-1].best.units]
         if request.unit is None:
             return sorted(known)
         if request.unit not in known:

@@ -94,7 +94,7 @@ def application(
     async def archive(_request: Request) -> Response:
         backup = (await monitor.snapshots())[-1].backup
         found = await monitor.archive()
-        return _JsonResponse({"archive": found, "backup": backup and asdict(backup)})
+        return _JsonResponse({"archive": found, "backup": backup and backup._asdict()})
 
     async def metrics(_request: Request) -> Response:
         try:
@@ -123,7 +123,7 @@ def application(
         return PlainTextResponse("ok\n")
 
     async def ready(_request: Request) -> Response:
-        health = (await monitor.snapshots())[-1].health
+        health = (await monitor.snapshots())[-1]
         if health.leader is None:
             return PlainTextResponse(f"{health.no_leader_text}\n", 503)
         return PlainTextResponse("ok\n")

@@ -2,12 +2,9 @@
 
 from __future__ import annotations
 
-from corfu.tools.cli.reports.status_archive import (
-    ArchiveReport,
-    ArchiveSizes,
-    LastBackup,
-    lag_offsets,
-)
+from corfu.health.archive_report import ArchiveReport
+from corfu.health.status import NewestBackup
+from corfu.tools.cli.reports.status_archive import ArchiveSizes, lag_offsets
 
 from .metric_types import Metric, single
 
@@ -16,7 +13,7 @@ STREAM_SERIES_MAX = 1000
 
 
 def archive_gauges(
-    archive: ArchiveReport | None, sizes: ArchiveSizes | None, backup: LastBackup | None
+    archive: ArchiveReport | None, sizes: ArchiveSizes | None, backup: NewestBackup | None
 ) -> list[Metric]:
     """Return the gauges of whatever is known. A cluster without archive and backup has none."""
     found: list[Metric] = []

@@ -3,22 +3,21 @@
 from __future__ import annotations
 
 from corfu.health.capacity import capacity_of
+from corfu.health.status import ClusterStatus
 from corfu.health.summary import read_only_chains
-from corfu.tools.cli.reports.polling import ClusterSnapshot
 
 from .metric_types import Metric, single
 
 
-def capacity_gauges(snapshot: ClusterSnapshot) -> list[Metric]:
+def capacity_gauges(snapshot: ClusterStatus) -> list[Metric]:
     """Return the gauges. An estimate that the leader lacks has no sample."""
-    health = snapshot.health
-    capacity = capacity_of(health, snapshot.counts)
+    capacity = capacity_of(snapshot)
     left_s = None if capacity is None else capacity.full_in_s
     return [
         single(
             "corfu_read_only_chains",
             "Chains that take no appends because they are full or retired.",
-            len(read_only_chains(health.best)),
+            len(read_only_chains(snapshot.best)),
         ),
         single(
             "corfu_room_bytes",

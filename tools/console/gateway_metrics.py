@@ -1,10 +1,10 @@
-"""The metrics of the Kinesis and Pulsar gateways. No I/O."""
+"""The metrics of the Kinesis and Pulsar gateways, and of the logins at any gateway. No I/O."""
 
 from __future__ import annotations
 
 from collections.abc import Sequence
 
-from corfu.messages import KinesisGatewayStatus, PulsarGatewayStatus
+from corfu.messages import KinesisGatewayStatus, PulsarGatewayStatus, ReplicaFindings
 
 from .metric_types import Metric
 
@@ -77,6 +77,32 @@ def pulsar_gauges(gateways: Sequence[PulsarGatewayStatus]) -> list[Metric]:
 def pulsar_counters(gateways: Sequence[PulsarGatewayStatus]) -> list[Metric]:
     """Return the totals of each gateway since its start."""
     return _totals("Pulsar", _PULSAR_COUNTERS, gateways)
+
+
+def login_counter(findings: ReplicaFindings) -> Metric:
+    """Return the number of logins by gateway, method and result."""
+    return (
+        "corfu_gateway_logins_total",
+        "Logins by OAuth token or client certificate at a gateway.",
+        [
+            (
+                {"gateway": name, "method": method, "result": result},
+                getattr(e, f"{method}_{result}"),
+            )
+            for name, e in findings.logins
+            for method in ("token", "certificate")
+            for result in ("accepted", "refused")
+        ],
+    )
+
+
+def jwks_gauge(findings: ReplicaFindings) -> Metric:
+    """Return for each gateway whether it fails to load the issuer's keys."""
+    return (
+        "corfu_gateway_jwks_failing",
+        "Whether a gateway's latest attempt to load the OAuth issuer's keys failed.",
+        [({"gateway": name}, each.jwks_failing) for name, each in findings.logins],
+    )
 
 
 def _totals(protocol: str, counters: dict[str, str], gateways: _Reports) -> list[Metric]:

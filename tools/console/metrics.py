@@ -6,6 +6,7 @@ a permanent time series.
 
 from __future__ import annotations
 
+from collections import Counter
 from collections.abc import Iterable, Mapping
 from dataclasses import dataclass, field
 from math import isinf
@@ -15,12 +16,14 @@ from corfu.admin.group_starts import PassedStart
 from corfu.admin.queue_client import QueueReport
 from corfu.backlog.statistics import RecordLag
 from corfu.cluster.limits import usage_in
+from corfu.health.load import overloads
+from corfu.health.problems import ProblemCode
+from corfu.health.status import COMMIT_US, ClusterStatus
 from corfu.health.summary import down_chains, is_detached, is_retired, is_up
 from corfu.link.path_mtu import REDUCED_PATHS_COUNTER
 from corfu.messages import GroupSummary, KeysAre, RebuildStatus
 from corfu.text.escaping import escape_label
-from corfu.tools.cli.reports.certificate_status import certificate_expiries
-from corfu.tools.cli.reports.polling import DROPPED, ClusterSnapshot
+from corfu.tools.cli.reports.polling import DROPPED
 from corfu.tools.cli.reports.status_archive import ArchiveSizes
 from corfu.tools.cli.reports.unit_status import chain_units
 from corfu.tools.mirror.status import MirrorStatus
@@ -29,9 +32,15 @@ from .archive_metrics import archive_gauges
 from .backlogs import backlog_gauges
 from .capacity_metrics import capacity_gauges
 from .client_metrics import slow_client_gauges
-from .gateway_metrics import kinesis_counters, kinesis_gauges, pulsar_counters, pulsar_gauges
+from .gateway_metrics import (
+    jwks_gauge,
+    kinesis_counters,
+    kinesis_gauges,
+    login_counter,
+    pulsar_counters,
+    pulsar_gauges,
+)
 from .kafka_metrics import kafka_counters, kafka_gauges
-from .login_metrics import jwks_gauge, login_counter
 from .metric_types import Metric, Sample, single
 from .mirror_metrics import mirror_gauges
 
@@ -63,13 +72,19 @@ _COUNTERS = {
 """Metric name and help text of each server counter."""
 
 _GAUGES = {
-    REDUCED_PATHS_COUNTER: "Peers whose path from a server drops large datagrams.",
-    "index_bytes": "Size of a unit's index by stream and key on disk.",
-    "index_memory_bytes": "Cached pages and buffered postings of a unit's index.",
-    "offset_index_memory_bytes": "Blocks of a unit's offset index that are in memory.",
-    "unindexed_offsets": "Closed offsets of a unit that filtered reads must scan.",
+    COMMIT_US: ("corfu_commit_seconds", "Recent mean duration of a journal commit."),
+    "loop_delay_us": (
+        "corfu_event_loop_delay_seconds",
+        "Longest delay of a server's event loop in the last 5 to 10 seconds.",
+    ),
+    "reads_queued": ("corfu_reads_queued", "Reads that wait for their turn at a server."),
+    "read_wait_us": ("corfu_read_wait_seconds", "Time for which the next queued read has waited."),
+    REDUCED_PATHS_COUNTER: ("corfu_reduced_paths", "Peers whose path drops large datagrams."),
+    "index_bytes": ("corfu_index_bytes", "Size of a unit's index by stream and key on disk."),
+    "index_memory_bytes": ("corfu_index_memory_bytes", "Memory of a unit's index."),
+    "offset_index_memory_bytes": ("corfu_offset_index_memory_bytes", "Memory of an offset index."),
+    "unindexed_offsets": ("corfu_unindexed_offsets", "Closed offsets that filtered reads scan."),
 }
-
 
 _VERSION = "version_"
 _COMMIT_WITHIN_US, _COMMIT_TOTAL_US = "commit_within_us_", "commit_total_us"
@@ -86,7 +101,7 @@ class Listing:
 
 
 def exposition(
-    snapshot: ClusterSnapshot,
+    snapshot: ClusterStatus,
     listing: Listing | None = None,
     keys: KeysAre | None = None,
     kafka: GatewaySnapshot | None = None,
@@ -99,13 +114,14 @@ def exposition(
     """Return all metrics in the text format. `listing` is None if no leader provided it."""
     gauges = [
         *_cluster_gauges(snapshot),
+        *_problem_gauges(snapshot),
         *_replica_gauges(snapshot),
         *_storage_gauges(snapshot),
         _live_chains(snapshot),
         *capacity_gauges(snapshot),
         *_load_gauges(snapshot),
         *slow_client_gauges(snapshot.slow_clients),
-        *_group_gauges(listing, snapshot.health.best.trim_mark),
+        *_group_gauges(listing, snapshot.best.trim_mark),
         *_key_gauges(keys),
         *_limit_gauges(snapshot),
         *([] if kafka is None else kafka_gauges(kafka)),
@@ -115,18 +131,13 @@ def exposition(
         *kinesis_gauges(snapshot.kinesis),
         *pulsar_gauges(snapshot.pulsar),
         _certificate_expiry(snapshot, own_expiry_s),
-        jwks_gauge(snapshot.leader_counts),
+        jwks_gauge(snapshot.leader_findings),
     ]
     lines = _reachable(is_reachable=True) + [
         line for each in gauges for line in _family(*each, kind="gauge")
     ]
-    for counter, (name, help_text) in _COUNTERS.items():
-        samples = [
-            ({"server": each.name}, float(each.counts[counter]))
-            for each in snapshot.servers
-            if each.counts is not None and counter in each.counts
-        ]
-        lines += _family(name, help_text, samples, kind="counter")
+    for counter, family in _COUNTERS.items():
+        lines += _family(*_server_metric(snapshot, counter, *family), kind="counter")
     drops = [
         ({"server": each.name, "reason": key.removeprefix(DROPPED)}, float(value))
         for each in snapshot.servers
@@ -136,7 +147,7 @@ def exposition(
     help_text = "Received datagrams that were dropped, by reason."
     lines += _family("corfu_datagrams_dropped_total", help_text, drops, kind="counter")
     totals = [] if kafka is None else kafka_counters(kafka)
-    totals.append(login_counter(snapshot.leader_counts))
+    totals.append(login_counter(snapshot.leader_findings))
     for each in totals + kinesis_counters(snapshot.kinesis) + pulsar_counters(snapshot.pulsar):
         lines += _family(*each, kind="counter")
     lines += _commit_times(snapshot)
@@ -153,7 +164,20 @@ def _reachable(*, is_reachable: bool) -> list[str]:
     return _family("corfu_reachable", help_text, [({}, is_reachable)], kind="gauge")
 
 
-def _limit_gauges(snapshot: ClusterSnapshot) -> list[Metric]:
+def _server_metric(snapshot: ClusterStatus, counter: str, name: str, help_text: str) -> Metric:
+    """Return a counter of each server that has it. Microseconds become seconds."""
+    values = {
+        e.name: e.seconds(counter) if counter.endswith("_us") else e.count(counter)
+        for e in snapshot.servers
+    }
+    return (
+        name,
+        help_text,
+        [({"server": n}, value) for n, value in values.items() if value is not None],
+    )
+
+
+def _limit_gauges(snapshot: ClusterStatus) -> list[Metric]:
     usage = usage_in(snapshot.leader_counts).items()
     used: list[Sample] = [({"limit": limit.label}, each.used) for limit, each in usage]
     maxima: list[Sample] = [({"limit": limit.label}, each.maximum) for limit, each in usage]
@@ -163,8 +187,8 @@ def _limit_gauges(snapshot: ClusterSnapshot) -> list[Metric]:
     ]
 
 
-def _certificate_expiry(snapshot: ClusterSnapshot, own_expiry_s: int | None) -> Metric:
-    found = certificate_expiries(snapshot.health, snapshot.counts)
+def _certificate_expiry(snapshot: ClusterStatus, own_expiry_s: int | None) -> Metric:
+    found = dict(snapshot.leader_findings.certificates)
     if own_expiry_s is not None:
         found["console"] = own_expiry_s
     return (
@@ -174,7 +198,7 @@ def _certificate_expiry(snapshot: ClusterSnapshot, own_expiry_s: int | None) -> 
     )
 
 
-def _commit_times(snapshot: ClusterSnapshot) -> list[str]:
+def _commit_times(snapshot: ClusterStatus) -> list[str]:
     name = "corfu_fsync_duration_seconds"
     lines = _family(name, "Duration of journal commits: write and sync.", [], kind="histogram")
     for each in snapshot.servers:
@@ -192,8 +216,8 @@ def _commit_times(snapshot: ClusterSnapshot) -> list[str]:
     return lines
 
 
-def _cluster_gauges(snapshot: ClusterSnapshot) -> list[Metric]:
-    best, health = snapshot.health.best, snapshot.health
+def _cluster_gauges(snapshot: ClusterStatus) -> list[Metric]:
+    best = snapshot.best
     tail = best.tail if snapshot.tail is None else snapshot.tail.tail
     p99_s = None if snapshot.tail is None else snapshot.tail.write_p99_us / 1e6
     return [
@@ -216,22 +240,7 @@ def _cluster_gauges(snapshot: ClusterSnapshot) -> list[Metric]:
             ],
         ),
         single("corfu_epoch", "Epoch of the active layout.", best.layout.epoch),
-        single(
-            "corfu_problems",
-            "Number of problems that `corfu status` reports as degraded.",
-            len(health.problems),
-        ),
-        single(
-            "corfu_misplaced_chains",
-            "Chains whose copies could be spread over more machines or zones.",
-            len(health.misplaced),
-        ),
         single("corfu_trim_offset", "Trim mark: all lower offsets are deleted.", best.trim_mark),
-        single(
-            "corfu_trim_held",
-            "Whether a trim or retention is held back; `corfu status` shows why.",
-            bool(health.trim_holds),
-        ),
         single("corfu_down_chains", "Unclosed chains without a live unit.", len(down_chains(best))),
         single(
             "corfu_closed_offset",
@@ -242,7 +251,7 @@ def _cluster_gauges(snapshot: ClusterSnapshot) -> list[Metric]:
         single(
             "corfu_holes",
             "Offsets incomplete for at least 2 s, among the first 4,096 that are not closed.",
-            sum(each.count for each in snapshot.holes),
+            sum(snapshot.holes.values()),
         ),
         single(
             "corfu_write_p50_seconds",
@@ -257,10 +266,24 @@ def _cluster_gauges(snapshot: ClusterSnapshot) -> list[Metric]:
     ]
 
 
-def _replica_gauges(snapshot: ClusterSnapshot) -> list[Metric]:
-    health = snapshot.health
-    replicas = [({"replica": str(each.id)}, each) for each in health.replicas]
-    leader = None if health.leader is None else health.leader.replica
+def _problem_gauges(status: ClusterStatus) -> list[Metric]:
+    found = Counter((each.code, each.subject) for each in status.findings)
+    samples: list[Sample] = [
+        ({"code": code.label, "severity": code.severity.label, "subject": subject}, count)
+        for (code, subject), count in found.items()
+    ]
+    misplaced, held = status.texts(ProblemCode.CHAIN_MISPLACED), status.texts(ProblemCode.TRIM_HELD)
+    return [
+        ("corfu_problem", "Findings of `corfu status` with this code and subject.", samples),
+        single("corfu_problems", "Findings that make the cluster degraded.", len(status.problems)),
+        single("corfu_misplaced_chains", "Chains that could be spread better.", len(misplaced)),
+        single("corfu_trim_held", "Whether a trim or retention is held back.", bool(held)),
+    ]
+
+
+def _replica_gauges(snapshot: ClusterStatus) -> list[Metric]:
+    replicas = [({"replica": str(each.id)}, each) for each in snapshot.replicas]
+    leader = None if snapshot.leader is None else snapshot.leader.replica
     return [
         (
             "corfu_replica_up",
@@ -284,8 +307,8 @@ def _replica_gauges(snapshot: ClusterSnapshot) -> list[Metric]:
     ]
 
 
-def _storage_gauges(snapshot: ClusterSnapshot) -> list[Metric]:
-    best = snapshot.health.best
+def _storage_gauges(snapshot: ClusterStatus) -> list[Metric]:
+    best = snapshot.best
     units = [({"unit": str(each.unit)}, each) for each in best.units]
     return [
         (
@@ -325,71 +348,36 @@ def _storage_gauges(snapshot: ClusterSnapshot) -> list[Metric]:
                 for unit in sorted({each.unit for each in best.rebuilds})
             ],
         ),
-        (
-            "corfu_commit_seconds",
-            "Recent mean duration of a journal commit.",
-            [
-                ({"server": each.name}, each.commit_s)
-                for each in snapshot.servers
-                if each.commit_s is not None
-            ],
-        ),
     ]
 
 
-def _live_chains(snapshot: ClusterSnapshot) -> Metric:
-    best = snapshot.health.best
+def _live_chains(snapshot: ClusterStatus) -> Metric:
+    best = snapshot.best
     up = {each.unit for each in best.units if is_up(each)}
     live = sum(not up.isdisjoint(chain) for chain in best.layout.open_segment.chains)
     return "corfu_live_chains", "Chains for new entries in which a unit responds.", [({}, live)]
 
 
-def _load_gauges(snapshot: ClusterSnapshot) -> list[Metric]:
-    servers = [({"server": each.name}, each) for each in snapshot.servers]
+def _load_gauges(snapshot: ClusterStatus) -> list[Metric]:
+    overloaded = overloads(snapshot)
     return [
-        (
-            "corfu_event_loop_delay_seconds",
-            "Longest delay of a server's event loop in the last 5 to 10 seconds.",
-            [(name, each.loop_delay_s) for name, each in servers if each.loop_delay_s is not None],
-        ),
-        (
-            "corfu_reads_queued",
-            "Reads that wait for their turn at a server.",
-            [(name, each.reads_queued) for name, each in servers if each.reads_queued is not None],
-        ),
-        (
-            "corfu_read_wait_seconds",
-            "Time for which the next queued read of a server has waited.",
-            [(name, each.read_wait_s) for name, each in servers if each.read_wait_s is not None],
-        ),
-        *(
-            (
-                f"corfu_{key}",
-                text,
-                [
-                    (name, float(each.counts[key]))
-                    for name, each in servers
-                    if each.counts and key in each.counts
-                ],
-            )
-            for key, text in _GAUGES.items()
-        ),
+        *(_server_metric(snapshot, counter, *family) for counter, family in _GAUGES.items()),
         (
             "corfu_overloaded",
             "Whether `corfu status` reports a server as overloaded.",
-            [(name, each.address in snapshot.health.overloaded) for name, each in servers],
+            [({"server": each.name}, each.address in overloaded) for each in snapshot.servers],
         ),
         single(
             "corfu_broken_links",
             "Pairs of running servers that cannot reach each other.",
-            len(snapshot.health.network_faults.broken),
+            len(snapshot.leader_findings.network.broken),
         ),
         (
             "corfu_packet_loss_ratio",
             "Fraction of lost pings, for each server that loses far more than the others.",
             [
                 ({"server": str(each.server)}, each.loss_percent / 100)
-                for each in snapshot.health.network_faults.lossy
+                for each in snapshot.leader_findings.network.lossy
             ],
         ),
     ]

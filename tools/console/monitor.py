@@ -18,6 +18,7 @@ from corfu.admin.record_lag import NOT_COUNTED, lag_fields
 from corfu.admin.stream_stats import ReadBudget, StreamMeter, StreamReport
 from corfu.client.log_client import LogClient
 from corfu.errors import CorfuError, UnavailableError
+from corfu.health.status import ClusterStatus
 from corfu.keys import AccessKey, Role
 from corfu.messages import (
     GroupsAre,
@@ -29,6 +30,7 @@ from corfu.messages import (
 )
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import STATUS_TIMEOUT_S
+from corfu.tools.cli.reports.gateway_status import report_json
 from corfu.tools.cli.reports.group_listing import (
     KAFKA,
     NATIVE,
@@ -39,15 +41,9 @@ from corfu.tools.cli.reports.group_listing import (
 )
 from corfu.tools.cli.reports.key_status import has_keys, key_lines, listed_json
 from corfu.tools.cli.reports.layout_history import epoch_details, history_json
-from corfu.tools.cli.reports.polling import (
-    KAFKA_TIMEOUT_S,
-    ClusterPoller,
-    ClusterSnapshot,
-    GatewayPoller,
-)
+from corfu.tools.cli.reports.polling import KAFKA_TIMEOUT_S, ClusterPoller, GatewayPoller
 from corfu.tools.cli.reports.snapshot_json import snapshot_json
 from corfu.tools.cli.reports.status_archive import ArchiveSizes, archive_json, read_sizes
-from corfu.tools.cli.reports.status_reports import report_json
 from corfu.tools.mirror.status import MirrorMonitor, MirrorStatus
 from corfu.types import Address, ClusterId, Offset
 
@@ -117,7 +113,7 @@ class ClusterMonitor:
         """The cluster string, including the replicas that were added since the start."""
         return self._poller.cluster
 
-    async def snapshots(self) -> tuple[ClusterSnapshot, ...]:
+    async def snapshots(self) -> tuple[ClusterStatus, ...]:
         """Return the recent snapshots, oldest first. The newest is less than a second old.
 
         Raises:
@@ -183,17 +179,17 @@ class ClusterMonitor:
                 self._sizes, self._sizes_until = None, 0.0
             elif time.monotonic() >= self._sizes_until:
                 client = await self._poller.client()
-                self._sizes = await read_sizes(client, snapshot.health, snapshot.archive)
+                self._sizes = await read_sizes(client, snapshot)
                 self._sizes_until = time.monotonic() + _SIZES_FRESH_S
             return self._sizes
 
     async def mirrors(self) -> list[MirrorStatus]:
         """Return the mirrors into this cluster. While they cannot be read, their lag grows."""
         snapshot = (await self.snapshots())[-1]
-        if not snapshot.has_mirrors:
+        if not snapshot.highest("has_mirrors"):
             return []
         async with self._mirrors_lock:
-            if snapshot.health.leader is not None and time.monotonic() >= self._mirrors_until:
+            if snapshot.leader is not None and time.monotonic() >= self._mirrors_until:
                 # The page and the metrics report an outage of the cluster by themselves.
                 with suppress(UnavailableError, TimeoutError):
                     async with asyncio.timeout(STATUS_TIMEOUT_S):
@@ -214,7 +210,7 @@ class ClusterMonitor:
         """Return the cluster's key status. With an admin key, it includes the list of keys."""
         async with self._lock:
             if time.monotonic() >= self._keys_until:
-                client, health = await self._poller.client(), self._poller.snapshots[-1].health
+                client, health = await self._poller.client(), self._poller.snapshots[-1]
                 if client.key is None or client.key.role < Role.ADMIN:
                     self._keys = await client.keys(health)
                 else:
@@ -255,7 +251,7 @@ class ClusterMonitor:
         Raises:
             CommandError: No leader responds.
         """
-        trim_mark = (await self.snapshots())[-1].health.best.trim_mark
+        trim_mark = (await self.snapshots())[-1].best.trim_mark
         if (listing := await self.listing()) is None:
             raise CommandError("no leader responds", Status.UNAVAILABLE)
         lags = (await self.backlogs()).lags
@@ -296,7 +292,7 @@ class ClusterMonitor:
 
     async def history(self) -> list[dict[str, object]]:
         """Return the past layouts, newest first, with the changes of each."""
-        health = (await self.snapshots())[-1].health
+        health = (await self.snapshots())[-1]
         async with self._lock:
             client = await self._poller.client()
             past = await client.past(health, STATUS_TIMEOUT_S)
@@ -345,12 +341,12 @@ async def _ask_keys(client: AdminClient, leader: Address) -> KeysAre | None:
     return found if isinstance(found, KeysAre) else None
 
 
-async def _ask_listing(client: AdminClient, snapshot: ClusterSnapshot) -> Listing | None:
+async def _ask_listing(client: AdminClient, snapshot: ClusterStatus) -> Listing | None:
     """Fetch the streams and groups; None on failure.
 
     The timeout is short, because the rest of the page waits.
     """
-    leader = snapshot.health.leader_address
+    leader = snapshot.leader_address
     if leader is None or (found := await client.streams(leader)) is None:
         return None
     streams = [each.name for each in found]

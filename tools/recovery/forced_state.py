@@ -13,10 +13,9 @@ from msgspec.structs import replace
 
 from corfu.cluster.generations import generation_of
 from corfu.cluster.goals import GoalStatus
-from corfu.cluster.layout import Leader, Replica, Segment, with_skip
+from corfu.cluster.layout import Leader, Replica, Segment, join_ranges, with_skip
 from corfu.cluster.skips import skip_end
 from corfu.sequencer.state.closing import open_ranges, with_closed
-from corfu.sequencer.state.machine import join_ranges
 from corfu.sequencer.state.membership import REMOVED_MAX
 from corfu.sequencer.state.model import LeftUnit, ReplicaState, SealedFor, past_layouts
 from corfu.types import NO_INCARNATION, OFFSET_MAX, Ballot, Epoch, Offset, Range

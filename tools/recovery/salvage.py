@@ -10,10 +10,11 @@ from msgspec.structs import replace
 
 from corfu.archiver.files.file_tree import FileTree
 from corfu.archiver.stores.store import ArchiveStore, BadFileError
+from corfu.cluster.layout import join_ranges
 from corfu.messages import CHECKPOINTS_STREAM, StoredFile
 from corfu.sequencer.state.archive import ArchiveProgress, progress_of, store_progress
 from corfu.sequencer.state.directory import Directory, Kind
-from corfu.sequencer.state.machine import LOST_RANGES_MAX, join_ranges
+from corfu.sequencer.state.machine import LOST_RANGES_MAX
 from corfu.sequencer.state.marks import ARCHIVED, log_start_of
 from corfu.sequencer.state.model import RESTORED_SLOT
 from corfu.text.display import size_text

@@ -5,8 +5,9 @@ from __future__ import annotations
 from collections.abc import Mapping
 
 from corfu.client.log_client import LogClient
+from corfu.cluster.kafka_gateways import COPIES_CONFIG
 from corfu.gateway.kafka.state.errors import Code, RefusedError
-from corfu.gateway.kafka.state.topic_copies import COPIES_CONFIG, required_copies
+from corfu.gateway.kafka.state.topic_copies import required_copies
 from corfu.messages import GetStatus, StatusIs
 from corfu.types import SyncMode
 

@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 from corfu.client.log_client import LogClient
+from corfu.cluster.kafka_gateways import COPIES_CELL
 from corfu.cluster.limits import PARTITIONS_CELL
 from corfu.gateway.kafka.state.model import GatewayState
-from corfu.gateway.kafka.state.topic_copies import COPIES_CELL, encode_copies
+from corfu.gateway.kafka.state.topic_copies import encode_copies
 from corfu.gateway.kafka.state.topics import PARTITIONS_MAX
 from corfu.messages import CELLS_MAX, Cell
 

@@ -3,9 +3,9 @@
 from __future__ import annotations
 
 from corfu.client.log_client import LogClient
+from corfu.cluster.kafka_gateways import VERSIONS_CELL, name_in_label, stored_versions
 from corfu.gateway.core.membership import live_gateways
-from corfu.gateway.kafka.state.levels import name_in_label
-from corfu.gateway.kafka.state.versions import VERSIONS_CELL, encode_versions, stored_versions
+from corfu.gateway.kafka.state.versions import encode_versions
 from corfu.messages import Cell
 
 from .checkpoints import request_deadline

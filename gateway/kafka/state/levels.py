@@ -8,9 +8,9 @@ Kafka's `metadata.version`. docs/internals/formats.md lists what each level adds
 
 from __future__ import annotations
 
-import re
 from collections.abc import Sequence
 
+from corfu.cluster.kafka_gateways import LABEL_PATTERN
 from corfu.messages import CUT_OFF_SUFFIX, MEMBER_LABEL_MAX
 
 FIRST_LEVEL = 1
@@ -21,9 +21,6 @@ COMPATIBLE_LEVEL = 3
 
 LATEST_LEVEL = 4
 """The highest level that this release supports."""
-
-_LABEL = re.compile(r"(.*) level=([0-9]{1,9})(?: .*)?")
-_LISTENERS = re.compile(r" listeners=(\S+)")
 
 
 def member_label(name: str, listeners: Sequence[str] = ()) -> str:
@@ -37,19 +34,7 @@ def member_label(name: str, listeners: Sequence[str] = ()) -> str:
     return longer if listeners and len(longer) <= room else label
 
 
-def listeners_in_label(label: str) -> tuple[str, ...]:
-    """Return the listener titles in a gateway's label, which may omit them."""
-    found = _LISTENERS.search(label)
-    return tuple(found[1].split(",")) if found else ()
-
-
-def name_in_label(label: str) -> str:
-    """Return the name of the gateway with this label."""
-    found = _LABEL.fullmatch(label)
-    return found[1] if found else label
-
-
 def level_in_label(label: str) -> int:
     """Return the highest level that the gateway with this label supports."""
-    found = _LABEL.fullmatch(label)
+    found = LABEL_PATTERN.fullmatch(label)
     return int(found[2]) if found else FIRST_LEVEL

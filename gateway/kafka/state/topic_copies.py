@@ -10,12 +10,9 @@ from heapq import nsmallest
 
 import msgspec
 
-from corfu.messages import Cell
+from corfu.cluster.kafka_gateways import COPIES_CONFIG
 
 from .topics import Topic
-
-COPIES_CONFIG = "min.insync.replicas"
-COPIES_CELL = "topic-copies"
 
 _LISTED_MAX = 10
 
@@ -33,12 +30,3 @@ def encode_copies(topics: Iterable[Topic], min_copies: int) -> bytes:
     above = (each for each in required if each[1] > min_copies)
     listed = nsmallest(_LISTED_MAX, above, key=lambda each: (-each[1], each[0]))
     return msgspec.json.encode(dict(listed)) if listed else b""
-
-
-def stored_copies(cells: Iterable[Cell]) -> dict[str, int]:
-    """Return the copies of the listed topics; none if the cell is absent, empty or malformed."""
-    value = next((cell.value for cell in cells if cell.name == COPIES_CELL), b"")
-    try:
-        return msgspec.json.decode(value, type=dict[str, int])
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        return {}

@@ -5,26 +5,11 @@ The versions are stored in a directory cell, because a member label has no room 
 
 from __future__ import annotations
 
-from collections.abc import Container, Iterable
-from typing import Annotated
+from collections.abc import Container
 
 import msgspec
 
-from corfu.messages import CELL_BYTES_MAX, Cell
-
-VERSIONS_CELL = "gateway-versions"
-
-_Version = Annotated[str, msgspec.Meta(pattern=r"^[0-9A-Za-z.+!]+\Z")]
-
-
-def stored_versions(cells: Iterable[Cell]) -> dict[str, str]:
-    """Return the reported versions by gateway name, oldest report first."""
-    value = next((cell.value for cell in cells if cell.name == VERSIONS_CELL), b"{}")
-    try:
-        return msgspec.json.decode(value, type=dict[str, _Version])
-    except (msgspec.DecodeError, UnicodeDecodeError):
-        # Any writer can store a cell. The next gateway to start replaces an invalid value.
-        return {}
+from corfu.messages import CELL_BYTES_MAX
 
 
 def encode_versions(versions: dict[str, str], live: Container[str]) -> bytes:

@@ -11,6 +11,7 @@ import corfu
 import corfu.sync
 from corfu.tools.cli.reports.polling import ClusterPoller
 from corfu.tools.console.metrics import exposition
+from tests.health import texts
 from tests.integration.running import corfu as corfu_command
 
 pytestmark = [pytest.mark.processes, pytest.mark.more]
@@ -35,7 +36,7 @@ async def test_status_and_metrics_report_a_limit_from_80_percent(shared_cluster)
         snapshot = await poller.poll()
     finally:
         await poller.close()
-    assert warning in " ".join(snapshot.health.remarks)
+    assert warning in " ".join(texts(snapshot.remarks))
     assert 'corfu_limit_used{limit="streams"} 8000' in exposition(snapshot)
 
 

@@ -13,7 +13,8 @@ import pytest
 from msgspec.structs import replace
 
 from corfu.cluster.addresses import parse_addresses
-from corfu.health.summary import Health, assess
+from corfu.health.checks import assess
+from corfu.health.status import ClusterStatus
 from corfu.runtime.disk import FileDisk
 from corfu.storage_units.storage.identity import read_identity, write_identity
 from corfu.tools.cli.common.connections import ask_replicas
@@ -44,7 +45,7 @@ HEALTHY_S = 120.0
 old entries, and joins 10 s after the last change at the soonest."""
 
 
-async def _healthy(cluster: LocalCluster) -> Health:
+async def _healthy(cluster: LocalCluster) -> ClusterStatus:
     """Wait until `corfu status` would exit with 0, as an operator does before the next step."""
     asked = parse_addresses(cluster.cluster)
     async with asyncio.timeout(HEALTHY_S):

@@ -1,16 +1,18 @@
 """An archive whose files are placed on its archivers."""
 
+import dataclasses
 from collections import Counter
 from functools import partial
 
 from msgspec.structs import replace
 
 from corfu.admin.admin_client import AdminClient
+from corfu.admin.archive_status import read_archive
 from corfu.admin.placement import (
     start_placement,
     wait_until_placed,
 )
-from corfu.tools.cli.reports.status_archive import find_archive, with_archive
+from corfu.health.checks import checked
 from tests.sim.archive.cluster import archive_test, read
 from tests.sim.gateways import OPTIONS
 
@@ -56,4 +58,4 @@ async def read_through(log, host, **options):
 async def health_of(scenario, log):
     client = AdminClient(log.endpoint)
     health = await client.health(str(scenario.replicas[0].address), 2.0)
-    return with_archive(health, await find_archive(client, health))
+    return checked(dataclasses.replace(health, archive=await read_archive(client, health)))

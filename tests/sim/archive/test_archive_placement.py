@@ -24,6 +24,7 @@ from corfu.tools.cli.common.connections import new_goal
 from corfu.tools.lab.sim.archive.archivers import archiver_host
 from corfu.tools.lab.sim.machine.disk import SimDisk
 from corfu.tools.lab.sim.operators.disasters import RecoveryOperator
+from tests.health import texts
 from tests.sim.archive.cluster import SETTINGS, archive_test, read
 from tests.sim.archive.placement import (
     GRACE_S,
@@ -104,7 +105,9 @@ async def test_outage_holds_eviction_back_and_a_deletion_overrides_that_with_a_w
     await asyncio.sleep(GRACE_S + 10)
     status = await log.archive.status(scenario.deadline())
     assert status.trim_mark <= last < status.archived
-    assert any("is down, so its files" in e for e in (await health_of(scenario, log)).problems)
+    assert any(
+        "is down, so its files" in e for e in texts((await health_of(scenario, log)).problems)
+    )
     await scenario.run_archive(log)
     assert any("may lack archived copies" in line for line in scenario.replicas[0].log)
     last = (await write(scenario, log, 1))[-1].position.offset
@@ -124,7 +127,9 @@ async def test_copies_follow_the_chains_and_a_shortfall_is_reported(scenario):
     assert (await set_goal(log.archive._cluster, goal, 10)).accepted
     await asyncio.sleep(8)
     assert copy_counts(shares(scenario)) == {2}
-    assert any("only 2 of the 3 copies" in e for e in (await health_of(scenario, log)).remarks)
+    assert any(
+        "only 2 of the 3 copies" in e for e in texts((await health_of(scenario, log)).remarks)
+    )
     first, second = (host.address for host in scenario.archivers)
     with pytest.raises(UsageError, match="only 1 of its 3 copies"):
         await retire_archivers(log, [first], 10)
@@ -302,7 +307,7 @@ async def test_one_archiver_gets_no_last_copy_until_an_operator_accepts_that(sce
     await asyncio.sleep(10)
     status = await log.archive.status(scenario.deadline())
     assert status.trim_mark == 0 < last < status.archived
-    (problem,) = (await health_of(scenario, log)).problems
+    (problem,) = texts((await health_of(scenario, log)).problems)
     assert "corfu archive rebalance --copies 1" in problem
     await log.archive.choose_copies(1, scenario.deadline())
     assert await log.archive.wait_for(lambda s: s.trim_mark > last, scenario.deadline(10))
@@ -392,7 +397,7 @@ async def test_commit_with_too_few_copies_is_reported_and_not_evicted(
     status = await log.archive.status(scenario.deadline())
     assert copy_counts(shares(scenario)) == {1}
     assert status.trim_mark <= last < status.archived
-    assert any("lacks 1 file" in each for each in (await health_of(scenario, log)).problems)
+    assert any("lacks 1 file" in each for each in texts((await health_of(scenario, log)).problems))
     monkeypatch.undo()
     assert await log.archive.wait_for(lambda s: s.trim_mark > last, scenario.deadline())
     # A file that was cut again may not be deleted yet.

@@ -1,20 +1,25 @@
 """Commands and console views on a simulated cluster whose units have evicted offsets."""
 
 import asyncio
+from dataclasses import replace
 
 import pytest
 
 import corfu
 from corfu.admin.admin_client import AdminClient
+from corfu.admin.archive_status import read_archive, read_loss
 from corfu.admin.group_client import GroupClient
 from corfu.admin.stream_stats import UNLIMITED, StreamMeter
+from corfu.health.checks import checked
+from corfu.health.problems import ProblemCode
 from corfu.scans.scanner import ScanOptions
 from corfu.tools.cli.cluster.entry import as_json, inspect_offset
 from corfu.tools.cli.data.reading import last_place
 from corfu.tools.cli.reports.group_listing import list_groups
-from corfu.tools.cli.reports.status_archive import find_archive, read_loss, read_sizes, with_archive
+from corfu.tools.cli.reports.status_archive import read_sizes
 from corfu.tools.console.records import record_value, records_json
 from corfu.types import Position
+from tests.health import texts
 from tests.sim.archive.cluster import archive_test
 from tests.sim.inspection import all_pages
 
@@ -33,7 +38,9 @@ async def entry(log, offset):
 async def health_of(log):
     client, cluster = admin(log)
     health = await client.health(cluster, 2.0)
-    return with_archive(health, await read_loss(client, await find_archive(client, health)))
+    return checked(
+        replace(health, archive=await read_loss(client, await read_archive(client, health)))
+    )
 
 
 async def append_pairs(log):
@@ -81,7 +88,7 @@ async def test_status_reports_sizes_missing_archivers_and_abandoned_files(scenar
     await scenario.run_archive(log)
     client, health = admin(log)[0], await health_of(log)
     assert health.problems == ()
-    sizes = await read_sizes(client, health, await find_archive(client, health))
+    sizes = await read_sizes(client, health)
     assert [each.name for each in sizes.streams] == ["b", "a"]
 
     for name in scenario.data_files():
@@ -91,10 +98,10 @@ async def test_status_reports_sizes_missing_archivers_and_abandoned_files(scenar
     assert await log.archive.wait_for(lambda status: not status.abandoned, scenario.deadline())
     await asyncio.sleep(5)
     health = await health_of(log)
-    (lost,) = health.lost
+    (lost,) = health.texts(ProblemCode.OFFSETS_LOST)
     assert lost.startswith("lost in the archive: offsets")
-    assert lost.endswith(f"to {offsets[-1] + 1:,}")
-    assert lost in health.problems
+    assert lost.endswith(f"to {offsets[-1] + 1}")
+    assert lost in texts(health.problems)
     assert "recorded it as lost" in (await entry(log, offsets[1]))["readers_get"]
     reader = await scenario.log()
     with pytest.raises(corfu.LostError):
@@ -105,7 +112,7 @@ async def test_status_reports_sizes_missing_archivers_and_abandoned_files(scenar
 
     scenario.archivers[1].kill()
     await asyncio.sleep(10)
-    assert "only 1 of 2 archivers is running" in (await health_of(log)).problems[0]
+    assert "only 1 of 2 archivers is running" in texts((await health_of(log)).problems)[0]
 
 
 @pytest.mark.more

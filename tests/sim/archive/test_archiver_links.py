@@ -6,7 +6,8 @@ import pytest
 
 from corfu.admin.admin_client import AdminClient
 from corfu.admin.placement import retire_archivers
-from corfu.tools.cli.reports.polling import take_snapshot
+from corfu.tools.cli.reports.polling import read_status
+from tests.health import texts
 from tests.sim.archive.cluster import read
 from tests.sim.archive.placement import (
     copy_counts,
@@ -27,7 +28,7 @@ def worker_and_others(scenario):
 
 async def problems_of(scenario, log):
     client, cluster = AdminClient(log.endpoint), str(scenario.replicas[0].address)
-    return (await take_snapshot(client, cluster, 2)).health.problems
+    return texts((await read_status(client, cluster, 2)).problems)
 
 
 async def timed_run(scenario, log):
@@ -63,7 +64,7 @@ async def test_worker_that_reaches_no_other_archiver_is_reported_and_replaced(sc
     assert not worker.process.archive.is_worker
     for pause_s in (0, 120):
         await asyncio.sleep(pause_s)
-        (problem,) = (await health_of(scenario, log)).problems
+        (problem,) = texts((await health_of(scenario, log)).problems)
         assert f"archiver {worker.address} reports" in problem
         assert "is unreachable from" in problem
     scenario.network.heal()

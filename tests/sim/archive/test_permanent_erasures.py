@@ -9,8 +9,10 @@ from corfu.archiver.worker import purger
 from corfu.archiver.worker.eraser import Eraser
 from corfu.client.archive.erasure_list import ErasureCursor, read_erasures
 from corfu.errors import UnavailableError
+from corfu.health import archive as archive_checks
+from corfu.health.archive_report import ArchiveReport
 from corfu.messages import PURGE_S_MAX, ErasedKey
-from corfu.tools.cli.reports import status_archive
+from tests.health import texts
 from tests.sim.archive.cluster import archive_test
 from tests.sim.archive.erasure import SECRET, holders, purge, write_both
 from tests.sim.backup import Restored, Source
@@ -179,7 +181,7 @@ async def test_default_purge_outlasts_a_restart_of_servers(scenario, monkeypatch
 async def test_overdue_purge_is_a_problem_that_names_its_obstacle(scenario, monkeypatch):
     async def problems():
         status = await log.archive.purge_status(scenario.deadline())
-        return list(status_archive.erasure_problems(status))
+        return texts(archive_checks.erasure_problems(ArchiveReport(None, None, purge=status)))
 
     log = await scenario.archive_on()
     await write_both(log)
@@ -188,7 +190,7 @@ async def test_overdue_purge_is_a_problem_that_names_its_obstacle(scenario, monk
     await asyncio.sleep(20)
     assert PURGE_S_MAX <= 3600
     assert not await problems()
-    monkeypatch.setattr(status_archive, "PURGE_S_MAX", 10)
+    monkeypatch.setattr(archive_checks, "PURGE_S_MAX", 10)
     (problem,) = await problems()
     assert "unit 1" in problem
     scenario.units[0].start()

@@ -16,6 +16,7 @@ from corfu.tools.cli.lifecycle.deletion_progress import warn_of_skipped_archiver
 from corfu.tools.cli.streams.stream_erasure import _count_present
 from corfu.tools.lab.sim.archive.archivers import archiver_host
 from corfu.tools.lab.sim.operators.advice import advised_arguments
+from tests.health import texts
 from tests.sim.archive.cluster import SETTINGS, archive_test, read
 from tests.sim.archive.erasure import purge, write_both
 from tests.sim.archive.placement import (
@@ -48,7 +49,7 @@ async def test_archiver_with_the_only_copy_is_named_until_it_returns(scenario, i
     log, records = await placed_archive(scenario, 1)
     old = await replace_only_archiver(scenario)
     advice = f"{old.address} is down, and may have the only copy"
-    problems = (await health_of(scenario, log)).problems
+    problems = texts((await health_of(scenario, log)).problems)
     assert advice in problems[0]
     assert advised_arguments(problems, "archive retire") == [[str(old.address)]]
     if is_retired:
@@ -57,7 +58,7 @@ async def test_archiver_with_the_only_copy_is_named_until_it_returns(scenario, i
         with pytest.raises(UnavailableError, match=advice):
             await retire_archivers(log, [old.address], 5)
     await asyncio.sleep(GRACE_S)
-    assert advice in (await health_of(scenario, log)).problems[0]
+    assert advice in texts((await health_of(scenario, log)).problems)[0]
     assert advice in (await absent_folder_warnings(log, scenario.deadline()))[0]
     old.start()
     await asyncio.sleep(12)

@@ -12,6 +12,7 @@ from corfu.errors import UnavailableError
 from corfu.formats.archive_results import VerifiedRange
 from corfu.sequencer.leader.archive import ArchiveManager
 from corfu.sequencer.leader.eviction_limits import verified_until
+from tests.health import texts
 from tests.sim.archive.derived_files import HOT_S, PLACES, cut, remove_files, status_of
 from tests.sim.archive.placement import health_of, placed_archive, placed_test, write
 from tests.sim.archive_store import URL, bucket_test, data_of
@@ -147,7 +148,7 @@ async def test_status_names_an_unreadable_file_while_an_eviction_waits(scenario)
     scenario.bucket.faults[name] = "offline"
     await log.archive.request_eviction(await log.tail(), scenario.deadline())
     await asyncio.sleep(10)
-    problems = (await health_of(scenario, log)).problems
+    problems = texts((await health_of(scenario, log)).problems)
     assert ["eviction: " in each and name in each for each in problems] == [True, True]
     scenario.bucket.faults.clear()
     await evict(scenario, log)

@@ -6,16 +6,17 @@ from statistics import median
 import pytest
 
 from corfu.admin.admin_client import AdminClient
+from corfu.admin.client_path import probe_paths
 from corfu.cluster.address_map import AddressMap
 from corfu.errors import AppendUnknownError, UnavailableError
 from corfu.keys import Role
 from corfu.messages import Fill, Filled, LookUp, ReadDelayed
 from corfu.ports import UnansweredError
-from corfu.tools.cli.reports.client_path import path_problems
 from corfu.tools.lab.sim.checks.recovery import newest_state, wait_for_redundancy
 from corfu.tools.lab.sim.fault.address_faults import rotate_addresses
 from corfu.tools.lab.sim.seed import simulate
 from corfu.tools.lab.sim.simulate_command import SeedChoices
+from tests.health import texts
 from tests.sim.cluster import ClusterScenario
 from tests.sim.harness import passing_run
 from tests.sim.pinned_seeds import UNSTRESSED
@@ -209,7 +210,7 @@ async def problems_of(world, *, blocked=(), address_map="", stopping=()):
     health = await client.health(",".join(map(str, world.sequencers)), 1)
     for host in stopping:
         host.kill()
-    return await path_problems(client, health, 1)
+    return texts((await probe_paths(client, health, 1)).problems)
 
 
 @pytest.mark.parametrize("keys", ["off", "on"])

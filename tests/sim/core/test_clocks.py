@@ -7,12 +7,13 @@ import pytest
 from corfu.client.sequencer_time import TOLERANCE_S
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.pulsar.protocol.wire import SubType
+from corfu.health.problems import ProblemCode
 from corfu.messages import GetWallClock
-from corfu.tools.cli.reports.clock_status import with_wrong_clocks
 from corfu.tools.lab.sim.checks.status import cluster_health
 from corfu.tools.lab.sim.gateway.kafka_transactions import stable_offset
 from corfu.tools.mirror.state import MirrorSpec
 from corfu.tools.mirror.status import MirrorMonitor
+from tests.health import status_with
 from tests.sim.cluster import cluster_test
 from tests.sim.gateways import scenario_test
 from tests.sim.kafka_transactions import client, consumed, started
@@ -105,9 +106,7 @@ async def test_wrong_clock_of_the_leader_is_outvoted_and_reported(world):
     # Its own machine agrees with it, and is outvoted too.
     assert abs(error_of(world, await open_with_error(world, 3600))) < TOLERANCE_S
     counts = {host.address: host.process.core.counts(host.clock) for host in world.replicas}
-    (remark,) = [
-        e for e in with_wrong_clocks(cluster_health(world), counts).remarks if "clock" in e
-    ]
+    (remark,) = status_with(cluster_health(world), counts).texts(ProblemCode.CLOCK_SKEW)
     assert f"replica {wrong.process.core.paxos.id} is 1 h 0 min ahead of" in remark
     alarms = [host for host in world.replicas if any("clock is" in line for line in host.log)]
     assert alarms == [wrong]

@@ -31,6 +31,7 @@ from corfu.sequencer.settings import SequencerSettings
 from corfu.tools.lab.sim.first_offset import start_log_at
 from corfu.tools.lab.sim.machine.network import NetworkSettings
 from corfu.types import GoalId
+from tests.health import texts
 from tests.sim.cluster import (
     ClusterScenario,
     cluster_test,
@@ -287,7 +288,7 @@ async def test_status_reports_a_replica_only_while_it_stays_behind(world):
         for number in range(12):
             await log.stream(f"{name}-{number}").create()
             await asyncio.sleep(0.5)
-        return (await admin.health(",".join(map(str, world.sequencers)), 1)).problems
+        return texts((await admin.health(",".join(map(str, world.sequencers)), 1)).problems)
 
     log = await world.log()
     admin = AdminClient(world.open_driver(None))

@@ -13,6 +13,7 @@ from corfu.sequencer.settings import SequencerSettings
 from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
 from corfu.tools.lab.sim.machine.network import PathFault
 from corfu.types import Address
+from tests.health import texts
 from tests.sim.cluster import ClusterScenario
 from tests.sim.harness import as_test
 from tests.size import sized
@@ -124,7 +125,9 @@ class Site(ClusterScenario):
 
     async def problems(self):
         client = AdminClient(self.open_driver(None))
-        return "\n".join((await client.health(",".join(map(str, self.sequencers)), 1)).problems)
+        return "\n".join(
+            texts((await client.health(",".join(map(str, self.sequencers)), 1)).problems)
+        )
 
 
 def site_test(**options):

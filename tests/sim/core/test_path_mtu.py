@@ -6,11 +6,12 @@ import random
 import pytest
 
 from corfu.admin.admin_client import AdminClient
-from corfu.health.summary import with_reduced_paths
+from corfu.health.network import network_remarks
 from corfu.link.path_mtu import RAISE_S_MAX
 from corfu.messages import Cell
 from corfu.tools.lab.sim.machine.network import PathFault
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
+from tests.health import status_with, texts
 from tests.sim.cluster import ClusterScenario
 from tests.sim.released_clients import connect, released_clients
 
@@ -64,7 +65,7 @@ def test_reduced_size_is_reported_until_the_path_is_repaired():
 
         async def reduced_paths():
             counts = await admin.counts([each.address for each in world.units], 5)
-            return with_reduced_paths(health, counts).remarks
+            return texts(network_remarks(status_with(health, counts)))
 
         head, middle, _ = world.units
         world.network.path_faults.append(PathFault([head.address], [middle.address], 1, 1472))

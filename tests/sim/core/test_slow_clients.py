@@ -7,8 +7,7 @@ import pytest
 from corfu.admin.admin_client import AdminClient
 from corfu.client.settings import ClientSettings
 from corfu.keys import Role
-from corfu.messages import GetToken
-from corfu.tools.cli.reports.slow_clients import read_slow_clients
+from corfu.messages import GetSlowClients, GetToken, SlowClientsAre
 from tests.sim.stalls import append, put, stalls_test
 
 pytestmark = pytest.mark.more
@@ -17,10 +16,11 @@ DIRECT = ClientSettings(relay_when_stalling=False)
 
 
 async def slow_clients(world):
-    counts = world.leader.process.core.counts(world.loop.time())
     driver = world.open_driver(None, world.client_key(Role.READER))
     driver.link.cluster = world.cluster
-    return await read_slow_clients(AdminClient(driver), world.leader.address, counts, 1)
+    return (
+        await AdminClient(driver).fetch(world.leader.address, SlowClientsAre, GetSlowClients)
+    ).clients
 
 
 @stalls_test(client=DIRECT, chains=2, keys="on")

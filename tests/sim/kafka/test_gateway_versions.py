@@ -4,14 +4,11 @@ import asyncio
 
 import pytest
 
+from corfu.cluster.kafka_gateways import VERSIONS_CELL, name_in_label, stored_versions
 from corfu.gateway.kafka.broker.checkpoints import request_deadline
 from corfu.gateway.kafka.broker.version_report import report_version
-from corfu.gateway.kafka.state.levels import member_label, name_in_label
-from corfu.gateway.kafka.state.versions import (
-    VERSIONS_CELL,
-    encode_versions,
-    stored_versions,
-)
+from corfu.gateway.kafka.state.levels import member_label
+from corfu.gateway.kafka.state.versions import encode_versions
 from corfu.messages import CELL_BYTES_MAX, CUT_OFF_SUFFIX, Cell
 from tests.sim.gateways import scenario_test
 

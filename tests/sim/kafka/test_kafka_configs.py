@@ -4,6 +4,7 @@ import asyncio
 from unittest.mock import AsyncMock
 
 import pytest
+from msgspec import structs
 
 from corfu.errors import UsageError
 from corfu.formats.batches import make_batch
@@ -14,9 +15,11 @@ from corfu.gateway.kafka.broker.topics import RESERVED_TOPICS
 from corfu.gateway.kafka.handlers.config_defs import TOPIC_DEFS, ConfigResourceType, ConfigSource
 from corfu.gateway.kafka.state.commands import ConfigureTopic
 from corfu.gateway.kafka.state.errors import Code
-from corfu.health.summary import Health
-from corfu.tools.cli.reports.gateway_status import with_topic_copies
+from corfu.health.gateways import topic_problems
+from corfu.health.status import ClusterStatus
+from corfu.tools.lab.sim.checks.status import cluster_health
 from corfu.types import SyncMode
+from tests.health import texts
 from tests.sim.archive.cluster import archive_test
 from tests.sim.gateways import scenario_test
 from tests.sim.kafka_admin import SET, New, about, alter, codes, configs, names
@@ -172,7 +175,9 @@ async def test_topic_that_requires_more_copies_refuses_writes_and_degrades_the_s
     async def problems(min_copies):
         await asyncio.sleep(3)
         cells = await log.directory.cells(scenario.loop.time() + 10)
-        return with_topic_copies(Health(None, None, (), ()), [*cells.values()], min_copies).problems
+        best = cluster_health(scenario).best
+        best = structs.replace(best, layout=structs.replace(best.layout, min_replicas=min_copies))
+        return texts(topic_problems(ClusterStatus(best, None, (), cells=(*cells.values(),))))
 
     await scenario.create("t", configs={"min.insync.replicas": str(kept)})
     assert await produce_error(scenario, -1) is Code.NONE

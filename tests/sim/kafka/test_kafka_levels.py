@@ -6,6 +6,7 @@ import random
 import pytest
 
 from corfu.client.directory.gateway_level import POINTER_CELL, check_large_allowed, gateway_level
+from corfu.cluster.kafka_gateways import name_in_label
 from corfu.cluster.trim_holds import LIMIT_CELL, RELEASED
 from corfu.errors import UsageError
 from corfu.formats import schema
@@ -16,12 +17,7 @@ from corfu.gateway.kafka.broker.checkpoints import CheckpointStore, request_dead
 from corfu.gateway.kafka.broker.upgrade import append_command, raise_level
 from corfu.gateway.kafka.state.commands import CommandChunk, DeleteTopic, RaiseLevel, encode_command
 from corfu.gateway.kafka.state.errors import NewerFormatError
-from corfu.gateway.kafka.state.levels import (
-    COMPATIBLE_LEVEL,
-    LATEST_LEVEL,
-    member_label,
-    name_in_label,
-)
+from corfu.gateway.kafka.state.levels import COMPATIBLE_LEVEL, LATEST_LEVEL, member_label
 from corfu.keys import Role
 from corfu.messages import COMMANDS_STREAM, MEMBER_LABEL_MAX, Cell
 from tests.sim.full_disk import fill_disk

@@ -8,13 +8,14 @@ from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.state.errors import Code
 from corfu.gateway.kafka.state.levels import member_label
 from corfu.gateway.kafka.state.listeners import Listener
-from corfu.health.summary import Health
+from corfu.health.checks import assess
 from corfu.messages import MemberStatus
-from corfu.tools.cli.reports.gateway_status import with_gateways
 from corfu.tools.lab.sim.gateway.kafka_hosts import PORT, GatewayHost
+from tests.health import status_with
 from tests.sim.gateways import scenario_test
 from tests.sim.kafka_admin import about
 from tests.sim.stored_levels import stored_test
+from tests.unit.tools.statuses import ASKED, HEALTHY
 
 TLS_PORT = 9093
 KEYS = [f"group-{number}" for number in range(16)]
@@ -114,5 +115,5 @@ async def test_gateway_with_two_listeners_starts_in_a_cluster_of_level_1(scenari
 )
 def test_status_reports_listeners_that_only_some_gateways_have(offered, problems, remarks):
     members = [MemberStatus(1, member_label("a:1", titles), None, 0, ()) for titles in offered]
-    health = with_gateways(Health(None, None, (), ()), members)
+    health = status_with(assess(ASKED, HEALTHY), gateways=tuple(members))
     assert (len(health.problems), len(health.remarks)) == (problems, remarks)

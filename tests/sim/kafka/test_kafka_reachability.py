@@ -10,8 +10,9 @@ from corfu.gateway.core import membership
 from corfu.gateway.core.membership import live_gateways
 from corfu.gateway.kafka import messages as m
 from corfu.gateway.kafka.state.errors import Code
-from corfu.health.summary import Health
-from corfu.tools.cli.reports.gateway_status import with_gateways
+from corfu.health.gateways import gateway_problems
+from corfu.health.status import ClusterStatus
+from tests.health import texts
 from tests.sim import archived_topics
 from tests.sim.archive.cluster import archive_test
 from tests.sim.gateways import scenario_test
@@ -35,7 +36,7 @@ async def rejoined(host):
 async def problems(scenario):
     log = await scenario.log()
     gateways = await live_gateways(log, log.endpoint.now() + 5)
-    return with_gateways(Health(None, None, (), ()), gateways).problems
+    return texts(gateway_problems(ClusterStatus(None, None, (), gateways=gateways)))
 
 
 async def leader_and_other(scenario):

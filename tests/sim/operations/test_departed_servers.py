@@ -22,7 +22,7 @@ pytestmark = [pytest.mark.more, pytest.mark.rule("gone-stays-gone")]
 
 async def status_json(world):
     client, cluster = AdminClient(world.open_driver(None)), ",".join(map(str, world.sequencers))
-    return status.as_json(await status.report_of(client, cluster, 2))
+    return status.as_json(*await status.report_of(client, cluster, 2))
 
 
 @cluster_test(replicas=1, units_per_chain=3)

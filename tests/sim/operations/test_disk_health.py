@@ -7,10 +7,11 @@ import pytest
 
 from corfu.admin.admin_client import AdminClient
 from corfu.config import HUNG_S
-from corfu.health.disks import with_degraded_units
+from corfu.health.problems import ProblemCode
 from corfu.runtime.disk_check import CHECK_INTERVAL_S
 from corfu.sequencer.settings import SequencerSettings
 from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
+from tests.health import texts
 from tests.sim.cluster import cluster_test
 
 pytestmark = pytest.mark.more
@@ -23,8 +24,7 @@ SETTINGS = SequencerSettings(slow_disk_s=3)
 
 async def health_of(world):
     client = AdminClient(world.open_driver(None))
-    health = await client.health(",".join(map(str, world.sequencers)), 1)
-    return with_degraded_units(health, await client.counts(world.sequencers))
+    return await client.health(",".join(map(str, world.sequencers)), 1)
 
 
 async def append_for(world, seconds, slow_units):
@@ -44,7 +44,7 @@ async def test_hung_disk_of_an_idle_replica_is_a_problem_until_it_recovers(world
     host = getattr(world, role)
     host.hang_disk()
     await asyncio.sleep(2 * CHECK_INTERVAL_S + HUNG_S)
-    (problem,) = (await health_of(world)).missing
+    (problem,) = texts((await health_of(world)).missing)
     assert f"at {host.address} has not finished a write for " in problem
     host.heal()
     await asyncio.sleep(0.5)
@@ -56,12 +56,12 @@ async def test_failing_disk_of_an_idle_replica_is_a_problem(world):
     await asyncio.sleep(4)
     world.follower.disk.fail_next_sync(times=3)
     await asyncio.sleep(2 * CHECK_INTERVAL_S)
-    (problem,) = (await health_of(world)).missing
+    (problem,) = texts((await health_of(world)).missing)
     assert "failed a write (EIO)" in problem
     world.follower.disk.clear_sync_failures()
     world.follower.disk.fail_next_sync(errno.ENOSPC, times=2)
     await asyncio.sleep(CHECK_INTERVAL_S + 0.1)
-    (problem,) = (await health_of(world)).missing
+    (problem,) = texts((await health_of(world)).missing)
     assert "is full" in problem
     assert "replace" not in problem
     await asyncio.sleep(2 * CHECK_INTERVAL_S + 0.1)
@@ -72,17 +72,17 @@ async def test_failing_disk_of_an_idle_replica_is_a_problem(world):
 @cluster_test(**CHAIN, spares=1, sequencer=SETTINGS)
 async def test_slow_unit_is_replaced_but_a_slow_chain_is_not(world):
     health = await append_for(world, 8, {1, 2, 3})
-    assert (health.problems, health.best.layout.epoch) == ((), 1)
+    assert (texts(health.problems), health.best.layout.epoch) == ((), 1)
     health = await append_for(world, 10, {2})
     assert [each.chains for each in health.best.layout.segments] == [((1, 3, 4),)]
     assert health.problems == ()
-    assert "unit 2 was replaced because of slow fsyncs" in health.remarks[-1]
+    assert "unit 2 was replaced because of slow fsyncs" in health.texts(ProblemCode.SERVER_SLOW)[0]
 
 
 @cluster_test(**CHAIN, spares=0, sequencer=SETTINGS)
 async def test_slow_unit_without_a_spare_is_degraded_until_it_recovers(world):
     health = await append_for(world, 6, {2})
-    (problem,) = health.problems
+    (problem,) = texts(health.problems)
     assert f"unit 2 at {world.units[1].address} is degraded" in problem
     assert health.best.goals == ()
     assert (await append_for(world, 4, ())).problems == ()

@@ -10,10 +10,11 @@ from corfu.admin.goal_client import newest_status, set_goal, watch
 from corfu.admin.maintenance_client import end_maintenance, start_maintenance
 from corfu.cluster.goals import Goal, GoalKind, GoalStatus
 from corfu.errors import AppendError, NotAppendedError
-from corfu.health.capacity import capacity_of, with_chain_space
-from corfu.health.summary import assess, with_refused
+from corfu.health.capacity import capacity_of, space_problems
+from corfu.health.checks import assess
 from corfu.tools.cli.cluster.chain import chain_table
 from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
+from tests.health import status_with, texts
 from tests.sim.harness import as_test
 from tests.sim.unit_outages import Scenario
 
@@ -60,8 +61,9 @@ class Filling(Scenario):
     async def report(self):
         """Return the health and the capacity, as `corfu status` finds them."""
         counts = {e.address: e.process.core.counts(e.clock) for e in self.hosts if e.running}
-        health = with_chain_space(assess((), [await newest_status(self.operator)]), counts)
-        return health, capacity_of(health, counts)
+        health = assess((), [await newest_status(self.operator)])
+        health = status_with(health, counts, self.leader.process.core.findings(self.leader.clock))
+        return health, capacity_of(health)
 
     async def reach(self, kind, *units):
         goal = Goal(self.rng.randbytes(16), kind, units)
@@ -226,8 +228,8 @@ async def test_conditional_append_on_a_full_disk_gets_no_advice_about_conflicts(
 async def test_status_is_healthy_and_names_the_read_only_chain_and_its_unusable_space(world):
     await world.fill_first_chain()
     health, _ = await world.report()
-    read_only, unequal = health.remarks
-    assert with_refused(health, {world.units[0].address: "no space"}).problems == ()
+    read_only, unequal = texts(space_problems(health))
+    assert status_with(health, refused={world.units[0].address: "no space"}).problems == ()
     assert list(chain_table(health.best).columns[2].cells) == ["up", "read-only"]
     assert read_only.startswith("the chain of units 1, 2 is read-only, because unit 1 has only")
     assert unequal.startswith("the chain of units 1, 2 cannot use 7.")
@@ -267,7 +269,7 @@ async def test_spare_that_is_too_small_is_refused_or_waits_and_appends_continue(
     await world.until(lambda: world.opened == ((2, 3),), 20)
     await asyncio.sleep(20)
     health, _ = await world.report()
-    assert any("unit 3 needs" in each for each in health.problems)
+    assert any("unit 3 needs" in each for each in texts(health.problems))
     for _ in range(15):
         await world.append(RECORD)
 
@@ -287,7 +289,7 @@ async def test_spare_that_is_too_small_stays_out_of_a_chain_that_takes_appends(w
         world.leader.kill()
     await asyncio.sleep(8)
     health, _ = await world.report()
-    assert any("unit 4 needs" in each for each in health.problems)
+    assert any("unit 4 needs" in each for each in texts(health.problems))
     for _ in range(50):
         await world.append(RECORD)
     assert world.opened == ((2, 3),)

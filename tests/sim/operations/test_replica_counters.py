@@ -9,6 +9,7 @@ from corfu.admin.admin_client import AdminClient
 from corfu.messages import GetCounts
 from corfu.ports import UnansweredError
 from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
+from tests.health import texts
 from tests.sim.cluster import cluster_test
 
 pytestmark = [pytest.mark.more, pytest.mark.parametrize("role", ["leader", "follower"])]
@@ -32,7 +33,9 @@ async def problems_with(world, replica, *, counters_s, status_s):
         return await ask(to, message, budget_s)
 
     driver.ask = delayed
-    return (await AdminClient(driver).health(",".join(map(str, world.sequencers)), 1)).missing
+    return texts(
+        (await AdminClient(driver).health(",".join(map(str, world.sequencers)), 1)).missing
+    )
 
 
 async def replica_with(world, role):
@@ -44,6 +47,7 @@ async def replica_with(world, role):
 async def test_problem_in_late_counters_is_reported(world, role):
     replica = await replica_with(world, role)
     replica.worker.pause()
+    await asyncio.sleep(10)
     (problem,) = await problems_with(world, replica, counters_s=0.5, status_s=0.5)
     assert "has not finished a write" in problem
     replica.worker.resume()
@@ -57,6 +61,7 @@ async def test_replica_that_stops_answering_is_a_problem(world, role):
 
 
 @cluster_test(latency=FAST)
-async def test_replica_of_a_version_without_counters_is_healthy(world, role):
+async def test_replica_that_returns_no_counters_is_a_problem(world, role):
     replica = await replica_with(world, role)
-    assert await problems_with(world, replica, counters_s=math.inf, status_s=0) == ()
+    (problem,) = await problems_with(world, replica, counters_s=math.inf, status_s=0)
+    assert str(replica.address) in problem

@@ -6,10 +6,12 @@ from unittest.mock import patch
 import pytest
 
 from corfu.admin.admin_client import AdminClient
+from corfu.health.load import overloads
 from corfu.runtime.driver import Driver
 from corfu.sequencer.settings import SequencerSettings
-from corfu.tools.cli.reports.polling import take_snapshot
+from corfu.tools.cli.reports.polling import read_status
 from corfu.tools.lab.sim.machine.disk_worker import DiskLatency
+from tests.health import texts
 from tests.sim.cluster import cluster_test
 
 pytestmark = pytest.mark.more
@@ -62,14 +64,14 @@ async def health_after_appends(world, log, seconds):
     client = AdminClient(world.open_driver(None))
     # The fast path's average stays low for as long as the disk worker executes the commits.
     with patch.object(Driver, "_commit_us", return_value=1000):
-        return (await take_snapshot(client, ",".join(map(str, world.sequencers)), 1, None)).health
+        return await read_status(client, ",".join(map(str, world.sequencers)), 1)
 
 
 def assert_blames_disks(health, units):
-    (remark,) = (each for each in health.remarks if each.startswith("the disks of"))
+    (remark,) = (each for each in texts(health.remarks) if each.startswith("the disks of"))
     assert all(f"unit {id_} (" in remark for id_ in units), remark
-    assert health.slow_disks == health.overloaded != frozenset()
-    assert not any("CPU" in each for each in (*health.problems, *health.remarks))
+    assert {each.is_disk for each in overloads(health).values()} == {True}
+    assert not any("CPU" in each for each in (*texts(health.problems), *texts(health.remarks)))
 
 
 @cluster_test(**CLUSTER)

@@ -10,11 +10,12 @@ from corfu.admin.admin_client import AdminClient
 from corfu.messages import GetDirectory, GetFeatures, GetServer, Inspect
 from corfu.ports import UnansweredError
 from corfu.tools.cli.cluster import status, top
-from corfu.tools.cli.reports.polling import take_snapshot
+from corfu.tools.cli.reports.polling import read_status
 from corfu.tools.cli.reports.snapshot_json import snapshot_json
 from corfu.tools.console.metrics import exposition
 from corfu.tools.lab.sim.machine.network import PathFault
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
+from tests.health import texts
 from tests.sim.cluster import cluster_test
 from tests.sim.gateways import scenario_test
 
@@ -45,13 +46,13 @@ class Poller:
     async def poll(self):
         self.requests.clear()
         began = self.world.loop.time()
-        self.snapshot = await take_snapshot(self.client, self.cluster, 2, self.snapshot)
+        self.snapshot = await read_status(self.client, self.cluster, 2, self.snapshot)
         self.took_s = self.world.loop.time() - began
-        return list(self.snapshot.health.problems)
+        return list(texts(self.snapshot.problems))
 
     async def problems(self):
         """Return the problems of `corfu status`, checking that all other views have them too."""
-        found = status.as_json(await status.report_of(self.client, self.cluster, 2))["problems"]
+        found = status.as_json(*await status.report_of(self.client, self.cluster, 2))["problems"]
         for _ in range(2):
             await self.poll()
             assert snapshot_json([self.snapshot])["problems"] == found
@@ -92,11 +93,11 @@ async def test_death_of_the_last_gateway_is_a_problem_and_its_clean_stop_a_remar
     gateway.start()
     await asyncio.sleep(10)
     assert await poller.problems() == []
-    assert text not in str(poller.snapshot.health.remarks)
+    assert text not in str(poller.snapshot.remarks)
     gateway.stop()
     await asyncio.sleep(20)
     assert await poller.problems() == []
-    assert text in str(poller.snapshot.health.remarks)
+    assert text in str(poller.snapshot.remarks)
 
 
 @cluster_test(**CHAIN)

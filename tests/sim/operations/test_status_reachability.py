@@ -8,6 +8,7 @@ from corfu.admin.admin_client import AdminClient
 from corfu.tools.cli.reports.unit_status import state_of
 from corfu.tools.lab.sim.machine.network import PathFault
 from corfu.tools.lab.sim.options import RELIABLE_NETWORK
+from tests.health import texts
 from tests.sim.cluster import cluster_test
 
 pytestmark = pytest.mark.more
@@ -30,7 +31,7 @@ async def test_caller_without_a_path_to_the_leader_blames_no_unit(world):
     await asyncio.sleep(6)
     for _ in range(4):
         health = await health_without(world, world.leader)
-        (problem,) = health.problems
+        (problem,) = texts(health.problems)
         assert f"{world.leader.address}, is unreachable from this machine" in problem
         assert unit_states(health) == {"up"}
 
@@ -41,7 +42,7 @@ async def test_caller_that_reaches_only_followers_calls_the_units_unreachable(wo
     states = set()
     for _ in range(4):
         health = await health_without(world, world.leader, *world.units)
-        assert all("is unreachable from this machine" in each for each in health.problems)
+        assert all("is unreachable from this machine" in each for each in texts(health.problems))
         states |= unit_states(health)
     assert states - {"up"} == {"unreachable"}
 
@@ -51,7 +52,7 @@ async def test_failed_leader_is_not_reported_as_leading(world):
     await asyncio.sleep(4)
     world.follower.kill()
     world.leader.kill()
-    assert "no replica leads" in (await health_without(world)).problems[0]
+    assert "no replica leads" in texts((await health_without(world)).problems)[0]
 
 
 @cluster_test(**CHAIN)

@@ -5,13 +5,14 @@ from dataclasses import replace
 
 import pytest
 
-from corfu.health import summary
-from corfu.tools.cli.reports import status_archive
+from corfu.health import archive, replicas, units
+from corfu.health.problems import Problem, ProblemCode
 from corfu.tools.lab.sim.checks.status import cluster_health
 from corfu.tools.lab.sim.operators import advice
 from corfu.tools.lab.sim.operators.disasters import with_disasters
 from corfu.tools.lab.sim.operators.operator import Operator
 from corfu.tools.lab.sim.seed import simulate
+from tests.health import omit_checks
 from tests.planted.archive import archive_options
 from tests.sim.harness import QUIET, passing_run
 from tests.sim.unit_outages import scenario
@@ -68,12 +69,13 @@ async def test_status_asks_for_one_command_if_several_chains_are_lost(world):
     [("corfu chain abandon 3", "missing-advice"), ("corfu unit format 1 2", "unknown-advice")],
 )
 def test_seed_fails_with_wrong_advice_about_a_lost_chain(monkeypatch, text, rule):
-    monkeypatch.setattr(summary, "_unreachable_chains", lambda *_, **__: [text])
+    wrong = Problem(ProblemCode.CHAIN_DOWN, "units 1, 2", text)
+    omit_checks(monkeypatch, units.down_chain_problems, added=[lambda _: [wrong]])
     assert rule in simulate(0, LOST_CHAIN).problem
 
 
 def test_seed_fails_without_advice_about_a_lost_majority(monkeypatch):
-    monkeypatch.setattr(summary, "_lost_majority", lambda _: [])
+    omit_checks(monkeypatch, replicas.leader_problems)
     assert "corfu recover replicas is needed" in simulate(0, with_disasters(QUIET)).problem
 
 
@@ -81,11 +83,11 @@ def test_seed_fails_without_advice_about_a_lost_majority(monkeypatch):
 def test_seed_fails_without_advice_about_a_lost_file(monkeypatch):
     options = archive_options("file_abandoned")
     assert "advice archive abandon" in passing_run(0, options).faults
-    monkeypatch.setattr(status_archive, "_EVICTION_WAITS", "")
+    monkeypatch.setattr(archive, "_EVICTION_WAITS", "")
     assert "missing-advice" in simulate(0, options).problem
 
 
 @pytest.mark.long
 def test_seed_fails_without_advice_about_a_lost_manifest(monkeypatch):
-    monkeypatch.setattr(status_archive, "_problem_text", lambda _: "an archiver has a problem")
+    monkeypatch.setattr(archive, "_reported", lambda code, _: Problem(code, "archive", "failed"))
     assert "missing-advice" in simulate(0, archive_options("manifest_lost")).problem

@@ -4,9 +4,9 @@ from dataclasses import replace
 
 import pytest
 
+from corfu.health import archive
 from corfu.sequencer.leader.archive_members import ArchiveMembers
 from corfu.sequencer.leader.eviction_verifier import EvictionVerifier
-from corfu.tools.cli.reports import status_archive
 from corfu.tools.lab.sim import draw
 from corfu.tools.lab.sim.archive import redundancy
 from corfu.tools.lab.sim.archive.redundancy import RedundancyAuditor
@@ -38,7 +38,7 @@ def test_audit_finds_an_eviction_with_too_few_copies(monkeypatch):
 
 @pytest.mark.long
 def test_audit_finds_a_status_that_overlooks_too_few_archivers(monkeypatch):
-    monkeypatch.setattr(status_archive, "placement_problems", lambda _: ())
+    monkeypatch.setattr(archive, "member_problems", lambda _: ())
     options = replace(FEW_ARCHIVERS, seconds=2 * redundancy.NOTICE_S)
     assert "false-health" in simulate(0, options).problem
 

@@ -7,7 +7,7 @@ import pytest
 
 from corfu.admin.goal_client import set_goal
 from corfu.cluster.goals import GoalKind
-from corfu.health import summary
+from corfu.health import units
 from corfu.sequencer.leader import abandonment
 from corfu.storage_units.storage.journal_files import JournalFiles
 from corfu.tools.cli.common.connections import new_goal
@@ -16,6 +16,7 @@ from corfu.tools.lab.sim.checks.invariants import RuleBroken
 from corfu.tools.lab.sim.operators.advice import wait_for_advice
 from corfu.tools.lab.sim.seed import simulate
 from corfu.types import SyncMode
+from tests.health import omit_checks
 from tests.sim.harness import QUIET, passing_run
 from tests.sim.unit_outages import scenario
 
@@ -87,8 +88,7 @@ async def test_entry_that_is_lost_before_its_commit_was_not_acknowledged(world):
 
 def test_audit_finds_a_status_that_overlooks_a_pending_rebuild(monkeypatch):
     options = replace(ABSENCE, change_gap_s=12.0)
-    monkeypatch.setattr(summary, "_short_chains", lambda _: [])
-    monkeypatch.setattr(summary, "rebuild_problems", lambda _: [])
+    omit_checks(monkeypatch, units.layout_problems)
     assert "false-health" in simulate(1, options).problem
 
 

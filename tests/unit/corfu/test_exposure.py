@@ -5,6 +5,7 @@ from types import SimpleNamespace
 import pytest
 
 from corfu.cluster.exposure import (
+    POLICY_COUNTER,
     Exposure,
     ListenAddress,
     ListenPolicy,
@@ -75,16 +76,16 @@ def handler(consent, *, is_upgraded=False, **own):
 def test_replica_of_release_0_6_is_upgrading_until_the_features_are_enabled():
     assert ListenPolicy.from_counts({}) is ListenPolicy.UPGRADING
     for is_upgraded, expected in ((False, ListenPolicy.UPGRADING), (True, ListenPolicy.CLOSED)):
-        counts = handler(ListenPolicy.UPGRADING, is_upgraded=is_upgraded).counts(0)
+        counts = {POLICY_COUNTER: handler(ListenPolicy.UPGRADING, is_upgraded=is_upgraded).policy}
         assert ListenPolicy.from_counts(counts) is expected
 
 
 def test_reports_are_problems_until_they_expire():
     replica = handler(ListenPolicy.UPGRADING)
-    without_keys, without_tls = exposure_problems(replica.counts(1))
+    without_keys, without_tls = exposure_problems(replica.exposed(1))
     assert "console, the Kafka gateway at 10.0.0.2:9092: " in without_keys
     assert "through the Kafka gateway at 10.0.0.2:9092: " in without_tls
-    (own,) = exposure_problems(replica.counts(REPORT_VALID_S))
+    (own,) = exposure_problems(replica.exposed(REPORT_VALID_S))
     assert "gateway" not in own
 
 
@@ -92,5 +93,5 @@ def test_reports_are_problems_until_they_expire():
     "replica", [handler(ListenPolicy.OPEN), handler(ListenPolicy.UPGRADING, has_key=True)]
 )
 def test_open_or_required_keys_settle_only_the_reports_about_keys(replica):
-    (problem,) = exposure_problems(replica.counts(1))
+    (problem,) = exposure_problems(replica.exposed(1))
     assert "--tls-cert" in problem

@@ -13,11 +13,12 @@ from corfu.messages import (
     REPORT_VALID_S,
     REPORTS_MAX,
     LoginCounters,
+    ReplicaFindings,
     ReportCertificate,
     ReportLogins,
 )
 from corfu.sequencer.handlers.gateway_reports import CertificateList, LoginCounterList
-from corfu.tools.console.login_metrics import jwks_gauge
+from corfu.tools.console.gateway_metrics import jwks_gauge
 from corfu.types import Address
 from tests.certificates import CertificateAuthority, issue
 
@@ -76,8 +77,8 @@ def test_leader_keeps_the_earliest_valid_reports_until_they_are_stale():
         listed.on_report(ReportCertificate(1, name, 0), None, 0)
     for number in reversed(range(REPORTS_MAX + 5)):
         listed.on_report(ReportCertificate(1, f"host:{number}", number), None, 0)
-    assert sorted(listed.counts(1).values()) == list(range(REPORTS_MAX))
-    assert listed.counts(REPORT_VALID_S) == {}
+    assert sorted(dict(listed.recent(1)).values()) == list(range(REPORTS_MAX))
+    assert listed.recent(REPORT_VALID_S) == ()
 
 
 def test_leader_lists_a_limited_number_of_recent_login_reports():
@@ -85,9 +86,13 @@ def test_leader_lists_a_limited_number_of_recent_login_reports():
     for name in ("a\n", "x" * 301, *map(str, range(REPORTS_MAX + 1))):
         listed.on_report(ReportLogins(1, name, LoginCounters()), None, 0)
     listed.on_report(ReportLogins(1, "0", LoginCounters(jwks_failing=1)), None, 1)
-    names = {labels["gateway"] for labels, _ in jwks_gauge(listed.counts(1))[2]}
+    names = {
+        labels["gateway"] for labels, _ in jwks_gauge(ReplicaFindings(logins=listed.recent(1)))[2]
+    }
     assert names == set(map(str, range(REPORTS_MAX)))
-    assert jwks_gauge(listed.counts(REPORT_VALID_S))[2] == [({"gateway": "0"}, 1)]
+    assert jwks_gauge(ReplicaFindings(logins=listed.recent(REPORT_VALID_S)))[2] == [
+        ({"gateway": "0"}, 1)
+    ]
 
 
 def handshake(tls, certificate):

@@ -14,10 +14,18 @@ from msgspec import structs
 
 from corfu.admin.hole_search import Age, Diagnosis, HoleRun, HoleState
 from corfu.gateway.kafka.broker.monitor import GatewaySnapshot
-from corfu.messages import LossyServer, NetworkFaults, RebuildStatus, ServerId, ServerLink
+from corfu.messages import (
+    LossyServer,
+    NetworkFaults,
+    RebuildStatus,
+    ReplicaFindings,
+    ServerId,
+    ServerLink,
+)
 from corfu.tools.cli.reports.snapshot_json import snapshot_json
 from corfu.tools.console.metrics import exposition
 from corfu.types import Offset, UnitId
+from tests.health import status_with
 from tests.rules import ROOT
 from tests.unit.tools.cli.cluster.snapshots import snapshot_at
 from tests.unit.tools.cli.reports.archive_reports import SIZES, archive_snapshot
@@ -37,7 +45,7 @@ def test_state_is_json_with_rates_between_two_snapshots() -> None:
 
 def test_state_includes_holes_spares_and_rebuild_progress() -> None:
     snapshot = snapshot_at(1.0, 300, {})
-    best = snapshot.health.best
+    best = snapshot.best
     spare = structs.replace(best.units[0], unit=UnitId(7))
     rebuild = RebuildStatus(UnitId(2), Offset(0), Offset(100), Offset(25))
     best = structs.replace(best, units=(*best.units, spare), rebuilds=(rebuild,))
@@ -45,13 +53,13 @@ def test_state_includes_holes_spares_and_rebuild_progress() -> None:
     run = HoleRun(
         Offset(17), Offset(18), 1, 0, (UnitId(1), UnitId(2)), diagnosis, Age(2500, at_least=False)
     )
-    state = snapshot_json(
-        [replace(snapshot, health=replace(snapshot.health, best=best), holes=(run,))]
-    )
+    state = snapshot_json([replace(snapshot, best=best, holes={str(run): run.count})])
     assert state["holes"] == ["offset 17: half-written for 2.5 s, waits for unit 2"]
     assert [(each["unit"], each["state"]) for each in state["others"]] == [(7, "spare")]
     assert state["chains"][0][1]["rebuild"] == {"percent": 25, "left_s": None}
-    assert "corfu_holes 1" in exposition(replace(snapshot, holes=(run,))).splitlines()
+    assert (
+        "corfu_holes 1" in exposition(replace(snapshot, holes={str(run): run.count})).splitlines()
+    )
 
 
 def test_metrics_are_in_the_prometheus_text_format() -> None:
@@ -105,8 +113,8 @@ def test_metrics_include_rebuild_progress() -> None:
         RebuildStatus(UnitId(2), Offset(start), Offset(start + 100), Offset(start + 25))
         for start in (0, 100)
     )
-    best = structs.replace(snapshot.health.best, rebuilds=rebuilds)
-    changed = replace(snapshot, health=replace(snapshot.health, best=best))
+    best = structs.replace(snapshot.best, rebuilds=rebuilds)
+    changed = replace(snapshot, best=best)
     assert 'corfu_rebuild_ratio{unit="2"} 0.25' in exposition(changed)
 
 
@@ -115,15 +123,16 @@ def test_metrics_include_network_faults_and_chains_that_are_down() -> None:
     assert {"corfu_broken_links 0", "corfu_down_chains 0"} <= {*exposition(snapshot).splitlines()}
     unit, replica = ServerId(is_replica=False, id=1), ServerId(is_replica=True, id=2)
     faults = NetworkFaults((ServerLink(unit, replica),), (LossyServer(replica, 25, 1),))
-    best = snapshot.health.best
+    best = snapshot.best
     silent = tuple(structs.replace(each, heard_ms=None) for each in best.units)
-    health = replace(
-        snapshot.health, network_faults=faults, best=structs.replace(best, units=silent)
-    )
-    lines = exposition(replace(snapshot, health=health)).splitlines()
+    changed = status_with(snapshot, findings=ReplicaFindings(network=faults))
+    lines = exposition(changed).splitlines()
+    assert 'corfu_problem{code="packet_loss",severity="degraded",subject="replica 2"} 1' in lines
     assert "corfu_broken_links 1" in lines
     assert 'corfu_packet_loss_ratio{server="replica 2"} 0.25' in lines
-    assert "corfu_down_chains 1" in lines
+    assert "corfu_down_chains 1" in exposition(
+        replace(snapshot, best=structs.replace(best, units=silent))
+    )
 
 
 def test_alerts_and_dashboard_use_metrics_that_exist() -> None:
@@ -157,9 +166,9 @@ def test_promtool_accepts_metrics_and_rules() -> None:
 def test_live_chains_fall_to_zero_when_no_unit_responds() -> None:
     snapshot = snapshot_at(1.0, 300, {})
     assert "corfu_live_chains 1" in exposition(snapshot).splitlines()
-    silent = tuple(structs.replace(each, heard_ms=None) for each in snapshot.health.best.units)
-    health = replace(snapshot.health, best=structs.replace(snapshot.health.best, units=silent))
-    assert "corfu_live_chains 0" in exposition(replace(snapshot, health=health)).splitlines()
+    silent = tuple(structs.replace(each, heard_ms=None) for each in snapshot.best.units)
+    changed = replace(snapshot, best=structs.replace(snapshot.best, units=silent))
+    assert "corfu_live_chains 0" in exposition(changed).splitlines()
 
 
 def archive_series(archivers, copies, wanted=3):

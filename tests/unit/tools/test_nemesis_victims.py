@@ -6,7 +6,7 @@ import pytest
 from msgspec.structs import replace
 
 from corfu.cluster.layout import Layout, Leader, Replica, Segment, Unit
-from corfu.health.summary import assess
+from corfu.health.checks import assess
 from corfu.messages import ReplicaRole, StatusIs, UnitStatus
 from corfu.tools.lab.nemesis.plan import FaultKind, survivable_kinds
 from corfu.tools.lab.nemesis.victims import (

@@ -3,12 +3,12 @@
 from __future__ import annotations
 
 from corfu.admin.admin_client import AdminClient
+from corfu.admin.archive_status import read_archive
 from corfu.cluster.addresses import parse_addresses
 from corfu.tools.cli.common.connections import with_any_key
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import use_key
 from corfu.tools.cli.common.runner import run
-from corfu.tools.cli.reports.status_archive import read_archive
 
 
 def require_all_copies(cluster: str, key: str | None, timeout_s: float) -> None:
@@ -16,11 +16,9 @@ def require_all_copies(cluster: str, key: str | None, timeout_s: float) -> None:
 
     async def check(client: AdminClient) -> None:
         health = await client.health(cluster, timeout_s)
-        leader = health.leader_address
-        counts = await client.counts([leader] if leader else [])
-        if leader in counts and not counts[leader].get("has_archive"):
+        if health.leader_counts.get("has_archive") == 0:
             return
-        archive = await read_archive(client, health, counts)
+        archive = await read_archive(client, health)
         if archive is None or archive.copies is None:
             raise CommandError("degraded: no leader reports the state of the archive", Status.NO)
         if archive.copies < (wanted := archive.copies_wanted):

@@ -11,10 +11,12 @@ import click
 from rich.table import Table
 
 from corfu.admin.admin_client import AdminClient
+from corfu.admin.archive_status import read_archive
 from corfu.admin.chain_compare import ChainDifference, compare
 from corfu.cluster.goals import GoalKind
 from corfu.cluster.retirement import MOVE
-from corfu.health.summary import Health, all_chains, percent, read_only_chains
+from corfu.health.status import ClusterStatus
+from corfu.health.summary import all_chains, percent, read_only_chains
 from corfu.messages import RebuildStatus, StatusIs
 from corfu.text.display import duration_text
 from corfu.tools.cli.common.arguments import OFFSET, range_options
@@ -33,7 +35,6 @@ from corfu.tools.cli.common.tables import (
     table_console,
 )
 from corfu.tools.cli.reports.retirement_text import retired_chains
-from corfu.tools.cli.reports.status_archive import find_archive
 from corfu.tools.cli.reports.unit_status import Rebuilds, chain_units, rebuilds_of
 from corfu.types import Offset, Range, UnitId
 
@@ -192,7 +193,7 @@ def rebuild_text(rebuild: RebuildStatus, left: float | None) -> str:
 
 
 async def _status_with_rebuilds(
-    opts: CommonOptions, client: AdminClient, health: Health
+    opts: CommonOptions, client: AdminClient, health: ClusterStatus
 ) -> tuple[StatusIs, Rebuilds]:
     """Return the status and the rebuilds. Polls twice if a rebuild needs a time estimate."""
     if not health.best.rebuilds:
@@ -253,9 +254,9 @@ async def _check(
     start: Offset | None,
     end: Offset | None,
     client: AdminClient,
-    health: Health,
+    health: ClusterStatus,
 ) -> tuple[Range, list[ChainDifference], list[UnitId]]:
-    status, archive = health.best, await find_archive(client, health)
+    status, archive = health.best, await read_archive(client, health)
     last = min(status.closed_until, status.closed_until if end is None else end)
     newest = Offset(max(0, last - CHECKED_OFFSETS))
     first = max(status.trim_mark, newest if start is None else start)

@@ -11,6 +11,7 @@ from dataclasses import dataclass, field, replace
 import click
 
 from corfu.admin.admin_client import AdminClient
+from corfu.admin.archive_status import query_archivers, read_archive
 from corfu.admin.hole_search import Age, Diagnosis, HoleState, age_of, diagnose, inspect
 from corfu.client.directory.stream_listing import StreamListing
 from corfu.cluster.addresses import parse_addresses
@@ -33,7 +34,8 @@ from corfu.formats.entry_ids import client_of
 from corfu.formats.labels import NO_STREAM, BatchLabel, batch_indexes, batch_labels, summary_of
 from corfu.formats.large import is_main, is_part, parts_of
 from corfu.formats.value import Value
-from corfu.health.summary import Health
+from corfu.health.archive_report import ArchiveReport
+from corfu.health.status import ClusterStatus
 from corfu.messages import (
     EVERY_START,
     Copy,
@@ -60,8 +62,6 @@ from corfu.tools.cli.common.tables import (
     plain_table,
     table_console,
 )
-from corfu.tools.cli.reports.hole_text import age_text
-from corfu.tools.cli.reports.status_archive import ArchiveReport, find_archive, query_archivers
 from corfu.types import JUNK_ID, Offset, Position, Range, RequestId, State, StreamId, UnitId
 
 _CODECS = {
@@ -352,7 +352,7 @@ def _incomplete_text(report: OffsetReport, diagnosis: Diagnosis) -> str:
     unit = diagnosis.waits_for
     match diagnosis.state:
         case HoleState.HOLE:
-            since = "" if report.age is None else f", granted {age_text(report.age)} ago"
+            since = "" if report.age is None else f", granted {report.age} ago"
             no_leader = (
                 "" if report.tail is not None else " There is no leader: only readers fill it."
             )
@@ -396,7 +396,7 @@ async def inspect_offset(
     )
     content = None if holder is None else await _content(client, holder, layout, offset, budget_s)
     # Asked last, so that it covers whatever the units had evicted when they replied.
-    archived = await _archived_copy(client, await find_archive(client, health), offset)
+    archived = await _archived_copy(client, await read_archive(client, health), offset)
     if archived is not None:
         copies = [replace(each, uses_archive=True) for each in copies]
         content = archived.content if _reads_archive(copies, archived) else content
@@ -440,7 +440,7 @@ async def _archived_copy(
 
 
 async def _names(
-    client: AdminClient, health: Health, content: EntryInfo, budget_s: float
+    client: AdminClient, health: ClusterStatus, content: EntryInfo, budget_s: float
 ) -> dict[StreamId, str]:
     """Return the names of an entry's streams and tables by id, as far as a leader responds."""
     listing = StreamListing()
@@ -473,7 +473,9 @@ async def _content(
     return entry_info(reply.entries[0].entry, offset)
 
 
-async def _age(client: AdminClient, health: Health, offset: Offset, budget_s: float) -> Age | None:
+async def _age(
+    client: AdminClient, health: ClusterStatus, offset: Offset, budget_s: float
+) -> Age | None:
     """Return how long ago an offset was granted; None if it is closed or its age is unknown."""
     leader, address = health.leader, health.leader_address
     if leader is None or address is None or leader.tail is None:

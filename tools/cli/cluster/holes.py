@@ -14,7 +14,7 @@ from corfu.admin.admin_client import AdminClient
 from corfu.admin.hole_search import HoleRun, HoleSearch, HoleState
 from corfu.cluster.addresses import parse_addresses
 from corfu.cluster.layout import Layout
-from corfu.messages import GetHoles, HolesAre, SlowClient
+from corfu.messages import GetHoles, GetSlowClients, HolesAre, SlowClient, SlowClientsAre
 from corfu.tools.cli.common.arguments import OFFSET, range_options
 from corfu.tools.cli.common.common_options import CommonOptions, common_options
 from corfu.tools.cli.common.connections import connect_admin
@@ -28,11 +28,9 @@ from corfu.tools.cli.common.tables import (
     plain_table,
     table_console,
 )
-from corfu.tools.cli.reports.hole_text import age_text
 from corfu.tools.cli.reports.slow_clients import (
     REMEDY,
     client_name,
-    read_slow_clients,
     slow_client_json,
     slow_client_text,
 )
@@ -119,8 +117,8 @@ async def _search(
         search = HoleSearch(client, layout, leader_view.samples, older_than_ms)
         with progress_bar("querying the units", layout.count_unskipped(*span)) as advance:
             runs = await search.run(span, advance)
-        counts = (await client.counts([leader], budget_s)).get(leader, {})
-        slow = await read_slow_clients(client, leader, counts, budget_s)
+        reply = await client.fetch(leader, SlowClientsAre, GetSlowClients, budget_s=budget_s)
+    slow = None if reply is None else reply.clients
     rest = Range(span.end, wanted.end)
     silent = tuple(sorted(search.silent))
     return HoleReport(leader_view.closed_until, leader_view.tail, span, rest, runs, silent, slow)
@@ -189,7 +187,7 @@ def _print(found: HoleReport, count: int | None) -> None:
                 f"{each.start:,}" if each.count == 1 else offsets_text(each.start, each.end),
                 f"{each.count:,}",
                 each.diagnosis.state.value,
-                age_text(each.age),
+                str(each.age),
                 f"{each.chain} ({chain_text(each.units)})",
                 Text(f"{writer}, or a fill") if waits is None else f"unit {waits}",
             )

@@ -8,8 +8,9 @@ import click
 from msgspec.structs import replace
 
 from corfu.admin.admin_client import AdminClient
+from corfu.admin.archive_status import lost_ranges
 from corfu.cluster.layout import Layout
-from corfu.health.summary import Health
+from corfu.health.status import ClusterStatus
 from corfu.messages import StatusIs
 from corfu.text.display import timestamp_text
 from corfu.tools.cli.common.common_options import CommonOptions, common_options
@@ -31,7 +32,6 @@ from corfu.tools.cli.reports.layout_history import (
     layout_json,
     with_changes,
 )
-from corfu.tools.cli.reports.status_archive import lost_ranges
 from corfu.types import Epoch
 
 
@@ -71,7 +71,9 @@ With an archive, the units lack the evicted offsets, and archived ones outlive t
 def show(epoch: int | None, opts: CommonOptions) -> None:
     """Show the segments and chains of the active layout, or of an earlier one."""
 
-    async def fetch(client: AdminClient, health: Health) -> tuple[StatusIs, tuple[Layout, ...]]:
+    async def fetch(
+        client: AdminClient, health: ClusterStatus
+    ) -> tuple[StatusIs, tuple[Layout, ...]]:
         past = () if epoch is None else await client.past(health, opts.status_timeout_s)
         return replace(health.best, lost=await lost_ranges(client, health)), past
 
@@ -106,8 +108,8 @@ def history(count: int | None, opts: CommonOptions) -> None:
     """List past layouts, with what each one changed and why."""
 
     async def fetch(
-        client: AdminClient, health: Health
-    ) -> tuple[Health, tuple[Layout, ...], EpochDetails]:
+        client: AdminClient, health: ClusterStatus
+    ) -> tuple[ClusterStatus, tuple[Layout, ...], EpochDetails]:
         past = await client.past(health, opts.status_timeout_s)
         return health, past, await epoch_details(client, health)
 

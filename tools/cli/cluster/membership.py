@@ -12,7 +12,8 @@ from corfu.cluster.addresses import parse_addresses, parse_reachable
 from corfu.cluster.goals import NO_REPLICA, REPLICA_GOAL_KINDS, Goal, GoalKind, GoalStatus
 from corfu.cluster.layout import Replica
 from corfu.errors import UsageError
-from corfu.health.summary import Health, even_size_remarks
+from corfu.health.replicas import even_size_remarks
+from corfu.health.status import ClusterStatus
 from corfu.messages import StatusIs
 from corfu.sequencer.state.membership import REPLICAS_MAX
 from corfu.tools.cli.common.arguments import ParsedType
@@ -140,7 +141,7 @@ def _active_goals(status: StatusIs) -> list[Goal]:
     ]
 
 
-def _stopped(health: Health) -> set[ReplicaId | None]:
+def _stopped(health: ClusterStatus) -> set[ReplicaId | None]:
     return {each.id for each in health.replicas if each.answer is None}
 
 
@@ -170,7 +171,7 @@ def _members_after(status: StatusIs, goals: Iterable[Goal]) -> dict[ReplicaId, A
     return dict(sorted(members.items()))
 
 
-def _check_result(members: dict[ReplicaId, Address], health: Health) -> None:
+def _check_result(members: dict[ReplicaId, Address], health: ClusterStatus) -> None:
     """Refuse several goals before any is submitted, if the leader would refuse a later one."""
     if not 1 <= len(members) <= REPLICAS_MAX:
         text = f"refused: a cluster has 1 to {REPLICAS_MAX} replicas, not {len(members)}"
@@ -185,7 +186,7 @@ def _check_result(members: dict[ReplicaId, Address], health: Health) -> None:
 
 
 def _change(
-    goals: Sequence[Goal], health: Health, opts: CommonOptions, undo: bool, no_wait: bool
+    goals: Sequence[Goal], health: ClusterStatus, opts: CommonOptions, undo: bool, no_wait: bool
 ) -> None:
     """Run the goals, and print the cluster string that results from them."""
     others = [each for each in _active_goals(health.best) if not any(map(each.same_request, goals))]

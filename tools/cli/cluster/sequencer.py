@@ -13,8 +13,9 @@ from corfu.admin.sequencer_client import (
 )
 from corfu.client.log_client import LogClient
 from corfu.cluster.features import NEWEST_VERSION
-from corfu.gateway.kafka.state.levels import LATEST_LEVEL, level_in_label, name_in_label
-from corfu.health.summary import Health
+from corfu.cluster.kafka_gateways import name_in_label
+from corfu.gateway.kafka.state.levels import LATEST_LEVEL, level_in_label
+from corfu.health.status import ClusterStatus
 from corfu.keys import Role
 from corfu.messages import GATEWAYS_GROUP, DirectoryIs, GetDirectory, GetGroup, GroupIs
 from corfu.text.escaping import escape_name
@@ -77,7 +78,7 @@ def status(opts: CommonOptions) -> None:
         _print(health)
 
 
-def as_json(health: Health) -> dict[str, object]:
+def as_json(health: ClusterStatus) -> dict[str, object]:
     """Return what `-o json` prints."""
     leader = health.leader
     return {
@@ -112,7 +113,7 @@ def _line_json(line: ReplicaRow) -> dict[str, object]:
     }
 
 
-def _print(health: Health) -> None:
+def _print(health: ClusterStatus) -> None:
     console = table_console()
     lines = replica_rows(health)
     up = sum(line.answer is not None for line in lines)

@@ -23,8 +23,9 @@ from rich.text import Text
 
 from corfu.cluster.goals import GoalStatus
 from corfu.errors import CorfuError
-from corfu.health.departures import departure_text
-from corfu.health.summary import rebuild_problems
+from corfu.health.load import overloads
+from corfu.health.problems import ProblemCode
+from corfu.health.status import COMMIT_US, ClusterStatus
 from corfu.messages import StatusIs
 from corfu.text.display import duration_text
 from corfu.tools.cli.common.compression_options import dictionary_option
@@ -40,12 +41,10 @@ from corfu.tools.cli.common.tables import (
     table_console,
 )
 from corfu.tools.cli.reports.goal_text import goal_progress
-from corfu.tools.cli.reports.hole_text import hole_text
 from corfu.tools.cli.reports.polling import (
     DROPPED,
     KAFKA_TIMEOUT_S,
     ClusterPoller,
-    ClusterSnapshot,
     GatewayPoller,
     entries_rate,
     rate,
@@ -117,12 +116,12 @@ class Viewport:
 
 
 def screen(
-    snapshots: Sequence[ClusterSnapshot], view: View, kafka: GatewaySnapshot | None = None
+    snapshots: Sequence[ClusterStatus], view: View, kafka: GatewaySnapshot | None = None
 ) -> RenderableType:
     """Render the newest snapshot, with rates computed since the previous one."""
     after = snapshots[-1]
     before = snapshots[-2] if len(snapshots) > 1 else after
-    best = after.health.best
+    best = after.best
     elapsed_s = max(after.at - before.at, 1e-3)
     lines: list[RenderableType] = [
         _title(after),
@@ -132,7 +131,7 @@ def screen(
         *([] if after.backup is None else [Text(backup_text(after.backup))]),
         *([] if kafka is None else [_kafka_summary(kafka)]),
         *_problems(after, in_full="problems" in view.sections),
-        *(Text(rebuild_text(*each)) for each in rebuilds_of(before.health.best, best, elapsed_s)),
+        *(Text(rebuild_text(*each)) for each in rebuilds_of(before.best, best, elapsed_s)),
         *(
             Text(f"in progress: {each.goal}: {goal_progress(best, each.goal)}", style="yellow")
             for each in best.goal_records
@@ -149,14 +148,13 @@ def screen(
     return Group(*lines)
 
 
-def _title(snapshot: ClusterSnapshot) -> Text:
-    health = snapshot.health
-    leader = "no leader" if health.leader is None else f"replica {health.leader.replica} leads"
-    state = ("degraded", "bold red") if health.problems else ("healthy", "bold green")
-    return Text.assemble((f"epoch {health.best.layout.epoch}, {leader}: ", "bold"), state)
+def _title(snapshot: ClusterStatus) -> Text:
+    leader = "no leader" if snapshot.leader is None else f"replica {snapshot.leader.replica} leads"
+    state = ("degraded", "bold red") if snapshot.problems else ("healthy", "bold green")
+    return Text.assemble((f"epoch {snapshot.best.layout.epoch}, {leader}: ", "bold"), state)
 
 
-def _appends(before: ClusterSnapshot, after: ClusterSnapshot) -> str:
+def _appends(before: ClusterStatus, after: ClusterStatus) -> str:
     tail = after.tail
     if tail is None:
         return "appends: unavailable"
@@ -169,7 +167,7 @@ def _appends(before: ClusterSnapshot, after: ClusterSnapshot) -> str:
     )
 
 
-def _network(before: ClusterSnapshot, after: ClusterSnapshot, elapsed_s: float) -> str:
+def _network(before: ClusterStatus, after: ClusterStatus, elapsed_s: float) -> str:
     older = {each.address: each for each in before.servers}
 
     def total(prefix: str) -> float:
@@ -183,18 +181,14 @@ def _network(before: ClusterSnapshot, after: ClusterSnapshot, elapsed_s: float) 
     )
 
 
-def _problems(snapshot: ClusterSnapshot, *, in_full: bool) -> Iterator[Text]:
+def _problems(snapshot: ClusterStatus, *, in_full: bool) -> Iterator[Text]:
     """Yield each problem, by default cut to one line so that the tables stay visible."""
     # Rebuild progress has its own lines below.
-    rebuilding = set(rebuild_problems(snapshot.health.best))
-    messages = [
-        (problem, "red") for problem in snapshot.health.problems if problem not in rebuilding
-    ]
-    messages += [(hole_text(each), "red") for each in snapshot.holes]
-    messages += [(departure_text(each, at), "yellow") for each, at in snapshot.left]
-    if late := [
-        each.name for each in snapshot.servers if each.address in snapshot.health.overloaded
-    ]:
+    rebuilding = ProblemCode.UNIT_REBUILDING
+    messages = [(str(each), "red") for each in snapshot.problems if each.code is not rebuilding]
+    messages += [(each, "red") for each in snapshot.holes]
+    messages += [(str(each), "yellow") for each in snapshot.left]
+    if late := [each.problem.subject for each in overloads(snapshot).values()]:
         messages.append((f"overloaded: {', '.join(late)} (press s for details)", "yellow"))
     slowest = snapshot.slow_clients[: None if in_full else 3]
     messages += [(slow_client_text(each), "yellow") for each in slowest]
@@ -213,9 +207,7 @@ def _units(best: StatusIs) -> Table:
     return table
 
 
-def _servers(
-    snapshots: Sequence[ClusterSnapshot], before: ClusterSnapshot, elapsed_s: float
-) -> Table:
+def _servers(snapshots: Sequence[ClusterStatus], before: ClusterStatus, elapsed_s: float) -> Table:
     older = {each.address: each for each in before.servers}
     table = plain_table(
         *("server", "median>", "p99>", "MB/s out>", "retransmits/s>", "drops/s>", "commits/s>"),
@@ -234,20 +226,22 @@ def _servers(
             took = [f"{times.median_s * 1000:.1f} ms", f"{times.p99_s * 1000:.1f} ms"]
         if each.counts is None:
             took[0] = "no answer"
-        texts.append(f"{each.commit_s * 1000:.1f} ms" if each.commit_s else "")
+        texts.append(f"{commit_s * 1000:.1f} ms" if (commit_s := each.seconds(COMMIT_US)) else "")
         table.add_row(each.name, *took, out, *texts)
     return table
 
 
-def _load(snapshot: ClusterSnapshot) -> Table:
+def _load(snapshot: ClusterStatus) -> Table:
     table = plain_table("server", "event-loop delay>", "queued reads>", "read wait>", "load")
+    overloaded = overloads(snapshot)
     for each in snapshot.servers:
+        delay, queued, wait = map(each.count, ("loop_delay_us", "reads_queued", "read_wait_us"))
         table.add_row(
             each.name,
-            "" if each.loop_delay_s is None else f"{each.loop_delay_s * 1000:,.0f} ms",
-            "" if each.reads_queued is None else f"{each.reads_queued:,}",
-            "" if each.read_wait_s is None else f"{each.read_wait_s * 1000:,.0f} ms",
-            "overloaded" if each.address in snapshot.health.overloaded else "",
+            "" if delay is None else f"{delay / 1000:,.0f} ms",
+            "" if queued is None else f"{queued:,}",
+            "" if wait is None else f"{wait / 1000:,.0f} ms",
+            "overloaded" if each.address in overloaded else "",
         )
     return table
 

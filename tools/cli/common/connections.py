@@ -14,7 +14,7 @@ from corfu.client.cluster import Cluster
 from corfu.cluster.addresses import parse_addresses
 from corfu.cluster.goals import Goal, GoalKind
 from corfu.errors import UnavailableError
-from corfu.health.summary import Health
+from corfu.health.status import ClusterStatus
 from corfu.keys import OWN_NUMBER, AccessKey, Role, number_of
 from corfu.messages import StatusIs
 from corfu.ports import DeniedError
@@ -85,14 +85,14 @@ async def ask_replicas(replicas: tuple[Address, ...], budget_s: float) -> list[S
         return await client.statuses(replicas, budget_s)
 
 
-async def ask_health(cluster: str, budget_s: float) -> Health:
+async def ask_health(cluster: str, budget_s: float) -> ClusterStatus:
     """Open an admin client and assess the cluster once. See `AdminClient.health`."""
     async with connect_admin(parse_addresses(cluster)) as client:
         return await client.health(cluster, budget_s)
 
 
 def run_admin(
-    opts: CommonOptions, work: Callable[[AdminClient, Health], Awaitable[Result]]
+    opts: CommonOptions, work: Callable[[AdminClient, ClusterStatus], Awaitable[Result]]
 ) -> Result:
     """Open an admin client, assess the cluster, and return the result of `work`."""
 
@@ -103,7 +103,7 @@ def run_admin(
     return run(connected())
 
 
-def cluster_health(opts: CommonOptions) -> Health:
+def cluster_health(opts: CommonOptions) -> ClusterStatus:
     """Assess the cluster of a command once."""
     return run(ask_health(opts.cluster, opts.status_timeout_s))
 

@@ -9,12 +9,12 @@ from typing import Protocol
 from msgspec.structs import replace
 
 from corfu.errors import UsageError
+from corfu.health.gateways import SAME_LISTENERS_REMEDY
 from corfu.health.summary import percent
 from corfu.messages import LAST_ID_COUNTERS
 from corfu.sequencer.state.model import decode_bootstrap
 from corfu.text.display import duration_text
 from corfu.tools.cli.common.failure import CommandError, Status
-from corfu.tools.cli.reports.gateway_status import SAME_LISTENERS_REMEDY
 
 from .apply_inventory import Inventory, Phase, Server, with_joined
 from .apply_plan import (

@@ -10,6 +10,7 @@ from typing import NamedTuple, Protocol, TypeVar
 import msgspec
 
 from corfu.errors import UnavailableError
+from corfu.health.problems import TOLERATED_BY_RESTARTS, Severity
 from corfu.health.summary import SILENT_MS
 from corfu.messages import REPORT_VALID_S
 from corfu.refusals import reports_loss
@@ -110,6 +111,11 @@ class _Replicas(msgspec.Struct, frozen=True):
     replicas: list[_Member]
 
 
+class _Finding(msgspec.Struct, frozen=True):
+    code: str
+    severity: str
+
+
 class _Exposures(msgspec.Struct, frozen=True):
     exposures: Sequence[str] = ()
 
@@ -125,7 +131,16 @@ class _Status(_Replicas, frozen=True):
     gateways: Sequence[_Process] = ()
     archive: _Archive | None = None
     can_upgrade: bool | None = None
-    exposures: Sequence[str] = ()
+    findings: Sequence[_Finding] | None = None
+
+    @property
+    def obstacles(self) -> list[str]:
+        """The problems during which no server should be stopped. Release 0.6 has no codes."""
+        if self.findings is None:
+            return [each for each in self.problems if not reports_loss(each)]
+        codes = (each.code for each in self.findings if each.severity != Severity.NOTE.label)
+        pairs = zip(self.problems, codes, strict=True)
+        return [problem for problem, code in pairs if code not in TOLERATED_BY_RESTARTS]
 
     @property
     def servers(self) -> dict[str, _Member]:
@@ -313,10 +328,8 @@ class RollingRestart:
 
     def _healthy_status(self) -> _Status:
         status = self.query(_Status, "status")
-        # Missing keys or TLS cost no redundancy, and the remedy is itself a rolling restart.
-        for problem in (each for each in status.problems if each not in status.exposures):
-            # Lost offsets do not come back, and are reported until they are trimmed.
-            if not reports_loss(problem) and not any(e in problem for e in self.ignored):
+        for problem in status.obstacles:
+            if not any(each in problem for each in self.ignored):
                 raise CommandError(problem, Status.NO)
         return status
 

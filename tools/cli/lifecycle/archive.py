@@ -18,6 +18,7 @@ from corfu.admin.erasures import ErasureClient
 from corfu.admin.move import wait_until_moved
 from corfu.client.directory.client import checked_name
 from corfu.client.log_client import LogClient
+from corfu.health.archive import PAUSED
 from corfu.keys import Role
 from corfu.messages import ARCHIVERS_MAX, ArchiveStatus
 from corfu.tools.cli.common.aliases import AliasedGroup
@@ -33,7 +34,7 @@ from corfu.tools.cli.common.progress import progress_line
 from corfu.tools.cli.common.prompts import confirm_or_fail
 from corfu.tools.cli.common.tables import counted
 from corfu.tools.cli.completion import complete_stream
-from corfu.tools.cli.reports.stream_policy import PAUSED, read_state, warn_of_few_copies
+from corfu.tools.cli.reports.stream_policy import read_state, warn_of_few_copies
 
 from .archive_abandon import abandon
 from .archive_adopt import adopt

@@ -19,6 +19,7 @@ from corfu.client.log_client import LogClient
 from corfu.cluster.holds import CONSUMER_KINDS
 from corfu.gateway.core.catalog_entries import Interface
 from corfu.gateway.core.stream_registry import StreamRegistry
+from corfu.health.archive import PAUSED
 from corfu.messages import (
     KEEP_FOREVER,
     AgesAre,
@@ -38,7 +39,6 @@ from corfu.tools.cli.common.prompts import confirm_or_fail
 from corfu.tools.cli.common.tables import counted
 from corfu.tools.cli.reports.room_checks import check_deletion_room
 from corfu.tools.cli.reports.stream_policy import (
-    PAUSED,
     StreamBytes,
     measure,
     policy_json,

@@ -8,7 +8,7 @@ from typing import NamedTuple
 
 from corfu.admin.admin_client import AdminClient
 from corfu.cluster.layout import Layout, Segment
-from corfu.health.summary import Health
+from corfu.health.status import ClusterStatus
 from corfu.tools.cli.reports.layout_changes import changes
 from corfu.types import Epoch
 
@@ -32,7 +32,7 @@ class EpochDetails(NamedTuple):
         return self.times.get(epoch), self.reasons.get(epoch)
 
 
-async def epoch_details(client: AdminClient, health: Health) -> EpochDetails:
+async def epoch_details(client: AdminClient, health: ClusterStatus) -> EpochDetails:
     """Fetch the activation times and reasons of epochs from the replicas."""
     return EpochDetails(
         await client.epoch_times(health, time.time), await client.epoch_reasons(health)

@@ -6,12 +6,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 
 from corfu.admin.admin_client import AdminClient
-from corfu.admin.scrub_client import ScrubProgress, best_status
-from corfu.health.summary import assess
+from corfu.admin.archive_status import lost_ranges
+from corfu.admin.scrub_client import ScrubProgress
 from corfu.messages import StatusIs
 from corfu.tools.cli.common.failure import Status
+from corfu.tools.cli.common.options import STATUS_TIMEOUT_S
 from corfu.tools.cli.common.tables import offset_range_text
-from corfu.tools.cli.reports.status_archive import lost_ranges
 from corfu.types import Address, Range
 
 ALL_INTACT = "all data is intact on the units; a scrub does not check the archive"
@@ -48,9 +48,8 @@ async def scrub_result(
     client: AdminClient, replicas: tuple[Address, ...], trackers: Sequence[ScrubProgress]
 ) -> ScrubResult:
     """Combine the units' findings with the status. Raises CommandError if no replica responds."""
-    status = await best_status(client, replicas)
-    lost = await lost_ranges(client, assess(replicas, [status]))
-    return ScrubResult(trackers, lost, _missing_copies(status))
+    status = await client.health(",".join(map(str, replicas)), STATUS_TIMEOUT_S)
+    return ScrubResult(trackers, await lost_ranges(client, status), _missing_copies(status.best))
 
 
 def _missing_copies(status: StatusIs) -> list[str]:

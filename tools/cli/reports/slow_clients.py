@@ -2,28 +2,14 @@
 
 from __future__ import annotations
 
-from collections.abc import Mapping
-
-from corfu.admin.admin_client import AdminClient
-from corfu.messages import SLOW_CLIENTS_COUNTER, GetSlowClients, SlowClient, SlowClientsAre
+from corfu.messages import SlowClient
 from corfu.text.escaping import escape_name
 from corfu.tools.cli.common.tables import counted
-from corfu.types import Address
 
 REMEDY = (
     "slow clients delay the readers of their streams: check these processes for blocking calls, "
     "CPU-bound threads, CPU limits, crashes and a slow network"
 )
-
-
-async def read_slow_clients(
-    client: AdminClient, leader: Address, counts: Mapping[str, int], budget_s: float
-) -> tuple[SlowClient, ...] | None:
-    """Return the slow clients of a leader with these counters; None if it does not report them."""
-    if not counts.get(SLOW_CLIENTS_COUNTER):
-        return () if SLOW_CLIENTS_COUNTER in counts else None
-    reply = await client.ask(leader, GetSlowClients(client.new_request()), budget_s)
-    return reply.clients if isinstance(reply, SlowClientsAre) else None
 
 
 def client_name(client: SlowClient) -> str:

@@ -3,16 +3,15 @@
 from __future__ import annotations
 
 from collections.abc import Sequence
-from dataclasses import asdict
 from itertools import pairwise
 from typing import Any
 
 from corfu.admin.sequencer_client import replica_rows
 from corfu.cluster.goals import GoalStatus
-from corfu.health.departures import departure_text
+from corfu.health.load import overloads
+from corfu.health.status import COMMIT_US, ClusterStatus
 from corfu.messages import UnitStatus
 from corfu.tools.cli.reports.goal_text import goal_progress
-from corfu.tools.cli.reports.hole_text import hole_text
 from corfu.tools.cli.reports.slow_clients import (
     slow_client_json,
 )
@@ -27,26 +26,26 @@ from corfu.tools.cli.reports.unit_status import (
 from corfu.tools.cli.reports.unit_status import state_of as unit_state
 
 from .layout_history import segment_json
-from .polling import DROPPED, ClusterSnapshot, entries_rate, rate, response_latency
+from .polling import DROPPED, entries_rate, rate, response_latency
 
 State = dict[str, Any]
 
 
-def snapshot_json(snapshots: Sequence[ClusterSnapshot]) -> State:
+def snapshot_json(snapshots: Sequence[ClusterStatus]) -> State:
     """Return the newest snapshot as JSON values, with rates since the previous one."""
     after = snapshots[-1]
     before = snapshots[-2] if len(snapshots) > 1 else after
-    health, best, tail = after.health, after.health.best, after.tail
+    best, tail = after.best, after.tail
     elapsed_s = max(after.at - before.at, 1e-3)
-    rebuilds = rebuilds_of(before.health.best, best, elapsed_s)
+    rebuilds = rebuilds_of(before.best, best, elapsed_s)
     return {
         "cluster": best.layout.cluster.hex(),
         "epoch": best.layout.epoch,
-        "leader": None if health.leader is None else health.leader.replica,
+        "leader": None if after.leader is None else after.leader.replica,
         "tail": best.tail if tail is None else tail.tail,
         "closed": best.closed_until if tail is None else tail.closed_until,
         "trimmed": best.trim_mark,
-        "write_p50_ms": None if after.write_p50_s is None else after.write_p50_s * 1000,
+        "write_p50_ms": _milliseconds(after.write_p50_s),
         "write_p99_ms": None if tail is None else tail.write_p99_us / 1000,
         "past": [
             {
@@ -63,13 +62,11 @@ def snapshot_json(snapshots: Sequence[ClusterSnapshot]) -> State:
                 "role": each.role,
                 "behind": each.behind,
             }
-            for each in replica_rows(health)
+            for each in replica_rows(after)
         ],
         **_units_json(after, rebuilds),
-        "left": [
-            {"unit": each.unit.id, "text": departure_text(each, at)} for each, at in after.left
-        ],
-        "holes": list(map(hole_text, after.holes)),
+        "left": [{"unit": each.unit.id, "text": str(each)} for each in after.left],
+        "holes": list(after.holes),
         "slow_clients": list(map(slow_client_json, after.slow_clients)),
         "goals": [
             {"text": str(each.goal), "progress": goal_progress(best, each.goal)}
@@ -78,15 +75,23 @@ def snapshot_json(snapshots: Sequence[ClusterSnapshot]) -> State:
         ],
         **_servers_json(snapshots, before, elapsed_s),
         "archive": after.archive and archive_json(after.archive),
-        "backup": after.backup and asdict(after.backup),
-        "problems": list(health.problems),
-        "remarks": list(health.remarks),
+        "backup": after.backup and after.backup._asdict(),
+        **findings_json(after),
     }
 
 
-def _units_json(snapshot: ClusterSnapshot, rebuilds: Rebuilds) -> State:
+def findings_json(status: ClusterStatus) -> State:
+    """Return the problems and the remarks as sentences, and all findings with their codes."""
+    return {
+        "problems": list(map(str, status.problems)),
+        "remarks": list(map(str, status.remarks)),
+        "findings": [each.as_json() for each in status.findings],
+    }
+
+
+def _units_json(snapshot: ClusterStatus, rebuilds: Rebuilds) -> State:
     """Return the units by position: in the open chains, in closed segments only, or unused."""
-    best = snapshot.health.best
+    best = snapshot.best
     responding = {each.address for each in snapshot.servers if each.counts is not None}
     chains = best.layout.open_segment.chains
     in_chains = {id_ for chain in chains for id_ in chain}
@@ -128,13 +133,14 @@ def _units_json(snapshot: ClusterSnapshot, rebuilds: Rebuilds) -> State:
 
 
 def _servers_json(
-    snapshots: Sequence[ClusterSnapshot], before: ClusterSnapshot, elapsed_s: float
+    snapshots: Sequence[ClusterStatus], before: ClusterStatus, elapsed_s: float
 ) -> State:
     """Return the rates and response times of each server, and the cluster's totals."""
     after = snapshots[-1]
     older = {each.address: each for each in before.servers}
     counter_prefixes = {"bytes_s": "bytes_out", "again_s": "retransmits", "dropped_s": DROPPED}
     servers: list[State] = []
+    overloaded = overloads(after)
     for each in after.servers:
         times = response_latency(snapshots, each.address)
         rates = {
@@ -149,14 +155,18 @@ def _servers_json(
                 "median_ms": None if times is None else times.median_s * 1000,
                 "p99_ms": None if times is None else times.p99_s * 1000,
                 "commits_s": rate(older.get(each.address), each, "commits", elapsed_s),
-                "commit_ms": each.commit_s * 1000 if each.commit_s else None,
-                "loop_delay_ms": None if each.loop_delay_s is None else each.loop_delay_s * 1000,
-                "reads_queued": each.reads_queued,
-                "index_bytes": (each.counts or {}).get("index_bytes"),
-                "unindexed_offsets": (each.counts or {}).get("unindexed_offsets"),
-                "overloaded": each.address in after.health.overloaded,
+                "commit_ms": _milliseconds(each.seconds(COMMIT_US) or None),
+                "loop_delay_ms": _milliseconds(each.seconds("loop_delay_us")),
+                "reads_queued": each.count("reads_queued"),
+                "index_bytes": each.count("index_bytes"),
+                "unindexed_offsets": each.count("unindexed_offsets"),
+                "overloaded": each.address in overloaded,
                 **rates,
             }
         )
     totals = {name: sum(each[name] or 0 for each in servers) for name in counter_prefixes}
     return {"servers": servers, **totals}
+
+
+def _milliseconds(seconds: float | None) -> float | None:
+    return None if seconds is None else seconds * 1000

@@ -6,9 +6,10 @@ from dataclasses import replace
 from typing import TYPE_CHECKING
 
 import corfu
-from corfu.admin.admin_client import AdminClient, Counts, leader_with
+from corfu.admin.admin_client import AdminClient
 from corfu.errors import CorfuError
-from corfu.health.summary import Health
+from corfu.health.problems import CLUSTER, Problem, ProblemCode
+from corfu.health.status import ClusterStatus
 from corfu.text.escaping import escape_name
 from corfu.tools.cli.common.options import STATUS_TIMEOUT_S
 
@@ -20,22 +21,24 @@ SEARCH_S = 1.0
 
 
 async def read_mirrors(
-    client: AdminClient, cluster: str, health: Health, counts: Counts
-) -> tuple[Health, tuple[MirrorStatus, ...]]:
-    """Return the mirrors that write to this cluster. If that fails, add a remark to `health`."""
-    if leader_with(health, counts, "has_mirrors") is None:
-        return health, ()
+    client: AdminClient, cluster: str, status: ClusterStatus
+) -> tuple[ClusterStatus, tuple[MirrorStatus, ...]]:
+    """Return the mirrors that write to this cluster, and `status` with their problems."""
+    if status.leader_with("has_mirrors") is None:
+        return status, ()
     from corfu.tools.mirror.status import MirrorMonitor
 
     try:
         async with corfu.connect(cluster, timeout=STATUS_TIMEOUT_S, key=client.key) as log:
             mirrors = tuple(await MirrorMonitor(log).poll(SEARCH_S))
     except CorfuError as error:
-        remark = f"the mirrors could not be read: {error}"
-        return replace(health, remarks=(*health.remarks, remark)), ()
-    problems = (
-        f"mirror {each.name}: {escape_name(each.erasure_problem)}"
-        for each in mirrors
-        if each.erasure_problem
-    )
-    return replace(health, problems=(*health.problems, *problems)), mirrors
+        text = f"the mirrors could not be read: {error}"
+        mirrors, found = (), [Problem(ProblemCode.STATUS_INCOMPLETE, CLUSTER, text)]
+    else:
+        errors = {
+            f"mirror {e.name}": escape_name(e.erasure_problem) for e in mirrors if e.erasure_problem
+        }
+        found = [
+            Problem(ProblemCode.MIRROR_FAILING, n, f"{n}: {text}") for n, text in errors.items()
+        ]
+    return replace(status, findings=(*status.findings, *found)), mirrors

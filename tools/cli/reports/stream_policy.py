@@ -10,15 +10,13 @@ from corfu.client.directory.trim_holds import read_trim_holds
 from corfu.client.log_client import LogClient
 from corfu.errors import UnavailableError
 from corfu.formats.archive_results import ArchiveUsage
+from corfu.health.archive import few_copies
 from corfu.messages import PolicyOwner, Retention, StreamPolicy, StreamState
 from corfu.text.display import retention_text, size_text
 from corfu.tools.cli.common.common_options import request_deadline
 from corfu.tools.cli.common.failure import CommandError, Status
 from corfu.tools.cli.common.options import warn
-from corfu.tools.cli.common.tables import counted
 from corfu.types import StreamId
-
-PAUSED = "retention and compaction are paused: resume them with corfu archive on"
 
 _OWNER_TEXTS = {
     PolicyOwner.TOPIC: " (Kafka configs)",
@@ -85,17 +83,8 @@ async def warn_of_few_copies(log: LogClient) -> None:
         command = "rebalance" if config.revision else "on --when-needed"
         warn(
             "deletions move the earlier records of all streams to the archive, where "
-            f"{few_copies_text(count, required, command)}"
+            + ": ".join(few_copies(count, required, command))
         )
-
-
-def few_copies_text(copies: int, required: int, command: str = "rebalance") -> str:
-    """Describe an archive with too few archivers, and the remedies."""
-    return (
-        f"archived records have only {copies} of the {required} copies that the chains keep: start "
-        f"{counted(required - copies, 'more archiver')} with corfu archive start, or accept that "
-        f"with corfu archive {command} --copies {copies}"
-    )
 
 
 async def measure(

@@ -2,13 +2,9 @@
 
 from __future__ import annotations
 
-import time
 from dataclasses import dataclass
 
-from corfu.admin.admin_client import AdminClient
-from corfu.health.departures import Departure, departures
-from corfu.health.network import affected_units
-from corfu.health.summary import Health, all_chains, is_detached, is_up, percent, silent_state
+from corfu.health.summary import all_chains, is_detached, is_up, percent, silent_state
 from corfu.messages import RebuildStatus, StatusIs, UnitStatus
 from corfu.types import Offset, UnitId
 
@@ -97,19 +93,3 @@ def rebuilt_percent(rebuilds: list[RebuildStatus]) -> int:
         sum(each.reached - each.start for each in rebuilds),
         sum(each.end - each.start for each in rebuilds),
     )
-
-
-DepartedUnit = tuple[Departure, float | None]
-"""A unit that left the layout and has not returned, with the Unix time it left, if known."""
-
-
-async def missing_units(
-    client: AdminClient, health: Health, budget_s: float
-) -> tuple[DepartedUnit, ...]:
-    """Return the units that left the layout, unless they were drained or have a network fault."""
-    gone = set(health.best.gone) - set(health.best.drained) - affected_units(health.network_faults)
-    if not gone:
-        return ()
-    found = departures(await client.past(health, budget_s), gone)
-    times = await client.epoch_times(health, time.time)
-    return tuple((each, times.get(each.epoch)) for each in found)

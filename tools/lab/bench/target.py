@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from pathlib import Path
 
 from corfu.cluster.addresses import parse_addresses
-from corfu.health.summary import Health
+from corfu.health.status import ClusterStatus
 from corfu.storage_units.settings import JOURNAL_MB_DEFAULT
 from corfu.tools.cli.common.connections import ask_health
 from corfu.tools.cli.common.failure import CommandError, Status
@@ -170,7 +170,7 @@ async def inspect_cluster(cluster: str) -> ClusterInfo:
     return ClusterInfo(shape, local_processes(_peers(health)))
 
 
-def _peers(health: Health) -> list[tuple[str, str, Address]]:
+def _peers(health: ClusterStatus) -> list[tuple[str, str, Address]]:
     """Return the (role, name, address) of every server that takes part in appends."""
     layout = health.best.layout
     leader = None if health.leader is None else health.leader.replica

@@ -14,7 +14,8 @@ from typing import TypeVar
 import corfu
 from corfu.cluster.addresses import parse_addresses
 from corfu.errors import CorfuError, UnavailableError
-from corfu.health.summary import Health, assess
+from corfu.health.checks import assess
+from corfu.health.status import ClusterStatus
 from corfu.tools.cli.common.connections import ask_replicas, connect_admin
 from corfu.tools.cli.common.failure import CommandError
 from corfu.tools.cli.local.local_cluster import LocalCluster
@@ -295,12 +296,12 @@ class NemesisRun:
         fully_redundant = not recently_hit and self._missing_redundancy(health) is None
         return ClusterSnapshot(health, recently_hit, fully_redundant)
 
-    async def _health(self) -> Health | None:
+    async def _health(self) -> ClusterStatus | None:
         asked = parse_addresses(self._cluster.cluster)
         answers = await ask_replicas(asked, STATUS_S)
         return assess(asked, answers) if answers else None
 
-    def _missing_redundancy(self, health: Health) -> str | None:
+    def _missing_redundancy(self, health: ClusterStatus) -> str | None:
         shape = self._cluster.shape
         return missing_redundancy(
             health, units=shape.units, chains=shape.chains, replicas=shape.replicas

@@ -11,7 +11,7 @@ from collections.abc import Iterator
 from dataclasses import dataclass
 
 from corfu.cluster.layout import Layout
-from corfu.health.summary import Health
+from corfu.health.status import ClusterStatus
 from corfu.messages import StatusIs, UnitStatus
 from corfu.types import ReplicaId, UnitId
 
@@ -55,7 +55,7 @@ class ClusterSnapshot:
         fully_redundant: Whether redundancy is full (see `missing_redundancy`).
     """
 
-    health: Health
+    health: ClusterStatus
     recently_hit: frozenset[UnitId]
     fully_redundant: bool
 
@@ -132,14 +132,16 @@ def healthy_units(now: ClusterSnapshot) -> frozenset[UnitId]:
     )
 
 
-def missing_redundancy(health: Health, *, units: int, chains: int, replicas: int) -> str | None:
+def missing_redundancy(
+    health: ClusterStatus, *, units: int, chains: int, replicas: int
+) -> str | None:
     """Describe why a cluster of this shape is not fully redundant, or return None if it is.
 
     Full redundancy means that every chain of every segment has its full length, no problem or
     change is pending, and all other units are available as spares.
     """
     if health.problems:
-        return health.problems[0]
+        return str(health.problems[0])
     best = health.best
     if len(best.layout.open_segment.chains) < chains:
         return f"only {len(best.layout.open_segment.chains)} chains take appends"
@@ -154,7 +156,7 @@ def missing_redundancy(health: Health, *, units: int, chains: int, replicas: int
     return f"unit {max(known, key=known.count)} is known twice" if len(known) > units else None
 
 
-def conflicts(health: Health) -> list[str]:
+def conflicts(health: ClusterStatus) -> list[str]:
     """Describe the conflicts and lost ranges, which only a protocol violation can cause."""
     found = [f"unit {unit.unit} saw a conflict" for unit in health.best.units if unit.frozen]
     return found + [f"lost: [{lost.start}, {lost.end})" for lost in health.best.lost]
@@ -167,7 +169,7 @@ def _is_listed(best: StatusIs, unit: UnitStatus) -> bool:
     )
 
 
-def _replica_can_fail(health: Health) -> bool:
+def _replica_can_fail(health: ClusterStatus) -> bool:
     answering = sum(replica.answer is not None for replica in health.replicas)
     majority = len(health.replicas) // 2 + 1
     # A single replica may be hit too: the service is unavailable until it has restarted.

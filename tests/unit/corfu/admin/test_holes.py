@@ -19,7 +19,6 @@ from corfu.cluster.layout import Layout, Segment
 from corfu.config import BLOCK_OFFSETS
 from corfu.messages import HolesAre, TailSample
 from corfu.tools.cli.cluster.holes import advice, wanted_span
-from corfu.tools.cli.reports.hole_text import age_text
 from corfu.types import NO_INCARNATION, Epoch, Incarnation, Offset, Range, RequestId, State, UnitId
 from tests.unit.corfu.admin.fake_units import UNITS, Units, units_layout
 
@@ -69,8 +68,8 @@ def test_age_counts_from_the_last_sample_before_the_grant() -> None:
 
 
 def test_age_is_formatted_in_seconds_or_minutes() -> None:
-    assert age_text(Age(1500, at_least=False)) == "1.5 s"
-    assert age_text(Age(7_200_000, at_least=True)) == "at least 120 min"
+    assert str(Age(1500, at_least=False)) == "1.5 s"
+    assert str(Age(7_200_000, at_least=True)) == "at least 120 min"
 
 
 def test_span_is_what_is_asked_for_between_closed_until_and_tail() -> None:

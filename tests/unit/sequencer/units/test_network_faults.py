@@ -6,8 +6,7 @@ from collections import Counter
 import pytest
 
 from corfu.core.link_meter import PEERS_MAX, PINGS_MAX
-from corfu.health.network import fault_counters, faults_in
-from corfu.messages import NO_FAULTS
+from corfu.messages import NO_FAULTS, LossyServer, NetworkFaults, ServerId, ServerLink
 from corfu.sequencer.units.network_faults import (
     NetworkFaultDetector,
     PingResult,
@@ -47,8 +46,7 @@ def test_lossy_machine_is_found_with_few_links_for_each_server(count):
     samples = Samples(count)
     assert samples.add(5, at_unit_2(EVERY_FIFTH_LOST)) == NO_FAULTS
     faults = samples.add(1, at_unit_2(EVERY_FIFTH_LOST))
-    assert fault_counters(faults) == {"loss_percent_unit_2": 21, "peer_loss_percent_unit_2": 0}
-    assert faults_in(fault_counters(faults)) == faults
+    assert faults == NetworkFaults((), (LossyServer(ServerId(False, 2), 21, 0),))
     ends = Counter(end for each in samples.links for end in (each.first, each.second))
     assert max(ends.values()) < PEERS_MAX
 
@@ -79,6 +77,6 @@ def test_recovery_takes_twice_as_long_after_each_relapse():
 def test_broken_link_outlasts_a_restart_but_not_the_loss_of_a_server():
     samples = Samples()
     faults = samples.add(3, lambda ends: 0 if ends == {1, 2} else ALL)
-    assert fault_counters(faults) == {"broken_link_unit_1_unit_2": 1}
+    assert faults == NetworkFaults((ServerLink(ServerId(False, 1), ServerId(False, 2)),), ())
     assert samples.add(10, at_unit_2(0)) == faults
     assert samples.add(5, at_unit_2(0)) == NO_FAULTS

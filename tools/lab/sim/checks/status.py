@@ -6,19 +6,21 @@ The replies come from the replicas' memory and not over the network, so a call c
 from __future__ import annotations
 
 from copy import copy, deepcopy
+from dataclasses import replace
 
-from corfu.health.summary import Health, assess
+from corfu.health.archive_report import ArchiveReport
+from corfu.health.checks import assess, checked
+from corfu.health.status import ClusterStatus
 from corfu.sequencer.handlers.status import status_of
 from corfu.sequencer.process import ReplicaProcess
 from corfu.sequencer.replica import ReplicaCore
-from corfu.tools.cli.reports.status_archive import ArchiveReport, with_archive
 from corfu.tools.lab.sim.world import World
 from corfu.types import Incarnation, RequestId
 
 _REQUEST = RequestId(Incarnation(bytes(16)), 0)
 
 
-def cluster_health(world: World) -> Health | None:
+def cluster_health(world: World) -> ClusterStatus | None:
     """Return the health of the replicas and units; None if no replica would answer."""
     answers = []
     for core, now in _answering_replicas(world):
@@ -27,13 +29,13 @@ def cluster_health(world: World) -> Health | None:
     return assess((), answers) if answers else None
 
 
-def health_with_archive(world: World) -> Health | None:
+def health_with_archive(world: World) -> ClusterStatus | None:
     """Return `cluster_health` with the archive's problems, which only a leader knows."""
     health = cluster_health(world)
     if health is None or health.leader is None:
         return health
     replicas = {core.paxos.id: (core, now) for core, now in _answering_replicas(world)}
-    return with_archive(health, _archive_report(*replicas[health.leader.replica]))
+    return checked(replace(health, archive=_archive_report(*replicas[health.leader.replica])))
 
 
 def _answering_replicas(world: World) -> list[tuple[ReplicaCore, float]]:

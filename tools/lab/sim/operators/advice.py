@@ -78,7 +78,7 @@ async def wait_for_advice(
     waited_s = 0.0
     while is_needed():
         health = health_with_archive(world)
-        problems = () if health is None else health.problems
+        problems = [] if health is None else list(map(str, health.problems))
         for arguments in filter(applies, advised_arguments(problems, command)):
             world.count(f"advice {command}")
             return arguments

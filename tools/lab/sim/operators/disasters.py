@@ -13,7 +13,9 @@ from corfu.admin.goal_client import set_goal
 from corfu.archiver.stores.store import ArchiveStore, FolderStore
 from corfu.cluster.goals import Goal, GoalKind
 from corfu.errors import UnavailableError, UsageError
-from corfu.health.summary import with_vacancies
+from corfu.health.checks import checked
+from corfu.health.problems import ProblemCode
+from corfu.health.status import ServerSample
 from corfu.link import KeyPolicy
 from corfu.runtime.endpoint import open_endpoint
 from corfu.sequencer.process import ReplicaProcess
@@ -114,8 +116,11 @@ class RecoveryOperator:
         await cluster.open(world.options.settle_s)
         health = cluster_health(world)
         assert health is not None
-        counts = {each.address: process.core.counts(survivor.clock) for each in health.replicas}
-        problems = with_vacancies(replace(health, problems=()), counts).problems
+        findings = process.core.findings(survivor.clock)
+        servers = (ServerSample("", each.address, {}, 0, findings) for each in health.replicas)
+        problems = checked(replace(health, servers=tuple(servers))).texts(
+            ProblemCode.REPLICA_VACANT
+        )
         for (named,) in advised_arguments(problems, "sequencer replace"):
             old = ReplicaId(int(named))
             new = world.join_replica(process.core)

@@ -5,7 +5,8 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from corfu.cluster.layout import Layout, Leader, Segment, Unit
-from corfu.health.summary import Health, assess
+from corfu.health.checks import assess
+from corfu.health.status import ClusterStatus
 from corfu.messages import RebuildStatus, ReplicaRole, ReplicaStatus, StatusIs, UnitStatus
 from corfu.tools.cli.cluster import sequencer, unit
 from corfu.tools.cli.reports.layout_changes import changes
@@ -185,7 +186,7 @@ def _members(*incarnations: Incarnation) -> tuple[ReplicaStatus, ...]:
     )
 
 
-def _health(*answers: StatusIs) -> Health:
+def _health(*answers: StatusIs) -> ClusterStatus:
     return assess(ASKED, answers)
 
 

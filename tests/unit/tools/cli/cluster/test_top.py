@@ -9,7 +9,8 @@ import pytest
 from msgspec import structs
 from rich.console import Console
 
-from corfu.health.summary import assess
+from corfu.health.checks import assess
+from corfu.health.problems import Problem, ProblemCode
 from corfu.tools.cli.cluster.top import View, Viewport, keys_of, screen
 from corfu.tools.cli.reports.polling import Latency, entries_rate, rate, response_latency
 from corfu.types import Address, Epoch
@@ -70,8 +71,8 @@ def test_server_that_answers_has_a_median_and_a_p99() -> None:
 
 def test_problems_are_a_line_each_and_the_keys_p_j_k_show_the_rest() -> None:
     snapshot = snapshot_at(1.0, 300, {})
-    problem = "unit 9 " + "is silent " * 20
-    snapshot = replace(snapshot, health=replace(snapshot.health, problems=(problem,) * 40))
+    problem = Problem(ProblemCode.UNIT_DOWN, "unit 9", "unit 9 " + "is silent " * 20)
+    snapshot = replace(snapshot, findings=(problem,) * 40)
     assert len(shown(snapshot, snapshot).splitlines()) == 3 + 40
     assert len(shown(snapshot, snapshot, "problems").splitlines()) == 3 + 3 * 40
 

@@ -5,8 +5,9 @@ from dataclasses import replace
 from msgspec import structs
 
 from corfu.formats.archive_results import ArchiveUsage, StreamUsage
+from corfu.health.archive_report import ArchiveReport
 from corfu.messages import ArchiveConfig, ArchiverInfo, ArchiveRun, ArchiveStatus
-from corfu.tools.cli.reports.status_archive import ArchiveReport, sizes_of
+from corfu.tools.cli.reports.status_archive import sizes_of
 from corfu.types import Address
 from tests.unit.tools.cli.cluster.snapshots import snapshot_at
 

@@ -5,7 +5,7 @@ from __future__ import annotations
 from msgspec.structs import replace
 
 from corfu.cluster.layout import Layout, Segment
-from corfu.health.departures import departure_text, departures
+from corfu.health.departures import departures
 from corfu.text.display import duration_text
 from corfu.types import Epoch, Offset, UnitId
 from tests.unit.corfu.client_world import make_layout
@@ -24,21 +24,21 @@ LEFT_AGAIN = replace(ONE_LEFT, epoch=Epoch(4))
 
 
 def test_unit_is_named_with_the_epoch_in_which_it_left_last() -> None:
-    (found,) = departures((BOTH, ONE_LEFT, BACK, LEFT_AGAIN), {UnitId(4)})
+    (found,) = departures((BOTH, ONE_LEFT, BACK, LEFT_AGAIN), {UnitId(4)}, {4: 1_000_000.0})
     assert (found.unit, found.epoch, found.abandoned) == (BOTH.unit(UnitId(4)), 4, False)
-    assert departures((BOTH, ONE_LEFT), {UnitId(1)}) == ()
-    text = departure_text(found, 1_000_000.0)
+    assert departures((BOTH, ONE_LEFT), {UnitId(1)}, {}) == ()
+    text = str(found)
     assert " at 1970-01-1" in text
     assert "start it again" in text
-    assert "at 1970" not in departure_text(found, None)
+    assert "at 1970" not in str(departures((BOTH, ONE_LEFT), {UnitId(4)}, {})[0])
 
 
 def test_unit_of_an_abandoned_chain_comes_back_only_formatted() -> None:
     closed = Segment(Offset(0), Offset(9), (PAIRS[0], ()))
     after = layout(2, closed, Segment(Offset(9), None, PAIRS[:1]))
-    found = departures((BOTH, after), {UnitId(3), UnitId(4)})
+    found = departures((BOTH, after), {UnitId(3), UnitId(4)}, {})
     assert [(each.unit.id, each.abandoned) for each in found] == [(3, True), (4, True)]
-    assert "formatted again" in departure_text(found[0], None)
+    assert "formatted again" in str(found[0])
 
 
 def test_duration_is_formatted_with_useful_precision() -> None:

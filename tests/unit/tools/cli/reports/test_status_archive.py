@@ -6,8 +6,13 @@ from dataclasses import replace
 import pytest
 from msgspec import structs
 
+from corfu.admin.archive_status import read_archive, without_archived
 from corfu.cluster.layout import Segment
-from corfu.health.summary import assess
+from corfu.health.archive import LAG_S_MAX
+from corfu.health.archive_report import ArchiveLoss, ArchiveReport
+from corfu.health.checks import assess
+from corfu.health.problems import ProblemCode
+from corfu.health.status import NewestBackup
 from corfu.messages import (
     REQUIRED_COPIES_COUNTER,
     UNKNOWN_STREAM,
@@ -16,26 +21,18 @@ from corfu.messages import (
     ArchiveMembership,
     ArchivePlacement,
 )
+from corfu.tools.cli.cluster.status import version_lines
 from corfu.tools.cli.reports.snapshot_json import snapshot_json
 from corfu.tools.cli.reports.status_archive import (
-    LAG_S_MAX,
-    ArchiveLoss,
-    ArchiveReport,
-    LastBackup,
     archive_json,
     archive_lines,
     copies_text,
-    last_backup,
-    read_archive,
     sizes_of,
-    with_archive,
-    with_idle_archive,
-    without_archived,
 )
-from corfu.tools.cli.reports.version_status import Versions, version_lines
 from corfu.tools.console.archive_metrics import STREAM_SERIES_MAX
 from corfu.tools.console.metrics import exposition
 from corfu.types import Range
+from tests.health import status_with, texts
 from tests.unit.tools.cli.cluster.snapshots import shown, snapshot_at
 from tests.unit.tools.cli.reports.archive_reports import (
     CONFIG,
@@ -73,7 +70,7 @@ IN_S3 = structs.replace(CONFIG, store="s3://bucket/shop")
     ],
 )
 def test_archive_is_degraded_by_missing_copies_lag_and_problems(archive, copies, problem):
-    problems = with_archive(HEALTH, archive).problems
+    problems = texts(status_with(HEALTH, archive=archive).problems)
     assert archive.copies == copies
     assert [problem in each for each in problems] == ([True] if problem else [])
 
@@ -85,22 +82,25 @@ def test_only_archiver_has_no_peer_to_copy_from_and_counts_the_required_copies()
     archive = ArchiveReport(
         status, (only,), members=ArchiveMembership(placement), required_copies=3
     )
-    assert "start an archiver that has them" in with_archive(HEALTH, archive).problems[-1]
+    assert (
+        "start an archiver that has them"
+        in texts(status_with(HEALTH, archive=archive).problems)[-1]
+    )
     assert copies_text(archive) == "0 of 3"
 
 
 def test_idle_archive_with_too_few_archivers_is_a_note():
     counts = {ASKED[0]: {REQUIRED_COPIES_COUNTER: 3}}
-    assert with_idle_archive(HEALTH, report(3).archivers, counts) == HEALTH
-    health = with_idle_archive(HEALTH, report(1).archivers, counts)
+    assert not status_with(HEALTH, counts, idle_archivers=report(3).archivers).findings
+    health = status_with(HEALTH, counts, idle_archivers=report(1).archivers)
     assert not health.problems
-    assert "only 1 of the 3 copies" in health.remarks[-1]
+    assert "only 1 of the 3 copies" in texts(health.remarks)[-1]
 
 
 def test_paused_archive_is_a_note():
-    health = with_archive(HEALTH, report(config=structs.replace(CONFIG, is_paused=True)))
+    health = status_with(HEALTH, archive=report(config=structs.replace(CONFIG, is_paused=True)))
     assert not health.problems
-    assert "paused" in health.remarks[0]
+    assert "paused" in texts(health.remarks)[0]
 
 
 class Replicas:
@@ -109,32 +109,31 @@ class Replicas:
     def __init__(self):
         self.asked = []
 
-    def new_request(self):
-        return None
-
-    async def ask(self, to, message, _budget_s):
+    async def fetch(self, to, _kind, _request):
         self.asked.append(to)
-        return ArchiveIs(message.request, 1, STATUS, ())
+        return ArchiveIs(None, 1, STATUS, ())
 
 
 def test_replicas_without_an_archive_are_not_asked():
     client = Replicas()
     counts = {ASKED[0]: {"has_archive": 0}, ASKED[1]: {}}
-    assert asyncio.run(read_archive(client, HEALTH, counts)) is None
+    assert asyncio.run(read_archive(client, status_with(HEALTH, counts))) is None
     assert not client.asked
 
 
 def test_archivers_are_unknown_without_a_leader():
     counts = {address: {"has_archive": 1} for address in ASKED}
-    assert asyncio.run(read_archive(Replicas(), HEALTH, counts)).archivers == ()
+    assert asyncio.run(read_archive(Replicas(), status_with(HEALTH, counts))).archivers == ()
     leaderless = replace(HEALTH, leader=None)
-    assert asyncio.run(read_archive(Replicas(), leaderless, counts)).archivers is None
+    assert asyncio.run(read_archive(Replicas(), status_with(leaderless, counts))).archivers is None
 
 
 def test_last_backup_is_the_newest_that_a_replica_knows():
     old, new = {"backup_age_s": 900, "backup_offset": 5}, {"backup_age_s": 7, "backup_offset": 9}
-    assert last_backup(dict(zip(ASKED, [old, new, {}], strict=True))) == LastBackup(7, 9)
-    assert last_backup({ASKED[0]: {"has_archive": 1}}) is None
+    assert status_with(
+        HEALTH, dict(zip(ASKED, [old, new, {}], strict=True))
+    ).backup == NewestBackup(7, 9)
+    assert status_with(HEALTH, {ASKED[0]: {"has_archive": 1}}).backup is None
 
 
 def test_text_lists_the_largest_streams_and_the_versions():
@@ -148,8 +147,7 @@ def test_text_lists_the_largest_streams_and_the_versions():
     assert "(unreadable entries) 99 B, (stream 7) 7 B" in last
     assert "and 3 more" in last
     assert "size: unknown" in archive_lines(report(), None)[1]
-    archivers = report(last={"version": "2.0"}).archivers
-    assert version_lines(HEALTH, Versions({}, {}), archivers)[:2] == [
+    assert version_lines(replace(HEALTH, archive=report(last={"version": "2.0"})))[:2] == [
         "version 1.0: archivers a:1, a:2",
         "version 2.0: archiver a:3",
     ]
@@ -215,8 +213,8 @@ def test_metrics_have_no_duplicate_series_and_a_bounded_number_of_streams():
 )
 def test_offsets_that_units_lost_after_they_were_archived_are_not_lost(loss, lost):
     answers = [structs.replace(each, lost=(Range(60, 90),)) for each in HEALTHY]
-    health = with_archive(assess(ASKED, answers), replace(report(), loss=loss))
-    assert list(health.problems) == list(health.lost) == lost
+    health = status_with(assess(ASKED, answers), archive=replace(report(), loss=loss))
+    assert list(texts(health.problems)) == health.texts(ProblemCode.OFFSETS_LOST) == lost
 
 
 def test_abandoned_chain_is_not_reported_once_its_offsets_are_archived():
@@ -224,8 +222,8 @@ def test_abandoned_chain_is_not_reported_once_its_offsets_are_archived():
     segments = Segment(0, 70, ((),)), structs.replace(layout.open_segment, start=70)
     layout = structs.replace(layout, segments=segments)
     health = assess(ASKED, [structs.replace(each, layout=layout) for each in HEALTHY])
-    assert health.lost
-    assert not with_archive(health, replace(report(), loss=ArchiveLoss())).problems
+    assert health.texts(ProblemCode.OFFSETS_LOST)
+    assert not status_with(health, archive=replace(report(), loss=ArchiveLoss())).problems
 
 
 def test_lost_ranges_omit_only_what_the_archive_is_known_to_have():

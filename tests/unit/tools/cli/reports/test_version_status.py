@@ -5,11 +5,13 @@ from dataclasses import replace
 import pytest
 from msgspec import structs
 
-from corfu.gateway.kafka.state.versions import VERSIONS_CELL, encode_versions
+from corfu.cluster.kafka_gateways import VERSIONS_CELL
+from corfu.gateway.kafka.state.versions import encode_versions
+from corfu.health.status import ServerSample
+from corfu.health.versions import version_problems
 from corfu.messages import Cell, KinesisGatewayStatus, MemberStatus, PulsarGatewayStatus
-from corfu.tools.cli.reports.polling import ServerSample
-from corfu.tools.cli.reports.version_status import with_unsupported_servers
 from corfu.version import is_too_old
+from tests.health import texts
 from tests.unit.tools.cli.reports.archive_reports import archive_snapshot
 
 RELEASE_0_5 = "0.1.1.dev20261231142953+g52516c6"
@@ -29,8 +31,8 @@ def test_later_or_unidentified_version_is_supported(version):
 
 def test_old_server_of_each_role_is_a_problem_with_a_remedy():
     snapshot = archive_snapshot()
-    health, archive = snapshot.health, snapshot.archive
-    old = health.replicas[0].address, health.best.units[1].address
+    archive = snapshot.archive
+    old = snapshot.replicas[0].address, snapshot.best.units[1].address
     archiver = structs.replace(archive.archivers[0], version=RELEASE_0_5)
     snapshot = replace(
         snapshot,
@@ -41,7 +43,7 @@ def test_old_server_of_each_role_is_a_problem_with_a_remedy():
         kinesis=(KinesisGatewayStatus("http://kinesis", RELEASE_0_5, 0, None),),
         pulsar=(PulsarGatewayStatus("pulsar://pulsar", RELEASE_0_5, 0, 0, 0, 0, None),),
     )
-    problems = with_unsupported_servers(health, snapshot.running, snapshot.counts).problems
+    problems = texts(version_problems(snapshot))
     assert [each.partition(" (version 0.1.")[0] for each in problems] == [
         "replica 1",
         "unit 2",

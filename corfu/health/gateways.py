@@ -1,0 +1,88 @@
+"""Checks of the gateways. No I/O."""
+
+from __future__ import annotations
+
+from collections.abc import Iterator
+
+from corfu.client.directory.gateway_level import gateway_level
+from corfu.cluster.kafka_gateways import (
+    COPIES_CONFIG,
+    listeners_in_label,
+    name_in_label,
+    stored_copies,
+)
+from corfu.messages import CUT_OFF_SUFFIX, EXTENDED_LEVEL, NO_ARCHIVER_SUFFIX, STANDBY_SUFFIX
+from corfu.text.display import duration_text
+
+from .problems import CLUSTER, Problem, ProblemCode
+from .status import ClusterStatus
+
+SAME_LISTENERS_REMEDY = "give all gateways the same listeners"
+
+EXPIRY_WARNING_S = 14 * 86400
+"""The same as in the alert CorfuCertificateExpiring."""
+
+
+def gateway_problems(status: ClusterStatus) -> Iterator[Problem]:
+    """Report the Kafka gateways that are absent, are cut off from servers, or lack a listener."""
+    if status.gateways == ():
+        text = "no Kafka gateway is running, so no Kafka partition has a leader"
+        if status.leader_with("last_gateway_failed"):
+            text += ": the last one stopped answering"
+            yield Problem(ProblemCode.GATEWAY_DOWN, CLUSTER, text, "start a gateway")
+        else:
+            yield Problem(ProblemCode.GATEWAYS_INCOMPLETE, CLUSTER, text)
+    offered = []
+    for each in status.gateways or ():
+        name = f"gateway {name_in_label(each.label)}"
+        if each.label.endswith(CUT_OFF_SUFFIX):
+            has_slots = each.target.first < each.target.end
+            effect = (
+                "its partitions are unavailable" if has_slots else "has given up its partitions"
+            )
+            text = f"{name} cannot reach the storage units, and {effect}"
+            remedy = "check the network between them. It resumes by itself"
+            yield Problem(ProblemCode.GATEWAY_CUT_OFF, name, text, remedy)
+        if each.label.endswith(NO_ARCHIVER_SUFFIX):
+            text = f"{name} reaches no archiver, so its consumers cannot read evicted records"
+            remedy = "check the network between them, or stop that gateway"
+            yield Problem(ProblemCode.GATEWAY_CUT_OFF, name, text, remedy)
+        if each.label.endswith(STANDBY_SUFFIX):
+            text = f"{name} is on standby, because it lacks a listener that the others have"
+            yield Problem(ProblemCode.LISTENER_MISSING, name, text, SAME_LISTENERS_REMEDY)
+        elif titles := set(listeners_in_label(each.label)):
+            offered.append(titles)
+    common = set.intersection(*offered) if offered else set()
+    # While a listener is being added, the clients of the common ones are served.
+    code = ProblemCode.GATEWAYS_INCOMPLETE if common else ProblemCode.LISTENER_MISSING
+    for title in sorted(set[str]().union(*offered) - common):
+        text = (
+            f"only some gateways have the listener {title}, so its clients cannot reach "
+            "every partition"
+        )
+        yield Problem(code, f"listener {title}", text, SAME_LISTENERS_REMEDY)
+
+
+def topic_problems(status: ClusterStatus) -> Iterator[Problem]:
+    """Report the topics that require more copies than the cluster guarantees."""
+    cells, min_copies = status.cells or (), status.best.layout.min_replicas
+    is_refused = (gateway_level(cells) or 0) >= EXTENDED_LEVEL
+    effect = "are refused" if is_refused else "will be refused after `corfu sequencer upgrade`"
+    for name, copies in stored_copies(cells).items():
+        if copies > min_copies:
+            text = (
+                f"topic {name!r} has {COPIES_CONFIG}={copies}, but min_copies is {min_copies}, so "
+                f"its writes with acks=all {effect}"
+            )
+            remedy = "lower that config, or raise --min-copies with `corfu chain copies`"
+            yield Problem(ProblemCode.TOPIC_COPIES, f"topic {name}", text, remedy)
+
+
+def certificate_remarks(status: ClusterStatus) -> Iterator[Problem]:
+    """Report each certificate that expires soon or has expired."""
+    for listener, expires_s in status.leader_findings.certificates:
+        if (left_s := expires_s - status.unix_time) < EXPIRY_WARNING_S:
+            when = f"expires in {duration_text(left_s)}" if left_s > 0 else "has expired"
+            text = f"the certificate of the gateway at {listener} {when}"
+            remedy = "renew its files. If you have, the gateway's log says why it cannot load them"
+            yield Problem(ProblemCode.CERTIFICATE_EXPIRING, f"listener {listener}", text, remedy)
