@@ -175,7 +175,7 @@ async def _counts(
 async def _add_value(log: LogClient, found: RangeTotals, value: Value, cost_max: float) -> int:
     """Count one offset, and return the cost. An entry that expands too far may leave a gap."""
     if value.state is not State.DATA:
-        found.unreadable += value.state is State.LOST
+        found.unreadable += value.offset_count if value.state is State.LOST else 0
         return _JUNK_COST
     counts: list[StreamCount] = []
     joined = value

@@ -355,6 +355,7 @@ class Backend(abc.ABC):
         With `only`, it may omit junk, entries that the filter rejects, and all trimmed offsets but
         the first. The last value of each list marks how far the scan has advanced. If necessary,
         that is a value without records. Offsets in the archive may be omitted even without `only`.
+        A range of trimmed, lost or skipped offsets may be one value and a `GapEnd`.
         """
 
     @abc.abstractmethod

@@ -70,6 +70,22 @@ class Value(Struct, frozen=True, gc=False):
         """Uncompressed length of the entry, even if its records are omitted from this value."""
         return self.size if self.omitted is None else self.omitted[1]
 
+    @property
+    def offset_count(self) -> int:
+        """Number of offsets that this value stands for."""
+        return 1
+
+
+class GapEnd(Value, frozen=True, gc=False):
+    """The last offset of a gap. It stands for the `count` offsets that follow the gap's first."""
+
+    count: int = 1
+
+    @property
+    def offset_count(self) -> int:
+        """See `Value`."""
+        return self.count
+
 
 class ReducedValue(Value, frozen=True, gc=False):
     """A sparse value for a read by key, with the uncompressed length of the whole entry."""

@@ -139,11 +139,11 @@ class ChunkStore(Generic[C]):
         if not chunks:
             del self._by_key[key]
 
-    def count_lost(self, offset: Offset) -> None:
-        """Count a skipped offset that has no intact copy, and log it at growing intervals."""
-        self.lost_entries += 1
-        if self.lost_entries.bit_count() == 1:
-            LOG.warning("a reader has skipped the lost offset %d", offset)
+    def count_lost(self, value: Value) -> None:
+        """Count skipped offsets that have no intact copy, and log that at growing intervals."""
+        before, self.lost_entries = self.lost_entries, self.lost_entries + value.offset_count
+        if self.lost_entries.bit_length() > before.bit_length():
+            LOG.warning("a reader has skipped the lost offset %d", value.offset)
 
 
 async def seek_stream(log: LogClient, stream: StreamId, time: float) -> Offset:

@@ -180,7 +180,7 @@ class ChunkCache(ChunkStore[Chunk]):
             chunk.end = Position(Offset(value.offset + 1), 0)
             has_gap |= value.state in (State.TRIMMED, State.LOST)
             if value.state is State.LOST:
-                self.count_lost(value.offset)
+                self.count_lost(value)
             elif value.state is State.DATA:
                 self._add_records(chunk, value, selector)
             if chunk.end.offset > value.offset:

@@ -234,14 +234,17 @@ async def _read(context: TermContext, wanted: Range, only: Filter, bytes_max: in
     layout = context.state.active
     segment = layout.segment_of(wanted.start)
     wanted = Range(wanted.start, min(wanted.end, segment.end or wanted.end))
-    if segment.is_skipped:
-        return _Found([], wanted.end)
     spans = [span for span in spans_of(layout, segment) if span.offsets(*wanted)]
+    if not (spans or segment.is_skipped):
+        return None
     results = await asyncio.gather(
-        *(_read_chain(context, span, wanted, only, bytes_max) for span in spans)
+        *(_read_chain(context, span, wanted, only, bytes_max) for span in spans if span.units)
     )
-    end = min(wanted.end, min((each.end for each in results), default=wanted.start))
+    end = min([wanted.end, *(each.end for each in results)])
     matches = [match for each in results for match in each.matches if match[0] < end]
+    # Members must hear of the loss of an abandoned chain. The ends of its range suffice for that.
+    lost = [span.offsets(wanted.start, end) for span in spans if not span.units]
+    matches += [(Offset(at), _ANYTHING) for each in lost for at in (*each[:1], *each[-1:])]
     return _Found(sorted(matches, key=lambda match: match[0]), end) if end > wanted.start else None
 
 
@@ -250,9 +253,6 @@ async def _read_chain(
 ) -> _Found:
     """Read from one chain. The result ends at the first offset that the unit has not covered."""
     first, epoch = span.first_from(wanted.start), span.layout.epoch
-    if not span.units:
-        # The chain was abandoned, and members must hear of the loss.
-        return _Found([(first, _ANYTHING)], Offset(first + 1))
     message = ReadFiltered(
         context.driver.new_request(), epoch, first, wanted.end, bytes_max, _READ_WAIT_MS, 0,
         only.slots, tuple(sorted(only.streams)),

@@ -16,6 +16,7 @@ from corfu.client.archive.client import ArchiveClient
 from corfu.client.cluster import Cluster
 from corfu.client.directory.client import DirectoryClient
 from corfu.client.reads.chain_reader import EvictedError
+from corfu.client.reads.gaps import gap_values
 from corfu.errors import (
     ArchiveFileError,
     ConflictError,
@@ -140,7 +141,7 @@ class ArchiveReader:
         while end is None or start < end:
             if self.archive.may_have(start):
                 stop = Offset(min(self.cluster.archived_until, end or self.cluster.archived_until))
-                yield [Value(Offset(at), State.TRIMMED) for at in sorted({start, stop - 1})]
+                yield gap_values(State.TRIMMED, [range(start, stop)])
                 start = stop
                 continue
             with suppress(EvictedError):
@@ -269,7 +270,7 @@ class _Scan:
             while self._at < (stop := self._stop):
                 if self._at < cluster.trim_mark:
                     first, self._at = self._at, min(stop, cluster.trim_mark)
-                    yield [Value(first, State.TRIMMED)]
+                    yield gap_values(State.TRIMMED, [range(first, self._at)])
                     continue
                 page = self._checked(await (ahead or self._fetch(self._at, stop)))
                 ahead = None

@@ -33,15 +33,15 @@ async def follow(
 ) -> AsyncGenerator[list[Value], None]:
     """Yield the values from `start` onwards, in order and without gaps, indefinitely.
 
-    JUNK and LOST values are included. There is no timeout: while the cluster is unreachable, it
-    waits.
+    JUNK, TRIMMED and LOST values are included, as in `Reader.windows`. There is no timeout: while
+    the cluster is unreachable, it waits.
     """
     at = start
     backoff = cluster.backoff()
     while True:
         layout = cluster.layout
         end = layout.segment_of(at).end
-        known = cluster.tail if end is None else end
+        known = max(cluster.tail, cluster.trim_mark) if end is None else end
         if end is not None or known - at > _BEHIND_OFFSETS:
             async with aclosing(reader.windows(at, known, None)) as windows:
                 async for values in windows:
@@ -57,6 +57,8 @@ async def follow(
                     at = Offset(values[-1].offset + 1)
                     backoff = cluster.backoff()
                     yield values
+                    if cluster.trim_mark - at > _BEHIND_OFFSETS:
+                        break
         except Retry as retry:
             await reader.pause(retry, backoff, None)
 

@@ -17,6 +17,7 @@ from msgspec import Struct, field
 from corfu.client.cluster import Backoff, Cluster, Spawn
 from corfu.client.reads.backlog import stream_range
 from corfu.client.reads.chain_reader import ChainReader, HoleTimeout, ReadResult, Retry
+from corfu.client.reads.gaps import gap_at
 from corfu.client.reads.read_ahead import ReadAhead
 from corfu.cluster.chain_span import ChainSpan, spans_of
 from corfu.cluster.layout import Layout, Segment
@@ -58,8 +59,16 @@ class _Window(Struct):
 class Reader:
     """Reader of offsets and ranges across all chains. Retries until success or the deadline."""
 
-    def __init__(self, cluster: Cluster, spawn: Spawn, *, decode: Decode = data_value) -> None:
-        """Create a reader. `decode` turns each entry into a value."""
+    def __init__(
+        self,
+        cluster: Cluster,
+        spawn: Spawn,
+        *,
+        decode: Decode = data_value,
+        lists_lost: bool = False,
+    ) -> None:
+        """`decode` turns each entry into a value. With `lists_lost`, each lost offset gets one."""
+        self._lists_lost = lists_lost
         self.chains = ChainReader(cluster, spawn, decode=decode)
         self._cluster = cluster
         self._endpoint = cluster.endpoint
@@ -130,7 +139,8 @@ class Reader:
         All chains are read concurrently, up to `ahead_bytes` ahead of the values yielded. Each list
         holds the values that have already arrived, up to `window_bytes`, so a caller that is slower
         than the units gets longer lists. If a unit is slow or unreachable, the values before the
-        gap are yielded without waiting for it. One junk value stands for many skipped offsets.
+        gap are yielded without waiting for it. Of a range that no unit stores, only the ends are
+        yielded.
 
         Args:
             start: First offset.
@@ -152,7 +162,7 @@ class Reader:
             before = requested_until
             while requested_until < end and read_ahead.has_room:
                 chains = len(self._cluster.layout.segment_of(requested_until).chains) or 1
-                if self._skipped_until(requested_until) or (
+                if self._gap_at(requested_until, end) or (
                     read_ahead.should_stream(end - requested_until, chains)
                     and self._endpoint.can_stream
                 ):
@@ -171,9 +181,9 @@ class Reader:
                     if request_ahead():
                         await until_requests_sent()
                     yield values
-                elif skipped_until := self._skipped_until(requested_until):
-                    requested_until = min(end, skipped_until)
-                    yield [Value(Offset(requested_until - 1), State.JUNK)]
+                elif gap := self._gap_at(requested_until, end):
+                    requested_until = Offset(gap[-1].offset + 1)
+                    yield gap
                     request_ahead()
                 else:
                     stream = stream_range(
@@ -234,10 +244,12 @@ class Reader:
             if collected and not is_ready:
                 return collected
 
-    def _skipped_until(self, offset: Offset) -> Offset | None:
-        """Return the end of the skipped range that has an offset; None if it was not skipped."""
-        segment = self._cluster.layout.segment_of(offset)
-        return segment.end if segment.is_skipped else None
+    def _gap_at(self, start: Offset, end: Offset) -> list[Value]:
+        gap = gap_at(self._cluster.layout, self._cluster.trim_mark, start, end)
+        if gap and gap[0].state is State.LOST:
+            self._cluster.has_seen_loss = True
+            return [] if self._lists_lost else gap
+        return gap
 
     async def _wait_for(self, window: _Window, deadline: float | None) -> list[Value]:
         """Wait for a window to complete and return [], or return its partial values if slow.
@@ -300,9 +312,9 @@ class Reader:
         layout = self._cluster.layout
         segment = layout.segment_of(start)
         stop = end if segment.end is None else Offset(min(end, segment.end))
-        if segment.is_skipped:
-            values[Offset(stop - 1)] = Value(Offset(stop - 1), State.JUNK)
-            return stop
+        if not values and (gap := self._gap_at(start, stop)):
+            values.update({value.offset: value for value in gap})
+            return Offset(gap[-1].offset + 1)
         spans = [s for s in self._spans_of(layout, segment) if s.offsets(start, stop)]
         if not spans:
             raise Retry(f"the layout has no chain for offset {start} yet")
@@ -328,10 +340,9 @@ class Reader:
         return self._spans_of(layout, segment)[offset % len(segment.chains)]
 
     async def _read_one(self, offset: Offset) -> tuple[ChainSpan | None, ReadResult]:
-        if (span := self.span_of(offset)) is None:
-            junk = {offset: Value(offset, State.JUNK)} if self._skipped_until(offset) else {}
-            return None, ReadResult(junk)
         end = Offset(offset + 1)
+        if (span := self.span_of(offset)) is None:
+            return None, ReadResult({value.offset: value for value in self._gap_at(offset, end)})
         found, _ = await self.chains.read(span, offset, end, bytes_max=1)
         return span, found
 

@@ -188,7 +188,7 @@ class BatchCache(ChunkStore[BatchChunk]):
             value = values[0]
             chunk.end = Position(Offset(value.offset + 1), 0)
             if value.state is State.LOST:
-                self.count_lost(value.offset)
+                self.count_lost(value)
             elif value.state is State.DATA:
                 part = decoder.decode(value, row.partitions_at(value.offset))
                 for batch in part.batches:

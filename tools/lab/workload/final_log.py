@@ -97,7 +97,13 @@ async def _scan(
         async with aclosing(
             log.internals.backend.scan(first, tail, log.internals.timeout_s, None, KEPT)
         ) as lists:
-            found = {v.offset async for values in lists for v in values if v.state is State.LOST}
+            found = {
+                value.offset - back
+                async for values in lists
+                for value in values
+                if value.state is State.LOST
+                for back in range(value.offset_count)
+            }
         lost += [(offset, offset + 1) for offset in sorted({first, *found})]
         await _read_records(log, Offset(first + 1), tail, entries, "skip")
 
