@@ -20,6 +20,7 @@ from corfu.errors import CorfuError
 from corfu.gateway.core.membership import live_gateways
 from corfu.gateway.kafka.broker.checkpoints import CheckpointPointer
 from corfu.gateway.kafka.broker.headless import HeadlessBroker
+from corfu.gateway.kafka.broker.timeouts import StoredTimeouts
 from corfu.messages import CUT_OFF_SUFFIX, Cell
 from corfu.types import Incarnation, Offset
 
@@ -45,6 +46,7 @@ class Checkpointer:
         self._own = own
         self._problems = problems
         self._rng = rng
+        self._timeouts = StoredTimeouts(log)
         self._turn = 0
         """The number of the trim limit's cell, which each served request increments."""
         self._pending_since = math.inf
@@ -79,7 +81,7 @@ class Checkpointer:
         self._pending_since = min(self._pending_since, now)
         delay_s = self._rank() * _TAKEOVER_S + (0 if POINTER_CELL in cells else _FIRST_GATEWAY_S)
         if now >= max(self._pending_since + delay_s, self._repeat_at):
-            broker = HeadlessBroker(log, self._rng)
+            broker = HeadlessBroker(log, self._rng, self._timeouts)
             # The broker avoids units that still have offsets, which a repeated cut must read.
             with log.archive.restoring_preference():
                 await broker.advance_to(wanted)

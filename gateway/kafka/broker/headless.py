@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import random
+from collections.abc import Awaitable
 from contextlib import suppress
 
 from corfu.client.log_client import LogClient
@@ -17,8 +18,6 @@ from corfu.formats.disk_reserve import Reserve
 from corfu.gateway.core.tasks import POLL_INTERVAL_S, run_until_first
 from corfu.gateway.kafka.state.commands import (
     CreateIndexPage,
-    ExpireTransaction,
-    GatewayCommand,
     InitTransactionalId,
     next_index_command,
 )
@@ -29,6 +28,7 @@ from .broker import Broker
 from .checkpoints import REQUEST_TIMEOUT_S
 from .commit_copier import CommitCopier
 from .recovery import BrokerSettings
+from .timeouts import StoredTimeouts, write_expiry
 from .topics import discover_topics
 from .trim_limit import needed_from
 
@@ -43,12 +43,14 @@ class HeadlessBroker(Broker):
         aborted: The transactional ids whose open transactions it has aborted.
     """
 
-    def __init__(self, log: LogClient, rng: random.Random) -> None:
+    def __init__(self, log: LogClient, rng: random.Random, timeouts: StoredTimeouts) -> None:
+        """`timeouts` must outlive this broker, which ends long before a transaction times out."""
         super().__init__(
             log, "", 0, rng=rng, label="archiver",
             settings=BrokerSettings(skipped_offsets_min=OFFSET_MAX),
         )  # fmt: skip
         self.aborted: list[str] = []
+        self._timeouts = timeouts
 
     async def advance_to(self, wanted: Offset) -> None:
         """Raise the checkpoint and the trim limit towards `wanted`. Call this only once.
@@ -104,15 +106,16 @@ class HeadlessBroker(Broker):
 
     async def _abort_transactions(self, *, aborts_all: bool) -> None:
         transactions = self.state.transactions
-        commands: dict[str, GatewayCommand[object]] = {}
-        for name in transactions.open:
-            producer = transactions.transactors[name]
-            if producer.is_expired(self.wall_ms()):
-                commands[name] = ExpireTransaction(name)
-            elif aborts_all:
-                commands[name] = InitTransactionalId(name, producer.timeout_ms)
-        results = await asyncio.gather(*map(self.write, commands.values()))
-        self.aborted += [name for name, result in zip(commands, results, strict=True) if result]
+        producers = {name: transactions.transactors[name] for name in transactions.open}
+        aborts: dict[str, Awaitable[object]] = {
+            name: write_expiry(self, name, producers[name].deadline_ms, None)
+            for name in self._timeouts.overdue(producers)
+        }
+        for name, producer in producers.items():
+            if aborts_all and name not in aborts:
+                aborts[name] = self.write(InitTransactionalId(name, producer.timeout_ms))
+        results = await asyncio.gather(*aborts.values())
+        self.aborted += [name for name, result in zip(aborts, results, strict=True) if result]
 
     async def _copy_commits(self) -> None:
         """Copy committed batches. The lease on their slots keeps gateways from doing so too."""

@@ -16,6 +16,7 @@ from corfu.errors import UnavailableError
 from corfu.gateway.core.tasks import LOG
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.scheduler import WorkBudget
+from corfu.gateway.kafka.broker.timeouts import StoredTimeouts
 from corfu.gateway.kafka.state.commands import ConfigureGroup
 from corfu.gateway.kafka.state.errors import RefusedError
 from corfu.gateway.kafka.state.groups import UNUSED_DIGEST, UNUSED_SINCE, KafkaGroup
@@ -34,6 +35,7 @@ class CommitExpiry:
     def __init__(self, broker: Broker, coordinator: KafkaGroupHandler, retention_s: float) -> None:
         self._broker, self._coordinator, self._retention_s = broker, coordinator, retention_s
         self._budget = WorkBudget(broker.scheduler)
+        self._timeouts = StoredTimeouts(broker.log)
         self._idle: set[str] = set()
         """The groups that were empty at the last check, and have not committed here since."""
         coordinator.on_commit.append(self._idle.discard)
@@ -51,11 +53,14 @@ class CommitExpiry:
                 groups = broker.state.groups
                 self._idle.intersection_update(groups.named)
                 names = dict.fromkeys([*groups.named, *groups.configs])
+                unused_ms = self._timeouts.ages_ms(
+                    {n: e[UNUSED_SINCE] for n, e in groups.configs.items() if UNUSED_SINCE in e}
+                )
                 async for name in self._budget.paced(names, _GROUP_US):
                     if broker.fence(slot_of_name(name)) is not None:
-                        await self._check(name)
+                        await self._check(name, unused_ms.get(name, 0))
 
-    async def _check(self, name: str) -> None:
+    async def _check(self, name: str, unused_ms: float) -> None:
         broker = self._broker
         if (stored := empty_group(broker.state, name)) is None:
             self._idle.discard(name)
@@ -67,7 +72,7 @@ class CommitExpiry:
         elif configs.get(UNUSED_DIGEST) != digest:
             command = ConfigureGroup(name, {UNUSED_SINCE: broker.wall_ms(), UNUSED_DIGEST: digest})
             await broker.write(command, slot_of_name(name))
-        elif broker.wall_ms() - configs[UNUSED_SINCE] >= self._retention_s * 1000:
+        elif unused_ms >= self._retention_s * 1000:
             await self._delete(name)
         await self._budget.spend(sum(map(len, stored.commits.values())))
 

@@ -14,7 +14,7 @@ from corfu.gateway.core.tasks import LOG
 from corfu.gateway.kafka.broker.broker import Broker
 from corfu.gateway.kafka.broker.commit_copier import CommitId
 from corfu.gateway.kafka.broker.scheduler import WorkBudget
-from corfu.gateway.kafka.broker.upgrade import append_command
+from corfu.gateway.kafka.broker.timeouts import StoredTimeouts, write_expiry
 from corfu.gateway.kafka.broker.writer import FencedError
 from corfu.gateway.kafka.messages import (
     AddOffsetsToTxnRequest,
@@ -47,7 +47,6 @@ from corfu.gateway.kafka.state.commands import (
     AllocateProducerId,
     AppliedEntry,
     EndTransaction,
-    ExpireTransaction,
     GatewayCommand,
     InitTransactionalId,
 )
@@ -60,8 +59,6 @@ from corfu.gateway.kafka.state.transactions import (
     ProducerIdentity,
     TransactionPhase,
 )
-
-from .transaction_timeouts import TransactionTimeouts
 
 V = TypeVar("V")
 
@@ -348,18 +345,17 @@ class TransactionHandler:
 
     async def run(self) -> None:
         """Abort timed-out transactions and remove idle transactional ids, until cancelled."""
-        timeouts = TransactionTimeouts()
+        open_ids, idle_ids = StoredTimeouts(self._broker.log), StoredTimeouts(self._broker.log)
         for check in count():
             await self._broker.log.endpoint.sleep(_EXPIRY_CHECK_S)
             self._wake_producers()
-            transactions, now_ms = self._broker.state.transactions, self._broker.wall_ms()
+            transactions = self._broker.state.transactions
             producers = transactions.transactors
-            running = {name: producers[name] for name in transactions.open}
-            expired = timeouts.overdue(running, self._broker.now(), now_ms)
+            expired = open_ids.overdue({name: producers[name] for name in transactions.open})
             if check % _CHECKS_PER_SWEEP == 0:
                 self._stale_requests.retain(producers)
-                idle = (name for name in producers if name not in running)
-                expired += [name for name in idle if producers[name].is_expired(now_ms)]
+                idle = {name: e for name, e in producers.items() if name not in transactions.open}
+                expired += idle_ids.overdue(idle)
             own = filter(self._coordinates, expired)
             await asyncio.gather(*(self._expire(name, producers[name].deadline_ms) for name in own))
 
@@ -395,20 +391,8 @@ class TransactionHandler:
     async def _expire(self, name: str, deadline_ms: int) -> None:
         # If the command fails, the next check finds the id again, here or on another gateway.
         with suppress(AppendError, UnavailableError):
-            if await self._write_expiry(name, deadline_ms):
+            if await write_expiry(self._broker, name, deadline_ms, slot_of_name(name)):
                 LOG.warning("aborted the transaction of %r: its time is over", name)
-
-    async def _write_expiry(self, name: str, deadline_ms: int) -> bool:
-        """Write `ExpireTransaction`. Return True if it has aborted a transaction."""
-        broker, command = self._broker, ExpireTransaction(name)
-        if deadline_ms <= broker.wall_ms():
-            return await broker.write(command, slot_of_name(name))
-        # The clock was ahead when the transaction began. Replay compares the stored time with the
-        # timestamp of the command's entry, so that must be on the same clock.
-        await append_command(broker.log, command, 1000 * deadline_ms)
-        await broker.catch_up()
-        producer = broker.state.transactions.transactors.get(name)
-        return producer is not None and producer.changed_ms == deadline_ms
 
     async def _add_to_transaction(self, command: AddToTransaction, context: RequestContext) -> Code:
         slot = self._slot(command.name)

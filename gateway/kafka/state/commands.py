@@ -855,7 +855,7 @@ class ExpireTransaction(GatewayCommand[bool], frozen=True):
         """Expire the id if it is due, and return True if a transaction was aborted."""
         transactions = state.transactions
         txn_producer = transactions.transactors.get(self.name)
-        if txn_producer is None or not txn_producer.is_expired(at.time_ms):
+        if txn_producer is None or at.time_ms < txn_producer.deadline_ms:
             return False
         if txn_producer.phase is TransactionPhase.OPEN:
             # Without the bump, the producer would continue and commit a partial transaction.

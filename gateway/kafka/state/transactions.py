@@ -91,14 +91,14 @@ class TransactionalProducer(Struct, array_like=True):
     began_ms: int = NO_TIME
 
     @property
-    def deadline_ms(self) -> int:
-        """The time at which the open transaction times out, or else the idle id expires."""
-        limit_ms = self.timeout_ms if self.phase is TransactionPhase.OPEN else IDLE_MS
-        return self.changed_ms + limit_ms
+    def limit_ms(self) -> int:
+        """The time after which the open transaction times out, or else the idle id expires."""
+        return self.timeout_ms if self.phase is TransactionPhase.OPEN else IDLE_MS
 
-    def is_expired(self, now_ms: int) -> bool:
-        """Return True if the open transaction has timed out, or the id has been idle too long."""
-        return now_ms >= self.deadline_ms
+    @property
+    def deadline_ms(self) -> int:
+        """The earliest timestamp of an entry whose `ExpireTransaction` takes effect."""
+        return self.changed_ms + self.limit_ms
 
 
 class OpenTransaction(Struct, array_like=True):

@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import asyncio
 import enum
+import math
 import struct
 from collections import Counter, defaultdict, deque
 from collections.abc import Callable
@@ -35,7 +36,7 @@ SEQUENCE_EXPIRY_MS = 6 * 3600 * 1000
 _CLOCK_DIFFERENCE_S_MAX = 5.0
 """This leaves time for a client's batching and for a failover."""
 
-_EXPIRY_CHECK_MS = 600 * 1000
+_EXPIRY_CHECK_S = 600.0
 _SEQUENCE_ROW = struct.Struct(">qqq")
 _SEQUENCE_ID_MAX = 2**63 - 1
 _REPLY_BYTES = 512
@@ -160,7 +161,7 @@ class TopicProducers:
         self._unanswered_by_key: Counter[bytes] = Counter()
         self._epochs: dict[int, int] = {}
         """The topic epochs that were granted since the topic was loaded, even if not yet stored."""
-        self._next_expiry_ms = 0
+        self._next_expiry_at = -math.inf
 
     @property
     def has_clients(self) -> bool:
@@ -208,8 +209,8 @@ class TopicProducers:
             else:
                 # This producer may start at a lower id, and deduplication may be enabled again.
                 await self.topic.write_rows({producer.row_key: None})
-        if (now_ms := self._wall_ms()) >= self._next_expiry_ms:
-            self._next_expiry_ms = now_ms + _EXPIRY_CHECK_MS
+        if (now := self.topic.log.internals.now()) >= self._next_expiry_at:
+            self._next_expiry_at = now + _EXPIRY_CHECK_S
             self.topic.request_store(_SequenceExpiry(self))
         producer.check_alive()
 

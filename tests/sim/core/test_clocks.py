@@ -6,6 +6,7 @@ import pytest
 
 from corfu.client.sequencer_time import TOLERANCE_S
 from corfu.gateway.kafka import messages as m
+from corfu.gateway.kafka.broker.recovery import BrokerSettings
 from corfu.gateway.pulsar.protocol.wire import SubType
 from corfu.health.problems import ProblemCode
 from corfu.messages import GetWallClock
@@ -14,6 +15,7 @@ from corfu.tools.lab.sim.gateway.kafka_transactions import stable_offset
 from corfu.tools.mirror.state import MirrorSpec
 from corfu.tools.mirror.status import MirrorMonitor
 from tests.health import status_with
+from tests.sim.archive.cluster import archive_test
 from tests.sim.cluster import cluster_test
 from tests.sim.gateways import scenario_test
 from tests.sim.kafka_transactions import client, consumed, started
@@ -173,6 +175,35 @@ async def test_steps_of_the_sequencer_time_do_not_move_a_transaction_timeout(sce
     await check_abort_on_time(scenario, lambda: None)
     (found,) = (await scenario.ask(m.DescribeTransactionsRequest(["a"]))).transaction_states
     assert found.transaction_start_time_ms < 1000 * scenario.loop.now
+
+
+@pytest.mark.rule("timeouts-are-monotonic")
+@scenario_test(settings=BrokerSettings(offsets_retention_s=1000))
+async def test_step_of_the_sequencer_time_expires_no_group_and_no_transactional_id(scenario):
+    producer = await started(scenario)
+    await producer.commit_offset(1)
+    await producer.end(commits=True)
+    await asyncio.sleep(250)
+    set_replicas(scenario, 30 * DAY_S)
+    await asyncio.sleep(400)
+    state = scenario.gateways[0].gateway.broker.state
+    assert (len(state.groups.named), list(state.transactions.transactors)) == (1, ["a"])
+
+
+@pytest.mark.rule("timeouts-are-monotonic")
+@archive_test(gateways=1)
+async def test_archiver_aborts_a_transaction_that_began_in_the_future(scenario):
+    log = await scenario.archive_on(hot_s=3600)
+    set_replicas(scenario, DAY_S)
+    await asyncio.sleep(POLLS_S)
+    producer = await started(scenario, timeout_ms=20_000)
+    await producer.write(0, b"unfinished")
+    scenario.gateways[0].kill()
+    set_replicas(scenario, 0)
+    await asyncio.sleep(POLLS_S)
+    await log.stream("s").append(b"later")
+    await scenario.run_archive(log)
+    assert any("aborted the Kafka transaction" in line for line in scenario.archivers[0].log)
 
 
 @gateway_test()
