@@ -32,6 +32,7 @@ from corfu.client.sequencer_time import SequencerTime
 from corfu.client.settings import ClientSettings
 from corfu.client.tasks import TaskTracker
 from corfu.errors import UnavailableError, UsageError
+from corfu.formats.conditions import Condition
 from corfu.formats.entry_ids import EntryIds, new_client_id
 from corfu.formats.filters import Filter
 from corfu.formats.large import LargeAppend
@@ -300,11 +301,13 @@ class LogClient(Log):
         future = self._backend.begin_entry(entry, self.internals.deadline(timeout))
         return (await self._backend.appender.wait(future)).offset
 
-    def begin_entry(self, entry: bytes, deadline: float) -> asyncio.Future[Position]:
+    def begin_entry(
+        self, entry: bytes, deadline: float, condition: Condition | None = None
+    ) -> asyncio.Future[Position]:
         """Like `append_entry`, for a callback of the log's event loop. Do not cancel the future."""
         if self.internals.is_closed or self.internals.fatal_error is not None:
             self.internals.enter()
-        return self._backend.begin_entry(entry, deadline)
+        return self._backend.begin_entry(entry, deadline, condition)
 
     async def entry_at(self, offset: Offset, *, timeout: float | None = None) -> Value:
         """Return the units' value at an offset below the tail, after `joined`. For gateways.
@@ -330,6 +333,7 @@ class LogClient(Log):
         timestamp_us: int,
         *,
         timeout: float | None = None,
+        condition: Condition | None = None,
     ) -> Offset:
         """Like `append_entry`, but store records and their labels as a large append. For gateways.
 
@@ -339,7 +343,7 @@ class LogClient(Log):
         deadline = self.internals.deadline(timeout)
         contents = LargeAppend(records, headers, timestamp_us)
         assert not contents.is_extended
-        return (await self._backend.begin_large(contents, deadline)).offset
+        return (await self._backend.begin_large(contents, deadline, condition)).offset
 
     async def joined(self, value: Value, *, timeout: float | None = None) -> Value:
         """Join a main entry with its parts, and return any other value unchanged. For gateways.

@@ -5,6 +5,7 @@ from __future__ import annotations
 from corfu.formats import labels
 from corfu.gateway.kafka.broker import trim_limit
 from corfu.gateway.kafka.broker.broker import Broker
+from corfu.gateway.kafka.broker.fencing import Fencing
 from corfu.gateway.kafka.broker.read_cache import ReadCache
 from corfu.gateway.kafka.broker.recovery import RecoveringReplayer
 from corfu.gateway.kafka.broker.writer import LogWriter
@@ -63,9 +64,9 @@ BUGS = (
     ),
     Bug(
         name="batch-behind-a-claim",
-        broken="A batch from a fenced partition leader is accepted.",
+        broken="A batch from a fenced partition leader gets a token, so native readers get it.",
         edits=(
-            edit(GatewayState, "validate", ("return Code.NOT_LEADER_OR_FOLLOWER", "planted()")),
+            edit(Fencing, "of_claim", ("{self._replayer.state.streams.notes: ()}", "planted({})")),
         ),
         options=_GATEWAY_PAUSES,
     ),

@@ -10,7 +10,8 @@ async def produce(scenario, *records, topic="t", partition=0, codec=Codec.NONE):
     rows = [(key, data, (), time_ms) for key, data, time_ms in records]
     part = kind.Partition(partition, memoryview(make_batch(rows, codec=codec)))
     reply = await scenario.ask(kind(None, -1, 30_000, [kind.Topic(topic, [part])]))
-    assert not reply.responses[0].partition_responses[0].error_code
+    code = reply.responses[0].partition_responses[0].error_code
+    assert not code, code.name
 
 
 async def consume(scenario, offset=0, *, topic="t", partition=0):

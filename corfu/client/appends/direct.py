@@ -55,10 +55,12 @@ class DirectAppender:
             self._begin_in_python(body, deadline, future, condition)
         return future
 
-    def begin_large(self, contents: LargeAppend, deadline: float) -> asyncio.Future[Position]:
+    def begin_large(
+        self, contents: LargeAppend, deadline: float, condition: Condition | None = None
+    ) -> asyncio.Future[Position]:
         """Like `begin_entry`, for a large append. It waits for earlier large appends."""
         call = self._new_call((), deadline)
-        self._start(LargeEntry(call, self._encoder.ids, contents, ordered=False), None)
+        self._start(LargeEntry(call, self._encoder.ids, contents, ordered=False), condition)
         return call.future
 
     def begin_records_if(

@@ -27,6 +27,7 @@ from corfu.errors import (
 )
 from corfu.fastpath import native
 from corfu.formats.batches import BATCH_BYTES_MAX, fit_entry
+from corfu.formats.conditions import Condition
 from corfu.formats.disk_reserve import Reserve
 from corfu.formats.entry import decode_entry, encode_entry
 from corfu.formats.labels import (
@@ -47,6 +48,7 @@ from corfu.gateway.kafka.state.commands import (
     FENCED,
     SERIAL,
     AppliedEntry,
+    ClaimSlots,
     CommandChunk,
     DeleteTopic,
     GatewayCommand,
@@ -62,6 +64,7 @@ from corfu.runtime.event_loop import shielded
 from corfu.types import Offset, Position, State, StreamId
 
 from .checkpoints import REQUEST_TIMEOUT_S
+from .fencing import Fencing
 from .full_disk import TRIAL_S, FullDiskDetector
 from .loading import LoadingReplayer
 from .recovery import BrokerSettings
@@ -104,6 +107,7 @@ class _QueuedCommand(NamedTuple):
     record: bytes
     slot: int | None
     result: asyncio.Future[object] | None
+    is_claim: bool = False
 
 
 class _InFlightEntry(Struct):
@@ -163,6 +167,7 @@ class LogWriter:
         self._uninterrupted = 0
         """The number of appends within bursts since one of them had to wait for other entries."""
         self._full_disk = FullDiskDetector()
+        self._fencing = Fencing(replayer)
         self._queue: deque[_QueuedCommand] = deque()
         self._in_flight: dict[int, _InFlightEntry] = {}
         replayer.own = replayer.own._replace(times_us=self._in_flight)
@@ -199,13 +204,24 @@ class LogWriter:
             ]
         future: asyncio.Future[object] = asyncio.get_running_loop().create_future()
         self._queue += [_QueuedCommand(record, slot, None) for record in records[:-1]]
-        self._queue.append(_QueuedCommand(records[-1], slot, future))
+        self._queue.append(_QueuedCommand(records[-1], slot, future, type(command) is ClaimSlots))
         self._has_commands.set()
         return cast("V", await future)
 
     def fits_entry(self, count: int, size: int) -> bool:
         """Return True if `count` batches of `size` bytes in total are appended as one entry."""
         return size <= self._settings.large_batch_bytes and fit_entry(count, size)
+
+    def awaits_copies(self, label: BatchLabel) -> bool:
+        """Return True if native readers would get a batch before an earlier committed one."""
+        uncopied = self._replayer.state.transactions.uncopied
+        is_plain = not label.flags & BATCH_TRANSACTIONAL
+        return bool(uncopied) and is_plain and (label.generation, label.partition) in uncopied
+
+    @property
+    def is_disk_full(self) -> bool:
+        """Whether the last append of batches was refused for lack of space."""
+        return self._full_disk.is_full
 
     async def append(
         self, batches: Sequence[LabelledBatch], slot: int | None = None
@@ -233,13 +249,14 @@ class LogWriter:
             or not self._replayer.is_loaded()
             or len(batch) > self._surely_fits_bytes
             or partition.validate(label) is not None
+            or self.awaits_copies(label)
         ):
             return None
         labels = [label]
         sent = self._track([batch], encode_batch_headers(labels), labels)
         assert sent.entry is not None
         try:
-            appended = self._log.begin_entry(sent.entry, lease_until)
+            appended = self._log.begin_entry(sent.entry, lease_until, self._fencing.of_batches())
         except BaseException:
             self._untrack(sent)
             raise
@@ -344,6 +361,10 @@ class LogWriter:
             return Code.UNKNOWN_TOPIC_OR_PARTITION
         if self._fence(topic.slot(label.partition) if slot is None else slot) != label.fence:
             return Code.NOT_LEADER_OR_FOLLOWER
+        if label.flags & BATCH_COPY:
+            uncopied = state.transactions.uncopied.get((label.generation, label.partition), ())
+            if label.origin not in uncopied:
+                return Code.NONE
         is_pending = label.flags & (BATCH_TRANSACTIONAL | BATCH_COPY) == BATCH_TRANSACTIONAL
         stream = state.streams.pending if is_pending else topic.stream
         first = first_slot(label.partition, len(topic.partitions))
@@ -356,8 +377,10 @@ class LogWriter:
     ) -> list[object] | None:
         """Attempt one append, and return None if the entry did not reach the log.
 
-        Native readers do not check fences, so no batch may get an offset after the lease expires.
+        The labels must be valid in the present state. Gateways of release 0.6 mark no claims, so
+        only the lease keeps a batch from following theirs.
         """
+        condition = self._fencing.of_labels(labels)
         full_disk, left_s = self._full_disk, self._membership.lease_until - self._now()
         if full_disk.is_full:
             if not await full_disk.may_try(self._now(), self._replayer.catch_up):
@@ -367,7 +390,7 @@ class LogWriter:
             await self._log.endpoint.sleep(_LEASE_POLL_S)
             return None
         sent = self._track(records, encode_batch_headers(labels), labels)
-        return await self._attempt(sent, self._send(sent, left_s))
+        return await self._attempt(sent, self._send(sent, left_s, condition))
 
     async def _attempt(self, sent: _InFlightEntry, sending: Awaitable[None]) -> list[object] | None:
         """Wait for one attempt to append batches, and return as `_append_in_lease` does."""
@@ -410,7 +433,7 @@ class LogWriter:
                 and (bytes_left := bytes_left - len(queue[0].record)) >= 0
             ):
                 commands.append(queue.popleft())
-            results = await self._send_commands([each.record for each in commands], serial)
+            results = await self._send_commands(commands, serial)
             for queued, result in zip(commands, results, strict=True):
                 _resolve(queued, result)
 
@@ -419,19 +442,21 @@ class LogWriter:
         for generation in {each.generation for each in sent.batches if each.stream == error.stream}:
             await retry_until_available(self._log, partial(self.write, DeleteTopic(generation)))
 
-    async def _send_commands(self, records: list[bytes], serial: int) -> list[object]:
-        stream = self._replayer.state.streams.notes
+    async def _send_commands(self, commands: list[_QueuedCommand], serial: int) -> list[object]:
+        stream, records = self._replayer.state.streams.notes, [each.record for each in commands]
+        condition = self._fencing.of_claim() if any(each.is_claim for each in commands) else None
         labels = [Label(stream)] * len(records)
         labels[0] = Label(
             stream, key=SERIAL.pack(self._member, serial), headers=Reserve.STATE.headers
         )
         sent = self._track(records, encode_headers(labels))
+        send = partial(self._send, sent, REQUEST_TIMEOUT_S, condition)
         try:
-            await self._send(sent, REQUEST_TIMEOUT_S)
+            await send()
             # The entry may still land late. Only once a repeat has been applied is it certain that
             # the late copy will be ignored.
             while sent.results is None:
-                await retry_until_available(self._log, lambda: self._send(sent, REQUEST_TIMEOUT_S))
+                await retry_until_available(self._log, send)
         except NotAppendedError as error:
             return [UnavailableError(str(error)) for _ in records]
         finally:
@@ -462,16 +487,24 @@ class LogWriter:
         sent = self._in_flight[time_us] = _InFlightEntry(value, entry, batches)
         return sent
 
-    async def _send(self, sent: _InFlightEntry, timeout_s: float) -> None:
+    async def _send(
+        self, sent: _InFlightEntry, timeout_s: float, condition: Condition | None
+    ) -> None:
         """Append an entry, and wait for its results; see `_wait_for_replay`."""
         now = self._now()
         if sent.entry is None:
             value = sent.value
             appending = self._log.append_large(
-                value.records, value.headers, value.timestamp_us, timeout=timeout_s
+                value.records,
+                value.headers,
+                value.timestamp_us,
+                timeout=timeout_s,
+                condition=condition,
             )
         else:
-            appending = self._offset_of(self._log.begin_entry(sent.entry, now + timeout_s))
+            appending = self._offset_of(
+                self._log.begin_entry(sent.entry, now + timeout_s, condition)
+            )
         if now - self._others_at < _OTHER_WRITERS_S:
             self._prefetch(now)
         await self._wait_for_replay(sent, appending, self._replayer.state)

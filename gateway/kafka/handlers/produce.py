@@ -95,6 +95,9 @@ A response makes the producer send another request. If the gateway received and 
 before it has handled the next entry's token, the units would be idle meanwhile.
 """
 
+_COPY_WAIT_S = 5.0
+"""A batch fails after waiting this long for the copies of committed transactions."""
+
 _LOOKUP_US, _BATCH_US = 2, 15
 """Estimated costs of finding a partition, and of queueing a batch apart from validating it."""
 
@@ -157,6 +160,7 @@ class ProduceHandler:
         self.active_partitions = self._queues.__len__
         self.coalescer = Coalescer(broker.now, self.active_partitions)
         self._ready: deque[PartitionKey] = deque()
+        self._copy_waits: dict[PartitionKey, asyncio.Task[None]] = {}
         self._idle: list[asyncio.Future[None]] = []
         self._is_waking = False
         self.delayed: dict[ClientSession, asyncio.Event] = {}
@@ -459,9 +463,30 @@ class ProduceHandler:
                 is_delayed = len(keys) == 1 and queue and queue[0].label.size >= _LONG_BATCH_BYTES
                 if deferred := self._complete(entry, results, is_delayed=bool(is_delayed)):
                     keys = self._await_deferred(keys, deferred)
-            elif unverified := [key for key in keys if self._queues[key]]:
-                await self._catch_up_for(unverified)
+            elif self._queues[key := keys[-1]]:
+                # `_build_entry` has stopped at this partition, whose first batch must wait.
+                if self._broker.writer.awaits_copies(self._queues[key][0].label):
+                    self._copy_waits[keys.pop()] = self._loop.create_task(self._await_copies(key))
+                else:
+                    await self._catch_up_for(key)
             self._release(keys)
+
+    async def _await_copies(self, key: PartitionKey) -> None:
+        """Delay a partition until its committed batches are copied (rule `copies-come-first`)."""
+        broker, label = self._broker, self._queues[key][0].label
+
+        def may_continue() -> bool:
+            return not (broker.writer.awaits_copies(label) and broker.leads(key))
+
+        await broker.wait_for_state(may_continue, _COPY_WAIT_S)
+        if not broker.leads(key):
+            self._fail_behind(key, Code.NOT_LEADER_OR_FOLLOWER)
+        elif not may_continue():
+            is_full = broker.writer.is_disk_full
+            self._fail_behind(key, Code.KAFKA_STORAGE_ERROR if is_full else Code.REQUEST_TIMED_OUT)
+        del self._copy_waits[key]
+        self._release([key])
+        self._wake()
 
     def _complete(
         self, entry: _Entry, results: list[BatchResult], *, is_delayed: bool
@@ -540,7 +565,7 @@ class ProduceHandler:
             keys.append(self._ready.popleft())
             self._drain_partition(key, entry)
             if not entry.items and self._queues[key]:
-                # The first batch waits for `_catch_up_for`, which must not delay other partitions.
+                # The first batch must wait, which must not delay other partitions.
                 break
         return keys, entry
 
@@ -569,6 +594,8 @@ class ProduceHandler:
                     self._broker.state.validate(label) if is_led else Code.NOT_LEADER_OR_FOLLOWER
                 )
             if result is None:
+                if self._broker.writer.awaits_copies(label):
+                    break
                 entry.add(queue.popleft())
                 last[label.producer], _ = entry.batches[-1]
             elif isinstance(item, QueuedRun):
@@ -590,17 +617,16 @@ class ProduceHandler:
                     waiting.response.log_append_time_ms = newest_ms
         waiting.complete(result)
 
-    async def _catch_up_for(self, keys: list[PartitionKey]) -> None:
+    async def _catch_up_for(self, key: PartitionKey) -> None:
         """Catch up before rejecting: an error from a stale state could kill a correct producer."""
-        waiting = [each for key in keys for each in self._split_runs(key)]
+        waiting = self._split_runs(key)
         try:
             await self._refused.wait()
             await self._broker.catch_up_on(
                 resources=[(ResourceKind.STREAM, each.label.topic) for each in waiting]
             )
         except UnavailableError:
-            for key in keys:
-                self._fail_behind(key, Code.NOT_LEADER_OR_FOLLOWER)
+            self._fail_behind(key, Code.NOT_LEADER_OR_FOLLOWER)
         for each in waiting:
             each.is_caught_up = True
 

@@ -177,6 +177,34 @@ async def test_writes_of_a_resumed_frozen_gateway_have_no_effect(world, log, a):
     assert [record.data async for record in log.scan(raw=True)].count(b"batch") == 1
 
 
+async def append_after_a_suspension(world, log, a, data):
+    topic = a.broker.state.topic("t")
+    fence = a.broker.fence(topic.slot(0))
+    label = BatchLabel(0, 0, topic.stream, topic.generation, 0, fence, 1, len(data), 0)
+    a.freeze()
+    a.tasks.set_clock(0.0)
+    late = a.do(a.broker.writer.append([(label, data)]))
+    b = await start(world, "b")
+    a.tasks.set_clock(1.0)
+    a.wake()
+    assert await late == [Code.NOT_LEADER_OR_FOLLOWER]
+    await agree(a, b)
+    assert not any([record.data == data async for record in log.scan(raw=True)])
+
+
+@pytest.mark.rule("claims-fence-tokens")
+@simulated
+async def test_batch_of_a_gateway_whose_clock_was_suspended_gets_no_token(world, log, a):
+    await append_after_a_suspension(world, log, a, b"late")
+
+
+@pytest.mark.more
+@pytest.mark.rule("claims-fence-tokens")
+@simulated
+async def test_large_batch_of_a_gateway_whose_clock_was_suspended_gets_no_token(world, log, a):
+    await append_after_a_suspension(world, log, a, bytes(1_100_000))
+
+
 @pytest.mark.more
 @simulated
 async def test_node_id_of_a_living_gateway_is_refused_and_a_frozen_one_loses_it(world, log, a):
@@ -327,11 +355,11 @@ async def test_append_with_unknown_outcome_is_applied_exactly_once(world, log, a
     begin, held = a.log.begin_entry, []
 
     def fail_once(lands):
-        async def unknown(entry, deadline):
+        async def unknown(entry, deadline, condition):
             a.log.begin_entry = begin
             held.append(entry)
             if lands:
-                await begin(entry, deadline)
+                await begin(entry, deadline, condition)
             raise AppendUnknownError("no answer")
 
         a.log.begin_entry = lambda *given: asyncio.create_task(unknown(*given))

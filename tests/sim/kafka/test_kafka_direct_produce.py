@@ -32,7 +32,7 @@ async def hold_append(scenario, line, records):
     """Start a direct Produce. Return its response, its unsent entry, and the append's future."""
     log, entry, appended = broker_of(scenario).log, asyncio.Future(), asyncio.Future()
 
-    def hold(body, _deadline):
+    def hold(body, _deadline, _condition):
         del log.begin_entry
         entry.set_result(body)
         return appended

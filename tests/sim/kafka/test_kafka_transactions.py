@@ -19,9 +19,10 @@ from corfu.tools.lab.sim.gateway.kafka_transactions import (
     Producer,
     stable_offset,
 )
+from tests.sim.archived_topics import produce
 from tests.sim.gateways import scenario_test
 from tests.sim.kafka.forced_trim import release_and_trim
-from tests.sim.kafka_transactions import client, consumed, native, started
+from tests.sim.kafka_transactions import client, commit_without_copies, consumed, native, started
 
 each_version = pytest.mark.parametrize("version", [1, 2])
 
@@ -351,3 +352,54 @@ async def test_wrong_requests_get_the_codes_of_their_versions(scenario):
         Code.OFFSET_METADATA_TOO_LARGE,
         Code.UNKNOWN_TOPIC_OR_PARTITION,
     ]
+
+
+async def commit_while_copies_wait(scenario, monkeypatch):
+    """Commit a record. Return the event that lets the gateway append its copy."""
+    writer, released = scenario.gateways[0].gateway.broker.writer, asyncio.Event()
+    append = writer.append
+
+    async def held(batches):
+        await released.wait()
+        return await append(batches)
+
+    producer = await started(scenario)
+    await producer.write(0, b"committed")
+    monkeypatch.setattr(writer, "append", held)
+    await commit_without_copies(producer)
+    return released
+
+
+@pytest.mark.rule("copies-come-first")
+@scenario_test()
+async def test_write_after_a_commit_follows_its_copy_for_native_readers(scenario, monkeypatch):
+    released = await commit_while_copies_wait(scenario, monkeypatch)
+    later = asyncio.ensure_future(produce(scenario, (None, b"later", 0), topic=TOPIC))
+    await produce(scenario, (None, b"other partition", 0), topic=TOPIC, partition=1)
+    await asyncio.sleep(1)
+    released.set()
+    await later
+    assert await native(scenario) == [b"other partition", b"committed", b"later"]
+
+
+@pytest.mark.rule("copies-come-first")
+@scenario_test()
+async def test_write_behind_an_overdue_copy_times_out_and_is_not_stored(scenario, monkeypatch):
+    released = await commit_while_copies_wait(scenario, monkeypatch)
+    with pytest.raises(AssertionError, match="REQUEST_TIMED_OUT"):
+        await produce(scenario, (None, b"later", 0), topic=TOPIC)
+    released.set()
+    assert await native(scenario) == [b"committed"]
+
+
+@pytest.mark.rule("claims-fence-tokens")
+@scenario_test()
+async def test_two_copiers_of_one_partition_append_a_batch_once(scenario, monkeypatch):
+    """An archiver copies under a lease, which a suspended gateway may also believe to have."""
+    released = await commit_while_copies_wait(scenario, monkeypatch)
+    host = scenario.gateways[0]
+    second = host.group.run(asyncio.ensure_future, CommitCopier(host.gateway.broker).copy_all())
+    await asyncio.sleep(0.1)
+    released.set()
+    await second
+    assert await native(scenario) == [b"committed"]

@@ -29,8 +29,6 @@ class GatewayFleet(Generic[_Machine]):
     def __init__(self, world: World, hosts: list[_Machine]) -> None:
         self._world = world
         self.hosts = hosts
-        self._has_slept = False
-        """Whether the clock of a gateway has stopped, so that it may have overrun its lease."""
         self._down = Counter[str]()
         self._supervising: asyncio.Task[None] | None = None
 
@@ -97,7 +95,6 @@ class GatewayFleet(Generic[_Machine]):
 
     async def gateway_sleeps(self, rng: random.Random) -> None:
         """Suspend a gateway's machine and clock, so that it wakes believing its lease is valid."""
-        self._has_slept = True
         await self._freeze(rng, 0.0)
 
     async def _freeze(self, rng: random.Random, clock_rate: float) -> None:

@@ -39,7 +39,6 @@ from corfu.gateway.kafka.state.partitions import ALL_PRODUCERS
 from corfu.stream_records import StreamRecord
 from corfu.tools.lab.history.operations import FinalLog
 from corfu.tools.lab.sim.checks.invariants import RuleBroken
-from corfu.tools.lab.sim.clients.groups import LEASE_SHARE
 from corfu.tools.lab.sim.fault.base import FaultFunction
 from corfu.tools.lab.sim.machine.randomness import generator
 from corfu.tools.lab.sim.world import World
@@ -187,11 +186,9 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
         fetched, scanned = Counter(self._fetched), Counter(e.data or b"" for e in self._scanned)
         if observed.has_jumped:
             world.count("offsets jump")
-        # Only the lease hides a fenced batch from native readers, and it needs accurate clocks.
-        leases_held = not self._has_slept and world.fastest_replica_clock * LEASE_SHARE < 1
         is_intact = not (final.lost or self.may_lack_entries())
         if self._counting is not None:
-            self._counting.check(final, is_intact=is_intact, leases_held=leases_held)
+            self._counting.check(final, is_intact=is_intact)
         if is_intact:
             if world.options.kafka_clients:
                 self._changes.check()
@@ -205,10 +202,9 @@ class SimulatedGateways(GatewayFleet[GatewayHost]):
             raise RuleBroken(f"dense: {len(fetched)} records, but the ends are {observed.ends}")
         missed, extra = list(fetched - scanned), list(scanned - fetched)
         observed.expect(not missed, f"native: only Kafka consumers get {missed[:3]}")
-        if leases_held:
-            observed.expect(not extra, f"native: native readers get extra records {extra[:3]}")
-            for key in KEYS:
-                _check_order(observed, [e.data or b"" for e in self._scanned if e.key == key])
+        observed.expect(not extra, f"native: native readers get extra records {extra[:3]}")
+        for key in KEYS:
+            _check_order(observed, [e.data or b"" for e in self._scanned if e.key == key])
 
     def client(self, name: str) -> Client:
         """Return a new Kafka client."""

@@ -253,7 +253,7 @@ class CounterWorkload:
         records = log.scan(streams=[TOPIC], on_lost="skip")
         self._scanned = Counter([record.data or b"" async for record in records])
 
-    def check(self, final: FinalLog, *, is_intact: bool, leases_held: bool) -> None:
+    def check(self, final: FinalLog, *, is_intact: bool) -> None:
         """Compare the final reads with the responses that producers got, or raise RuleBroken.
 
         `is_intact` means that no entry was lost, and that trims kept to the trim limit.
@@ -279,6 +279,5 @@ class CounterWorkload:
         if final.trimmed_below:
             # A copy follows its original, so it is trimmed later.
             return
-        extra = self._scanned - fetched if leases_held else self._scanned.keys() - fetched.keys()
-        if extra:
+        if extra := self._scanned - fetched:
             raise RuleBroken(f"copy: native readers get {sorted(extra)[:3]} too often")
