@@ -223,9 +223,10 @@ class ArchiverProcess:
             self._fail(error)
 
     def _fail(self, error: Exception) -> None:
-        if self.ready.is_set():
+        if self._driver is not None and self.ready.is_set():
             report = ServiceReport(ServiceKind.ARCHIVER, str(self.address), self._version)
             send_final_error(self.log, report, error)
+            self._driver.flush()
         self.kill()
         self._on_fatal(error)
 

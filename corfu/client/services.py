@@ -25,6 +25,7 @@ from corfu.runtime.loggers import LOG
 from .log_client import LogClient
 
 _REPLY_S = 1.0
+_START_CHECKS = 10
 _TASK = "reach the leader"
 
 
@@ -34,26 +35,7 @@ async def reporting(log: LogClient, describe: Callable[[], ServiceReport]) -> As
 
     The last one reports the block's end or its error. There is none after a cancellation.
     """
-
-    async def send(*, is_stopping: bool = False, error: str = "") -> None:
-        report = replace(describe(), task=log.tasks.oldest)
-        await _send(log, ServiceHeartbeat(log.endpoint.new_request(), report, is_stopping, error))
-
-    async def repeat() -> None:
-        has_warned = False
-        while True:
-            try:
-                await send()
-                log.tasks.succeeded(_TASK)
-            except CorfuError as error:
-                # The leader may still receive the heartbeats, if only its replies are lost.
-                log.tasks.failed(_TASK, error)
-                if not (has_warned or isinstance(error, UnavailableError)):
-                    LOG.warning("corfu status cannot show this service: %s", error)
-                    has_warned = True
-            await log.endpoint.sleep(REPORT_INTERVAL_S)
-
-    heartbeats, last_error = asyncio.create_task(repeat()), None
+    heartbeats, last_error = asyncio.create_task(_repeat(log, describe)), None
     try:
         yield
         last_error = ""
@@ -66,7 +48,28 @@ async def reporting(log: LogClient, describe: Callable[[], ServiceReport]) -> As
         if last_error is not None:
             # Without it, the leader reports the silence.
             with suppress(CorfuError):
-                await send(is_stopping=True, error=last_error)
+                await _send(log, describe(), last_error)
+
+
+async def _repeat(log: LogClient, describe: Callable[[], ServiceReport]) -> None:
+    has_warned = False
+    while True:
+        report = describe()
+        try:
+            await _send(log, report)
+            log.tasks.succeeded(_TASK)
+        except CorfuError as error:
+            # The leader may still receive the heartbeats, if only its replies are lost.
+            log.tasks.failed(_TASK, error)
+            if not (has_warned or isinstance(error, UnavailableError)):
+                LOG.warning("corfu status cannot show this service: %s", error)
+                has_warned = True
+        # A service that dies right after its start must already be expected.
+        checks = 1 if report.is_expected else _START_CHECKS
+        for _ in range(checks):
+            await log.endpoint.sleep(REPORT_INTERVAL_S / checks)
+            if report.is_expected or describe().is_expected:
+                break
 
 
 def send_final_error(log: LogClient, report: ServiceReport, error: Exception) -> None:
@@ -86,13 +89,15 @@ def report_text(text: str) -> str:
     return printable.encode()[:REPORT_TEXT_BYTES_MAX].decode(errors="ignore")
 
 
-async def _send(log: LogClient, heartbeat: ServiceHeartbeat) -> None:
-    """Send a heartbeat to the leader. Raises CorfuError.
+async def _send(log: LogClient, report: ServiceReport, last_error: str | None = None) -> None:
+    """Send the leader a heartbeat, which is the last if `last_error` is given. Raises CorfuError.
 
     A leader of release 0.6 ignores it, so the search for the leader uses another request. The
     client would otherwise take that leader for dead.
     """
     endpoint, cluster = log.endpoint, log.internals.backend.cluster
+    report, is_last = replace(report, task=log.tasks.oldest), last_error is not None
+    heartbeat = ServiceHeartbeat(endpoint.new_request(), report, is_last, last_error or "")
     reply, asked = None, cluster.leader
     if asked is not None:
         reply = await ask_or_none(endpoint, asked, heartbeat, _REPLY_S)

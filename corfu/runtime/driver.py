@@ -329,6 +329,10 @@ class Driver:
             self._committer.stop()
         self._datagrams.close()
 
+    def flush(self) -> None:
+        """Send the queued messages now, which `stop` would drop. Never call this in a handler."""
+        self._guarded(self._flush)
+
     def free_buffers(self) -> None:
         """Free the buffers of a stopped driver, which reference cycles would keep."""
         assert self._stopped

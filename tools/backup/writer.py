@@ -25,15 +25,17 @@ from corfu.archiver.stores.store import ArchiveStore, BadFileError, DiskFullErro
 from corfu.archiver_connection import NO_ARCHIVER
 from corfu.client.journal_usage import read_journal_usage
 from corfu.client.log_client import LogClient
+from corfu.client.services import report_text, reporting
 from corfu.cluster.layout import join_ranges
 from corfu.errors import UnavailableError, UsageError
-from corfu.messages import ReportBackup, StoredFile
+from corfu.messages import ReportBackup, ServiceKind, ServiceReport, StoredFile
 from corfu.ports import UnansweredError
 from corfu.sequencer.state.archive import progress_of
 from corfu.sequencer.state.erasures import erasures_of
 from corfu.sequencer.state.marks import log_start_of
 from corfu.text.display import size_text
 from corfu.types import Address, ClusterId, Offset, Range, State
+from corfu.version import installed_version
 
 from .archive_reader import lost_offsets
 from .catalog import Progress
@@ -76,6 +78,7 @@ _RETRY_S = 5.0
 _MAKE_ROOM_S = 300.0
 _ARCHIVER_RETRY_S = 0.5
 _REPORT_S = 1.0
+_TASK = "add a restore point"
 _ROW_COST_BYTES = 100
 """The memory of a buffered row, beyond its entry. It counts towards the size of a file."""
 
@@ -137,7 +140,7 @@ class BackupWriter:
         """Create a writer for an open log with an admin's key. `wall` returns the Unix time."""
         self.bytes_written = 0
         self._log, self._store, self._settings = log, store, settings
-        self._wall, self._progress, self._warn = wall, progress, warn
+        self._wall, self._show_progress, self._warn = wall, progress, warn
         self._cluster = ClusterId(bytes.fromhex(log.cluster))
         self._lease = ArchiveLease(log)
         self._manifests = ManifestLoader()
@@ -156,20 +159,34 @@ class BackupWriter:
         self._is_current = False
         """Whether the last point succeeded, so that `_index` and `_listing` need no reading."""
 
-    async def follow(self, on_point: Callable[[RestorePoint], None]) -> NoReturn:
-        """Add restore points until cancelled, through outages of the cluster and of the store."""
-        endpoint, problem = self._log.endpoint, ""
-        while True:
-            next_at = endpoint.now() + self._settings.interval_s
-            try:
-                on_point(await self.add_point())
-                problem = ""
-            except (UnavailableError, StoreError) as error:
-                if problem != str(error):
-                    problem = str(error)
-                    self._warn(f"the backup is falling behind, and keeps trying: {problem}")
-                next_at = endpoint.now() + _RETRY_S
-            await endpoint.sleep(max(0.0, next_at - endpoint.now()))
+    async def follow(self, url: str, on_point: Callable[[RestorePoint], None]) -> NoReturn:
+        """Add restore points until cancelled, through outages of the cluster and of the store.
+
+        From its first point on, the cluster expects this backup as a service with the name `url`.
+        """
+        endpoint, tasks, problem = self._log.endpoint, self._log.tasks, ""
+        report = ServiceReport(
+            ServiceKind.BACKUP, report_text(url), installed_version(), is_expected=False
+        )
+        async with reporting(self._log, lambda: report):
+            while True:
+                next_at = endpoint.now() + self._settings.interval_s
+                tasks.progressed(_TASK)
+                try:
+                    on_point(await self.add_point())
+                    tasks.succeeded(_TASK)
+                    report, problem = replace(report, is_expected=True), ""
+                except (UnavailableError, StoreError) as error:
+                    tasks.failed(_TASK, error)
+                    if problem != str(error):
+                        problem = str(error)
+                        self._warn(f"the backup is falling behind, and keeps trying: {problem}")
+                    next_at = endpoint.now() + _RETRY_S
+                await endpoint.sleep(max(0.0, next_at - endpoint.now()))
+
+    def _progress(self, text: str) -> None:
+        self._log.tasks.progressed(_TASK)
+        self._show_progress(text)
 
     async def add_point(self) -> RestorePoint:
         """Back up everything that was acknowledged before this call.
@@ -387,6 +404,7 @@ class BackupWriter:
             await self._store.put(file.name, data)
             self._listing.add(file.name, file.size)
             self.bytes_written += file.size
+            self._log.tasks.progressed(_TASK)
 
     async def _commit(self, index: Index) -> None:
         index = replace(index, version=index.version + 1)

@@ -42,6 +42,7 @@ from .state import (
     GROUP_PREFIX,
     PULSAR_PREFIX,
     STATE_KEY,
+    GapError,
     MirrorState,
     decode_groups,
     decode_state,
@@ -61,15 +62,20 @@ _LOSS = "it may repeat records or lack outputs, because this cluster has trimmed
 class Promotion:
     """Promotes one mirror. It can be repeated after any failure."""
 
-    def __init__(self, log: LogClient, name: str) -> None:
+    def __init__(self, log: LogClient, name: str, *, accepts_gap: bool = False) -> None:
         self._log = log
+        self._accepts_gap = accepts_gap
         self._name = name
         self._table = state_table(log, name)
 
     async def run(self, waiter: Waiter | None = None) -> tuple[MirrorState, list[PromotedGroup]]:
         """Fence the mirror, finish its erasures, and translate its consumers.
 
-        `waiter` limits the wait for the erasures. Raises UsageError if the mirror does not exist.
+        `waiter` limits the wait for the erasures.
+
+        Raises:
+            UsageError: The mirror does not exist.
+            GapError: It has stopped at a gap, which is not accepted. Nothing was changed.
         """
         log, store = self._log, MirrorStore(self._log, self._name)
         has_loss = await may_lack_rows(log, self._table)
@@ -107,13 +113,21 @@ class Promotion:
 
     async def _fence(self, tx: Transaction) -> None:
         state = decode_state(await tx.get(self._table, STATE_KEY, b""))
+        age_s = state.caught_up_at and self._log.internals.wall_time() - state.caught_up_at
         if state.promoted_at is None:
+            if state.gap and not self._accepts_gap:
+                raise GapError(
+                    f"mirror {self._name} has stopped at a gap, so all records from {state.cursor} "
+                    f"of its source on are missing here: {state.gap}. Copy the later ones with "
+                    "corfu mirror start --skip-lost, or promote it with --accept-gap"
+                )
+            if state.caught_up_at:
+                state = replace(state, last_lag_s=round(max(0.0, age_s), 1))
             # The read fails the commit if the mirror copies anything from this offset on.
             state = replace(state, promoted_at=self._log.internals.tables.offset)
             for name in state.spec.streams:
                 tx.delete(internal_table(self._log, MIRROR_REGISTRY), state.spec.target_name(name))
         if state.first_offset is None:
-            age_s = state.caught_up_at and self._log.internals.wall_time() - state.caught_up_at
             first_offset = skip_end(max(state.since, state.cursor.offset), age_s)
             state = replace(state, first_offset=first_offset)
             tx.put(self._table, STATE_KEY, msgpack.encode(state))

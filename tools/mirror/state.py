@@ -51,6 +51,10 @@ class MirrorStoppedError(CorfuError):
     """A mirror cannot continue without a decision of the operator."""
 
 
+class GapError(MirrorStoppedError):
+    """The source has, or had, records that the mirror cannot copy (rule `gaps-stop`)."""
+
+
 class MirrorSpec(Struct, frozen=True):
     """What a mirror copies. It cannot be changed.
 
@@ -168,6 +172,8 @@ class MirrorState(Struct, frozen=True):
         erasure_problem: Why the target does not take the source's erasures, or "".
         copied_at: The target's time of the last copy, or of the creation. A first copy follows the
             source's erasures for as long as this advances.
+        gap: Why the mirror has stopped before records that it cannot copy, or "".
+        last_lag_s: The time from `caught_up_at` to the promotion.
     """
 
     source: str
@@ -185,6 +191,8 @@ class MirrorState(Struct, frozen=True):
     first_offset: Offset | None = None
     erasure_problem: str = ""
     copied_at: float = 0.0
+    gap: str = ""
+    last_lag_s: float | None = None
 
 
 class MirroredGroup(Struct, frozen=True):

@@ -76,6 +76,11 @@ class MirrorStatus(NamedTuple):
     @property
     def progress(self) -> str:
         """The phase and the lag, as text."""
+        if (state := self.state) is not None and state.last_lag_s is not None:
+            return (
+                f"promoted {duration_text(state.last_lag_s)} after it last caught up: later "
+                "records of the source may be missing"
+            )
         if self.lag_s is not None:
             return f"last caught up {duration_text(self.lag_s)} ago" + (
                 ": check that it is running" if self.is_late else ""
@@ -97,6 +102,8 @@ class MirrorStatus(NamedTuple):
             "cursor": state and str(state.cursor),
             "phase": self.phase,
             "lag_s": self.lag_s,
+            "last_lag_s": state and state.last_lag_s,
+            "gap": (state and state.gap) or None,
             "is_promoted": self.phase == "promoted",
         }
 
@@ -195,6 +202,8 @@ async def read_differences(log: LogClient, name: str, state: MirrorState) -> lis
                     break
     if state.erasure_problem and state.promoted_at is None:
         found.append(state.erasure_problem)
+    if state.gap:
+        found.append(f"the mirror has stopped at a gap, and lacks all later records: {state.gap}")
     if not state.caught_up_at:
         found.append("the mirror has never caught up, so records and consumers are missing")
     return found

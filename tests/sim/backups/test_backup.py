@@ -314,7 +314,7 @@ def test_trim_that_overtakes_the_backup_is_recorded_as_a_gap():
 def test_follow_stays_within_90_seconds_through_evictions_and_outages():
     async def write(source):
         log = await source.archive_on()
-        following = asyncio.ensure_future((await source.writer()).follow(ignore))
+        following = asyncio.ensure_future((await source.writer()).follow("s3://b", ignore))
 
         def age_s():
             core = source.replicas[0].process.core

@@ -78,7 +78,8 @@ dictionaries are not backed up. Only --keep needs the right to delete.
 
 Trims and retention do not wait for a backup. If they have deleted records before they were copied,
 the command adds the new point, names those offsets, and exits with 1. With --follow it goes on, and
-also waits through outages of the cluster and the store.
+also waits through outages of the cluster and the store. The cluster then expects it to run, until
+corfu service remove.
 """
 )
 @click.argument("url")
@@ -102,13 +103,16 @@ def create(url: str, follow: bool, keep_s: int | None, recheck: bool, opts: Comm
     require_role(Role.ADMIN, "a backup")
     rechecks = recheck or folder_of(url) is not None
     settings = BackupSettings(keep_s=keep_s, timeout_s=opts.timeout, rechecks=rechecks)
+    name = str(folder.absolute()) if (folder := folder_of(url)) is not None else url
     key = own_key()
     endpoints = http_endpoints("backup") if key and folder_of(url) is None else []
 
     async def work(log: LogClient) -> bool:
         replicas = parse_addresses(opts.cluster)
         async with listening(endpoints, replicas, key, partial(click.echo, err=True), opts.timeout):
-            return await _back_up(log, store, settings, progress, opts, follow=follow)
+            return await _back_up(
+                log, store, settings, progress, opts, follows_as=name if follow else ""
+            )
 
     with writable_store(url) as store, progress_line() as progress:
         progress("connecting")
@@ -149,14 +153,17 @@ async def _back_up(
     progress: Progress,
     opts: CommonOptions,
     *,
-    follow: bool,
+    follows_as: str,
 ) -> bool:
-    """Add restore points. Return False if one has a gap, or expired ones were not deleted."""
+    """Add restore points. Return False if one has a gap, or expired ones were not deleted.
+
+    With `follows_as`, it runs as a service of that name.
+    """
     writer = BackupWriter(
         log, store, settings, wall=log.internals.wall_time, progress=progress, warn=_warn
     )
-    if follow:
-        await writer.follow(partial(_print_point, writer, opts, progress))
+    if follows_as:
+        await writer.follow(follows_as, partial(_print_point, writer, opts, progress))
     point = await writer.add_point()
     _print_point(writer, opts, progress, point)
     has_gap = point.missed_from is not None or not all(gap.is_deleted for gap in point.gaps)

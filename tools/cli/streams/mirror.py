@@ -155,8 +155,8 @@ def run_mirror(
     """Run a mirror, which copies records exactly once and in order, until Ctrl-C.
 
     --cluster names the destination; run the mirror near it. The mirror waits while either cluster
-    is down. It exits with 1 if the source lacks records that are not copied yet, or once it is
-    promoted.
+    is down, and a new one until the source has its streams. It exits with 1 if the source lacks
+    records that are not copied yet, or once it is promoted.
 
     The mirror repeats the source's erasures in the copies, which needs an archiver here. It is
     created with an admin key. With a writer key, it leaves erasures and shorter policies to the
@@ -199,6 +199,8 @@ def run_mirror(
             )
             if predecessor is not None:
                 click.echo(f"comparing the clusters' copies of mirror {predecessor.name}", err=True)
+            if spec is not None:
+                await own.wait_for_streams(spec)
             chosen = {option: each for option, each in choices.items() if each is not None}
             with command_waiter(target) as waiter:
                 state = await own.open(spec, predecessor, waiter, **chosen)
@@ -270,9 +272,14 @@ def show(name: str | None, opts: CommonOptions) -> None:
 
 @mirror.command(epilog="\b\nExamples:\n  corfu mirror promote east")
 @click.argument("name")
+@click.option(
+    "--accept-gap",
+    is_flag=True,
+    help="Promote a mirror that has stopped at a gap, and so lacks all later records.",
+)
 @yes_option
 @common_options
-def promote(name: str, opts: CommonOptions) -> None:
+def promote(name: str, accept_gap: bool, opts: CommonOptions) -> None:
     """End a mirror permanently, and create its consumers here.
 
     Groups, queues, Kafka groups and Pulsar subscriptions continue at their copied positions: start
@@ -283,11 +290,14 @@ def promote(name: str, opts: CommonOptions) -> None:
     """
     require_role(Role.ADMIN, "a promotion")
     if opts.must_confirm:
+        for each in opts.run(lambda log: _read_mirrors(log, name)):
+            click.echo(_status_text(*each), err=True)
         confirm_or_fail(f"End the mirror {name} permanently?", "nothing was changed")
 
     async def take_over(log: LogClient) -> tuple[list[PromotedGroup], MirrorStatus, list[str]]:
         with command_waiter(log) as waiter:
-            _, groups = await Promotion(log, checked_mirror_name(name)).run(waiter)
+            promotion = Promotion(log, checked_mirror_name(name), accepts_gap=accept_gap)
+            _, groups = await promotion.run(waiter)
         if not await log.directory.is_upgraded(log.internals.deadline(None)):
             warn(
                 "new records may get positions that the source has given out: before clients "

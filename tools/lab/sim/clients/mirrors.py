@@ -132,7 +132,7 @@ async def _run_promotion(
         while waits_for_group and not decode_groups(await until_available(table.items)):  # noqa: ASYNC110
             await asyncio.sleep(_POLL_S)
         state, (group,) = await repeat_on_error(
-            lambda: Promotion(log, name).run(), AppendError, UnavailableError
+            lambda: Promotion(log, name, accepts_gap=True).run(), AppendError, UnavailableError
         )
     return state, group
 
